@@ -4,7 +4,7 @@ pub use holdfast_base::{bearer, env, join};
 pub use holdfast_client as client;
 pub use holdfast_client::{history, wire};
 pub use holdfast_device as device;
-pub use holdfast_tools::{bench, demo, fleet, local, trainer};
+pub use holdfast_tools::{bench, demo, local, modelled_hosts as fleet, trainer};
 
 #[doc(hidden)]
 pub mod allocator {
@@ -120,6 +120,14 @@ pub mod transfer {
 pub mod webhook {
     pub use holdfast_api::delivery::{egress as reach, lifecycle as course, *};
     pub use holdfast_api::dispatcher as deliver;
+}
+
+/// Declares a module's hidden aliases. The module invokes it, so that each alias has its released path.
+macro_rules! released_names {
+    (cli::console) => {
+        #[doc(hidden)]
+        pub use self::print_line as tell;
+    };
 }
 
 #[cfg(test)]

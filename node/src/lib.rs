@@ -1,10 +1,12 @@
 //! The `holdfast` program: the [`cli`], the [`config`] file, and [`boot`], which wires the crates under `node/` into a daemon.
 
+#[macro_use]
+mod compat;
+
 #[doc(hidden)]
 pub mod backup;
 pub mod boot;
 pub mod cli;
-mod compat;
 pub mod config;
 mod doctor;
 

@@ -140,9 +140,9 @@ impl Rig {
                     Way::Inward => Cut::Inbound,
                     Way::Outward => Cut::Outbound,
                 };
-                self.lab()?.part(place, cut)?;
+                self.lab()?.partition_from_peers(place, cut)?;
             }
-            Blow::Lose(percent) => self.lab()?.lose(place, percent)?,
+            Blow::Lose(percent) => self.lab()?.add_packet_loss(place, percent)?,
             Blow::LosePower => {
                 self.volumes[place].lose_power()?;
                 self.cluster.kill_all(place).await;

@@ -17,7 +17,7 @@ const MOVED: &[(&str, &str)] = &[
     ("holdfast_node::api", "holdfast_api"),
     ("holdfast_node::boot::certificate", "holdfast_control::certificate"),
     ("holdfast_node::boot::device", "holdfast_control::inventory"),
-    ("holdfast_node::boot::fleet", "holdfast_tools::fleet::driver"),
+    ("holdfast_node::boot::fleet", "holdfast_tools::modelled_hosts::driver"),
     ("holdfast_node::boot::label", "holdfast_control::host"),
     ("holdfast_node::boot::lease", "holdfast_control::node_lease"),
     ("holdfast_node::boot::link", "holdfast_node::boot::network"),
@@ -35,6 +35,7 @@ const MOVED: &[(&str, &str)] = &[
     ("holdfast_node::transfer::courier", "holdfast_transfer::replicator"),
     ("holdfast_node::transfer::starts", "holdfast_transfer::runs"),
     ("holdfast_node::webhook::deliver", "holdfast_api::dispatcher"),
+    ("holdfast_tools::fleet", "holdfast_tools::modelled_hosts"),
     ("holdfast_transfer::starts", "holdfast_transfer::runs"),
 ];
 

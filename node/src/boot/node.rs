@@ -205,7 +205,7 @@ impl Running {
             logs.upgrade().is_none_or(|jobs| jobs.hand_over_logs(node))
         });
         if let Some(path) = &config.devices.model_hosts {
-            let started = holdfast_tools::fleet::driver::start(path, shared, &keeper, lease_runtime.handle());
+            let started = holdfast_tools::modelled_hosts::driver::start(path, shared, &keeper, lease_runtime.handle());
             started.map_err(|error| DaemonError::refused(&*error))?;
         }
         certificate::sync_ca_key(shared, beginning.folder.part("identity").join("ca.key"));

@@ -13,7 +13,7 @@ use holdfast_client::credentials::{Credentials, Overrides};
 use holdfast_client::event::lane::EventLane;
 use holdfast_client::{Client, View};
 #[doc(hidden)]
-pub use holdfast_tools::output::tell;
+pub use holdfast_tools::output::print_line;
 use jiff::tz::TimeZone;
 use serde::Serialize;
 
@@ -263,3 +263,5 @@ impl Console<'_> {
         overrides
     }
 }
+
+released_names!(cli::console);

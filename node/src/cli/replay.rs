@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use holdfast_tools::demo::interruptible;
-use holdfast_tools::replay::arrival::{Order, endless, orders};
-use holdfast_tools::replay::drawing::{Line, draw};
+use holdfast_tools::replay::arrival::{Order, orders, repeated};
+use holdfast_tools::replay::chart::{Line, draw};
 use holdfast_tools::replay::policy::PolicyName;
-use holdfast_tools::replay::{MixKnowledge, Outcome, churn, run, through};
+use holdfast_tools::replay::{MixKnowledge, Outcome, churn, run, through_cluster};
 use holdfast_tools::table::TableError;
 use holdfast_tools::trace::{Inventory, Trace};
 use serde_json::json;
@@ -90,7 +90,7 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
     }
     let orders = match &args.order {
         Some(path) => orders(path, args.seed, trace.requests.len()).map_err(usage)?,
-        None => vec![endless(&inventory, &trace, args.seed)],
+        None => vec![repeated(&inventory, &trace, args.seed)],
     };
     let mut runs = Vec::new();
     if args.through_cluster {
@@ -134,7 +134,7 @@ fn through_cluster<'a>(
     let run = |order: &'a Order| {
         let what = format!("through a cluster, order {}", order.seed);
         let mut tell = |done, all| console.progress(&what, done, all);
-        let work = through::run(&program, &args.nodes, (inventory, trace), &order.rows, &mut tell);
+        let work = through_cluster::run(&program, &args.nodes, (inventory, trace), &order.rows, &mut tell);
         let Some(outcome) = runtime.block_on(interruptible(work)) else {
             return Err(CliError::Interrupted {
                 told: "interrupted; cleanup complete".to_owned(),
@@ -184,7 +184,7 @@ fn churned(
             "violations",
             "requests",
         ];
-        let row = |(policy, churned): &(String, churn::Churned)| {
+        let row = |(policy, churned): &(String, churn::ChurnReport)| {
             vec![
                 policy.clone(),
                 format!("{:.2} %", churned.allocated),

@@ -26,7 +26,7 @@ use serde_json::Value;
 
 use crate::demo::{DemoError, interruptible};
 use crate::local::LocalError;
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Benchmark writes, leases and failover on this machine.
 #[derive(Debug, Clone, clap::Args)]
@@ -92,7 +92,7 @@ pub enum BenchError {
     Lab(#[from] crate::local::lab::LabError),
     /// The cluster with modelled hosts failed.
     #[error(transparent)]
-    Pool(#[from] crate::fleet::pool::PoolError),
+    Pool(#[from] crate::modelled_hosts::pool::ModelledPoolError),
     /// Any other failure that invalidates the measurement.
     #[error("{0}")]
     Void(String),
@@ -107,7 +107,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             return 1;
         }
     };
-    let work = async {
+    let benchmark = async {
         match &flags.what {
             Bench::Log(flags) => log::measure(&program, flags, json).await,
             Bench::Lease(flags) => lease::measure(&program, flags, json).await,
@@ -129,10 +129,10 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             Bench::EventReader(flags) => catch_up::read(flags).await,
         }
     };
-    match interruptible(work).await {
+    match interruptible(benchmark).await {
         None => 130,
         Some(Ok(summary)) => {
-            tell(summary);
+            print_line(summary);
             0
         }
         Some(Err(error)) => {
@@ -143,7 +143,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
                 cause = error.source();
             }
             if json {
-                tell(serde_json::json!({ "ok": false, "error": text }));
+                print_line(serde_json::json!({ "ok": false, "error": text }));
             }
             eprintln!("holdfast bench: {text}");
             1
@@ -163,8 +163,10 @@ fn ms(us: u64) -> Value {
 }
 
 /// Parses an unlabelled series from `/metrics` output. Returns 0 if it is absent.
-fn metric(told: &str, name: &str) -> u64 {
-    let line = told.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+fn metric(metrics: &str, name: &str) -> u64 {
+    let line = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|value| value.trim().parse::<f64>().ok())
         .unwrap_or_default() as u64
 }

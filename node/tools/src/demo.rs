@@ -6,7 +6,7 @@
 //! exit.
 
 mod keep;
-mod story;
+mod scenario;
 mod trace;
 mod workspace;
 
@@ -18,9 +18,9 @@ use std::time::Duration;
 use holdfast_base::interrupt::Interrupts;
 use serde_json::Value;
 
-pub(crate) use self::story::ready;
+pub(crate) use self::scenario::ready;
 use crate::local::{LocalCluster, LocalError, LocalSpec};
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Run a local three-node demo with a job, failover and bill.
 #[derive(Debug, Clone, clap::Args)]
@@ -53,22 +53,22 @@ impl DemoCommand {
         if !self.keep {
             return run(self.flags, json).await;
         }
-        let (stage, mut interrupts) = (Stage { json }, Interrupts::listen());
-        let work = async {
+        let (printer, mut interrupts) = (Printer { json }, Interrupts::listen());
+        let demo = async {
             let program = std::env::current_exe().map_err(|source| LocalError::Os {
                 what: "locate the current executable".to_owned(),
                 source,
             })?;
-            keep::run(&program, &stage).await
+            keep::run(&program, &printer).await
         };
         let result = tokio::select! {
             biased;
             _ = interrupts.next() => Ok(()),
-            result = work => result,
+            result = demo => result,
         };
         match result {
             Ok(()) => {
-                stage.say("\nStopped the cluster and deleted its files.");
+                printer.print("\nStopped the cluster and deleted its files.");
                 0
             }
             Err(error) => fail(&error, json),
@@ -112,21 +112,21 @@ pub async fn run(flags: DemoFlags, json: bool) -> u8 {
             return 1;
         }
     };
-    let stage = Stage { json };
-    let work = async {
+    let printer = Printer { json };
+    let demo = async {
         match &flags.trace {
-            None => story::tell(&program, &stage).await,
-            Some(path) => trace::replay(&program, &stage, path, flags.count, flags.speed_up).await,
+            None => scenario::run(&program, &printer).await,
+            Some(path) => trace::replay(&program, &printer, path, flags.count, flags.speed_up).await,
         }
     };
-    match interruptible(work).await {
+    match interruptible(demo).await {
         None => {
-            stage.say("interrupted; cleanup complete");
+            printer.print("interrupted; cleanup complete");
             130
         }
         Some(Ok(summary)) => {
             if json {
-                tell(summary);
+                print_line(summary);
             }
             0
         }
@@ -136,7 +136,7 @@ pub async fn run(flags: DemoFlags, json: bool) -> u8 {
 
 fn fail(error: &DemoError, json: bool) -> u8 {
     if json {
-        tell(serde_json::json!({ "ok": false, "error": error.to_string() }));
+        print_line(serde_json::json!({ "ok": false, "error": error.to_string() }));
     }
     eprintln!("holdfast demo: {error}");
     1
@@ -144,14 +144,14 @@ fn fail(error: &DemoError, json: bool) -> u8 {
 
 /// Runs a future to completion. On SIGINT or SIGTERM, drops it so that its destructors clean up, and returns `None`.
 #[doc(hidden)]
-pub async fn interruptible<T>(work: impl Future<Output = T>) -> Option<T> {
+pub async fn interruptible<T>(future: impl Future<Output = T>) -> Option<T> {
     use tokio::signal::unix::{SignalKind, signal};
     let (Ok(mut interrupt), Ok(mut terminate)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
     else {
-        return Some(work.await);
+        return Some(future.await);
     };
     tokio::select! {
-        done = work => Some(done),
+        done = future => Some(done),
         _ = interrupt.recv() => None,
         _ = terminate.recv() => None,
     }
@@ -159,12 +159,12 @@ pub async fn interruptible<T>(work: impl Future<Output = T>) -> Option<T> {
 
 /// Prints the demo's narration, which `--json` suppresses.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stage {
+pub(crate) struct Printer {
     json: bool,
 }
 
-impl Stage {
-    pub(crate) fn say(&self, line: &str) {
+impl Printer {
+    pub(crate) fn print(&self, line: &str) {
         if !self.json {
             // A closed pipe must not end the demo before it has cleaned up.
             let _ = writeln!(std::io::stdout(), "{line}");
@@ -186,27 +186,29 @@ pub(crate) fn three_zones() -> [LocalSpec; 3] {
 ///
 /// # Errors
 /// [`DemoError::Late`] on timeout.
-pub(crate) async fn until<T>(
+pub(crate) async fn poll_until<T>(
     cluster: &LocalCluster,
     arguments: &[&str],
     what: &str,
-    within: Duration,
-    mut found: impl FnMut(&Value) -> Option<T>,
+    timeout: Duration,
+    mut extract: impl FnMut(&Value) -> Option<T>,
 ) -> Result<T, DemoError> {
-    let asking = async {
+    let polling = async {
         loop {
-            if let Ok(answer) = cluster.json(arguments).await
-                && let Some(value) = found(&answer)
+            if let Ok(output) = cluster.json(arguments).await
+                && let Some(value) = extract(&output)
             {
                 return value;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(within, asking).await.map_err(|_| DemoError::Late {
-        what: what.to_owned(),
-        within,
-    })
+    tokio::time::timeout(timeout, polling)
+        .await
+        .map_err(|_| DemoError::Late {
+            what: what.to_owned(),
+            within: timeout,
+        })
 }
 
 /// Returns all events so far, in order.

@@ -27,12 +27,12 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use self::lab::{Cut, Lab, LabError};
-use self::processes::{adopt_orphans, end_cluster, send, signal};
+use self::processes::{adopt_orphans, kill, kill_cluster, send};
 
 /// Generous, because test machines may be busy.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a daemon to exit after SIGTERM.
-const STOPPED_WITHIN: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A failed operation on a local cluster.
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ impl LocalSpec {
 }
 
 impl LocalSpec {
-    fn configured(&self) -> impl Iterator<Item = String> {
+    fn config_arguments(&self) -> impl Iterator<Item = String> {
         let file = self.config.iter();
         file.flat_map(|file| ["--config".to_owned(), file.to_string_lossy().into_owned()])
     }
@@ -198,7 +198,7 @@ impl LocalCluster {
         } else {
             let token = self.json(&["token", "create"]).await?;
             let token = token["token"].as_str().unwrap_or_default().to_owned();
-            let peer = through.map(|place| self.nodes[place].address.clone());
+            let peer = through.map(|index| self.nodes[index].address.clone());
             self.last_token.clone_from(&token);
             arguments.extend(["join".to_owned(), peer.unwrap_or_default(), "--token".to_owned(), token]);
         }
@@ -215,18 +215,18 @@ impl LocalCluster {
         if let Some(hosts) = &spec.model_hosts {
             arguments.extend(["--model-hosts".to_owned(), hosts.to_string_lossy().into_owned()]);
         }
-        let place = self.nodes.len();
+        let index = self.nodes.len();
         let host = self
             .lab
             .as_ref()
-            .map_or_else(|| "127.0.0.1".to_owned(), |lab| lab.address(place));
+            .map_or_else(|| "127.0.0.1".to_owned(), |lab| lab.address(index));
         let ports = ["--port", "--lease-port", "--bulk-port"]
             .into_iter()
             .flat_map(|flag| [flag.to_owned(), ports::free().to_string()]);
         arguments.extend(["--bind".to_owned(), host]);
-        arguments.extend(spec.configured());
+        arguments.extend(spec.config_arguments());
         arguments.extend(ports);
-        let (child, ready) = self.launch(place, &spec.label, &data, &arguments).await?;
+        let (child, ready) = self.launch(index, &spec.label, &data, &arguments).await?;
         let text = |key: &str| ready[key].as_str().unwrap_or_default().to_owned();
         let node = LocalNode {
             spec: spec.clone(),
@@ -254,7 +254,7 @@ impl LocalCluster {
     pub async fn restart_with(&mut self, index: usize, flags: &[&str]) -> Result<(), LocalError> {
         let (label, data) = (self.nodes[index].spec.label.clone(), self.nodes[index].data.clone());
         let mut arguments = vec!["serve".to_owned()];
-        arguments.extend(self.nodes[index].spec.configured());
+        arguments.extend(self.nodes[index].spec.config_arguments());
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let (child, ready) = self.launch(index, &label, &data, &arguments).await?;
         let node = &mut self.nodes[index];
@@ -299,10 +299,10 @@ impl LocalCluster {
     /// Builds a `holdfast` command that targets the running nodes with the operator's credentials.
     #[must_use]
     pub fn command<I: AsRef<OsStr>>(&self, arguments: &[I]) -> Command {
-        self.prepared(Command::new(&self.program), arguments)
+        self.configure_command(Command::new(&self.program), arguments)
     }
 
-    fn prepared<I: AsRef<OsStr>>(&self, mut command: Command, arguments: &[I]) -> Command {
+    fn configure_command<I: AsRef<OsStr>>(&self, mut command: Command, arguments: &[I]) -> Command {
         command
             .args(arguments)
             .env("HOLDFAST_CONFIG", self.config())
@@ -424,7 +424,7 @@ impl LocalCluster {
         }
         for child in self.nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
             // A daemon that times out is killed on drop.
-            let _ = tokio::time::timeout(STOPPED_WITHIN, child.wait()).await;
+            let _ = tokio::time::timeout(STOP_TIMEOUT, child.wait()).await;
         }
     }
 
@@ -441,12 +441,12 @@ impl LocalCluster {
         let daemon = self.nodes[index].pid();
         // Kill the daemon first, so that it cannot report the death of its supervisors.
         if let Some(pid) = daemon {
-            signal(pid);
+            kill(pid);
         }
         for pid in self.supervisors(index) {
-            let below = procfs::descendants(pid).unwrap_or_default();
-            signal(pid);
-            below.into_keys().for_each(signal);
+            let descendants = procfs::descendants(pid).unwrap_or_default();
+            kill(pid);
+            descendants.into_keys().for_each(kill);
         }
         self.kill_daemon(index).await;
     }
@@ -470,7 +470,7 @@ impl LocalCluster {
 
     async fn launch(
         &self,
-        place: usize,
+        index: usize,
         label: &str,
         data: &Path,
         arguments: &[String],
@@ -484,10 +484,10 @@ impl LocalCluster {
         let mut command = match &self.lab {
             None => self.command(arguments),
             Some(lab) => {
-                let [enter, network] = lab.enter(place);
+                let [enter, network] = lab.enter(index);
                 let mut inner = vec![network, self.program.to_string_lossy().into_owned()];
                 inner.extend(arguments.iter().cloned());
-                self.prepared(Command::new(enter), &inner)
+                self.configure_command(Command::new(enter), &inner)
             }
         };
         command
@@ -506,7 +506,7 @@ impl LocalCluster {
             }
         };
         let mut lines = BufReader::new(child.stdout.take().ok_or_else(failed)?).lines();
-        let line = tokio::time::timeout(READY_WITHIN, lines.next_line())
+        let line = tokio::time::timeout(READY_TIMEOUT, lines.next_line())
             .await
             .ok()
             .and_then(Result::ok)
@@ -535,7 +535,7 @@ impl LocalCluster {
         for node in &mut self.nodes {
             node.child.take().as_mut().map(Child::start_kill);
         }
-        end_cluster(self.scratch.path());
+        kill_cluster(self.scratch.path());
     }
 }
 
@@ -553,12 +553,12 @@ pub(crate) fn client_at(
         address,
         ..Overrides::default()
     };
-    let found = Credentials::find(path, &overrides).map_err(|error| error.to_string())?;
-    let tls = found.tls().map_err(|error| error.to_string())?;
+    let credentials = Credentials::find(path, &overrides).map_err(|error| error.to_string())?;
+    let tls = credentials.tls().map_err(|error| error.to_string())?;
     Client::new(
-        found.addresses,
+        credentials.addresses,
         tls,
-        found.bearer.as_ref(),
+        credentials.bearer.as_ref(),
         Arc::new(clock),
         Arc::new(entropy),
     )

@@ -6,12 +6,12 @@
 //! Results are in `docs/benchmarks.md`.
 
 pub mod arrival;
+pub mod chart;
 pub mod check;
 pub mod churn;
-pub mod drawing;
 pub mod gangs;
 pub mod policy;
-pub mod through;
+pub mod through_cluster;
 
 use holdfast_base::env::OsClock;
 use holdfast_scheduler::pack::Grant;
@@ -57,7 +57,7 @@ pub struct Outcome {
 const LOAD_MAX_PERCENT: u64 = 130;
 
 /// Requests between progress callbacks.
-const TOLD_EVERY: usize = 256;
+const PROGRESS_INTERVAL: usize = 256;
 
 /// Replays the rows in `order` with one policy. The callback receives progress as (done, total).
 #[must_use]
@@ -68,27 +68,27 @@ pub fn run(
     policy: PolicyName,
     mix: MixKnowledge,
     seed: u64,
-    tell: &mut dyn FnMut(usize, usize),
+    progress: &mut dyn FnMut(usize, usize),
 ) -> Outcome {
-    let mut place = policy.make(inventory, trace, mix, seed);
+    let mut placer = policy.make(inventory, trace, mix, seed);
     let order = arriving(inventory, trace, order);
     let began_us = OsClock.boot_us();
     let grant = |(done, at): (usize, &u32)| {
-        if done.is_multiple_of(TOLD_EVERY) {
-            tell(done, order.len());
+        if done.is_multiple_of(PROGRESS_INTERVAL) {
+            progress(done, order.len());
         }
         let request = &trace.requests[*at as usize];
-        place.come(request);
-        place.place(request, &|_| true)
+        placer.come(request);
+        placer.place(request, &|_| true)
     };
     let grants: Vec<Option<Grant>> = order.iter().enumerate().map(grant).collect();
     let took_us = OsClock.boot_us().saturating_sub(began_us).max(1);
-    tell(order.len(), order.len());
+    progress(order.len(), order.len());
     measure(inventory, trace, order, &grants, took_us)
 }
 
 /// The demand, in milli-GPUs, at which a replay ends.
-fn end(inventory: &Inventory) -> u64 {
+fn demand_limit(inventory: &Inventory) -> u64 {
     inventory.milli() * LOAD_MAX_PERCENT / 100
 }
 
@@ -96,9 +96,9 @@ fn end(inventory: &Inventory) -> u64 {
 fn arriving<'a>(inventory: &Inventory, trace: &Trace, order: &'a [u32]) -> &'a [u32] {
     let mut arrived = 0_u64;
     let until = order.iter().take_while(|at| {
-        let goes_on = arrived < end(inventory);
+        let below_limit = arrived < demand_limit(inventory);
         arrived = arrived.saturating_add(trace.requests[**at as usize].total_milli());
-        goes_on
+        below_limit
     });
     &order[..until.count()]
 }
@@ -115,24 +115,26 @@ fn measure(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Option
         if arrived <= all {
             at_100 = allocated;
         }
-        if arrived <= end(inventory) {
+        if arrived <= demand_limit(inventory) {
             at_130 = allocated;
         }
         curve.push((hundredths(arrived), hundredths(allocated)));
     }
     let percent = |milli: u64| (milli as f64 * 1_000_000.0 / all as f64).round() / 10_000.0;
-    let found = check::check(inventory, trace, order, grants);
+    let violations = check::check(inventory, trace, order, grants);
     Outcome {
         allocated_at_100: percent(at_100),
         allocated_at_130: percent(at_130),
         unplaced: grants.iter().filter(|grant| grant.is_none()).count() as u64,
-        violations: found.len() as u64,
+        violations: violations.len() as u64,
         decisions_per_s: (order.len() as f64 * 1_000_000.0 / took_us as f64).round(),
         decisions: order.len() as u64,
-        found: found.into_iter().take(10).collect(),
+        found: violations.into_iter().take(10).collect(),
         curve,
     }
 }
+
+released_names!(replay);
 
 #[cfg(test)]
 mod tests;

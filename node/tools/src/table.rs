@@ -129,7 +129,7 @@ pub(crate) fn is_column(title: &str, name: &str) -> bool {
 pub(crate) fn ignored<'a>(path: &Path, header: impl Iterator<Item = &'a str>, used: &[usize]) -> Option<String> {
     let name = |(at, title): (usize, &str)| match title {
         "" => format!("column {}", at + 1),
-        _ => shown(title),
+        _ => quote_field(title),
     };
     let names: Vec<String> = header
         .enumerate()
@@ -150,10 +150,10 @@ impl Table {
 
     /// Reads a file that may have a title above the header with the `expected` columns.
     pub(crate) fn open_with(path: &Path, expected: &[&str]) -> Result<Self, TableError> {
-        Self::of(path, read(path)?, expected)
+        Self::parse(path, read(path)?, expected)
     }
 
-    fn of(path: &Path, text: String, expected: &[&str]) -> Result<Self, TableError> {
+    fn parse(path: &Path, text: String, expected: &[&str]) -> Result<Self, TableError> {
         let (records, delimiter) = records(&text, expected);
         let mut table = Self {
             path: path.to_owned(),
@@ -168,7 +168,7 @@ impl Table {
             let (offset, raw, record) = (record.offset, record.raw.trim(), record.fields);
             let (has, needs) = (record.len(), table.columns.len());
             if raw.contains('\n') && raw.matches('"').count() % 2 == 1 {
-                return Err(table.wrong_field(offset, has - 1, "unclosed quote"));
+                return Err(table.field_error(offset, has - 1, "unclosed quote"));
             } else if record.iter().all(str::is_empty) {
                 continue;
             } else if needs == 0 {
@@ -178,12 +178,12 @@ impl Table {
                 table.fields.extend(record.iter().take(needs));
                 table.offsets.push(offset);
             } else {
-                return Err(table.wrong_field(offset, needs, format!("{has} fields, the header has {needs}")));
+                return Err(table.field_error(offset, needs, format!("{has} fields, the header has {needs}")));
             }
         }
         match (table.columns.len(), table.offsets.len()) {
-            (0, _) => Err(table.wrong(1, 1, "expected a header row")),
-            (_, 0) => Err(table.wrong(2, 1, "no rows follow the header")),
+            (0, _) => Err(table.error_at(1, 1, "expected a header row")),
+            (_, 0) => Err(table.error_at(2, 1, "no rows follow the header")),
             _ => Ok(table),
         }
     }
@@ -195,7 +195,7 @@ impl Table {
     pub fn column(&self, name: &str) -> Result<usize, TableError> {
         let missing = || format!("no column {name}; found {}", self.columns.join(", "));
         self.find(name)
-            .ok_or_else(|| self.wrong_field(self.header, 0, missing()))
+            .ok_or_else(|| self.field_error(self.header, 0, missing()))
     }
 
     /// Returns the index of an optional column.
@@ -220,7 +220,7 @@ impl Table {
     }
 
     /// Builds an error at a field of the row at `offset`, or at the row's end if it has fewer fields.
-    fn wrong_field(&self, offset: usize, field: usize, what: impl Into<String>) -> TableError {
+    fn field_error(&self, offset: usize, field: usize, what: impl Into<String>) -> TableError {
         let row = self.text[offset..].trim_start_matches(['\r', '\n']);
         let line = self.text[..self.text.len() - row.len()].matches('\n').count();
         let mut quoted = false;
@@ -228,10 +228,10 @@ impl Table {
             quoted ^= letter == '"';
             !quoted && letter == char::from(self.delimiter)
         });
-        self.wrong(line + 1, fields.take(field).flat_map(str::chars).count() + 1, what)
+        self.error_at(line + 1, fields.take(field).flat_map(str::chars).count() + 1, what)
     }
 
-    fn wrong(&self, line: usize, column: usize, what: impl Into<String>) -> TableError {
+    fn error_at(&self, line: usize, column: usize, what: impl Into<String>) -> TableError {
         TableError::Wrong {
             path: self.path.clone(),
             line,
@@ -255,7 +255,7 @@ impl<'a> Row<'a> {
     pub fn number(&self, column: usize, range: std::ops::RangeInclusive<u64>) -> Result<u64, TableError> {
         let number = integer(self.text(column)).filter(|number| range.contains(number));
         let what = || {
-            let (name, shown) = (&self.table.columns[column], shown(self.text(column)));
+            let (name, shown) = (&self.table.columns[column], quote_field(self.text(column)));
             let bare = self
                 .text(column)
                 .replace([',', '.', '\'', ' ', '\u{a0}', '\u{202f}'], "");
@@ -271,13 +271,13 @@ impl<'a> Row<'a> {
                 range.end()
             )
         };
-        number.ok_or_else(|| self.wrong(column, what()))
+        number.ok_or_else(|| self.error(column, what()))
     }
 
     /// Builds an error located at a field of this row.
     #[must_use]
-    pub fn wrong(&self, column: usize, what: impl Into<String>) -> TableError {
-        self.table.wrong_field(self.table.offsets[self.index], column, what)
+    pub fn error(&self, column: usize, what: impl Into<String>) -> TableError {
+        self.table.field_error(self.table.offsets[self.index], column, what)
     }
 }
 
@@ -290,7 +290,7 @@ pub(crate) fn integer(text: &str) -> Option<u64> {
 }
 
 /// Quotes a field for a message, truncating it and replacing control characters.
-pub(crate) fn shown(text: &str) -> String {
+pub(crate) fn quote_field(text: &str) -> String {
     let plain: String = text
         .chars()
         .take(40)
@@ -299,13 +299,15 @@ pub(crate) fn shown(text: &str) -> String {
     format!("`{plain}`")
 }
 
+released_names!(table);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn wrong(text: &str) -> String {
-        let table = Table::of(Path::new("t.csv"), text.to_owned(), &[]);
+    fn parse_error(text: &str) -> String {
+        let table = Table::parse(Path::new("t.csv"), text.to_owned(), &[]);
         let numbers = |table: Table| -> Result<(), TableError> {
             let column = table.column("n")?;
             for row in table.rows() {
@@ -329,7 +331,7 @@ mod tests {
             "A;N\nx,y; 2",
             "\na\tn\nx,y\t2\n",
         ] {
-            let table = Table::of(Path::new("t.csv"), text.to_owned(), &[]).unwrap();
+            let table = Table::parse(Path::new("t.csv"), text.to_owned(), &[]).unwrap();
             let rows = table
                 .rows()
                 .flatten()
@@ -340,7 +342,7 @@ mod tests {
 
     #[test]
     fn errors_report_line_and_column() {
-        for (text, told) in [
+        for (text, expected) in [
             ("", "t.csv:1:1: expected a header row"),
             ("a,n\n\n", "t.csv:2:1: no rows follow the header"),
             ("a,b\n1,2\n", "t.csv:1:1: no column n; found a, b"),
@@ -362,7 +364,7 @@ mod tests {
                 "t.csv:2:3: n is `18446744073709551616`, expected an integer from 1 to 9",
             ),
         ] {
-            assert_eq!(wrong(text), told);
+            assert_eq!(parse_error(text), expected);
         }
     }
 }

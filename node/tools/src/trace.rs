@@ -12,7 +12,7 @@ use holdfast_base::gpus;
 use holdfast_proto::catalog;
 use holdfast_scheduler::pack::{Group, Kind, Models, Request, WHOLE};
 
-use crate::table::{Row, Table, TableError, shown};
+use crate::table::{Row, Table, TableError, quote_field};
 
 /// Model sets are 128-bit masks.
 const MODELS_MAX: usize = 128;
@@ -78,7 +78,7 @@ impl Inventory {
             milli += u64::from(node.devices) * u64::from(WHOLE);
             if milli > MILLI_MAX {
                 let what = format!("the devices add up to more than {MILLI_MAX} milli");
-                return Err(row.wrong(table.column("gpu")?, what));
+                return Err(row.error(table.column("gpu")?, what));
             }
             inventory.nodes.push(node);
             last = Some(row);
@@ -86,8 +86,8 @@ impl Inventory {
         inventory.nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let twice = inventory.nodes.windows(2).find(|pair| pair[0].name == pair[1].name);
         if let (Some(pair), Some(last)) = (twice, last) {
-            let what = format!("duplicate node {}", shown(&pair[0].name));
-            return Err(last.wrong(table.column("sn")?, what));
+            let what = format!("duplicate node {}", quote_field(&pair[0].name));
+            return Err(last.error(table.column("sn")?, what));
         }
         Ok(inventory)
     }
@@ -97,7 +97,7 @@ impl Inventory {
         let column = table.column("model")?;
         let name = row.text(column);
         if devices > 0 && name.is_empty() {
-            return Err(row.wrong(column, "devices without a model"));
+            return Err(row.error(column, "devices without a model"));
         }
         Ok(NodeLine {
             name: row.text(table.column("sn")?).to_owned(),
@@ -107,8 +107,8 @@ impl Inventory {
                 self.model(row, column, name)?
             },
             devices: u16::try_from(devices).unwrap_or(u16::MAX),
-            cpu_milli: narrow(row, table.column("cpu_milli")?)?,
-            memory_mib: narrow(row, table.column("memory_mib")?)?,
+            cpu_milli: parse_u32(row, table.column("cpu_milli")?)?,
+            memory_mib: parse_u32(row, table.column("memory_mib")?)?,
         })
     }
 
@@ -118,7 +118,7 @@ impl Inventory {
             self.models.len() - 1
         });
         let number = u8::try_from(at).ok().filter(|_| at < MODELS_MAX);
-        number.ok_or_else(|| row.wrong(column, format!("more than {MODELS_MAX} models")))
+        number.ok_or_else(|| row.error(column, format!("more than {MODELS_MAX} models")))
     }
 
     fn find(&self, name: &str) -> Option<usize> {
@@ -204,7 +204,7 @@ impl Trace {
             let row = row?;
             trace.requests.push(request(&table, &row, inventory)?);
             trace.lasts_s.push(match times {
-                Some(times) => lasts_s(&row, times)?,
+                Some(times) => duration_s(&row, times)?,
                 None => 0,
             });
         }
@@ -223,7 +223,7 @@ fn request(table: &Table, row: &Row<'_>, inventory: &mut Inventory) -> Result<Re
     {
         for name in row.text(column).split('|').map(str::trim) {
             if name.is_empty() {
-                return Err(row.wrong(column, "empty model name"));
+                return Err(row.error(column, "empty model name"));
             }
             models.0 |= 1 << inventory.model(row, column, &inventory.spelling(name))?;
         }
@@ -237,14 +237,14 @@ fn request(table: &Table, row: &Row<'_>, inventory: &mut Inventory) -> Result<Re
             } else {
                 u16::try_from(milli).unwrap_or(WHOLE)
             },
-            narrow(row, table.column("cpu_milli")?)?,
-            narrow(row, table.column("memory_mib")?)?,
+            parse_u32(row, table.column("cpu_milli")?)?,
+            parse_u32(row, table.column("memory_mib")?)?,
         )
     })
 }
 
 /// Returns a request's duration, or 0 if a timestamp is missing, as for a pod that was still running.
-fn lasts_s(row: &Row<'_>, (began, ended): (usize, usize)) -> Result<u64, TableError> {
+fn duration_s(row: &Row<'_>, (began, ended): (usize, usize)) -> Result<u64, TableError> {
     if row.text(began).is_empty() || row.text(ended).is_empty() {
         return Ok(0);
     }
@@ -252,7 +252,7 @@ fn lasts_s(row: &Row<'_>, (began, ended): (usize, usize)) -> Result<u64, TableEr
     Ok(row.number(ended, began..=u64::MAX)? - began)
 }
 
-fn narrow(row: &Row<'_>, column: usize) -> Result<u32, TableError> {
+fn parse_u32(row: &Row<'_>, column: usize) -> Result<u32, TableError> {
     let number = row.number(column, 0..=u64::from(u32::MAX))?;
     Ok(u32::try_from(number).unwrap_or(u32::MAX))
 }

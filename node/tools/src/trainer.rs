@@ -49,8 +49,8 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Err(error) => return fail(&error),
     };
     match run::train(&flags, &stop, &mut std::io::stdout()) {
-        Ok(run::Ending::Finished { .. }) => ExitCode::SUCCESS,
-        Ok(run::Ending::Stopped { .. }) => ExitCode::from(EXIT_TERMINATED),
+        Ok(run::RunOutcome::Finished { .. }) => ExitCode::SUCCESS,
+        Ok(run::RunOutcome::Stopped { .. }) => ExitCode::from(EXIT_TERMINATED),
         Err(error) => fail(&error),
     }
 }

@@ -114,10 +114,10 @@ fn read(path: &Path) -> Result<(Vec<Request>, Option<String>), TableError> {
     for row in table.rows() {
         let row = row?;
         let at = time_us(row.text(time))
-            .ok_or_else(|| row.wrong(time, "expected seconds, or a time such as 2027-01-15 18:00:00.5"))?;
+            .ok_or_else(|| row.error(time, "expected seconds, or a time such as 2027-01-15 18:00:00.5"))?;
         (first, last) = (first.min(at), last.max(at));
         if last.abs_diff(first) > SPAN_US_MAX {
-            return Err(row.wrong(time, "the trace spans more than 31 days; numbers are read as seconds"));
+            return Err(row.error(time, "the trace spans more than 31 days; numbers are read as seconds"));
         }
         rows.push((
             at,

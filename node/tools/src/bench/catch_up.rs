@@ -19,14 +19,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::log::{Writer, addressed};
+use super::log::{Writer, client_from_env};
 use super::{BenchError, cpu_us};
 use crate::demo::{ready, three_zones};
 use crate::local::{LocalCluster, LocalError, lane_at};
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Writes in flight while the log is filled.
-const WRITES_AT_ONCE: usize = 2_048;
+const WRITES_IN_FLIGHT: usize = 2_048;
 /// Runs per transport. The median is reported.
 const ROUNDS: usize = 5;
 
@@ -58,31 +58,31 @@ pub(super) async fn measure(program: &Path, events: u64, json: bool) -> Result<V
     let complete = over_quic
         .iter()
         .chain(&over_https)
-        .all(|reading| reading.wrong == 0 && reading.events >= events && reading.events == over_quic[0].events);
-    let (quic, https) = (Reading::median(over_quic), Reading::median(over_https));
+        .all(|stats| stats.wrong == 0 && stats.events >= events && stats.events == over_quic[0].events);
+    let (quic, https) = (ReadStats::median(over_quic), ReadStats::median(over_https));
     if !json {
-        tell(format_args!(
+        print_line(format_args!(
             "{} events from disk to one reader: {:.0}/s as rkyv over QUIC, {:.0}/s as JSON over HTTPS",
             quic.events,
             quic.rate(),
             https.rate()
         ));
     }
-    Ok(json!({ "complete": complete, "events": quic.events, "quic": quic.told(), "https": https.told() }))
+    Ok(json!({ "complete": complete, "events": quic.events, "quic": quic.summary(), "https": https.summary() }))
 }
 
 /// Commits `events` annotations and returns the cursor of the last.
 pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, BenchError> {
     let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
-    let (writer, places) = (Writer::Lane(lane.clone()), Arc::new(Semaphore::new(WRITES_AT_ONCE)));
+    let (writer, permits) = (Writer::Lane(lane.clone()), Arc::new(Semaphore::new(WRITES_IN_FLIGHT)));
     let failed = || BenchError::Void("a write failed".to_owned());
     let mut writing = tokio::task::JoinSet::new();
     for _ in 1..events {
-        let place = places.clone().acquire_owned().await.map_err(|_| failed())?;
+        let permit = permits.clone().acquire_owned().await.map_err(|_| failed())?;
         let writer = writer.clone();
         writing.spawn(async move {
             let written = writer.write().await;
-            drop(place);
+            drop(permit);
             written
         });
         while let Some(done) = writing.try_join_next() {
@@ -96,19 +96,19 @@ pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, 
         subject: "bench-last".parse().expect("a fixed, valid name"),
         text: String::new(),
     };
-    let landed = lane
+    let applied = lane
         .issue(last)
         .await
         .map_err(|error| BenchError::Void(error.to_string()))?;
     Ok(Cursor {
-        index: landed.index,
+        index: applied.index,
         sub: 0,
     })
 }
 
 /// Measurements from one pass over the events.
 #[derive(Debug, Clone, Copy, Deserialize)]
-struct Reading {
+struct ReadStats {
     events: u64,
     /// Duplicate or out-of-order events.
     wrong: u64,
@@ -120,110 +120,110 @@ struct Reading {
     node_us: u64,
 }
 
-impl Reading {
+impl ReadStats {
     fn rate(&self) -> f64 {
         self.events as f64 * 1e6 / self.took_us.max(1) as f64
     }
 
-    fn median(mut readings: Vec<Self>) -> Self {
-        readings.sort_unstable_by_key(|reading| reading.took_us);
-        readings[readings.len() / 2]
+    fn median(mut runs: Vec<Self>) -> Self {
+        runs.sort_unstable_by_key(|stats| stats.took_us);
+        runs[runs.len() / 2]
     }
 
-    fn told(&self) -> Value {
+    fn summary(&self) -> Value {
         let each = |us: u64| (us as f64 / self.events.max(1) as f64 * 100.0).round() / 100.0;
         json!({ "events_per_s": self.rate().round(), "node_cpu_us_per_event": each(self.node_us),
                 "reader_cpu_us_per_event": each(self.reader_us) })
     }
 }
 
-async fn read_once(cluster: &LocalCluster, through: Cursor, https: bool) -> Result<Reading, BenchError> {
-    let served = &cluster.nodes()[1];
+async fn read_once(cluster: &LocalCluster, through: Cursor, https: bool) -> Result<ReadStats, BenchError> {
+    let server = &cluster.nodes()[1];
     let through = through.to_string();
     let mut arguments = vec!["bench", "event-reader", "--through", &through];
     arguments.extend(https.then_some("--https"));
     let mut command = cluster.command(&arguments);
-    command.env("HOLDFAST_ADDRESS", &served.address);
-    let pid = served.pid().unwrap_or_default();
+    command.env("HOLDFAST_ADDRESS", &server.address);
+    let pid = server.pid().unwrap_or_default();
     let before_us = cpu_us(pid);
     let output = command.output().await.map_err(|source| LocalError::Os {
         what: "run the reader".to_owned(),
         source,
     })?;
-    let reading: Reading = serde_json::from_slice(&output.stdout).map_err(|_| {
-        let told = String::from_utf8_lossy(&output.stderr);
-        BenchError::Void(format!("the reader reported no result: {told}"))
+    let stats: ReadStats = serde_json::from_slice(&output.stdout).map_err(|_| {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        BenchError::Void(format!("the reader reported no result: {stderr}"))
     })?;
-    Ok(Reading {
+    Ok(ReadStats {
         node_us: cpu_us(pid).saturating_sub(before_us),
-        ..reading
+        ..stats
     })
 }
 
 /// Runs the reader process.
 pub(super) async fn read(flags: &ReaderFlags) -> Result<Value, BenchError> {
     let began_us = OsClock.boot_us();
-    let (events, wrong) = match flags.https {
+    let (events, out_of_order) = match flags.https {
         true => read_lines(flags.through).await?,
         false => read_frames(flags.through).await?,
     };
     let own = i32::try_from(std::process::id()).unwrap_or_default();
     Ok(
-        json!({ "events": events, "wrong": wrong, "took_us": OsClock.boot_us().saturating_sub(began_us),
+        json!({ "events": events, "wrong": out_of_order, "took_us": OsClock.boot_us().saturating_sub(began_us),
                "reader_us": cpu_us(own) }),
     )
 }
 
 async fn read_frames(through: Cursor) -> Result<(u64, u64), BenchError> {
-    let client = on_lane().map_err(BenchError::Void)?;
+    let client = quic_client().map_err(BenchError::Void)?;
     let mut stream = client.events("", Some(Cursor::default()));
-    let (mut events, mut wrong, mut last) = (0, 0, Cursor::default());
+    let (mut events, mut out_of_order, mut last) = (0, 0, Cursor::default());
     while last < through {
-        if let Item::Event(told) = stream.next().await? {
+        if let Item::Event(event) = stream.next().await? {
             events += 1;
-            wrong += u64::from(told.id <= last);
-            last = told.id;
+            out_of_order += u64::from(event.id <= last);
+            last = event.id;
         }
     }
     match stream.on_lane() {
-        true => Ok((events, wrong)),
+        true => Ok((events, out_of_order)),
         false => Err(BenchError::Void("the QUIC endpoint is unreachable".to_owned())),
     }
 }
 
 /// Returns a client that streams events over QUIC, configured from the environment.
-fn on_lane() -> Result<Client, String> {
+fn quic_client() -> Result<Client, String> {
     let env = |name: &str| std::env::var(name).ok();
     let path = Credentials::path(&env).map_err(|error| error.to_string())?;
-    let found = Credentials::find(&path, &Overrides::default()).map_err(|error| error.to_string())?;
-    let bearer = found.bearer.as_ref().ok_or("the credentials contain no token")?;
-    let lane = EventLane::new(&found, bearer).map_err(|error| error.to_string())?;
-    Ok(addressed()?.with_lane(lane))
+    let credentials = Credentials::find(&path, &Overrides::default()).map_err(|error| error.to_string())?;
+    let token = credentials.bearer.as_ref().ok_or("the credentials contain no token")?;
+    let lane = EventLane::new(&credentials, token).map_err(|error| error.to_string())?;
+    Ok(client_from_env()?.with_lane(lane))
 }
 
 /// A line of the event stream. Control lines such as bookmarks have no `id`.
 #[derive(Deserialize)]
-struct Seen {
+struct EventLine {
     id: Option<Cursor>,
 }
 
 async fn read_lines(through: Cursor) -> Result<(u64, u64), BenchError> {
-    let client = addressed().map_err(BenchError::Void)?;
+    let client = client_from_env().map_err(BenchError::Void)?;
     let mut lines = client
         .open(&format!("/v1/events?from=start&version={LATEST}"), true)
         .await?;
     let broken = || BenchError::Void("event stream failed".to_owned());
-    let (mut events, mut wrong, mut last) = (0, 0, Cursor::default());
+    let (mut events, mut out_of_order, mut last) = (0, 0, Cursor::default());
     while last < through {
         let line = lines.next().await.map_err(|_| broken())?.ok_or_else(broken)?;
-        let seen: Seen = serde_json::from_slice(&line).map_err(|_| broken())?;
-        if let Some(id) = seen.id {
+        let parsed: EventLine = serde_json::from_slice(&line).map_err(|_| broken())?;
+        if let Some(id) = parsed.id {
             events += 1;
-            wrong += u64::from(id <= last);
+            out_of_order += u64::from(id <= last);
             last = id;
         }
     }
-    Ok((events, wrong))
+    Ok((events, out_of_order))
 }
 
 #[cfg(test)]
@@ -232,15 +232,15 @@ mod tests {
 
     #[test]
     fn median_selects_the_middle_run() {
-        let reading = |took_us| Reading {
+        let stats = |took_us| ReadStats {
             events: 1_000,
             wrong: 0,
             took_us,
             reader_us: 0,
             node_us: 500,
         };
-        let median = Reading::median([5_000, 1_000, 2_000].map(reading).to_vec());
+        let median = ReadStats::median([5_000, 1_000, 2_000].map(stats).to_vec());
         assert_eq!((median.took_us, median.rate().round()), (2_000, 500_000.0));
-        assert_eq!(median.told()["node_cpu_us_per_event"], 0.5);
+        assert_eq!(median.summary()["node_cpu_us_per_event"], 0.5);
     }
 }

@@ -20,7 +20,7 @@ use crate::large;
 
 /// Time for background activity to finish after the last join.
 const SETTLE: Duration = Duration::from_secs(5);
-const GANG_WITHIN: Duration = Duration::from_secs(180);
+const GANG_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Flags of `holdfast bench cluster`.
 #[derive(Debug, Clone, clap::Args)]
@@ -112,7 +112,7 @@ pub(super) async fn measure(program: &Path, flags: &ClusterFlags) -> Result<Valu
     let gpus = (u32::from(flags.nodes) * large::GPUS).min(holdfast_proto::limits::LEASE_DEVICES_MAX);
     let term = client.get::<ClusterView>("/v1/cluster").await?.body.term;
     // A machine that is too slow for the gang has still measured the rest.
-    let started = tokio::time::timeout(GANG_WITHIN, gang(&client, gpus)).await.ok();
+    let started = tokio::time::timeout(GANG_TIMEOUT, gang(&client, gpus)).await.ok();
     let (gang_s, gang_entries) = started
         .transpose()?
         .map(|(us, entries)| (ms(us / 1_000), entries))

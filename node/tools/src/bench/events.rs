@@ -17,18 +17,18 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::JoinSet;
 
-use super::log::{Writer, addressed};
+use super::log::{Writer, client_from_env};
 use super::{BenchError, cpu_us, ms, percentile, resident_mib};
 use crate::demo::{ready, three_zones};
 use crate::local::{LocalCluster, LocalError, lane_at};
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Interval between write bursts. Under group commit, such bursts are equivalent to a steady rate.
 const BURST_MS: u64 = 20;
 /// Subject of the annotation that ends a run.
-const LAST: &str = "bench-last";
+const LAST_SUBJECT: &str = "bench-last";
 /// Time allowed for the subscribers to receive all events.
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Flags of `holdfast bench events`.
 #[derive(Debug, Clone, clap::Args)]
@@ -55,7 +55,7 @@ pub(super) struct ClientFlags {
 }
 
 /// Measurements from one write phase.
-struct Round {
+struct WriteStats {
     writes: u64,
     seconds: f64,
     /// The serving node's CPU time.
@@ -64,7 +64,7 @@ struct Round {
     cluster_us: u64,
 }
 
-impl Round {
+impl WriteStats {
     fn rate(&self) -> f64 {
         self.writes as f64 / self.seconds
     }
@@ -77,16 +77,16 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
     let cluster = LocalCluster::start(program, &three_zones()).await?;
     ready(&cluster).await?;
     // Any node serves events. Avoid node 0, which bootstrapped the cluster and is probably the leader.
-    let served = &cluster.nodes()[1];
+    let server = &cluster.nodes()[1];
     let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
     let writer = Writer::Lane(lane.clone());
-    let pid = served.pid().unwrap_or_default();
+    let pid = server.pid().unwrap_or_default();
     let pids: Vec<i32> = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
-    let alone = write(&writer, flags, pid, &pids).await;
+    let baseline = write(&writer, flags, pid, &pids).await;
 
     let idle_mib = resident_mib(pid);
     let mut command = cluster.command(&["bench", "event-client", "--subscribers", &flags.subscribers.to_string()]);
-    command.env("HOLDFAST_ADDRESS", &served.address);
+    command.env("HOLDFAST_ADDRESS", &server.address);
     let mut child = command
         .stdout(Stdio::piped())
         .spawn()
@@ -94,49 +94,49 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
             what: "run the subscribers".to_owned(),
             source,
         })?;
-    let silent = || BenchError::Void("the subscribers reported no result".to_owned());
-    let mut told = BufReader::new(child.stdout.take().ok_or_else(silent)?).lines();
-    let mut line = async || told.next_line().await.ok().flatten().ok_or_else(silent);
+    let no_result = || BenchError::Void("the subscribers reported no result".to_owned());
+    let mut output = BufReader::new(child.stdout.take().ok_or_else(no_result)?).lines();
+    let mut line = async || output.next_line().await.ok().flatten().ok_or_else(no_result);
     line().await?;
-    let crowd = write(&writer, flags, pid, &pids).await;
+    let loaded = write(&writer, flags, pid, &pids).await;
     let last = Command::Annotate {
-        subject: LAST.parse().expect("a fixed, valid name"),
+        subject: LAST_SUBJECT.parse().expect("a fixed, valid name"),
         text: String::new(),
     };
     lane.issue(last)
         .await
         .map_err(|error| BenchError::Void(error.to_string()))?;
-    let result = tokio::time::timeout(WITHIN, line())
+    let result = tokio::time::timeout(TIMEOUT, line())
         .await
-        .map_err(|_| BenchError::Void(format!("subscribers did not receive all events within {WITHIN:?}")))??;
-    let result: Value = serde_json::from_str(&result).map_err(|_| silent())?;
-    let own_us = crowd.cpu_us.saturating_sub(alone.cpu_us);
+        .map_err(|_| BenchError::Void(format!("subscribers did not receive all events within {TIMEOUT:?}")))??;
+    let result: Value = serde_json::from_str(&result).map_err(|_| no_result())?;
+    let delivery_us = loaded.cpu_us.saturating_sub(baseline.cpu_us);
     let delivered = result["delivered"].as_u64().unwrap_or_default();
     // Each subscriber receives every write plus the end marker.
-    let complete = result["wrong"] == 0 && delivered == flags.subscribers * (crowd.writes + 1);
+    let complete = result["wrong"] == 0 && delivered == flags.subscribers * (loaded.writes + 1);
     let kib = resident_mib(pid).saturating_sub(idle_mib) * 1_024;
     cluster.stop().await;
     let each = |us: u64| (us as f64 / delivered.max(1) as f64 * 100.0).round() / 100.0;
-    let per_delivery = each(own_us);
+    let per_delivery = each(delivery_us);
     if !json {
-        tell(format_args!(
+        print_line(format_args!(
             "{} subscribers at {:.0} events/s: {per_delivery:.2} us of CPU per delivered event, p99 {} ms",
             flags.subscribers,
-            crowd.rate(),
+            loaded.rate(),
             result["p99_ms"],
         ));
     }
     Ok(json!({
         "complete": complete, "cpu_us_per_delivery": per_delivery,
         "p50_ms": result["p50_ms"], "p99_ms": result["p99_ms"], "delivered": delivered, "subscribers": flags.subscribers,
-        "writes_per_s": crowd.rate().round(), "writes_per_s_alone": alone.rate().round(),
-        "node_cpu_us_per_delivery_with_log": each(crowd.cpu_us), "cluster_cpu_us_per_delivery": each(crowd.cluster_us),
+        "writes_per_s": loaded.rate().round(), "writes_per_s_alone": baseline.rate().round(),
+        "node_cpu_us_per_delivery_with_log": each(loaded.cpu_us), "cluster_cpu_us_per_delivery": each(loaded.cluster_us),
         "kib_per_subscriber": kib / flags.subscribers,
     }))
 }
 
 /// Commits annotations at the configured rate and waits for all of them.
-async fn write(writer: &Writer, flags: &EventsFlags, pid: i32, pids: &[i32]) -> Round {
+async fn write(writer: &Writer, flags: &EventsFlags, pid: i32, pids: &[i32]) -> WriteStats {
     let all_us = || pids.iter().copied().map(cpu_us).sum::<u64>();
     let (began_us, before_us, before_all_us) = (OsClock.boot_us(), cpu_us(pid), all_us());
     let (mut writing, mut begun, mut writes) = (JoinSet::new(), 0, 0);
@@ -154,7 +154,7 @@ async fn write(writer: &Writer, flags: &EventsFlags, pid: i32, pids: &[i32]) -> 
     while let Some(done) = writing.join_next().await {
         writes += u64::from(done.unwrap_or_default());
     }
-    Round {
+    WriteStats {
         writes,
         seconds: OsClock.boot_us().saturating_sub(began_us) as f64 / 1e6,
         cpu_us: cpu_us(pid).saturating_sub(before_us),
@@ -167,7 +167,7 @@ pub(super) async fn subscribe(flags: &ClientFlags) -> Result<Value, BenchError> 
     let mut reading = JoinSet::new();
     let (begun, mut all) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..flags.subscribers {
-        let client = Arc::new(addressed().map_err(BenchError::Void)?);
+        let client = Arc::new(client_from_env().map_err(BenchError::Void)?);
         let begun = begun.clone();
         // The receiver lives until every subscriber has started.
         reading.spawn(async move { read(&client, || begun.send(()).unwrap_or_default()).await });
@@ -175,31 +175,31 @@ pub(super) async fn subscribe(flags: &ClientFlags) -> Result<Value, BenchError> 
     for _ in 0..flags.subscribers {
         all.recv().await;
     }
-    tell("ready");
-    let (mut delivered, mut wrong, mut latencies_us) = (0, 0, Vec::new());
+    print_line("ready");
+    let (mut delivered, mut out_of_order, mut latencies_us) = (0, 0, Vec::new());
     while let Some(done) = reading.join_next().await {
-        let given = done.map_err(|error| BenchError::Void(error.to_string()))??;
-        delivered += given.events;
-        wrong += given.wrong;
-        latencies_us.extend(given.latencies_us);
+        let stats = done.map_err(|error| BenchError::Void(error.to_string()))??;
+        delivered += stats.events;
+        out_of_order += stats.out_of_order;
+        latencies_us.extend(stats.latencies_us);
     }
     latencies_us.sort_unstable();
-    Ok(json!({ "delivered": delivered, "wrong": wrong,
+    Ok(json!({ "delivered": delivered, "wrong": out_of_order,
                "p50_ms": ms(percentile(&latencies_us, 500)), "p99_ms": ms(percentile(&latencies_us, 990)) }))
 }
 
 /// Delivery statistics of one subscriber.
 #[derive(Default)]
-struct Given {
+struct DeliveryStats {
     events: u64,
     /// Includes duplicates.
-    wrong: u64,
+    out_of_order: u64,
     latencies_us: Vec<u64>,
 }
 
 /// A line of the event stream. Control lines such as bookmarks have no `id`.
 #[derive(Deserialize)]
-struct Seen {
+struct EventLine {
     id: Option<Cursor>,
     timems: Option<u64>,
     data: Option<Subject>,
@@ -210,25 +210,25 @@ struct Subject {
     subject: String,
 }
 
-async fn read(client: &Client, begun: impl Fn()) -> Result<Given, BenchError> {
+async fn read(client: &Client, on_ready: impl Fn()) -> Result<DeliveryStats, BenchError> {
     let mut lines = client.open("/v1/events?from=now&type=annotated", true).await?;
     let broken = || BenchError::Void("event stream failed".to_owned());
-    let (mut given, mut last) = (Given::default(), Cursor::default());
+    let (mut stats, mut last) = (DeliveryStats::default(), Cursor::default());
     // The first line is a bookmark. Every later event will be delivered.
     lines.next().await.map_err(|_| broken())?;
-    begun();
+    on_ready();
     loop {
         let line = lines.next().await.map_err(|_| broken())?.ok_or_else(broken)?;
-        let seen: Seen = serde_json::from_slice(&line).map_err(|_| broken())?;
-        let (Some(id), Some(at_ms), Some(data)) = (seen.id, seen.timems, seen.data) else {
+        let parsed: EventLine = serde_json::from_slice(&line).map_err(|_| broken())?;
+        let (Some(id), Some(at_ms), Some(data)) = (parsed.id, parsed.timems, parsed.data) else {
             continue;
         };
-        given.events += 1;
-        given.wrong += u64::from(id <= last);
+        stats.events += 1;
+        stats.out_of_order += u64::from(id <= last);
         last = id;
-        given.latencies_us.push(OsClock.wall_ms().saturating_sub(at_ms) * 1_000);
-        if data.subject == LAST {
-            return Ok(given);
+        stats.latencies_us.push(OsClock.wall_ms().saturating_sub(at_ms) * 1_000);
+        if data.subject == LAST_SUBJECT {
+            return Ok(stats);
         }
     }
 }

@@ -18,10 +18,10 @@ use holdfast_executor::supervisor::output::read_output;
 use serde_json::{Value, json};
 
 use super::{BenchError, percentile};
-use crate::demo::{ready, three_zones, until};
+use crate::demo::{poll_until, ready, three_zones};
 use crate::local::lab::{Cut, Lab};
 use crate::local::{LocalCluster, LocalError};
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Flags of `holdfast bench failover`.
 #[derive(Debug, Clone, clap::Args)]
@@ -32,9 +32,9 @@ pub(super) struct FailoverFlags {
 }
 
 /// Time allowed for the failover, and for the cluster to recover.
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Far shorter than any measured duration.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -53,9 +53,9 @@ impl Fault {
     }
 }
 
-struct Seen {
+struct FailoverResult {
     failover_us: u64,
-    doubled: bool,
+    ran_twice: bool,
 }
 
 pub(super) async fn measure(program: &Path, flags: &FailoverFlags, json: bool) -> Result<Value, BenchError> {
@@ -66,16 +66,16 @@ pub(super) async fn measure(program: &Path, flags: &FailoverFlags, json: bool) -
     for run in 0..flags.runs {
         ready(&cluster).await?;
         let fault = Fault::of_run(run, flags.runs);
-        let seen = one(&mut cluster, run, fault).await?;
+        let result = run_once(&mut cluster, run, fault).await?;
         if !json {
-            let double = if seen.doubled { "  RAN TWICE" } else { "" };
-            tell(format_args!(
+            let double = if result.ran_twice { "  RAN TWICE" } else { "" };
+            print_line(format_args!(
                 "{run:3}  {fault:?}  {:.2} s{double}",
-                seen.failover_us as f64 / 1e6
+                result.failover_us as f64 / 1e6
             ));
         }
-        took_us.push(seen.failover_us);
-        doubles += u64::from(seen.doubled);
+        took_us.push(result.failover_us);
+        doubles += u64::from(result.ran_twice);
     }
     took_us.sort_unstable();
     let seconds = |permille: usize| (percentile(&took_us, permille) as f64 / 10_000.0).round() / 100.0;
@@ -84,12 +84,12 @@ pub(super) async fn measure(program: &Path, flags: &FailoverFlags, json: bool) -
 }
 
 /// Fails a node that runs a lease, waits for the failover, and restores the node.
-async fn one(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<Seen, BenchError> {
+async fn run_once(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<FailoverResult, BenchError> {
     let clock = OsClock;
-    let victim = choose(cluster, run.is_multiple_of(2)).await?;
+    let victim = choose_victim(cluster, run.is_multiple_of(2)).await?;
     let lease = request(cluster, victim).await?;
     let attempt = Attempt::of(cluster, victim, &lease)?;
-    attempt.first_step(WITHIN).await?;
+    attempt.first_step(TIMEOUT).await?;
 
     let fault_us = clock.boot_us();
     match fault {
@@ -102,7 +102,7 @@ async fn one(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<Seen,
         .filter(|node| *node != victim)
         .map(|node| Attempt::next(cluster, node, &lease))
         .collect::<Result<_, _>>()?;
-    let (mut frozen_us, give_up_us) = (None, fault_us + u64::try_from(WITHIN.as_micros()).unwrap_or(u64::MAX));
+    let (mut frozen_us, deadline_us) = (None, fault_us + u64::try_from(TIMEOUT.as_micros()).unwrap_or(u64::MAX));
     let started_us = loop {
         // Check the old attempt first, so that a freeze and a first step in the same poll do not count as an overlap.
         if frozen_us.is_none() && attempt.is_frozen_or_gone() {
@@ -111,34 +111,34 @@ async fn one(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<Seen,
         if others.iter().any(Attempt::has_stepped) {
             break clock.boot_us();
         }
-        if clock.boot_us() > give_up_us {
+        if clock.boot_us() > deadline_us {
             return Err(BenchError::Void(format!(
-                "run {run}: no replacement within {WITHIN:?} after {fault:?}"
+                "run {run}: no replacement within {TIMEOUT:?} after {fault:?}"
             )));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let doubled = old_lives && frozen_us.is_none_or(|frozen| frozen > started_us);
+    let ran_twice = old_lives && frozen_us.is_none_or(|frozen| frozen > started_us);
 
     if let Fault::Network(_) = fault {
         cluster.heal(victim)?;
     } else {
         cluster.restart(victim).await?;
     }
-    until(cluster, &["release", &lease], "the release", WITHIN, |_| Some(())).await?;
-    until(cluster, &["show", &lease], "the end of the lease", WITHIN, |shown| {
+    poll_until(cluster, &["release", &lease], "the release", TIMEOUT, |_| Some(())).await?;
+    poll_until(cluster, &["show", &lease], "the end of the lease", TIMEOUT, |shown| {
         (shown["status"] == "ended").then_some(())
     })
     .await?;
-    Ok(Seen {
+    Ok(FailoverResult {
         failover_us: started_us - fault_us,
-        doubled,
+        ran_twice,
     })
 }
 
 /// Returns the index of the leader, or of a follower if `leader` is false.
-async fn choose(cluster: &LocalCluster, leader: bool) -> Result<usize, BenchError> {
-    let leads = until(cluster, &["cluster", "status"], "a leader", WITHIN, |status| {
+async fn choose_victim(cluster: &LocalCluster, leader: bool) -> Result<usize, BenchError> {
+    let leads = poll_until(cluster, &["cluster", "status"], "a leader", TIMEOUT, |status| {
         status["leader"].as_str().and_then(|id| cluster.index_of(id))
     })
     .await?;
@@ -174,13 +174,13 @@ async fn request(cluster: &LocalCluster, victim: usize) -> Result<String, BenchE
         "--step-ms",
         "10",
     ];
-    let answer = cluster.json(&arguments).await?;
-    Ok(answer["lease"].as_str().unwrap_or_default().to_owned())
+    let response = cluster.json(&arguments).await?;
+    Ok(response["lease"].as_str().unwrap_or_default().to_owned())
 }
 
 /// An attempt of the lease on one node, observed through its files and cgroup.
 struct Attempt {
-    folder: PathBuf,
+    directory: PathBuf,
     group_root: String,
     run: String,
 }
@@ -201,9 +201,9 @@ impl Attempt {
             .parse()
             .map_err(|_| BenchError::Void(format!("invalid node ID `{}`", node.id)))?;
         let run = format!("0-{}-e{epoch}-a1", lease.trim_start_matches("lease-"));
-        let folder = node.data.join("executor").join(format!("lease-{run}"));
+        let directory = node.data.join("executor").join(format!("lease-{run}"));
         Ok(Self {
-            folder,
+            directory,
             group_root: LaunchConfig::group_root_of(id),
             run,
         })
@@ -211,20 +211,20 @@ impl Attempt {
 
     fn has_stepped(&self) -> bool {
         // The newline excludes the initial `started step=` or `resumed step=` line.
-        read_output(&self.folder, 0, 4096).is_ok_and(|chunk| chunk.bytes.windows(6).any(|word| word == b"\nstep="))
+        read_output(&self.directory, 0, 4096).is_ok_and(|chunk| chunk.bytes.windows(6).any(|word| word == b"\nstep="))
     }
 
     async fn first_step(&self, within: Duration) -> Result<(), BenchError> {
         let waiting = async {
             while !self.has_stepped() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let late = || LocalError::NotReady {
-            label: self.folder.display().to_string(),
+        let timed_out = || LocalError::NotReady {
+            label: self.directory.display().to_string(),
             text: "the workload reported no first step".to_owned(),
         };
-        tokio::time::timeout(within, waiting).await.map_err(|_| late())?;
+        tokio::time::timeout(within, waiting).await.map_err(|_| timed_out())?;
         Ok(())
     }
 

@@ -5,8 +5,8 @@
 use serde_json::{Value, json};
 
 use super::BenchError;
-use crate::output::tell;
-use crate::replay::gangs::lay::Policy;
+use crate::output::print_line;
+use crate::replay::gangs::placement::Policy;
 use crate::replay::gangs::{Racks, run};
 
 /// Flags of `holdfast bench gangs`.
@@ -38,19 +38,19 @@ pub(super) fn measure(flags: &GangsFlags, json: bool) -> Result<Value, BenchErro
     };
     let mut summary = serde_json::Map::new();
     for policy in Policy::ALL {
-        let ganged = run(racks, &mut *policy.make(racks), flags.load, flags.seed);
+        let report = run(racks, &mut *policy.make(racks), flags.load, flags.seed);
         if !json {
-            tell(format_args!(
+            print_line(format_args!(
                 "{:8}  {:.2} % in use, wait p50 {} s, p99 {} s, {:.3}x minimum nodes, {:.3}x minimum racks",
-                policy.word(),
-                ganged.allocated,
-                ganged.wait_p50_s,
-                ganged.wait_p99_s,
-                ganged.nodes_by_fewest,
-                ganged.racks_by_fewest,
+                policy.name(),
+                report.allocated,
+                report.wait_p50_s,
+                report.wait_p99_s,
+                report.nodes_by_fewest,
+                report.racks_by_fewest,
             ));
         }
-        summary.insert(policy.word().to_owned(), json!(ganged));
+        summary.insert(policy.name().to_owned(), json!(report));
     }
     Ok(Value::Object(summary))
 }

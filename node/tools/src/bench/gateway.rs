@@ -16,7 +16,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use self::load::Target;
 use super::{BenchError, cpu_us, ms, percentile, resident_mib};
-use crate::demo::{ready, three_zones, until};
+use crate::demo::{poll_until, ready, three_zones};
 use crate::local::{LocalCluster, LocalNode};
 
 const CONNECTIONS: u32 = 64;
@@ -137,17 +137,15 @@ pub(super) async fn measure(program: &Path, flags: &GatewayFlags) -> Result<Valu
     let key = cluster.json(&["service", "key", "create", "bench"]).await?;
     // The responding node lists its own URL first, and node 0 has the instance's GPU model.
     let show = ["--address", &cluster.nodes()[0].address, "service", "show", "bench"];
-    let service = until(&cluster, &show, "three gateways", WITHIN, |shown| {
+    let service = poll_until(&cluster, &show, "three gateways", WITHIN, |shown| {
         shown["urls"][2].is_string().then(|| shown.clone())
     })
     .await?;
-    let authority = CertificateDer::from_pem_file(cluster.nodes()[0].data.join("identity/ca.crt")).map_err(failed)?;
+    let ca = CertificateDer::from_pem_file(cluster.nodes()[0].data.join("identity/ca.crt")).map_err(failed)?;
     let id = text(&cluster.json(&["cluster", "status"]).await?["id"])
         .parse()
         .map_err(failed)?;
-    let tls = TlsConnector::from(Arc::new(
-        holdfast_net::tls::https_client(&authority, id).map_err(failed)?,
-    ));
+    let tls = TlsConnector::from(Arc::new(holdfast_net::tls::https_client(&ca, id).map_err(failed)?));
     let target = |url: &str, path: &str| Target::new(&format!("{url}/v1/{path}"), text(&key["key"]), &tls);
     let (port, pids) = (
         &service["instances"][0]["port"],
@@ -258,7 +256,7 @@ async fn burst(cluster: &LocalCluster, target: &Target) -> Result<u64, BenchErro
     let began_ms = OsClock.wall_ms();
     let _streams = target.hold(CONNECTIONS).await.map_err(failed)?;
     let second = |shown: &Value| shown["instances"][1]["lease"].as_str().map(str::to_owned);
-    let lease = until(
+    let lease = poll_until(
         cluster,
         &["service", "show", "bench"],
         "a second instance",

@@ -1,6 +1,6 @@
 //! Measures end-to-end placement, from a client's request until its event stream delivers the committed placement.
 //!
-//! Three real nodes run with fsync enabled and schedule onto modelled hosts ([`crate::fleet`]). Workloads exit
+//! Three real nodes run with fsync enabled and schedule onto modelled hosts ([`crate::modelled_hosts`]). Workloads exit
 //! immediately, so the pool never fills. The clients are tasks in this process that share one QUIC client, each with
 //! one lease in flight.
 
@@ -27,18 +27,18 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::{BenchError, cpu_us, ms, percentile};
-use crate::fleet::ENDS_AT_ONCE;
-use crate::fleet::pool::Pool;
-use crate::output::tell;
+use crate::modelled_hosts::ENDS_AT_ONCE;
+use crate::modelled_hosts::pool::ModelledPool;
+use crate::output::print_line;
 
 /// GPUs per modelled host.
 const HOST_DEVICES: u32 = 8;
 /// Pool size for the large gang.
 const GANG_HOSTS: u32 = 200;
 /// Time allowed per lease.
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Backoff after a failed request, which usually means that the nodes are overloaded.
-const REFUSED_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Flags of `holdfast bench grants`.
 #[derive(Debug, Clone, clap::Args)]
@@ -58,29 +58,29 @@ pub(super) struct GrantsFlags {
 }
 
 pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> Result<Value, BenchError> {
-    let pool = Watched::start(program, flags.hosts).await?;
+    let pool = Harness::start(program, flags.hosts).await?;
     let ones = pool.grants(1, flags).await?;
     let eights = pool.grants(HOST_DEVICES, flags).await?;
     drop(pool);
     let gang = match flags.gang {
         0 => None,
-        devices => Some(Watched::start(program, GANG_HOSTS).await?.gang(devices).await?),
+        devices => Some(Harness::start(program, GANG_HOSTS).await?.gang(devices).await?),
     };
     if !json {
-        tell(format_args!("{} hosts, {} clients", flags.hosts, flags.clients));
-        for (what, granted) in [("leases of 1 device", &ones), ("gangs of 8 devices", &eights)] {
-            tell(format_args!(
+        print_line(format_args!("{} hosts, {} clients", flags.hosts, flags.clients));
+        for (what, stats) in [("leases of 1 device", &ones), ("gangs of 8 devices", &eights)] {
+            print_line(format_args!(
                 "{what}: {} per second, request to committed placement p50 {} ms, p99 {} ms, {} us of node CPU each",
-                granted.per_s,
-                ms(granted.p50_us),
-                ms(granted.p99_us),
-                granted.cpu_us
+                stats.per_s,
+                ms(stats.p50_us),
+                ms(stats.p99_us),
+                stats.cpu_us
             ));
         }
         if let Some(gang) = &gang {
-            tell(format_args!(
+            print_line(format_args!(
                 "a gang of {} devices over {} hosts: placed after {} ms, all ranks started after {} ms",
-                flags.gang, gang.members, gang.placed_ms, gang.started_ms
+                flags.gang, gang.ranks, gang.placed_ms, gang.started_ms
             ));
         }
     }
@@ -90,14 +90,14 @@ pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> 
         "cpu_us_per_gang": eights.cpu_us, "failures": ones.failures + eights.failures, "hosts": flags.hosts,
         "clients": flags.clients,
         "large_gang": gang.map(|gang| json!({
-            "devices": flags.gang, "hosts": GANG_HOSTS, "members": gang.members, "placed_ms": gang.placed_ms,
+            "devices": flags.gang, "hosts": GANG_HOSTS, "members": gang.ranks, "placed_ms": gang.placed_ms,
             "started_ms": gang.started_ms,
         })),
     }))
 }
 
 /// Measurements from one round of requests.
-struct Granted {
+struct GrantStats {
     per_s: u64,
     p50_us: u64,
     p99_us: u64,
@@ -107,43 +107,44 @@ struct Granted {
 }
 
 /// Latencies of the large gang, from log timestamps.
-struct Gang {
-    members: usize,
+struct GangStats {
+    ranks: usize,
     placed_ms: u64,
     started_ms: u64,
 }
 
 /// A cluster with modelled hosts, and a task that watches its placements.
-struct Watched {
-    pool: Pool,
-    placed: Arc<Placed>,
-    watching: JoinHandle<()>,
+struct Harness {
+    pool: ModelledPool,
+    placements: Arc<PlacementTracker>,
+    watcher: JoinHandle<()>,
     /// The host list that the nodes read at startup. Deleted on drop.
     _hosts: NamedTempFile,
 }
 
-impl Drop for Watched {
+impl Drop for Harness {
     fn drop(&mut self) {
-        self.watching.abort();
+        self.watcher.abort();
     }
 }
 
-impl Watched {
+impl Harness {
     async fn start(program: &Path, hosts: u32) -> Result<Self, BenchError> {
-        let listed = list(hosts).map_err(|error| BenchError::Void(format!("cannot write the host list: {error}")))?;
-        let pool = Pool::start(program, listed.path(), hosts as usize).await?;
-        let placed = Arc::new(Placed::default());
-        let watching = tokio::spawn(watch(pool.client.clone(), placed.clone()));
+        let host_file =
+            write_host_list(hosts).map_err(|error| BenchError::Void(format!("cannot write the host list: {error}")))?;
+        let pool = ModelledPool::start(program, host_file.path(), hosts as usize).await?;
+        let placements = Arc::new(PlacementTracker::default());
+        let watcher = tokio::spawn(watch(pool.client.clone(), placements.clone()));
         Ok(Self {
             pool,
-            placed,
-            watching,
-            _hosts: listed,
+            placements,
+            watcher,
+            _hosts: host_file,
         })
     }
 
     /// Measures placement throughput and latency for leases of `devices` GPUs.
-    async fn grants(&self, devices: u32, flags: &GrantsFlags) -> Result<Granted, BenchError> {
+    async fn grants(&self, devices: u32, flags: &GrantsFlags) -> Result<GrantStats, BenchError> {
         let cpu = || {
             self.pool
                 .cluster
@@ -153,18 +154,18 @@ impl Watched {
                 .map(cpu_us)
                 .sum::<u64>()
         };
-        let (measuring, over) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+        let (measuring, stop) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let mut clients = JoinSet::new();
         for _ in 0..flags.clients {
-            let (lane, placed) = (self.pool.lane.clone(), self.placed.clone());
-            let (measuring, over) = (measuring.clone(), over.clone());
-            clients.spawn(async move { ask_until(&lane, &placed, devices, &measuring, &over).await });
+            let (lane, placements) = (self.pool.lane.clone(), self.placements.clone());
+            let (measuring, stop) = (measuring.clone(), stop.clone());
+            clients.spawn(async move { run_client(&lane, &placements, devices, &measuring, &stop).await });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         measuring.store(true, Ordering::Relaxed);
         let before_us = cpu();
         tokio::time::sleep(Duration::from_secs(flags.seconds)).await;
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let used_us = cpu().saturating_sub(before_us);
         let (mut took_us, mut failures) = (Vec::new(), 0);
         while let Some(done) = clients.join_next().await {
@@ -179,7 +180,7 @@ impl Watched {
                 "nothing was placed; {failures} requests failed"
             )));
         }
-        Ok(Granted {
+        Ok(GrantStats {
             per_s: leases / flags.seconds,
             p50_us: percentile(&took_us, 500),
             p99_us: percentile(&took_us, 990),
@@ -189,22 +190,22 @@ impl Watched {
     }
 
     /// Requests one large gang and waits until all its ranks run.
-    async fn gang(&self, devices: u32) -> Result<Gang, BenchError> {
-        let order = LeaseOrder::new(devices, 600_000, vec!["sleep".to_owned(), "600".to_owned()]);
-        let order = command(order, tenant());
-        let landed = self
+    async fn gang(&self, devices: u32) -> Result<GangStats, BenchError> {
+        let request = LeaseOrder::new(devices, 600_000, vec!["sleep".to_owned(), "600".to_owned()]);
+        let request = command(request, tenant());
+        let applied = self
             .pool
             .lane
-            .issue(order)
+            .issue(request)
             .await
             .map_err(|error| BenchError::Void(error.to_string()))?;
-        let lease = LeaseId::from_index(landed.index);
+        let lease = LeaseId::from_index(applied.index);
         let following = async {
             let mut events = self
                 .pool
                 .client
                 .events("topic=placement,lease", Some(Cursor::default()));
-            let (mut requested, mut placed, mut members) = (Timestamp(0), Timestamp(0), 0);
+            let (mut requested, mut placed, mut ranks) = (Timestamp(0), Timestamp(0), 0);
             loop {
                 let Item::Event(event) = events.next().await? else {
                     continue;
@@ -214,11 +215,11 @@ impl Watched {
                     Event::PlacementCommitted {
                         lease: of, allocations, ..
                     } if of == lease => {
-                        (placed, members) = (event.at, allocations.len());
+                        (placed, ranks) = (event.at, allocations.len());
                     }
                     Event::LeaseActivated { lease: of, .. } if of == lease => {
-                        return Ok(Gang {
-                            members,
+                        return Ok(GangStats {
+                            ranks,
                             placed_ms: placed.since(requested).0,
                             started_ms: event.at.since(requested).0,
                         });
@@ -227,8 +228,8 @@ impl Watched {
                 }
             }
         };
-        let late = |_| BenchError::Void(format!("the gang of {devices} did not run within {WITHIN:?}"));
-        tokio::time::timeout(WITHIN, following).await.map_err(late)?
+        let timed_out = |_| BenchError::Void(format!("the gang of {devices} did not run within {TIMEOUT:?}"));
+        tokio::time::timeout(TIMEOUT, following).await.map_err(timed_out)?
     }
 }
 
@@ -236,7 +237,7 @@ fn tenant() -> holdfast_proto::id::TenantId {
     "default".parse().expect("a fixed, valid name")
 }
 
-fn list(hosts: u32) -> std::io::Result<NamedTempFile> {
+fn write_host_list(hosts: u32) -> std::io::Result<NamedTempFile> {
     let mut text = "sn,cpu_milli,memory_mib,gpu,model\n".to_owned();
     for host in 1..=hosts {
         // Writing to a string does not fail.
@@ -249,74 +250,74 @@ fn list(hosts: u32) -> std::io::Result<NamedTempFile> {
 
 /// Matches placement events with the clients that wait for them. Either may come first.
 #[derive(Default)]
-struct Placed(Mutex<HashMap<LeaseId, Seen>>);
+struct PlacementTracker(Mutex<HashMap<LeaseId, PlacementSlot>>);
 
-enum Seen {
+enum PlacementSlot {
     /// The event arrived at this time, before the client started waiting.
     At(u64),
     Awaited(oneshot::Sender<u64>),
 }
 
-impl Placed {
-    fn show(&self, lease: LeaseId, at_us: u64) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match seen.remove(&lease) {
+impl PlacementTracker {
+    fn record(&self, lease: LeaseId, at_us: u64) {
+        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match slots.remove(&lease) {
             // The client may have timed out.
-            Some(Seen::Awaited(tell)) => drop(tell.send(at_us)),
-            _ => drop(seen.insert(lease, Seen::At(at_us))),
+            Some(PlacementSlot::Awaited(sender)) => drop(sender.send(at_us)),
+            _ => drop(slots.insert(lease, PlacementSlot::At(at_us))),
         }
     }
 
     /// Returns the arrival time of the lease's placement event, or `None` on timeout.
-    async fn of(&self, lease: LeaseId) -> Option<u64> {
-        let shown = {
-            let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(Seen::At(at_us)) = seen.remove(&lease) {
+    async fn wait_for(&self, lease: LeaseId) -> Option<u64> {
+        let receiver = {
+            let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(PlacementSlot::At(at_us)) = slots.remove(&lease) {
                 return Some(at_us);
             }
-            let (tell, shown) = oneshot::channel();
-            seen.insert(lease, Seen::Awaited(tell));
-            shown
+            let (sender, receiver) = oneshot::channel();
+            slots.insert(lease, PlacementSlot::Awaited(sender));
+            receiver
         };
-        tokio::time::timeout(WITHIN, shown).await.ok()?.ok()
+        tokio::time::timeout(TIMEOUT, receiver).await.ok()?.ok()
     }
 }
 
 /// Records placement events until the stream fails permanently, after which waiting clients time out.
-async fn watch(client: Arc<Client>, placed: Arc<Placed>) {
+async fn watch(client: Arc<Client>, placements: Arc<PlacementTracker>) {
     let mut events = client.events("type=placement-committed", Some(Cursor::default()));
     while let Ok(item) = events.next().await {
         if let Item::Event(event) = item
             && let Event::PlacementCommitted { lease, .. } = event.data
         {
-            placed.show(lease, OsClock.boot_us());
+            placements.record(lease, OsClock.boot_us());
         }
     }
 }
 
 /// Requests leases in a closed loop. Returns the placement latencies in microseconds and the failure count.
-async fn ask_until(
+async fn run_client(
     lane: &Lane,
-    placed: &Placed,
+    placements: &PlacementTracker,
     devices: u32,
     measuring: &AtomicBool,
-    over: &AtomicBool,
+    stop: &AtomicBool,
 ) -> (Vec<u64>, u64) {
-    let order = LeaseOrder::new(devices, 600_000, vec![ENDS_AT_ONCE.to_owned()]);
-    let order = command(order, tenant());
+    let request = LeaseOrder::new(devices, 600_000, vec![ENDS_AT_ONCE.to_owned()]);
+    let request = command(request, tenant());
     let (mut took_us, mut failures) = (Vec::new(), 0);
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         let began_us = OsClock.boot_us();
-        let placed_us = match lane.issue(order.clone()).await {
-            Ok(landed) => placed.of(LeaseId::from_index(landed.index)).await,
+        let placed_us = match lane.issue(request.clone()).await {
+            Ok(applied) => placements.wait_for(LeaseId::from_index(applied.index)).await,
             Err(_) => None,
         };
         match placed_us {
             None => {
                 failures += 1;
-                tokio::time::sleep(REFUSED_PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
-            Some(at_us) if measuring.load(Ordering::Relaxed) && !over.load(Ordering::Relaxed) => {
+            Some(at_us) if measuring.load(Ordering::Relaxed) && !stop.load(Ordering::Relaxed) => {
                 took_us.push(at_us.saturating_sub(began_us));
             }
             Some(_) => {}

@@ -22,9 +22,9 @@ use holdfast_storage::machine::{LEVEL_MAX, Machine};
 use serde_json::{Value, json};
 
 use super::{BenchError, ms};
-use crate::fleet::{self, Host, Speaker};
-use crate::output::tell;
-use crate::replay::arrival::Draws;
+use crate::modelled_hosts::{self, HostPrincipal, ModelledHost};
+use crate::output::print_line;
+use crate::replay::arrival::SplitMix64;
 use crate::trace::{Inventory, NodeLine};
 
 /// Flags of `holdfast bench invoice`.
@@ -56,7 +56,7 @@ fn void(error: impl ToString) -> BenchError {
 struct Log {
     machine: Machine,
     now: Timestamp,
-    host: Host,
+    host: ModelledHost,
     tenant: Name,
 }
 
@@ -73,30 +73,35 @@ impl Log {
         let mut log = Self {
             machine: Machine::default(),
             now: MONTH.start(),
-            host: fleet::hosts(&Inventory { nodes, models }).map_err(void)?.remove(0),
+            host: modelled_hosts::hosts(&Inventory { nodes, models })
+                .map_err(void)?
+                .remove(0),
             tenant: name("default")?,
         };
-        log.apply(Speaker::Leader, Command::InitCluster(Box::new(founding(&log.tenant)?)))?;
+        log.apply(
+            HostPrincipal::Leader,
+            Command::InitCluster(Box::new(init_cluster(&log.tenant)?)),
+        )?;
         for level in log.machine.state().cluster.level + 1..=LEVEL_MAX {
-            log.apply(Speaker::Leader, Command::RaiseMachineLevel { level })?;
+            log.apply(HostPrincipal::Leader, Command::RaiseMachineLevel { level })?;
         }
         if let Some(nothing) = Importer::default().finish(log.machine.state()) {
-            log.apply(Speaker::Leader, Action::Import(nothing).into())?;
+            log.apply(HostPrincipal::Leader, Action::Import(nothing).into())?;
         }
         log.report()?;
         Ok(log)
     }
 
     /// Applies a command and returns its index.
-    fn apply(&mut self, speaker: Speaker, command: Command) -> Result<u64, BenchError> {
-        let node = if speaker == Speaker::Host {
+    fn apply(&mut self, issuer: HostPrincipal, command: Command) -> Result<u64, BenchError> {
+        let node = if issuer == HostPrincipal::Host {
             self.host.node()
         } else {
             LEADER
         };
         let mut envelope = by_node(node, command);
         envelope.stamp = self.now;
-        if speaker == Speaker::Operator {
+        if issuer == HostPrincipal::Operator {
             let (token, role, tenant) = (OPERATOR, Role::Operator, Some(self.tenant.clone()));
             envelope.principal = Principal::Bearer { token, role, tenant };
         }
@@ -111,24 +116,24 @@ impl Log {
     /// Applies the host's reports until it has none left.
     fn report(&mut self) -> Result<(), BenchError> {
         loop {
-            let reports = self.host.says(self.machine.state());
+            let reports = self.host.pending_commands(self.machine.state());
             if reports.is_empty() {
                 return Ok(());
             }
-            for (speaker, command) in reports {
-                self.apply(speaker, command)?;
+            for (issuer, command) in reports {
+                self.apply(issuer, command)?;
             }
         }
     }
 
     /// Starts `count` leases and releases them one by one.
-    fn wave(&mut self, count: usize, draws: &mut Draws) -> Result<(), BenchError> {
+    fn wave(&mut self, count: usize, draws: &mut SplitMix64) -> Result<(), BenchError> {
         let mut leases = Vec::new();
         for device in Vec::from_iter(self.host.devices().take(count)) {
             let mut order = LeaseOrder::new(1, 3_600_000, vec!["train".to_owned()]);
             (order.cpu_milli_per_device, order.memory_mib_per_device) = (1_000, 1_000);
             order.label = Some(name(&format!("sweep-{}", draws.below(1_000_000)))?);
-            let lease = LeaseId::from_index(self.apply(Speaker::Operator, command(order, self.tenant.clone()))?);
+            let lease = LeaseId::from_index(self.apply(HostPrincipal::Operator, command(order, self.tenant.clone()))?);
             let allocations = vec![Allocation {
                 node: self.host.node(),
                 rank: 0,
@@ -138,7 +143,7 @@ impl Log {
             }];
             let epoch = Epoch(1);
             self.apply(
-                Speaker::Leader,
+                HostPrincipal::Leader,
                 Command::CommitPlacement {
                     lease,
                     epoch,
@@ -150,14 +155,14 @@ impl Log {
         self.report()?;
         for lease in leases {
             self.now = self.now.plus(Span(1 + draws.below(STEP_MS_MAX) as u64));
-            self.apply(Speaker::Operator, Command::ReleaseLease { lease })?;
+            self.apply(HostPrincipal::Operator, Command::ReleaseLease { lease })?;
             self.report()?;
         }
         Ok(())
     }
 }
 
-fn founding(tenant: &Name) -> Result<InitCluster, BenchError> {
+fn init_cluster(tenant: &Name) -> Result<InitCluster, BenchError> {
     Ok(InitCluster {
         cluster: ClusterId([1; 16]),
         era: Era(0),
@@ -190,14 +195,14 @@ fn founding(tenant: &Name) -> Result<InitCluster, BenchError> {
 
 /// Runs the month, then renders its invoice in every format as the API does.
 pub(super) fn measure(flags: &InvoiceFlags, json: bool) -> Result<Value, BenchError> {
-    let (mut log, mut draws, leases) = (Log::start()?, Draws::new(1), flags.leases as usize);
+    let (mut log, mut draws, leases) = (Log::start()?, SplitMix64::new(1), flags.leases as usize);
     for done in (0..leases).step_by(WAVE.into()) {
         let due = MONTH.start().plus(Span(30 * 86_400_000 * done as u64 / leases as u64));
         log.now = log.now.max(due);
         log.wave((leases - done).min(WAVE.into()), &mut draws)?;
     }
     log.now = MONTH.end();
-    log.apply(Speaker::Leader, Action::Tick.into())?;
+    log.apply(HostPrincipal::Leader, Action::Tick.into())?;
     let state = log.machine.state();
     let cpu_us = || super::cpu_us(i32::try_from(std::process::id()).unwrap_or_default());
     let render = |format| {
@@ -227,7 +232,7 @@ pub(super) fn measure(flags: &InvoiceFlags, json: bool) -> Result<Value, BenchEr
     without_books.books = Books::default();
     let ledger_bytes = state.encode().len() - without_books.encode().len();
     if !json {
-        tell(format_args!("{leases} leases invoiced in {} ms", took_us / 1_000));
+        print_line(format_args!("{leases} leases invoiced in {} ms", took_us / 1_000));
     }
     Ok(json!({
         "leases": leases,

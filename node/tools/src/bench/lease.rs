@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use super::{BenchError, cpu_us, ms, percentile, resident_mib};
 use crate::demo::{ready, three_zones};
 use crate::local::LocalCluster;
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Flags of `holdfast bench lease`.
 #[derive(Debug, Clone, clap::Args)]
@@ -43,7 +43,7 @@ pub(super) struct LeaseFlags {
 }
 
 /// Time allowed per lease.
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> Result<Value, BenchError> {
     let cluster = LocalCluster::start(program, &three_zones()).await?;
@@ -51,28 +51,28 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
     let client = cluster.client().map_err(BenchError::Void)?;
     let idle = watch_idle(&cluster, flags.idle_s).await;
 
-    let (seen, mut starts) = mpsc::unbounded_channel();
+    let (sender, mut observations) = mpsc::unbounded_channel();
     let watcher = cluster.client().map_err(BenchError::Void)?;
-    let watching = tokio::spawn(async move { watch(&watcher, seen).await });
+    let watching = tokio::spawn(async move { watch(&watcher, sender).await });
     let clock = OsClock;
     let cgroups = container::cgroups();
-    let order = container::order(&cluster, flags.sandboxed, flags.image.as_deref()).await?;
+    let request = container::order(&cluster, flags.sandboxed, flags.image.as_deref()).await?;
     let mut took_us = Vec::new();
     for _ in 0..flags.count {
         let began_us = clock.boot_us();
         let lease = client
-            .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+            .command::<LeaseAccepted>(Method::POST, "/v1/leases", &request)
             .await?
             .body
             .lease;
-        let started_us = next(&mut starts, lease, Seen::Started).await?;
+        let started_us = wait_for(&mut observations, lease, Transition::Started).await?;
         took_us.push(started_us.saturating_sub(began_us));
-        next(&mut starts, lease, Seen::Ended).await?;
+        wait_for(&mut observations, lease, Transition::Ended).await?;
     }
     watching.abort();
     let mut figures = json!({ "idle": idle, "left": container::leftovers(&cluster, &cgroups).await });
     if let Some(files) = flags.files {
-        figures["project"] = container::project(&cluster, &order, files).await?;
+        figures["project"] = container::project(&cluster, &request, files).await?;
     }
     if let Some(image) = &flags.image {
         figures["podman_p50_ms"] = json!(container::podman_us(image).await.map(ms));
@@ -81,7 +81,7 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
     took_us.sort_unstable();
     let (p50, p99) = (percentile(&took_us, 500), percentile(&took_us, 990));
     if !json {
-        tell(format_args!(
+        print_line(format_args!(
             "{} leases, request to running: p50 {} ms, p99 {} ms",
             took_us.len(),
             ms(p50),
@@ -107,45 +107,49 @@ async fn watch_idle(cluster: &LocalCluster, seconds: u64) -> Value {
 }
 
 /// A lease's transition and the time it was received, or the stream's error.
-type Told = Result<(LeaseId, Seen, u64), ClientError>;
+type Observation = Result<(LeaseId, Transition, u64), ClientError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Seen {
+enum Transition {
     Started,
     Ended,
 }
 
 /// Forwards each lease start and end with the time it was received.
-async fn watch(client: &Client, seen: mpsc::UnboundedSender<Told>) {
+async fn watch(client: &Client, sender: mpsc::UnboundedSender<Observation>) {
     // From the start of history, so that no start is missed while the stream opens.
     let mut events = client.events("topic=placement,lease", Some(Cursor::default()));
     loop {
         let item = match events.next().await {
             Ok(item) => item,
-            Err(error) => return drop(seen.send(Err(error))),
+            Err(error) => return drop(sender.send(Err(error))),
         };
         let Item::Event(event) = item else { continue };
-        let told = match event.data {
-            Event::AllocationStarted { lease, .. } => (lease, Seen::Started, OsClock.boot_us()),
-            Event::LeaseEnded { lease, .. } => (lease, Seen::Ended, OsClock.boot_us()),
+        let observation = match event.data {
+            Event::AllocationStarted { lease, .. } => (lease, Transition::Started, OsClock.boot_us()),
+            Event::LeaseEnded { lease, .. } => (lease, Transition::Ended, OsClock.boot_us()),
             _ => continue,
         };
-        if seen.send(Ok(told)).is_err() {
+        if sender.send(Ok(observation)).is_err() {
             return;
         }
     }
 }
 
-async fn next(starts: &mut mpsc::UnboundedReceiver<Told>, lease: LeaseId, wanted: Seen) -> Result<u64, BenchError> {
+async fn wait_for(
+    observations: &mut mpsc::UnboundedReceiver<Observation>,
+    lease: LeaseId,
+    wanted: Transition,
+) -> Result<u64, BenchError> {
     let waiting = async {
-        while let Some(told) = starts.recv().await {
-            let (of, what, at_us) = told?;
-            if of == lease && what == wanted {
+        while let Some(observation) = observations.recv().await {
+            let (of, transition, at_us) = observation?;
+            if of == lease && transition == wanted {
                 return Ok(at_us);
             }
         }
         Err(BenchError::Void("the event stream ended".to_owned()))
     };
-    let late = |_| BenchError::Void(format!("{lease} was not {wanted:?} within {WITHIN:?}"));
-    tokio::time::timeout(WITHIN, waiting).await.map_err(late)?
+    let timed_out = |_| BenchError::Void(format!("{lease} was not {wanted:?} within {TIMEOUT:?}"));
+    tokio::time::timeout(TIMEOUT, waiting).await.map_err(timed_out)?
 }

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use super::{BenchError, cpu_us, metric, ms, percentile};
 use crate::demo::{ready, three_zones};
 use crate::local::{LocalCluster, LocalError, lane_at};
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Size of each annotation's text.
 const NOTE_BYTES: usize = 256;
@@ -78,12 +78,12 @@ pub(super) async fn measure(program: &Path, flags: &LogFlags, json: bool) -> Res
             what: "run a client".to_owned(),
             source,
         })?;
-        let told: Value = serde_json::from_slice(&output.stdout)
+        let report: Value = serde_json::from_slice(&output.stdout)
             .map_err(|_| BenchError::Void("a client process reported no result".to_owned()))?;
-        writes += told["writes"].as_u64().unwrap_or_default();
-        failures += told["failures"].as_u64().unwrap_or_default();
-        clients_us += told["cpu_us"].as_u64().unwrap_or_default();
-        let each = told["latencies_us"].as_array().cloned().unwrap_or_default();
+        writes += report["writes"].as_u64().unwrap_or_default();
+        failures += report["failures"].as_u64().unwrap_or_default();
+        clients_us += report["cpu_us"].as_u64().unwrap_or_default();
+        let each = report["latencies_us"].as_array().cloned().unwrap_or_default();
         latencies_us.extend(each.iter().filter_map(Value::as_u64));
     }
     let used = Counters::read(&cluster, &pids).await.since(&before);
@@ -98,7 +98,7 @@ pub(super) async fn measure(program: &Path, flags: &LogFlags, json: bool) -> Res
     let per_s = measured / flags.seconds;
     let (p50, p99) = (percentile(&latencies_us, 500), percentile(&latencies_us, 990));
     if !json {
-        tell(format_args!(
+        print_line(format_args!(
             "{} clients: {per_s} writes/s, p50 {} ms, p99 {} ms",
             flags.clients,
             ms(p50),
@@ -154,23 +154,23 @@ pub(super) async fn load(flags: &ClientFlags) -> Result<Value, BenchError> {
     let thread = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| BenchError::Void(error.to_string()))?;
-        runtime.block_on(load_here(&flags))
+        runtime.block_on(run_clients(&flags))
     });
     thread.await.map_err(|error| BenchError::Void(error.to_string()))?
 }
 
-async fn load_here(flags: &ClientFlags) -> Result<Value, BenchError> {
+async fn run_clients(flags: &ClientFlags) -> Result<Value, BenchError> {
     let writer = Writer::connect(flags.http).map_err(BenchError::Void)?;
-    let (measuring, over) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let (measuring, stop) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let mut clients = JoinSet::new();
     for _ in 0..flags.clients {
-        let (writer, measuring, over) = (writer.clone(), measuring.clone(), over.clone());
-        clients.spawn(async move { write_until(&writer, &measuring, &over).await });
+        let (writer, measuring, stop) = (writer.clone(), measuring.clone(), stop.clone());
+        clients.spawn(async move { write_until(&writer, &measuring, &stop).await });
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     measuring.store(true, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(flags.seconds)).await;
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let (mut latencies, mut writes, mut failures) = (Vec::new(), 0, 0);
     while let Some(done) = clients.join_next().await {
         let (own, made, failed) = done.map_err(|error| BenchError::Void(error.to_string()))?;
@@ -182,14 +182,14 @@ async fn load_here(flags: &ClientFlags) -> Result<Value, BenchError> {
     Ok(json!({ "latencies_us": latencies, "writes": writes, "failures": failures, "cpu_us": cpu_us(own) }))
 }
 
-async fn write_until(writer: &Writer, measuring: &AtomicBool, over: &AtomicBool) -> (Vec<u64>, u64, u64) {
+async fn write_until(writer: &Writer, measuring: &AtomicBool, stop: &AtomicBool) -> (Vec<u64>, u64, u64) {
     let (mut latencies, mut writes, mut failures) = (Vec::new(), 0, 0);
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         let counts = measuring.load(Ordering::Relaxed);
         let began = OsClock.boot_us();
         if writer.write().await {
             writes += 1;
-            if counts && !over.load(Ordering::Relaxed) {
+            if counts && !stop.load(Ordering::Relaxed) {
                 latencies.push(OsClock.boot_us().saturating_sub(began));
             }
         } else {
@@ -200,7 +200,7 @@ async fn write_until(writer: &Writer, measuring: &AtomicBool, over: &AtomicBool)
 }
 
 /// Returns a client configured from the environment.
-pub(super) fn addressed() -> Result<Client, String> {
+pub(super) fn client_from_env() -> Result<Client, String> {
     let env = |name: &str| std::env::var(name).ok();
     let path = Credentials::path(&env).map_err(|error| error.to_string())?;
     crate::local::client_at(&path, env("HOLDFAST_ADDRESS"), OsClock, OsEntropy)
@@ -217,7 +217,7 @@ impl Writer {
     /// Connects with the credentials from the environment.
     fn connect(http: bool) -> Result<Self, String> {
         if http {
-            return addressed().map(|client| Self::Http(Arc::new(client)));
+            return client_from_env().map(|client| Self::Http(Arc::new(client)));
         }
         let env = |name: &str| std::env::var(name).ok();
         let path = Credentials::path(&env).map_err(|error| error.to_string())?;
@@ -231,9 +231,9 @@ impl Writer {
         match self {
             Self::Lane(lane) => lane.issue(Command::Annotate { subject, text }).await.is_ok(),
             Self::Http(client) => {
-                let order = NoteOrder { subject, text };
+                let request = NoteOrder { subject, text };
                 client
-                    .command::<Applied>(Method::POST, "/v1/notes", &order)
+                    .command::<Applied>(Method::POST, "/v1/notes", &request)
                     .await
                     .is_ok()
             }

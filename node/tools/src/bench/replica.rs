@@ -16,19 +16,19 @@ use tokio::time::MissedTickBehavior;
 use super::catch_up::fill;
 use super::log::Writer;
 use super::{BenchError, metric, ms};
-use crate::demo::{ready, three_zones, until};
+use crate::demo::{poll_until, ready, three_zones};
 use crate::local::{LocalCluster, LocalSpec, lane_at};
-use crate::output::tell;
+use crate::output::print_line;
 
 /// The message that a replica logs after receiving a snapshot.
-const TAKEN_IN: &str = "received a snapshot";
-const BEAT: Duration = Duration::from_millis(5);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(300);
+const SNAPSHOT_MESSAGE: &str = "received a snapshot";
+const BURST_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time allowed for the four-node cluster to form.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Writes continue this long after catch-up, to check that the replica keeps up.
-const STAYS: Duration = Duration::from_secs(3);
+const KEEP_UP_PERIOD: Duration = Duration::from_secs(3);
 
 /// Flags of `holdfast bench replica`.
 #[derive(Debug, Clone, clap::Args)]
@@ -45,34 +45,34 @@ pub(super) async fn measure(program: &Path, flags: &ReplicaFlags, json: bool) ->
     let mut cluster = LocalCluster::start(program, &three_zones()).await?;
     ready(&cluster).await?;
     cluster.add(&LocalSpec::new("d1", "d", "1xt4")).await?;
-    let behind = without_vote(&cluster).await?;
-    cluster.kill_daemon(behind).await;
+    let replica = find_non_voter(&cluster).await?;
+    cluster.kill_daemon(replica).await;
     fill(&cluster, flags.entries).await?;
 
-    let before = Standing::read(&cluster).await;
+    let before = RaftStatus::read(&cluster).await;
     let load = Load::start(&cluster, flags.rate)?;
     let began_us = OsClock.boot_us();
-    cluster.restart(behind).await?;
-    let near = flags.rate / 20;
+    cluster.restart(replica).await?;
+    let lag_max = flags.rate / 20;
     let catching_up = async {
-        while lag(&cluster, behind).await > near {
-            tokio::time::sleep(LOOK_EVERY).await;
+        while lag(&cluster, replica).await > lag_max {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    if tokio::time::timeout(CAUGHT_UP_WITHIN, catching_up).await.is_err() {
+    if tokio::time::timeout(CATCH_UP_TIMEOUT, catching_up).await.is_err() {
         return Err(BenchError::Void("the replica did not catch up".to_owned()));
     }
     let took_us = OsClock.boot_us().saturating_sub(began_us);
-    tokio::time::sleep(STAYS).await;
-    let stays = lag(&cluster, behind).await <= near.max(flags.rate);
-    let after = Standing::read(&cluster).await;
+    tokio::time::sleep(KEEP_UP_PERIOD).await;
+    let keeps_up = lag(&cluster, replica).await <= lag_max.max(flags.rate);
+    let after = RaftStatus::read(&cluster).await;
     let (writes, failures) = load.end();
-    let label = &cluster.nodes()[behind].spec.label;
+    let label = &cluster.nodes()[replica].spec.label;
     let log = std::fs::read_to_string(cluster.path().join(format!("{label}.log"))).unwrap_or_default();
-    let snapshots = log.matches(TAKEN_IN).count();
+    let snapshots = log.matches(SNAPSHOT_MESSAGE).count();
     let elections = after.term.saturating_sub(before.term) + u64::from(after.leader != before.leader);
     if !json {
-        tell(format_args!(
+        print_line(format_args!(
             "{} entries behind, {} concurrent writes/s: caught up in {} ms with {snapshots} snapshot(s), \
              {elections} election(s)",
             flags.entries,
@@ -81,19 +81,19 @@ pub(super) async fn measure(program: &Path, flags: &ReplicaFlags, json: bool) ->
         ));
     }
     Ok(json!({
-        "ok": stays && elections == 0 && failures == 0 && snapshots <= 1,
+        "ok": keeps_up && elections == 0 && failures == 0 && snapshots <= 1,
         "entries": flags.entries, "caught_up_ms": ms(took_us), "snapshots": snapshots, "elections": elections,
         "writes_beside": writes, "failures": failures,
     }))
 }
 
 /// Returns the index of the non-voter, once it is ready.
-async fn without_vote(cluster: &LocalCluster) -> Result<usize, BenchError> {
-    let id = until(
+async fn find_non_voter(cluster: &LocalCluster) -> Result<usize, BenchError> {
+    let id = poll_until(
         cluster,
         &["nodes"],
         "three voters and one non-voter",
-        READY_WITHIN,
+        READY_TIMEOUT,
         |list| {
             let list = list["nodes"].as_array()?;
             let votes = list.iter().filter(|node| node["voter"] == true).count();
@@ -105,41 +105,41 @@ async fn without_vote(cluster: &LocalCluster) -> Result<usize, BenchError> {
         },
     )
     .await?;
-    let place = cluster.index_of(&id);
-    place.ok_or_else(|| BenchError::Void(format!("node {id} is not in this cluster")))
+    let index = cluster.index_of(&id);
+    index.ok_or_else(|| BenchError::Void(format!("node {id} is not in this cluster")))
 }
 
 /// The leader's node index and the highest Raft term.
-struct Standing {
+struct RaftStatus {
     leader: Option<usize>,
     term: u64,
 }
 
-impl Standing {
+impl RaftStatus {
     async fn read(cluster: &LocalCluster) -> Self {
-        let mut standing = Self { leader: None, term: 0 };
-        for (place, node) in cluster.nodes().iter().enumerate() {
-            let told = cluster.metrics(&node.address).await;
-            standing.term = standing.term.max(metric(&told, "holdfast_raft_term"));
-            if metric(&told, "holdfast_raft_is_leader") == 1 {
-                standing.leader = Some(place);
+        let mut status = Self { leader: None, term: 0 };
+        for (index, node) in cluster.nodes().iter().enumerate() {
+            let metrics = cluster.metrics(&node.address).await;
+            status.term = status.term.max(metric(&metrics, "holdfast_raft_term"));
+            if metric(&metrics, "holdfast_raft_is_leader") == 1 {
+                status.leader = Some(index);
             }
         }
-        standing
+        status
     }
 }
 
 /// Returns how many applied entries the replica is behind the most advanced other node.
-async fn lag(cluster: &LocalCluster, behind: usize) -> u64 {
-    let applied = async |place: usize| {
-        let told = cluster.metrics(&cluster.nodes()[place].address).await;
-        metric(&told, "holdfast_applied_index")
+async fn lag(cluster: &LocalCluster, replica: usize) -> u64 {
+    let applied = async |index: usize| {
+        let metrics = cluster.metrics(&cluster.nodes()[index].address).await;
+        metric(&metrics, "holdfast_applied_index")
     };
-    let own = applied(behind).await;
-    let others = (0..cluster.nodes().len()).filter(|place| *place != behind);
+    let own = applied(replica).await;
+    let others = (0..cluster.nodes().len()).filter(|index| *index != replica);
     let mut furthest = 0;
-    for place in others {
-        furthest = furthest.max(applied(place).await);
+    for index in others {
+        furthest = furthest.max(applied(index).await);
     }
     // A node that does not respond yet counts as having applied nothing.
     furthest.saturating_sub(own)
@@ -159,20 +159,20 @@ impl Load {
         let (written, failed) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let counts = (written.clone(), failed.clone());
         let writing = tokio::spawn(async move {
-            let mut beat = tokio::time::interval(BEAT);
-            beat.set_missed_tick_behavior(MissedTickBehavior::Burst);
-            let (beats_per_s, mut due) = (1_000 / BEAT.as_millis() as u64, 0);
+            let mut ticker = tokio::time::interval(BURST_INTERVAL);
+            ticker.set_missed_tick_behavior(MissedTickBehavior::Burst);
+            let (ticks_per_s, mut due) = (1_000 / BURST_INTERVAL.as_millis() as u64, 0);
             loop {
-                beat.tick().await;
+                ticker.tick().await;
                 due += rate;
-                for _ in 0..due / beats_per_s {
+                for _ in 0..due / ticks_per_s {
                     let (writer, counts) = (writer.clone(), counts.clone());
                     tokio::spawn(async move {
                         let count = if writer.write().await { &counts.0 } else { &counts.1 };
                         count.fetch_add(1, Ordering::Relaxed);
                     });
                 }
-                due %= beats_per_s;
+                due %= ticks_per_s;
             }
         });
         Ok(Self {

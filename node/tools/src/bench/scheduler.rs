@@ -8,8 +8,8 @@ use holdfast_scheduler::pack::{Grant, Group, Kind, Models, Packer, Request, WHOL
 use serde_json::{Value, json};
 
 use super::{BenchError, percentile};
-use crate::output::tell;
-use crate::replay::arrival::Draws;
+use crate::output::print_line;
+use crate::replay::arrival::SplitMix64;
 
 /// Flags of `holdfast bench scheduler`.
 #[derive(Debug, Clone, clap::Args)]
@@ -45,18 +45,18 @@ const DEVICES: [u16; 12] = [1, 1, 1, 1, 1, 1, 1, 2, 4, 8, 0, 0];
 /// A pool with random arrivals and departures.
 struct Churn {
     packer: Packer,
-    draws: Draws,
+    rng: SplitMix64,
     classes: Vec<Request>,
     /// Cumulative class weights. Class n has a weight proportional to 1/n.
     weights: Vec<u64>,
     live: Vec<Grant>,
     allocated: u64,
-    most: u64,
+    allocated_max: u64,
 }
 
 impl Churn {
     fn new(flags: &SchedulerFlags) -> Self {
-        let mut draws = Draws::new(flags.seed);
+        let mut rng = SplitMix64::new(flags.seed);
         let mut packer = Packer::new();
         for node in 0..flags.nodes {
             let group = Group {
@@ -78,19 +78,19 @@ impl Churn {
         let milli = u64::from(flags.nodes) * u64::from(flags.gpus_per_node) * u64::from(WHOLE);
         Self {
             packer,
-            classes: (0..flags.classes).map(|_| class(&mut draws)).collect(),
+            classes: (0..flags.classes).map(|_| class(&mut rng)).collect(),
             weights: (1..=u64::from(flags.classes)).map(weight).collect(),
-            draws,
+            rng,
             live: Vec::new(),
             allocated: 0,
-            most: milli * u64::from(flags.load) / 100,
+            allocated_max: milli * u64::from(flags.load) / 100,
         }
     }
 
     /// Draws a random request.
     fn next(&mut self) -> Request {
         let all = self.weights.last().copied().unwrap_or(1);
-        let drawn = self.draws.below(usize::try_from(all).unwrap_or(usize::MAX)) as u64;
+        let drawn = self.rng.below(usize::try_from(all).unwrap_or(usize::MAX)) as u64;
         let class = self.weights.partition_point(|sum| *sum <= drawn);
         self.classes[class.min(self.classes.len() - 1)].clone()
     }
@@ -102,9 +102,9 @@ impl Churn {
             self.allocated += milli(&grant);
             self.live.push(grant);
         }
-        let full = self.allocated > self.most;
-        while self.allocated > self.most {
-            let ended = self.live.swap_remove(self.draws.below(self.live.len()));
+        let full = self.allocated > self.allocated_max;
+        while self.allocated > self.allocated_max {
+            let ended = self.live.swap_remove(self.rng.below(self.live.len()));
             self.allocated -= milli(&ended);
             self.packer.release(&ended);
         }
@@ -112,20 +112,20 @@ impl Churn {
     }
 }
 
-fn class(draws: &mut Draws) -> Request {
-    let devices = DEVICES[draws.below(DEVICES.len())];
+fn class(rng: &mut SplitMix64) -> Request {
+    let devices = DEVICES[rng.below(DEVICES.len())];
     let milli = match devices {
         0 => 0,
-        1 => SHARES[draws.below(SHARES.len())],
+        1 => SHARES[rng.below(SHARES.len())],
         _ => WHOLE,
     };
-    let number = |below: usize, draws: &mut Draws| u32::try_from(draws.below(below)).unwrap_or(0);
+    let number = |below: usize, rng: &mut SplitMix64| u32::try_from(rng.below(below)).unwrap_or(0);
     let each = u32::from(devices.max(1));
-    let cpu = (number(12, draws) + 1) * 1_000 * each;
-    let mut request = Request::of(devices, milli, cpu, number(16, draws) * 4_096 * each);
-    if devices > 0 && draws.below(4) == 0 {
+    let cpu = (number(12, rng) + 1) * 1_000 * each;
+    let mut request = Request::of(devices, milli, cpu, number(16, rng) * 4_096 * each);
+    if devices > 0 && rng.below(4) == 0 {
         let models = usize::from(MODELS);
-        request.models = Models(1 << draws.below(models) | 1 << draws.below(models));
+        request.models = Models(1 << rng.below(models) | 1 << rng.below(models));
     }
     request
 }
@@ -134,8 +134,8 @@ fn class(draws: &mut Draws) -> Request {
 pub(super) fn measure(flags: &SchedulerFlags, json: bool) -> Result<Value, BenchError> {
     let mut churn = Churn::new(flags);
     // If three requests per GPU do not fill the pool, it cannot be filled.
-    let patience = u64::from(flags.nodes) * u64::from(flags.gpus_per_node) * 3;
-    for _ in 0..patience {
+    let warmup_max = u64::from(flags.nodes) * u64::from(flags.gpus_per_node) * 3;
+    for _ in 0..warmup_max {
         let request = churn.next();
         let grant = churn.packer.place(&request);
         if churn.settle(grant) {
@@ -163,7 +163,7 @@ pub(super) fn measure(flags: &SchedulerFlags, json: bool) -> Result<Value, Bench
     let per_second = |count: u64, ns: u64| (count as f64 * 1e9 / ns as f64).round();
     let decisions = u64::from(flags.decisions);
     if !json {
-        tell(format_args!(
+        print_line(format_args!(
             "{decisions} decisions, {placed} placed, {} node states",
             churn.packer.states()
         ));
@@ -178,7 +178,7 @@ pub(super) fn measure(flags: &SchedulerFlags, json: bool) -> Result<Value, Bench
         "p999_us": us(999),
         "peak_mib": super::peak_mib(),
         "placed": placed,
-        "allocated_percent": (churn.allocated as f64 * f64::from(flags.load) * 100.0 / churn.most.max(1) as f64).round() / 100.0,
+        "allocated_percent": (churn.allocated as f64 * f64::from(flags.load) * 100.0 / churn.allocated_max.max(1) as f64).round() / 100.0,
     }))
 }
 

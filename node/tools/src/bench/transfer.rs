@@ -19,7 +19,7 @@ use crate::demo::{ready, three_zones};
 use crate::local::LocalCluster;
 use crate::local::lab::Lab;
 use crate::local::lab::wan::{MBIT_PER_S, Wan};
-use crate::output::tell;
+use crate::output::print_line;
 
 const MIB: u64 = 1 << 20;
 const SMALL_FILES: u64 = 5_000;
@@ -101,7 +101,7 @@ pub(super) async fn measure(program: &Path, flags: &TransferFlags, json: bool) -
             }
             .into();
             if !json {
-                tell(format_args!("{name:<22} {:>8}   {values:?}", summary[name].to_string()));
+                print_line(format_args!("{name:<22} {:>8}   {values:?}", summary[name].to_string()));
             }
         }
     }

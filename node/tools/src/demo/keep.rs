@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
-use super::story::of_type;
-use super::{DemoError, Stage, events_of, ready, until};
+use super::scenario::of_type;
+use super::{DemoError, Printer, events_of, poll_until, ready};
 use crate::local::{LocalCluster, LocalError, LocalSpec};
-use crate::output::tell;
+use crate::output::print_line;
 
 /// Label, zone and simulated GPUs.
 const NODES: [[&str; 3]; 3] = [
@@ -70,8 +70,8 @@ const ARRIVALS: [Job; 6] = [
 ];
 
 /// Runs until it is dropped, or until the console's proxy exits.
-pub(super) async fn run(program: &Path, stage: &Stage) -> Result<(), DemoError> {
-    stage.say("Starting three local nodes in three zones, with simulated GPUs.");
+pub(super) async fn run(program: &Path, printer: &Printer) -> Result<(), DemoError> {
+    printer.print("Starting three local nodes in three zones, with simulated GPUs.");
     let specs = NODES.map(|[label, zone, gpus]| LocalSpec::new(label, zone, gpus));
     let mut cluster = LocalCluster::start(program, &specs).await?;
     ready(&cluster).await?;
@@ -89,8 +89,8 @@ pub(super) async fn run(program: &Path, stage: &Stage) -> Result<(), DemoError> 
     let config = cluster.credentials().with_file_name("");
     let proxy = start_proxy(&cluster)?;
     tokio::select! {
-        result = print_links(proxy, &config, stage) => result,
-        result = keep_busy(&mut cluster, &trainer, stage) => result,
+        result = print_links(proxy, &config, printer) => result,
+        result = keep_busy(&mut cluster, &trainer, printer) => result,
     }
 }
 
@@ -122,16 +122,16 @@ async fn train(cluster: &LocalCluster) -> Result<String, LocalError> {
     Ok(accepted["lease"].as_str().unwrap_or_default().to_owned())
 }
 
-async fn keep_busy(cluster: &mut LocalCluster, trainer: &str, stage: &Stage) -> Result<(), DemoError> {
+async fn keep_busy(cluster: &mut LocalCluster, trainer: &str, printer: &Printer) -> Result<(), DemoError> {
     // The user may have released the job or drained the node by now, which is no reason to stop.
-    if let Err(error) = fail_over(cluster, trainer, stage).await {
-        stage.say(&format!("Skipped the failover: {error}"));
+    if let Err(error) = fail_over(cluster, trainer, printer).await {
+        printer.print(&format!("Skipped the failover: {error}"));
     }
     for (index, (flags, steps, exit)) in ARRIVALS.into_iter().cycle().enumerate() {
         // Without a deadline, arrivals would pile up while a user holds their GPUs.
         let flags = format!("{flags} --for 30m --start-by 10m");
         if let Err(error) = submit(cluster, (&flags, steps, exit)).await {
-            stage.say(&format!("Skipped a job: {error}"));
+            printer.print(&format!("Skipped a job: {error}"));
         }
         if index >= 2 {
             tokio::time::sleep(ARRIVAL_EVERY).await;
@@ -141,18 +141,18 @@ async fn keep_busy(cluster: &mut LocalCluster, trainer: &str, stage: &Stage) -> 
 }
 
 /// Kills a node once its job has a checkpoint, and restarts it when the job runs elsewhere.
-async fn fail_over(cluster: &mut LocalCluster, lease: &str, stage: &Stage) -> Result<(), DemoError> {
+async fn fail_over(cluster: &mut LocalCluster, lease: &str, printer: &Printer) -> Result<(), DemoError> {
     let events = ["events", "--after", "0", "--lease", lease];
     let count = |page: &Value, kind| of_type(&events_of(page), kind).count();
     let saved = |page: &Value| (count(page, "checkpoint-committed") > 0).then_some(());
-    until(cluster, &events, "a checkpoint", TIMEOUT, saved).await?;
+    poll_until(cluster, &events, "a checkpoint", TIMEOUT, saved).await?;
     cluster.kill_all(FAILING).await;
     let moved = |page: &Value| (count(page, "allocation-started") > 1).then_some(());
-    let moved = until(cluster, &events, "the failover", TIMEOUT, moved).await;
+    let moved = poll_until(cluster, &events, "the failover", TIMEOUT, moved).await;
     cluster.restart(FAILING).await?;
     moved?;
     let label = NODES[FAILING][0];
-    stage.say(&format!(
+    printer.print(&format!(
         "Killed and restarted node {label}; {lease} resumed from its checkpoint in another zone."
     ));
     Ok(())
@@ -170,16 +170,16 @@ fn start_proxy(cluster: &LocalCluster) -> Result<Child, LocalError> {
     })
 }
 
-async fn print_links(mut proxy: Child, config: &Path, stage: &Stage) -> Result<(), DemoError> {
+async fn print_links(mut proxy: Child, config: &Path, printer: &Printer) -> Result<(), DemoError> {
     let failed = |why: &str| DemoError::Claim(format!("holdfast console failed: {why}"));
     let mut lines = BufReader::new(proxy.stdout.take().ok_or_else(|| failed("no output"))?).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         let printed: Value = serde_json::from_str(&line).unwrap_or_default();
         let link = printed["link"].as_str().ok_or_else(|| failed(&line))?;
-        if stage.json {
-            tell(json!({ "link": link, "config": config.to_string_lossy() }));
+        if printer.json {
+            print_line(json!({ "link": link, "config": config.to_string_lossy() }));
         }
-        stage.say(&format!(
+        printer.print(&format!(
             "\nConsole: {link}\nCLI:     HOLDFAST_CONFIG={} holdfast lease list\n\n\
              The link works once; press Enter for a new one. Ctrl-C stops the cluster and deletes its files.",
             config.display()

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::story::ready;
-use super::{DemoError, Stage, events, three_zones, until};
+use super::scenario::ready;
+use super::{DemoError, Printer, events, poll_until, three_zones};
 use crate::local::LocalCluster;
 use crate::table;
 
@@ -29,7 +29,7 @@ const LIFE_MS_MIN: u64 = 20;
 /// Maximum requests in flight.
 const REQUESTS_MAX: usize = 8;
 /// Time allowed for the last lease to end.
-const WITHIN: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 const COLUMNS: [&str; 3] = ["num_gpu", "creation_time", "deletion_time"];
 
 /// One arrival of the trace.
@@ -37,23 +37,23 @@ const COLUMNS: [&str; 3] = ["num_gpu", "creation_time", "deletion_time"];
 struct Arrival {
     devices: u32,
     at_s: u64,
-    life_s: u64,
+    duration_s: u64,
 }
 
 /// Submits the first `count` arrivals to a local cluster, verifies the outcome, and returns a summary.
 pub(super) async fn replay(
     program: &Path,
-    stage: &Stage,
+    printer: &Printer,
     path: &Path,
     count: u64,
     speed_up: Option<u64>,
 ) -> Result<Value, DemoError> {
-    let wrong = |why: String| DemoError::Trace {
+    let invalid = |why: String| DemoError::Trace {
         path: path.display().to_string(),
         why,
     };
-    let text = table::read(path).map_err(|error| wrong(chain(&error)))?;
-    let arrivals = parse(&text, usize::try_from(count).unwrap_or(usize::MAX)).map_err(wrong)?;
+    let text = table::read(path).map_err(|error| invalid(chain(&error)))?;
+    let arrivals = parse(&text, usize::try_from(count).unwrap_or(usize::MAX)).map_err(invalid)?;
     if let Some(warning) = ignored(path, &text) {
         eprintln!("{warning}");
     }
@@ -61,18 +61,18 @@ pub(super) async fn replay(
     let speed_up = speed_up.unwrap_or_else(|| ((last - first) / ARRIVALS_S).max(1));
     let cluster = Arc::new(LocalCluster::start(program, &three_zones()).await?);
     ready(&cluster).await?;
-    stage.say(&format!("{} arrivals at {speed_up}x speed", arrivals.len()));
+    printer.print(&format!("{} arrivals at {speed_up}x speed", arrivals.len()));
 
     let clock = OsClock;
-    let (began, room) = (clock.boot_ms(), Arc::new(Semaphore::new(REQUESTS_MAX)));
+    let (began, permits) = (clock.boot_ms(), Arc::new(Semaphore::new(REQUESTS_MAX)));
     let mut requests = JoinSet::new();
     for arrival in &arrivals {
         let due_ms = began + (arrival.at_s - first) * 1000 / speed_up;
         tokio::time::sleep(Duration::from_millis(due_ms.saturating_sub(clock.boot_ms()))).await;
-        let life_ms = (arrival.life_s * 1000 / speed_up).max(LIFE_MS_MIN);
-        let (cluster, room, devices) = (cluster.clone(), room.clone(), arrival.devices);
+        let life_ms = (arrival.duration_s * 1000 / speed_up).max(LIFE_MS_MIN);
+        let (cluster, permits, devices) = (cluster.clone(), permits.clone(), arrival.devices);
         requests.spawn(async move {
-            let _permit = room.acquire_owned().await;
+            let _permit = permits.acquire_owned().await;
             let (shape, life) = (
                 format!("{devices}xany"),
                 format!("{}.{:03}", life_ms / 1000, life_ms % 1000),
@@ -87,22 +87,22 @@ pub(super) async fn replay(
         done.map_err(|error| DemoError::Claim(error.to_string()))??;
     }
     let all = arrivals.len();
-    until(
+    poll_until(
         &cluster,
         &["cluster", "status"],
         "the end of every lease",
-        WITHIN,
+        TIMEOUT,
         |status| (status["leases"].as_u64() == Some(0)).then_some(()),
     )
     .await?;
-    let outcome = judge(&events(&cluster).await?)?;
+    let outcome = verify(&events(&cluster).await?)?;
     if outcome.completed != all {
         return Err(DemoError::Claim(format!(
             "{} of {all} leases completed: {:?}",
             outcome.completed, outcome.others
         )));
     }
-    stage.say(&format!(
+    printer.print(&format!(
         "{all} leases completed, {} micro-units billed, no device double-allocated",
         outcome.billed_micros
     ));
@@ -122,21 +122,21 @@ struct Outcome {
 
 /// A lease's run time and billed time, accumulated from events.
 #[derive(Debug, Default)]
-struct Told {
+struct LeaseUsage {
     activated_ms: Option<u64>,
     charged_ms: u64,
     /// Time without a leader since activation, which is not billed.
     leaderless_ms: u64,
     /// The lease was frozen, migrated or restarted, so its billed time need not match its elapsed time.
-    was_disturbed: bool,
+    was_interrupted: bool,
 }
 
-impl Told {
+impl LeaseUsage {
     /// Returns the absolute difference between billable and billed time. Interrupted leases are not checked and yield
     /// 0.
-    fn uncharged_ms(&self, ended_ms: u64) -> u64 {
+    fn billing_error_ms(&self, ended_ms: u64) -> u64 {
         let ran_ms = self.activated_ms.map_or(0, |began| ended_ms - began);
-        if self.was_disturbed {
+        if self.was_interrupted {
             0
         } else {
             ran_ms.abs_diff(self.charged_ms + self.leaderless_ms)
@@ -145,32 +145,32 @@ impl Told {
 }
 
 /// Folds public events into the outcome, checking each charge and placement.
-fn judge(events: &[Value]) -> Result<Outcome, DemoError> {
+fn verify(events: &[Value]) -> Result<Outcome, DemoError> {
     let claim = |text: String| Err(DemoError::Claim(text));
     let mut outcome = Outcome::default();
-    let mut held: BTreeMap<String, String> = BTreeMap::new();
-    let mut told: BTreeMap<String, Told> = BTreeMap::new();
+    let mut holders: BTreeMap<String, String> = BTreeMap::new();
+    let mut usage: BTreeMap<String, LeaseUsage> = BTreeMap::new();
     for event in events {
         let body = &event["data"];
         let at_ms = event["timems"].as_u64().unwrap_or_default();
         let lease = body["lease"].as_str().unwrap_or_default().to_owned();
-        let of_lease = told.entry(lease.clone()).or_default();
+        let of_lease = usage.entry(lease.clone()).or_default();
         match body["type"].as_str() {
             Some("placement-committed") => {
                 for device in devices_of(body) {
-                    if let Some(holder) = held.insert(device.clone(), lease.clone())
+                    if let Some(holder) = holders.insert(device.clone(), lease.clone())
                         && holder != lease
                     {
                         return claim(format!("{device} was granted to {lease} while {holder} held it"));
                     }
                 }
             }
-            Some("allocation-ended") => held.retain(|_, holder| *holder != lease),
+            Some("allocation-ended") => holders.retain(|_, holder| *holder != lease),
             Some("lease-activated") => of_lease.activated_ms = of_lease.activated_ms.or(Some(at_ms)),
-            Some("lease-frozen" | "lease-migrating" | "attempt-ended") => of_lease.was_disturbed = true,
+            Some("lease-frozen" | "lease-migrating" | "attempt-ended") => of_lease.was_interrupted = true,
             Some("silence-ended") => {
                 let leaderless_ms = at_ms.saturating_sub(body["since"].as_u64().unwrap_or(at_ms));
-                for active in told.values_mut().filter(|lease| lease.activated_ms.is_some()) {
+                for active in usage.values_mut().filter(|lease| lease.activated_ms.is_some()) {
                     active.leaderless_ms += leaderless_ms;
                 }
             }
@@ -186,7 +186,7 @@ fn judge(events: &[Value]) -> Result<Outcome, DemoError> {
                 outcome.billed_micros += number("amount_micros");
             }
             Some("lease-ended") => {
-                let off_ms = of_lease.uncharged_ms(at_ms);
+                let off_ms = of_lease.billing_error_ms(at_ms);
                 if off_ms > 0 {
                     return claim(format!(
                         "billed time of {lease} differs from its run time by {off_ms} ms"
@@ -234,7 +234,7 @@ fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
         let found = header.iter().position(|title| table::is_column(title, name));
         found.ok_or_else(|| format!("the header has no column {name}"))
     };
-    let (cards, created, deleted) = (column("num_gpu")?, column("creation_time")?, column("deletion_time")?);
+    let (gpus, created, deleted) = (column("num_gpu")?, column("creation_time")?, column("deletion_time")?);
     let mut arrivals = Vec::new();
     for fields in records {
         let line = fields.position().map_or(0, csv::Position::line);
@@ -243,15 +243,15 @@ fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
             let parsed = table::integer(field(column));
             parsed.ok_or_else(|| format!("line {line}: `{}` is not a number", field(column)))
         };
-        if number(cards)? == 0 || field(deleted).is_empty() {
+        if number(gpus)? == 0 || field(deleted).is_empty() {
             continue;
         }
-        let devices = u32::try_from(number(cards)?).map_err(|_| format!("line {line}: too many GPUs"))?;
+        let devices = u32::try_from(number(gpus)?).map_err(|_| format!("line {line}: too many GPUs"))?;
         let (at_s, until_s) = (number(created)?, number(deleted)?);
         arrivals.push(Arrival {
             devices,
             at_s,
-            life_s: until_s.saturating_sub(at_s),
+            duration_s: until_s.saturating_sub(at_s),
         });
     }
     arrivals.sort_by_key(|arrival| arrival.at_s);
@@ -278,12 +278,12 @@ mod tests {
             Arrival {
                 devices: 1,
                 at_s: 5,
-                life_s: 100,
+                duration_s: 100,
             },
             Arrival {
                 devices: 2,
                 at_s: 70,
-                life_s: 20,
+                duration_s: 20,
             },
         ];
         assert_eq!(parse(&text, 9), Ok(expected.clone()));
@@ -305,8 +305,8 @@ mod tests {
     fn detects_double_allocation() {
         let grant = |lease: &str| json!({"data": {"type": "placement-committed", "lease": lease, "allocations": [{"devices": ["GPU-1"]}]}});
         let end = json!({"data": {"type": "allocation-ended", "lease": "lease-1"}});
-        assert!(judge(&[grant("lease-1"), end, grant("lease-2")]).is_ok());
-        assert!(judge(&[grant("lease-1"), grant("lease-2")]).is_err());
+        assert!(verify(&[grant("lease-1"), end, grant("lease-2")]).is_ok());
+        assert!(verify(&[grant("lease-1"), grant("lease-2")]).is_err());
     }
 
     #[test]
@@ -315,8 +315,8 @@ mod tests {
             json!({"data": {"type": "lease-charged", "lease": "lease-1", "from": 0, "until": 3_600_000, "unpaid": 0,
                             "micros_per_hour": 7, "amount_micros": amount}})
         };
-        assert_eq!(judge(&[line(7)]).unwrap().billed_micros, 7);
-        assert!(judge(&[line(8)]).is_err());
+        assert_eq!(verify(&[line(7)]).unwrap().billed_micros, 7);
+        assert!(verify(&[line(8)]).is_err());
     }
 
     #[test]
@@ -331,10 +331,10 @@ mod tests {
                 json!({"type": "lease-ended", "lease": "lease-1", "reason": "completed"}),
             )
         };
-        assert!(judge(&[started.clone(), at(3_000, charged.clone()), ended(3_000)]).is_ok());
+        assert!(verify(&[started.clone(), at(3_000, charged.clone()), ended(3_000)]).is_ok());
         let outage = at(9_000, json!({"type": "silence-ended", "since": 2_000}));
         assert!(
-            judge(&[
+            verify(&[
                 started.clone(),
                 outage.clone(),
                 at(10_000, charged.clone()),
@@ -342,9 +342,12 @@ mod tests {
             ])
             .is_ok()
         );
-        assert!(judge(&[started.clone(), outage, at(10_000, charged.clone()), ended(10_001)]).is_err());
-        assert!(judge(&[started.clone(), at(3_000, charged), ended(3_001)]).is_err());
-        assert!(judge(&[started.clone(), ended(3_000)]).is_err());
-        assert!(judge(&[started, ended(1_000)]).is_ok(), "zero run time needs no charge");
+        assert!(verify(&[started.clone(), outage, at(10_000, charged.clone()), ended(10_001)]).is_err());
+        assert!(verify(&[started.clone(), at(3_000, charged), ended(3_001)]).is_err());
+        assert!(verify(&[started.clone(), ended(3_000)]).is_err());
+        assert!(
+            verify(&[started, ended(1_000)]).is_ok(),
+            "zero run time needs no charge"
+        );
     }
 }

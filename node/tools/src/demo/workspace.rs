@@ -4,28 +4,28 @@ use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
 
-use super::{DemoError, Stage};
+use super::{DemoError, Printer};
 use crate::local::{LocalCluster, LocalError};
 
 const NOTE: &str = "continue tomorrow";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the workspace, writes a file in it and stops it. Returns the name of its node.
-pub(super) async fn write_and_stop(cluster: &LocalCluster, printer: &Stage) -> Result<String, DemoError> {
-    printer.say("");
+pub(super) async fn write_and_stop(cluster: &LocalCluster, printer: &Printer) -> Result<String, DemoError> {
+    printer.print("");
     // The job prefers this model too, so both run on the node that will fail.
     run(cluster, printer, &["workspace", "create", "dev", "1xh100", "--yes"]).await?;
     let node = locate(cluster, printer).await?;
     let script = format!("echo {NOTE} >notes.txt");
     run(cluster, printer, &["exec", "dev", "--", "sh", "-c", &script]).await?;
     run(cluster, printer, &["workspace", "stop", "dev"]).await?;
-    printer.say("  GPU billing has ended, and its files are replicated to another zone");
+    printer.print("  GPU billing has ended, and its files are replicated to another zone");
     Ok(node)
 }
 
 /// Starts the workspace on other GPUs and checks its file. Returns the seconds that the start took.
-pub(super) async fn start_and_read(cluster: &LocalCluster, printer: &Stage, lost: &str) -> Result<f64, DemoError> {
-    printer.say(&format!("\nThe stopped workspace was on node {lost} too."));
+pub(super) async fn start_and_read(cluster: &LocalCluster, printer: &Printer, lost: &str) -> Result<f64, DemoError> {
+    printer.print(&format!("\nThe stopped workspace was on node {lost} too."));
     let began = OsClock.boot_ms();
     run(cluster, printer, &["workspace", "start", "dev", "8xa100", "--yes"]).await?;
     let start_s = (OsClock.boot_ms() - began) as f64 / 1000.0;
@@ -36,26 +36,26 @@ pub(super) async fn start_and_read(cluster: &LocalCluster, printer: &Stage, lost
             "the workspace's file holds {found:?}, expected {NOTE:?}"
         )));
     }
-    printer.say(&format!("  | {NOTE}"));
+    printer.print(&format!("  | {NOTE}"));
     Ok(start_s)
 }
 
 /// Prints where the workspace runs, and returns the name of that node.
-async fn locate(cluster: &LocalCluster, printer: &Stage) -> Result<String, DemoError> {
+async fn locate(cluster: &LocalCluster, printer: &Printer) -> Result<String, DemoError> {
     let shown = cluster.json(&["show", "dev"]).await?;
     let [node, zone] = ["label", "zone"].map(|key| shown["members"][0][key].as_str().unwrap_or_default());
-    printer.say(&format!("  running on node {node} in zone {zone}"));
+    printer.print(&format!("  running on node {node} in zone {zone}"));
     Ok(node.to_owned())
 }
 
 /// Prints a command, runs it, and returns its output.
-async fn run(cluster: &LocalCluster, printer: &Stage, arguments: &[&str]) -> Result<String, DemoError> {
+async fn run(cluster: &LocalCluster, printer: &Printer, arguments: &[&str]) -> Result<String, DemoError> {
     let quoted = |word: &&str| match word.contains(' ') {
         true => format!("'{word}'"),
         false => (*word).to_owned(),
     };
     let command = Vec::from_iter(arguments.iter().map(quoted)).join(" ");
-    printer.say(&format!("holdfast {command}"));
+    printer.print(&format!("holdfast {command}"));
     let late = |_| DemoError::Late {
         what: format!("holdfast {command}"),
         within: TIMEOUT,

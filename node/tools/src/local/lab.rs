@@ -78,8 +78,8 @@ impl Lab {
             subnet: u8::try_from(pid % 250).unwrap_or_default(),
             nodes,
         };
-        let (tag, here) = (&lab.tag, lab.here());
-        let mut batch = format!("link add {tag}b type bridge\naddr add {here}/24 dev {tag}b\nlink set {tag}b up\n");
+        let (tag, host) = (&lab.tag, lab.host_address());
+        let mut batch = format!("link add {tag}b type bridge\naddr add {host}/24 dev {tag}b\nlink set {tag}b up\n");
         for node in 0..nodes {
             let address = lab.address(node);
             batch += &format!(
@@ -96,7 +96,7 @@ impl Lab {
     }
 
     /// The address of this machine on the bridge.
-    fn here(&self) -> String {
+    fn host_address(&self) -> String {
         format!("10.213.{}.1", self.subnet)
     }
 
@@ -128,22 +128,22 @@ impl Lab {
     ///
     /// # Errors
     /// As for [`Lab::cut`].
-    pub fn part(&self, node: usize, cut: Cut) -> Result<(), LabError> {
-        let here = self.here();
-        self.drop_packets(node, cut, |peer| format!("ip {peer} != {here} "))
+    pub fn partition_from_peers(&self, node: usize, cut: Cut) -> Result<(), LabError> {
+        let host = self.host_address();
+        self.drop_packets(node, cut, |peer| format!("ip {peer} != {host} "))
     }
 
     /// Randomly drops `percent` of the packets that a node sends and receives.
     ///
     /// # Errors
     /// As for [`Lab::cut`].
-    pub fn lose(&self, node: usize, percent: u8) -> Result<(), LabError> {
+    pub fn add_packet_loss(&self, node: usize, percent: u8) -> Result<(), LabError> {
         self.drop_packets(node, Cut::Both, |_| format!("numgen random mod 100 < {percent} "))
     }
 
     /// Installs nftables drop rules in a node's namespace. The closure builds the match expression from the selector of
     /// the peer's address, `saddr` or `daddr`.
-    fn drop_packets(&self, node: usize, cut: Cut, which: impl Fn(&str) -> String) -> Result<(), LabError> {
+    fn drop_packets(&self, node: usize, cut: Cut, matcher: impl Fn(&str) -> String) -> Result<(), LabError> {
         let directions = [
             (Cut::Inbound, "input", "iifname", "saddr"),
             (Cut::Outbound, "output", "oifname", "daddr"),
@@ -154,7 +154,7 @@ impl Lab {
             .map(|(_, hook, link, peer)| {
                 format!(
                     " chain {hook}_drops {{\n  type filter hook {hook} priority 0; policy accept;\n  {link} \"eth0\" {}drop\n }}\n",
-                    which(peer)
+                    matcher(peer)
                 )
             });
         let rules = format!("table inet cut {{\n{}}}\n", chains.collect::<String>());
@@ -211,3 +211,5 @@ fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Result<(), Lab
         false => Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
     }
 }
+
+released_names!(local::lab);

@@ -20,7 +20,7 @@ pub(super) fn adopt_orphans() {
     let _ = rustix::process::set_child_subreaper(rustix::process::Pid::from_raw(1));
 }
 
-pub(super) fn signal(pid: i32) {
+pub(super) fn kill(pid: i32) {
     send(pid, Signal::KILL);
 }
 
@@ -32,14 +32,14 @@ pub(super) fn send(pid: i32, signal: Signal) {
 }
 
 /// Kills every process that was started from `scratch`, and removes the cgroups of its nodes.
-pub(super) fn end_cluster(scratch: &Path) {
+pub(super) fn kill_cluster(scratch: &Path) {
     for root in cgroup_roots(scratch) {
         // A frozen workload holds SIGKILL back until it is thawed, which killing its group does.
         cgroup::list_groups(GroupChoice::Auto, &root)
             .values()
             .for_each(Group::kill);
     }
-    end_all_of(scratch);
+    kill_and_reap(scratch);
     for root in cgroup_roots(scratch) {
         cgroup::remove_all(GroupChoice::Auto, &root);
     }
@@ -61,11 +61,11 @@ fn cgroup_roots(scratch: &Path) -> Vec<String> {
 }
 
 /// Kills and reaps the descendants started from `scratch`, retrying for about five seconds.
-fn end_all_of(scratch: &Path) {
+fn kill_and_reap(scratch: &Path) {
     for _ in 0..500 {
         let left = processes_of(scratch);
         for pid in &left {
-            signal(*pid);
+            kill(*pid);
             if let Some(pid) = rustix::process::Pid::from_raw(*pid) {
                 // Fails harmlessly unless the process is our child or an adopted orphan.
                 let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);

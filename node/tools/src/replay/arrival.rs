@@ -37,7 +37,7 @@ pub fn orders(path: &Path, seed: Option<u64>, requests: usize) -> Result<Vec<Ord
                         true => "expected a seed followed by space-separated row numbers".to_owned(),
                         false => format!("expected a row from 0 to {}", requests.saturating_sub(1)),
                     };
-                    return Err(wrong(path, line, column, what));
+                    return Err(parse_error(path, line, column, what));
                 }
             }
             column += word.chars().count() + 1;
@@ -49,13 +49,13 @@ pub fn orders(path: &Path, seed: Option<u64>, requests: usize) -> Result<Vec<Ord
         }
     }
     match (orders.is_empty(), seed) {
-        (true, Some(seed)) => Err(wrong(path, 1, 1, format!("no order for seed {seed}"))),
-        (true, None) => Err(wrong(path, 1, 1, "no order".to_owned())),
+        (true, Some(seed)) => Err(parse_error(path, 1, 1, format!("no order for seed {seed}"))),
+        (true, None) => Err(parse_error(path, 1, 1, "no order".to_owned())),
         _ => Ok(orders),
     }
 }
 
-fn wrong(path: &Path, line: usize, column: usize, what: String) -> TableError {
+fn parse_error(path: &Path, line: usize, column: usize, what: String) -> TableError {
     TableError::Wrong {
         path: path.to_owned(),
         line,
@@ -66,13 +66,13 @@ fn wrong(path: &Path, line: usize, column: usize, what: String) -> TableError {
 
 /// Returns the rows in file order or shuffled by `seed`, repeated until demand exceeds 140 % of GPU capacity.
 #[must_use]
-pub fn endless(inventory: &Inventory, trace: &Trace, seed: Option<u64>) -> Order {
+pub fn repeated(inventory: &Inventory, trace: &Trace, seed: Option<u64>) -> Order {
     let count = u32::try_from(trace.requests.len()).unwrap_or(u32::MAX);
     let mut rows: Vec<u32> = (0..count).collect();
     if let Some(seed) = seed {
-        let mut draw = Draws::new(seed);
+        let mut rng = SplitMix64::new(seed);
         for last in (1..rows.len()).rev() {
-            rows.swap(last, draw.below(last + 1));
+            rows.swap(last, rng.below(last + 1));
         }
     }
     let once: u64 = trace.requests.iter().map(|request| request.total_milli()).sum();
@@ -91,9 +91,9 @@ pub fn endless(inventory: &Inventory, trace: &Trace, seed: Option<u64>) -> Order
 
 /// The SplitMix64 pseudorandom generator (Steele, Lea and Flood, 2014).
 #[derive(Debug, Clone, Copy)]
-pub struct Draws(u64);
+pub struct SplitMix64(u64);
 
-impl Draws {
+impl SplitMix64 {
     /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -116,6 +116,8 @@ impl Draws {
     }
 }
 
+released_names!(replay::arrival);
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -123,9 +125,9 @@ mod tests {
 
     #[test]
     fn orders_are_selected_by_seed_and_errors_have_positions() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("order.txt");
-        let told = |text: &str, seed| {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("order.txt");
+        let parse = |text: &str, seed| {
             std::fs::write(&path, text).unwrap();
             let shown = |error: TableError| error.to_string().replace(&path.display().to_string(), "o");
             orders(&path, seed, 3).map_err(shown)
@@ -135,26 +137,26 @@ mod tests {
             rows: rows.to_vec(),
         };
         assert_eq!(
-            told("42 0 2\n43 1\n", None),
+            parse("42 0 2\n43 1\n", None),
             Ok(vec![order(42, &[0, 2]), order(43, &[1])])
         );
-        assert_eq!(told("42 0 2\n43 1\n", Some(43)), Ok(vec![order(43, &[1])]));
+        assert_eq!(parse("42 0 2\n43 1\n", Some(43)), Ok(vec![order(43, &[1])]));
         assert_eq!(
-            told("42 0 3\n", None),
+            parse("42 0 3\n", None),
             Err("o:1:6: expected a row from 0 to 2".to_owned())
         );
         assert_eq!(
-            told("x 0\n", None),
+            parse("x 0\n", None),
             Err("o:1:1: expected a seed followed by space-separated row numbers".to_owned())
         );
-        assert_eq!(told("42 0\n", Some(7)), Err("o:1:1: no order for seed 7".to_owned()));
-        assert_eq!(told("", None), Err("o:1:1: no order".to_owned()));
+        assert_eq!(parse("42 0\n", Some(7)), Err("o:1:1: no order for seed 7".to_owned()));
+        assert_eq!(parse("", None), Err("o:1:1: no order".to_owned()));
     }
 
     #[test]
     fn seeded_sequence_is_stable() {
-        let mut draws = Draws::new(1);
-        assert_eq!([draws.below(100), draws.below(100), draws.below(100)], [56, 74, 97]);
-        assert_eq!(draws.below(0), 0);
+        let mut rng = SplitMix64::new(1);
+        assert_eq!([rng.below(100), rng.below(100), rng.below(100)], [56, 74, 97]);
+        assert_eq!(rng.below(0), 0);
     }
 }

@@ -8,7 +8,7 @@ use crate::trace::{Inventory, NodeLine, Trace};
 
 /// The unallocated resources of one node.
 #[derive(Debug, Clone)]
-pub(super) struct Left {
+pub(super) struct FreeCapacity {
     cpu_milli: u64,
     memory_mib: u64,
     devices: Vec<u16>,
@@ -18,28 +18,28 @@ pub(super) struct Left {
 /// Returns a description of each invalid grant or unjustified rejection.
 #[must_use]
 pub fn check(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Option<Grant>]) -> Vec<String> {
-    let mut nodes = lefts(inventory);
-    let mut found = Vec::new();
+    let mut nodes = empty_nodes(inventory);
+    let mut violations = Vec::new();
     if order.len() != grants.len() {
-        found.push(format!("{} requests, {} results", order.len(), grants.len()));
+        violations.push(format!("{} requests, {} results", order.len(), grants.len()));
     }
     for (number, (row, grant)) in (1..).zip(order.iter().zip(grants)) {
         let request = &trace.requests[*row as usize];
-        let wrong = match grant {
+        let violation = match grant {
             Some(grant) => take(&mut nodes, request, grant).err(),
             None => nodes
                 .iter()
                 .position(|node| fits(node, request))
                 .map(|node| format!("rejected, but node {} has capacity", inventory.nodes[node].name)),
         };
-        found.extend(wrong.map(|what| format!("arrival {number} (row {row}): {what}")));
+        violations.extend(violation.map(|what| format!("arrival {number} (row {row}): {what}")));
     }
-    found
+    violations
 }
 
 /// Returns each node's capacity with nothing allocated.
-pub(super) fn lefts(inventory: &Inventory) -> Vec<Left> {
-    let left = |node: &NodeLine| Left {
+pub(super) fn empty_nodes(inventory: &Inventory) -> Vec<FreeCapacity> {
+    let left = |node: &NodeLine| FreeCapacity {
         cpu_milli: node.cpu_milli.into(),
         memory_mib: node.memory_mib.into(),
         devices: vec![WHOLE; node.devices.into()],
@@ -48,27 +48,28 @@ pub(super) fn lefts(inventory: &Inventory) -> Vec<Left> {
     inventory.nodes.iter().map(left).collect()
 }
 
-fn able(node: &Left, request: &Request) -> bool {
+fn model_matches(node: &FreeCapacity, request: &Request) -> bool {
     request.devices == 0 || request.models.0 == 0 || request.models.0 >> node.model & 1 == 1
 }
 
 /// Whether a request fits on a node.
-pub(super) fn fits(node: &Left, request: &Request) -> bool {
+pub(super) fn fits(node: &FreeCapacity, request: &Request) -> bool {
     let free = node.devices.iter().filter(|free| **free >= request.milli).count();
-    able(node, request)
+    model_matches(node, request)
         && node.cpu_milli >= u64::from(request.cpu_milli)
         && node.memory_mib >= u64::from(request.memory_mib)
         && free >= usize::from(request.devices)
 }
 
 /// Subtracts a grant from its node's capacity, or describes why it is invalid.
-pub(super) fn take(nodes: &mut [Left], request: &Request, grant: &Grant) -> Result<(), String> {
+pub(super) fn take(nodes: &mut [FreeCapacity], request: &Request, grant: &Grant) -> Result<(), String> {
     let node = nodes.get_mut(grant.node as usize).ok_or("granted on an unknown node")?;
-    if !able(node, request) {
+    if !model_matches(node, request) {
         return Err("granted on the wrong model".to_owned());
     }
-    let asked = (request.cpu_milli, request.memory_mib, request.milli);
-    if (grant.cpu_milli, grant.memory_mib, grant.milli) != asked || grant.devices.len() != usize::from(request.devices)
+    let requested = (request.cpu_milli, request.memory_mib, request.milli);
+    if (grant.cpu_milli, grant.memory_mib, grant.milli) != requested
+        || grant.devices.len() != usize::from(request.devices)
     {
         return Err("grant does not match the request".to_owned());
     }
@@ -86,7 +87,7 @@ pub(super) fn take(nodes: &mut [Left], request: &Request, grant: &Grant) -> Resu
 }
 
 /// Returns a grant's resources to its node.
-pub(super) fn give_back(node: &mut Left, grant: &Grant) {
+pub(super) fn release(node: &mut FreeCapacity, grant: &Grant) {
     node.cpu_milli += u64::from(grant.cpu_milli);
     node.memory_mib += u64::from(grant.memory_mib);
     for device in &grant.devices {
@@ -100,7 +101,7 @@ mod tests {
 
     use super::*;
 
-    fn found(requests: &[Request], grants: &[Option<Grant>]) -> Vec<String> {
+    fn run_check(requests: &[Request], grants: &[Option<Grant>]) -> Vec<String> {
         let node = |name: &str, model| NodeLine {
             name: name.to_owned(),
             model,
@@ -135,7 +136,7 @@ mod tests {
         let half = Request::of(1, 500, 1, 1);
         let requests = [half.clone(), half.clone(), Request::of(3, 1000, 1, 1)];
         assert_eq!(
-            found(&requests, &[grant(0, &[1], 500, 1), grant(0, &[1], 500, 1), None]),
+            run_check(&requests, &[grant(0, &[1], 500, 1), grant(0, &[1], 500, 1), None]),
             [""; 0]
         );
     }
@@ -181,7 +182,7 @@ mod tests {
                 "does not match",
             ),
         ] {
-            let found = found(&requests, &grants);
+            let found = run_check(&requests, &grants);
             assert!(found.len() == 1 && found[0].contains(what), "{what}: {found:?}");
         }
     }

@@ -5,7 +5,7 @@
 //! running requests may be migrated to make room. All policies share the arrivals, queueing and checker; only placement
 //! differs.
 
-mod moves;
+mod migration;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashSet, VecDeque};
@@ -13,22 +13,22 @@ use std::collections::{BinaryHeap, HashSet, VecDeque};
 use holdfast_scheduler::pack::{Grant, Request};
 use serde::Serialize;
 
-use super::arrival::Draws;
-use super::check::{Left, fits, give_back, lefts, take};
-use super::policy::Place;
+use super::arrival::SplitMix64;
+use super::check::{FreeCapacity, empty_nodes, fits, release, take};
+use super::policy::Placer;
 use crate::trace::{Inventory, Trace};
 
 /// Caps request duration, because a few in the trace run for months.
-const LASTS_MAX_S: u64 = 3_600;
-/// Lengths of the warmup and of the measurement window, in multiples of [`LASTS_MAX_S`].
-const FILLED: u64 = 2;
-const WATCHED: u64 = 3;
+const DURATION_MAX_S: u64 = 3_600;
+/// Lengths of the warmup and of the measurement window, in multiples of [`DURATION_MAX_S`].
+const WARMUP_PERIODS: u64 = 2;
+const MEASURED_PERIODS: u64 = 3;
 /// Maximum queue depth scanned when a request finishes.
-const LOOKED_AT_MAX: usize = 512;
+const BACKFILL_DEPTH: usize = 512;
 
 /// The results of one churn simulation.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Churned {
+pub struct ChurnReport {
     /// Mean percentage of GPU capacity in use during the measurement window.
     pub allocated: f64,
     /// Median queue wait, in seconds.
@@ -49,53 +49,57 @@ pub struct Churned {
 
 /// Simulates a trace with one policy. `load` is demand as a percentage of GPU capacity.
 #[must_use]
-pub fn run(inventory: &Inventory, trace: &Trace, place: Box<dyn Place>, load: u8, seed: u64) -> Churned {
-    let mut pool = Churn::new(inventory, trace, place);
-    let (filled_us, end_us) = (us(FILLED * LASTS_MAX_S), us((FILLED + WATCHED) * LASTS_MAX_S));
+pub fn run(inventory: &Inventory, trace: &Trace, placer: Box<dyn Placer>, load: u8, seed: u64) -> ChurnReport {
+    let mut pool = Churn::new(inventory, trace, placer);
+    let (warmup_us, end_us) = (
+        us(WARMUP_PERIODS * DURATION_MAX_S),
+        us((WARMUP_PERIODS + MEASURED_PERIODS) * DURATION_MAX_S),
+    );
     let step_us = step_us(inventory, trace, load);
     let mut rows: Vec<usize> = (0..trace.requests.len()).collect();
-    let mut draws = Draws::new(seed);
+    let mut rng = SplitMix64::new(seed);
     let mut now_us = 0;
     while now_us < end_us && step_us > 0 {
         for last in (1..rows.len()).rev() {
-            rows.swap(last, draws.below(last + 1));
+            rows.swap(last, rng.below(last + 1));
         }
         for row in &rows {
             pool.advance(now_us.min(end_us));
             if now_us >= end_us {
                 break;
             }
-            if now_us >= filled_us && pool.watched_us.is_none() {
-                pool.watched_us = Some(now_us);
+            if now_us >= warmup_us && pool.window_start_us.is_none() {
+                pool.window_start_us = Some(now_us);
                 pool.used = 0;
             }
-            pool.come(*row, now_us);
+            pool.arrive(*row, now_us);
             now_us += step_us;
         }
     }
     pool.advance(end_us);
-    pool.outcome(inventory, filled_us, end_us)
+    pool.outcome(inventory, warmup_us, end_us)
 }
 
 const fn us(seconds: u64) -> u64 {
     seconds * 1_000_000
 }
 
-fn lasts_us(trace: &Trace, row: usize) -> u64 {
-    us(trace.lasts_s[row].clamp(1, LASTS_MAX_S))
+fn duration_us(trace: &Trace, row: usize) -> u64 {
+    us(trace.lasts_s[row].clamp(1, DURATION_MAX_S))
 }
 
 /// Returns the interarrival time that produces `load`, or 0 if no request needs a GPU.
 fn step_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
-    let work = |(row, request): (usize, &Request)| u128::from(request.total_milli()) * u128::from(lasts_us(trace, row));
-    let all: u128 = trace.requests.iter().enumerate().map(work).sum();
+    let gpu_time =
+        |(row, request): (usize, &Request)| u128::from(request.total_milli()) * u128::from(duration_us(trace, row));
+    let all: u128 = trace.requests.iter().enumerate().map(gpu_time).sum();
     let each = all / trace.requests.len().max(1) as u128;
     let offered = u128::from(inventory.milli()) * u128::from(load) / 100;
     u64::try_from(each.checked_div(offered).unwrap_or(0)).unwrap_or(u64::MAX)
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Waiting {
+struct QueuedRequest {
     number: u64,
     row: usize,
     since_us: u64,
@@ -103,7 +107,7 @@ struct Waiting {
 
 /// The node reserved for the head of the queue, and its expected start time.
 #[derive(Debug, Clone, Copy)]
-struct Kept {
+struct Reservation {
     number: u64,
     node: u32,
     from_us: u64,
@@ -120,46 +124,46 @@ struct Run {
 
 struct Churn<'a> {
     trace: &'a Trace,
-    place: Box<dyn Place>,
-    nodes: Vec<Left>,
+    placer: Box<dyn Placer>,
+    nodes: Vec<FreeCapacity>,
     /// Indexed by node.
     runs: Vec<Vec<Run>>,
     ends: BinaryHeap<Reverse<(u64, u32)>>,
-    waiting: VecDeque<Waiting>,
-    kept: Option<Kept>,
-    come: u64,
+    waiting: VecDeque<QueuedRequest>,
+    reservation: Option<Reservation>,
+    arrivals: u64,
     now_us: u64,
     allocated: u64,
     /// Usage since measurement began, in milli-GPU microseconds.
     used: u128,
-    watched_us: Option<u64>,
+    window_start_us: Option<u64>,
     /// Arrival time and queue wait of each started request.
     waited_us: Vec<(u64, u64)>,
     violations: u64,
-    moved: u64,
+    migrations: u64,
     /// Earliest time of the next migration attempt.
-    moves_us: u64,
+    next_migration_us: u64,
 }
 
 impl<'a> Churn<'a> {
-    fn new(inventory: &Inventory, trace: &'a Trace, place: Box<dyn Place>) -> Self {
+    fn new(inventory: &Inventory, trace: &'a Trace, placer: Box<dyn Placer>) -> Self {
         Self {
             trace,
-            place,
-            nodes: lefts(inventory),
+            placer,
+            nodes: empty_nodes(inventory),
             runs: vec![Vec::new(); inventory.nodes.len()],
             ends: BinaryHeap::new(),
             waiting: VecDeque::new(),
-            kept: None,
-            come: 0,
+            reservation: None,
+            arrivals: 0,
             now_us: 0,
             allocated: 0,
             used: 0,
-            watched_us: None,
+            window_start_us: None,
             waited_us: Vec::new(),
             violations: 0,
-            moved: 0,
-            moves_us: 0,
+            migrations: 0,
+            next_migration_us: 0,
         }
     }
 
@@ -167,81 +171,84 @@ impl<'a> Churn<'a> {
     fn advance(&mut self, until_us: u64) {
         while let Some(Reverse((end_us, node))) = self.ends.peek().copied().filter(|end| end.0.0 <= until_us) {
             self.ends.pop();
-            self.pass(end_us);
+            self.accrue_usage(end_us);
             let runs = &mut self.runs[node as usize];
             // The entry is stale if the request was migrated.
             let Some(at) = runs.iter().position(|run| run.end_us == end_us) else {
                 continue;
             };
             self.end(node, at);
-            self.serve();
+            self.schedule();
         }
-        self.pass(until_us);
+        self.accrue_usage(until_us);
     }
 
     /// Ends one of a node's runs.
     fn end(&mut self, node: u32, at: usize) {
         let run = self.runs[node as usize].swap_remove(at);
         self.allocated -= milli(&run.grant);
-        give_back(&mut self.nodes[node as usize], &run.grant);
-        self.place.give_back(&run.grant);
+        release(&mut self.nodes[node as usize], &run.grant);
+        self.placer.give_back(&run.grant);
     }
 
-    fn pass(&mut self, now_us: u64) {
+    fn accrue_usage(&mut self, now_us: u64) {
         self.used += u128::from(self.allocated) * u128::from(now_us - self.now_us);
         self.now_us = now_us;
     }
 
     /// Starts or queues a new request.
-    fn come(&mut self, row: usize, now_us: u64) {
-        self.place.come(&self.trace.requests[row]);
-        let waiting = Waiting {
-            number: self.come,
+    fn arrive(&mut self, row: usize, now_us: u64) {
+        self.placer.come(&self.trace.requests[row]);
+        let waiting = QueuedRequest {
+            number: self.arrivals,
             row,
             since_us: now_us,
         };
-        self.come += 1;
-        if !self.begin(waiting) {
+        self.arrivals += 1;
+        if !self.try_start(waiting) {
             self.waiting.push_back(waiting);
-            self.keep();
+            self.reserve();
         }
     }
 
     /// Starts the queued requests that now fit, in queue order.
-    fn serve(&mut self) {
+    fn schedule(&mut self) {
         let trace = self.trace;
-        let mut refused: HashSet<&Request> = HashSet::new();
+        let mut rejected: HashSet<&Request> = HashSet::new();
         let mut at = 0;
-        while at < self.waiting.len().min(LOOKED_AT_MAX) {
+        while at < self.waiting.len().min(BACKFILL_DEPTH) {
             let waiting = self.waiting[at];
             let request = &trace.requests[waiting.row];
             // Skip shapes that already failed. The head is always tried, since it may use the reserved node.
-            if (at > 0 && refused.contains(request)) || !self.begin(waiting) {
-                refused.insert(request);
+            if (at > 0 && rejected.contains(request)) || !self.try_start(waiting) {
+                rejected.insert(request);
                 at += 1;
             } else {
                 self.waiting.remove(at);
             }
         }
-        self.keep();
+        self.reserve();
         self.make_room();
     }
 
-    fn begin(&mut self, waiting: Waiting) -> bool {
+    fn try_start(&mut self, waiting: QueuedRequest) -> bool {
         let (request, now_us) = (&self.trace.requests[waiting.row], self.now_us);
-        let end_us = now_us + lasts_us(self.trace, waiting.row);
-        let kept = self
-            .kept
-            .filter(|kept| kept.number != waiting.number && end_us > kept.from_us);
-        let may = |node| kept.is_none_or(|kept| kept.node != node);
-        let Some(grant) = self.place.place(request, &may) else {
+        let end_us = now_us + duration_us(self.trace, waiting.row);
+        let reservation = self
+            .reservation
+            .filter(|reservation| reservation.number != waiting.number && end_us > reservation.from_us);
+        let allowed = |node| reservation.is_none_or(|reservation| reservation.node != node);
+        let Some(grant) = self.placer.place(request, &allowed) else {
             return false;
         };
-        self.violations += u64::from(!may(grant.node));
+        self.violations += u64::from(!allowed(grant.node));
         self.run(waiting.row, end_us, grant);
         self.waited_us.push((waiting.since_us, now_us - waiting.since_us));
-        if self.kept.is_some_and(|kept| kept.number == waiting.number) {
-            self.kept = None;
+        if self
+            .reservation
+            .is_some_and(|reservation| reservation.number == waiting.number)
+        {
+            self.reservation = None;
         }
         true
     }
@@ -259,60 +266,61 @@ impl<'a> Churn<'a> {
     }
 
     /// Reserves the node on which the head of the queue fits soonest.
-    fn keep(&mut self) {
+    fn reserve(&mut self) {
         let Some(first) = self.waiting.front().copied() else {
             return;
         };
-        let stands = |kept: Kept| kept.number == first.number && kept.from_us > self.now_us;
-        if self.kept.is_some_and(stands) {
+        let is_current =
+            |reservation: Reservation| reservation.number == first.number && reservation.from_us > self.now_us;
+        if self.reservation.is_some_and(is_current) {
             return;
         }
         let request = &self.trace.requests[first.row];
         let mut soonest: Option<(u64, u32)> = None;
         for (number, (node, runs)) in (0..).zip(self.nodes.iter().zip(&self.runs)) {
             let before = soonest.map_or(u64::MAX, |soonest| soonest.0);
-            if let Some(from_us) = fits_from(node, runs, request, before) {
+            if let Some(from_us) = earliest_fit(node, runs, request, before) {
                 soonest = Some((from_us, number));
             }
         }
-        self.kept = soonest.map(|(from_us, node)| Kept {
+        self.reservation = soonest.map(|(from_us, node)| Reservation {
             number: first.number,
             node,
             from_us,
         });
     }
 
-    fn outcome(self, inventory: &Inventory, filled_us: u64, end_us: u64) -> Churned {
-        let watched_us = end_us - self.watched_us.unwrap_or(end_us);
+    fn outcome(self, inventory: &Inventory, warmup_us: u64, end_us: u64) -> ChurnReport {
+        let window_us = end_us - self.window_start_us.unwrap_or(end_us);
         let still = self
             .waiting
             .iter()
             .map(|waiting| (waiting.since_us, end_us - waiting.since_us));
         let all = self.waited_us.iter().copied().chain(still);
         let mut waited_us: Vec<u64> = all
-            .filter(|(since, _)| *since >= filled_us)
+            .filter(|(since, _)| *since >= warmup_us)
             .map(|(_, waited)| waited)
             .collect();
         waited_us.sort_unstable();
-        let half_us = filled_us + (end_us - filled_us) / 2;
+        let half_us = warmup_us + (end_us - warmup_us) / 2;
         let starved = self
             .waiting
             .iter()
-            .filter(|waiting| (filled_us..half_us).contains(&waiting.since_us));
+            .filter(|waiting| (warmup_us..half_us).contains(&waiting.since_us));
         let seconds = |permille: usize| {
             let at = (waited_us.len() * permille).div_ceil(1000).saturating_sub(1);
             waited_us
                 .get(at)
                 .map_or(0.0, |us| (*us as f64 / 100_000.0).round() / 10.0)
         };
-        let all = inventory.milli() as f64 * watched_us as f64;
-        Churned {
+        let all = inventory.milli() as f64 * window_us as f64;
+        ChurnReport {
             allocated: (self.used as f64 * 10_000.0 / all.max(1.0)).round() / 100.0,
             wait_p50_s: seconds(500),
             wait_p99_s: seconds(990),
             wait_max_s: seconds(1000),
             starved: starved.count() as u64,
-            moved_per_1000: (self.moved as f64 * 100_000.0 / self.come.max(1) as f64).round() / 100.0,
+            moved_per_1000: (self.migrations as f64 * 100_000.0 / self.arrivals.max(1) as f64).round() / 100.0,
             requests: waited_us.len() as u64,
             violations: self.violations,
         }
@@ -324,7 +332,7 @@ fn milli(grant: &Grant) -> u64 {
 }
 
 /// Returns the earliest time at which a request fits on a node as its runs finish, if that is before `before_us`.
-fn fits_from(node: &Left, runs: &[Run], request: &Request, before_us: u64) -> Option<u64> {
+fn earliest_fit(node: &FreeCapacity, runs: &[Run], request: &Request, before_us: u64) -> Option<u64> {
     let mut later = node.clone();
     if fits(&later, request) {
         // It fits now but was blocked for another reason. It is retried when the next request finishes.
@@ -333,13 +341,15 @@ fn fits_from(node: &Left, runs: &[Run], request: &Request, before_us: u64) -> Op
     let mut ends: Vec<&Run> = runs.iter().filter(|run| run.end_us < before_us).collect();
     ends.sort_unstable_by_key(|run| run.end_us);
     for run in ends {
-        give_back(&mut later, &run.grant);
+        release(&mut later, &run.grant);
         if fits(&later, request) {
             return Some(run.end_us);
         }
     }
     None
 }
+
+released_names!(replay::churn);
 
 #[cfg(test)]
 mod tests {
@@ -348,10 +358,10 @@ mod tests {
     use crate::replay::policy::PolicyName;
     use crate::trace::NodeLine;
 
-    fn churned(nodes: usize, trace: &Trace, policy: PolicyName, load: u8) -> Churned {
+    fn simulate(nodes: usize, trace: &Trace, policy: PolicyName, load: u8) -> ChurnReport {
         let pool = pool(nodes);
-        let place = policy.make(&pool, trace, MixKnowledge::Online, 3);
-        run(&pool, trace, place, load, 3)
+        let placer = policy.make(&pool, trace, MixKnowledge::Online, 3);
+        run(&pool, trace, placer, load, 3)
     }
 
     fn pool(nodes: usize) -> Inventory {
@@ -379,7 +389,7 @@ mod tests {
             lasts_s: vec![600, 60, 1_200, 30, 3_000],
         };
         for policy in [PolicyName::Waste, PolicyName::BestFit, PolicyName::Fgd] {
-            let report = churned(10, &trace, policy, 85);
+            let report = simulate(10, &trace, policy, 85);
             assert_eq!((report.violations, report.starved), (0, 0), "{policy:?}: {report:?}");
             assert!(
                 report.allocated > 80.0 && report.allocated < 90.0,
@@ -398,7 +408,7 @@ mod tests {
             requests,
         };
         // At saturation, small requests would keep every node occupied if there were no reservation.
-        let report = churned(4, &trace, PolicyName::BestFit, 100);
+        let report = simulate(4, &trace, PolicyName::BestFit, 100);
         assert_eq!((report.violations, report.starved), (0, 0), "{report:?}");
     }
 }

@@ -21,20 +21,20 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use serde::Serialize;
 
-use self::lay::Lay;
-use super::arrival::Draws;
+use self::placement::GangPlacer;
+use super::arrival::SplitMix64;
 
-pub mod lay;
+pub mod placement;
 
 /// Gang sizes. Frequency is inversely proportional to size, so each size demands the same GPU time.
 const SIZES: [u32; 16] = [2, 3, 4, 6, 8, 12, 16, 24, 32, 64, 100, 128, 256, 400, 512, 1_000];
 /// Bounds of the uniformly distributed run time, in seconds.
-const LASTS_S: (u64, u64) = (60, 7_200);
-/// Length of the warmup. The measurement window is [`WATCHED`] times as long.
-const FILL_S: u64 = 4 * 3_600;
-const WATCHED: u64 = 6;
+const DURATION_S: (u64, u64) = (60, 7_200);
+/// Length of the warmup. The measurement window is [`MEASURED_PERIODS`] times as long.
+const WARMUP_S: u64 = 4 * 3_600;
+const MEASURED_PERIODS: u64 = 6;
 /// Maximum queue depth scanned when a gang finishes.
-const LOOKED_AT_MAX: usize = 256;
+const BACKFILL_DEPTH: usize = 256;
 
 /// A topology of identical nodes, numbered rack by rack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub type Shares = Vec<(usize, u32)>;
 
 /// The results of one gang simulation.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Ganged {
+pub struct GangReport {
     /// Mean percentage of GPUs in use during the measurement window.
     pub allocated: f64,
     /// Median queue wait, in seconds.
@@ -75,33 +75,33 @@ pub struct Ganged {
 struct Gang {
     number: u64,
     devices: u32,
-    lasts_s: u64,
-    came_s: u64,
+    duration_s: u64,
+    arrived_s: u64,
 }
 
 /// The backfill reservation for the head of the queue.
 #[derive(Debug, Clone)]
-struct Kept {
+struct Reservation {
     number: u64,
     from_s: u64,
     /// GPUs per node that remain free once the reserved gang starts.
-    beside: Vec<u32>,
+    spare: Vec<u32>,
 }
 
-struct World<'a> {
+struct Simulation<'a> {
     racks: Racks,
-    lay: &'a mut dyn Lay,
+    placer: &'a mut dyn GangPlacer,
     free: Vec<u32>,
     running: BinaryHeap<Reverse<(u64, u64, Shares)>>,
     waiting: VecDeque<Gang>,
-    kept: Option<Kept>,
+    reservation: Option<Reservation>,
     now_s: u64,
     used: u64,
-    found: Found,
+    stats: Stats,
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct Stats {
     waited_s: Vec<u64>,
     nodes: (u64, u64),
     racks: (u64, u64),
@@ -110,35 +110,35 @@ struct Found {
 
 /// Simulates gangs with one policy. `load` is demand as a percentage of GPU capacity.
 #[must_use]
-pub fn run(racks: Racks, lay: &mut dyn Lay, load: u8, seed: u64) -> Ganged {
-    let mut world = World {
+pub fn run(racks: Racks, placer: &mut dyn GangPlacer, load: u8, seed: u64) -> GangReport {
+    let mut simulation = Simulation {
         racks,
-        lay,
+        placer,
         free: vec![racks.devices; racks.nodes as usize],
         running: BinaryHeap::new(),
         waiting: VecDeque::new(),
-        kept: None,
+        reservation: None,
         now_s: 0,
         used: 0,
-        found: Found::default(),
+        stats: Stats::default(),
     };
-    let end_s = FILL_S * (1 + WATCHED);
+    let end_s = WARMUP_S * (1 + MEASURED_PERIODS);
     let all = u64::from(racks.nodes) * u64::from(racks.devices);
-    let (mut draws, mut number) = (Draws::new(seed), 0);
+    let (mut rng, mut number) = (SplitMix64::new(seed), 0);
     // A gang of more than half of the pool would wait until nearly all others have ended.
     let sizes: Vec<u32> = SIZES.into_iter().filter(|size| u64::from(*size) * 2 <= all).collect();
     for now_s in 0..end_s {
-        world.advance(now_s);
-        if now_s == FILL_S {
-            (world.used, world.found) = (0, Found::default());
+        simulation.advance(now_s);
+        if now_s == WARMUP_S {
+            (simulation.used, simulation.stats) = (0, Stats::default());
         }
         while number < due(&sizes, all * u64::from(load), now_s) {
-            world.come(Gang::draw(&mut draws, &sizes, number, now_s));
+            simulation.arrive(Gang::draw(&mut rng, &sizes, number, now_s));
             number += 1;
         }
     }
-    world.advance(end_s);
-    world.outcome(all, end_s)
+    simulation.advance(end_s);
+    simulation.outcome(all, end_s)
 }
 
 /// The relative frequency of a gang size.
@@ -151,15 +151,15 @@ fn weight(size: u32) -> u64 {
 fn due(sizes: &[u32], load: u64, now_s: u64) -> u64 {
     let gangs: u64 = sizes.iter().copied().map(weight).sum();
     let devices: u64 = sizes.iter().map(|size| weight(*size) * u64::from(*size)).sum();
-    let each = u128::from(devices) * u128::from(LASTS_S.0 + LASTS_S.1) / 2 * 100;
+    let each = u128::from(devices) * u128::from(DURATION_S.0 + DURATION_S.1) / 2 * 100;
     let due = u128::from(load) * u128::from(now_s) * u128::from(gangs);
     u64::try_from(due.checked_div(each).unwrap_or(0)).unwrap_or(u64::MAX)
 }
 
 impl Gang {
-    fn draw(draws: &mut Draws, sizes: &[u32], number: u64, came_s: u64) -> Self {
+    fn draw(rng: &mut SplitMix64, sizes: &[u32], number: u64, arrived_s: u64) -> Self {
         let all: u64 = sizes.iter().copied().map(weight).sum();
-        let mut drawn = draws.below(usize::try_from(all).unwrap_or(usize::MAX)) as u64;
+        let mut drawn = rng.below(usize::try_from(all).unwrap_or(usize::MAX)) as u64;
         let found = sizes
             .iter()
             .copied()
@@ -170,12 +170,12 @@ impl Gang {
                 }
                 None => true,
             });
-        let span = usize::try_from(LASTS_S.1 - LASTS_S.0).unwrap_or(usize::MAX);
+        let span = usize::try_from(DURATION_S.1 - DURATION_S.0).unwrap_or(usize::MAX);
         Self {
             number,
             devices: found.unwrap_or(SIZES[0]),
-            lasts_s: LASTS_S.0 + draws.below(span) as u64,
-            came_s,
+            duration_s: DURATION_S.0 + rng.below(span) as u64,
+            arrived_s,
         }
     }
 }
@@ -194,42 +194,42 @@ impl Racks {
     }
 }
 
-impl World<'_> {
+impl Simulation<'_> {
     /// Advances the clock, finishing due gangs and scheduling queued ones.
     fn advance(&mut self, until_s: u64) {
         while self.running.peek().is_some_and(|next| next.0.0 <= until_s) {
             let Some(Reverse((end_s, _, shares))) = self.running.pop() else {
                 break;
             };
-            self.pass(end_s);
-            give_back(&mut self.free, &shares);
-            self.serve();
+            self.accrue_usage(end_s);
+            release(&mut self.free, &shares);
+            self.schedule();
         }
-        self.pass(until_s);
+        self.accrue_usage(until_s);
     }
 
-    fn pass(&mut self, now_s: u64) {
+    fn accrue_usage(&mut self, now_s: u64) {
         let free: u32 = self.free.iter().sum();
         let used = self.racks.nodes * self.racks.devices - free;
         self.used += u64::from(used) * (now_s - self.now_s);
         self.now_s = now_s;
     }
 
-    fn come(&mut self, gang: Gang) {
-        if !self.begin(gang) {
+    fn arrive(&mut self, gang: Gang) {
+        if !self.try_start(gang) {
             self.waiting.push_back(gang);
-            self.keep();
+            self.reserve();
         }
     }
 
     /// Starts the queued gangs that now fit, in queue order.
-    fn serve(&mut self) {
+    fn schedule(&mut self) {
         let mut at = 0;
-        while at < self.waiting.len().min(LOOKED_AT_MAX) {
+        while at < self.waiting.len().min(BACKFILL_DEPTH) {
             let gang = self.waiting[at];
-            if self.begin(gang) {
+            if self.try_start(gang) {
                 self.waiting.remove(at);
-                self.keep();
+                self.reserve();
             } else {
                 at += 1;
             }
@@ -237,18 +237,18 @@ impl World<'_> {
     }
 
     /// Starts a gang if it fits. It may use another gang's reserved GPUs only if it finishes before they are needed.
-    fn begin(&mut self, gang: Gang) -> bool {
-        let end_s = self.now_s + gang.lasts_s;
-        let kept = self
-            .kept
+    fn try_start(&mut self, gang: Gang) -> bool {
+        let end_s = self.now_s + gang.duration_s;
+        let reservation = self
+            .reservation
             .as_ref()
-            .filter(|kept| kept.number != gang.number && end_s > kept.from_s);
-        let beside = kept.is_some();
-        let open: Vec<u32> = match kept {
-            Some(kept) => self
+            .filter(|reservation| reservation.number != gang.number && end_s > reservation.from_s);
+        let overlaps = reservation.is_some();
+        let open: Vec<u32> = match reservation {
+            Some(reservation) => self
                 .free
                 .iter()
-                .zip(&kept.beside)
+                .zip(&reservation.spare)
                 .map(|(now, then)| *now.min(then))
                 .collect(),
             None => self.free.clone(),
@@ -256,51 +256,59 @@ impl World<'_> {
         if !self.racks.fits(&open, gang.devices) {
             return false;
         }
-        let shares = self.lay.lay(&open, gang.devices);
-        if !self.is_right(&open, &shares, gang.devices) {
-            self.found.violations += 1;
+        let shares = self.placer.lay(&open, gang.devices);
+        if !self.is_valid(&open, &shares, gang.devices) {
+            self.stats.violations += 1;
             return false;
         }
         take(&mut self.free, &shares);
-        if let Some(kept) = self.kept.as_mut().filter(|_| beside) {
-            take(&mut kept.beside, &shares);
+        if let Some(reservation) = self.reservation.as_mut().filter(|_| overlaps) {
+            take(&mut reservation.spare, &shares);
         }
-        if self.kept.as_ref().is_some_and(|kept| kept.number == gang.number) {
-            self.kept = None;
+        if self
+            .reservation
+            .as_ref()
+            .is_some_and(|reservation| reservation.number == gang.number)
+        {
+            self.reservation = None;
         }
-        self.note(gang, &shares);
+        self.record_start(gang, &shares);
         self.running.push(Reverse((end_s, gang.number, shares)));
         true
     }
 
     /// Verifies a placement independently of the policy.
-    fn is_right(&self, open: &[u32], shares: &Shares, devices: u32) -> bool {
+    fn is_valid(&self, open: &[u32], shares: &Shares, devices: u32) -> bool {
         let one_node = devices > self.racks.devices || shares.len() == 1;
         let in_order = shares.windows(2).all(|pair| pair[0].0 < pair[1].0);
         let free = shares
             .iter()
-            .all(|(node, here)| open.get(*node).is_some_and(|free| free >= here));
-        one_node && in_order && free && shares.iter().map(|(_, here)| here).sum::<u32>() == devices
+            .all(|(node, count)| open.get(*node).is_some_and(|free| free >= count));
+        one_node && in_order && free && shares.iter().map(|(_, count)| count).sum::<u32>() == devices
     }
 
-    fn note(&mut self, gang: Gang, shares: &Shares) {
+    fn record_start(&mut self, gang: Gang, shares: &Shares) {
         let mut racks: Vec<usize> = shares.iter().map(|(node, _)| self.racks.rack_of(*node)).collect();
         racks.dedup();
         let (node, rack) = (self.racks.devices, self.racks.devices * self.racks.rack);
-        let found = &mut self.found;
-        found.waited_s.push(self.now_s - gang.came_s);
-        found.nodes.0 += shares.len() as u64;
-        found.nodes.1 += u64::from(gang.devices.div_ceil(node));
-        found.racks.0 += racks.len() as u64;
-        found.racks.1 += u64::from(gang.devices.div_ceil(rack));
+        let stats = &mut self.stats;
+        stats.waited_s.push(self.now_s - gang.arrived_s);
+        stats.nodes.0 += shares.len() as u64;
+        stats.nodes.1 += u64::from(gang.devices.div_ceil(node));
+        stats.racks.0 += racks.len() as u64;
+        stats.racks.1 += u64::from(gang.devices.div_ceil(rack));
     }
 
     /// Reserves GPUs for the head of the queue at its earliest possible start.
-    fn keep(&mut self) {
+    fn reserve(&mut self) {
         let Some(first) = self.waiting.front().copied() else {
             return;
         };
-        if self.kept.as_ref().is_some_and(|kept| kept.number == first.number) {
+        if self
+            .reservation
+            .as_ref()
+            .is_some_and(|reservation| reservation.number == first.number)
+        {
             return;
         }
         let mut ends: Vec<&Reverse<(u64, u64, Shares)>> = self.running.iter().collect();
@@ -310,53 +318,55 @@ impl World<'_> {
             if self.racks.fits(&later, first.devices) {
                 break;
             }
-            give_back(&mut later, shares);
+            release(&mut later, shares);
             from_s = *end_s;
         }
         if self.racks.fits(&later, first.devices) {
-            let shares = self.lay.lay(&later, first.devices);
+            let shares = self.placer.lay(&later, first.devices);
             take(&mut later, &shares);
-            self.kept = Some(Kept {
+            self.reservation = Some(Reservation {
                 number: first.number,
                 from_s,
-                beside: later,
+                spare: later,
             });
         }
     }
 
-    fn outcome(mut self, all: u64, end_s: u64) -> Ganged {
-        let half_s = FILL_S + (end_s - FILL_S) / 2;
-        let starved = self.waiting.iter().filter(|gang| gang.came_s < half_s).count();
-        let found = &mut self.found;
-        found.waited_s.sort_unstable();
+    fn outcome(mut self, all: u64, end_s: u64) -> GangReport {
+        let half_s = WARMUP_S + (end_s - WARMUP_S) / 2;
+        let starved = self.waiting.iter().filter(|gang| gang.arrived_s < half_s).count();
+        let stats = &mut self.stats;
+        stats.waited_s.sort_unstable();
         let by = |(has, fewest): (u64, u64)| (has as f64 * 1000.0 / fewest.max(1) as f64).round() / 1000.0;
-        let allocated = self.used as f64 * 10_000.0 / (all * (end_s - FILL_S)) as f64;
+        let allocated = self.used as f64 * 10_000.0 / (all * (end_s - WARMUP_S)) as f64;
         let wait = |permille: usize| {
-            let at = (found.waited_s.len() * permille).div_ceil(1000).saturating_sub(1);
-            found.waited_s.get(at).copied().unwrap_or_default()
+            let at = (stats.waited_s.len() * permille).div_ceil(1000).saturating_sub(1);
+            stats.waited_s.get(at).copied().unwrap_or_default()
         };
-        Ganged {
+        GangReport {
             allocated: allocated.round() / 100.0,
             wait_p50_s: wait(500),
             wait_p99_s: wait(990),
-            nodes_by_fewest: by(found.nodes),
-            racks_by_fewest: by(found.racks),
+            nodes_by_fewest: by(stats.nodes),
+            racks_by_fewest: by(stats.racks),
             starved: starved as u64,
-            gangs: found.waited_s.len() as u64,
-            violations: found.violations,
+            gangs: stats.waited_s.len() as u64,
+            violations: stats.violations,
         }
     }
 }
 
 fn take(free: &mut [u32], shares: &Shares) {
-    for (node, here) in shares {
-        free[*node] = free[*node].saturating_sub(*here);
+    for (node, count) in shares {
+        free[*node] = free[*node].saturating_sub(*count);
     }
 }
 
-fn give_back(free: &mut [u32], shares: &Shares) {
-    shares.iter().for_each(|(node, here)| free[*node] += here);
+fn release(free: &mut [u32], shares: &Shares) {
+    shares.iter().for_each(|(node, count)| free[*node] += count);
 }
+
+released_names!(replay::gangs);
 
 #[cfg(test)]
 mod tests {
@@ -369,12 +379,12 @@ mod tests {
             devices: 8,
             rack: 10,
         };
-        let ran = lay::Policy::ALL.map(|policy| run(racks, &mut *policy.make(racks), 60, 1));
-        for ganged in &ran {
-            assert_eq!((ganged.violations, ganged.starved), (0, 0), "{ganged:?}");
-            assert!(ganged.allocated > 40.0 && ganged.gangs > 100, "{ganged:?}");
+        let reports = placement::Policy::ALL.map(|policy| run(racks, &mut *policy.make(racks), 60, 1));
+        for report in &reports {
+            assert_eq!((report.violations, report.starved), (0, 0), "{report:?}");
+            assert!(report.allocated > 40.0 && report.gangs > 100, "{report:?}");
         }
-        let [planner, best_fit, fgd] = ran;
+        let [planner, best_fit, fgd] = reports;
         assert!(planner.racks_by_fewest <= best_fit.racks_by_fewest.min(fgd.racks_by_fewest));
     }
 }

@@ -10,7 +10,7 @@ use holdfast_scheduler::pack::mix::Mix;
 use holdfast_scheduler::pack::{Grant, Packer, Request, WHOLE};
 
 use super::MixKnowledge;
-use super::arrival::Draws;
+use super::arrival::SplitMix64;
 use crate::trace::{Inventory, Trace};
 
 /// The artifact normalizes scores by its largest node, in milli-CPUs and milli-GPUs.
@@ -20,7 +20,7 @@ const SCALE_MILLI: f64 = 8_000.0;
 const TYPICAL: f64 = 0.95;
 
 /// An online placement algorithm.
-pub trait Place {
+pub trait Placer {
     /// Observes an arrival. Called once per request, however often placement is retried.
     fn come(&mut self, request: &Request) {
         let _ = request;
@@ -51,13 +51,13 @@ pub enum PolicyName {
 impl PolicyName {
     /// Instantiates the policy with all nodes of `inventory` empty.
     #[must_use]
-    pub fn make(self, inventory: &Inventory, trace: &Trace, mix: MixKnowledge, seed: u64) -> Box<dyn Place> {
+    pub fn make(self, inventory: &Inventory, trace: &Trace, mix: MixKnowledge, seed: u64) -> Box<dyn Placer> {
         let score = match self {
             Self::Waste => return Box::new(packer(inventory, trace, mix)),
             Self::BestFit => Score::BestFit,
             Self::Fgd => Score::Fgd(typical(trace)),
             Self::Dot => Score::Dot,
-            Self::Random => Score::Random(Draws::new(seed)),
+            Self::Random => Score::Random(SplitMix64::new(seed)),
         };
         Box::new(Scan::new(inventory, score))
     }
@@ -72,13 +72,13 @@ fn packer(inventory: &Inventory, trace: &Trace, mix: MixKnowledge) -> Packer {
     packer
 }
 
-impl Place for Packer {
+impl Placer for Packer {
     fn come(&mut self, request: &Request) {
         self.learn(request);
     }
 
-    fn place(&mut self, request: &Request, may: &dyn Fn(u32) -> bool) -> Option<Grant> {
-        let node = self.find(request, may)?;
+    fn place(&mut self, request: &Request, allowed: &dyn Fn(u32) -> bool) -> Option<Grant> {
+        let node = self.find(request, allowed)?;
         Some(self.take(node, request))
     }
 
@@ -88,13 +88,13 @@ impl Place for Packer {
 }
 
 /// A common request shape and its relative frequency.
-struct Typical {
+struct TypicalShape {
     request: Request,
     share: f64,
 }
 
 /// Returns the most common shapes that together cover [`TYPICAL`] of the trace, ignoring memory.
-fn typical(trace: &Trace) -> Vec<Typical> {
+fn typical(trace: &Trace) -> Vec<TypicalShape> {
     let mut counts: HashMap<Request, u64> = HashMap::new();
     for request in &trace.requests {
         let shape = Request {
@@ -113,7 +113,7 @@ fn typical(trace: &Trace) -> Vec<Typical> {
         taken += if more { *count as f64 } else { 0.0 };
         more
     });
-    let share = |(request, count)| Typical {
+    let share = |(request, count)| TypicalShape {
         request,
         share: count as f64 / taken.max(1.0),
     };
@@ -123,12 +123,12 @@ fn typical(trace: &Trace) -> Vec<Typical> {
 enum Score {
     BestFit,
     Dot,
-    Fgd(Vec<Typical>),
-    Random(Draws),
+    Fgd(Vec<TypicalShape>),
+    Random(SplitMix64),
 }
 
 #[derive(Clone)]
-struct Free {
+struct NodeState {
     cpu_milli: u32,
     memory_mib: u32,
     devices: Vec<u16>,
@@ -138,19 +138,19 @@ struct Free {
 }
 
 /// A node's version, with its score and best device at that version, or `None` if the request did not fit.
-type Known = (u64, Option<(i64, usize)>);
+type CachedScore = (u64, Option<(i64, usize)>);
 
 /// A baseline policy that scores every node.
 struct Scan {
-    nodes: Vec<Free>,
+    nodes: Vec<NodeState>,
     score: Score,
     /// Per-node scores for each request shape.
-    known: HashMap<Request, Vec<Known>>,
+    cache: HashMap<Request, Vec<CachedScore>>,
 }
 
 impl Scan {
     fn new(inventory: &Inventory, score: Score) -> Self {
-        let free = |node: &crate::trace::NodeLine| Free {
+        let free = |node: &crate::trace::NodeLine| NodeState {
             cpu_milli: node.cpu_milli,
             memory_mib: node.memory_mib,
             devices: vec![WHOLE; node.devices.into()],
@@ -160,41 +160,41 @@ impl Scan {
         Self {
             nodes: inventory.nodes.iter().map(free).collect(),
             score,
-            known: HashMap::new(),
+            cache: HashMap::new(),
         }
     }
 
-    fn best(&mut self, request: &Request, may: &dyn Fn(u32) -> bool) -> Option<(usize, usize)> {
-        let may = |at: &usize| may(u32::try_from(*at).unwrap_or(u32::MAX));
+    fn best(&mut self, request: &Request, allowed: &dyn Fn(u32) -> bool) -> Option<(usize, usize)> {
+        let allowed = |at: &usize| allowed(u32::try_from(*at).unwrap_or(u32::MAX));
         if let Score::Random(draws) = &mut self.score {
-            let able: Vec<usize> = (0..self.nodes.len())
-                .filter(|at| self.nodes[*at].fits(request) && may(at))
+            let candidates: Vec<usize> = (0..self.nodes.len())
+                .filter(|at| self.nodes[*at].fits(request) && allowed(at))
                 .collect();
-            let node = *able.get(draws.below(able.len()))?;
-            let devices: Vec<usize> = self.nodes[node].able(request).collect();
+            let node = *candidates.get(draws.below(candidates.len()))?;
+            let devices: Vec<usize> = self.nodes[node].fitting_devices(request).collect();
             return Some((node, devices.get(draws.below(devices.len())).copied().unwrap_or(0)));
         }
-        let known = self
-            .known
+        let cached = self
+            .cache
             .entry(request.clone())
             .or_insert_with(|| vec![(0, None); self.nodes.len()]);
-        for (node, known) in self.nodes.iter().zip(known.iter_mut()) {
-            if known.0 != node.version {
-                *known = (node.version, node.fits(request).then(|| self.score.of(node, request)));
+        for (node, cached) in self.nodes.iter().zip(cached.iter_mut()) {
+            if cached.0 != node.version {
+                *cached = (node.version, node.fits(request).then(|| self.score.of(node, request)));
             }
         }
         let scored = (0..)
-            .zip(known)
+            .zip(cached)
             .filter_map(|(at, (_, score))| score.map(|(score, device)| (score, at, device)))
-            .filter(|(_, at, _)| may(at));
+            .filter(|(_, at, _)| allowed(at));
         let best = scored.min_by_key(|(score, at, _): &(i64, usize, usize)| (std::cmp::Reverse(*score), *at));
         best.map(|(_, node, device)| (node, device))
     }
 }
 
-impl Place for Scan {
-    fn place(&mut self, request: &Request, may: &dyn Fn(u32) -> bool) -> Option<Grant> {
-        let (at, device) = self.best(request, may)?;
+impl Placer for Scan {
+    fn place(&mut self, request: &Request, allowed: &dyn Fn(u32) -> bool) -> Option<Grant> {
+        let (at, device) = self.best(request, allowed)?;
         let node = &mut self.nodes[at];
         let devices = node.take(request, device);
         Some(Grant {
@@ -222,36 +222,37 @@ impl Place for Scan {
 
 impl Score {
     /// Returns a node's score for a request (higher is better) and its best device.
-    fn of(&self, node: &Free, request: &Request) -> (i64, usize) {
+    fn of(&self, node: &NodeState, request: &Request) -> (i64, usize) {
         let tightest = node
-            .able(request)
+            .fitting_devices(request)
             .min_by_key(|device| (node.devices[*device], *device))
             .unwrap_or(0);
         let (cpu, milli) = (f64::from(node.cpu_milli), node.milli());
-        let (asks_cpu, asks_milli) = (f64::from(request.cpu_milli), request.total_milli() as f64);
+        let (requested_cpu, requested_milli) = (f64::from(request.cpu_milli), request.total_milli() as f64);
         let percent = |share: f64| ((1.0 - share) * 100.0).floor() as i64;
         match self {
             Self::Random(_) => (0, tightest),
             Self::BestFit => {
-                let left = (cpu - asks_cpu) / SCALE_CPU + (milli - asks_milli) / SCALE_MILLI;
+                let left = (cpu - requested_cpu) / SCALE_CPU + (milli - requested_milli) / SCALE_MILLI;
                 (percent(left * 0.5), tightest)
             }
             Self::Dot => {
-                let agree = cpu / SCALE_CPU * asks_cpu / SCALE_CPU + milli / SCALE_MILLI * asks_milli / SCALE_MILLI;
-                (percent(agree / 2.0), tightest)
+                let dot_product =
+                    cpu / SCALE_CPU * requested_cpu / SCALE_CPU + milli / SCALE_MILLI * requested_milli / SCALE_MILLI;
+                (percent(dot_product / 2.0), tightest)
             }
             Self::Fgd(typical) => {
-                let before = node.fragmented(typical);
+                let before = node.fragmentation(typical);
                 let after = |device: usize| {
                     let mut node = node.clone();
                     node.take(request, device);
-                    let lost = (before - node.fragmented(typical)) / 1000.0;
+                    let lost = (before - node.fragmentation(typical)) / 1000.0;
                     (100.0 / (1.0 + (-lost).exp())).floor() as i64
                 };
                 if request.devices != 1 || request.milli == WHOLE {
                     return (after(tightest), tightest);
                 }
-                let all = node.able(request).map(|device| (after(device), device));
+                let all = node.fitting_devices(request).map(|device| (after(device), device));
                 all.min_by_key(|(score, device)| (std::cmp::Reverse(*score), *device))
                     .unwrap_or((0, tightest))
             }
@@ -259,23 +260,25 @@ impl Score {
     }
 }
 
-impl Free {
+impl NodeState {
     fn milli(&self) -> f64 {
         self.devices.iter().copied().map(f64::from).sum()
     }
 
     /// Devices on which a request's share fits.
-    fn able(&self, request: &Request) -> impl Iterator<Item = usize> {
+    fn fitting_devices(&self, request: &Request) -> impl Iterator<Item = usize> {
         (0..self.devices.len()).filter(|device| self.devices[*device] >= request.milli)
     }
 
-    fn serves(&self, request: &Request) -> bool {
+    fn fits_ignoring_memory(&self, request: &Request) -> bool {
         let model = request.devices == 0 || request.models.has(self.model);
-        model && self.cpu_milli >= request.cpu_milli && self.able(request).count() >= usize::from(request.devices)
+        model
+            && self.cpu_milli >= request.cpu_milli
+            && self.fitting_devices(request).count() >= usize::from(request.devices)
     }
 
     fn fits(&self, request: &Request) -> bool {
-        self.memory_mib >= request.memory_mib && self.serves(request)
+        self.memory_mib >= request.memory_mib && self.fits_ignoring_memory(request)
     }
 
     /// Allocates a request. A single-GPU request gets `device`, and a larger one gets the first devices that fit.
@@ -283,7 +286,7 @@ impl Free {
         let mut devices: Vec<usize> = match request.devices {
             0 => Vec::new(),
             1 => vec![device],
-            several => self.able(request).take(several.into()).collect(),
+            several => self.fitting_devices(request).take(several.into()).collect(),
         };
         devices.sort_unstable();
         for device in &devices {
@@ -296,9 +299,9 @@ impl Free {
     }
 
     /// Returns the expected free milli-GPUs that a typical request cannot use.
-    fn fragmented(&self, typical: &[Typical]) -> f64 {
+    fn fragmentation(&self, typical: &[TypicalShape]) -> f64 {
         let all = self.milli();
-        let lost = |request: &Request| match self.serves(request) {
+        let lost = |request: &Request| match self.fits_ignoring_memory(request) {
             true if request.devices > 0 => {
                 let small = self.devices.iter().filter(|free| **free < request.milli);
                 small.copied().map(f64::from).sum()
@@ -311,3 +314,5 @@ impl Free {
             .sum()
     }
 }
+
+released_names!(replay::policy);

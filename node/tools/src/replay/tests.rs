@@ -2,18 +2,18 @@
 
 #![allow(clippy::unwrap_used)]
 
-use super::arrival::{endless, orders};
+use super::arrival::{orders, repeated};
 use super::*;
 
 #[holdfast_test_macros::needs_data]
 #[test]
 fn openb_allocation_meets_the_documented_figures() {
-    let folder = holdfast_base::testing::data_path("openb");
-    let mut inventory = Inventory::read(&folder.join("openb_node_list_gpu_node.csv")).unwrap();
+    let directory = holdfast_base::testing::data_path("openb");
+    let mut inventory = Inventory::read(&directory.join("openb_node_list_gpu_node.csv")).unwrap();
     assert_eq!((inventory.nodes.len(), inventory.milli()), (1_213, 6_212_000));
     for (list, least, fgd) in [("default", 95.6, 95.23), ("gpuspec33", 92.5, 87.84)] {
-        let trace = Trace::read(&folder.join(format!("openb_pod_list_{list}.csv")), &mut inventory).unwrap();
-        let order = folder.join(format!("arrival_order/{list}.s42-46.txt"));
+        let trace = Trace::read(&directory.join(format!("openb_pod_list_{list}.csv")), &mut inventory).unwrap();
+        let order = directory.join(format!("arrival_order/{list}.s42-46.txt"));
         let order = orders(&order, Some(42), trace.requests.len()).unwrap().remove(0);
         let outcome = run(
             &inventory,
@@ -41,8 +41,8 @@ fn openb_allocation_meets_the_documented_figures() {
 
 #[test]
 fn every_policy_passes_the_checker() {
-    let folder = tempfile::tempdir().unwrap();
-    let (nodes, pods) = (folder.path().join("n.csv"), folder.path().join("p.csv"));
+    let directory = tempfile::tempdir().unwrap();
+    let (nodes, pods) = (directory.path().join("n.csv"), directory.path().join("p.csv"));
     let mut text = "sn,cpu_milli,memory_mib,gpu,model\n".to_owned();
     for node in 0..12 {
         let model = ["A", "B", "C"][node % 3];
@@ -66,7 +66,7 @@ fn every_policy_passes_the_checker() {
     std::fs::write(&pods, text).unwrap();
     let mut inventory = Inventory::read(&nodes).unwrap();
     let trace = Trace::read(&pods, &mut inventory).unwrap();
-    let order = endless(&inventory, &trace, Some(5)).rows;
+    let order = repeated(&inventory, &trace, Some(5)).rows;
     for policy in [
         PolicyName::Waste,
         PolicyName::BestFit,
@@ -87,8 +87,8 @@ fn every_policy_passes_the_checker() {
 
 #[test]
 fn oversized_request_counts_as_unplaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let nodes = folder.path().join("n.csv");
+    let directory = tempfile::tempdir().unwrap();
+    let nodes = directory.path().join("n.csv");
     std::fs::write(&nodes, "sn,cpu_milli,memory_mib,gpu,model\nn1,9000,9000,2,A\n").unwrap();
     let inventory = Inventory::read(&nodes).unwrap();
     let one = |devices| holdfast_scheduler::pack::Request::of(devices, 1000, 1, 1);

@@ -12,7 +12,7 @@ use holdfast_transfer::manifest;
 use holdfast_transfer::manifest::{MANIFEST_NAME, Manifest, ManifestFile, digest_of, step_name};
 
 /// Older checkpoints are removed only after a newer one is complete.
-const KEPT: usize = 2;
+const RETAINED_CHECKPOINTS: usize = 2;
 
 /// A failure to save or load a checkpoint.
 #[derive(Debug, thiserror::Error)]
@@ -34,21 +34,21 @@ pub(crate) enum CheckpointError {
 }
 
 /// Durably saves `files` as the checkpoint of `step`, then prunes old checkpoints.
-pub(crate) fn save(place: &Path, step: u64, files: &[(&str, Vec<u8>)]) -> Result<(), CheckpointError> {
-    let folder = place.join(step_name(step));
-    write_folder(place, &folder, step, files).map_err(|source| CheckpointError::Write {
-        path: folder.clone(),
+pub(crate) fn save(root: &Path, step: u64, files: &[(&str, Vec<u8>)]) -> Result<(), CheckpointError> {
+    let directory = root.join(step_name(step));
+    write_directory(root, &directory, step, files).map_err(|source| CheckpointError::Write {
+        path: directory.clone(),
         source,
     })?;
-    remove_old(place).map_err(|source| CheckpointError::Write {
-        path: place.to_owned(),
+    remove_old(root).map_err(|source| CheckpointError::Write {
+        path: root.to_owned(),
         source,
     })
 }
 
-fn write_folder(place: &Path, folder: &Path, step: u64, files: &[(&str, Vec<u8>)]) -> io::Result<()> {
-    let temporary = place.join(format!("{}.tmp", step_name(step)));
-    remove_if_there(&temporary)?;
+fn write_directory(root: &Path, directory: &Path, step: u64, files: &[(&str, Vec<u8>)]) -> io::Result<()> {
+    let temporary = root.join(format!("{}.tmp", step_name(step)));
+    remove_if_exists(&temporary)?;
     fs::create_dir_all(&temporary)?;
     let mut manifest = Manifest {
         step,
@@ -66,9 +66,9 @@ fn write_folder(place: &Path, folder: &Path, step: u64, files: &[(&str, Vec<u8>)
     write_synced(&temporary.join(MANIFEST_NAME), &manifest.to_bytes())?;
     File::open(&temporary)?.sync_all()?;
     // An existing directory for this step must have failed verification at startup.
-    remove_if_there(folder)?;
-    fs::rename(&temporary, folder)?;
-    File::open(place)?.sync_all()
+    remove_if_exists(directory)?;
+    fs::rename(&temporary, directory)?;
+    File::open(root)?.sync_all()
 }
 
 fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
@@ -77,31 +77,34 @@ fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-fn remove_if_there(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+fn remove_if_exists(directory: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn remove_old(place: &Path) -> io::Result<()> {
-    for (_, folder) in manifest::steps_in(&RealDisk, place)?.into_iter().skip(KEPT) {
-        remove_if_there(&folder)?;
+fn remove_old(root: &Path) -> io::Result<()> {
+    for (_, directory) in manifest::steps_in(&RealDisk, root)?
+        .into_iter()
+        .skip(RETAINED_CHECKPOINTS)
+    {
+        remove_if_exists(&directory)?;
     }
     Ok(())
 }
 
 /// Returns the step and directory of the newest verified checkpoint.
-pub(crate) fn newest(place: &Path) -> Result<Option<(u64, PathBuf)>, CheckpointError> {
-    let found = manifest::newest_verified(&RealDisk, place).map_err(|source| CheckpointError::Read {
-        path: place.to_owned(),
+pub(crate) fn newest(root: &Path) -> Result<Option<(u64, PathBuf)>, CheckpointError> {
+    let found = manifest::newest_verified(&RealDisk, root).map_err(|source| CheckpointError::Read {
+        path: root.to_owned(),
         source,
     })?;
-    Ok(found.map(|(folder, read)| (read.manifest.step, folder)))
+    Ok(found.map(|(directory, read)| (read.manifest.step, directory)))
 }
 
 /// Reads one file of a checkpoint.
-pub(crate) fn load(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
-    let path = folder.join(name);
+pub(crate) fn load(directory: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
+    let path = directory.join(name);
     fs::read(&path).map_err(|source| CheckpointError::Read { path, source })
 }

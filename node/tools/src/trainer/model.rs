@@ -18,11 +18,11 @@ const STREAM_TEACHER: u64 = 2;
 const STREAM_EXAMPLES: u64 = 3;
 
 /// A SplitMix64 generator keyed by seed, stream and position, so that resuming needs no generator state.
-struct Numbers {
+struct Rng {
     state: u64,
 }
 
-impl Numbers {
+impl Rng {
     fn new(seed: u64, stream: u64, position: u64) -> Self {
         let mixed = mix(seed ^ mix(stream));
         Self {
@@ -89,11 +89,11 @@ impl Model {
             weights: vec![0.0; at],
             velocities: vec![0.0; at],
         };
-        let mut numbers = Numbers::new(seed, STREAM_WEIGHTS, 0);
+        let mut rng = Rng::new(seed, STREAM_WEIGHTS, 0);
         for layer in layers {
             let scale = 1.5 / layer.inputs as f32;
             for weight in &mut model.weights[layer.weights_at..layer.biases_at] {
-                *weight = numbers.next_unit() * scale;
+                *weight = rng.next_unit() * scale;
             }
         }
         model
@@ -102,49 +102,49 @@ impl Model {
     /// Trains on this step's batch and returns its mean squared error before the update.
     pub(crate) fn step(&mut self, step: u64) -> f32 {
         let mut gradient = vec![0.0; self.weights.len()];
-        let mut examples = Numbers::new(self.seed, STREAM_EXAMPLES, step);
+        let mut examples = Rng::new(self.seed, STREAM_EXAMPLES, step);
         let mut loss = 0.0;
         for _ in 0..BATCH {
             let input: Vec<f32> = (0..INPUTS).map(|_| examples.next_unit()).collect();
-            let wanted = self.teach(&input);
-            loss += self.learn(&input, &wanted, &mut gradient);
+            let target = self.target(&input);
+            loss += self.backpropagate(&input, &target, &mut gradient);
         }
         let rate = LEARNING_RATE / BATCH as f32;
-        for ((weight, velocity), slope) in self.weights.iter_mut().zip(&mut self.velocities).zip(&gradient) {
-            *velocity = *velocity * MOMENTUM - slope * rate;
+        for ((weight, velocity), grad) in self.weights.iter_mut().zip(&mut self.velocities).zip(&gradient) {
+            *velocity = *velocity * MOMENTUM - grad * rate;
             *weight += *velocity;
         }
         loss / (BATCH * OUTPUTS) as f32
     }
 
     /// Returns the training target, a fixed piecewise linear function of the input.
-    fn teach(&self, input: &[f32]) -> [f32; OUTPUTS] {
-        let mut numbers = Numbers::new(self.seed, STREAM_TEACHER, 0);
+    fn target(&self, input: &[f32]) -> [f32; OUTPUTS] {
+        let mut rng = Rng::new(self.seed, STREAM_TEACHER, 0);
         std::array::from_fn(|_| {
             let mut sum = 0.0;
             for value in input {
-                sum += numbers.next_unit() * value;
+                sum += rng.next_unit() * value;
             }
             if sum > 0.0 { sum } else { sum * 0.25 }
         })
     }
 
     /// Accumulates one example's gradient and returns its squared error.
-    fn learn(&self, input: &[f32], wanted: &[f32; OUTPUTS], gradient: &mut [f32]) -> f32 {
+    fn backpropagate(&self, input: &[f32], target: &[f32; OUTPUTS], gradient: &mut [f32]) -> f32 {
         let mut activations = vec![input.to_vec()];
         for (index, layer) in self.layers.iter().enumerate() {
             let rectify = index + 1 < self.layers.len();
             activations.push(self.forward(*layer, &activations[index], rectify));
         }
         let mut loss = 0.0;
-        let mut slopes: Vec<f32> = Vec::with_capacity(OUTPUTS);
-        for (got, wanted) in activations[self.layers.len()].iter().zip(wanted) {
-            let error = got - wanted;
+        let mut grads: Vec<f32> = Vec::with_capacity(OUTPUTS);
+        for (got, target) in activations[self.layers.len()].iter().zip(target) {
+            let error = got - target;
             loss += error * error;
-            slopes.push(2.0 * error);
+            grads.push(2.0 * error);
         }
         for (index, layer) in self.layers.iter().enumerate().rev() {
-            slopes = self.backward(*layer, &activations[index], &slopes, gradient);
+            grads = self.backward(*layer, &activations[index], &grads, gradient);
         }
         loss
     }
@@ -164,22 +164,22 @@ impl Model {
 
     /// Accumulates the layer's parameter gradient and returns the gradient of its input. A zero input is an inactive
     /// ReLU, which passes no gradient.
-    fn backward(&self, layer: Layer, input: &[f32], slopes: &[f32], gradient: &mut [f32]) -> Vec<f32> {
-        let mut below = vec![0.0; layer.inputs];
-        for (output, slope) in slopes.iter().enumerate() {
+    fn backward(&self, layer: Layer, input: &[f32], grads: &[f32], gradient: &mut [f32]) -> Vec<f32> {
+        let mut input_grads = vec![0.0; layer.inputs];
+        for (output, grad) in grads.iter().enumerate() {
             let row = layer.weights_at + output * layer.inputs;
             for index in 0..layer.inputs {
-                gradient[row + index] += slope * input[index];
-                below[index] += slope * self.weights[row + index];
+                gradient[row + index] += grad * input[index];
+                input_grads[index] += grad * self.weights[row + index];
             }
-            gradient[layer.biases_at + output] += slope;
+            gradient[layer.biases_at + output] += grad;
         }
-        for (slope, value) in below.iter_mut().zip(input) {
+        for (grad, value) in input_grads.iter_mut().zip(input) {
             if *value == 0.0 {
-                *slope = 0.0;
+                *grad = 0.0;
             }
         }
-        below
+        input_grads
     }
 }
 

@@ -24,7 +24,7 @@ const PAUSE_SLICE: Duration = Duration::from_millis(20);
 
 /// How a run ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum RunOutcome {
     /// All steps completed.
     Finished {
         /// The BLAKE3 hash of the weights, in hexadecimal.
@@ -92,12 +92,12 @@ impl StopFlag {
 }
 
 /// Trains until all steps complete or a stop is requested.
-pub(crate) fn train(flags: &Flags, stop: &StopFlag, out: &mut impl Write) -> Result<Ending, RunError> {
+pub(crate) fn train(flags: &Flags, stop: &StopFlag, out: &mut impl Write) -> Result<RunOutcome, RunError> {
     let mut model = Model::new(flags.seed, flags.hidden as usize);
-    let place = flags.checkpoint_dir.as_deref();
-    let mut saved = resume(flags, place, &mut model)?;
+    let root = flags.checkpoint_dir.as_deref();
+    let mut saved = resume(flags, root, &mut model)?;
     let mut step = saved.unwrap_or(0);
-    match (saved, place) {
+    match (saved, root) {
         (Some(step), _) => writeln!(out, "resumed step={step}")?,
         (None, Some(_)) => writeln!(out, "started step=0")?,
         (None, None) => writeln!(
@@ -110,34 +110,34 @@ pub(crate) fn train(flags: &Flags, stop: &StopFlag, out: &mut impl Write) -> Res
         let loss = model.step(step);
         writeln!(out, "step={step} loss={loss:.6}")?;
         if step.is_multiple_of(flags.interval) || step == flags.steps {
-            save(flags, place, step, &model, &mut saved, out)?;
+            save(flags, root, step, &model, &mut saved, out)?;
         }
         pause(flags.step_ms, stop);
     }
     if step < flags.steps {
-        save(flags, place, step, &model, &mut saved, out)?;
+        save(flags, root, step, &model, &mut saved, out)?;
         writeln!(out, "stopped step={step}")?;
-        return Ok(Ending::Stopped { step });
+        return Ok(RunOutcome::Stopped { step });
     }
     let hash = blake3::hash(&model::to_bytes(&model.weights)).to_hex().to_string();
     writeln!(out, "final hash={hash}")?;
-    Ok(Ending::Finished { hash })
+    Ok(RunOutcome::Finished { hash })
 }
 
 /// Returns the parameters that a checkpoint must match, as JSON.
-fn run_text(flags: &Flags) -> String {
+fn run_parameters(flags: &Flags) -> String {
     format!("{{\"seed\":{},\"hidden\":{}}}", flags.seed, flags.hidden)
 }
 
-fn resume(flags: &Flags, place: Option<&Path>, model: &mut Model) -> Result<Option<u64>, RunError> {
-    let Some(place) = place else { return Ok(None) };
-    let Some((step, folder)) = checkpoint::newest(place)? else {
+fn resume(flags: &Flags, root: Option<&Path>, model: &mut Model) -> Result<Option<u64>, RunError> {
+    let Some(root) = root else { return Ok(None) };
+    let Some((step, directory)) = checkpoint::newest(root)? else {
         return Ok(None);
     };
-    let found = String::from_utf8_lossy(&checkpoint::load(&folder, RUN_NAME)?).into_owned();
-    let weights = checkpoint::load(&folder, WEIGHTS_NAME)?;
-    let velocities = checkpoint::load(&folder, VELOCITIES_NAME)?;
-    let wanted = run_text(flags);
+    let found = String::from_utf8_lossy(&checkpoint::load(&directory, RUN_NAME)?).into_owned();
+    let weights = checkpoint::load(&directory, WEIGHTS_NAME)?;
+    let velocities = checkpoint::load(&directory, VELOCITIES_NAME)?;
+    let wanted = run_parameters(flags);
     let fits = model::fill_from(&mut model.weights, &weights) && model::fill_from(&mut model.velocities, &velocities);
     if found != wanted || !fits {
         return Err(RunError::OtherRun { step, found, wanted });
@@ -147,22 +147,22 @@ fn resume(flags: &Flags, place: Option<&Path>, model: &mut Model) -> Result<Opti
 
 fn save(
     flags: &Flags,
-    place: Option<&Path>,
+    root: Option<&Path>,
     step: u64,
     model: &Model,
     saved: &mut Option<u64>,
     out: &mut impl Write,
 ) -> Result<(), RunError> {
-    let Some(place) = place else { return Ok(()) };
+    let Some(root) = root else { return Ok(()) };
     if *saved == Some(step) || step == 0 {
         return Ok(());
     }
     let files = [
         (WEIGHTS_NAME, model::to_bytes(&model.weights)),
         (VELOCITIES_NAME, model::to_bytes(&model.velocities)),
-        (RUN_NAME, run_text(flags).into_bytes()),
+        (RUN_NAME, run_parameters(flags).into_bytes()),
     ];
-    checkpoint::save(place, step, &files)?;
+    checkpoint::save(root, step, &files)?;
     *saved = Some(step);
     writeln!(out, "checkpoint step={step}")?;
     Ok(())
@@ -207,66 +207,66 @@ mod tests {
         }
     }
 
-    fn flags(place: Option<&Path>) -> Flags {
+    fn flags(root: Option<&Path>) -> Flags {
         let mut flags = Flags::parse_from(["trainer", "--steps", "60", "--interval", "20", "--hidden", "8"]);
-        flags.checkpoint_dir = place.map(Path::to_owned);
+        flags.checkpoint_dir = root.map(Path::to_owned);
         flags
     }
 
-    fn run(flags: &Flags, stop_at: &'static str) -> (Result<Ending, RunError>, String) {
+    fn run(flags: &Flags, stop_at: &'static str) -> (Result<RunOutcome, RunError>, String) {
         let flag = Arc::new(AtomicBool::new(false));
         let mut out = StopAt {
             flag: flag.clone(),
             line: stop_at,
             text: Vec::new(),
         };
-        let ending = train(flags, &StopFlag(Source::Flag(flag)), &mut out);
-        (ending, String::from_utf8(out.text).unwrap())
+        let outcome = train(flags, &StopFlag(Source::Flag(flag)), &mut out);
+        (outcome, String::from_utf8(out.text).unwrap())
     }
 
-    fn undisturbed() -> Ending {
+    fn uninterrupted() -> RunOutcome {
         run(&flags(None), "").0.unwrap()
     }
 
     #[test]
     fn an_interrupted_run_ends_with_the_same_weights() {
-        let place = tempfile::tempdir().unwrap();
-        let flags = flags(Some(place.path()));
+        let root = tempfile::tempdir().unwrap();
+        let flags = flags(Some(root.path()));
 
         let (first, _) = run(&flags, "step=27 ");
-        assert_eq!(first.unwrap(), Ending::Stopped { step: 27 });
+        assert_eq!(first.unwrap(), RunOutcome::Stopped { step: 27 });
         let (second, text) = run(&flags, "step=41 ");
-        assert_eq!(second.unwrap(), Ending::Stopped { step: 41 });
+        assert_eq!(second.unwrap(), RunOutcome::Stopped { step: 41 });
         assert!(text.starts_with("resumed step=27\nstep=28 "), "{text}");
         let (last, text) = run(&flags, "");
         assert!(text.starts_with("resumed step=41\n"), "{text}");
         assert!(text.contains("checkpoint step=60\nfinal hash="), "{text}");
 
-        assert_eq!(last.unwrap(), undisturbed());
+        assert_eq!(last.unwrap(), uninterrupted());
     }
 
     #[test]
     fn truncated_checkpoint_falls_back_to_the_previous_one() {
-        let place = tempfile::tempdir().unwrap();
-        let flags = flags(Some(place.path()));
+        let root = tempfile::tempdir().unwrap();
+        let flags = flags(Some(root.path()));
         run(&flags, "checkpoint step=40").0.unwrap();
-        let newest = place.path().join("step-40");
+        let newest = root.path().join("step-40");
         let file = std::fs::OpenOptions::new()
             .write(true)
             .open(newest.join(WEIGHTS_NAME))
             .unwrap();
         file.set_len(100).unwrap();
 
-        let (ending, text) = run(&flags, "");
+        let (outcome, text) = run(&flags, "");
 
         assert!(text.starts_with("resumed step=20\n"), "{text}");
-        assert_eq!(ending.unwrap(), undisturbed());
+        assert_eq!(outcome.unwrap(), uninterrupted());
     }
 
     #[test]
     fn a_finished_run_started_again_only_prints_its_hash() {
-        let place = tempfile::tempdir().unwrap();
-        let flags = flags(Some(place.path()));
+        let root = tempfile::tempdir().unwrap();
+        let flags = flags(Some(root.path()));
         let first = run(&flags, "").0.unwrap();
         let (second, text) = run(&flags, "");
         assert_eq!(second.unwrap(), first);
@@ -275,24 +275,24 @@ mod tests {
 
     #[test]
     fn old_checkpoints_and_temporary_files_are_removed() {
-        let place = tempfile::tempdir().unwrap();
-        std::fs::create_dir(place.path().join("step-20.tmp")).unwrap();
-        std::fs::write(place.path().join("step-20.tmp/junk"), b"junk").unwrap();
-        run(&flags(Some(place.path())), "").0.unwrap();
-        let mut names: Vec<_> = std::fs::read_dir(place.path())
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("step-20.tmp")).unwrap();
+        std::fs::write(root.path().join("step-20.tmp/junk"), b"junk").unwrap();
+        run(&flags(Some(root.path())), "").0.unwrap();
+        let mut names: Vec<_> = std::fs::read_dir(root.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
             .collect();
         names.sort();
         assert_eq!(names, ["step-40", "step-60"]);
-        assert!(!place.path().join("step-40/junk").exists());
+        assert!(!root.path().join("step-40/junk").exists());
     }
 
     #[test]
     fn checkpoint_of_another_run_is_rejected() {
-        let place = tempfile::tempdir().unwrap();
-        run(&flags(Some(place.path())), "").0.unwrap();
-        let mut other = flags(Some(place.path()));
+        let root = tempfile::tempdir().unwrap();
+        run(&flags(Some(root.path())), "").0.unwrap();
+        let mut other = flags(Some(root.path()));
         other.seed = 2;
         assert!(matches!(run(&other, "").0, Err(RunError::OtherRun { step: 60, .. })));
     }

@@ -22,13 +22,13 @@ pub(in super::super) async fn serve() -> Result<Value, BenchError> {
     let listener = tokio::net::TcpListener::bind(format!("127.0.0.1:{port}"))
         .await
         .map_err(failed)?;
-    let answer = json!({ "text": "a".repeat(450), "usage": { "prompt_tokens": 500, "completion_tokens": 100 } });
-    let answer = Bytes::from(format!("{answer}\n"));
+    let completion = json!({ "text": "a".repeat(450), "usage": { "prompt_tokens": 500, "completion_tokens": 100 } });
+    let completion = Bytes::from(format!("{completion}\n"));
     loop {
-        let (stream, answer) = (listener.accept().await.map_err(failed)?.0, answer.clone());
+        let (stream, completion) = (listener.accept().await.map_err(failed)?.0, completion.clone());
         stream.set_nodelay(true).map_err(failed)?;
         let service = service_fn(move |request: Request<Incoming>| {
-            let answer = answer.clone();
+            let completion = completion.clone();
             async move {
                 let is_stream = request.uri().path().ends_with("/stream");
                 request.into_body().collect().await?;
@@ -41,7 +41,7 @@ pub(in super::super) async fn serve() -> Result<Value, BenchError> {
                 });
                 let (kind, body) = match is_stream {
                     true => ("text/event-stream", StreamBody::new(events).boxed_unsync()),
-                    false => ("application/json", Full::new(answer).boxed_unsync()),
+                    false => ("application/json", Full::new(completion).boxed_unsync()),
                 };
                 let mut response = Response::new(body);
                 response

@@ -9,7 +9,7 @@ use holdfast_checkpoint::explicit::Declared;
 use procfs::process::Process;
 
 use super::{Figures, MIB, Result, WITHIN_S, data, seconds_since, wait};
-use crate::demo::until;
+use crate::demo::poll_until;
 use crate::local::{LocalCluster, LocalSpec};
 
 const RANKS: u64 = 4;
@@ -30,7 +30,7 @@ pub(super) async fn failover(program: &Path, mib: u64) -> Result<Figures> {
     let names = ["a1", "b1", "c1", "a2", "b2"];
     let specs = names.map(|name| LocalSpec::new(name, &name[..1], "1xh100"));
     let mut cluster = LocalCluster::start_in(program, &specs, None).await?;
-    until(
+    poll_until(
         &cluster,
         &["nodes"],
         "all nodes ready",

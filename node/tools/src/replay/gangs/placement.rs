@@ -14,7 +14,7 @@ use holdfast_scheduler::plan::{BaseDemand, plan};
 use super::{Racks, SIZES, Shares};
 
 /// A gang placement algorithm.
-pub trait Lay {
+pub trait GangPlacer {
     /// Places a gang, given the free GPUs per node. The result is sorted by node. The caller ensures that the gang
     /// fits.
     fn lay(&mut self, free: &[u32], devices: u32) -> Shares;
@@ -37,7 +37,7 @@ impl Policy {
 
     /// Returns the policy's name in reports.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Planner => "ours",
             Self::BestFit => "best-fit",
@@ -47,36 +47,41 @@ impl Policy {
 
     /// Instantiates the policy for a topology.
     #[must_use]
-    pub fn make(self, racks: Racks) -> Box<dyn Lay> {
-        let node = racks.devices;
+    pub fn make(self, racks: Racks) -> Box<dyn GangPlacer> {
+        let gpus_per_node = racks.devices;
         match self {
             Self::Planner => Box::new(Planner::new(racks)),
-            Self::BestFit => Box::new(Pieces {
-                node,
+            Self::BestFit => Box::new(GreedyPlacer {
+                gpus_per_node,
                 score: |_, free, piece| i64::from(free - piece),
             }),
-            Self::Fgd => Box::new(Pieces {
-                node,
-                score: |node, free, piece| fragmented(node, free - piece) - fragmented(node, free),
+            Self::Fgd => Box::new(GreedyPlacer {
+                gpus_per_node,
+                score: |gpus_per_node, free, piece| {
+                    fragmentation(gpus_per_node, free - piece) - fragmentation(gpus_per_node, free)
+                },
             }),
         }
     }
 }
 
 /// Places each piece on the node with the lowest `score(node size, free GPUs, piece size)`.
-struct Pieces {
-    node: u32,
+struct GreedyPlacer {
+    gpus_per_node: u32,
     score: fn(u32, u32, u32) -> i64,
 }
 
-impl Lay for Pieces {
+impl GangPlacer for GreedyPlacer {
     fn lay(&mut self, free: &[u32], devices: u32) -> Shares {
         let (mut free, mut left, mut shares) = (free.to_vec(), devices, BTreeMap::new());
         while left > 0 {
             // Shrink the piece if no node has room for all of it.
-            let piece = left.min(self.node).min(free.iter().copied().max().unwrap_or(0));
+            let piece = left
+                .min(self.gpus_per_node)
+                .min(free.iter().copied().max().unwrap_or(0));
             let fits = (0..free.len()).filter(|node| piece > 0 && free[*node] >= piece);
-            let Some(node) = fits.min_by_key(|node| ((self.score)(self.node, free[*node], piece), *node)) else {
+            let Some(node) = fits.min_by_key(|node| ((self.score)(self.gpus_per_node, free[*node], piece), *node))
+            else {
                 break;
             };
             free[node] -= piece;
@@ -89,9 +94,14 @@ impl Lay for Pieces {
 
 /// Returns the expected number of a node's free GPUs that the next piece cannot use, in millionths. A piece that does
 /// not fit can use none. FGD knows the size distribution in advance.
-fn fragmented(node: u32, free: u32) -> i64 {
+fn fragmentation(gpus_per_node: u32, free: u32) -> i64 {
     let weight = |size: u32| i64::from(1_000_000 / size);
-    let pieces = SIZES.map(|size| (size.min(node), weight(size) * i64::from(size.div_ceil(node))));
+    let pieces = SIZES.map(|size| {
+        (
+            size.min(gpus_per_node),
+            weight(size) * i64::from(size.div_ceil(gpus_per_node)),
+        )
+    });
     let all: i64 = pieces.iter().map(|(_, weight)| weight).sum();
     let lost: i64 = pieces
         .iter()
@@ -106,30 +116,30 @@ struct Planner {
     model: ModelName,
     /// Precomputed views, indexed by node and then by free GPU count.
     nodes: Vec<Vec<SharedNode>>,
-    node: u32,
+    gpus_per_node: u32,
 }
 
-const NOBODY: LeaseId = LeaseId { cell: 0, index: 1 };
-const ASKS: LeaseId = LeaseId { cell: 0, index: 2 };
+const OTHER_LEASE: LeaseId = LeaseId { cell: 0, index: 1 };
+const GANG_LEASE: LeaseId = LeaseId { cell: 0, index: 2 };
 
 impl Planner {
     fn new(racks: Racks) -> Self {
         let model: ModelName = "gpu".parse().expect("a fixed, valid name");
         let shared = |node: u32, free: u32| {
             let id = NodeId(node.into());
-            let view = ClusterView::over([(id, picture(racks, &model, node, free))]);
+            let view = ClusterView::over([(id, node_view(racks, &model, node, free))]);
             view.nodes.into_values().next().expect("the view has one node")
         };
         let nodes = (0..racks.nodes).map(|node| (0..=racks.devices).map(|free| shared(node, free)).collect::<Vec<_>>());
         Self {
             nodes: nodes.collect(),
             model,
-            node: racks.devices,
+            gpus_per_node: racks.devices,
         }
     }
 }
 
-fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodeView {
+fn node_view(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodeView {
     let device = |number: u32| DeviceView {
         id: DeviceId((u128::from(node) << 32 | u128::from(number)).to_be_bytes()),
         model: model.clone(),
@@ -141,7 +151,7 @@ fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodeView {
         island: 0,
         hold: match number < free {
             true => Hold::Free,
-            false => Hold::By(NOBODY),
+            false => Hold::By(OTHER_LEASE),
         },
     };
     let word = |letter: char, number: u32| format!("{letter}{number}");
@@ -161,23 +171,23 @@ fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodeView {
     }
 }
 
-impl Lay for Planner {
+impl GangPlacer for Planner {
     fn lay(&mut self, free: &[u32], devices: u32) -> Shares {
         let node = |(number, free): (usize, &u32)| (NodeId(number as u64), self.nodes[number][*free as usize].clone());
-        let picture = ClusterView::default().with(free.iter().enumerate().map(node).collect());
+        let view = ClusterView::default().with(free.iter().enumerate().map(node).collect());
         let request = ResourceRequest {
             devices_min: devices,
             devices_max: devices,
             models: Vec::new(),
             same_model: true,
-            single_node: devices <= self.node,
+            single_node: devices <= self.gpus_per_node,
             cpu_milli_per_device: 0,
             memory_mib_per_device: 0,
             zones: Vec::new(),
             spread: Spread::Pack,
         };
-        let ask = BaseDemand {
-            lease: ASKS,
+        let demand = BaseDemand {
+            lease: GANG_LEASE,
             request: &request,
             models: vec![self.model.clone()],
             alike: 1,
@@ -188,13 +198,15 @@ impl Lay for Planner {
             only: None,
             labels: &[],
         };
-        let planned = plan(&picture, &ask).unwrap_or_default();
+        let planned = plan(&view, &demand).unwrap_or_default();
         let share = |allocation: holdfast_proto::placement::Allocation| {
-            let here = u32::try_from(allocation.devices.len()).unwrap_or(u32::MAX);
-            (usize::try_from(allocation.node.0).unwrap_or(usize::MAX), here)
+            let count = u32::try_from(allocation.devices.len()).unwrap_or(u32::MAX);
+            (usize::try_from(allocation.node.0).unwrap_or(usize::MAX), count)
         };
         let mut shares: Shares = planned.into_iter().map(share).collect();
         shares.sort_unstable();
         shares
     }
 }
+
+released_names!(replay::gangs::placement);

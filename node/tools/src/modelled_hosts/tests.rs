@@ -15,15 +15,15 @@ use holdfast_scheduler::Scheduler;
 use super::*;
 
 /// Applies the hosts' reports until they have none left.
-fn apply_reports(world: &World, hosts: &[Host]) {
+fn apply_reports(world: &World, hosts: &[ModelledHost]) {
     loop {
         let state = world.state();
         for host in hosts {
-            for (speaker, command) in host.says(&state) {
-                match speaker {
-                    Speaker::Operator => world.operate(command),
-                    Speaker::Leader => drop(world.apply_as_node(command)),
-                    Speaker::Host => {
+            for (issuer, command) in host.pending_commands(&state) {
+                match issuer {
+                    HostPrincipal::Operator => world.operate(command),
+                    HostPrincipal::Leader => drop(world.apply_as_node(command)),
+                    HostPrincipal::Host => {
                         let outcome = world.apply(by_node(host.node(), command));
                         assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}");
                     }
@@ -37,10 +37,10 @@ fn apply_reports(world: &World, hosts: &[Host]) {
 }
 
 fn place(world: &World, devices: u32, program: &str) -> LeaseId {
-    let mut order = LeaseOrder::new(devices, 600_000, vec![program.to_owned()]);
-    order.models = vec![name("a100")];
-    (order.cpu_milli_per_device, order.memory_mib_per_device) = (1_000, 1_000);
-    world.operate(holdfast_api::order::command(order, name("blue")));
+    let mut request = LeaseOrder::new(devices, 600_000, vec![program.to_owned()]);
+    request.models = vec![name("a100")];
+    (request.cpu_milli_per_device, request.memory_mib_per_device) = (1_000, 1_000);
+    world.operate(holdfast_api::order::command(request, name("blue")));
     let state = world.state();
     for command in Scheduler::new().step(0, state.applied.stamp, &state) {
         world.apply_as_node(command);
@@ -62,12 +62,12 @@ async fn modelled_hosts_join_and_run_leases_to_completion() {
         cpu_milli: 64_000,
         memory_mib: 64_000,
     };
-    let listed = trace::Inventory {
+    let inventory = trace::Inventory {
         nodes: (1..=3).map(line).collect(),
         models: vec!["A100".to_owned()],
     };
-    let hosts = hosts(&listed).unwrap();
-    let is_free = |host: &Host| world.state().free_devices(host.node()).count() == 8;
+    let hosts = hosts(&inventory).unwrap();
+    let is_free = |host: &ModelledHost| world.state().free_devices(host.node()).count() == 8;
     let lease = |id| world.state().leases.get(&id).unwrap().clone();
     apply_reports(&world, &hosts);
     assert!(hosts.iter().all(is_free));

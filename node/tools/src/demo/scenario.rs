@@ -12,17 +12,17 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::JoinHandle;
 
-use super::{DemoError, Stage, events_of, three_zones, until, workspace};
+use super::{DemoError, Printer, events_of, poll_until, three_zones, workspace};
 use crate::local::{LocalCluster, LocalError};
 
 const STEPS: u64 = 600;
 const INTERVAL: u64 = 50;
 const STEP_MS: u64 = 20;
 /// Time allowed per step. Generous, because the machine may be busy.
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Verified results of the scenario.
-struct Proof {
+struct Summary {
     failover_s: f64,
     double_runs: u64,
     resumed_step: u64,
@@ -33,65 +33,65 @@ struct Proof {
 }
 
 /// Runs the scenario and returns its JSON summary.
-pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoError> {
+pub(super) async fn run(program: &Path, printer: &Printer) -> Result<Value, DemoError> {
     let clock = OsClock;
     let began = clock.boot_ms();
-    stage.say("Starting three local nodes in three zones, with simulated GPUs.");
+    printer.print("Starting three local nodes in three zones, with simulated GPUs.");
     let mut cluster = LocalCluster::start(program, &three_zones()).await?;
     ready(&cluster).await?;
-    stage.say(&format!("  ready after {}", seconds(clock.boot_ms() - began)));
+    printer.print(&format!("  ready after {}", seconds(clock.boot_ms() - began)));
 
-    let stopped_on = workspace::write_and_stop(&cluster, stage).await?;
-    let lease = request(&cluster, stage).await?;
-    let log = LogTail::follow(&cluster, &lease, stage);
-    let (home, saved) = first_checkpoint(&cluster, &lease).await?;
-    let place = cluster
-        .index_of(&home)
-        .ok_or_else(|| DemoError::Claim(format!("no node {home}")))?;
-    let label = cluster.nodes()[place].spec.label.clone();
+    let stopped_on = workspace::write_and_stop(&cluster, printer).await?;
+    let lease = request(&cluster, printer).await?;
+    let log = LogTail::follow(&cluster, &lease, printer);
+    let (node_id, checkpoint_step) = wait_for_checkpoint(&cluster, &lease).await?;
+    let index = cluster
+        .index_of(&node_id)
+        .ok_or_else(|| DemoError::Claim(format!("no node {node_id}")))?;
+    let label = cluster.nodes()[index].spec.label.clone();
     if label != stopped_on {
         return Err(DemoError::Claim(format!(
             "the job runs on {label}, not on the workspace's node {stopped_on}"
         )));
     }
-    let protected = protected_step(&cluster, &lease, saved).await?;
-    stage.say(&format!(
+    let protected = protected_step(&cluster, &lease, checkpoint_step).await?;
+    printer.print(&format!(
         "  step {protected} is protected: its checkpoint is replicated to another zone"
     ));
 
-    stage.say(&format!(
+    printer.print(&format!(
         "\nFailing node {label}: kill -9 its daemon, supervisor and workload, and remove its disk."
     ));
-    cluster.kill_all(place).await;
+    cluster.kill_all(index).await;
     let killed_ms = clock.wall_ms();
-    let data = cluster.nodes()[place].data.clone();
+    let data = cluster.nodes()[index].data.clone();
     std::fs::rename(&data, data.with_extension("gone")).map_err(|source| LocalError::Os {
         what: "move the dead node's data away".to_owned(),
         source,
     })?;
-    let log = log.moved_to(&cluster, &lease, stage);
+    let log = log.reconnect(&cluster, &lease, printer);
 
-    let failover_s = running_again(&cluster, &lease, killed_ms).await?;
-    stage.say(&format!("  resumed in another zone after {failover_s:.2} s"));
-    finished(&cluster, &lease).await?;
+    let failover_s = wait_for_failover(&cluster, &lease, killed_ms).await?;
+    printer.print(&format!("  resumed in another zone after {failover_s:.2} s"));
+    wait_for_completion(&cluster, &lease).await?;
     let lines = log.end(&cluster, &lease).await;
-    let proof = prove(&cluster, program, &lease, &lines, protected, failover_s).await?;
-    show(&cluster, stage, &lease).await?;
-    let start_s = workspace::start_and_read(&cluster, stage, &label).await?;
-    stage.say(&format!(
+    let summary = verify(&cluster, program, &lease, &lines, protected, failover_s).await?;
+    show(&cluster, printer, &lease).await?;
+    let start_s = workspace::start_and_read(&cluster, printer, &label).await?;
+    printer.print(&format!(
         "\nThe workspace started in {start_s:.2} s on other GPUs in another zone, with its file intact."
     ));
-    stage.say(&format!(
+    printer.print(&format!(
         "Failover took {:.2} s. Step {protected} was protected before the kill, and the job resumed from step {} \
          (unprotected steps repeated: {}).\nIt never ran on two nodes at once, and its final weights match an \
          uninterrupted run.",
-        proof.failover_s, proof.resumed_step, proof.repeated_steps
+        summary.failover_s, summary.resumed_step, summary.repeated_steps
     ));
     Ok(json!({
-        "ok": true, "failover_s": proof.failover_s, "double_runs": proof.double_runs,
-        "resumed_step": proof.resumed_step, "final_hash_equal": proof.final_hash_equal,
-        "protected_step": protected, "repeated_steps": proof.repeated_steps,
-        "bill_total_micros": proof.bill_total_micros,
+        "ok": true, "failover_s": summary.failover_s, "double_runs": summary.double_runs,
+        "resumed_step": summary.resumed_step, "final_hash_equal": summary.final_hash_equal,
+        "protected_step": protected, "repeated_steps": summary.repeated_steps,
+        "bill_total_micros": summary.bill_total_micros,
         "workspace_start_s": start_s, "workspace_file_equal": true,
     }))
 }
@@ -99,7 +99,7 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
 /// Waits until all nodes are schedulable voters, so that the cluster survives the loss of any one.
 pub(crate) async fn ready(cluster: &LocalCluster) -> Result<(), DemoError> {
     let all = cluster.nodes().len();
-    until(cluster, &["nodes"], "all nodes ready and voting", WITHIN, |nodes| {
+    poll_until(cluster, &["nodes"], "all nodes ready and voting", TIMEOUT, |nodes| {
         let nodes = nodes["nodes"].as_array()?;
         let good = |node: &&Value| {
             node["status"] == "ready" && node["voter"] == true && node["devices_free"].as_u64() > Some(0)
@@ -109,7 +109,7 @@ pub(crate) async fn ready(cluster: &LocalCluster) -> Result<(), DemoError> {
     .await
 }
 
-async fn request(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoError> {
+async fn request(cluster: &LocalCluster, printer: &Printer) -> Result<String, DemoError> {
     let program = cluster.program().to_string_lossy().into_owned();
     let (steps, interval, step_ms) = (STEPS.to_string(), INTERVAL.to_string(), STEP_MS.to_string());
     let arguments = [
@@ -132,30 +132,31 @@ async fn request(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoEr
         "--step-ms",
         &step_ms,
     ];
-    stage.say("\nholdfast lease create '1x(h100|a100|rtx4090)' --for 10m --cap 5 -- holdfast trainer --steps 600");
-    let answer = cluster.json(&arguments).await?;
-    let lease = answer["lease"].as_str().unwrap_or_default().to_owned();
-    stage.say(&format!("  {lease} logs:"));
+    printer.print("\nholdfast lease create '1x(h100|a100|rtx4090)' --for 10m --cap 5 -- holdfast trainer --steps 600");
+    let response = cluster.json(&arguments).await?;
+    let lease = response["lease"].as_str().unwrap_or_default().to_owned();
+    printer.print(&format!("  {lease} logs:"));
     Ok(lease)
 }
 
 /// Waits for the second committed checkpoint. Returns the lease's node and the checkpoint's step.
-async fn first_checkpoint(cluster: &LocalCluster, lease: &str) -> Result<(String, u64), DemoError> {
+async fn wait_for_checkpoint(cluster: &LocalCluster, lease: &str) -> Result<(String, u64), DemoError> {
     let page = ["events", "--after", "0", "--lease", lease];
-    until(cluster, &page, "a second checkpoint in another zone", WITHIN, |page| {
+    poll_until(cluster, &page, "a second checkpoint in another zone", TIMEOUT, |page| {
         let events = events_of(page);
-        let home = of_type(&events, "placement-committed").next()?["data"]["allocations"][0]["node"]
+        let node_id = of_type(&events, "placement-committed").next()?["data"]["allocations"][0]["node"]
             .as_str()?
             .to_owned();
-        let saved = of_type(&events, "checkpoint-committed").nth(1)?["data"]["checkpoint"]["step"].as_u64()?;
-        Some((home, saved))
+        let checkpoint_step =
+            of_type(&events, "checkpoint-committed").nth(1)?["data"]["checkpoint"]["step"].as_u64()?;
+        Some((node_id, checkpoint_step))
     })
     .await
 }
 
 /// Returns the step that `show` reports as protected, which must be no older than one known to be `committed`.
 async fn protected_step(cluster: &LocalCluster, lease: &str, committed: u64) -> Result<u64, DemoError> {
-    let step = until(cluster, &["show", lease], "the protected step", WITHIN, |shown| {
+    let step = poll_until(cluster, &["show", lease], "the protected step", TIMEOUT, |shown| {
         shown["checkpoint_step"].as_u64()
     })
     .await?;
@@ -168,9 +169,9 @@ async fn protected_step(cluster: &LocalCluster, lease: &str, committed: u64) -> 
 }
 
 /// Waits until the lease restarts in a later epoch. Returns the seconds from the kill to that event's timestamp.
-async fn running_again(cluster: &LocalCluster, lease: &str, killed_ms: u64) -> Result<f64, DemoError> {
+async fn wait_for_failover(cluster: &LocalCluster, lease: &str, killed_ms: u64) -> Result<f64, DemoError> {
     let page = ["events", "--after", "0", "--lease", lease];
-    let started_ms = until(cluster, &page, "the failover", WITHIN, |page| {
+    let started_ms = poll_until(cluster, &page, "the failover", TIMEOUT, |page| {
         let again = |event: &&Value| event["data"]["epoch"].as_u64() > Some(1);
         of_type(&events_of(page), "allocation-started").find(again)?["timems"].as_u64()
     })
@@ -178,8 +179,8 @@ async fn running_again(cluster: &LocalCluster, lease: &str, killed_ms: u64) -> R
     Ok(started_ms.saturating_sub(killed_ms) as f64 / 1000.0)
 }
 
-async fn finished(cluster: &LocalCluster, lease: &str) -> Result<(), DemoError> {
-    let reason = until(cluster, &["show", lease], "the end of the lease", WITHIN, |shown| {
+async fn wait_for_completion(cluster: &LocalCluster, lease: &str) -> Result<(), DemoError> {
+    let reason = poll_until(cluster, &["show", lease], "the end of the lease", TIMEOUT, |shown| {
         (shown["status"] == "ended").then(|| shown["end_reason"].as_str().unwrap_or_default().to_owned())
     })
     .await?;
@@ -189,14 +190,14 @@ async fn finished(cluster: &LocalCluster, lease: &str) -> Result<(), DemoError> 
     }
 }
 
-async fn prove(
+async fn verify(
     cluster: &LocalCluster,
     program: &Path,
     lease: &str,
     lines: &[String],
     protected: u64,
     failover_s: f64,
-) -> Result<Proof, DemoError> {
+) -> Result<Summary, DemoError> {
     let claim = |text: String| DemoError::Claim(text);
     let page = cluster.json(&["events", "--after", "0", "--lease", lease]).await?;
     let events = events_of(&page);
@@ -209,10 +210,10 @@ async fn prove(
     let committed = committed.and_then(|event| event["data"]["checkpoint"]["step"].as_u64());
     let (resumed_step, repeated_steps) = check_resume(lines, protected, committed).map_err(claim)?;
     let hash = text(lines, "final hash=").ok_or_else(|| claim("the workload printed no final hash".into()))?;
-    let undisturbed = undisturbed_hash(program).await?;
-    if hash != undisturbed {
+    let uninterrupted = uninterrupted_hash(program).await?;
+    if hash != uninterrupted {
         return Err(claim(format!(
-            "final weights hash is {hash}, expected {undisturbed} from the uninterrupted run"
+            "final weights hash is {hash}, expected {uninterrupted} from the uninterrupted run"
         )));
     }
     let bill = cluster.json(&["bill", lease]).await?;
@@ -225,7 +226,7 @@ async fn prove(
             "{double_runs} attempts overlap an earlier one that had not ended or been lost"
         )));
     }
-    Ok(Proof {
+    Ok(Summary {
         failover_s,
         double_runs,
         resumed_step,
@@ -275,7 +276,7 @@ pub(crate) fn double_runs(events: &[Value]) -> u64 {
     doubles
 }
 
-async fn undisturbed_hash(program: &Path) -> Result<String, DemoError> {
+async fn uninterrupted_hash(program: &Path) -> Result<String, DemoError> {
     let (steps, interval) = (STEPS.to_string(), INTERVAL.to_string());
     let arguments = ["trainer", "--steps", &steps, "--interval", &interval];
     let output = tokio::process::Command::new(program).args(arguments).output().await;
@@ -291,16 +292,16 @@ async fn undisturbed_hash(program: &Path) -> Result<String, DemoError> {
         .ok_or_else(|| DemoError::Claim("the uninterrupted run printed no final hash".to_owned()))
 }
 
-async fn show(cluster: &LocalCluster, stage: &Stage, lease: &str) -> Result<(), DemoError> {
+async fn show(cluster: &LocalCluster, printer: &Printer, lease: &str) -> Result<(), DemoError> {
     for arguments in [vec!["why", lease], vec!["bill", lease, "--explain"]] {
-        stage.say(&format!("\nholdfast {}", arguments.join(" ")));
+        printer.print(&format!("\nholdfast {}", arguments.join(" ")));
         let output = cluster.command(&arguments).output().await;
         let output = output.map_err(|source| LocalError::Os {
             what: "run holdfast".to_owned(),
             source,
         })?;
         for line in String::from_utf8_lossy(&output.stdout).lines() {
-            stage.say(&format!("  {line}"));
+            printer.print(&format!("  {line}"));
         }
     }
     Ok(())
@@ -313,12 +314,12 @@ struct LogTail {
 }
 
 impl LogTail {
-    fn follow(cluster: &LocalCluster, lease: &str, stage: &Stage) -> Self {
-        Self::start(cluster, lease, stage, Arc::default())
+    fn follow(cluster: &LocalCluster, lease: &str, printer: &Printer) -> Self {
+        Self::start(cluster, lease, printer, Arc::default())
     }
 
-    fn start(cluster: &LocalCluster, lease: &str, stage: &Stage, lines: Arc<Mutex<Vec<String>>>) -> Self {
-        let (stage, kept) = (*stage, lines.clone());
+    fn start(cluster: &LocalCluster, lease: &str, printer: &Printer, lines: Arc<Mutex<Vec<String>>>) -> Self {
+        let (printer, collected) = (*printer, lines.clone());
         let child = cluster
             .command(&["logs", lease, "-f"])
             .stdout(Stdio::piped())
@@ -330,10 +331,10 @@ impl LogTail {
             let mut output = BufReader::new(output).lines();
             while let Ok(Some(line)) = output.next_line().await {
                 if !line.starts_with("step=") || step_of(&line).is_some_and(|step| step % INTERVAL == 0) {
-                    stage.say(&format!("  | {line}"));
+                    printer.print(&format!("  | {line}"));
                 }
-                if let Ok(mut kept) = kept.lock() {
-                    kept.push(line);
+                if let Ok(mut collected) = collected.lock() {
+                    collected.push(line);
                 }
             }
         });
@@ -341,9 +342,9 @@ impl LogTail {
     }
 
     /// Reconnects through another node after the original one has failed.
-    fn moved_to(self, cluster: &LocalCluster, lease: &str, stage: &Stage) -> Self {
+    fn reconnect(self, cluster: &LocalCluster, lease: &str, printer: &Printer) -> Self {
         self.task.abort();
-        Self::start(cluster, lease, stage, self.lines.clone())
+        Self::start(cluster, lease, printer, self.lines.clone())
     }
 
     /// Returns the collected lines. If the final hash is missing, appends the finished lease's log.

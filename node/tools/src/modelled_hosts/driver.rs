@@ -24,7 +24,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::source::{ReadState, Subscription};
 use tokio::runtime::Handle;
 
-use crate::fleet::{Host, Speaker, hosts};
+use crate::modelled_hosts::{HostPrincipal, ModelledHost, hosts};
 use crate::trace::Inventory;
 
 /// Maximum reports per proposal batch.
@@ -32,10 +32,10 @@ const REPORTS_MAX: usize = 4_096;
 /// Approximate size of a report.
 const REPORT_BYTES: usize = 200;
 /// After this long without a state change, all hosts are reconciled again.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-struct Fleet {
-    hosts: Vec<Host>,
+struct ModelledHostDriver {
+    hosts: Vec<ModelledHost>,
     me: NodeId,
     state: ReadState,
     replica: Arc<NodeReplica>,
@@ -54,55 +54,55 @@ pub fn start(
     lease: &Handle,
 ) -> Result<(), Box<dyn Error>> {
     let mut warnings = Vec::new();
-    let listed = Inventory::read_with(path, &mut warnings)?;
+    let inventory = Inventory::read_with(path, &mut warnings)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let fleet = Arc::new(Fleet {
-        hosts: hosts(&listed)?,
+    let driver = Arc::new(ModelledHostDriver {
+        hosts: hosts(&inventory)?,
         me: shared.me,
         state: shared.state.clone(),
         replica: shared.replica.clone(),
         keeper: Arc::downgrade(keeper),
         entropy: shared.entropy.clone(),
     });
-    tokio::spawn(fleet.clone().report(shared.source.arranged()));
-    lease.spawn(fleet.renew());
+    tokio::spawn(driver.clone().report(shared.source.arranged()));
+    lease.spawn(driver.renew());
     Ok(())
 }
 
-impl Fleet {
-    fn leads(&self) -> bool {
+impl ModelledHostDriver {
+    fn is_leader(&self) -> bool {
         let leadership = self.replica.leadership();
         leadership.is_self && leadership.own_term_applied
     }
 
     /// Proposes the hosts' pending commands after each state change. Waits for their outcomes before the next pass.
-    async fn report(self: Arc<Self>, mut arranged: Subscription) {
-        let mut seen: Option<Arc<State>> = None;
+    async fn report(self: Arc<Self>, mut changes: Subscription) {
+        let mut previous: Option<Arc<State>> = None;
         loop {
-            match tokio::time::timeout(LOOK_EVERY, arranged.changed()).await {
+            match tokio::time::timeout(RESYNC_INTERVAL, changes.changed()).await {
                 Ok(None) => return,
                 Ok(Some(_)) => {}
                 // Proposals may have been lost, so reconcile every host.
-                Err(_) => seen = None,
+                Err(_) => previous = None,
             }
-            if !self.leads() {
-                seen = None;
+            if !self.is_leader() {
+                previous = None;
                 continue;
             }
             let state = (self.state)();
-            let envelope = |host: NodeId, (speaker, command)| self.envelope(&state, host, speaker, command);
-            let said = self.concerned(&state, seen.as_deref()).flat_map(|host| {
-                let said = host.says(&state).into_iter();
-                said.filter_map(move |said| envelope(host.node(), said))
+            let envelope = |host: NodeId, (issuer, command)| self.envelope(&state, host, issuer, command);
+            let pending = self.affected_hosts(&state, previous.as_deref()).flat_map(|host| {
+                let pending = host.pending_commands(&state).into_iter();
+                pending.filter_map(move |pending| envelope(host.node(), pending))
             });
-            let said: Vec<Envelope> = said.collect();
-            seen = Some(state.clone());
-            for said in said.chunks(REPORTS_MAX) {
+            let pending: Vec<Envelope> = pending.collect();
+            previous = Some(state.clone());
+            for pending in pending.chunks(REPORTS_MAX) {
                 for outcome in self
                     .replica
-                    .propose_many(said.to_vec(), said.len() * REPORT_BYTES, false)
+                    .propose_many(pending.to_vec(), pending.len() * REPORT_BYTES, false)
                     .await
                 {
                     if let Outcome::Refused { rejection, .. } = outcome {
@@ -114,27 +114,28 @@ impl Fleet {
     }
 
     /// Returns the hosts affected by changes since the previous state, or all hosts if there is none.
-    fn concerned<'a>(&'a self, state: &State, seen: Option<&State>) -> impl Iterator<Item = &'a Host> {
-        let concerned = seen.map(|seen| {
-            let mut nodes: BTreeSet<NodeId> = state.nodes.changes(&seen.nodes).into_iter().copied().collect();
-            let tokens = state.join_tokens.changes(&seen.join_tokens);
-            nodes.extend(tokens.into_iter().map(|token| Host::joined_with(*token)));
-            for lease in state.leases.changes(&seen.leases) {
+    fn affected_hosts<'a>(&'a self, state: &State, previous: Option<&State>) -> impl Iterator<Item = &'a ModelledHost> {
+        let affected = previous.map(|previous| {
+            let mut nodes: BTreeSet<NodeId> = state.nodes.changes(&previous.nodes).into_iter().copied().collect();
+            let tokens = state.join_tokens.changes(&previous.join_tokens);
+            nodes.extend(tokens.into_iter().map(|token| ModelledHost::joined_with(*token)));
+            for lease in state.leases.changes(&previous.leases) {
                 let placements = state.leases.get(lease).into_iter().flat_map(|lease| lease.placements());
                 let members = placements.flat_map(|placement| &placement.members);
                 nodes.extend(members.map(|member| member.allocation.node));
             }
             nodes
         });
-        let may_speak = move |host: &&Host| concerned.as_ref().is_none_or(|nodes| nodes.contains(&host.node()));
-        self.hosts.iter().filter(may_speak)
+        let is_affected =
+            move |host: &&ModelledHost| affected.as_ref().is_none_or(|nodes| nodes.contains(&host.node()));
+        self.hosts.iter().filter(is_affected)
     }
 
-    fn envelope(&self, state: &State, host: NodeId, speaker: Speaker, command: Command) -> Option<Envelope> {
-        let principal = match speaker {
-            Speaker::Host => return Some(by_node(host, command)),
-            Speaker::Leader => Principal::Node(self.me),
-            Speaker::Operator => {
+    fn envelope(&self, state: &State, host: NodeId, issuer: HostPrincipal, command: Command) -> Option<Envelope> {
+        let principal = match issuer {
+            HostPrincipal::Host => return Some(by_node(host, command)),
+            HostPrincipal::Leader => Principal::Node(self.me),
+            HostPrincipal::Operator => {
                 let mut tokens = state.access_tokens.iter();
                 let (token, _) = tokens.find(|(_, access)| access.token.role == Role::Operator && !access.revoked)?;
                 Principal::Bearer {
@@ -155,29 +156,29 @@ impl Fleet {
         loop {
             every.tick().await;
             let Some(keeper) = self.keeper.upgrade() else { return };
-            if self.leads() {
+            if self.is_leader() {
                 // Spawned so that slow responses do not delay the next renewal.
-                tokio::spawn(self.clone().ask(keeper));
+                tokio::spawn(self.clone().renew_all(keeper));
             }
         }
     }
 
     /// Renews all node leases concurrently through in-process calls, and rejoins hosts that were declared lost.
-    async fn ask(self: Arc<Self>, keeper: Arc<NodeLeaseDriver>) {
+    async fn renew_all(self: Arc<Self>, keeper: Arc<NodeLeaseDriver>) {
         let state = (self.state)();
-        let ask = |host: &Host| {
-            let renew = host.renews(&state, Nonce(self.entropy.random_u64()))?;
-            let answer = keeper.clone().call(renew.node, encode(&Message::Question(renew)));
-            Some(async move { answer.await.ok().and_then(|answer| decode(&answer).ok()) })
+        let send = |host: &ModelledHost| {
+            let renew = host.renewal_request(&state, Nonce(self.entropy.random_u64()))?;
+            let response = keeper.clone().call(renew.node, encode(&Message::Question(renew)));
+            Some(async move { response.await.ok().and_then(|response| decode(&response).ok()) })
         };
-        let asking = self.hosts.iter().map(|host| (host, ask(host)));
-        let asking = asking.filter_map(|(host, asked)| Some((host, asked?)));
-        let answers = join_all(asking.map(|(host, asked)| async move { (host, asked.await) })).await;
-        let returns = answers.into_iter().filter_map(|(host, answer)| match answer {
+        let requests = self.hosts.iter().map(|host| (host, send(host)));
+        let requests = requests.filter_map(|(host, request)| Some((host, request?)));
+        let responses = join_all(requests.map(|(host, request)| async move { (host, request.await) })).await;
+        let returns = responses.into_iter().filter_map(|(host, response)| match response {
             Some(Message::Reply(Reply::Refused {
                 refusal: Refusal::GivenUp { generation, challenge },
                 ..
-            })) => Some(by_node(host.node(), host.returns(&state, generation, challenge))),
+            })) => Some(by_node(host.node(), host.return_command(&state, generation, challenge))),
             _ => None,
         });
         let returns: Vec<Envelope> = returns.collect();

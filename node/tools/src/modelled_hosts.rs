@@ -33,14 +33,14 @@ pub const ADDRESS: &str = holdfast_control::view::MODELLED_HOST;
 pub const ENDS_AT_ONCE: &str = "true";
 
 /// Modelled hosts are numbered from here. Real node IDs are 64 random bits, so a collision is unlikely.
-const FIRST: u64 = 1 << 32;
+const FIRST_NODE_ID: u64 = 1 << 32;
 
 /// Failure domain of all modelled hosts.
 const ZONE: &str = "modelled";
 
 /// The principal that issues a command for a modelled host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Speaker {
+pub enum HostPrincipal {
     /// An operator, who creates the join token.
     Operator,
     /// The leader, which admits the host.
@@ -51,7 +51,7 @@ pub enum Speaker {
 
 /// One modelled host.
 #[derive(Debug, Clone)]
-pub struct Host {
+pub struct ModelledHost {
     spec: NodeSpec,
     inventory: Inventory,
 }
@@ -60,18 +60,18 @@ pub struct Host {
 ///
 /// # Errors
 /// A label or GPU model is not a valid name.
-pub fn hosts(listed: &trace::Inventory) -> Result<Vec<Host>, ParseIdError> {
-    let numbered = (FIRST..).zip(&listed.nodes);
+pub fn hosts(inventory: &trace::Inventory) -> Result<Vec<ModelledHost>, ParseIdError> {
+    let numbered = (FIRST_NODE_ID..).zip(&inventory.nodes);
     numbered
-        .map(|(number, line)| Host::new(NodeId(number), line, &listed.models))
+        .map(|(number, line)| ModelledHost::new(NodeId(number), line, &inventory.models))
         .collect()
 }
 
 /// Returns a modelled host's index in the name-sorted node list, or `None` for any other node.
 #[must_use]
-pub fn place_of(node: NodeId, hosts: usize) -> Option<usize> {
-    let place = usize::try_from(node.0.checked_sub(FIRST)?).ok()?;
-    (place < hosts).then_some(place)
+pub fn host_index(node: NodeId, hosts: usize) -> Option<usize> {
+    let index = usize::try_from(node.0.checked_sub(FIRST_NODE_ID)?).ok()?;
+    (index < hosts).then_some(index)
 }
 
 /// Returns a device's index within its modelled host.
@@ -89,7 +89,7 @@ pub fn model_name(listed: &str) -> Result<Name, ParseIdError> {
     holdfast_base::gpus::model(listed).or_else(|_| listed.parse())
 }
 
-impl Host {
+impl ModelledHost {
     fn new(node: NodeId, line: &trace::NodeLine, models: &[String]) -> Result<Self, ParseIdError> {
         let mut key = [0; 32];
         // A node ID is a prefix of its key's digest. Modelled hosts have no key, so the digest is made up to match.
@@ -154,13 +154,13 @@ impl Host {
 
     /// Returns the commands to propose for this host in `state`. They are idempotent.
     #[must_use]
-    pub fn says(&self, state: &State) -> Vec<(Speaker, Command)> {
+    pub fn pending_commands(&self, state: &State) -> Vec<(HostPrincipal, Command)> {
         let node = self.spec.node;
-        let Some(known) = state.nodes.get(&node) else {
-            return vec![self.joins(state)];
+        let Some(record) = state.nodes.get(&node) else {
+            return vec![self.join_command(state)];
         };
         let incarnation = Incarnation(node.0);
-        if known.incarnation.is_none() {
+        if record.incarnation.is_none() {
             let boot = BootProof {
                 boot: BootId::default(),
                 boot_ms: 0,
@@ -172,22 +172,24 @@ impl Host {
                 boot,
                 address: self.spec.address.clone(),
             };
-            return vec![(Speaker::Host, register)];
+            return vec![(HostPrincipal::Host, register)];
         }
-        if !known.inventory_known() {
+        if !record.inventory_known() {
             let report = Command::ReportInventory {
                 node,
                 incarnation,
                 inventory: self.inventory.clone(),
             };
-            return vec![(Speaker::Host, report)];
+            return vec![(HostPrincipal::Host, report)];
         }
         let assignments = state.assignments(node);
-        let reports = assignments.iter().filter_map(|part| report(node, incarnation, part));
-        reports.map(|report| (Speaker::Host, report)).collect()
+        let reports = assignments
+            .iter()
+            .filter_map(|assignment| report(node, incarnation, assignment));
+        reports.map(|report| (HostPrincipal::Host, report)).collect()
     }
 
-    fn joins(&self, state: &State) -> (Speaker, Command) {
+    fn join_command(&self, state: &State) -> (HostPrincipal, Command) {
         let (token, secret) = (TokenId(self.spec.node.0), self.spec.key);
         match state.join_tokens.get(&token) {
             None => {
@@ -197,24 +199,24 @@ impl Host {
                     role: self.spec.role,
                     life: Span(JOIN_TOKEN_MS_DEFAULT),
                 };
-                (Speaker::Operator, create)
+                (HostPrincipal::Operator, create)
             }
             Some(_) => {
                 let spec = self.spec.clone();
-                (Speaker::Leader, Command::AdmitNode { token, secret, spec })
+                (HostPrincipal::Leader, Command::AdmitNode { token, secret, spec })
             }
         }
     }
 
     /// Returns a node lease renewal request, or `None` if the host is unregistered or removed.
     #[must_use]
-    pub fn renews(&self, state: &State, nonce: Nonce) -> Option<Renew> {
-        let known = state.nodes.get(&self.spec.node)?;
-        let stands = known.status != NodeStatus::Removed;
-        stands.then_some(Renew {
+    pub fn renewal_request(&self, state: &State, nonce: Nonce) -> Option<Renew> {
+        let record = state.nodes.get(&self.spec.node)?;
+        let is_member = record.status != NodeStatus::Removed;
+        is_member.then_some(Renew {
             node: self.spec.node,
-            incarnation: known.incarnation?,
-            generation: known.generation,
+            incarnation: record.incarnation?,
+            generation: record.generation,
             nonce,
             in_force: true,
         })
@@ -223,12 +225,12 @@ impl Host {
     /// Returns the command that rejoins after the leader declared `generation` lost. It reports that all workloads kept
     /// running.
     #[must_use]
-    pub fn returns(&self, state: &State, generation: Generation, nonce: Nonce) -> Command {
+    pub fn return_command(&self, state: &State, generation: Generation, nonce: Nonce) -> Command {
         let node = self.spec.node;
-        let work = |part: &Assignment<'_>| NodeWork {
-            lease: part.lease.id(),
-            epoch: part.placement.epoch,
-            attempt: part.placement.attempt,
+        let work = |assignment: &Assignment<'_>| NodeWork {
+            lease: assignment.lease.id(),
+            epoch: assignment.placement.epoch,
+            attempt: assignment.placement.attempt,
             frozen: Span(0),
         };
         Command::ReturnNode {
@@ -242,8 +244,12 @@ impl Host {
 }
 
 /// Returns the report that an executor would send next for an assignment.
-fn report(node: NodeId, incarnation: Incarnation, part: &Assignment<'_>) -> Option<Command> {
-    let (lease, epoch, attempt) = (part.lease.id(), part.placement.epoch, part.placement.attempt);
+fn report(node: NodeId, incarnation: Incarnation, assignment: &Assignment<'_>) -> Option<Command> {
+    let (lease, epoch, attempt) = (
+        assignment.lease.id(),
+        assignment.placement.epoch,
+        assignment.placement.attempt,
+    );
     let ended = |exit| Command::ReportExited {
         lease,
         epoch,
@@ -251,8 +257,8 @@ fn report(node: NodeId, incarnation: Incarnation, part: &Assignment<'_>) -> Opti
         node,
         exit,
     };
-    match part.want {
-        DesiredAction::Prepare { follows } if part.member.prepared != Some(incarnation) => {
+    match assignment.want {
+        DesiredAction::Prepare { follows } if assignment.member.prepared != Some(incarnation) => {
             Some(Command::ReportPrepared {
                 lease,
                 epoch,
@@ -268,17 +274,19 @@ fn report(node: NodeId, incarnation: Incarnation, part: &Assignment<'_>) -> Opti
             node,
         }),
         DesiredAction::Run => {
-            let program = part.lease.requested.workload.command.first();
+            let program = assignment.lease.requested.workload.command.first();
             let short = program.is_some_and(|program| program == ENDS_AT_ONCE);
             short.then(|| ended(Exit::Code(0)))
         }
-        DesiredAction::Stop { .. } => Some(ended(match part.member.run {
+        DesiredAction::Stop { .. } => Some(ended(match assignment.member.run {
             Run::Started(_) => Exit::Stopped,
             _ => Exit::NotStarted,
         })),
         DesiredAction::Prepare { .. } | DesiredAction::Wait => None,
     }
 }
+
+released_names!(modelled_hosts);
 
 #[cfg(test)]
 mod tests;

@@ -25,22 +25,22 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::{Price, Tariff};
 use holdfast_scheduler::pack::{Grant, Models, Request, WHOLE};
 
-use super::{Outcome, TOLD_EVERY, arriving, measure};
-use crate::fleet::pool::{Pool, PoolError};
-use crate::fleet::{model_name, place_of, slot_of};
+use super::{Outcome, PROGRESS_INTERVAL, arriving, measure};
+use crate::modelled_hosts::pool::{ModelledPool, ModelledPoolError};
+use crate::modelled_hosts::{host_index, model_name, slot_of};
 use crate::trace::{Inventory, Trace};
 
 /// One day, which outlasts any replay.
-const LASTS_MS: u64 = 24 * 3_600_000;
+const LEASE_DURATION_MS: u64 = 24 * 3_600_000;
 /// Micro-units per GPU-hour. All models cost the same, so that price does not affect placement.
 const PRICE_MICROS: u64 = 1_000_000;
 
 /// A failure of a replay through a cluster.
 #[derive(Debug, thiserror::Error)]
-pub enum ThroughError {
+pub enum ClusterReplayError {
     /// The cluster failed.
     #[error(transparent)]
-    Pool(#[from] PoolError),
+    Pool(#[from] ModelledPoolError),
     /// A GPU model in the input is not a valid name.
     #[error("invalid model name in the nodes or requests")]
     Model(#[from] ParseIdError),
@@ -76,36 +76,36 @@ pub fn as_leases(trace: &Trace) -> Trace {
 /// The cluster cannot be started or reached, or a request is not a valid lease.
 pub async fn run(
     program: &Path,
-    listed: &Path,
+    host_file: &Path,
     (inventory, trace): (&Inventory, &Trace),
     order: &[u32],
-    tell: &mut dyn FnMut(usize, usize),
-) -> Result<Outcome, ThroughError> {
+    progress: &mut dyn FnMut(usize, usize),
+) -> Result<Outcome, ClusterReplayError> {
     let trace = as_leases(trace);
     let has_devices = |row: &&u32| trace.requests[**row as usize].devices > 0;
     let order: Vec<u32> = order.iter().filter(has_devices).copied().collect();
     let order = arriving(inventory, &trace, &order);
-    let pool = Pool::start(program, listed, inventory.nodes.len()).await?;
+    let pool = ModelledPool::start(program, host_file, inventory.nodes.len()).await?;
     let models: Vec<Name> = (inventory.models.iter().map(|model| model_name(model))).collect::<Result<_, _>>()?;
-    price(&pool, &models).await?;
-    let mut tenant = Tenant::of(&pool, inventory.nodes.len());
+    set_uniform_price(&pool, &models).await?;
+    let mut tenant = Tenant::new(&pool, inventory.nodes.len());
     let began_us = OsClock.boot_us();
     let mut grants = Vec::with_capacity(order.len());
     for (done, row) in order.iter().enumerate() {
-        if done.is_multiple_of(TOLD_EVERY) {
-            tell(done, order.len());
+        if done.is_multiple_of(PROGRESS_INTERVAL) {
+            progress(done, order.len());
         }
         let request = &trace.requests[*row as usize];
-        grants.push(tenant.ask(*row, request, &models).await?);
+        grants.push(tenant.submit(*row, request, &models).await?);
     }
     let took_us = OsClock.boot_us().saturating_sub(began_us).max(1);
-    tell(order.len(), order.len());
+    progress(order.len(), order.len());
     Ok(measure(inventory, &trace, order, &grants, took_us))
 }
 
 /// Sets one price for all models. That includes those of the cordoned nodes, since a lease for any model is quoted for
 /// each.
-async fn price(pool: &Pool, models: &[Name]) -> Result<(), PoolError> {
+async fn set_uniform_price(pool: &ModelledPool, models: &[Name]) -> Result<(), ModelledPoolError> {
     let known = first_tariff().prices.into_iter().map(|price| price.model);
     let models: BTreeSet<Name> = models.iter().cloned().chain(known).collect();
     let price = |model: Name| Price {
@@ -125,13 +125,13 @@ async fn price(pool: &Pool, models: &[Name]) -> Result<(), PoolError> {
 
 /// Submits leases and follows their events.
 struct Tenant<'a> {
-    pool: &'a Pool,
+    pool: &'a ModelledPool,
     hosts: usize,
     events: EventStream<'a>,
 }
 
 impl<'a> Tenant<'a> {
-    fn of(pool: &'a Pool, hosts: usize) -> Self {
+    fn new(pool: &'a ModelledPool, hosts: usize) -> Self {
         let query = "type=placement-committed,placement-deferred,lease-ended";
         let client: &Client = &pool.client;
         Self {
@@ -142,29 +142,34 @@ impl<'a> Tenant<'a> {
     }
 
     /// Submits a request as a lease. Returns `None` if it cannot be placed immediately.
-    async fn ask(&mut self, row: u32, request: &Request, models: &[Name]) -> Result<Option<Grant>, ThroughError> {
-        let asked = self.pool.lane.issue(lease_of(request, models)).await;
-        let lease = match asked {
-            Ok(landed) => LeaseId::from_index(landed.index),
+    async fn submit(
+        &mut self,
+        row: u32,
+        request: &Request,
+        models: &[Name],
+    ) -> Result<Option<Grant>, ClusterReplayError> {
+        let response = self.pool.lane.issue(lease_command(request, models)).await;
+        let lease = match response {
+            Ok(applied) => LeaseId::from_index(applied.index),
             Err(LaneError::Refused { refused }) => {
                 return match refused.rejection {
                     Some(Rejection::CannotFit { .. } | Rejection::ModelUnknown { .. }) => Ok(None),
-                    _ => Err(ThroughError::Request {
+                    _ => Err(ClusterReplayError::Request {
                         row,
                         why: refused.detail,
                     }),
                 };
             }
-            Err(error) => return Err(PoolError::from(error).into()),
+            Err(error) => return Err(ModelledPoolError::from(error).into()),
         };
         loop {
-            match self.hear(lease).await? {
+            match self.next_event(lease).await? {
                 Event::PlacementCommitted { allocations, .. } => {
                     return Ok(self.grant(request, &allocations));
                 }
                 Event::PlacementDeferred { .. } => {
                     let released = self.pool.lane.issue(Command::ReleaseLease { lease }).await;
-                    released.map_err(PoolError::from)?;
+                    released.map_err(ModelledPoolError::from)?;
                 }
                 // The released lease can no longer block the next request.
                 Event::LeaseEnded { .. } => return Ok(None),
@@ -174,7 +179,7 @@ impl<'a> Tenant<'a> {
     }
 
     /// Waits for the next event of `lease`.
-    async fn hear(&mut self, lease: LeaseId) -> Result<Event, PoolError> {
+    async fn next_event(&mut self, lease: LeaseId) -> Result<Event, ModelledPoolError> {
         loop {
             if let Item::Event(event) = self.events.next().await?
                 && event.data.lease() == Some(lease)
@@ -186,29 +191,35 @@ impl<'a> Tenant<'a> {
 
     /// Converts a single-node placement to a grant. An unlisted host gets an invalid index, which the checker reports.
     fn grant(&self, request: &Request, allocations: &[Allocation]) -> Option<Grant> {
-        let [part] = allocations else { return None };
-        let node = place_of(part.node, self.hosts).and_then(|place| u32::try_from(place).ok());
+        let [allocation] = allocations else { return None };
+        let node = host_index(allocation.node, self.hosts).and_then(|index| u32::try_from(index).ok());
         Some(Grant {
             node: node.unwrap_or(u32::MAX),
-            devices: part.devices.iter().map(|device| slot_of(*device)).collect(),
+            devices: allocation.devices.iter().map(|device| slot_of(*device)).collect(),
             milli: request.milli,
-            cpu_milli: part.cpu_milli,
-            memory_mib: part.memory_mib,
+            cpu_milli: allocation.cpu_milli,
+            memory_mib: allocation.memory_mib,
         })
     }
 }
 
 /// Builds the lease command for a trace request.
-fn lease_of(request: &Request, models: &[Name]) -> Command {
+fn lease_command(request: &Request, models: &[Name]) -> Command {
     let devices = u32::from(request.devices);
-    let mut order = LeaseOrder::new(devices, LASTS_MS, vec!["sleep".to_owned(), "infinity".to_owned()]);
-    order.single_node = true;
-    order.cpu_milli_per_device = request.cpu_milli / devices;
-    order.memory_mib_per_device = request.memory_mib / devices;
-    order.share_milli = (request.milli < WHOLE).then_some(request.milli);
+    let mut lease = LeaseOrder::new(
+        devices,
+        LEASE_DURATION_MS,
+        vec!["sleep".to_owned(), "infinity".to_owned()],
+    );
+    lease.single_node = true;
+    lease.cpu_milli_per_device = request.cpu_milli / devices;
+    lease.memory_mib_per_device = request.memory_mib / devices;
+    lease.share_milli = (request.milli < WHOLE).then_some(request.milli);
     if request.models != Models::ANY {
         let accepted = (0_u8..).zip(models).filter(|(number, _)| request.models.has(*number));
-        order.models = accepted.map(|(_, model)| model.clone()).collect();
+        lease.models = accepted.map(|(_, model)| model.clone()).collect();
     }
-    command(order, "default".parse().expect("a fixed, valid name"))
+    command(lease, "default".parse().expect("a fixed, valid name"))
 }
+
+released_names!(replay::through_cluster);

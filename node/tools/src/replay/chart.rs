@@ -41,9 +41,9 @@ pub fn draw(title: &str, lines: &[Line]) -> String {
     axes(&mut svg, from);
     for (number, line) in lines.iter().enumerate() {
         let colour = COLOURS[number % COLOURS.len()];
-        let seen = &line.points[line.points.partition_point(|(load, _)| *load < from)..];
-        let step = seen.len().div_ceil(POINTS_MAX).max(1);
-        let points = seen.iter().step_by(step).chain(seen.last());
+        let visible = &line.points[line.points.partition_point(|(load, _)| *load < from)..];
+        let step = visible.len().div_ceil(POINTS_MAX).max(1);
+        let points = visible.iter().step_by(step).chain(visible.last());
         let points: Vec<String> = points.map(|point| at(*point, from)).collect();
         // Writing to a string does not fail.
         let _ = writeln!(

@@ -8,85 +8,85 @@ use std::cmp::Reverse;
 use holdfast_scheduler::pack::{Grant, Request};
 
 use super::{Churn, Run, milli, us};
-use crate::replay::check::{fits, give_back};
+use crate::replay::check::{fits, release};
 
 /// Progress lost per migration.
 const LOST_US: u64 = us(60);
 /// Minimum run time before a request may migrate.
 const RUN_US_MIN: u64 = us(600);
 /// Maximum migrations for one queued request.
-const MOVED_MAX: usize = 4;
+const VICTIMS_MAX: usize = 4;
 /// Maximum nodes to try, cheapest first.
-const TRIED_MAX: usize = 16;
+const CANDIDATES_MAX: usize = 16;
 /// Minimum ratio of wait saved to progress lost.
-const WORTH: u64 = 4;
+const GAIN_RATIO_MIN: u64 = 4;
 /// Minimum time between attempts.
-const EVERY_US: u64 = us(1);
+const INTERVAL_US: u64 = us(1);
 
 impl Churn<'_> {
     /// Migrates requests so that the head of the queue can start, if the gain justifies the cost.
     pub(super) fn make_room(&mut self) {
-        let Some(kept) = self.kept.filter(|_| self.now_us >= self.moves_us) else {
+        let Some(reservation) = self.reservation.filter(|_| self.now_us >= self.next_migration_us) else {
             return;
         };
         let Some(first) = self
             .waiting
             .front()
             .copied()
-            .filter(|first| first.number == kept.number)
+            .filter(|first| first.number == reservation.number)
         else {
             return;
         };
-        self.moves_us = self.now_us + EVERY_US;
+        self.next_migration_us = self.now_us + INTERVAL_US;
         let request = &self.trace.requests[first.row];
-        let gain = kept.from_us.saturating_sub(self.now_us) / 1000 * request.total_milli();
+        let gain = reservation.from_us.saturating_sub(self.now_us) / 1000 * request.total_milli();
         let mut nodes: Vec<(u64, u32)> = (0..)
             .zip(&self.runs)
-            .filter_map(|(node, _)| Some((cost(&self.in_the_way(node, request)?), node)))
-            .filter(|(cost, _)| cost.saturating_mul(WORTH) <= gain)
+            .filter_map(|(node, _)| Some((cost(&self.select_victims(node, request)?), node)))
+            .filter(|(cost, _)| cost.saturating_mul(GAIN_RATIO_MIN) <= gain)
             .collect();
         nodes.sort_unstable();
-        nodes.truncate(TRIED_MAX);
+        nodes.truncate(CANDIDATES_MAX);
         if nodes.into_iter().any(|(_, node)| self.clear(node, request)) {
-            self.kept = None;
-            if self.begin(first) {
+            self.reservation = None;
+            if self.try_start(first) {
                 self.waiting.pop_front();
             }
-            self.keep();
+            self.reserve();
         }
     }
 
     /// Selects eligible runs to migrate off `node`, smallest first, until `request` fits.
-    fn in_the_way(&self, node: u32, request: &Request) -> Option<Vec<Run>> {
+    fn select_victims(&self, node: u32, request: &Request) -> Option<Vec<Run>> {
         let mut free = self.nodes[node as usize].clone();
-        let settled = |run: &&Run| self.now_us >= run.began_us + RUN_US_MIN && run.end_us > self.now_us + LOST_US;
-        let mut runs: Vec<&Run> = self.runs[node as usize].iter().filter(settled).collect();
+        let eligible = |run: &&Run| self.now_us >= run.began_us + RUN_US_MIN && run.end_us > self.now_us + LOST_US;
+        let mut runs: Vec<&Run> = self.runs[node as usize].iter().filter(eligible).collect();
         runs.sort_by_key(|run| Reverse((milli(&run.grant), run.end_us)));
-        let mut moved: Vec<Run> = Vec::new();
+        let mut victims: Vec<Run> = Vec::new();
         while !fits(&free, request) {
-            let run = runs.pop().filter(|_| moved.len() < MOVED_MAX)?;
-            give_back(&mut free, &run.grant);
-            moved.push(run.clone());
+            let run = runs.pop().filter(|_| victims.len() < VICTIMS_MAX)?;
+            release(&mut free, &run.grant);
+            victims.push(run.clone());
         }
-        (!moved.is_empty()).then_some(moved)
+        (!victims.is_empty()).then_some(victims)
     }
 
     /// Migrates the runs that block `request` on `node`. Returns false, changing nothing, unless all fit elsewhere.
     fn clear(&mut self, node: u32, request: &Request) -> bool {
-        let Some(moved) = self.in_the_way(node, request) else {
+        let Some(victims) = self.select_victims(node, request) else {
             return false;
         };
         let elsewhere = |to: u32| to != node;
         let trace = self.trace;
-        let places = moved
+        let destinations = victims
             .iter()
-            .map_while(|run| self.place.place(&trace.requests[run.row], &elsewhere));
-        let places: Vec<Grant> = places.collect();
-        if places.len() < moved.len() {
-            places.iter().for_each(|grant| self.place.give_back(grant));
+            .map_while(|run| self.placer.place(&trace.requests[run.row], &elsewhere));
+        let destinations: Vec<Grant> = destinations.collect();
+        if destinations.len() < victims.len() {
+            destinations.iter().for_each(|grant| self.placer.give_back(grant));
             return false;
         }
-        for (run, grant) in moved.into_iter().zip(places) {
+        for (run, grant) in victims.into_iter().zip(destinations) {
             let here = |other: &Run| other.grant == run.grant && other.end_us == run.end_us;
             if let Some(at) = self.runs[node as usize].iter().position(here) {
                 self.end(node, at);
@@ -95,13 +95,13 @@ impl Churn<'_> {
             let again = u128::from(milli(&grant)) * u128::from(LOST_US);
             self.used = self.used.saturating_sub(again);
             self.run(run.row, run.end_us + LOST_US, grant);
-            self.moved += 1;
+            self.migrations += 1;
         }
         true
     }
 }
 
 /// Returns the progress lost by migrating these runs, in milli-GPU milliseconds.
-fn cost(moved: &[Run]) -> u64 {
-    moved.iter().map(|run| milli(&run.grant) * (LOST_US / 1000)).sum()
+fn cost(victims: &[Run]) -> u64 {
+    victims.iter().map(|run| milli(&run.grant) * (LOST_US / 1000)).sum()
 }

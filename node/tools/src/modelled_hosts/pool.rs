@@ -14,16 +14,16 @@ use holdfast_proto::event::Event;
 use holdfast_proto::id::Cursor;
 use holdfast_storage::machine::LEVEL_MAX;
 
-use super::place_of;
+use super::host_index;
 use crate::demo::{DemoError, ready, three_zones};
 use crate::local::{LocalCluster, LocalError, lane_at};
 
 /// Time allowed for all hosts to join.
-const WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A failure to start or use a [`Pool`].
+/// A failure to start or use a [`ModelledPool`].
 #[derive(Debug, thiserror::Error)]
-pub enum PoolError {
+pub enum ModelledPoolError {
     /// The local cluster failed.
     #[error(transparent)]
     Local(#[from] LocalError),
@@ -37,7 +37,7 @@ pub enum PoolError {
     #[error("cannot send a command to the cluster")]
     Lane(#[from] LaneError),
     /// The modelled hosts did not become ready in time.
-    #[error("{hosts} modelled hosts were not ready within {WITHIN:?}")]
+    #[error("{hosts} modelled hosts were not ready within {READY_TIMEOUT:?}")]
     Late {
         /// The number of hosts expected.
         hosts: usize,
@@ -48,7 +48,7 @@ pub enum PoolError {
 }
 
 /// A running cluster with modelled hosts, and its clients.
-pub struct Pool {
+pub struct ModelledPool {
     /// The real nodes.
     pub cluster: LocalCluster,
     /// The HTTP client.
@@ -57,52 +57,54 @@ pub struct Pool {
     pub lane: Lane,
 }
 
-impl Pool {
+impl ModelledPool {
     /// Starts three nodes with the given host list, and waits until every modelled host has reported its inventory.
     ///
     /// # Errors
     /// The nodes cannot be started, or the hosts are not ready in time.
-    pub async fn start(program: &Path, listed: &Path, hosts: usize) -> Result<Self, PoolError> {
+    pub async fn start(program: &Path, host_file: &Path, hosts: usize) -> Result<Self, ModelledPoolError> {
         let nodes = three_zones().map(|mut spec| {
-            spec.model_hosts = Some(listed.to_owned());
+            spec.model_hosts = Some(host_file.to_owned());
             spec
         });
         let cluster = LocalCluster::start(program, &nodes).await?;
         ready(&cluster).await?;
-        let client = Arc::new(cluster.client().map_err(PoolError::Credentials)?);
-        let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(PoolError::Credentials)?;
+        let client = Arc::new(cluster.client().map_err(ModelledPoolError::Credentials)?);
+        let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(ModelledPoolError::Credentials)?;
         for node in cluster.nodes() {
-            let unnamed = |_| PoolError::Credentials("invalid node ID".to_owned());
+            let invalid_id = |_| ModelledPoolError::Credentials("invalid node ID".to_owned());
             let cordon = Command::CordonNode {
-                node: node.id.parse().map_err(unnamed)?,
+                node: node.id.parse().map_err(invalid_id)?,
                 cordoned: true,
                 reason: "only modelled hosts run workloads in this cluster".to_owned(),
             };
             lane.issue(cordon).await?;
         }
-        let late = |_| PoolError::Late { hosts };
-        tokio::time::timeout(WITHIN, all_there(&client, hosts))
+        let timed_out = |_| ModelledPoolError::Late { hosts };
+        tokio::time::timeout(READY_TIMEOUT, wait_for_hosts(&client, hosts))
             .await
-            .map_err(late)??;
+            .map_err(timed_out)??;
         Ok(Self { cluster, client, lane })
     }
 }
 
 /// Waits until all hosts have reported their inventory and the cluster version is the latest, which every node
 /// supports.
-async fn all_there(client: &Client, hosts: usize) -> Result<(), ClientError> {
+async fn wait_for_hosts(client: &Client, hosts: usize) -> Result<(), ClientError> {
     let query = "type=inventory-reported,machine-level-raised";
     let mut events = client.events(query, Some(Cursor::default()));
-    let (mut told, mut newest) = (0, false);
-    while told < hosts || !newest {
+    let (mut reported, mut newest) = (0, false);
+    while reported < hosts || !newest {
         let Item::Event(event) = events.next().await? else {
             continue;
         };
         match event.data {
-            Event::InventoryReported { node, .. } => told += usize::from(place_of(node, hosts).is_some()),
+            Event::InventoryReported { node, .. } => reported += usize::from(host_index(node, hosts).is_some()),
             Event::MachineLevelRaised { level } => newest = level == LEVEL_MAX,
             _ => {}
         }
     }
     Ok(())
 }
+
+released_names!(modelled_hosts::pool);
