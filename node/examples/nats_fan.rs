@@ -22,7 +22,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 const MESSAGE_BYTES: usize = 256;
 /// Interval between bursts of messages, as in `holdfast bench events`.
 const BURST_MS: u64 = 20;
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const STREAM: &str = r#"{"name":"BENCH","subjects":["bench"],"retention":"limits","storage":"file","num_replicas":3,"max_consumers":-1,"max_msgs":-1,"max_bytes":-1,"max_age":0,"discard":"old"}"#;
 
@@ -52,32 +52,32 @@ fn usage() -> ! {
 }
 
 async fn measure(endpoint: &str, pids: &[u64], subscribers: u64, rate: u64, seconds: u64) -> Result<String, Failure> {
-    let mut writer = Link::connect(endpoint).await?;
-    writer.ask("$JS.API.STREAM.CREATE.BENCH", STREAM).await?;
-    let (_, alone_us) = publish(&mut writer, pids, rate, seconds).await?;
-    let (over, ends) = watch::channel(None);
+    let mut writer = Connection::connect(endpoint).await?;
+    writer.request("$JS.API.STREAM.CREATE.BENCH", STREAM).await?;
+    let (_, baseline_us) = publish(&mut writer, pids, rate, seconds).await?;
+    let (total_tx, total_rx) = watch::channel(None);
     let mut reading = JoinSet::new();
     for at in 0..subscribers {
-        let mut link = Link::connect(endpoint).await?;
+        let mut connection = Connection::connect(endpoint).await?;
         let subject = format!("deliver.{at}");
-        link.say(&format!("SUB {subject} 7\r\n")).await?;
+        connection.send(&format!("SUB {subject} 7\r\n")).await?;
         let config = format!(
             r#"{{"stream_name":"BENCH","config":{{"deliver_subject":"{subject}","deliver_policy":"new","ack_policy":"none","replay_policy":"instant","num_replicas":1,"mem_storage":true}}}}"#
         );
-        link.ask("$JS.API.CONSUMER.CREATE.BENCH", &config).await?;
-        reading.spawn(read(link, ends.clone()));
+        connection.request("$JS.API.CONSUMER.CREATE.BENCH", &config).await?;
+        reading.spawn(read(connection, total_rx.clone()));
     }
-    let (published, crowd_us) = publish(&mut writer, pids, rate, seconds).await?;
-    over.send(Some(published))?;
-    let (mut delivered, mut wrong, mut latencies) = (0, 0, Vec::new());
+    let (published, fan_out_us) = publish(&mut writer, pids, rate, seconds).await?;
+    total_tx.send(Some(published))?;
+    let (mut delivered, mut out_of_order, mut latencies) = (0, 0, Vec::new());
     while let Some(done) = reading.join_next().await {
-        let given = done??;
-        delivered += given.latencies_us.len() as u64;
-        wrong += given.wrong;
-        latencies.extend(given.latencies_us);
+        let stats = done??;
+        delivered += stats.latencies_us.len() as u64;
+        out_of_order += stats.out_of_order;
+        latencies.extend(stats.latencies_us);
     }
     latencies.sort_unstable();
-    let complete = wrong == 0 && delivered == published * subscribers;
+    let complete = out_of_order == 0 && delivered == published * subscribers;
     let each = |us: u64| us as f64 / delivered.max(1) as f64;
     let ms = |permille: usize| {
         let at = (latencies.len() * permille).div_ceil(1000).saturating_sub(1);
@@ -85,8 +85,8 @@ async fn measure(endpoint: &str, pids: &[u64], subscribers: u64, rate: u64, seco
     };
     Ok(format!(
         r#"{{"complete":{complete},"cpu_us_per_delivery":{:.2},"cluster_cpu_us_per_delivery":{:.2},"p50_ms":{:.2},"p99_ms":{:.2},"delivered":{delivered}}}"#,
-        each(crowd_us.saturating_sub(alone_us)),
-        each(crowd_us),
+        each(fan_out_us.saturating_sub(baseline_us)),
+        each(fan_out_us),
         ms(500),
         ms(990)
     ))
@@ -94,54 +94,57 @@ async fn measure(endpoint: &str, pids: &[u64], subscribers: u64, rate: u64, seco
 
 /// Publishes `rate` messages per second and waits until all are stored. Returns their count and the servers' CPU time
 /// in microseconds.
-async fn publish(link: &mut Link, pids: &[u64], rate: u64, seconds: u64) -> Result<(u64, u64), Failure> {
+async fn publish(connection: &mut Connection, pids: &[u64], rate: u64, seconds: u64) -> Result<(u64, u64), Failure> {
     let before_us = cpu_us(pids);
     let text = "x".repeat(MESSAGE_BYTES);
-    let message = format!("PUB bench {} {MESSAGE_BYTES}\r\n{text}\r\n", link.inbox);
+    let message = format!("PUB bench {} {MESSAGE_BYTES}\r\n{text}\r\n", connection.inbox);
     let mut every = tokio::time::interval(Duration::from_millis(BURST_MS));
-    let (mut begun, mut stored) = (0, 0);
+    let (mut sent, mut stored) = (0, 0);
     for burst in 1..=seconds * 1_000 / BURST_MS {
         every.tick().await;
         let due = rate * BURST_MS * burst / 1_000;
-        let several = message.repeat(usize::try_from(due - begun)?);
-        link.say(&several).await?;
-        begun = due;
-        while let Ok(answer) = tokio::time::timeout(Duration::from_millis(1), link.message()).await {
-            stored += u64::from(is_stored(&answer?.text)?);
+        let several = message.repeat(usize::try_from(due - sent)?);
+        connection.send(&several).await?;
+        sent = due;
+        while let Ok(response) = tokio::time::timeout(Duration::from_millis(1), connection.message()).await {
+            stored += u64::from(is_stored(&response?.text)?);
         }
     }
-    while stored < begun {
-        let answer = tokio::time::timeout(WITHIN, link.message()).await??;
-        stored += u64::from(is_stored(&answer.text)?);
+    while stored < sent {
+        let response = tokio::time::timeout(TIMEOUT, connection.message()).await??;
+        stored += u64::from(is_stored(&response.text)?);
     }
-    Ok((begun, cpu_us(pids).saturating_sub(before_us)))
+    Ok((sent, cpu_us(pids).saturating_sub(before_us)))
 }
 
-fn is_stored(answer: &str) -> Result<bool, Failure> {
-    if answer.contains("\"error\"") {
-        return Err(answer.into());
+fn is_stored(response: &str) -> Result<bool, Failure> {
+    if response.contains("\"error\"") {
+        return Err(response.into());
     }
-    Ok(answer.contains("\"seq\""))
+    Ok(response.contains("\"seq\""))
 }
 
 /// One subscriber's measurements.
 #[derive(Default)]
-struct Given {
+struct DeliveryStats {
     latencies_us: Vec<u64>,
     /// Messages whose sequence number does not follow the previous one.
-    wrong: u64,
+    out_of_order: u64,
 }
 
-async fn read(mut link: Link, mut ends: watch::Receiver<Option<u64>>) -> Result<Given, Failure> {
-    let (mut given, mut last) = (Given::default(), 0);
+async fn read(
+    mut connection: Connection,
+    mut total_rx: watch::Receiver<Option<u64>>,
+) -> Result<DeliveryStats, Failure> {
+    let (mut stats, mut last) = (DeliveryStats::default(), 0);
     loop {
-        let whole = *ends.borrow();
-        if whole.is_some_and(|whole| given.latencies_us.len() as u64 >= whole) {
-            return Ok(given);
+        let total = *total_rx.borrow();
+        if total.is_some_and(|total| stats.latencies_us.len() as u64 >= total) {
+            return Ok(stats);
         }
         let message = tokio::select! {
-            message = tokio::time::timeout(WITHIN, link.message()) => message??,
-            changed = ends.changed(), if whole.is_none() => {
+            message = tokio::time::timeout(TIMEOUT, connection.message()) => message??,
+            changed = total_rx.changed(), if total.is_none() => {
                 changed?;
                 continue;
             }
@@ -151,19 +154,19 @@ async fn read(mut link: Link, mut ends: watch::Receiver<Option<u64>>) -> Result<
         let [.., sequence, _, stored_ns, _] = parts[..] else {
             return Err(format!("unexpected reply subject: {}", message.reply).into());
         };
-        given.wrong += u64::from(last != 0 && sequence != last + 1);
+        stats.out_of_order += u64::from(last != 0 && sequence != last + 1);
         last = sequence;
         let now_ns = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
-        given
+        stats
             .latencies_us
             .push(u64::try_from(now_ns.saturating_sub(u128::from(stored_ns)) / 1_000)?);
     }
 }
 
 /// A connection to a NATS server.
-struct Link {
-    from: BufReader<OwnedReadHalf>,
-    to: OwnedWriteHalf,
+struct Connection {
+    reader: BufReader<OwnedReadHalf>,
+    writer: OwnedWriteHalf,
     inbox: String,
     /// A partial line left by a cancelled read.
     line: String,
@@ -177,41 +180,46 @@ struct Message {
     text: String,
 }
 
-impl Link {
+impl Connection {
     async fn connect(endpoint: &str) -> Result<Self, Failure> {
         let stream = TcpStream::connect(endpoint).await?;
         stream.set_nodelay(true)?;
         let inbox = format!("_INBOX.{}", stream.local_addr()?.port());
-        let (from, to) = stream.into_split();
-        let mut link = Self {
-            from: BufReader::with_capacity(256 << 10, from),
-            to,
+        let (reader, writer) = stream.into_split();
+        let mut connection = Self {
+            reader: BufReader::with_capacity(256 << 10, reader),
+            writer,
             inbox,
             line: String::new(),
             head: None,
             text: Vec::new(),
         };
-        let inbox = link.inbox.clone();
-        link.say(&format!(
-            "CONNECT {{\"verbose\":false,\"pedantic\":false}}\r\nSUB {inbox} 1\r\n"
-        ))
-        .await?;
-        Ok(link)
+        let inbox = connection.inbox.clone();
+        connection
+            .send(&format!(
+                "CONNECT {{\"verbose\":false,\"pedantic\":false}}\r\nSUB {inbox} 1\r\n"
+            ))
+            .await?;
+        Ok(connection)
     }
 
-    async fn say(&mut self, text: &str) -> Result<(), Failure> {
-        Ok(self.to.write_all(text.as_bytes()).await?)
+    async fn send(&mut self, text: &str) -> Result<(), Failure> {
+        Ok(self.writer.write_all(text.as_bytes()).await?)
     }
 
     /// Sends a JetStream API request, retrying until the leaders are elected.
-    async fn ask(&mut self, subject: &str, order: &str) -> Result<(), Failure> {
-        let ask = format!("PUB {subject} {} {}\r\n{order}\r\n", self.inbox, order.len());
+    async fn request(&mut self, subject: &str, body: &str) -> Result<(), Failure> {
+        let frame = format!("PUB {subject} {} {}\r\n{body}\r\n", self.inbox, body.len());
         for _ in 0..60 {
-            self.say(&ask).await?;
-            let answer = tokio::time::timeout(Duration::from_secs(5), self.message()).await;
-            match answer {
-                Ok(answer) if !answer.as_ref().is_ok_and(|answer| answer.text.contains("\"error\"")) => {
-                    return answer.map(drop);
+            self.send(&frame).await?;
+            let response = tokio::time::timeout(Duration::from_secs(5), self.message()).await;
+            match response {
+                Ok(response)
+                    if !response
+                        .as_ref()
+                        .is_ok_and(|response| response.text.contains("\"error\"")) =>
+                {
+                    return response.map(drop);
                 }
                 Ok(_) | Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
             }
@@ -226,7 +234,7 @@ impl Link {
                 let length = *length + 2;
                 while self.text.len() < length {
                     let missing = (length - self.text.len()) as u64;
-                    if (&mut self.from).take(missing).read_buf(&mut self.text).await? == 0 {
+                    if (&mut self.reader).take(missing).read_buf(&mut self.text).await? == 0 {
                         return Err("the server closed the connection".into());
                     }
                 }
@@ -236,14 +244,14 @@ impl Link {
                 self.head = None;
                 return Ok(Message { reply, text });
             }
-            if self.from.read_line(&mut self.line).await? == 0 {
+            if self.reader.read_line(&mut self.line).await? == 0 {
                 return Err("the server closed the connection".into());
             }
             let line = std::mem::take(&mut self.line);
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["MSG", _, _, reply, length] => self.head = Some((reply.to_owned(), length.parse()?)),
                 ["MSG", _, _, length] => self.head = Some((String::new(), length.parse()?)),
-                ["PING"] => self.say("PONG\r\n").await?,
+                ["PING"] => self.send("PONG\r\n").await?,
                 ["-ERR", ..] => return Err(line.into()),
                 _ => {}
             }

@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 
 pub use self::config::Config;
 use self::config::Destination;
-use self::series::{Series, Taken};
+use self::series::{BackupFile, Series};
 
 /// Wait after a failure, unless the interval is shorter.
 const RETRY: Duration = Duration::from_secs(60);
@@ -82,7 +82,7 @@ struct Schedule {
     destination: Destination,
     source: Source,
     /// The last backup that this process verified.
-    verified: Option<Taken>,
+    verified: Option<BackupFile>,
     view: BackupView,
 }
 
@@ -128,7 +128,7 @@ impl Schedule {
     }
 
     /// Records a verified backup, and returns the time until the next one is due on this node.
-    fn accept(&mut self, series: &Series, taken: Taken) -> Duration {
+    fn accept(&mut self, series: &Series, taken: BackupFile) -> Duration {
         self.verified = Some(taken);
         (self.view.last_success_ms, self.view.last_file) = (Some(taken.at_ms), Some(series.name(taken)));
         let Source { me, standing, .. } = &self.source;

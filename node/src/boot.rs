@@ -17,10 +17,10 @@ mod ids;
 mod isolation;
 mod jobs;
 mod join;
-mod link;
 mod logging;
 mod memory;
 mod metrics;
+mod network;
 mod node;
 mod priority;
 mod raft_directory;
@@ -46,7 +46,7 @@ use holdfast_tools::bench;
 use holdfast_tools::bench::BenchFlags;
 use holdfast_tools::demo::DemoCommand;
 
-use crate::cli::daemon::{Daemon, DaemonError, Origin, Ready, Recovery, Serving};
+use crate::cli::daemon::{Daemon, DaemonError, Origin, Ready, Recovery, StartupSummary};
 use crate::cli::error::CliError;
 use crate::config::Config;
 
@@ -56,44 +56,44 @@ pub struct RealDaemon;
 
 impl Daemon for RealDaemon {
     fn init(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let founding = bootstrap::found(&config)?;
-        node::run(founding, ready)
+        let setup = bootstrap::create_cluster(&config)?;
+        node::run(setup, ready)
     }
 
     fn join(&self, config: Config, address: &str, token: JoinToken, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let joining = join::join(&config, address, &token)?;
-        node::run(joining, ready)
+        let setup = join::join(&config, address, &token)?;
+        node::run(setup, ready)
     }
 
     fn serve(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let resuming = bootstrap::resume(&config)?;
-        node::run(resuming, ready)
+        let setup = bootstrap::resume(&config)?;
+        node::run(setup, ready)
     }
 
-    fn prepare(&self, config: Config, origin: Origin<'_>) -> Result<Serving, DaemonError> {
-        let beginning = match origin {
-            Origin::Init => bootstrap::found(&config)?,
+    fn prepare(&self, config: Config, origin: Origin<'_>) -> Result<StartupSummary, DaemonError> {
+        let setup = match origin {
+            Origin::Init => bootstrap::create_cluster(&config)?,
             Origin::Join(address, token) => join::join(&config, address, token)?,
             Origin::Existing => bootstrap::resume(&config)?,
         };
-        disk::make_room(beginning.folder.root());
-        raft_directory::place(&beginning.config, beginning.file.node)?;
-        beginning.keep()?;
-        Ok(Serving {
-            cluster: beginning.identity.cluster,
-            node: beginning.identity.node,
-            authority: beginning.identity.ca_certificate().clone(),
-            address: beginning.sockets.address.to_string(),
-            role: beginning.role,
+        disk::make_room(setup.data_dir.root());
+        raft_directory::place(&setup.config, setup.file.node)?;
+        setup.save_settings()?;
+        Ok(StartupSummary {
+            cluster: setup.identity.cluster,
+            node: setup.identity.node,
+            authority: setup.identity.ca_certificate().clone(),
+            address: setup.sockets.address.to_string(),
+            role: setup.role,
             devices: 0,
-            operator: beginning.founds.then(|| beginning.operator()).transpose()?,
+            operator: setup.bootstraps.then(|| setup.operator_token()).transpose()?,
             join_line: None,
         })
     }
 
     fn restore(&self, config: Config, backup: Backup, adopt: bool, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let founding = restore::found(&config, &backup, adopt)?;
-        node::run(founding, ready)
+        let setup = restore::create_cluster(&config, &backup, adopt)?;
+        node::run(setup, ready)
     }
 
     fn recover(&self, config: Config, dry_run: bool) -> Result<Recovery, DaemonError> {
@@ -101,18 +101,18 @@ impl Daemon for RealDaemon {
     }
 
     fn demo(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError> {
-        let flags: Sub<DemoCommand> = flags("holdfast demo", arguments)?;
+        let flags: ToolArgs<DemoCommand> = parse_flags("holdfast demo", arguments)?;
         Ok(with_runtime(flags.flags.run(json || flags.json)))
     }
 
     fn bench(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError> {
-        let flags: Sub<BenchFlags> = flags("holdfast bench", arguments)?;
+        let flags: ToolArgs<BenchFlags> = parse_flags("holdfast bench", arguments)?;
         Ok(with_runtime(bench::run(flags.flags, json || flags.json)))
     }
 }
 
 #[derive(Debug, clap::Parser)]
-struct Sub<T: clap::Args> {
+struct ToolArgs<T: clap::Args> {
     #[command(flatten)]
     flags: T,
     /// Print results and errors as JSON.
@@ -121,7 +121,7 @@ struct Sub<T: clap::Args> {
 }
 
 /// Parses the arguments of a bundled tool, mapping clap's errors to [`CliError::Usage`] or [`CliError::Help`].
-fn flags<T: clap::Parser>(name: &str, arguments: &[OsString]) -> Result<T, CliError> {
+fn parse_flags<T: clap::Parser>(name: &str, arguments: &[OsString]) -> Result<T, CliError> {
     let named = std::iter::once(OsString::from(name)).chain(arguments.iter().cloned());
     T::try_parse_from(named).map_err(|error| match error.use_stderr() {
         true => CliError::Usage(error.to_string().trim_end().to_owned()),
@@ -129,9 +129,9 @@ fn flags<T: clap::Parser>(name: &str, arguments: &[OsString]) -> Result<T, CliEr
     })
 }
 
-fn with_runtime(work: impl Future<Output = u8>) -> u8 {
+fn with_runtime(future: impl Future<Output = u8>) -> u8 {
     match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(work),
+        Ok(runtime) => runtime.block_on(future),
         Err(error) => {
             eprintln!("holdfast: cannot start the runtime: {error}");
             1
@@ -140,7 +140,7 @@ fn with_runtime(work: impl Future<Output = u8>) -> u8 {
 }
 
 /// Runs a future on a temporary runtime, before the node's runtimes exist.
-fn briefly<T>(work: impl Future<Output = T>) -> Result<T, DaemonError> {
+fn block_on<T>(future: impl Future<Output = T>) -> Result<T, DaemonError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    Ok(runtime.map_err(|error| DaemonError::failed(&error))?.block_on(work))
+    Ok(runtime.map_err(|error| DaemonError::failed(&error))?.block_on(future))
 }

@@ -13,7 +13,6 @@ pub mod backup;
 pub mod bill;
 mod checkpoint;
 pub mod cluster;
-pub mod console;
 mod context;
 mod copy;
 pub mod daemon;
@@ -38,6 +37,7 @@ pub mod interrupt;
 mod job;
 pub mod join;
 pub mod lease;
+pub mod lease_ref;
 mod leases;
 mod link;
 pub mod log;
@@ -64,7 +64,6 @@ pub mod resource;
 mod run;
 mod secret;
 pub mod serve;
-pub(crate) mod service;
 mod services;
 pub mod shape;
 pub mod show;
@@ -74,18 +73,19 @@ mod storage;
 mod storefront;
 pub mod subscribe;
 mod support;
+pub(crate) mod systemd;
 mod tariff;
 mod tco;
 mod template;
 pub mod tenant;
+pub mod terminal;
 pub mod token;
 mod top;
 mod upload;
 mod volume;
 mod wait;
-mod web;
+mod web_console;
 pub mod webhook;
-pub mod which;
 pub mod why;
 mod workspace;
 
@@ -98,7 +98,6 @@ use std::process::ExitCode;
 use checkpoint::CheckpointCommand;
 use clap::{Parser, Subcommand};
 use cluster::ClusterCommand;
-use console::Console;
 use daemon::Daemon;
 use error::{CliError, code};
 use grammar::{Action, Invocation};
@@ -106,6 +105,7 @@ use grammar::{Action, Invocation};
 pub use holdfast_base::{duration, moment};
 use holdfast_client::View;
 use services::ServiceCommand;
+use terminal::Console;
 
 /// Heading of the options that every command has.
 const GLOBAL: &str = "Global options";
@@ -193,7 +193,7 @@ pub enum Command {
     /// Open the web console in a browser, signed in.
     ///
     /// Serves it on 127.0.0.1 with your credentials until Ctrl-C, and prints a link that works once.
-    Console(web::WebArgs),
+    Console(web_console::WebArgs),
     /// List nodes.
     Nodes,
     /// List GPUs and other devices.
@@ -369,13 +369,13 @@ pub enum Command {
     Replay(replay::ReplayArgs),
     /// Run a local three-node demo with a job, failover and bill.
     #[command(disable_help_flag = true)]
-    Demo(PassedOn),
+    Demo(PassthroughArgs),
     /// Benchmark writes, leases and failover on this machine.
     #[command(disable_help_flag = true)]
-    Bench(PassedOn),
+    Bench(PassthroughArgs),
     /// Run fault-injection tests (runs `holdfast-chaos`).
     #[command(disable_help_flag = true)]
-    Chaos(PassedOn),
+    Chaos(PassthroughArgs),
     /// Print help for a command.
     Help {
         /// A command, such as `lease` or `token create`.
@@ -394,7 +394,7 @@ pub enum Command {
 
 /// Arguments for a tool that parses them itself.
 #[derive(Debug, Clone, clap::Args)]
-pub struct PassedOn {
+pub struct PassthroughArgs {
     /// Arguments to pass through.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENTS")]
     pub arguments: Vec<OsString>,
@@ -431,8 +431,8 @@ fn execute(invocation: Invocation, daemon: &dyn Daemon, console: &mut Console<'_
         (false, None) => View::Fresh,
     };
     if (cli.stale || cli.at.is_some()) && !read_only::reads(&cli.command) {
-        let wrong = "--stale and --at apply only to commands that read cluster state";
-        return Err(CliError::Usage(wrong.to_owned()));
+        let message = "--stale and --at apply only to commands that read cluster state";
+        return Err(CliError::Usage(message.to_owned()));
     }
     let named = matches.get_one::<String>("context").map(String::as_str);
     match cli.command {
@@ -447,19 +447,19 @@ fn execute(invocation: Invocation, daemon: &dyn Daemon, console: &mut Console<'_
             amount::check_currencies(&invocation.parser, &matches, console)?;
             match (invocation.spelling.map(|one| (one.path, one.action)), other) {
                 (Some((path, Action::Show(lookup))), list) => {
-                    lookup.show(path, &matches, console, |console| perform(list, daemon, console))
+                    lookup.show(path, &matches, console, |console| dispatch(list, daemon, console))
                 }
                 (Some((_, Action::CreateSubscription)), Command::Subscribe(args)) => {
                     runtime()?.block_on(subscribe::create(&args, console))?;
                     Ok(code::DONE)
                 }
-                (_, command) => perform(command, daemon, console),
+                (_, command) => dispatch(command, daemon, console),
             }
         }),
     }
 }
 
-fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<u8, CliError> {
+fn dispatch(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<u8, CliError> {
     let done = |result: Result<(), CliError>| result.map(|()| code::DONE);
     match command {
         Command::Init(args) => done(init::init(args, daemon, console)),
@@ -483,7 +483,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Ssh(command) => runtime()?.block_on(command.run(console)),
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
         Command::Bench(args) => daemon.bench(&args.arguments, console.json),
-        Command::Chaos(args) => Err(daemon::become_chaos(&args.arguments, console.json)),
+        Command::Chaos(args) => Err(daemon::exec_chaos(&args.arguments, console.json)),
         Command::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(
@@ -495,7 +495,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
             done(console.print(&String::from_utf8_lossy(&text)))
         }
         Command::Help { command } => Ok(run(help::arguments(&command)?, daemon, console)),
-        remote => talk(remote, console),
+        remote => run_client_command(remote, console),
     }
 }
 
@@ -507,16 +507,20 @@ fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
 }
 
 /// Connects to the cluster, runs a client command, and saves any node addresses that it discovered.
-fn talk(command: Command, console: &mut Console<'_>) -> Result<u8, CliError> {
+fn run_client_command(command: Command, console: &mut Console<'_>) -> Result<u8, CliError> {
     runtime()?.block_on(async {
         let client = console.client()?;
-        let result = speak(command, &client, console).await;
-        console.keep_addresses(&client);
+        let result = dispatch_client(command, &client, console).await;
+        console.save_addresses(&client);
         result
     })
 }
 
-async fn speak(command: Command, client: &holdfast_client::Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+async fn dispatch_client(
+    command: Command,
+    client: &holdfast_client::Client,
+    console: &mut Console<'_>,
+) -> Result<u8, CliError> {
     match command {
         Command::Lease(args) => return lease::lease(args, client, console).await,
         Command::Run(args) => return run::run(*args, client, console).await,
@@ -539,7 +543,7 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Image(command) => image::image(command, client, console).await?,
         Command::Token(command) => token::token(command, client, console).await?,
         Command::Tenant(command) => tenant::tenant(command, client, console).await?,
-        Command::Console(args) => web::serve(args, client, console).await?,
+        Command::Console(args) => web_console::serve(args, client, console).await?,
         Command::Nodes => node::nodes(client, console).await?,
         Command::Gpus => node::gpus(client, console).await?,
         Command::Cordon(args) => node::cordon(args, client, console).await?,
@@ -572,13 +576,13 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Webhook(command) => webhook::webhook(command, client, console).await?,
         Command::Cluster(command) => cluster::cluster(command, client, console).await?,
         Command::Note(args) => cluster::note(args, client, console).await?,
-        other => business(other, client, console).await?,
+        other => dispatch_billing(other, client, console).await?,
     }
     Ok(code::DONE)
 }
 
 /// Dispatches the account and billing commands.
-async fn business(
+async fn dispatch_billing(
     command: Command,
     client: &holdfast_client::Client,
     console: &mut Console<'_>,
@@ -603,3 +607,5 @@ async fn business(
         other => unreachable!("{other:?} is not a client command"),
     }
 }
+
+released_names!(cli);

@@ -15,7 +15,7 @@ const TIME: &str = "%Y%m%dT%H%M%SZ";
 
 /// A backup, as its name describes it. Ordered by log index, which clock skew cannot affect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Taken {
+pub(super) struct BackupFile {
     index: u64,
     /// Whole seconds of cluster time, in milliseconds.
     pub(super) at_ms: u64,
@@ -32,7 +32,7 @@ impl Series {
         Self { store, prefix }
     }
 
-    pub(super) fn name(&self, taken: Taken) -> String {
+    pub(super) fn name(&self, taken: BackupFile) -> String {
         let time = i64::try_from(taken.at_ms)
             .ok()
             .and_then(|ms| Timestamp::from_millisecond(ms).ok());
@@ -40,13 +40,13 @@ impl Series {
         format!("{}{time}-{}.backup", self.prefix, taken.index)
     }
 
-    fn parse(&self, name: &str) -> Option<Taken> {
+    fn parse(&self, name: &str) -> Option<BackupFile> {
         let (time, index) = name
             .strip_prefix(&self.prefix)?
             .strip_suffix(".backup")?
             .split_once('-')?;
         let time = DateTime::strptime(TIME, time).ok()?.to_zoned(TimeZone::UTC).ok()?;
-        let taken = Taken {
+        let taken = BackupFile {
             index: index.parse().ok()?,
             at_ms: time.timestamp().as_millisecond().try_into().ok()?,
         };
@@ -54,15 +54,15 @@ impl Series {
     }
 
     /// Newest first.
-    pub(super) fn list(&self) -> io::Result<Vec<Taken>> {
+    pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
         let names = self.store.names().map_err(|error| failed("cannot list", &error))?;
-        let mut all: Vec<Taken> = names.iter().filter_map(|name| self.parse(name)).collect();
+        let mut all: Vec<BackupFile> = names.iter().filter_map(|name| self.parse(name)).collect();
         all.sort_unstable_by(|one, other| other.cmp(one));
         Ok(all)
     }
 
     /// Reads a backup back and decodes it as a restore would.
-    pub(super) fn verify(&self, taken: Taken) -> io::Result<()> {
+    pub(super) fn verify(&self, taken: BackupFile) -> io::Result<()> {
         let name = self.name(taken);
         let unusable = |error: &dyn std::error::Error| failed(format!("cannot verify {name}"), error);
         let bytes = self.store.read(&name).map_err(|error| unusable(&error))?;
@@ -70,8 +70,8 @@ impl Series {
     }
 
     /// Writes and verifies a backup.
-    pub(super) fn add(&self, state: &State, now_ms: u64) -> io::Result<Taken> {
-        let taken = Taken {
+    pub(super) fn add(&self, state: &State, now_ms: u64) -> io::Result<BackupFile> {
+        let taken = BackupFile {
             index: state.applied.index,
             at_ms: now_ms / 1_000 * 1_000,
         };
@@ -88,7 +88,7 @@ impl Series {
     }
 
     /// Deletes the backups before `verified`, except so many that `keep` remain with it.
-    pub(super) fn prune(&self, verified: Taken, keep: usize) -> io::Result<()> {
+    pub(super) fn prune(&self, verified: BackupFile, keep: usize) -> io::Result<()> {
         let older = self.list()?.into_iter().filter(|taken| *taken < verified);
         older.skip(keep - 1).try_for_each(|old| {
             let name = self.name(old);

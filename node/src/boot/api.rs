@@ -39,38 +39,38 @@ use openraft_rt_tokio::TokioRuntime;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 
-use super::bootstrap::Beginning;
-use super::checkpoints::Served;
+use super::bootstrap::NodeSetup;
+use super::checkpoints::CheckpointBackend;
 use super::device::Devices;
-use super::disk::DiskHere;
+use super::disk::LocalDisk;
 use super::gateway::NodeGateway;
-use super::link::Link;
 use super::metrics::{CertificateMetrics, DiskMetrics};
+use super::network::Network;
 use super::storage::Storage;
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
 
 /// How often a running workload's log is polled for new output.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits a long poll to 5 s.
-const LOOKS_MAX: u32 = 100;
+const LOG_POLLS_MAX: u32 = 100;
 
 /// Serves the API over HTTPS and the QUIC client lane. Sending `true` on the returned channel, or dropping it, stops
 /// the HTTPS server.
 pub(super) fn start(
     config: &Config,
-    beginning: &Beginning,
+    setup: &NodeSetup,
     shared: &Shared,
     storage: &Storage,
     devices: &Devices,
-    link: &Link,
-    (checkpoints, jobs): (Served, Arc<holdfast_job::Jobs>),
+    network: &Network,
+    (checkpoints, jobs): (CheckpointBackend, Arc<holdfast_job::Jobs>),
 ) -> Result<(watch::Sender<bool>, Arc<NodeGateway>), DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
-    let sockets = &beginning.sockets;
-    let tls = super::https::start(&beginning.identity, sockets.certificate.as_ref(), &sockets.address.host)?;
-    let gateway = super::gateway::start(beginning, shared, link, tls.clone());
-    let built = build(config, beginning, shared, storage, devices, gateway.clone())?
+    let sockets = &setup.sockets;
+    let tls = super::https::start(&setup.identity, sockets.certificate.as_ref(), &sockets.address.host)?;
+    let gateway = super::gateway::start(setup, shared, network, tls.clone());
+    let api = build(config, setup, shared, storage, devices, gateway.clone())?
         .with_checkpoints(Arc::new(checkpoints))
         .with_jobs(jobs)
         .with_links(&config.gateway)
@@ -81,14 +81,15 @@ pub(super) fn start(
         .with_check_logs(devices.checks.logs.clone())
         .with_support(super::support::sources(config))
         .with_backups(storage.backups.clone());
-    link.responder
-        .connect(&built, shared.transport.clone(), devices.telemetry());
-    link.router.register_client_service(Arc::new(LaneService::new(&built)));
-    super::ssh::start(beginning, shared, link, &built);
-    dispatcher::start(&built);
-    holdfast_api::mail::start(&built, config.email.as_ref());
-    holdfast_api::metrics::start(&built);
-    let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
+    network
+        .responder
+        .connect(&api, shared.transport.clone(), devices.telemetry());
+    network.router.register_client_service(Arc::new(LaneService::new(&api)));
+    super::ssh::start(setup, shared, network, &api);
+    dispatcher::start(&api);
+    holdfast_api::mail::start(&api, config.email.as_ref());
+    holdfast_api::metrics::start(&api);
+    let listener = setup.sockets.https.try_clone().map_err(|error| failed(&error))?;
     let pages = holdfast_console::pages::router();
     let (stop, mut stopping) = watch::channel(false);
     let stopper = shared.stopper.clone();
@@ -97,7 +98,7 @@ pub(super) fn start(
             // A dropped sender stops it too.
             let _ = stopping.wait_for(|stop| *stop).await;
         };
-        if let Err(error) = holdfast_api::server::serve_with(&built, pages, listener, tls, stopped).await {
+        if let Err(error) = holdfast_api::server::serve_with(&api, pages, listener, tls, stopped).await {
             stopper.stop(format!("HTTPS server stopped: {error}"));
         }
     });
@@ -106,21 +107,21 @@ pub(super) fn start(
 
 fn build(
     config: &Config,
-    beginning: &Beginning,
+    setup: &NodeSetup,
     shared: &Shared,
     storage: &Storage,
     devices: &Devices,
     gateway: Arc<NodeGateway>,
 ) -> Result<Api, DaemonError> {
-    let identity = &beginning.identity;
+    let identity = &setup.identity;
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
     let tls = https_client(identity.ca_certificate(), identity.cluster).map_err(|error| failed(&error))?;
     let peers = forward::peers(tls);
-    let index = Index::new(&beginning.folder.part("index"), storage.events.clone());
+    let index = Index::new(&setup.data_dir.part("index"), storage.events.clone());
     let metrics: Vec<Arc<dyn MetricSource>> = vec![
         Arc::new(DeviceMetrics {
             telemetry: devices.telemetry(),
-            host: beginning.label.to_string(),
+            host: setup.label.to_string(),
             state: shared.state.clone(),
         }),
         Arc::new(JournalMetrics {
@@ -128,12 +129,12 @@ fn build(
         }),
         Arc::new(storage.timings.clone()),
         Arc::new(DiskMetrics([
-            ("data", beginning.folder.root().to_owned()),
-            ("raft", beginning.folder.part("raft")),
+            ("data", setup.data_dir.root().to_owned()),
+            ("raft", setup.data_dir.part("raft")),
         ])),
         Arc::new(CertificateMetrics {
             identity: identity.clone(),
-            custom: beginning.sockets.certificate.clone(),
+            custom: setup.sockets.certificate.clone(),
         }),
         storage.backups.clone(),
         gateway,
@@ -145,15 +146,15 @@ fn build(
         linearize: shared.replica.clone(),
         committed: IndexedSource::start(shared.source.clone(), index),
         standing: shared.replica.clone(),
-        footprint: Arc::new(DiskHere {
-            data: beginning.folder.root().to_owned(),
+        footprint: Arc::new(LocalDisk {
+            data: setup.data_dir.root().to_owned(),
             log: storage.log.clone(),
             events: storage.events.clone(),
             snapshots: storage.snapshots.clone(),
         }),
-        logs: Arc::new(LogsHere::new(&beginning.folder, shared.me, shared.state.clone())),
-        admit: Arc::new(AdmitHere::new(beginning, shared)),
-        signing: Arc::new(AuthorityHere::new(&beginning.folder, identity.clone())),
+        logs: Arc::new(LocalLogs::new(&setup.data_dir, shared.me, shared.state.clone())),
+        admit: Arc::new(LocalAdmission::new(setup, shared)),
+        signing: Arc::new(LocalCa::new(&setup.data_dir, identity.clone())),
         outlet: Arc::new(HttpSender::new(EgressPolicy {
             networks: config.webhooks.networks.clone(),
         })),
@@ -162,13 +163,13 @@ fn build(
         peers: peers.map_err(|error| failed(&error))?,
         clock: shared.clock.clone(),
         entropy: shared.entropy.clone(),
-        limits: within_files(config.limits()),
+        limits: clamp_to_file_limit(config.limits()),
     }))
 }
 
 /// Caps unauthenticated connections at a quarter of `RLIMIT_NOFILE`, which leaves file descriptors for the Raft log,
 /// devices and authenticated clients.
-fn within_files(mut limits: Limits) -> Limits {
+fn clamp_to_file_limit(mut limits: Limits) -> Limits {
     let files = getrlimit(Resource::Nofile).current;
     let files = files
         .and_then(|files| usize::try_from(files).ok())
@@ -184,8 +185,8 @@ fn kill() {
 
 /// Reads the workload logs stored on this node.
 #[derive(Clone)]
-pub(super) struct LogsHere {
-    folder: PathBuf,
+pub(super) struct LocalLogs {
+    directory: PathBuf,
     me: NodeId,
     state: ReadState,
     /// `None` selects stdout and stderr merged.
@@ -194,10 +195,10 @@ pub(super) struct LogsHere {
     origin: Option<NodeId>,
 }
 
-impl LogsHere {
+impl LocalLogs {
     pub(super) fn new(data: &DataDir, me: NodeId, state: ReadState) -> Self {
         Self {
-            folder: data.part("executor"),
+            directory: data.part("executor"),
             me,
             state,
             stream: None,
@@ -206,11 +207,11 @@ impl LogsHere {
     }
 
     /// Calls `read` with the directories of a placement's attempts, oldest first. Retries if one moved during the read.
-    fn with_folders<T>(&self, lease: LeaseId, epoch: Epoch, read: impl Fn(Vec<PathBuf>) -> T) -> T {
+    fn with_directories<T>(&self, lease: LeaseId, epoch: Epoch, read: impl Fn(Vec<PathBuf>) -> T) -> T {
         let era = (self.state)().cluster.era;
         let list = || match self.origin {
-            Some(origin) => log_store::copies::attempts(&self.folder, era, origin, lease, epoch),
-            None => log_store::attempts(&self.folder, era, lease, epoch),
+            Some(origin) => log_store::copies::attempts(&self.directory, era, origin, lease, epoch),
+            None => log_store::attempts(&self.directory, era, lease, epoch),
         };
         loop {
             let found = list();
@@ -251,30 +252,30 @@ impl LogsHere {
             .any(|assignment| assignment.lease.id() == lease && assignment.placement.epoch == epoch)
     }
 
-    fn look(&self, request: &LogRequest) -> Result<LogChunk, LogError> {
+    fn read_available(&self, request: &LogRequest) -> Result<LogChunk, LogError> {
         // Check before reading the files, so that the last output of an ended workload is not missed.
         let ended = self.origin.is_some() || !self.runs_here(request.lease, request.epoch);
-        self.with_folders(request.lease, request.epoch, |folders| {
-            Self::chunk(folders, request, ended)
+        self.with_directories(request.lease, request.epoch, |directories| {
+            Self::chunk(directories, request, ended)
         })
     }
 
-    fn chunk(folders: Vec<PathBuf>, request: &LogRequest, ended: bool) -> Result<LogChunk, LogError> {
+    fn chunk(directories: Vec<PathBuf>, request: &LogRequest, ended: bool) -> Result<LogChunk, LogError> {
         let LogRequest {
             lease,
             after,
             bytes_max,
             ..
         } = *request;
-        if folders.is_empty() && ended {
+        if directories.is_empty() && ended {
             return Err(LogError::Absent { lease });
         }
         let read = |error: io::Error| LogError::Read { lease, source: error };
         let (mut from, mut bytes, mut before) = (after, Vec::new(), 0_u64);
-        for folder in folders {
-            let end = before + output_end(&folder).map_err(read)?;
+        for directory in directories {
+            let end = before + output_end(&directory).map_err(read)?;
             if end > after && bytes.is_empty() {
-                let chunk = read_output(&folder, after.saturating_sub(before), bytes_max).map_err(read)?;
+                let chunk = read_output(&directory, after.saturating_sub(before), bytes_max).map_err(read)?;
                 (from, bytes) = (before + chunk.offset, chunk.bytes);
             }
             before = end;
@@ -283,16 +284,16 @@ impl LogsHere {
         if bytes.is_empty() && (ended || !request.wait) {
             from = from.max(before);
         }
-        let behind = from + bytes.len() as u64 >= before;
+        let at_end = from + bytes.len() as u64 >= before;
         Ok(LogChunk {
             from,
             bytes: bytes.into(),
-            ended: ended && behind,
+            ended: ended && at_end,
         })
     }
 }
 
-impl Logs for LogsHere {
+impl Logs for LocalLogs {
     fn copied_from(&self, origin: NodeId) -> Option<Arc<dyn Logs>> {
         Some(Arc::new(Self {
             origin: Some(origin),
@@ -309,13 +310,13 @@ impl Logs for LogsHere {
 
     fn extent(&self, lease: LeaseId, epoch: Epoch, since_ms: Option<u64>) -> Result<Range<u64>, LogError> {
         let read = |source| LogError::Read { lease, source };
-        self.with_folders(lease, epoch, |folders| {
+        self.with_directories(lease, epoch, |directories| {
             let (mut start, mut end) = (since_ms.is_none().then_some(0), 0);
-            for folder in folders {
-                let length = output_end(&folder).map_err(read)?;
+            for directory in directories {
+                let length = output_end(&directory).map_err(read)?;
                 if let (None, Some(since_ms)) = (start, since_ms) {
                     // Before the end, so that the reader of an evicted log runs into its gap.
-                    start = output_since(&folder, since_ms)
+                    start = output_since(&directory, since_ms)
                         .map_err(read)?
                         .map(|offset| end + offset.min(length.saturating_sub(1)));
                 }
@@ -327,35 +328,35 @@ impl Logs for LogsHere {
 
     fn read(&self, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, LogError>> {
         Box::pin(async move {
-            for _ in 0..LOOKS_MAX {
-                let chunk = self.look(&request)?;
+            for _ in 0..LOG_POLLS_MAX {
+                let chunk = self.read_available(&request)?;
                 if !chunk.bytes.is_empty() || chunk.ended || !request.wait {
                     return Ok(chunk);
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
-            self.look(&request)
+            self.read_available(&request)
         })
     }
 }
 
 /// The cluster CA, on nodes that hold its key. The key is loaded on each use, because a voter may receive it after
 /// startup.
-pub(super) struct AuthorityHere {
-    identity_folder: PathBuf,
+pub(super) struct LocalCa {
+    identity_dir: PathBuf,
     identity: Arc<Identity>,
 }
 
-impl AuthorityHere {
+impl LocalCa {
     pub(super) fn new(data: &DataDir, identity: Arc<Identity>) -> Self {
         Self {
-            identity_folder: data.part("identity"),
+            identity_dir: data.part("identity"),
             identity,
         }
     }
 
     fn load(&self) -> Result<ClusterCa, AdmitError> {
-        let loaded = self.identity.load_ca(&self.identity_folder);
+        let loaded = self.identity.load_ca(&self.identity_dir);
         let loaded = loaded.map_err(|error| AdmitError::Malformed {
             reason: error.to_string(),
         })?;
@@ -363,35 +364,35 @@ impl AuthorityHere {
     }
 }
 
-impl Signing for AuthorityHere {
+impl Signing for LocalCa {
     fn sign(&self, statement: &str) -> Option<Vec<u8>> {
         self.load().ok()?.sign(statement).ok()
     }
 
     fn secret(&self, salt: &Digest) -> Option<SigningSecret> {
-        let authority = self.load().ok()?;
+        let ca = self.load().ok()?;
         Some(SigningSecret::new(
-            authority.derive("holdfast 2026 secrets that webhooks are signed with", &salt.0),
+            ca.derive("holdfast 2026 secrets that webhooks are signed with", &salt.0),
         ))
     }
 }
 
 /// Admits joining nodes. Only a voter that holds the CA key can do so.
-struct AdmitHere {
+struct LocalAdmission {
     me: NodeId,
-    authority: AuthorityHere,
+    ca: LocalCa,
     identity: Arc<Identity>,
     state: ReadState,
     propose: Arc<dyn Propose>,
     clock: Arc<dyn Clock>,
 }
 
-impl AdmitHere {
-    fn new(beginning: &Beginning, shared: &Shared) -> Self {
+impl LocalAdmission {
+    fn new(setup: &NodeSetup, shared: &Shared) -> Self {
         Self {
             me: shared.me,
-            authority: AuthorityHere::new(&beginning.folder, beginning.identity.clone()),
-            identity: beginning.identity.clone(),
+            ca: LocalCa::new(&setup.data_dir, setup.identity.clone()),
+            identity: setup.identity.clone(),
             state: shared.state.clone(),
             propose: shared.propose.clone(),
             clock: shared.clock.clone(),
@@ -399,14 +400,14 @@ impl AdmitHere {
     }
 }
 
-impl Admit for AdmitHere {
+impl Admit for LocalAdmission {
     fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>> {
         Box::pin(async move {
             // A learner may hold the key, but only a voter's admission is accepted.
             if !(self.state)().cluster.voters.contains(&self.me) {
                 return Err(AdmitError::NotHere);
             }
-            let authority = self.authority.load()?;
+            let ca = self.ca.load()?;
             let command = request.command().map_err(|error| AdmitError::Malformed {
                 reason: error.to_string(),
             })?;
@@ -423,7 +424,7 @@ impl Admit for AdmitHere {
                     address: node.spec.address.clone(),
                 })
                 .collect();
-            JoinResponse::sign(&request, &self.identity, &authority, nodes, self.clock.wall_ms()).map_err(|error| {
+            JoinResponse::sign(&request, &self.identity, &ca, nodes, self.clock.wall_ms()).map_err(|error| {
                 AdmitError::Malformed {
                     reason: error.to_string(),
                 }

@@ -15,14 +15,14 @@ use holdfast_device::sim::SimSpec;
 use holdfast_proto::id::{ClusterId, Name, NodeId, ParseIdError};
 use holdfast_proto::node::{NodeAddress, NodeRole};
 
-use super::settings::{Kept, unwritten};
+use super::settings::{StoredSettings, write_error};
 use super::sockets::{Sockets, open_sockets, usage};
 use crate::cli::daemon::DaemonError;
 use crate::config::{Config, ZONE};
 
 /// The identity, sockets and configuration of a node that is ready to start.
-pub(super) struct Beginning {
-    pub(super) folder: DataDir,
+pub(super) struct NodeSetup {
+    pub(super) data_dir: DataDir,
     pub(super) file: NodeFile,
     pub(super) identity: Arc<Identity>,
     pub(super) label: Name,
@@ -30,7 +30,7 @@ pub(super) struct Beginning {
     pub(super) role: NodeRole,
     pub(super) sockets: Sockets,
     /// Whether this node bootstraps the cluster by writing its first log entry.
-    pub(super) founds: bool,
+    pub(super) bootstraps: bool,
     /// Initial contents of the address book.
     pub(super) peers: Vec<Peer>,
     pub(super) simulate: Option<SimSpec>,
@@ -41,62 +41,62 @@ pub(super) struct Beginning {
 
 /// A failure to bootstrap a cluster.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FoundError {
+pub(super) enum BootstrapError {
     /// The data directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
     /// Another step failed.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
 }
 
-impl FoundError {
-    pub(super) fn told(self) -> DaemonError {
+impl BootstrapError {
+    pub(super) fn into_daemon_error(self) -> DaemonError {
         match self {
-            Self::Folder(error) => DaemonError::refused(&error),
+            Self::DataDir(error) => DaemonError::rejected(&error),
             Self::Daemon(error) => error,
         }
     }
 }
 
 /// Bootstraps a single-node cluster, or resumes an interrupted bootstrap.
-pub(super) fn found(config: &Config) -> Result<Beginning, DaemonError> {
+pub(super) fn create_cluster(config: &Config) -> Result<NodeSetup, DaemonError> {
     let mut cluster = ClusterId::default();
     OsEntropy.fill(&mut cluster.0);
-    match found_as(config, cluster, |_, _, _| Ok(())) {
-        Err(FoundError::Folder(error @ DataDirError::Occupied { .. })) => {
-            unfinished(config).ok_or_else(|| DaemonError::refused(&error))?
+    match create_cluster_with(config, cluster, |_, _, _| Ok(())) {
+        Err(BootstrapError::DataDir(error @ DataDirError::Occupied { .. })) => {
+            resume_bootstrap(config).ok_or_else(|| DaemonError::rejected(&error))?
         }
-        other => other.map_err(FoundError::told),
+        other => other.map_err(BootstrapError::into_daemon_error),
     }
 }
 
 /// Bootstraps a single-node cluster with the given ID. `prepare` writes any initial state to the data directory.
-pub(super) fn found_as(
+pub(super) fn create_cluster_with(
     config: &Config,
     cluster: ClusterId,
     prepare: impl FnOnce(&DataDir, NodeId, &NodeAddress) -> Result<(), IdentityError>,
-) -> Result<Beginning, FoundError> {
-    let (label, zone, simulate, script) = names(config)?;
+) -> Result<NodeSetup, BootstrapError> {
+    let (label, zone, simulate, script) = parse_node_options(config)?;
     let sockets = open_sockets(config, None)?;
-    let folder = DataDir::create(&config.data, None)?;
+    let data_dir = DataDir::create(&config.data, None)?;
     super::raft_directory::check(config)?;
-    let kept = kept(config, &sockets, zone.clone(), NodeRole::Replica, true, Vec::new());
-    kept.write(&folder)?;
+    let stored = settings_to_store(config, &sockets, zone.clone(), NodeRole::Replica, true, Vec::new());
+    stored.write(&data_dir)?;
     let hosts = [sockets.address.host.clone()];
-    let founded = Identity::bootstrap_as(&folder, cluster, label.as_str(), &hosts, OsClock.wall_ms(), |node| {
-        prepare(&folder, node, &sockets.address)
+    let created = Identity::bootstrap_as(&data_dir, cluster, label.as_str(), &hosts, OsClock.wall_ms(), |node| {
+        prepare(&data_dir, node, &sockets.address)
     });
-    let (identity, file) = founded.map_err(|error| DaemonError::failed(&error))?;
-    Ok(Beginning {
-        folder,
+    let (identity, file) = created.map_err(|error| DaemonError::failed(&error))?;
+    Ok(NodeSetup {
+        data_dir,
         file,
         identity: Arc::new(identity),
         label,
         zone,
         role: NodeRole::Replica,
         sockets,
-        founds: true,
+        bootstraps: true,
         peers: Vec::new(),
         simulate,
         script,
@@ -105,66 +105,66 @@ pub(super) fn found_as(
 }
 
 /// Resumes an interrupted bootstrap, if the data directory holds one.
-fn unfinished(config: &Config) -> Option<Result<Beginning, DaemonError>> {
-    let (folder, file) = DataDir::open(&config.data).ok()?;
-    let founds = Kept::read(&folder).is_ok_and(|kept| kept.founds) && !file.established;
+fn resume_bootstrap(config: &Config) -> Option<Result<NodeSetup, DaemonError>> {
+    let (data_dir, file) = DataDir::open(&config.data).ok()?;
+    let bootstraps = StoredSettings::read(&data_dir).is_ok_and(|stored| stored.founds) && !file.established;
     // Release the directory lock, which `resume` takes again.
-    drop(folder);
-    founds.then(|| resume(config))
+    drop(data_dir);
+    bootstraps.then(|| resume(config))
 }
 
 /// Loads an existing node from its data directory. Stored settings apply unless `config` overrides them.
-pub(super) fn resume(config: &Config) -> Result<Beginning, DaemonError> {
-    let (folder, file) = super::raft_directory::open(&config.data)?;
-    let identity = Identity::load(&folder, &file).map_err(|error| DaemonError::failed(&error))?;
-    let kept = Kept::read(&folder)?;
+pub(super) fn resume(config: &Config) -> Result<NodeSetup, DaemonError> {
+    let (data_dir, file) = super::raft_directory::open(&config.data)?;
+    let identity = Identity::load(&data_dir, &file).map_err(|error| DaemonError::failed(&error))?;
+    let stored = StoredSettings::read(&data_dir)?;
     let label = file.label.parse().map_err(|error| DaemonError::failed(&error))?;
-    let config = kept.under(config, &label)?;
-    let (label, zone, simulate, script) = names(&config)?;
+    let config = stored.merge(config, &label)?;
+    let (label, zone, simulate, script) = parse_node_options(&config)?;
     let sockets = open_sockets(&config, None)?;
-    Ok(Beginning {
+    Ok(NodeSetup {
         label,
         zone,
-        role: kept.role,
+        role: stored.role,
         sockets,
-        founds: kept.founds && !file.established,
-        peers: kept.peers,
+        bootstraps: stored.founds && !file.established,
+        peers: stored.peers,
         simulate,
         script,
         config,
-        folder,
+        data_dir,
         file,
         identity: Arc::new(identity),
     })
 }
 
-impl Beginning {
+impl NodeSetup {
     /// Records that the node has Raft state. It must never start without that state again, or it could forget votes and
     /// acknowledged entries.
-    pub(super) fn establish(&self) -> Result<(), DaemonError> {
+    pub(super) fn mark_established(&self) -> Result<(), DaemonError> {
         if self.file.established {
             return Ok(());
         }
-        self.folder
+        self.data_dir
             .mark_established(&self.file)
             .map_err(|error| DaemonError::failed(&error))
     }
 
     /// Saves the current settings and listen address for the next start.
-    pub(super) fn keep(&self) -> Result<(), DaemonError> {
+    pub(super) fn save_settings(&self) -> Result<(), DaemonError> {
         let (zone, peers) = (self.zone.clone(), self.peers.clone());
-        kept(&self.config, &self.sockets, zone, self.role, self.founds, peers).write(&self.folder)
+        settings_to_store(&self.config, &self.sockets, zone, self.role, self.bootstraps, peers).write(&self.data_dir)
     }
 
     /// Returns the initial operator token, generating it if needed. It stays on disk until it is delivered: a retried
     /// bootstrap must use the same token, because the Raft log may already contain its digest.
-    pub(super) fn operator(&self) -> Result<BearerToken, DaemonError> {
-        if let Some(drawn) = self.undelivered_operator() {
-            return Ok(drawn);
+    pub(super) fn operator_token(&self) -> Result<BearerToken, DaemonError> {
+        if let Some(token) = self.undelivered_operator() {
+            return Ok(token);
         }
         let (path, operator) = (self.operator_path(), BearerToken::generate(&OsEntropy));
         let text = operator.reveal();
-        write_durably(&path, text.expose().as_bytes(), 0o600).map_err(|error| unwritten(&path, &error))?;
+        write_durably(&path, text.expose().as_bytes(), 0o600).map_err(|error| write_error(&path, &error))?;
         Ok(operator)
     }
 
@@ -181,23 +181,23 @@ impl Beginning {
     }
 
     fn operator_path(&self) -> PathBuf {
-        self.folder.part("identity").join("operator.token")
+        self.data_dir.part("identity").join("operator.token")
     }
 }
 
-pub(super) fn kept(
+pub(super) fn settings_to_store(
     config: &Config,
     sockets: &Sockets,
     zone: Name,
     role: NodeRole,
-    founds: bool,
+    bootstraps: bool,
     peers: Vec<Peer>,
-) -> Kept {
-    Kept {
+) -> StoredSettings {
+    StoredSettings {
         zone,
         labels: config.node.labels.clone().unwrap_or_default(),
         role,
-        founds,
+        founds: bootstraps,
         simulate: config.devices.simulate.clone(),
         drills: config.node.drills.unwrap_or_default(),
         bind: sockets.listen.ip,
@@ -207,7 +207,7 @@ pub(super) fn kept(
 }
 
 /// Returns the validated node name, zone, simulated devices and fault script.
-pub(super) fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), DaemonError> {
+pub(super) fn parse_node_options(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), DaemonError> {
     let host = || {
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         let name = name.unwrap_or_default().to_lowercase().replace('.', "-");

@@ -25,7 +25,7 @@ use holdfast_transfer::runs::{RunTransfers, Spawn};
 use holdfast_transfer::store::{Store, StoreError};
 use openraft_rt_tokio::TokioRuntime;
 
-use super::bootstrap::Beginning;
+use super::bootstrap::NodeSetup;
 
 /// The protocol from before cluster version 10 has no backoff, so it keeps a cap.
 const OLDER_BYTES_PER_S: u64 = 1 << 30;
@@ -38,14 +38,14 @@ pub(super) fn chunk_stores(data: &DataDir) -> PathBuf {
 /// Starts the engine, and the older protocol for upgrades.
 pub(super) fn start(
     shared: &Shared,
-    beginning: &Beginning,
+    setup: &NodeSetup,
     runs: &Path,
     router: &Router,
 ) -> Result<(Arc<Engine>, RunTransfers), StoreError> {
-    let directory = beginning.folder.part("checkpoints");
+    let directory = setup.data_dir.part("checkpoints");
     let store = Arc::new(Store::open(Arc::new(PrivateDisk), directory)?);
     let (transport, clock) = (shared.transport.clone(), shared.clock.clone());
-    let courier = Replicator::<TokioRuntime>::new(
+    let replicator = Replicator::<TokioRuntime>::new(
         shared.me,
         store.clone(),
         transport.clone(),
@@ -53,11 +53,11 @@ pub(super) fn start(
         OLDER_BYTES_PER_S,
     );
     let replica = Arc::new(Replica::new(shared.me, shared.state.clone(), shared.propose.clone()));
-    tokio::spawn(RunTransfers::collect_garbage(courier.clone(), replica.clone()));
+    tokio::spawn(RunTransfers::collect_garbage(replicator.clone(), replica.clone()));
     let runtime = tokio::runtime::Handle::current();
     let spawn: Spawn = Arc::new(move |task| drop(runtime.spawn(task)));
 
-    let (config, verbs) = (beginning.config.rdma.clone(), rdma::system());
+    let (config, verbs) = (setup.config.rdma.clone(), rdma::system());
     if config.trusted && verbs.is_none() {
         tracing::warn!("rdma.trusted is set, but this build lacks `--features rdma`; checkpoints use QUIC");
     }
@@ -78,7 +78,7 @@ pub(super) fn start(
         platform: Arc::new(Linux),
         verbs,
         runtime: Runtime::new::<TokioRuntime>(spawn.clone()),
-        stores: chunk_stores(&beginning.folder),
+        stores: chunk_stores(&setup.data_dir),
         runs: runs.to_owned(),
     });
     engine.protect_raft();
@@ -86,12 +86,12 @@ pub(super) fn start(
         Class::Transfer,
         engine.service(Arc::new(Receiver::<TokioRuntime>::new(store, replica.clone()))),
     );
-    Ok((engine, RunTransfers::new(courier, replica, spawn)))
+    Ok((engine, RunTransfers::new(replicator, replica, spawn)))
 }
 
-pub(super) struct Served(pub(super) Arc<Engine>);
+pub(super) struct CheckpointBackend(pub(super) Arc<Engine>);
 
-impl Checkpoints for Served {
+impl Checkpoints for CheckpointBackend {
     fn archive(
         &self,
         lease: LeaseId,

@@ -21,11 +21,11 @@ use holdfast_storage::machine::LEVEL_MAX;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::watch;
 
-use super::bootstrap::Beginning;
+use super::bootstrap::NodeSetup;
 use crate::config::Config;
 
 /// One eighth of host memory is reserved for the daemon and the operating system.
-const MEMORY_KEPT: u64 = 8;
+const RESERVED_MEMORY_DIVISOR: u64 = 8;
 
 /// The devices of this node.
 pub(super) struct Devices {
@@ -35,7 +35,7 @@ pub(super) struct Devices {
     /// Exactly one of these two samples the devices.
     gpus: Option<Gpus>,
     _sampler: Option<Sampler>,
-    cards: SimDevices,
+    sim_devices: SimDevices,
     simulated: bool,
 }
 
@@ -67,23 +67,27 @@ impl Devices {
     }
 
     /// Makes each simulated GPU report load while a workload runs on it.
-    pub(super) fn load(&self, at_work: BusyDevices) {
-        self.cards.follow(move |device| at_work.has(device));
+    pub(super) fn simulate_load(&self, busy: BusyDevices) {
+        self.sim_devices.follow(move |device| busy.has(device));
     }
 }
 
 /// Starts sampling, through NVML unless the devices are simulated. Does not wait for the driver.
-pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Devices> {
+pub(super) fn start(setup: &NodeSetup, shared: &Shared) -> io::Result<Devices> {
     let telemetry = SharedTelemetry::new(shared.clock.clone());
-    let (config, simulate) = (&beginning.config, beginning.simulate.as_ref());
+    let (config, simulate) = (&setup.config, setup.simulate.as_ref());
     let none = SimSpec { groups: Vec::new() };
-    let cards = SimDevices::new(shared.me, simulate.unwrap_or(&none), beginning.script.clone());
-    let mut probe = DeclaredProbe::new(cards.clone(), shared.me, &config.devices.declared);
+    let sim_devices = SimDevices::new(shared.me, simulate.unwrap_or(&none), setup.script.clone());
+    let mut probe = DeclaredProbe::new(sim_devices.clone(), shared.me, &config.devices.declared);
     // Declared GPUs may be the very ones that NVML would find, and must not be offered twice.
     let declares_gpus = config.devices.declared.iter().any(|one| one.kind == DeviceKind::Gpu);
-    let (inventory, gpus, sampler) = if simulate.is_some() || declares_gpus || beginning.role == NodeRole::Witness {
+    let (inventory, gpus, sampler) = if simulate.is_some() || declares_gpus || setup.role == NodeRole::Witness {
         let sampler = Sampler::start(Box::new(probe), telemetry.clone())?;
-        tokio::spawn(report_leaks(cards.clone(), telemetry.clone(), shared.state.clone()));
+        tokio::spawn(report_leaks(
+            sim_devices.clone(),
+            telemetry.clone(),
+            shared.state.clone(),
+        ));
         (sampler.inventory.clone(), None, Some(sampler))
     } else {
         let declared = probe.inventory(shared.clock.boot_ms());
@@ -113,7 +117,7 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Device
         inventory,
         gpus,
         _sampler: sampler,
-        cards,
+        sim_devices,
         simulated: simulate.is_some(),
     })
 }
@@ -138,14 +142,14 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
 
     watch_health(config, devices, shared);
 
-    let rules = match config.node.hold_upgrade {
+    let cluster_version = match config.node.hold_upgrade {
         true => state().cluster.level.clamp(1, LEVEL_MAX),
         false => LEVEL_MAX,
     };
     let task = InventoryTask {
         me,
         incarnation,
-        measured: measure(config, shared, devices.simulated, rules),
+        measured: measure(config, shared, devices.simulated, cluster_version),
         state: state.clone(),
         propose: propose.clone(),
     };
@@ -180,8 +184,8 @@ fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
     }
 }
 
-/// Probes the host's CPU, memory and isolation level. `rules` is the highest cluster version to advertise.
-fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inventory {
+/// Probes the host's CPU, memory and isolation level. `cluster_version` is the highest cluster version to advertise.
+fn measure(config: &Config, shared: &Shared, simulated: bool, cluster_version: u32) -> Inventory {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let level = super::isolation::probe(shared, &config.data);
     tracing::info!(?level, "probed host resources and isolation");
@@ -194,7 +198,7 @@ fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inv
         memory_mib: offered_mib(config),
         isolation: level,
         version: format!(
-            "{}+rules.{rules}{}",
+            "{}+rules.{cluster_version}{}",
             env!("CARGO_PKG_VERSION"),
             if simulated { ".simulate" } else { "" }
         ),
@@ -205,7 +209,7 @@ fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inv
 /// The memory that the scheduler may give to leases.
 pub(super) fn offered_mib(config: &Config) -> u32 {
     let all_mib = nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.ram_total() / (1 << 20));
-    let memory = u32::try_from(all_mib - all_mib / MEMORY_KEPT).unwrap_or(u32::MAX);
+    let memory = u32::try_from(all_mib - all_mib / RESERVED_MEMORY_DIVISOR).unwrap_or(u32::MAX);
     config.devices.memory_mib.unwrap_or(memory)
 }
 

@@ -20,7 +20,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 /// Enough for two log segments and a snapshot.
 const RESERVE_BYTES: u64 = 192 << 20;
 /// Free space required to create the reserve.
-const PLENTY_BYTES: u64 = 4 * RESERVE_BYTES;
+const FREE_BYTES_MIN: u64 = 4 * RESERVE_BYTES;
 /// Number of empty files to reserve, in case the disk runs out of inodes first.
 const RESERVE_INODES: u64 = 128;
 
@@ -90,21 +90,21 @@ fn make_room_in(data: &Path) {
 }
 
 /// Creates any missing reserve, if its disk has ample free space.
-pub(super) fn hold_reserve(data: &Path, bytes: u64) {
-    hold_reserve_in(data, bytes);
+pub(super) fn create_reserve(data: &Path, bytes: u64) {
+    create_reserve_in(data, bytes);
     if let Some(log) = log_disk(data) {
-        hold_reserve_in(&log, bytes);
+        create_reserve_in(&log, bytes);
     }
 }
 
-fn hold_reserve_in(data: &Path, bytes: u64) {
+fn create_reserve_in(data: &Path, bytes: u64) {
     let inodes = inode_reserve(data);
     if free_inodes(data).is_some_and(|free| free > 4 * RESERVE_INODES) && fs::create_dir(&inodes).is_ok() {
         // A partial inode reserve still helps.
         let _ = (0..RESERVE_INODES).try_for_each(|number| fs::write(inodes.join(number.to_string()), ""));
     }
     let reserve = reserve(data);
-    if bytes == 0 || reserve.exists() || !free_bytes(data).is_ok_and(|free| free > PLENTY_BYTES.max(4 * bytes)) {
+    if bytes == 0 || reserve.exists() || !free_bytes(data).is_ok_and(|free| free > FREE_BYTES_MIN.max(4 * bytes)) {
         return;
     }
     let made = OpenOptions::new()
@@ -120,20 +120,20 @@ fn hold_reserve_in(data: &Path, bytes: u64) {
 }
 
 /// Measures the disk usage of this node's data directory.
-pub(super) struct DiskHere {
+pub(super) struct LocalDisk {
     pub(super) data: PathBuf,
     pub(super) log: RaftLog<TokioRuntime>,
     pub(super) events: EventLog,
     pub(super) snapshots: SnapshotStore,
 }
 
-impl Footprint for DiskHere {
+impl Footprint for LocalDisk {
     fn measure(&self) -> Disk {
         Disk {
             raft_log_bytes: self.log.disk_bytes(),
             event_log_bytes: self.events.disk_bytes(),
             snapshot_bytes: self.snapshots.disk_bytes().unwrap_or(0),
-            index_bytes: folder_bytes(&self.data.join("index")),
+            index_bytes: directory_bytes(&self.data.join("index")),
             reserve_bytes: fs::metadata(reserve(&self.data)).map_or(0, |found| found.len()),
             free_bytes: free_bytes(&self.data).unwrap_or(0),
             raft_free_bytes: log_disk(&self.data).map(|log| free_bytes(&log).unwrap_or(0)),
@@ -141,10 +141,10 @@ impl Footprint for DiskHere {
     }
 }
 
-fn folder_bytes(folder: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
+fn directory_bytes(directory: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(directory) else { return 0 };
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(found) if found.is_dir() => folder_bytes(&entry.path()),
+        Ok(found) if found.is_dir() => directory_bytes(&entry.path()),
         Ok(found) => found.len(),
         Err(_) => 0,
     };
@@ -159,17 +159,17 @@ mod tests {
     #[test]
     fn reserve_is_created_once_and_counts_as_used() {
         let data = tempfile::tempdir().unwrap();
-        if !free_bytes(data.path()).is_ok_and(|free| free > 2 * PLENTY_BYTES) {
+        if !free_bytes(data.path()).is_ok_and(|free| free > 2 * FREE_BYTES_MIN) {
             holdfast_base::testing::skip("this disk has no room for a reserve");
             return;
         }
-        hold_reserve(data.path(), RESERVE_BYTES);
+        create_reserve(data.path(), RESERVE_BYTES);
         let made = fs::metadata(reserve(data.path()));
         if let Ok(made) = made {
             assert_eq!(made.len(), RESERVE_BYTES);
         }
-        hold_reserve(data.path(), RESERVE_BYTES);
+        create_reserve(data.path(), RESERVE_BYTES);
         make_room(data.path());
-        assert_eq!(folder_bytes(data.path()) % RESERVE_BYTES, 0);
+        assert_eq!(directory_bytes(data.path()) % RESERVE_BYTES, 0);
     }
 }

@@ -34,15 +34,15 @@ const GRADE_POLL: Duration = Duration::from_millis(200);
 const GRADE_POLLS_MAX: u32 = 10;
 
 /// The node components that the executor depends on.
-pub(super) struct ExecutorSurroundings {
+pub(super) struct ExecutorContext {
     pub(super) me: NodeId,
     pub(super) state: ReadState,
-    pub(super) keeper: Arc<NodeLeaseDriver>,
+    pub(super) lease_driver: Arc<NodeLeaseDriver>,
     pub(super) restarts: Arc<NodeRestarts>,
     pub(super) propose: Arc<dyn Propose>,
     pub(super) engine: Arc<Engine>,
     pub(super) jobs: Arc<Jobs>,
-    pub(super) starts: RunTransfers,
+    pub(super) transfers: RunTransfers,
     pub(super) notices: Notices,
     /// Devices that are currently present.
     pub(super) devices: watch::Receiver<Vec<Device>>,
@@ -53,10 +53,10 @@ pub(super) struct ExecutorSurroundings {
     pub(super) runtime: Handle,
 }
 
-impl ExecutorSurroundings {
+impl ExecutorContext {
     /// Delays a crash report until this node's GPU faults are committed, because they decide whether the workload or
     /// the hardware is at fault.
-    fn grades_before(&self, command: &Command) -> impl Future<Output = ()> + use<> {
+    fn wait_for_health_reports(&self, command: &Command) -> impl Future<Output = ()> + use<> {
         let crashed = matches!(command.split().0, Command::ReportExited { exit, .. } if exit.implies_started() && !exit.is_success());
         let gpus = self.gpus.clone().filter(|_| crashed);
         let (me, state, telemetry) = (self.me, self.state.clone(), self.telemetry.clone());
@@ -77,20 +77,20 @@ impl ExecutorSurroundings {
     }
 }
 
-impl WorkerContext for ExecutorSurroundings {
+impl WorkerContext for ExecutorContext {
     fn authority(&mut self, _now_ms: u64) -> RunPermit {
-        authority(&self.keeper)
+        authority(&self.lease_driver)
     }
 
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments> {
         let state = (self.state)();
         let duties = assignments(&state, self.me, runs);
-        self.engine.follow(&state, runs, &mut self.starts);
+        self.engine.follow(&state, runs, &mut self.transfers);
         self.jobs.follow(&state, runs);
         self.notices.follow(&state, runs);
-        let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
-        self.keeper
-            .keep_leases(|lease| runs.binary_search_by_key(&lease, |run| run.lease).is_ok() || has_work(lease));
+        let is_assigned = |lease| duties.members.keys().any(|(of, _)| *of == lease);
+        self.lease_driver
+            .keep_leases(|lease| runs.binary_search_by_key(&lease, |run| run.lease).is_ok() || is_assigned(lease));
         Arc::new(duties)
     }
 
@@ -115,7 +115,7 @@ impl WorkerContext for ExecutorSurroundings {
     }
 
     fn propose(&mut self, command: Command) {
-        let (hold, graded) = (self.engine.hold(&command), self.grades_before(&command));
+        let (hold, graded) = (self.engine.hold(&command), self.wait_for_health_reports(&command));
         let (me, propose, saved) = (self.me, self.propose.clone(), self.jobs.hold(command));
         self.runtime.spawn(async move {
             graded.await;
@@ -128,27 +128,27 @@ impl WorkerContext for ExecutorSurroundings {
         });
     }
 
-    fn prepare(&mut self, order: PrepareRequest, done: PrepareCallback) {
+    fn prepare(&mut self, request: PrepareRequest, done: PrepareCallback) {
         let (gpus, inventory, checks) = (self.gpus.clone(), self.devices.clone(), self.checks.clone());
-        let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.starts.preparer());
+        let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.transfers.preparer());
         self.runtime.spawn(async move {
             super::shutdown::hold_launch().await;
-            if let Err(obstacle) = checks.vacated(&order.work.allocation.devices).await {
-                return done.done(Err(obstacle));
+            if let Err(reason) = checks.vacated(&request.work.allocation.devices).await {
+                return done.done(Err(reason));
             }
             if let Some(gpus) = gpus
-                && let Err(obstacle) = gpus.preflight(&order.work.allocation.devices).await
+                && let Err(reason) = gpus.preflight(&request.work.allocation.devices).await
             {
-                return done.done(Err(obstacle));
+                return done.done(Err(reason));
             }
-            if let Err(obstacle) = checks
-                .before_launch(order.run.lease, &order.work.allocation.devices)
+            if let Err(reason) = checks
+                .before_launch(request.run.lease, &request.work.allocation.devices)
                 .await
             {
-                return done.done(Err(obstacle));
+                return done.done(Err(reason));
             }
-            let here: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
-            let prepared = prepare(&engine, &jobs, &preparing, &order, &here).await;
+            let present: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
+            let prepared = prepare(&engine, &jobs, &preparing, &request, &present).await;
             super::shutdown::hold_launch().await;
             done.done(prepared);
         });
@@ -160,24 +160,24 @@ async fn prepare(
     engine: &Engine,
     jobs: &Jobs,
     preparing: &RunPreparer,
-    order: &PrepareRequest,
-    here: &[DeviceId],
+    request: &PrepareRequest,
+    present: &[DeviceId],
 ) -> Result<(), String> {
-    if let Some(missing) = order
+    if let Some(missing) = request
         .work
         .allocation
         .devices
         .iter()
-        .find(|device| !here.contains(device))
+        .find(|device| !present.contains(device))
     {
         return Err(format!("device {missing} is no longer present"));
     }
-    let folder = order.folder.join(CHECKPOINTS_DIR);
-    tokio::fs::create_dir_all(&folder)
+    let directory = request.folder.join(CHECKPOINTS_DIR);
+    tokio::fs::create_dir_all(&directory)
         .await
-        .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
-    engine.prepare(order, preparing).await?;
-    jobs.prepare(order).await?;
-    let recorded = engine.record_start(order).await;
+        .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
+    engine.prepare(request, preparing).await?;
+    jobs.prepare(request).await?;
+    let recorded = engine.record_start(request).await;
     recorded.map_err(|error| holdfast_base::error::chain(&error))
 }

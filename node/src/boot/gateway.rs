@@ -16,8 +16,8 @@ use holdfast_net::Class;
 use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
 
-use super::bootstrap::Beginning;
-use super::link::Link;
+use super::bootstrap::NodeSetup;
+use super::network::Network;
 use crate::config::{Config, MAIN_PORT};
 
 /// Each client uses two file descriptors, and the Raft log and the API need some too.
@@ -33,12 +33,12 @@ impl MetricSource for NodeGateway {
 }
 
 /// Never fails: without a listener, the node still serves its instances to other gateways.
-pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: ServerConfig) -> Arc<NodeGateway> {
-    let _on_own_threads = link.gateway_runtime.enter();
-    let (runs, ports) = (beginning.folder.part("executor"), OwnPorts::default());
+pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, tls: ServerConfig) -> Arc<NodeGateway> {
+    let _on_own_threads = network.gateway_runtime.enter();
+    let (runs, ports) = (setup.data_dir.part("executor"), OwnPorts::default());
     let gateway = Gateway::start(Parts {
         node: shared.me,
-        config: beginning.config.gateway.clone(),
+        config: setup.config.gateway.clone(),
         source: shared.source.clone(),
         lead: shared.replica.clone(),
         linearize: shared.replica.clone(),
@@ -52,11 +52,11 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
             };
             ports.connect(&runs.join(format!("lease-{run}")), port)
         }),
-        spool: beginning.folder.root().to_owned(),
+        spool: setup.data_dir.root().to_owned(),
     });
-    gateway.trust(beginning.identity.ca_certificate().clone());
-    if let Some(domain) = Domain::of(&beginning.config.gateway)
-        && !beginning
+    gateway.trust(setup.identity.ca_certificate().clone());
+    if let Some(domain) = Domain::of(&setup.config.gateway)
+        && !setup
             .sockets
             .certificate
             .as_ref()
@@ -67,8 +67,8 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
             domain.host("*")
         );
     }
-    link.router.register(Class::Gateway, gateway.service());
-    match listen(beginning, &gateway, tls) {
+    network.router.register(Class::Gateway, gateway.service());
+    match listen(setup, &gateway, tls) {
         Ok(url) => shared.host.send_modify(|host| host.gateway = Some(url)),
         Err(error) => tracing::warn!(%error, "cannot start the gateway; clients must use another node's"),
     }
@@ -76,9 +76,9 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
 }
 
 /// Returns the gateway's URL.
-fn listen(beginning: &Beginning, gateway: &Gateway, tls: ServerConfig) -> io::Result<String> {
-    let (config, sockets) = (&beginning.config.gateway, &beginning.sockets);
-    let (listener, former) = bind(sockets.listen.ip, config.port, &beginning.folder.part("gateway-port"))?;
+fn listen(setup: &NodeSetup, gateway: &Gateway, tls: ServerConfig) -> io::Result<String> {
+    let (config, sockets) = (&setup.config.gateway, &setup.sockets);
+    let (listener, former) = bind(sockets.listen.ip, config.port, &setup.data_dir.part("gateway-port"))?;
     let mut address = sockets.address.clone();
     address.main_port = listener.local_addr()?.port();
     let (wanted, used) = (config.port, address.main_port);

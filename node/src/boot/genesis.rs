@@ -19,70 +19,70 @@ use holdfast_proto::version::LATEST;
 use holdfast_storage::types::Peer;
 use tokio::sync::watch;
 
-use super::bootstrap::Beginning;
-use crate::cli::daemon::{DaemonError, Serving};
+use super::bootstrap::NodeSetup;
+use crate::cli::daemon::{DaemonError, StartupSummary};
 
 /// The tenant of an operator's lease that names none.
 const DEFAULT_TENANT: &str = "default";
 /// Timeout for a new node to register. It may have to fetch a snapshot first.
-const MEMBER_WITHIN: Duration = Duration::from_secs(120);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longest wait for a new cluster to reach the latest version. It takes one entry for each version.
-const VERSION_WITHIN: Duration = Duration::from_secs(10);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Initializes Raft with this node as the only voter, then commits the cluster's identity, tariff, operator token and
 /// default tenant. Returns the token.
-pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Result<BearerToken, DaemonError> {
-    let address = beginning.sockets.address.to_string();
-    let members = BTreeMap::from([(parts.me.0, Peer { address })]);
-    if let Err(error) = parts.replica.raft().initialize(members).await {
+pub(super) async fn init_cluster(shared: &Shared, setup: &NodeSetup) -> Result<BearerToken, DaemonError> {
+    let address = setup.sockets.address.to_string();
+    let members = BTreeMap::from([(shared.me.0, Peer { address })]);
+    if let Err(error) = shared.replica.raft().initialize(members).await {
         // Expected when an interrupted bootstrap is resumed.
         tracing::info!(%error, "the Raft log is already initialized");
     }
-    let operator = beginning.operator()?;
+    let operator = setup.operator_token()?;
     // A restored cluster already has state, except for its identity and nodes.
-    let before = (parts.state)();
-    let init = first_entry(parts, beginning, &operator, before.cluster.era)?;
-    let first = parts
+    let before = (shared.state)();
+    let init = first_entry(shared, setup, &operator, before.cluster.era)?;
+    let first = shared
         .propose
-        .propose(by_node(parts.me, Command::InitCluster(Box::new(init))))
+        .propose(by_node(shared.me, Command::InitCluster(Box::new(init))))
         .await;
-    let is_there = (parts.state)().access_tokens.contains_key(&operator.id);
+    let has_token = (shared.state)().access_tokens.contains_key(&operator.id);
     match first {
         // An interrupted bootstrap already committed this entry.
-        Outcome::Refused { .. } if is_there => {}
-        outcome => effected(outcome, "the first entry")?,
+        Outcome::Refused { .. } if has_token => {}
+        outcome => require_applied(outcome, "the first entry")?,
     }
     let tenant: TenantId = DEFAULT_TENANT.parse().map_err(|error| DaemonError::failed(&error))?;
     if before.tenants.contains_key(&tenant) {
         return Ok(operator);
     }
     let quota = Quota { devices_max: u32::MAX };
-    let set = by_operator(parts.me, &operator, Command::SetTenant { tenant, quota });
-    effected(parts.propose.propose(set).await, "the first tenant")?;
+    let set = by_operator(shared.me, &operator, Command::SetTenant { tenant, quota });
+    require_applied(shared.propose.propose(set).await, "the first tenant")?;
     Ok(operator)
 }
 
 /// Builds the command that starts a cluster, or a new era after a restore or recovery.
 pub(super) fn first_entry(
-    parts: &Shared,
-    beginning: &Beginning,
+    shared: &Shared,
+    setup: &NodeSetup,
     operator: &BearerToken,
     era: Era,
 ) -> Result<InitCluster, DaemonError> {
-    let before = (parts.state)();
-    let key = beginning
+    let before = (shared.state)();
+    let key = setup
         .identity
         .key_digest()
         .map_err(|error| DaemonError::failed(&error))?;
     Ok(InitCluster {
-        cluster: beginning.identity.cluster,
+        cluster: setup.identity.cluster,
         era,
         node: NodeSpec {
-            node: parts.me,
-            label: beginning.label.clone(),
-            zone: beginning.zone.clone(),
-            role: beginning.role,
-            address: beginning.sockets.address.clone(),
+            node: shared.me,
+            label: setup.label.clone(),
+            zone: setup.zone.clone(),
+            role: setup.role,
+            address: setup.sockets.address.clone(),
             key,
         },
         operator: AccessToken {
@@ -101,10 +101,10 @@ pub(super) fn first_entry(
     })
 }
 
-pub(super) fn effected(outcome: Outcome, what: &str) -> Result<(), DaemonError> {
+pub(super) fn require_applied(outcome: Outcome, what: &str) -> Result<(), DaemonError> {
     match outcome {
         Outcome::Applied { .. } => Ok(()),
-        Outcome::Refused { rejection, .. } => Err(DaemonError::refused(&rejection)),
+        Outcome::Refused { rejection, .. } => Err(DaemonError::rejected(&rejection)),
         Outcome::Unknown { reason } => Err(DaemonError {
             reason: format!("cannot commit {what}: {reason}"),
             exit_code: 70,
@@ -127,19 +127,19 @@ fn by_operator(me: NodeId, operator: &BearerToken, command: Command) -> Envelope
 
 /// Waits until this incarnation of a new node is registered. A restarting node does not wait, because the rest of its
 /// cluster may still be down.
-pub(super) async fn wait_member(
-    parts: &Shared,
-    beginning: &Beginning,
+pub(super) async fn wait_registered(
+    shared: &Shared,
+    setup: &NodeSetup,
     stopped: &mut watch::Receiver<Option<Fatal>>,
 ) -> Result<(), DaemonError> {
-    if !beginning.founds && beginning.file.established {
+    if !setup.bootstraps && setup.file.established {
         return Ok(());
     }
-    let mut applied = parts.source.applied();
+    let mut applied = shared.source.applied();
     let registered = async {
         loop {
-            let shown = (parts.state)().nodes.get(&parts.me).and_then(|node| node.incarnation);
-            if shown == Some(parts.incarnation) {
+            let shown = (shared.state)().nodes.get(&shared.me).and_then(|node| node.incarnation);
+            if shown == Some(shared.incarnation) {
                 return;
             }
             if applied.changed().await.is_none() {
@@ -149,9 +149,9 @@ pub(super) async fn wait_member(
         }
     };
     let why = tokio::select! {
-        registered = tokio::time::timeout(MEMBER_WITHIN, registered) => match registered {
+        registered = tokio::time::timeout(REGISTRATION_TIMEOUT, registered) => match registered {
             Ok(()) => return Ok(()),
-            Err(_) => format!("registration timed out after {MEMBER_WITHIN:?}"),
+            Err(_) => format!("registration timed out after {REGISTRATION_TIMEOUT:?}"),
         },
         fatal = stopped.wait_for(Option::is_some) => {
             fatal.ok().and_then(|fatal| fatal.clone()).map_or_else(String::new, |Fatal(why)| why)
@@ -164,38 +164,38 @@ pub(super) async fn wait_member(
 }
 
 /// Waits until a new cluster has the latest version, so that the next command of a script is not rejected as too new.
-pub(super) async fn wait_latest_version(parts: &Shared) {
-    let mut applied = parts.source.applied();
-    let raised = async { while (parts.state)().cluster.level < LATEST && applied.changed().await.is_some() {} };
-    if tokio::time::timeout(VERSION_WITHIN, raised).await.is_err() {
+pub(super) async fn wait_latest_version(shared: &Shared) {
+    let mut applied = shared.source.applied();
+    let raised = async { while (shared.state)().cluster.level < LATEST && applied.changed().await.is_some() {} };
+    if tokio::time::timeout(VERSION_TIMEOUT, raised).await.is_err() {
         tracing::warn!("the cluster is not at version {LATEST} yet");
     }
 }
 
 /// Builds the startup summary. Given an operator token, also creates the first join token.
-pub(super) async fn serving(
-    parts: &Shared,
-    beginning: &Beginning,
+pub(super) async fn startup_summary(
+    shared: &Shared,
+    setup: &NodeSetup,
     operator: Option<BearerToken>,
     devices: u32,
-) -> Result<Serving, DaemonError> {
-    let address = beginning.sockets.address.to_string();
+) -> Result<StartupSummary, DaemonError> {
+    let address = setup.sockets.address.to_string();
     let join_line = match &operator {
         None => None,
         Some(operator) => {
-            let authority = beginning
+            let ca_fingerprint = setup
                 .identity
                 .ca_fingerprint()
                 .map_err(|error| DaemonError::failed(&error))?;
-            let token = JoinToken::generate(NodeRole::Replica, authority, &*parts.entropy);
+            let token = JoinToken::generate(NodeRole::Replica, ca_fingerprint, &*shared.entropy);
             let command = Command::CreateJoinToken {
                 token: token.id,
                 secret: token.digest(),
                 role: NodeRole::Replica,
                 life: Span(JOIN_TOKEN_MS_DEFAULT),
             };
-            let envelope = by_operator(parts.me, operator, command);
-            match parts.propose.propose(envelope).await {
+            let envelope = by_operator(shared.me, operator, command);
+            match shared.propose.propose(envelope).await {
                 Outcome::Applied { .. } => Some(format!("holdfast join {address} --token {}", token.reveal())),
                 other => {
                     tracing::warn!(?other, "cannot create the initial join token");
@@ -204,12 +204,12 @@ pub(super) async fn serving(
             }
         }
     };
-    Ok(Serving {
-        cluster: beginning.identity.cluster,
-        node: parts.me,
-        authority: beginning.identity.ca_certificate().clone(),
+    Ok(StartupSummary {
+        cluster: setup.identity.cluster,
+        node: shared.me,
+        authority: setup.identity.ca_certificate().clone(),
         address,
-        role: beginning.role,
+        role: setup.role,
         devices,
         operator,
         join_line,

@@ -13,27 +13,27 @@ use holdfast_job::{Jobs, Parts};
 use holdfast_net::egress::EgressPolicy;
 use holdfast_proto::id::NodeId;
 
-use super::bootstrap::Beginning;
+use super::bootstrap::NodeSetup;
 use crate::config::DeviceConfig;
 
 pub(super) fn start(
     shared: &Shared,
-    beginning: &Beginning,
+    setup: &NodeSetup,
     runs: &Path,
-    keeper: &Arc<NodeLeaseDriver>,
+    lease_driver: &Arc<NodeLeaseDriver>,
     engine: Arc<Engine>,
     server: &Server,
 ) -> io::Result<Arc<Jobs>> {
-    let (keeper, clock) = (Arc::downgrade(keeper), shared.clock.clone());
+    let (lease_driver, clock) = (Arc::downgrade(lease_driver), shared.clock.clone());
     let permitted = move || {
-        let permit = keeper.upgrade().and_then(|keeper| keeper.permit());
+        let permit = lease_driver.upgrade().and_then(|lease_driver| lease_driver.permit());
         permit.is_some_and(|permit| clock.boot_ms() < permit.until_ms)
     };
     let parts = Parts {
         node: shared.me,
         incarnation: shared.incarnation,
-        config: beginning.config.workloads.clone(),
-        boards: boards(&beginning.config.devices, shared.me)?,
+        config: setup.config.workloads.clone(),
+        boards: boards(&setup.config.devices, shared.me)?,
         state: shared.state.clone(),
         permitted: Box::new(permitted),
         propose: shared.propose.clone(),
@@ -41,13 +41,13 @@ pub(super) fn start(
         engine,
         working_copies: std::sync::OnceLock::new(),
         egress: Arc::new(EgressPolicy {
-            networks: beginning.config.webhooks.networks.clone(),
+            networks: setup.config.webhooks.networks.clone(),
         }),
         clock: shared.clock.clone(),
         entropy: shared.entropy.clone(),
         runtime: tokio::runtime::Handle::current(),
         program: std::env::current_exe()?,
-        data: beginning.folder.root().canonicalize()?,
+        data: setup.data_dir.root().canonicalize()?,
         runs: runs.to_owned(),
     };
     Jobs::start(parts, server, shared.host.clone())

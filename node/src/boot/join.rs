@@ -24,8 +24,8 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
 use rustls::pki_types::CertificateDer;
 
-use super::bootstrap::{Beginning, kept, names};
-use super::settings::unwritten;
+use super::bootstrap::{NodeSetup, parse_node_options, settings_to_store};
+use super::settings::write_error;
 use super::sockets::open_sockets;
 use crate::cli::daemon::DaemonError;
 use crate::cli::error::code;
@@ -33,39 +33,39 @@ use crate::cli::render::plain;
 use crate::config::Config;
 
 /// Requests admission from the node at `address`, and stores the resulting identity.
-pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<Beginning, DaemonError> {
-    let (label, zone, simulate, script) = names(config)?;
+pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<NodeSetup, DaemonError> {
+    let (label, zone, simulate, script) = parse_node_options(config)?;
     let toward = address.parse::<SocketAddr>().ok().map(|address| address.ip());
     let sockets = open_sockets(config, toward)?;
-    let folder = DataDir::create(&config.data, None).map_err(|error| DaemonError::refused(&error))?;
+    let data_dir = DataDir::create(&config.data, None).map_err(|error| DaemonError::rejected(&error))?;
     super::raft_directory::check(config)?;
-    let key_path = folder.part("identity").join("node.key");
+    let key_path = data_dir.part("identity").join("node.key");
     let key = pending_key(&key_path)?;
     let request = JoinRequest::new(token, &key, label.clone(), zone.clone(), sockets.address.clone());
-    let JoinResponse { answer, warnings } = super::briefly(async {
+    let JoinResponse { answer, warnings } = super::block_on(async {
         echo_probes(&sockets.listen, key.node_id()).await?;
-        ask(address, token, &request, &key_path).await
+        request_admission(address, token, &request, &key_path).await
     })??;
-    let (certificate, authority) = answer
+    let (certificate, ca) = answer
         .verify(token, &key, OsClock.wall_ms())
-        .map_err(|error| DaemonError::refused(&error))?;
-    super::briefly(reach_cluster(&authority, &answer.nodes, key.node_id()))??;
-    let kept = kept(config, &sockets, zone.clone(), token.role, false, answer.nodes.clone());
-    kept.write(&folder)?;
-    let (identity, file) = Identity::persist(&folder, label.as_str(), &key, certificate, authority)
+        .map_err(|error| DaemonError::rejected(&error))?;
+    super::block_on(reach_cluster(&ca, &answer.nodes, key.node_id()))??;
+    let stored = settings_to_store(config, &sockets, zone.clone(), token.role, false, answer.nodes.clone());
+    stored.write(&data_dir)?;
+    let (identity, file) = Identity::persist(&data_dir, label.as_str(), &key, certificate, ca)
         .map_err(|error| DaemonError::failed(&error))?;
     for warning in warnings {
         eprintln!("warning: {}", plain(&warning.message));
     }
-    Ok(Beginning {
-        folder,
+    Ok(NodeSetup {
+        data_dir,
         file,
         identity: Arc::new(identity),
         label,
         zone,
         role: token.role,
         sockets,
-        founds: false,
+        bootstraps: false,
         peers: answer.nodes,
         simulate,
         script,
@@ -81,7 +81,7 @@ fn pending_key(path: &Path) -> Result<NodeKey, DaemonError> {
         return Ok(key);
     }
     let key = NodeKey::generate().map_err(|error| DaemonError::failed(&error))?;
-    write_durably(path, key.to_pem().expose().as_bytes(), 0o600).map_err(|error| unwritten(path, &error))?;
+    write_durably(path, key.to_pem().expose().as_bytes(), 0o600).map_err(|error| write_error(path, &error))?;
     Ok(key)
 }
 
@@ -127,9 +127,9 @@ async fn reach_cluster(ca: &CertificateDer<'static>, nodes: &[Peer], me: NodeId)
 }
 
 /// Describes a failed connection. A CA mismatch means that the token belongs to another cluster.
-fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
+fn connection_error(address: &str, error: &reqwest::Error) -> DaemonError {
     if is_ca_mismatch(error) {
-        return DaemonError::refused(&TokenError::Foreign {
+        return DaemonError::rejected(&TokenError::Foreign {
             address: address.to_owned(),
         });
     }
@@ -143,7 +143,7 @@ fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
 }
 
 /// Sends the join request. TLS verifies the CA fingerprint before the token's secret is sent.
-async fn ask(
+async fn request_admission(
     address: &str,
     token: &JoinToken,
     request: &JoinRequest,
@@ -155,7 +155,7 @@ async fn ask(
         .https_only(true)
         .no_proxy();
     let client = client
-        .timeout(JOIN_WITHIN)
+        .timeout(JOIN_TIMEOUT)
         .build()
         .map_err(|error| DaemonError::failed(&error))?;
     let sent = client
@@ -164,7 +164,7 @@ async fn ask(
         .json(request)
         .send()
         .await;
-    let response = sent.map_err(|error| unanswered(address, &error))?;
+    let response = sent.map_err(|error| connection_error(address, &error))?;
     if response.status().is_success() {
         return response.json().await.map_err(|error| DaemonError::failed(&error));
     }
@@ -174,22 +174,22 @@ async fn ask(
             rejection: Some(Rejection::NodeExists { node } | Rejection::NodeRemoved { node }),
             ..
         }) => {
-            std::fs::remove_file(key_path).map_err(|error| unwritten(key_path, &error))?;
+            std::fs::remove_file(key_path).map_err(|error| write_error(key_path, &error))?;
             Err(DaemonError {
                 reason: format!(
                     "an unfinished join made this machine node {node}, which was removed or has another name, zone or \
                      role; run `holdfast node delete {node}` if it is still listed, then join again"
                 ),
-                exit_code: code::REFUSED,
+                exit_code: code::REJECTED,
             })
         }
         Ok(problem) => Err(DaemonError {
-            reason: aged(problem, OsClock.wall_ms()),
+            reason: describe_problem(problem, OsClock.wall_ms()),
             // Without a leader, or under load: the same command may succeed later.
             exit_code: if status.is_server_error() || status == 429 {
                 code::UNAVAILABLE
             } else {
-                code::REFUSED
+                code::REJECTED
             },
         }),
         Err(_) => Err(DaemonError {
@@ -200,7 +200,7 @@ async fn ask(
 }
 
 /// Returns the error's detail, adding how long ago the token expired if that is the cause.
-fn aged(problem: Problem, now_ms: u64) -> String {
+fn describe_problem(problem: Problem, now_ms: u64) -> String {
     match problem.rejection {
         Some(Rejection::TokenExpired { expired, .. }) => {
             let ago = Span::seconds(Timestamp(now_ms).since(expired).0 / 1_000);
@@ -211,7 +211,7 @@ fn aged(problem: Problem, now_ms: u64) -> String {
 }
 
 /// Admission commits one log entry and signs a certificate.
-const JOIN_WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
+const JOIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -249,15 +249,17 @@ mod tests {
         });
 
         let token = JoinToken::generate(NodeRole::Replica, fingerprint(ours.certificate()).unwrap(), &OsEntropy);
-        let place = NodeAddress {
+        let node_address = NodeAddress {
             host: "h".into(),
             main_port: 1,
             lease_port: 2,
             bulk_port: 3,
         };
-        let request = JoinRequest::new(&token, &key, "a".parse().unwrap(), "z".parse().unwrap(), place);
-        let refused = ask(&address, &token, &request, Path::new("")).await.unwrap_err();
-        assert!(refused.reason.contains("does not match the cluster at"), "{refused}");
+        let request = JoinRequest::new(&token, &key, "a".parse().unwrap(), "z".parse().unwrap(), node_address);
+        let error = request_admission(&address, &token, &request, Path::new(""))
+            .await
+            .unwrap_err();
+        assert!(error.reason.contains("does not match the cluster at"), "{error}");
         serving.join().unwrap();
     }
 }

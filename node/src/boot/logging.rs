@@ -24,6 +24,7 @@ const MOVED: &[(&str, &str)] = &[
     ("holdfast_node::boot::node", "holdfast_control::incident"),
     ("holdfast_node::boot::scheduler", "holdfast_control::scheduler"),
     ("holdfast_node::boot::storage", "holdfast_control::retention"),
+    ("holdfast_node::cli::service", "holdfast_node::cli::systemd"),
     ("holdfast_node::consensus", "holdfast_consensus"),
     ("holdfast_node::consensus::promise", "holdfast_consensus::acknowledged"),
     ("holdfast_node::device", "holdfast_device"),

@@ -19,9 +19,9 @@ use holdfast_proto::label::Label;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
-use super::bootstrap::Beginning;
-use super::checkpoints::Served;
-use super::link::{Link, NodeConsensus};
+use super::bootstrap::NodeSetup;
+use super::checkpoints::CheckpointBackend;
+use super::network::{Network, NodeConsensus};
 use super::storage::Storage;
 use super::{api, device, genesis, recover, workloads};
 use crate::backup;
@@ -29,48 +29,48 @@ use crate::cli::daemon::{DaemonError, Ready};
 use crate::config::Config;
 
 /// Timeout for committing the gateway's remaining usage at shutdown.
-const FLUSH_WITHIN: Duration = Duration::from_secs(3);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Threads for requests, the scheduler and transfers: the rest of a large machine belongs to its tenants.
 const WORKERS_MAX: usize = 8;
 
 /// Runs the node until a stop signal or a fatal error.
-pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonError> {
-    super::logging::history::start(&beginning.folder.part("support"));
-    super::logging::init(&beginning.config.log);
-    if let Some(url) = &beginning.config.proxy {
-        holdfast_net::egress::proxy::Proxy::configure(url, &beginning.config.no_proxy);
+pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError> {
+    super::logging::history::start(&setup.data_dir.part("support"));
+    super::logging::init(&setup.config.log);
+    if let Some(url) = &setup.config.proxy {
+        holdfast_net::egress::proxy::Proxy::configure(url, &setup.config.no_proxy);
     }
-    super::disk::make_room(beginning.folder.root());
-    let _log_lock = super::raft_directory::place(&beginning.config, beginning.file.node)?;
-    crate::cli::service::require_raft_mount(super::raft_directory::external(beginning.folder.root()).as_deref());
+    super::disk::make_room(setup.data_dir.root());
+    let _log_lock = super::raft_directory::place(&setup.config, setup.file.node)?;
+    crate::cli::systemd::require_raft_mount(super::raft_directory::external(setup.data_dir.root()).as_deref());
     if let Err(error) = holdfast_executor::priority::protect_daemon() {
         tracing::debug!(%error, "cannot lower the daemon's OOM score");
     }
-    holdfast_executor::cgroup::protection::offer_memory(u64::from(device::offered_mib(&beginning.config)) << 20);
-    beginning.keep()?;
+    holdfast_executor::cgroup::protection::offer_memory(u64::from(device::offered_mib(&setup.config)) << 20);
+    setup.save_settings()?;
     let consensus = runtime("raft", 1)?;
     let learners = runtime("learners", 1)?;
-    let rest = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
-    let gateway = runtime("gateway", beginning.config.gateway.threads.get().into())?;
-    let (node, runs) = (beginning.identity.node, beginning.folder.part("executor"));
-    let result = consensus.block_on(live(
-        beginning,
+    let general = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
+    let gateway = runtime("gateway", setup.config.gateway.threads.get().into())?;
+    let (node, runs) = (setup.identity.node, setup.data_dir.part("executor"));
+    let result = consensus.block_on(serve(
+        setup,
         ready,
-        rest.handle(),
+        general.handle(),
         gateway.handle(),
         learners.handle(),
     ));
     super::logging::history::finish(result.as_ref().err().map(|error| &*error.reason));
     gateway.shutdown_background();
     learners.shutdown_background();
-    rest.shutdown_timeout(Duration::from_secs(2));
+    general.shutdown_timeout(Duration::from_secs(2));
     consensus.shutdown_timeout(Duration::from_secs(2));
     if result
         .as_ref()
         .is_err_and(|error| error.reason.contains(departure::REMOVED))
     {
         workloads::kill_all(node, &runs);
-        crate::cli::service::prevent_restart();
+        crate::cli::systemd::prevent_restart();
     }
     result
 }
@@ -87,84 +87,81 @@ fn runtime(name: &str, workers: usize) -> Result<Runtime, DaemonError> {
     built.map_err(|error| DaemonError::failed(&error))
 }
 
-async fn live(
-    beginning: Beginning,
+async fn serve(
+    setup: NodeSetup,
     ready: Ready<'_>,
-    rest: &Handle,
+    general: &Handle,
     gateway: &Handle,
     learners: &Handle,
 ) -> Result<(), DaemonError> {
-    let config = beginning.config.clone();
+    let config = setup.config.clone();
     let (clock, entropy): (Arc<dyn Clock>, Arc<dyn Entropy>) = (Arc::new(OsClock), Arc::new(OsEntropy));
     let (stopper, mut stopped) = Stopper::channel();
     let lease_runtime = LeaseRuntime::start().map_err(|error| DaemonError::failed(&error))?;
-    let mut storage = Storage::open(&beginning)?;
+    let mut storage = Storage::open(&setup)?;
     tracing::info!(
         applied = (storage.state)().applied.index,
         "loaded the snapshot and Raft log"
     );
-    let link = Link::bind(&beginning, &lease_runtime, rest, gateway, learners)?;
-    let (keys, host) = (
-        beginning.folder.part("identity"),
-        beginning.sockets.address.host.clone(),
-    );
-    let signer = Signer::new(beginning.identity.clone(), keys, host, clock.clone());
-    let consensus = link
-        .start_consensus(&config, &beginning, &mut storage, &clock, &stopper, &signer)
+    let network = Network::bind(&setup, &lease_runtime, general, gateway, learners)?;
+    let (keys, host) = (setup.data_dir.part("identity"), setup.sockets.address.host.clone());
+    let signer = Signer::new(setup.identity.clone(), keys, host, clock.clone());
+    let consensus = network
+        .start_consensus(&config, &setup, &mut storage, &clock, &stopper, &signer)
         .await?;
-    holdfast_control::clock::start(&consensus.replica, beginning.folder.part("clock"), beginning.founds);
+    holdfast_control::clock::start(&consensus.replica, setup.data_dir.part("clock"), setup.bootstraps);
     let shared = Shared {
-        me: beginning.identity.node,
+        me: setup.identity.node,
         incarnation: random_incarnation(&*entropy),
         state: storage.state.clone(),
         source: storage.source.clone(),
         propose: consensus.replica.clone(),
         replica: consensus.replica.clone(),
-        transport: link.quic.clone(),
+        transport: network.quic.clone(),
         clock,
         entropy,
         stopper,
         host: Default::default(),
     };
     super::priority::follow(&shared, &Handle::current(), lease_runtime.handle(), learners).await;
-    link.connect(&beginning, &shared).await?;
+    network.connect(&setup, &shared).await?;
     signer.start(&shared);
     tracing::info!("Raft started; probing isolation support and looking for running workloads");
-    let operator = match beginning.founds {
-        true => Some(genesis::found_cluster(&shared, &beginning).await?),
-        false => recover::begin_anew(&shared, &beginning)
+    let operator = match setup.bootstraps {
+        true => Some(genesis::init_cluster(&shared, &setup).await?),
+        false => recover::start_new_era(&shared, &setup)
             .await?
-            .or_else(|| beginning.undelivered_operator()),
+            .or_else(|| setup.undelivered_operator()),
     };
-    beginning.establish()?;
-    let running = {
-        let _on_rest = rest.enter();
-        Running::start(&config, &beginning, &shared, &storage, &link, &lease_runtime)?
+    setup.mark_established()?;
+    let components = {
+        let _on_general = general.enter();
+        Components::start(&config, &setup, &shared, &storage, &network, &lease_runtime)?
     };
-    genesis::wait_member(&shared, &beginning, &mut stopped).await?;
-    let devices = running.devices.announce(&config).await;
-    if beginning.founds && !config.node.hold_upgrade {
+    genesis::wait_registered(&shared, &setup, &mut stopped).await?;
+    let devices = components.devices.announce(&config).await;
+    if setup.bootstraps && !config.node.hold_upgrade {
         genesis::wait_latest_version(&shared).await;
     }
-    let serving = genesis::serving(&shared, &beginning, operator, devices).await?;
+    let serving = genesis::startup_summary(&shared, &setup, operator, devices).await?;
     match ready(&serving) {
-        Ok(()) => beginning.operator_delivered(),
-        Err(error) => tracing::error!(error = %error.told(), "cannot report node readiness"),
+        Ok(()) => setup.operator_delivered(),
+        Err(error) => tracing::error!(error = %error.message(), "cannot report node readiness"),
     }
-    let mut why = wait_stop(&mut stopped).await;
-    if why.is_none() {
+    let mut failure = wait_stop(&mut stopped).await;
+    if failure.is_none() {
         tracing::info!("received a stop signal; shutting down");
-        why = prepare_stop(&shared, &running, &mut stopped).await;
+        failure = prepare_stop(&shared, &components, &mut stopped).await;
     }
-    stop(running, link, consensus, shared, storage).await;
-    match why {
+    stop(components, network, consensus, shared, storage).await;
+    match failure {
         None => Ok(()),
         Some(Fatal(reason)) => Err(DaemonError { reason, exit_code: 70 }),
     }
 }
 
 /// The components that start once the node belongs to a cluster.
-struct Running {
+struct Components {
     _incident_log: tokio::task::JoinSet<Option<()>>,
     restarts: Arc<NodeRestarts>,
     worker: Arc<Worker>,
@@ -174,27 +171,27 @@ struct Running {
     gateway: Arc<super::gateway::NodeGateway>,
 }
 
-impl Running {
+impl Components {
     fn start(
         config: &Config,
-        beginning: &Beginning,
+        setup: &NodeSetup,
         shared: &Shared,
         storage: &Storage,
-        link: &Link,
+        network: &Network,
         lease_runtime: &LeaseRuntime,
     ) -> Result<Self, DaemonError> {
-        let devices = device::start(beginning, shared);
+        let devices = device::start(setup, shared);
         let devices = devices.map_err(|error| DaemonError::failed(&error))?;
-        let (keeper, duties) = workloads::start_keeper(shared, lease_runtime, &storage.timings);
-        link.router.register(Class::Lease, keeper.clone());
+        let (lease_driver, actions) = workloads::start_lease_driver(shared, lease_runtime, &storage.timings);
+        network.router.register(Class::Lease, lease_driver.clone());
         tokio::spawn(shared.replica.gather_reports(shared.state.clone()));
-        let gate = keeper.clone();
+        let gate = lease_driver.clone();
         shared
             .replica
             .set_gate(Arc::new(move |envelope| gate.admits(&envelope.command)));
         let (worker, engine, jobs, restarts) =
-            workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, link)?;
-        workloads::start_duties(shared, beginning, duties, &keeper, &worker);
+            workloads::start_executor(shared, setup, &storage.disk, &lease_driver, &devices, network)?;
+        workloads::start_lease_actions(shared, setup, actions, &lease_driver, &worker);
         device::report(config, &devices, shared);
         let labels = config.node.labels.clone().unwrap_or_default().into_iter();
         let takes_backups = config.backup.is_scheduled();
@@ -205,11 +202,12 @@ impl Running {
             logs.upgrade().is_none_or(|jobs| jobs.hand_over_logs(node))
         });
         if let Some(path) = &config.devices.model_hosts {
-            let started = holdfast_tools::modelled_hosts::driver::start(path, shared, &keeper, lease_runtime.handle());
-            started.map_err(|error| DaemonError::refused(&*error))?;
+            let started =
+                holdfast_tools::modelled_hosts::driver::start(path, shared, &lease_driver, lease_runtime.handle());
+            started.map_err(|error| DaemonError::rejected(&*error))?;
         }
-        certificate::sync_ca_key(shared, beginning.folder.part("identity").join("ca.key"));
-        certificate::keep_previous_key(shared, beginning.folder.part("identity").join("previous-ca.key"));
+        certificate::sync_ca_key(shared, setup.data_dir.part("identity").join("ca.key"));
+        certificate::keep_previous_key(shared, setup.data_dir.part("identity").join("previous-ca.key"));
         tokio::spawn(retention::run_with_telemetry(
             storage.events.clone(),
             shared.state.clone(),
@@ -225,15 +223,15 @@ impl Running {
         tokio::spawn(backup::run(config.backup.clone(), source, storage.backups.clone()));
         let (stop_api, gateway) = api::start(
             config,
-            beginning,
+            setup,
             shared,
             storage,
             &devices,
-            link,
-            (Served(engine), jobs),
+            network,
+            (CheckpointBackend(engine), jobs),
         )?;
         Ok(Self {
-            _incident_log: incident::start(shared, &keeper, &worker),
+            _incident_log: incident::start(shared, &lease_driver, &worker),
             restarts,
             worker,
             devices,
@@ -244,14 +242,14 @@ impl Running {
 }
 
 /// Stops the components in reverse order. Workloads keep running under their supervisors.
-async fn stop(running: Running, link: Link, consensus: NodeConsensus, shared: Shared, storage: Storage) {
+async fn stop(components: Components, network: Network, consensus: NodeConsensus, shared: Shared, storage: Storage) {
     // Fails only if the API has already stopped.
-    let _ = running.stop_api.send(true);
-    drop(running);
+    let _ = components.stop_api.send(true);
+    drop(components);
     super::logging::shutdown::mute_raft();
     // An error only means that Raft had already stopped.
     let _ = shared.replica.raft().shutdown().await;
-    link.quic.close().await;
+    network.quic.close().await;
     drop((consensus, shared));
     let Storage { log, log_thread, .. } = storage;
     drop((log, log_thread));
@@ -277,23 +275,23 @@ async fn wait_stop(stopped: &mut watch::Receiver<Option<Fatal>>) -> Option<Fatal
 /// Finishes what a planned stop would interrupt. Another signal, or a fatal error, ends the wait for open requests.
 async fn prepare_stop(
     shared: &Shared,
-    running: &Running,
+    components: &Components,
     stopped: &mut watch::Receiver<Option<Fatal>>,
 ) -> Option<Fatal> {
     let requests = async {
         tokio::select! {
             biased;
-            () = running.gateway.0.stop() => None,
-            why = wait_stop(stopped) => why,
+            () = components.gateway.0.stop() => None,
+            failure = wait_stop(stopped) => failure,
         }
     };
     // Concurrently, because each may take most of the unit's `TimeoutStopSec`.
-    let (why, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
-    if why.is_none() {
-        let metered = tokio::time::timeout(FLUSH_WITHIN, running.gateway.0.flush());
-        let announced = running.restarts.announce(!running.worker.live_runs().is_empty());
+    let (failure, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
+    if failure.is_none() {
+        let metered = tokio::time::timeout(FLUSH_TIMEOUT, components.gateway.0.flush());
+        let announced = components.restarts.announce(!components.worker.live_runs().is_empty());
         let _ = tokio::join!(announced, incident::announce_stop(shared), metered);
         departure::resign(shared).await;
     }
-    why
+    failure
 }

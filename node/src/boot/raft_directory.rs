@@ -56,8 +56,8 @@ enum Error {
     Move(PathBuf, #[source] io::Error),
 }
 
-fn refused(error: Error) -> DaemonError {
-    DaemonError::refused(&error)
+fn rejected(error: Error) -> DaemonError {
+    DaemonError::rejected(&error)
 }
 
 /// Where the log is, if it is outside the data directory.
@@ -69,27 +69,27 @@ pub(super) fn external(data: &Path) -> Option<PathBuf> {
 pub(super) fn open(data: &Path) -> Result<(DataDir, NodeFile), DaemonError> {
     let has_segments = |log: &Path| entries(log).is_ok_and(|files| files.iter().any(|file| is_segment(file)));
     match (DataDir::open(data), external(data)) {
-        (Err(DataDirError::Wiped { .. }), Some(log)) => Err(refused(Error::Missing(log))),
+        (Err(DataDirError::Wiped { .. }), Some(log)) => Err(rejected(Error::Missing(log))),
         (Ok((_, node)), Some(log)) if !log.is_dir() || (node.established && !has_segments(&log)) => {
-            Err(refused(Error::Missing(log)))
+            Err(rejected(Error::Missing(log)))
         }
-        (opened, _) => opened.map_err(|error| DaemonError::refused(&error)),
+        (opened, _) => opened.map_err(|error| DaemonError::rejected(&error)),
     }
 }
 
 /// Locks a linked log. A copy of the data directory has the same link, but another lock file.
 pub(super) fn claim(data: &Path) -> Result<Option<File>, DaemonError> {
     let Some(log) = external(data) else { return Ok(None) };
-    let failed = |error| refused(Error::Open(log.clone(), error));
+    let failed = |error| rejected(Error::Open(log.clone(), error));
     let owner = fs::read(log.join(OWNER)).map(|path| PathBuf::from(OsString::from_vec(path)));
     let is_ours = owner.as_ref().is_ok_and(|owner| is_same(owner, data));
     // If the owner no longer links here, the data directory was moved, not copied.
     if let Some(owner) = owner.ok().filter(|owner| !is_ours && is_same(&owner.join(LOG), &log)) {
-        return Err(refused(Error::Copied(log, owner)));
+        return Err(rejected(Error::Copied(log, owner)));
     }
     let lock = File::open(&log).map_err(failed)?;
     if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-        return Err(refused(Error::InUse(log)));
+        return Err(rejected(Error::InUse(log)));
     }
     if !is_ours {
         let path = data.canonicalize().map_err(failed)?;
@@ -100,7 +100,7 @@ pub(super) fn claim(data: &Path) -> Result<Option<File>, DaemonError> {
 
 /// Rejects a bad setting before a new node gets its identity.
 pub(super) fn check(config: &Config) -> Result<(), DaemonError> {
-    destination(config).map(drop).map_err(refused)
+    destination(config).map(drop).map_err(rejected)
 }
 
 /// Moves the log to where the configuration wants it, and claims it. The caller holds the data directory's lock.
@@ -108,13 +108,13 @@ pub(super) fn place(config: &Config, node: NodeId) -> Result<Option<File>, Daemo
     let data = &config.data;
     let lock = claim(data)?;
     discard(data);
-    let Some(directory) = destination(config).map_err(refused)? else {
+    let Some(directory) = destination(config).map_err(rejected)? else {
         return Ok(lock);
     };
     let moved = stage(data, &directory, node).and_then(|()| exchange(data));
     let _ = lock.map(|lock| lock.unlock());
     discard(data);
-    moved.map_err(|error| refused(Error::Move(directory.clone(), error)))?;
+    moved.map_err(|error| rejected(Error::Move(directory.clone(), error)))?;
     tracing::info!(?directory, "moved the Raft log");
     if directory != *data && disk::log_disk(data).is_none() {
         tracing::warn!(

@@ -15,35 +15,40 @@ use holdfast_storage::machine::State;
 use holdfast_storage::snapshot::{SnapshotError, SnapshotStore};
 use holdfast_storage::types::stored::Members;
 
-use super::bootstrap::Beginning;
+use super::bootstrap::NodeSetup;
 use super::{bootstrap, ids};
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
 
 /// Sets up the first node of the restored cluster. `adopt` keeps the old cluster ID.
-pub(super) fn found(config: &Config, backup: &Backup, adopt: bool) -> Result<Beginning, DaemonError> {
+pub(super) fn create_cluster(config: &Config, backup: &Backup, adopt: bool) -> Result<NodeSetup, DaemonError> {
     let mut cluster = backup.header.cluster;
     if !adopt {
         cluster = ClusterId::default();
         OsEntropy.fill(&mut cluster.0);
     }
     let state = backup.state.restored();
-    let founded = bootstrap::found_as(config, cluster, |folder, me, address| {
-        let path = folder.part("snapshots");
-        put(state, &path, me, address).map_err(|error| IdentityError::Prepare {
+    let created = bootstrap::create_cluster_with(config, cluster, |directory, me, address| {
+        let path = directory.part("snapshots");
+        write_snapshot(state, &path, me, address).map_err(|error| IdentityError::Prepare {
             path,
             source: Box::new(error),
         })
     });
-    founded.map_err(bootstrap::FoundError::told)
+    created.map_err(bootstrap::BootstrapError::into_daemon_error)
 }
 
 /// Writes the state as the snapshot that the node starts from.
-fn put(state: State, folder: &std::path::Path, me: NodeId, address: &NodeAddress) -> Result<(), SnapshotError> {
+fn write_snapshot(
+    state: State,
+    directory: &std::path::Path,
+    me: NodeId,
+    address: &NodeAddress,
+) -> Result<(), SnapshotError> {
     let members = Members {
         voters: vec![vec![me.0]],
         peers: vec![(me.0, address.to_string())],
     };
-    let snapshots = SnapshotStore::open(Arc::new(RealDisk), folder)?;
+    let snapshots = SnapshotStore::open(Arc::new(RealDisk), directory)?;
     ids::restart_log(&snapshots, state, (0, me.0), members)
 }

@@ -19,7 +19,7 @@ use crate::config::Config;
 
 /// The contents of `settings.json`.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
-pub(super) struct Kept {
+pub(super) struct StoredSettings {
     pub(super) zone: Name,
     #[serde(default)]
     pub(super) labels: BTreeMap<Name, Name>,
@@ -34,40 +34,43 @@ pub(super) struct Kept {
     pub(super) peers: Vec<Peer>,
 }
 
-const KEPT_FILE: &str = "settings.json";
+const SETTINGS_FILE: &str = "settings.json";
 
-impl Kept {
-    pub(super) fn read(folder: &DataDir) -> Result<Self, DaemonError> {
-        let path = folder.part(KEPT_FILE);
+impl StoredSettings {
+    pub(super) fn read(data_dir: &DataDir) -> Result<Self, DaemonError> {
+        let path = data_dir.part(SETTINGS_FILE);
         let damaged = |why: String| DaemonError {
             reason: format!(
                 "cannot read {}: {why}; move the data directory aside and rejoin as a new node",
                 path.display()
             ),
-            exit_code: code::REFUSED,
+            exit_code: code::REJECTED,
         };
         let bytes = std::fs::read(&path).map_err(|error| damaged(error.to_string()))?;
         serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))
     }
 
     /// Writes the settings durably.
-    pub(super) fn write(&self, folder: &DataDir) -> Result<(), DaemonError> {
-        let path = folder.part(KEPT_FILE);
+    pub(super) fn write(&self, data_dir: &DataDir) -> Result<(), DaemonError> {
+        let path = data_dir.part(SETTINGS_FILE);
         let text = serde_json::to_vec_pretty(self).map_err(|error| DaemonError::failed(&error))?;
-        write_durably(&path, &text, 0o600).map_err(|error| unwritten(&path, &error))
+        write_durably(&path, &text, 0o600).map_err(|error| write_error(&path, &error))
     }
 
     /// Returns `config` with its unset values taken from these settings.
     ///
     /// # Errors
     /// Fails if `config` changes the node's zone or name.
-    pub(super) fn under(&self, config: &Config, label: &Name) -> Result<Config, DaemonError> {
+    pub(super) fn merge(&self, config: &Config, label: &Name) -> Result<Config, DaemonError> {
         let mut config = config.clone();
         let node = &mut config.node;
-        for (what, said, made) in [("zone", &mut node.zone, &self.zone), ("name", &mut node.label, label)] {
-            if let Some(said) = said.replace(made.clone()).filter(|said| said != made) {
+        for (what, configured, original) in [("zone", &mut node.zone, &self.zone), ("name", &mut node.label, label)] {
+            if let Some(configured) = configured
+                .replace(original.clone())
+                .filter(|configured| configured != original)
+            {
                 return Err(usage(format!(
-                    "the {what} of this node is {made} and cannot change; remove `{said}` from its flags \
+                    "the {what} of this node is {original} and cannot change; remove `{configured}` from its flags \
                      and configuration, or rejoin as a new node"
                 )));
             }
@@ -85,7 +88,7 @@ impl Kept {
 }
 
 /// Describes a failed write to the data directory.
-pub(super) fn unwritten(path: &Path, error: &std::io::Error) -> DaemonError {
+pub(super) fn write_error(path: &Path, error: &std::io::Error) -> DaemonError {
     DaemonError {
         reason: format!(
             "cannot write {}: {error}; free space or repair the disk, then retry",
@@ -102,7 +105,7 @@ mod tests {
 
     #[test]
     fn config_overrides_stored_settings_except_zone_and_name() {
-        let kept = Kept {
+        let stored = StoredSettings {
             zone: "b".parse().unwrap(),
             labels: [("cooling".parse().unwrap(), "liquid".parse().unwrap())].into(),
             role: NodeRole::Replica,
@@ -119,24 +122,24 @@ mod tests {
             peers: Vec::new(),
         };
         let name = "gpu1".parse().unwrap();
-        let under = |text: &str| kept.under(&toml::from_str(text).unwrap(), &name);
-        let silent = under("").unwrap().node;
-        assert_eq!((silent.port, silent.bulk_port), (Some(8_400), Some(8_402)));
-        assert_eq!((silent.bind, silent.zone), (Some(kept.bind), Some(kept.zone.clone())));
-        assert_eq!((silent.drills, silent.labels), (Some(true), Some(kept.labels.clone())));
+        let merge = |text: &str| stored.merge(&toml::from_str(text).unwrap(), &name);
+        let unset = merge("").unwrap().node;
+        assert_eq!((unset.port, unset.bulk_port), (Some(8_400), Some(8_402)));
+        assert_eq!((unset.bind, unset.zone), (Some(stored.bind), Some(stored.zone.clone())));
+        assert_eq!((unset.drills, unset.labels), (Some(true), Some(stored.labels.clone())));
         // An explicit value overrides the stored one even if it equals the default.
-        let said = under("[node]\nzone = \"b\"\nport = 7400\nbind = \"0.0.0.0\"\ndrills = false")
+        let configured = merge("[node]\nzone = \"b\"\nport = 7400\nbind = \"0.0.0.0\"\ndrills = false")
             .unwrap()
             .node;
-        assert_eq!((said.port, said.lease_port), (Some(7_400), Some(8_401)));
-        assert!(said.bind.unwrap().is_unspecified());
-        assert_eq!(said.drills, Some(false));
-        for (said, told) in [
+        assert_eq!((configured.port, configured.lease_port), (Some(7_400), Some(8_401)));
+        assert!(configured.bind.unwrap().is_unspecified());
+        assert_eq!(configured.drills, Some(false));
+        for (configured, expected) in [
             ("zone = \"a\"", "the zone of this node is b"),
             ("label = \"x\"", "the name of this node is gpu1"),
         ] {
-            let refused = under(&format!("[node]\n{said}")).unwrap_err();
-            assert!(refused.reason.contains(told), "{refused}");
+            let error = merge(&format!("[node]\n{configured}")).unwrap_err();
+            assert!(error.reason.contains(expected), "{error}");
         }
     }
 }

@@ -13,9 +13,9 @@ use holdfast_proto::version;
 use tokio::time::{sleep, timeout};
 
 /// systemd kills the daemon after the unit's `TimeoutStopSec`, 90 s.
-const SAVE_WITHIN: Duration = Duration::from_secs(70);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(70);
 /// For systemd's response, and for each proposal.
-const RESPONSE_WITHIN: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(50);
 
 static IS_EVACUATING: AtomicBool = AtomicBool::new(false);
@@ -55,7 +55,7 @@ pub(super) async fn evacuate(shared: &Shared) {
 async fn is_host_stopping() -> bool {
     let mut command = tokio::process::Command::new("systemctl");
     let output = timeout(
-        RESPONSE_WITHIN,
+        RESPONSE_TIMEOUT,
         command.arg("is-system-running").kill_on_drop(true).output(),
     )
     .await;
@@ -82,7 +82,7 @@ async fn stop(shared: &Shared, lease: LeaseId, fence: Fence) {
             sleep(POLL).await;
         }
     };
-    if timeout(SAVE_WITHIN, ended).await.is_err() {
+    if timeout(SAVE_TIMEOUT, ended).await.is_err() {
         let text = "the node shut down before the last checkpoint was replicated".to_owned();
         propose(shared, lease, CheckpointChange::Warn { fence, step: 0, text }).await;
     }
@@ -93,5 +93,5 @@ async fn propose(shared: &Shared, lease: LeaseId, change: CheckpointChange) -> b
     let outcome = shared
         .propose
         .propose(by_node(shared.me, Command::ChangeCheckpoints { lease, change }));
-    matches!(timeout(RESPONSE_WITHIN, outcome).await, Ok(Outcome::Applied { .. }))
+    matches!(timeout(RESPONSE_TIMEOUT, outcome).await, Ok(Outcome::Applied { .. }))
 }

@@ -35,8 +35,8 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
         node.lease_port.unwrap_or(LEASE_PORT),
         node.bulk_port.unwrap_or(BULK_PORT),
     ];
-    for (place, port) in wanted.iter().enumerate() {
-        if *port != 0 && wanted[..place].contains(port) {
+    for (index, port) in wanted.iter().enumerate() {
+        if *port != 0 && wanted[..index].contains(port) {
             return Err(usage(format!(
                 "port {port} is specified twice; --port, --lease-port and --bulk-port must differ"
             )));
@@ -44,7 +44,7 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
     }
     let [port, lease_port, bulk_port] = wanted;
     let both = || {
-        let https = TcpListener::bind((ip, port)).map_err(|error| taken("TCP", ip, port, &error))?;
+        let https = TcpListener::bind((ip, port)).map_err(|error| bind_error("TCP", ip, port, &error))?;
         let main_port = https.local_addr().map_err(|error| DaemonError::failed(&error))?.port();
         Ok((https, main_port, udp(ip, main_port)?))
     };
@@ -78,17 +78,17 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
 
 /// Binds a UDP socket. Port 0 selects an ephemeral port.
 fn udp(ip: IpAddr, wanted: u16) -> Result<UdpSocket, DaemonError> {
-    UdpSocket::bind((ip, wanted)).map_err(|error| taken("UDP", ip, wanted, &error))
+    UdpSocket::bind((ip, wanted)).map_err(|error| bind_error("UDP", ip, wanted, &error))
 }
 
-fn taken(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> DaemonError {
+fn bind_error(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> DaemonError {
     let reason = format!(
         "cannot listen on {kind} {ip}:{port}: {error}; free the port, or choose others with --port, \
          --lease-port and --bulk-port"
     );
     DaemonError {
         reason,
-        exit_code: code::REFUSED,
+        exit_code: code::REJECTED,
     }
 }
 
@@ -103,9 +103,9 @@ fn advertised(host: Option<&str>, ip: IpAddr, toward: Option<IpAddr>) -> Result<
         None if !ip.is_unspecified() => Ok(ip.to_string()),
         None => {
             // Connecting a UDP socket sends nothing, but makes the kernel choose a source address.
-            let far = toward.unwrap_or(IpAddr::from([192, 0, 2, 1]));
+            let remote = toward.unwrap_or(IpAddr::from([192, 0, 2, 1]));
             let local = UdpSocket::bind((ip, 0)).and_then(|socket| {
-                socket.connect((far, 9))?;
+                socket.connect((remote, 9))?;
                 socket.local_addr()
             });
             match local {
@@ -138,7 +138,7 @@ mod tests {
         config
     }
 
-    fn refused(config: &Config) -> DaemonError {
+    fn open_error(config: &Config) -> DaemonError {
         open_sockets(config, None).map(|_| ()).unwrap_err()
     }
 
@@ -147,16 +147,16 @@ mod tests {
         let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let (tcp, udp_port) = (tcp.local_addr().unwrap().port(), udp.local_addr().unwrap().port());
-        for (ports, exit_code, told) in [
-            ([tcp, 0, 0], code::REFUSED, format!("TCP 127.0.0.1:{tcp}")),
-            ([0, udp_port, 0], code::REFUSED, format!("UDP 127.0.0.1:{udp_port}")),
-            ([0, 0, udp_port], code::REFUSED, format!("UDP 127.0.0.1:{udp_port}")),
+        for (ports, exit_code, expected) in [
+            ([tcp, 0, 0], code::REJECTED, format!("TCP 127.0.0.1:{tcp}")),
+            ([0, udp_port, 0], code::REJECTED, format!("UDP 127.0.0.1:{udp_port}")),
+            ([0, 0, udp_port], code::REJECTED, format!("UDP 127.0.0.1:{udp_port}")),
             ([7, 7, 0], code::USAGE, "port 7 is specified twice".to_owned()),
             ([0, 7, 7], code::USAGE, "port 7 is specified twice".to_owned()),
         ] {
-            let error = refused(&config(ports, None, "127.0.0.1"));
+            let error = open_error(&config(ports, None, "127.0.0.1"));
             assert!(
-                error.reason.contains(&told) && error.reason.contains("--lease-port"),
+                error.reason.contains(&expected) && error.reason.contains("--lease-port"),
                 "{error}"
             );
             assert_eq!(error.exit_code, exit_code, "{error}");
@@ -174,21 +174,27 @@ mod tests {
     #[test]
     fn wildcard_address_is_never_advertised() {
         for host in ["0.0.0.0", "::"] {
-            let error = refused(&config([0, 0, 0], Some(host), "127.0.0.1"));
+            let error = open_error(&config([0, 0, 0], Some(host), "127.0.0.1"));
             assert!(
                 error.reason.contains("--host") && error.exit_code == code::USAGE,
                 "{error}"
             );
         }
-        let told = |bind, host, toward: Option<&str>| {
+        let advertised_host = |bind, host, toward: Option<&str>| {
             let toward = toward.map(|address| address.parse().unwrap());
             open_sockets(&config([0, 0, 0], host, bind), toward).map(|sockets| sockets.address.host)
         };
-        assert_eq!(told("127.0.0.1", None, None).unwrap(), "127.0.0.1");
-        assert_eq!(told("127.0.0.1", Some("gpu1.example"), None).unwrap(), "gpu1.example");
+        assert_eq!(advertised_host("127.0.0.1", None, None).unwrap(), "127.0.0.1");
+        assert_eq!(
+            advertised_host("127.0.0.1", Some("gpu1.example"), None).unwrap(),
+            "gpu1.example"
+        );
         // With a wildcard bind, the node advertises the source address that the peer would see.
-        assert_eq!(told("0.0.0.0", None, Some("127.0.0.1")).unwrap(), "127.0.0.1");
-        match told("0.0.0.0", None, None) {
+        assert_eq!(
+            advertised_host("0.0.0.0", None, Some("127.0.0.1")).unwrap(),
+            "127.0.0.1"
+        );
+        match advertised_host("0.0.0.0", None, None) {
             Ok(host) => assert!(!host.parse::<IpAddr>().unwrap().is_unspecified(), "{host}"),
             Err(error) => assert!(error.reason.contains("set one with --host"), "{error}"),
         }

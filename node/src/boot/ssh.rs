@@ -12,8 +12,8 @@ use holdfast_proto::ssh::SshServer;
 use holdfast_ssh::key::KeyPair;
 use holdfast_ssh::server::Server;
 
-use super::bootstrap::Beginning;
-use super::link::Link;
+use super::bootstrap::NodeSetup;
+use super::network::Network;
 use crate::config::MAIN_PORT;
 
 const SSH_PORT: u16 = 7_422;
@@ -21,27 +21,27 @@ const SSH_PORT: u16 = 7_422;
 const KEY_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Never fails: without a listener, the node's leases are reachable through other nodes.
-pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, api: &Api) {
-    if !beginning.config.ssh.enabled {
+pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, api: &Api) {
+    if !setup.config.ssh.enabled {
         return;
     }
     // Handshakes and encryption stay off the threads that serve the API.
-    let _on_gateway_threads = link.gateway_runtime.enter();
-    let (port, listener) = match listen(beginning) {
+    let _on_gateway_threads = network.gateway_runtime.enter();
+    let (port, listener) = match listen(setup) {
         Ok(bound) => bound,
         Err(error) => return tracing::warn!(%error, "cannot listen for SSH; clients must use another node"),
     };
     let (server, mut report) = (Server::start(listener, Arc::new(api.clone())), SshServer::default());
-    (report.port, report.address) = (port, beginning.config.ssh.address.clone());
+    (report.port, report.address) = (port, setup.config.ssh.address.clone());
     let (identity, directory, host) = (
-        beginning.identity.clone(),
-        beginning.folder.part("identity"),
+        setup.identity.clone(),
+        setup.data_dir.part("identity"),
         shared.host.clone(),
     );
     tokio::spawn(async move {
         while report.host_key.is_none() {
-            if let Ok(Some(authority)) = identity.load_ca(&directory) {
-                let key = KeyPair::from_seed(authority.derive("holdfast 2026 SSH host key", &[]).expose());
+            if let Ok(Some(ca)) = identity.load_ca(&directory) {
+                let key = KeyPair::from_seed(ca.derive("holdfast 2026 SSH host key", &[]).expose());
                 report.host_key = Some(key.public());
                 server.set_host_key(key);
             }
@@ -51,15 +51,15 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, api: &A
     });
 }
 
-fn listen(beginning: &Beginning) -> io::Result<(u16, tokio::net::TcpListener)> {
-    let own = &beginning.sockets.listen;
+fn listen(setup: &NodeSetup) -> io::Result<(u16, tokio::net::TcpListener)> {
+    let own = &setup.sockets.listen;
     // Nodes that share a machine differ in their lease port, which is UDP. Its number gives each a stable TCP port.
     let default = if own.main_port == MAIN_PORT {
         SSH_PORT
     } else {
         own.lease_port
     };
-    let wanted = beginning.config.ssh.port.unwrap_or(default);
+    let wanted = setup.config.ssh.port.unwrap_or(default);
     let listener = TcpListener::bind((own.ip, wanted)).or_else(|error| {
         let listener = TcpListener::bind((own.ip, 0))?;
         let used = listener.local_addr()?.port();

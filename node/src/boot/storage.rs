@@ -15,8 +15,8 @@ use holdfast_storage::source::{CommittedSource, ReadState};
 use holdfast_storage::{event_log, raft_log};
 use openraft_rt_tokio::TokioRuntime;
 
-use super::bootstrap::Beginning;
-use super::disk::hold_reserve;
+use super::bootstrap::NodeSetup;
+use super::disk::create_reserve;
 use crate::cli::daemon::DaemonError;
 
 /// Rate limit for snapshot writes, which leaves disk bandwidth for the Raft log. A state of 100,000 leases takes about
@@ -39,24 +39,24 @@ pub(super) struct Storage {
 
 impl Storage {
     /// Opens the stores, repairing and logging any torn writes.
-    pub(super) fn open(beginning: &Beginning) -> Result<Self, DaemonError> {
+    pub(super) fn open(setup: &NodeSetup) -> Result<Self, DaemonError> {
         let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
-        refuse_diverged(&beginning.folder)?;
+        check_not_diverged(&setup.data_dir)?;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let raft = beginning.folder.part("raft");
-        let folders = StateDirs::in_data(beginning.folder.root());
-        let sizes = &beginning.config.storage;
+        let raft = setup.data_dir.part("raft");
+        let dirs = StateDirs::in_data(setup.data_dir.root());
+        let sizes = &setup.config.storage;
         let segment_bytes = sizes.segment_mib << 20;
         let raft_options = raft_log::Options {
             segment_bytes,
             ..Default::default()
         };
         // Both scan all their files, so open them in parallel.
-        let (opened, adapter) = std::thread::scope(|both| {
-            let log = both.spawn(|| raft_log::OpenedLog::open(disk.clone(), &raft, raft_options));
+        let (opened, adapter) = std::thread::scope(|scope| {
+            let log = scope.spawn(|| raft_log::OpenedLog::open(disk.clone(), &raft, raft_options));
             let adapter = Adapter::open(
                 &disk,
-                &folders,
+                &dirs,
                 event_log::Options {
                     segment_bytes,
                     ..Default::default()
@@ -83,8 +83,8 @@ impl Storage {
         }));
         let source = machine.source();
         let reads = source.clone();
-        hold_reserve(
-            beginning.folder.root(),
+        create_reserve(
+            setup.data_dir.root(),
             u64::from(sizes.reserve_mib.unwrap_or(3 * sizes.segment_mib)) << 20,
         );
         Ok(Self {
@@ -114,14 +114,14 @@ impl Storage {
 pub(super) const DIVERGED_FILE: &str = "diverged";
 
 /// Persists the reason for a divergence.
-pub(super) fn keep_divergence(file: &Path, reason: &str) {
+pub(super) fn record_divergence(file: &Path, reason: &str) {
     if let Err(error) = write_durably(file, reason.as_bytes(), 0o600) {
         tracing::error!(%error, "cannot record why this node was stopped; do not restart it");
     }
 }
 
-fn refuse_diverged(folder: &DataDir) -> Result<(), DaemonError> {
-    match std::fs::read_to_string(folder.part(DIVERGED_FILE)) {
+fn check_not_diverged(data_dir: &DataDir) -> Result<(), DaemonError> {
+    match std::fs::read_to_string(data_dir.part(DIVERGED_FILE)) {
         Ok(reason) => Err(DaemonError { reason, exit_code: 70 }),
         Err(_) => Ok(()),
     }

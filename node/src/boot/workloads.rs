@@ -29,39 +29,39 @@ use holdfast_storage::disk::Disk;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::mpsc;
 
-use super::bootstrap::Beginning;
+use super::bootstrap::NodeSetup;
 use super::device::Devices;
-use super::executor::ExecutorSurroundings;
-use super::link::Link;
+use super::executor::ExecutorContext;
+use super::network::Network;
 use super::{checkpoints, jobs};
 use crate::cli::daemon::DaemonError;
 
 /// Starts the node lease client and server. Returns their driver and the actions that they request.
-pub(super) fn start_keeper(
-    parts: &Shared,
+pub(super) fn start_lease_driver(
+    shared: &Shared,
     lease_runtime: &LeaseRuntime,
     timings: &Timings,
 ) -> (Arc<NodeLeaseDriver>, mpsc::UnboundedReceiver<HostAction>) {
-    let (surroundings, received) = NodeLeaseHost::of(parts.me, &parts.replica, parts.state.clone());
-    let boot = boot_proof(&*parts.clock);
-    let last_boot = (parts.state)().nodes.get(&parts.me).and_then(|node| node.boot);
-    let (keeper, task) = NodeLeaseDriver::new(LeaseDriverConfig {
+    let (context, actions) = NodeLeaseHost::of(shared.me, &shared.replica, shared.state.clone());
+    let boot = boot_proof(&*shared.clock);
+    let last_boot = (shared.state)().nodes.get(&shared.me).and_then(|node| node.boot);
+    let (lease_driver, task) = NodeLeaseDriver::new(LeaseDriverConfig {
         timing: Timing::METRO,
         asker: LeaseClientConfig {
-            node: parts.me,
-            incarnation: parts.incarnation,
-            nonce_seed: parts.entropy.random_u64(),
+            node: shared.me,
+            incarnation: shared.incarnation,
+            nonce_seed: shared.entropy.random_u64(),
             rebooted: last_boot.is_some_and(|last| last.boot != boot.boot),
         },
-        surroundings: Arc::new(surroundings),
-        transport: parts.transport.clone(),
-        clock: parts.clock.clone(),
-        entropy: parts.entropy.clone(),
+        surroundings: Arc::new(context),
+        transport: shared.transport.clone(),
+        clock: shared.clock.clone(),
+        entropy: shared.entropy.clone(),
     });
-    let task = super::metrics::observe_renewals(task, Arc::downgrade(&keeper), timings.clone());
+    let task = super::metrics::observe_renewals(task, Arc::downgrade(&lease_driver), timings.clone());
     lease_runtime.handle().spawn(task);
-    tokio::spawn(watch_leadership(Arc::downgrade(&keeper), parts.replica.clone()));
-    (keeper, received)
+    tokio::spawn(watch_leadership(Arc::downgrade(&lease_driver), shared.replica.clone()));
+    (lease_driver, actions)
 }
 
 fn boot_proof(clock: &dyn Clock) -> BootProof {
@@ -76,29 +76,29 @@ type Executor = (Arc<Worker>, Arc<Engine>, Arc<Jobs>, Arc<NodeRestarts>);
 
 /// Starts the executor, the checkpoint engine and job preparation.
 pub(super) fn start_executor(
-    parts: &Shared,
-    beginning: &Beginning,
+    shared: &Shared,
+    setup: &NodeSetup,
     disk: &Arc<dyn Disk>,
-    keeper: &Arc<NodeLeaseDriver>,
+    lease_driver: &Arc<NodeLeaseDriver>,
     devices: &Devices,
-    link: &Link,
+    network: &Network,
 ) -> Result<Executor, DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
-    let folder = beginning.folder.part("executor");
+    let directory = setup.data_dir.part("executor");
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
-    let launcher = Launcher::new(program, &folder).map_err(|error| failed(&error))?;
-    let folder = launcher.dir().to_owned();
-    let group_root = LaunchConfig::group_root_of(parts.me);
-    let outfit = LaunchConfig {
-        node: parts.me,
+    let launcher = Launcher::new(program, &directory).map_err(|error| failed(&error))?;
+    let directory = launcher.dir().to_owned();
+    let group_root = LaunchConfig::group_root_of(shared.me);
+    let launch_config = LaunchConfig {
+        node: shared.me,
         group_root: group_root.clone(),
         path: std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned()),
     };
-    let journal = Journal::open(disk.clone(), &folder).map_err(|error| failed(&error))?;
+    let journal = Journal::open(disk.clone(), &directory).map_err(|error| failed(&error))?;
     let mut core = Core::new(
-        outfit,
-        parts.incarnation,
-        &folder,
+        launch_config,
+        shared.incarnation,
+        &directory,
         SupervisedProcesses::new(launcher, group_root),
         journal,
     )
@@ -106,76 +106,76 @@ pub(super) fn start_executor(
     core.gpus = devices.gpus();
     // Below this cluster version, registering immediately ends the grace period that the previous daemon got for its
     // restart.
-    if (parts.state)().cluster.level < RESILIENCE {
-        core.cap_deadlines(parts.clock.boot_ms() + NODE_TTL_MS)
+    if (shared.state)().cluster.level < RESILIENCE {
+        core.cap_deadlines(shared.clock.boot_ms() + NODE_TTL_MS)
             .map_err(|error| failed(&error))?;
     }
     let restarts = Arc::new(NodeRestarts {
-        me: parts.me,
-        incarnation: parts.incarnation,
-        state: parts.state.clone(),
-        clock: parts.clock.clone(),
-        driver: Arc::downgrade(keeper),
-        propose: Arc::downgrade(&parts.propose),
+        me: shared.me,
+        incarnation: shared.incarnation,
+        state: shared.state.clone(),
+        clock: shared.clock.clone(),
+        driver: Arc::downgrade(lease_driver),
+        propose: Arc::downgrade(&shared.propose),
         progress: Default::default(),
     });
-    let (engine, starts) =
-        checkpoints::start(parts, beginning, &folder, &link.router).map_err(|error| failed(&error))?;
-    let jobs =
-        jobs::start(parts, beginning, &folder, keeper, engine.clone(), &link.voter).map_err(|error| failed(&error))?;
-    let surroundings = ExecutorSurroundings {
-        me: parts.me,
-        state: parts.state.clone(),
-        keeper: keeper.clone(),
+    let (engine, transfers) =
+        checkpoints::start(shared, setup, &directory, &network.router).map_err(|error| failed(&error))?;
+    let jobs = jobs::start(shared, setup, &directory, lease_driver, engine.clone(), &network.voter)
+        .map_err(|error| failed(&error))?;
+    let context = ExecutorContext {
+        me: shared.me,
+        state: shared.state.clone(),
+        lease_driver: lease_driver.clone(),
         restarts: restarts.clone(),
-        propose: parts.propose.clone(),
+        propose: shared.propose.clone(),
         engine: engine.clone(),
         jobs: jobs.clone(),
-        starts,
-        notices: Notices::new(folder),
+        transfers,
+        notices: Notices::new(directory),
         devices: devices.inventory(),
         gpus: devices.gpus(),
         telemetry: devices.telemetry(),
         checks: devices.checks.clone(),
         runtime: tokio::runtime::Handle::current(),
     };
-    let worker = Worker::start(core, parts.clock.clone(), surroundings).map_err(|error| failed(&error))?;
+    let worker = Worker::start(core, shared.clock.clone(), context).map_err(|error| failed(&error))?;
     let worker = Arc::new(worker);
-    devices.load(worker.busy_devices());
-    watch_executor(parts, &worker);
+    devices.simulate_load(worker.busy_devices());
+    watch_executor(shared, &worker);
     Ok((worker, engine, jobs, restarts))
 }
 
 /// Starts the tasks that carry out the node lease's actions and report the timing profile.
-pub(super) fn start_duties(
-    parts: &Shared,
-    beginning: &Beginning,
-    duties: mpsc::UnboundedReceiver<HostAction>,
-    keeper: &Arc<NodeLeaseDriver>,
+pub(super) fn start_lease_actions(
+    shared: &Shared,
+    setup: &NodeSetup,
+    actions: mpsc::UnboundedReceiver<HostAction>,
+    lease_driver: &Arc<NodeLeaseDriver>,
     worker: &Arc<Worker>,
 ) {
-    let stopper = parts.stopper.clone();
+    let stopper = shared.stopper.clone();
     let worker = Arc::downgrade(worker);
     let task = HostActionTask {
-        me: parts.me,
-        incarnation: parts.incarnation,
-        boot: boot_proof(&*parts.clock),
-        address: beginning.sockets.address.clone(),
-        propose: parts.propose.clone(),
+        me: shared.me,
+        incarnation: shared.incarnation,
+        boot: boot_proof(&*shared.clock),
+        address: setup.sockets.address.clone(),
+        propose: shared.propose.clone(),
         work: Arc::new(move || worker.upgrade().map(|worker| worker.live_runs()).unwrap_or_default()),
         superseded: Arc::new(move || {
             stopper.stop("another instance of this node has taken over; two daemons must not share one identity");
         }),
     };
-    let last_heard = last_heard(Arc::downgrade(keeper), parts.state.clone());
-    tokio::spawn(task.run_with::<TokioRuntime>(duties, last_heard));
-    let wan = beginning.config.timing == crate::config::Timing::Wan;
+    let last_contact = last_heard(Arc::downgrade(lease_driver), shared.state.clone());
+    tokio::spawn(task.run_with::<TokioRuntime>(actions, last_contact));
+    let wan = setup.config.timing == crate::config::Timing::Wan;
     tokio::spawn(report_timing::<TokioRuntime>(
-        parts.me,
-        parts.incarnation,
+        shared.me,
+        shared.incarnation,
         wan,
-        parts.state.clone(),
-        parts.propose.clone(),
+        shared.state.clone(),
+        shared.propose.clone(),
     ));
 }
 

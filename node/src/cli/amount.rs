@@ -10,8 +10,8 @@ use holdfast_client::Client;
 use holdfast_client::wire::cluster::TariffView;
 pub(super) use holdfast_proto::billing::display::rounded;
 
-use super::console::Console;
 use super::error::CliError;
+use super::terminal::Console;
 
 /// The value name of every argument that takes money.
 const MONEY: &str = "AMOUNT";
@@ -44,7 +44,7 @@ pub(super) fn check_currencies(
     for text in values.filter_map(|value| value.to_str()) {
         let Ok(money) = text.parse::<Money>() else { continue };
         if text.starts_with('.') && text.len() == 3 {
-            console.tell(&format!(
+            console.note(&format!(
                 "warning: reading {text} as 0{text}; a shell turns an unquoted $2{text} into {text}"
             ));
         }

@@ -14,8 +14,8 @@ use holdfast_proto::array::ArrayProgress;
 use holdfast_proto::id::LeaseId;
 
 use super::error::CliError;
+use super::lease_ref::LeaseRef;
 use super::page::grouped;
-use super::which::Which;
 
 /// Poll interval while waiting for a lease or task.
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -41,7 +41,7 @@ pub(super) async fn is_array(lease: LeaseId, client: &Client) -> Result<bool, Cl
 }
 
 /// Resolves `--resume-from`. Checkpoints belong to tasks, not to their array.
-pub(super) async fn resume_source(which: &Which, client: &Client) -> Result<LeaseId, CliError> {
+pub(super) async fn resume_source(which: &LeaseRef, client: &Client) -> Result<LeaseId, CliError> {
     let lease = which.find(client).await?;
     match is_array(lease, client).await? {
         true => Err(CliError::LeaseUnknown(format!(
@@ -62,7 +62,7 @@ async fn page(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, 
 /// As [`page`], but empty if the records were deleted. The array's counts outlast them.
 async fn sample(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, CliError> {
     match page(array, query, client).await {
-        Err(error) if error.word() == "array-unknown" => Ok(TaskList::default()),
+        Err(error) if error.error_code() == "array-unknown" => Ok(TaskList::default()),
         list => list,
     }
 }
@@ -93,7 +93,7 @@ pub(super) fn tasks(array: LeaseId, follow: bool, client: &Client) -> impl Strea
         };
         let query = format!("from={from}&limit={}", if follow { 100 } else { 1_000 });
         let mut list = match follow {
-            true => patiently(|| page(array, &query, client)).await?,
+            true => retry_during_outage(|| page(array, &query, client)).await?,
             false => page(array, &query, client).await?,
         };
         if let Some(at) = list.tasks.iter().position(|task| follow && is_unstarted(task)) {
@@ -121,7 +121,9 @@ pub(super) fn is_outage(error: &CliError) -> bool {
 }
 
 /// Repeats a read for as long as an outage lasts.
-pub(super) async fn patiently<T, F: Future<Output = Result<T, CliError>>>(read: impl Fn() -> F) -> Result<T, CliError> {
+pub(super) async fn retry_during_outage<T, F: Future<Output = Result<T, CliError>>>(
+    read: impl Fn() -> F,
+) -> Result<T, CliError> {
     loop {
         match read().await {
             Err(error) if is_outage(&error) => tokio::time::sleep(POLL).await,

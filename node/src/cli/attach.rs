@@ -15,10 +15,10 @@ use serde_json::json;
 use status::Status;
 
 use self::output::Output;
-use super::console::Console;
 use super::error::{CliError, code};
 use super::exec::forward_stdin;
 use super::interrupt::interrupted;
+use super::terminal::Console;
 
 /// Follows a lease until it ends, and returns the workload's exit code.
 ///
@@ -52,20 +52,23 @@ pub(super) async fn attach_with(
     console: &mut Console<'_>,
     interrupts: &mut Interrupts,
 ) -> Result<u8, CliError> {
-    let goes_on = format!(
+    let still_active = format!(
         "{lease} is still active: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
     );
     let mut output = Output::new(lease, options.split && !console.json, client, console.json);
     let followed = tokio::select! {
         followed = follow(lease, options, client, console, &mut output) => followed,
-        exit_code = interrupts.next() => Err(interrupted(exit_code, goes_on.clone())),
+        exit_code = interrupts.next() => Err(interrupted(exit_code, still_active.clone())),
     };
     followed
         .inspect_err(|_| drop(output.finish(console)))
         .map_err(|error| match error {
-            CliError::Io(source) => CliError::Unread { told: goes_on, source },
+            CliError::Io(source) => CliError::Unread {
+                told: still_active,
+                source,
+            },
             CliError::Client(error @ (ClientError::Unreachable { .. } | ClientError::Garbled { .. })) => {
-                console.tell(&goes_on);
+                console.note(&still_active);
                 CliError::Client(error)
             }
             other => other,
@@ -80,21 +83,21 @@ async fn follow(
     output: &mut Output<'_>,
 ) -> Result<u8, CliError> {
     let mut status = Status::new(lease);
-    let born = Cursor {
+    let before_creation = Cursor {
         index: lease.index.saturating_sub(1),
         sub: u32::MAX,
     };
-    let mut events = client.events(&format!("lease={lease}"), Some(born));
+    let mut events = client.events(&format!("lease={lease}"), Some(before_creation));
     let mut input = Box::pin(forward_stdin(lease, client));
     let (mut ended, mut forwarding, mut input_lost) = (false, options.stdin, false);
-    while !ended || !output.is_silent() {
+    while !ended || !output.is_exhausted() {
         // The line that says where the job runs comes before its output.
         let readable = console.json || ended || status.launched();
         tokio::select! {
             biased;
             item = events.next(), if !ended => if let Item::Event(event) = item? {
                 for line in status.lines(&event.data, client).await.iter().filter(|_| !options.quiet) {
-                    output.tell(line, console);
+                    output.note(line, console);
                 }
                 if matches!(event.data, Event::LeaseEnded { .. }) {
                     ended = true;
@@ -104,10 +107,10 @@ async fn follow(
             intact = &mut input, if forwarding && status.launched() => {
                 (forwarding, input_lost) = (false, !intact);
                 if input_lost {
-                    output.tell("Standard input was cut short: the connection to the workload broke", console);
+                    output.note("Standard input was cut short: the connection to the workload broke", console);
                 }
             },
-            next = output.next(), if readable && !output.is_silent() => output.print(next?, client, console).await?,
+            next = output.next(), if readable && !output.is_exhausted() => output.print(next?, client, console).await?,
         }
     }
     output.finish(console)?;
@@ -118,7 +121,7 @@ async fn follow(
     let LeaseWithNotice { lease: view, notice } = shown;
     let cause = notice.map(|notice| notice.cause);
     for line in status.summary(&view, cause).iter().filter(|_| !options.quiet) {
-        output.tell(line, console);
+        output.note(line, console);
     }
     // A pipeline must not mistake truncated data for a complete result.
     Ok(match exit_code(&view) {

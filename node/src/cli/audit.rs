@@ -4,11 +4,11 @@ use clap::Args;
 use holdfast_client::Client;
 use holdfast_client::wire::audit::{Actor, LogEntry, LogPage};
 
-use super::console::Console;
 use super::error::CliError;
 use super::event::{FilterArgs, Labels};
 use super::page::{self, parameter};
 use super::render;
+use super::terminal::Console;
 
 /// Arguments of `holdfast audit`.
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ pub(super) async fn audit(args: AuditArgs, client: &Client, console: &mut Consol
         let rows = all.entries.iter().map(|entry| {
             let actor = entry.actor.as_ref();
             vec![
-                render::when(entry.event.time_ms, &console.zone),
+                render::timestamp(entry.event.time_ms, &console.zone),
                 actor.and_then(name).unwrap_or_default(),
                 actor.map(|actor| actor.token.to_string()).unwrap_or_default(),
                 sentence(entry, &labels),
@@ -49,7 +49,7 @@ pub(super) async fn audit(args: AuditArgs, client: &Client, console: &mut Consol
         render::table(console.width, &["time", "actor", "token", "event"], rows)
     })?;
     if all.next.is_some() {
-        console.tell("there may be older requests; `--limit all` lists them");
+        console.note("there may be older requests; `--limit all` lists them");
     }
     Ok(())
 }
@@ -66,7 +66,7 @@ fn sentence(entry: &LogEntry, labels: &Labels) -> String {
     let event = &entry.event.data;
     match event.lease() {
         _ if entry.sign_in => "signed in".to_owned(),
-        Some(lease) => format!("{lease}: {}", labels.told(event)),
-        None => labels.told(event),
+        Some(lease) => format!("{lease}: {}", labels.describe(event)),
+        None => labels.describe(event),
     }
 }

@@ -13,11 +13,11 @@ use holdfast_storage::backup::{self, Backup};
 use serde_json::{Value, json};
 
 use super::cluster::{RecoverArgs, RestoreArgs};
-use super::console::Console;
 use super::daemon::{Daemon, Recovery};
 use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use super::render;
+use super::terminal::Console;
 
 /// Writes a backup and verifies it.
 ///
@@ -30,28 +30,28 @@ pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> 
             file.display()
         )));
     }
-    let unfinished = unfinished(file);
+    let temporary = temporary_path(file);
     let mut out = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&unfinished)
-        .map_err(CliError::at(&unfinished))?;
+        .open(&temporary)
+        .map_err(CliError::at(&temporary))?;
     let fetched = client.fetch("/v1/cluster/backup", |piece| out.write_all(piece)).await;
     let verified = match fetched {
         Ok(()) => out
             .sync_all()
-            .map_err(CliError::at(&unfinished))
-            .and_then(|()| read(&unfinished)),
+            .map_err(CliError::at(&temporary))
+            .and_then(|()| read(&temporary)),
         Err(error) => Err(error.into()),
     };
     let backup = verified.inspect_err(|_| {
         // Best effort: the original error is the one to report.
-        let _ = fs::remove_file(&unfinished);
+        let _ = fs::remove_file(&temporary);
     })?;
-    keep(&unfinished, file).map_err(CliError::at(file))?;
-    tell(file, &backup, console)
+    rename_durably(&temporary, file).map_err(CliError::at(file))?;
+    print_summary(file, &backup, console)
 }
 
 /// Verifies a backup and prints its summary.
@@ -60,7 +60,7 @@ pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> 
 /// Fails if the file is unreadable or invalid.
 pub fn verify(file: &Path, console: &mut Console<'_>) -> Result<(), CliError> {
     let backup = read(file)?;
-    tell(file, &backup, console)
+    print_summary(file, &backup, console)
 }
 
 /// Bootstraps a cluster from a backup and runs its first node until it is stopped.
@@ -84,21 +84,21 @@ pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>
         ..NodeFlags::default()
     };
     let config = flags.config(console.env, nix::unistd::geteuid().is_root())?;
-    let found = daemon.recover(config.clone(), true)?;
+    let preview = daemon.recover(config.clone(), true)?;
     let key = config.data.join("identity/ca.key");
     if !key.exists() {
-        console.tell(&format!(
+        console.note(&format!(
             "warning: this node lacks the CA key, without which no node can join or renew its certificate, and secrets \
              and webhooks fail; copy it from a voter to {}, or restore a backup instead",
             key.display()
         ));
     }
     if args.dry_run {
-        return console.show(&found, |_, found| tell_recovery(found));
+        return console.show(&preview, |_, preview| format_recovery(preview));
     }
     if !args.yes {
-        tell_recovery(&found).lines().for_each(|line| console.tell(line));
-        if !console.ask("Make this node the only voter?")? {
+        format_recovery(&preview).lines().for_each(|line| console.note(line));
+        if !console.confirm("Make this node the only voter?")? {
             return Err(CliError::Usage(
                 "nothing was changed; pass --yes to skip confirmation".to_owned(),
             ));
@@ -109,14 +109,14 @@ pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>
         format!(
             "{}node {} is now the only voter: run `holdfast serve` here\nthen run `holdfast node delete \
              NODE` for each lost machine\n",
-            tell_recovery(done),
+            format_recovery(done),
             done.node
         )
     })
 }
 
-fn tell_recovery(recovery: &Recovery) -> String {
-    let without: Vec<String> = recovery.without.iter().map(ToString::to_string).collect();
+fn format_recovery(recovery: &Recovery) -> String {
+    let excluded: Vec<String> = recovery.without.iter().map(ToString::to_string).collect();
     render::fields(&[
         ("cluster", recovery.cluster.to_string()),
         ("node", recovery.node.to_string()),
@@ -128,7 +128,7 @@ fn tell_recovery(recovery: &Recovery) -> String {
             "committed",
             format!("entry {}, as known to this node", recovery.committed_index),
         ),
-        ("excluded", without.join(", ")),
+        ("excluded", excluded.join(", ")),
     ])
 }
 
@@ -140,9 +140,9 @@ fn read(file: &Path) -> Result<Backup, CliError> {
     })
 }
 
-fn tell(file: &Path, backup: &Backup, console: &mut Console<'_>) -> Result<(), CliError> {
+fn print_summary(file: &Path, backup: &Backup, console: &mut Console<'_>) -> Result<(), CliError> {
     let (header, state) = (&backup.header, &backup.state);
-    let said: Value = json!({
+    let summary: Value = json!({
         "file": file.display().to_string(),
         "cluster": header.cluster,
         "era": header.era.0,
@@ -159,7 +159,11 @@ fn tell(file: &Path, backup: &Backup, console: &mut Console<'_>) -> Result<(), C
         ("cluster", format!("{}, era {}", header.cluster, header.era)),
         (
             "index",
-            format!("{} at {}", header.index, render::when(header.stamp.0, &console.zone)),
+            format!(
+                "{} at {}",
+                header.index,
+                render::timestamp(header.stamp.0, &console.zone)
+            ),
         ),
         (
             "contents",
@@ -168,18 +172,18 @@ fn tell(file: &Path, backup: &Backup, console: &mut Console<'_>) -> Result<(), C
         ("digest", backup.digest.to_string()),
         ("verified", "backup is valid".to_owned()),
     ]);
-    console.show(&said, |_, _| text)
+    console.show(&summary, |_, _| text)
 }
 
-fn unfinished(file: &Path) -> PathBuf {
+fn temporary_path(file: &Path) -> PathBuf {
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".unfinished");
     file.with_file_name(name)
 }
 
 /// Renames the file and fsyncs its directory.
-fn keep(unfinished: &Path, file: &Path) -> io::Result<()> {
-    fs::rename(unfinished, file)?;
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+fn rename_durably(temporary: &Path, file: &Path) -> io::Result<()> {
+    fs::rename(temporary, file)?;
+    let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }

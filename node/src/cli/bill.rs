@@ -9,17 +9,17 @@ use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::billing::money::{round, signed};
 use holdfast_proto::time::Span;
 
-use super::console::Console;
 use super::error::CliError;
+use super::lease_ref::{self, LeaseRef, LeaseTarget};
 use super::render;
-use super::which::{self, Located, Which};
+use super::terminal::Console;
 
 /// Arguments of `holdfast lease bill`.
 #[derive(Debug, Args)]
 pub struct BillArgs {
     /// Lease ID, such as lease-12, or the name set with `lease create --name`.
-    #[arg(value_parser = which::parse)]
-    pub lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    pub lease: LeaseRef,
     /// Show the events behind each line item.
     #[arg(long)]
     pub explain: bool,
@@ -32,9 +32,9 @@ pub struct BillArgs {
 pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let located = args.lease.locate(client).await?;
     let lease = located.lease()?;
-    if let Located::Task(_, task) = &located {
+    if let LeaseTarget::Task(_, task) = &located {
         for earlier in task.earlier.iter().filter(|earlier| **earlier != lease) {
-            console.tell(&format!(
+            console.note(&format!(
                 "note: `holdfast lease bill {earlier}` shows an earlier run of this task"
             ));
         }
@@ -48,10 +48,10 @@ pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) ->
         && let Some(tasks) = super::array::lookup(lease, client).await?.and_then(|view| view.array)
     {
         let count = super::array::counted(tasks.progress.tasks);
-        console.tell(&format!("the sum of {count}; --task INDEX shows the lines of one"));
+        console.note(&format!("the sum of {count}; --task INDEX shows the lines of one"));
     }
     console.show(&bill, |console, full| {
-        told(console, &full.bill, args.explain) + &other_entries(console, full, args.explain)
+        format_bill(console, &full.bill, args.explain) + &other_entries(console, full, args.explain)
     })
 }
 
@@ -70,7 +70,7 @@ impl RunningTotal<'_> {
     }
 }
 
-fn what(line: &BillLine) -> String {
+fn line_description(line: &BillLine) -> String {
     match line.meter.as_str() {
         GRACE_TIME => format!("grace period (epoch {})", line.epoch),
         REPORTED_TIME => format!("reported by its nodes (epoch {})", line.epoch),
@@ -109,7 +109,7 @@ fn other_entries(console: &Console<'_>, full: &FullBill, explain: bool) -> Strin
     )
 }
 
-fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
+fn format_bill(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     let (an_hour, amount) = (
         format!("{} per hour", bill.currency),
         format!("amount {}", bill.currency),
@@ -125,8 +125,8 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     let row = |line: &BillLine| {
         let span = line.until_ms.saturating_sub(line.from_ms);
         let mut cells = vec![
-            what(line),
-            render::when(line.from_ms, &console.zone),
+            line_description(line),
+            render::timestamp(line.from_ms, &console.zone),
             Span(span).to_string(),
             Span(line.unpaid_ms).to_string(),
             display::exact(line.micros_per_hour, &bill.currency),
@@ -145,7 +145,7 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     if let Some(open) = &bill.open {
         text.push_str(&format!(
             "running since {}: {}",
-            render::when(open.from_ms, &console.zone),
+            render::timestamp(open.from_ms, &console.zone),
             display::amount(total.add(signed(open.so_far_micros)), &bill.currency)
         ));
         if open.unpaid_ms > 0 {
@@ -167,7 +167,7 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
         false => format!(
             "so far {}, as of {}\n",
             display::amount(total.micros, &bill.currency),
-            render::when(bill.as_of_ms, &console.zone)
+            render::timestamp(bill.as_of_ms, &console.zone)
         ),
     });
     text

@@ -17,12 +17,12 @@ use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
-use super::console::Console;
 use super::copy::{name_differing, read_report};
 use super::error::{CliError, code};
 use super::interrupt::interrupted;
 use super::render;
 use super::show::ShowArgs;
+use super::terminal::Console;
 
 const COMMIT_POLL: Duration = Duration::from_millis(50);
 
@@ -92,12 +92,12 @@ pub(super) fn commit(args: &CommitArgs, console: &mut Console<'_>) -> Result<(),
     let deadline_ms = console.clock.boot_ms().saturating_add(args.timeout.0);
     while !args.no_wait && !declared.is_committed().map_err(&failed)? {
         if console.clock.boot_ms() >= deadline_ms {
-            let told = format!(
+            let message = format!(
                 "{name} is not replicated after {}; `holdfast show LEASE` gives the reason",
                 args.timeout
             );
             return Err(CliError::Interrupted {
-                told,
+                told: message,
                 exit_code: code::UNKNOWN,
             });
         }
@@ -130,7 +130,7 @@ pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<
                     checkpoint.shards.len().to_string(),
                     replicas.to_string(),
                     zones.to_string(),
-                    render::when(checkpoint.taken.0, &console.zone),
+                    render::timestamp(checkpoint.taken.0, &console.zone),
                 ]
             },
         );
@@ -141,9 +141,9 @@ pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<
         )
     })?;
     if let Some(expires_ms) = list.expires_ms {
-        console.tell(&format!("kept until {}", render::when(expires_ms, &console.zone)));
+        console.note(&format!("kept until {}", render::timestamp(expires_ms, &console.zone)));
     } else if list.checkpoints.is_empty() {
-        console.tell(&format!("{lease} has no checkpoints"));
+        console.note(&format!("{lease} has no checkpoints"));
     }
     Ok(())
 }
@@ -205,7 +205,7 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
             .map_err(&failed)?;
     }
     if !args.all {
-        console.tell("any older steps of a framework are left out; --all includes them");
+        console.note("any older steps of a framework are left out; --all includes them");
     }
     let mut done =
         json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });

@@ -15,10 +15,10 @@ use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::event::Labels;
 use super::init::NodeFlags;
+use super::terminal::Console;
 use super::{backup, node, render, show};
 
 /// Subcommands of `holdfast cluster`.
@@ -32,8 +32,8 @@ pub enum ClusterCommand {
     #[command(after_help = PREEMPTION_HELP)]
     Preemption {
         /// Minimum run time before a lease can be preempted by priority, such as 10m, or `off` to disable.
-        #[arg(value_parser = kept)]
-        keeps: Kept,
+        #[arg(value_parser = parse_min_run_time)]
+        keeps: MinRunTime,
     },
     /// Back up the cluster state to a file and verify it.
     ///
@@ -89,12 +89,12 @@ the queue, and resume from their checkpoints. Equal priority never preempts. Spo
 
 /// How long a lease runs before a higher priority can preempt it. `None` disables priority preemption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kept(Option<Span>);
+pub struct MinRunTime(Option<Span>);
 
-fn kept(text: &str) -> Result<Kept, String> {
+fn parse_min_run_time(text: &str) -> Result<MinRunTime, String> {
     match text {
-        "off" => Ok(Kept(None)),
-        length => duration::parse(length).map(|run| Kept(Some(run))),
+        "off" => Ok(MinRunTime(None)),
+        length => duration::parse(length).map(|run| MinRunTime(Some(run))),
     }
 }
 
@@ -157,32 +157,32 @@ async fn set_time(rewind: bool, yes: bool, client: &Client, console: &mut Consol
     if !yes {
         let status: ClusterStatus = client.get("/v1/cluster").await?.body;
         let times = [status.cluster.time_ms, console.clock.wall_ms()];
-        let [from, to] = times.map(|ms| render::when(ms, &console.zone));
+        let [from, to] = times.map(|ms| render::timestamp(ms, &console.zone));
         let effect = match times[1] < times[0] {
             true => "Invoices of months that end after that become void.",
             false => "Whatever is due by then expires, and past months close.",
         };
-        if !console.ask(&format!("Move cluster time from {from} to {to}? {effect}"))? {
+        if !console.confirm(&format!("Move cluster time from {from} to {to}? {effect}"))? {
             return Err(CliError::Usage(
                 "nothing was changed; pass --yes to skip confirmation".to_owned(),
             ));
         }
     }
-    let mut order = TimeOrder::default();
-    (order.time_ms, order.rewind) = (console.clock.wall_ms(), rewind);
-    let done: Applied = client.command(Method::PUT, "/v1/cluster/time", &order).await?.body;
+    let mut request = TimeOrder::default();
+    (request.time_ms, request.rewind) = (console.clock.wall_ms(), rewind);
+    let done: Applied = client.command(Method::PUT, "/v1/cluster/time", &request).await?.body;
     console.show(&done, |_, _| "cluster time agrees with the voters' clocks".to_owned())
 }
 
-async fn preemption(Kept(run): Kept, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let order = PreemptionOrder {
+async fn preemption(MinRunTime(run): MinRunTime, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let request = PreemptionOrder {
         run_ms: run.map(|run| run.0),
     };
-    let done: Applied = client.command(Method::PUT, "/v1/preemption", &order).await?.body;
-    console.show(&done, |_, _| preempts(order.run_ms))
+    let done: Applied = client.command(Method::PUT, "/v1/preemption", &request).await?.body;
+    console.show(&done, |_, _| format_preemption(request.run_ms))
 }
 
-fn preempts(run_ms: Option<u64>) -> String {
+fn format_preemption(run_ms: Option<u64>) -> String {
     match run_ms {
         Some(run_ms) => format!("by priority, after a minimum run time of {}", Span(run_ms)),
         None => "spot leases only".to_owned(),
@@ -194,10 +194,10 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
     let nodes: Vec<NodeView> = client
         .get::<NodeList>("/v1/nodes?consistency=stale")
         .await
-        .map(|answer| answer.body.nodes)
+        .map(|response| response.body.nodes)
         .unwrap_or_default();
-    let reach = match console.view == View::Stale && !console.json {
-        true => reach(client, &nodes).await,
+    let reachability = match console.view == View::Stale && !console.json {
+        true => probe_nodes(client, &nodes).await,
         false => String::new(),
     };
     let labels = Labels::of_nodes(nodes);
@@ -215,7 +215,7 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
                 "nodes",
                 format!("{} of {} ready{}", view.nodes_ready, view.nodes, last_known(view)),
             ),
-            ("reachability", reach),
+            ("reachability", reachability),
             ("devices", format!("{} of {} free", view.devices_free, view.devices)),
             (
                 "leases",
@@ -223,14 +223,14 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
             ),
             (
                 "index",
-                format!("{} at {}", view.applied, render::when(view.time_ms, &console.zone)),
+                format!("{} at {}", view.applied, render::timestamp(view.time_ms, &console.zone)),
             ),
             ("node lease", node_lease.map(|ttl| ttl.to_string()).unwrap_or_default()),
-            ("preemption", preempts(view.preemption_run_ms)),
+            ("preemption", format_preemption(view.preemption_run_ms)),
             ("version", format!("{}, era {}", view.machine_level, view.era)),
             ("served by", labels.of(view.served_by)),
             ("node drills", drills(view)),
-            ("node disk", disk_use(&view.disk)),
+            ("node disk", format_disk_usage(&view.disk)),
             ("node backup", backup.unwrap_or_default()),
             ("warning", warnings.join("; ")),
         ])
@@ -238,7 +238,7 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
 }
 
 fn last_backup(backup: &BackupView, console: &Console<'_>) -> String {
-    let last = backup.last_success_ms.map(|ms| render::when(ms, &console.zone));
+    let last = backup.last_success_ms.map(|ms| render::timestamp(ms, &console.zone));
     let failure = backup.error.as_ref().map(|error| format!("; failing: {error}"));
     format!(
         "{}, every {} to {}{}",
@@ -257,7 +257,11 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
         let head = render::fields(&[
             (
                 "index",
-                format!("{} at {}", view.index, render::when(cluster.time_ms, &console.zone)),
+                format!(
+                    "{} at {}",
+                    view.index,
+                    render::timestamp(cluster.time_ms, &console.zone)
+                ),
             ),
             (
                 "position",
@@ -278,19 +282,20 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
 }
 
 /// Returns the milliseconds since the responding node's last leader contact, if that is longer than an election takes.
-fn silence(view: &ClusterView) -> Option<u64> {
-    view.leader_heard_ms_ago.filter(|silent| *silent > LEADER_SILENT_MS)
+fn leaderless_ms(view: &ClusterView) -> Option<u64> {
+    view.leader_heard_ms_ago
+        .filter(|elapsed_ms| *elapsed_ms > LEADER_SILENT_MS)
 }
 
 fn leader(view: &ClusterView, labels: &Labels) -> String {
-    match (view.leader, silence(view)) {
+    match (view.leader, leaderless_ms(view)) {
         (None, _) => "unknown".to_owned(),
         (Some(leader), None) => format!("{}, term {}", labels.of(leader), view.term),
-        (Some(leader), Some(silent)) => format!(
+        (Some(leader), Some(elapsed_ms)) => format!(
             "none reachable: {} led term {} and was last seen {} ago",
             labels.of(leader),
             view.term,
-            render::length(silent)
+            render::duration(elapsed_ms)
         ),
     }
 }
@@ -304,21 +309,21 @@ fn drills(view: &ClusterView) -> String {
 }
 
 fn last_known(view: &ClusterView) -> String {
-    silence(view).map_or(String::new(), |silent| {
-        format!(" at last leader contact, {} ago", render::length(silent))
+    leaderless_ms(view).map_or(String::new(), |elapsed_ms| {
+        format!(" at last leader contact, {} ago", render::duration(elapsed_ms))
     })
 }
 
 /// Probes each node from this machine. Without a leader, the cluster's own node status is stale.
-async fn reach(client: &Client, nodes: &[NodeView]) -> String {
-    let asked = nodes.iter().map(|node| async {
+async fn probe_nodes(client: &Client, nodes: &[NodeView]) -> String {
+    let probes = nodes.iter().map(|node| async {
         let word = match client.is_reachable(&node.address).await {
             true => "reachable",
             false => "unreachable",
         };
         format!("{} {word}", node.label)
     });
-    join_all(asked).await.join(", ")
+    join_all(probes).await.join(", ")
 }
 
 /// Adds a note to the event log.
@@ -326,15 +331,15 @@ async fn reach(client: &Client, nodes: &[NodeView]) -> String {
 /// # Errors
 /// Fails if the cluster is unreachable or rejects the request.
 pub async fn note(args: NoteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let order = NoteOrder {
+    let request = NoteOrder {
         subject: args.subject,
         text: args.text,
     };
-    let done: Applied = client.command(Method::POST, "/v1/notes", &order).await?.body;
+    let done: Applied = client.command(Method::POST, "/v1/notes", &request).await?.body;
     console.show(&done, |_, done| format!("written at index {}", done.index))
 }
 
-fn disk_use(disk: &Disk) -> String {
+fn format_disk_usage(disk: &Disk) -> String {
     let parts = [
         ("log", disk.raft_log_bytes),
         ("events", disk.event_log_bytes),
@@ -350,3 +355,5 @@ fn disk_use(disk: &Disk) -> String {
         .collect();
     words.join(", ")
 }
+
+released_names!(cli::cluster);

@@ -6,9 +6,9 @@ use holdfast_client::credentials::context::{Contexts, DEFAULT, VARIABLE, parse_n
 use serde::Serialize;
 use serde_json::json;
 
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast context`.
 #[derive(Debug, Subcommand)]
@@ -93,7 +93,7 @@ pub(super) fn context(command: ContextCommand, console: &mut Console<'_>) -> Res
             std::fs::remove_file(&path).map_err(CliError::at(&path))?;
             if name != DEFAULT && contexts.selected(&|_| None).is_ok_and(|current| current == name) {
                 contexts.select(DEFAULT)?;
-                console.tell("current context is now default");
+                console.note("current context is now default");
             }
             console.show(&json!({ "context": name }), |_, _| format!("context {name} removed"))
         }
@@ -104,7 +104,7 @@ pub(super) fn context(command: ContextCommand, console: &mut Console<'_>) -> Res
 pub(super) fn warn_of_overrides(name: &str, console: &mut Console<'_>) {
     for variable in [VARIABLE, "HOLDFAST_ADDRESS", "HOLDFAST_TOKEN", "HOLDFAST_CA"] {
         if (console.env)(variable).is_some_and(|value| !value.is_empty() && value != name) {
-            console.tell(&format!("{variable} is set and overrides the context; unset it"));
+            console.note(&format!("{variable} is set and overrides the context; unset it"));
         }
     }
 }
@@ -114,7 +114,7 @@ fn list(contexts: &Contexts, console: &mut Console<'_>) -> Result<(), CliError> 
     let row = |name: String| {
         let (credentials, error) = match Credentials::read(&contexts.path(&name)) {
             Ok(credentials) => (credentials, None),
-            Err(error) => (None, Some(CliError::from(error).told())),
+            Err(error) => (None, Some(CliError::from(error).message())),
         };
         Row {
             current: current.as_ref() == Some(&name),
@@ -129,7 +129,7 @@ fn list(contexts: &Contexts, console: &mut Console<'_>) -> Result<(), CliError> 
     };
     let rows: Vec<Row> = contexts.names()?.into_iter().map(row).collect();
     for error in rows.iter().filter_map(|row| row.error.as_ref()) {
-        console.tell(error);
+        console.note(error);
     }
     console.show(&json!({ "contexts": rows }), |console, _| {
         let cells = rows.iter().map(|row| {

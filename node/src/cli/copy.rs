@@ -19,13 +19,13 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use self::stored::Stored;
-use super::console::Console;
+use self::stored::StoredVolume;
 use super::error::{CliError, code};
 use super::exec::{connect, pump, relay};
 use super::interrupt::{Interrupts, interrupted};
+use super::lease_ref::{self, LeaseRef};
+use super::terminal::Console;
 use super::volume::Target;
-use super::which::{self, Which};
 use super::{array, render};
 
 pub(super) const HELP: &str = "\
@@ -76,7 +76,7 @@ enum Remote {
     Lease(LeaseId),
     /// With its number of tasks.
     Array((LeaseId, u32)),
-    Stored(Box<Stored>),
+    Stored(Box<StoredVolume>),
 }
 
 /// As for scp, a colon after a slash is part of a local name.
@@ -86,7 +86,7 @@ fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
     };
     let checked = match name.strip_prefix('@') {
         Some(name) => name.parse::<Name>().map(drop).map_err(|error| error.to_string()),
-        None => which::parse(name).map(drop),
+        None => lease_ref::parse(name).map(drop),
     };
     checked.map_err(|why| CliError::Usage(format!("{why}; write a local name with a colon as ./{text}")))?;
     Ok(Some((name, if path.is_empty() { "." } else { path })))
@@ -96,7 +96,7 @@ impl CopyArgs {
     /// A name means an active lease, or else a volume or workspace, or else an ended lease.
     async fn find(&self, name: &str, client: &Client) -> Result<Remote, CliError> {
         if let Some(index) = self.task {
-            let array = which::parse(name).map_err(CliError::Usage)?;
+            let array = lease_ref::parse(name).map_err(CliError::Usage)?;
             return array
                 .task(index)
                 .map_err(CliError::LeaseUnknown)?
@@ -105,7 +105,7 @@ impl CopyArgs {
                 .map(Remote::Lease);
         }
         let stored = async |name: Name| {
-            Stored::find(
+            StoredVolume::find(
                 Target {
                     name,
                     tenant: self.tenant.clone(),
@@ -129,14 +129,14 @@ impl CopyArgs {
                 .await?
                 .ok_or_else(unknown)?
         } else {
-            let lease = which::parse(name).map_err(CliError::Usage)?;
+            let lease = lease_ref::parse(name).map_err(CliError::Usage)?;
             match &lease {
-                Which::Label(label)
+                LeaseRef::Label(label)
                     if self.rank.is_none()
                         && lease.as_task().is_none()
                         && let Some(found) = stored(label.clone()).await?
                         && (found.view.state == VolumeState::Queued
-                            || which::labelled(label, None, false, client).await?.is_empty()) =>
+                            || lease_ref::labelled(label, None, false, client).await?.is_empty()) =>
                 {
                     found
                 }
@@ -188,7 +188,7 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
                     let warnings = stored.download(path, *snapshot, destination, client, console).await?;
                     warnings
                         .iter()
-                        .for_each(|warning| console.tell(&format!("warning: {warning}")));
+                        .for_each(|warning| console.note(&format!("warning: {warning}")));
                     done["warnings"] = json!(warnings);
                     Ok(None)
                 }
@@ -216,13 +216,13 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
     if let Some(report) = report {
         name_differing(&report, "the lowest rank's version", console);
         if report.incomplete {
-            let told = format!("the copy is incomplete; {}", report.missing.join("; "));
+            let message = format!("the copy is incomplete; {}", report.missing.join("; "));
             return Err(CliError::Interrupted {
-                told,
+                told: message,
                 exit_code: code::UNAVAILABLE,
             });
         }
-        report.missing.iter().for_each(|missing| console.tell(missing));
+        report.missing.iter().for_each(|missing| console.note(missing));
         done["ranks"] = json!(report);
     }
     console.show(&done, |_, _| String::new())
@@ -235,7 +235,7 @@ pub(super) fn name_differing(report: &CopyReport, taken: &str, console: &mut Con
         count => format!(" and {count} more"),
     };
     if !named.is_empty() {
-        console.tell(&format!(
+        console.note(&format!(
             "several ranks wrote {}{more}; took {taken}, and --rank selects another",
             named.join(", ")
         ));
@@ -254,7 +254,7 @@ async fn name_other_ranks(lease: LeaseId, client: &Client, console: &mut Console
     let found = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await;
     let nodes = found.ok().map_or(0, |found| found.body.members.len());
     if nodes > 1 {
-        console.tell(&format!(
+        console.note(&format!(
             "copied the files of rank 0 only; {lease} has ranks 0 to {}, which --rank selects",
             nodes - 1
         ));
@@ -395,7 +395,7 @@ async fn upload(
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
     let connection = connect(client, lease, rank, Control::Put(source.destination.clone()), |text| {
-        console.tell(text)
+        console.note(text)
     })
     .await?;
     let ((reader, writer), (to, input)) = (io::pipe().map_err(CliError::Io)?, mpsc::channel(4));

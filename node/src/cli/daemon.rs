@@ -36,10 +36,10 @@ impl DaemonError {
     }
 
     /// Wraps a rejection that changed nothing (exit code 65).
-    pub fn refused(error: &dyn Error) -> Self {
+    pub fn rejected(error: &dyn Error) -> Self {
         Self {
             reason: chain(error),
-            exit_code: code::REFUSED,
+            exit_code: code::REJECTED,
         }
     }
 
@@ -54,7 +54,7 @@ impl DaemonError {
 
 /// The details that are reported once a node is ready.
 #[derive(Debug, Clone)]
-pub struct Serving {
+pub struct StartupSummary {
     /// Cluster ID.
     pub cluster: ClusterId,
     /// Node ID.
@@ -105,7 +105,7 @@ pub enum Origin<'a> {
 }
 
 /// Called once the node is ready to serve requests.
-pub type Ready<'a> = &'a mut dyn FnMut(&Serving) -> Result<(), CliError>;
+pub type Ready<'a> = &'a mut dyn FnMut(&StartupSummary) -> Result<(), CliError>;
 
 /// Runs nodes and the bundled tools. A method that runs a node blocks until the node stops.
 pub trait Daemon {
@@ -132,7 +132,7 @@ pub trait Daemon {
     /// # Errors
     /// Those of `init`, `join` or `serve` before the node starts.
     #[doc(hidden)]
-    fn prepare(&self, _config: Config, _origin: Origin<'_>) -> Result<Serving, DaemonError> {
+    fn prepare(&self, _config: Config, _origin: Origin<'_>) -> Result<StartupSummary, DaemonError> {
         Err(DaemonError {
             reason: "this program cannot set up a service".to_owned(),
             exit_code: code::USAGE,
@@ -166,7 +166,7 @@ pub trait Daemon {
 
 /// Replaces this process with `holdfast-chaos`, from this binary's directory or else from `PATH`. Returns only on
 /// failure.
-pub fn become_chaos(arguments: &[OsString], json: bool) -> CliError {
+pub fn exec_chaos(arguments: &[OsString], json: bool) -> CliError {
     const PROGRAM: &str = "holdfast-chaos";
     let beside = std::env::current_exe()
         .ok()
@@ -182,3 +182,5 @@ pub fn become_chaos(arguments: &[OsString], json: bool) -> CliError {
         source: command.exec(),
     }
 }
+
+released_names!(cli::daemon);

@@ -13,11 +13,11 @@ use holdfast_device::nvml;
 use holdfast_proto::time::Span;
 use serde::Serialize;
 
-use super::console::Console;
 use super::error::CliError;
 use super::init::NodeFlags;
 use super::interrupt::{Interrupts, interrupted};
 use super::render;
+use super::terminal::Console;
 use crate::doctor::{Check, Status, cluster, containers, driver, framework, gpu, host, node, protection, rdma};
 
 /// Options of `holdfast doctor`.
@@ -145,10 +145,10 @@ async fn run(args: DoctorArgs, console: &mut Console<'_>) -> Result<Vec<Check>, 
 /// A first signal lets the test release its leases. A second one does not wait for that.
 async fn test_gpus(test: &gpu::Test<'_>, console: &mut Console<'_>) -> Result<Vec<Check>, CliError> {
     let mut interrupts = Interrupts::listen();
-    let client = console.client().map_err(|error| error.told());
+    let client = console.client().map_err(|error| error.message());
     let mut progress = |step: &str| {
         if !test.interrupted.get() {
-            console.tell(step);
+            console.note(step);
         }
     };
     let mut running = pin!(test.run(client, &mut progress));
@@ -179,5 +179,5 @@ fn credentials(console: &Console<'_>) -> Option<Result<Credentials, CliError>> {
 fn format_check(check: &Check) -> String {
     let line = |status: &str, name: &str, text: &str| format!("{status:<8} {name:<13} {}\n", render::plain(text));
     let fix = check.fix.as_ref().map(|fix| line("", "", &format!("fix: {fix}")));
-    line(&render::word(&check.status), check.name, &check.detail) + &fix.unwrap_or_default()
+    line(&render::variant_name(&check.status), check.name, &check.detail) + &fix.unwrap_or_default()
 }

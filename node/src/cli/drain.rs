@@ -15,11 +15,11 @@ use holdfast_client::{Client, segment};
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const DRAIN_HELP: &str = "\
 The node is cordoned immediately. A lease that has a checkpoint, or has not started, moves as soon as it fits elsewhere.
@@ -56,7 +56,7 @@ fn notice(now_ms: u64, terminates_ms: u64) -> String {
     let side = if now_ms <= terminates_ms { "before" } else { "after" };
     format!(
         "interruption notice handled {} {side} the termination time",
-        render::length(now_ms.abs_diff(terminates_ms))
+        render::duration(now_ms.abs_diff(terminates_ms))
     )
 }
 
@@ -68,53 +68,53 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
     let path = format!("/v1/nodes/{}/drain", segment(&args.node));
     let name = render::plain(&args.node);
     if !args.watch {
-        let mut order = DrainOrder {
+        let mut request = DrainOrder {
             deadline_ms: args.deadline.0,
             reason: args.reason,
         };
         if let Some(at) = args.terminates_at {
             let now_ms = console.clock.wall_ms();
             let notice = notice(now_ms, at.ms(now_ms, &console.zone).unwrap_or(0));
-            console.tell(&notice);
-            (order.deadline_ms, order.reason) = (0, format!("{} ({notice})", order.reason).trim().to_owned());
+            console.note(&notice);
+            (request.deadline_ms, request.reason) = (0, format!("{} ({notice})", request.reason).trim().to_owned());
         }
-        let done: Applied = client.command(Method::POST, &path, &order).await?.body;
+        let done: Applied = client.command(Method::POST, &path, &request).await?.body;
         if args.detach {
             return console.show(&done, |_, _| {
                 format!("{name} is draining; follow progress with `holdfast node drain {name} --watch`")
             });
         }
     }
-    let (mut told, mut reported) = (Vec::new(), Vec::new());
+    let (mut previous, mut reported) = (Vec::new(), Vec::new());
     loop {
         let view: DrainView = client.get(&path).await?.body;
-        for line in news(&mut told, &view.leases) {
-            console.tell(&line);
+        for line in describe_changes(&mut previous, &view.leases) {
+            console.note(&line);
         }
         if view.leases.is_empty() {
             let lines = dependencies(client, &view).await.unwrap_or_default();
             for line in lines.iter().filter(|line| !reported.contains(*line)) {
-                console.tell(line);
+                console.note(line);
             }
             reported = lines;
         }
         if view.drained_ms.is_some() {
             let now_ms = console.clock.wall_ms();
             if let Some(leases) = logs::leases_on(client, view.node, now_ms).await {
-                console.tell(&format!(
+                console.note(&format!(
                     "only {name} has logs of {leases}; before you power it off or remove it, save them with \
                      `holdfast logs LEASE > FILE`"
                 ));
             }
             if view.logs_copied == Some(false) && logs::may_hold_copies(client, view.node).await {
-                console.tell(&format!(
+                console.note(&format!(
                     "{name} may hold the only copy of logs from nodes drained earlier; keep its disk, or drain it \
                      again while another replica is in service"
                 ));
             }
             return console.show(&view, |_, _| format!("{name} is drained: no leases remain"));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -139,13 +139,13 @@ async fn dependencies(client: &Client, view: &DrainView) -> Option<Vec<String>> 
     Some(data.into_iter().chain(vote).collect())
 }
 
-/// Describes the leases that have changed or left since the last poll, and updates `told`.
-fn news(told: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<String> {
-    let gone = told
+/// Describes the leases that have changed or left since the last poll, and updates `previous`.
+fn describe_changes(previous: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<String> {
+    let gone = previous
         .iter()
         .filter(|old| now.iter().all(|lease| lease.lease != old.lease));
     let mut lines: Vec<String> = gone.map(|old| format!("{} has left the node", old.lease)).collect();
-    for lease in now.iter().filter(|lease| !told.contains(lease)) {
+    for lease in now.iter().filter(|lease| !previous.contains(lease)) {
         let how = match lease.leaves.as_str() {
             "when-placed" => "moves once it fits elsewhere",
             "at-deadline" => "may run until the deadline",
@@ -160,7 +160,7 @@ fn news(told: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<String> {
             step.unwrap_or_default()
         ));
     }
-    *told = now.to_vec();
+    *previous = now.to_vec();
     lines
 }
 
@@ -180,19 +180,19 @@ mod tests {
             leaves: leaves.to_owned(),
             checkpoint_step: (index == 2).then_some(40),
         };
-        let mut told = Vec::new();
+        let mut previous = Vec::new();
         let first = [lease(1, "at-deadline"), lease(2, "when-placed")];
         assert_eq!(
-            news(&mut told, &first),
+            describe_changes(&mut previous, &first),
             [
                 "lease-1 of blue is active: it may run until the deadline",
                 "lease-2 of blue is active: it moves once it fits elsewhere, with checkpoint #40",
             ]
         );
-        assert_eq!(news(&mut told, &first), [""; 0]);
+        assert_eq!(describe_changes(&mut previous, &first), [""; 0]);
         let then = [lease(1, "stops")];
         assert_eq!(
-            news(&mut told, &then),
+            describe_changes(&mut previous, &then),
             [
                 "lease-2 has left the node",
                 "lease-1 of blue is active: it is stopping on this node"

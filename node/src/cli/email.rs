@@ -9,9 +9,9 @@ use holdfast_proto::customer::mail::Contact;
 use holdfast_proto::id::Name;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast email`.
 #[derive(Debug, Subcommand)]
@@ -53,7 +53,11 @@ fn describe(console: &Console<'_>, status: &MailStatus) -> String {
         ("email", if status.enabled { "on" } else { "off" }.to_owned()),
         ("queued", status.queued.to_string()),
     ];
-    rows.extend(status.oldest_ms.map(|ms| ("oldest", render::when(ms, &console.zone))));
+    rows.extend(
+        status
+            .oldest_ms
+            .map(|ms| ("oldest", render::timestamp(ms, &console.zone))),
+    );
     rows.extend(
         status
             .problem
@@ -67,12 +71,12 @@ pub(super) async fn email(command: EmailCommand, client: &Client, console: &mut 
     match command {
         EmailCommand::Show => console.show(&client.get::<MailStatus>("/v1/mail").await?.body, describe),
         EmailCommand::Test { to, language } => {
-            let order = MailTestOrder { to, language };
-            let tested: MailTested = client.command(Method::POST, "/v1/mail/test", &order).await?.body;
+            let request = MailTestOrder { to, language };
+            let tested: MailTested = client.command(Method::POST, "/v1/mail/test", &request).await?.body;
             console.show(&tested, |_, tested| {
                 render::plain(&format!(
                     "the SMTP server accepted a message from node {} to {}",
-                    tested.node, order.to
+                    tested.node, request.to
                 ))
             })
         }
@@ -90,7 +94,7 @@ pub(super) async fn email(command: EmailCommand, client: &Client, console: &mut 
             }
             let contact: Contact = client.get(&path).await?.body;
             console.show(&contact, |_, contact| match &contact.email {
-                Some(email) => format!("{} ({})", render::plain(email), render::word(&contact.language)),
+                Some(email) => format!("{} ({})", render::plain(email), render::variant_name(&contact.language)),
                 None => format!("tenant {tenant} has no contact"),
             })
         }

@@ -21,7 +21,7 @@ pub mod code {
     /// Success.
     pub const DONE: u8 = 0;
     /// The request was rejected.
-    pub const REFUSED: u8 = 65;
+    pub const REJECTED: u8 = 65;
     /// The lease ended before its workload finished.
     pub const LEASE_ENDED: u8 = 66;
     /// Invalid arguments.
@@ -39,11 +39,13 @@ pub mod code {
     /// The response could not be decoded.
     pub const PROTOCOL: u8 = 76;
     /// The token is invalid or lacks permission.
-    pub const NO_RIGHTS: u8 = 77;
+    pub const NO_PERMISSION: u8 = 77;
     /// The configuration or the credentials cannot be used.
     pub const CONFIG: u8 = 78;
     /// Interrupted by SIGINT.
     pub const INTERRUPTED: u8 = 130;
+
+    released_names!(cli::error::code);
 }
 
 /// The error of a CLI command.
@@ -157,12 +159,14 @@ impl CliError {
         match self {
             Self::Usage(_) => code::USAGE,
             Self::Help(_) => code::DONE,
-            Self::Client(ClientError::Refused { problem }) if matches!(problem.status, 401 | 403) => code::NO_RIGHTS,
+            Self::Client(ClientError::Refused { problem }) if matches!(problem.status, 401 | 403) => {
+                code::NO_PERMISSION
+            }
             Self::Client(ClientError::Refused { problem }) if problem.status == 402 => code::ACCOUNT_BLOCKED,
             Self::Client(ClientError::Refused { problem }) if problem.status == 503 => code::UNAVAILABLE,
-            Self::Client(ClientError::Refused { .. }) => code::REFUSED,
+            Self::Client(ClientError::Refused { .. }) => code::REJECTED,
             Self::NodeUnknown(_) | Self::LeaseUnknown(_) | Self::Declined | Self::Backup { .. } | Self::NotTaken(_) => {
-                code::REFUSED
+                code::REJECTED
             }
             Self::Client(ClientError::Unreachable { .. }) => code::UNAVAILABLE,
             Self::Client(ClientError::Stranger { .. }) => code::CONFIG,
@@ -177,7 +181,7 @@ impl CliError {
     }
 
     /// Returns the stable, machine-readable error code.
-    pub fn word(&self) -> String {
+    pub fn error_code(&self) -> String {
         match self {
             Self::Usage(_) => "usage",
             Self::Help(_) => "help",
@@ -204,7 +208,7 @@ impl CliError {
     }
 
     /// Formats the error and its causes for the user.
-    pub fn told(&self) -> String {
+    pub fn message(&self) -> String {
         match self {
             Self::Client(ClientError::Refused { problem }) => outdated(problem).unwrap_or_else(|| chain(self)),
             _ => chain(self),
@@ -213,7 +217,7 @@ impl CliError {
 
     /// Returns the error object that `--json` prints.
     pub fn json(&self) -> Value {
-        let mut error = json!({ "code": self.word(), "message": self.told(), "exit_code": self.exit_code() });
+        let mut error = json!({ "code": self.error_code(), "message": self.message(), "exit_code": self.exit_code() });
         match self {
             Self::Client(ClientError::Unknown { request, .. }) => error["request"] = json!(request),
             Self::Client(ClientError::Refused { problem }) => error["problem"] = json!(problem),
@@ -222,3 +226,5 @@ impl CliError {
         json!({ "error": error })
     }
 }
+
+released_names!(cli::error);

@@ -17,12 +17,12 @@ use holdfast_proto::subscription::EventFilter;
 use holdfast_proto::topic::Topic;
 use holdfast_proto::version::LATEST;
 
-use super::console::Console;
 use super::error::CliError;
 use super::interrupt::interrupted;
 use super::render;
+use super::terminal::Console;
 
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 
 /// Arguments of `holdfast event list`.
 #[derive(Debug, Args)]
@@ -157,11 +157,11 @@ pub async fn events(args: EventsArgs, client: &Client, console: &mut Console<'_>
             }
         };
         match item {
-            Item::Event(told) => {
-                let event = CloudEvent::from(*told);
+            Item::Event(received) => {
+                let event = CloudEvent::from(*received);
                 args.print(&event, &labels, console)?;
             }
-            Item::Compacted(next) => console.tell(&format!(
+            Item::Compacted(next) => console.note(&format!(
                 "some events up to {next} are no longer retained; skipping them"
             )),
             Item::Bookmark(_) => {}
@@ -176,11 +176,11 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
     let mut query = args.filter.query(labels)?;
     let mut expects_all = console.view == View::Fresh;
     loop {
-        let path = format!("/v1/events?limit={PAGE}&version={LATEST}&{position}&{query}");
+        let path = format!("/v1/events?limit={PAGE_SIZE}&version={LATEST}&{position}&{query}");
         let ApiResponse { body: page, age_ms, .. } = client.get::<EventPage>(&path).await?;
         if expects_all && age_ms.is_some() {
             expects_all = false;
-            console.tell("no leader confirmed this read; newer events may be missing");
+            console.note("no leader confirmed this read; newer events may be missing");
             // One wait for a leader is enough.
             query.push_str("&consistency=stale");
         }
@@ -188,7 +188,7 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
             args.print(event, labels, console)?;
         }
         if let Some(floor) = page.telemetry_expired {
-            console.tell(&format!("telemetry up to {floor} is no longer retained"));
+            console.note(&format!("telemetry up to {floor} is no longer retained"));
         }
         if page.end {
             return Ok(());
@@ -207,8 +207,8 @@ pub fn print(event: &CloudEvent, labels: &Labels, console: &mut Console<'_>) -> 
     }
     // An event's description names its node, token and tenant, but not its lease.
     let lease = event.data.lease().map(|lease| format!("{lease}: ")).unwrap_or_default();
-    let when = render::when(event.time_ms, &console.zone);
-    let text = render::plain(&labels.told(&event.data));
+    let when = render::timestamp(event.time_ms, &console.zone);
+    let text = render::plain(&labels.describe(&event.data));
     console.print(&format!("{:>8}  {when}  {lease}{text}\n", event.id.to_string()))
 }
 
@@ -224,11 +224,11 @@ impl Labels {
         let nodes = client
             .get::<NodeList>("/v1/nodes?consistency=stale")
             .await
-            .map(|answer| answer.body.nodes)
+            .map(|response| response.body.nodes)
             .unwrap_or_default();
         let tariff = client.get::<TariffView>("/v1/tariff?consistency=stale").await;
         Self {
-            currency: tariff.map(|answer| answer.body.tariff.currency).unwrap_or_default(),
+            currency: tariff.map(|response| response.body.tariff.currency).unwrap_or_default(),
             ..Self::of_nodes(nodes)
         }
     }
@@ -263,7 +263,9 @@ impl Labels {
     }
 
     /// Describes an event in one sentence.
-    pub fn told(&self, event: &Event) -> String {
+    pub fn describe(&self, event: &Event) -> String {
         sentence(event, &|node| self.nodes.get(&node).cloned(), &self.currency)
     }
 }
+
+released_names!(cli::event);

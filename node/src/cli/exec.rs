@@ -20,10 +20,10 @@ use rustix::termios::{self, OptionalActions, Termios};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::console::Console;
 use super::error::CliError;
 use super::interrupt::{Interrupts, interrupted};
-use super::which::{self, Which};
+use super::lease_ref::{self, LeaseRef};
+use super::terminal::Console;
 
 const DEFAULT_SHELL: [&str; 3] = ["sh", "-c", "command -v bash >/dev/null && exec bash || exec sh"];
 const READ_BYTES: usize = 64 << 10;
@@ -34,8 +34,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub struct ExecArgs {
     /// Lease ID or name.
-    #[arg(value_parser = which::parse)]
-    lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    lease: LeaseRef,
     /// Node rank.
     #[arg(long, default_value_t = 0)]
     rank: u32,
@@ -135,7 +135,7 @@ pub(super) async fn connect(
     first: Control,
     mut waiting: impl FnMut(&str),
 ) -> Result<(Sender, Receiver), ClientError> {
-    let (mut pause, mut told) = (WAIT_MAX / 32, String::new());
+    let (mut pause, mut last_reason) = (WAIT_MAX / 32, String::new());
     loop {
         match client.connect(lease, rank, first.clone()).await {
             Err(error) if error.problem().is_some_and(|problem| problem.code == NOT_STARTED) => {}
@@ -148,9 +148,9 @@ pub(super) async fn connect(
                 .or(view.progress)
                 .filter(|reason| !reason.is_empty())
                 .unwrap_or(view.status);
-            if reason != told {
+            if reason != last_reason {
                 waiting(&format!("Waiting for {lease}: {reason}"));
-                told = reason;
+                last_reason = reason;
             }
         }
         tokio::time::sleep(pause).await;
@@ -213,7 +213,7 @@ async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Cons
         let command = command.unwrap_or_else(|| DEFAULT_SHELL.map(str::to_owned).into());
         Control::Exec { command, terminal }
     };
-    let connection = connect(client, lease, args.rank, first, |text| console.tell(text)).await?;
+    let connection = connect(client, lease, args.rank, first, |text| console.note(text)).await?;
     let (_raw, (to, input)) = (tty.then(RawMode::enter), mpsc::channel(4));
     match args.no_stdin {
         true => pump(io::empty(), to.clone()),
@@ -249,11 +249,11 @@ pub(super) async fn session(
     console: &mut Console<'_>,
     interrupts: &mut Interrupts,
 ) -> Result<Option<u8>, CliError> {
-    let stays =
+    let still_active =
         format!("{lease} is still active: `holdfast exec {lease}` opens a shell, `holdfast release {lease}` ends it");
-    console.tell(&format!("Submitted {lease}; it is released when the session exits"));
+    console.note(&format!("Submitted {lease}; it is released when the session exits"));
     let args = ExecArgs {
-        lease: Which::Id(lease),
+        lease: LeaseRef::Id(lease),
         rank: 0,
         tty: false,
         no_tty: false,
@@ -264,20 +264,20 @@ pub(super) async fn session(
     };
     let ended = tokio::select! {
         ended = run(lease, args, client, console) => ended,
-        code = interrupts.next() => return Err(interrupted(code, stays)),
+        code = interrupts.next() => return Err(interrupted(code, still_active)),
     };
     let view: LeaseView = client
         .get(&format!("/v1/leases/{lease}"))
         .await
-        .inspect_err(|_| console.tell(&stays))?
+        .inspect_err(|_| console.note(&still_active))?
         .body;
     if view.end_reason.is_some() {
         return Ok(None);
     }
-    let code = ended.inspect_err(|_| console.tell(&stays))?;
+    let code = ended.inspect_err(|_| console.note(&still_active))?;
     client
         .command::<Applied>(Method::DELETE, &format!("/v1/leases/{lease}"), &serde_json::json!({}))
         .await?;
-    console.tell(&format!("Released {lease}"));
+    console.note(&format!("Released {lease}"));
     Ok(Some(code))
 }

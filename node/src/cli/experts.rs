@@ -6,12 +6,12 @@ use clap::{Args, Subcommand, value_parser};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_model::experts::{Loads, Plan, Topology};
 
-use super::console::Console;
 use super::error::CliError;
 use super::fit::fraction;
+use super::lease_ref::{self, LeaseRef};
 use super::model::{self, Model};
 use super::render;
-use super::which::{self, Which};
+use super::terminal::Console;
 
 /// Above the largest loads or plan that the planner takes.
 const FILE_BYTES_MAX: u64 = 128 << 20;
@@ -43,8 +43,8 @@ pub struct PlanArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     groups: Option<u16>,
     /// Take the GPUs and nodes from this running lease.
-    #[arg(long, conflicts_with_all = ["gpus", "nodes"], value_parser = which::parse)]
-    lease: Option<Which>,
+    #[arg(long, conflicts_with_all = ["gpus", "nodes"], value_parser = lease_ref::parse)]
+    lease: Option<LeaseRef>,
     /// Change this earlier plan (the output of --json) as little as possible.
     #[arg(long, value_name = "PLAN")]
     from: Option<PathBuf>,
@@ -158,7 +158,7 @@ pub(super) async fn experts(
     if let Some(file) = export {
         std::fs::write(&file, plan.for_sglang(dense_layers).to_string()).map_err(CliError::at(&file))?;
         let path = render::command(&[file.display().to_string()]);
-        console.tell(&format!(
+        console.note(&format!(
             "start SGLang with --ep-size {} --ep-num-redundant-experts {} --init-expert-location {path}",
             plan.gpus, plan.redundant
         ));

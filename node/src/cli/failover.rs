@@ -7,11 +7,11 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_proto::checkpoint::Transfer;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::event::Labels;
+use super::lease_ref::{self, LeaseRef};
 use super::show::ShowArgs;
-use super::which::{self, Which};
+use super::terminal::Console;
 use super::{page, render};
 
 /// A lease to move.
@@ -28,8 +28,8 @@ pub struct MigrateArgs {
 #[derive(Debug, Args)]
 pub struct TransfersArgs {
     /// Only those of this lease.
-    #[arg(value_parser = which::parse)]
-    lease: Option<Which>,
+    #[arg(value_parser = lease_ref::parse)]
+    lease: Option<LeaseRef>,
     /// Maximum number of transfers to list, or `all`.
     #[arg(long, default_value_t = 20, value_parser = page::limit)]
     limit: u32,
@@ -109,7 +109,7 @@ fn row(transfer: &Transfer, list: &TransferList, labels: &Labels) -> Vec<String>
         status,
         render::size(transfer.total_bytes),
         render::size(transfer.rdma_bytes + transfer.quic_bytes),
-        render::length(transfer.elapsed_ms),
+        render::duration(transfer.elapsed_ms),
         transfer.error.clone().unwrap_or_default(),
     ]
 }

@@ -11,12 +11,12 @@ use holdfast_model::search::Fixed;
 use holdfast_model::sizing::{Case, Layout, Task, Verdict, Workload};
 use serde_json::json;
 
-use super::console::Console;
 use super::error::{CliError, code};
 use super::fit::fraction;
 use super::lease::{self, LeaseArgs, Run};
 use super::model::volume::Scope;
 use super::model::{self, Model, Weights, market, preflight};
+use super::terminal::Console;
 use super::upload::Upload;
 use super::{copy, recipe, render, resource};
 
@@ -92,7 +92,7 @@ impl FinetuneArgs {
         let name = self.data.display();
         let data = Dataset::parse(&model::read(&self.data, dataset::BYTES_MAX)?)
             .map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
-        console.tell(&format!("{name}: {} examples", data.examples.len()));
+        console.note(&format!("{name}: {} examples", data.examples.len()));
         if let Some(encoding) = data.encoding {
             let sample: String = data
                 .to_jsonl()
@@ -102,12 +102,12 @@ impl FinetuneArgs {
                 .chars()
                 .take(160)
                 .collect();
-            console.tell(&format!(
+            console.note(&format!(
                 "warning: {name} is not UTF-8 and was read as {encoding}; check this example: {sample}"
             ));
         }
         for warning in data.warnings() {
-            console.tell(&format!("warning: {name}: {warning}"));
+            console.note(&format!("warning: {name}: {warning}"));
         }
         Ok(data)
     }
@@ -159,15 +159,15 @@ impl FinetuneArgs {
             lora_rank: self.lora_rank,
             ..usual
         };
-        let asked = Some(&self.lease.shape.place.devices)
+        let requested = Some(&self.lease.shape.place.devices)
             .filter(|devices| devices.models.first().is_none_or(|model| model.as_str() != AUTO));
-        found.require_size(asked.is_some(), console)?;
+        found.require_size(requested.is_some(), console)?;
         let fixed = Fixed {
             cp: Some(1),
             ..Fixed::default()
         };
         let mut choices = market
-            .choices(&found.architecture, (workload, fixed), asked)
+            .choices(&found.architecture, (workload, fixed), requested)
             .map_err(CliError::Usage)?;
         let is_one_node = self.lease.shape.nodes.is_none_or(|nodes| nodes == 1);
         let can_spread = |choice: &Choice<'_>| choice.nodes() == 1 && is_one_node;
@@ -176,7 +176,7 @@ impl FinetuneArgs {
         let choice = choice.ok_or_else(|| {
             CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit --task lora`".to_owned())
         })?;
-        console.tell(&market::apply(&choice, &mut self.lease)?);
+        console.note(&market::apply(&choice, &mut self.lease)?);
         let base = match &found.weights {
             Weights::Directory(path) => Some(path.canonicalize().map_err(CliError::at(path))?.display().to_string()),
             Weights::Volume(location, _) => Some(location.to_string()),
@@ -187,7 +187,7 @@ impl FinetuneArgs {
         let settings = [
             ("MODEL", Some(name)),
             ("BASE_MODEL", base),
-            ("METHOD", Some(render::word(&task))),
+            ("METHOD", Some(render::variant_name(&task))),
             ("SPREAD", Some(u8::from(spreads).to_string())),
             ("CONTEXT", Some(workload.context.to_string())),
             ("LORA_RANK", Some(self.lora_rank.to_string())),
@@ -236,9 +236,9 @@ pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) 
     preflight::token(&found, &mut args.lease, client, console).await?;
     args.plan(&found, name, client, console).await?;
     if args.dry_run {
-        let order = args.lease.order(console)?;
+        let request = args.lease.into_request(console)?;
         return console
-            .show(&json!({ "examples": data.examples.len(), "order": order }), |_, _| {
+            .show(&json!({ "examples": data.examples.len(), "order": request }), |_, _| {
                 String::new()
             })
             .map(|()| code::DONE);
@@ -259,11 +259,11 @@ pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) 
     );
     let (lease, exit_code) = lease::submit(args.lease, Some(run), client, console).await?;
     match exit_code {
-        code::DONE if detach => console.tell(&format!(
+        code::DONE if detach => console.note(&format!(
             "when it has ended, fetch the result with `holdfast cp {lease}:adapter .`"
         )),
         code::DONE => fetch(lease, &args.out, client, console).await?,
-        _ => console.tell(&format!(
+        _ => console.note(&format!(
             "to continue from its last checkpoint, repeat the command with --resume-from {lease}"
         )),
     }
@@ -286,12 +286,12 @@ async fn fetch(
     )
     .await;
     fetched.inspect_err(|_| {
-        console.tell(&format!(
+        console.note(&format!(
             "the adapter is kept; fetch it with `holdfast cp {lease}:adapter .`"
         ))
     })?;
     let path = render::command(&[out.display().to_string()]);
-    console.tell(&format!(
+    console.note(&format!(
         "Saved the adapter. To serve it: holdfast service create chat --model {path}"
     ));
     console.show(&json!({ "lease": lease, "adapter": out }), |_, _| String::new())

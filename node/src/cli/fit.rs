@@ -11,11 +11,11 @@ use holdfast_proto::id::Name;
 use holdfast_proto::job::Volume;
 use serde::Serialize;
 
-use super::console::Console;
 use super::error::CliError;
 use super::model::volume::Scope;
 use super::model::{self, Model, Weights, market};
 use super::show::money;
+use super::terminal::Console;
 use super::{render, resource};
 
 /// Configurations that are listed.
@@ -179,9 +179,9 @@ async fn market(args: &FitArgs, console: &mut Console<'_>) -> Result<Market, Cli
         Err(error) if args.tenant.is_some() || console.address.is_some() => Err(error),
         Err(CliError::Credentials(CredentialsError::Absent | CredentialsError::NoFolder)) => Ok(Market::of_catalog()),
         Err(error) => {
-            console.tell(&format!(
+            console.note(&format!(
                 "warning: using the catalog, not the cluster: {}",
-                error.told()
+                error.message()
             ));
             Ok(Market::of_catalog())
         }
@@ -234,11 +234,11 @@ pub(super) async fn fit(mut args: FitArgs, console: &mut Console<'_>) -> Result<
         configurations,
         model: args.model,
     };
-    console.show(&report, words)
+    console.show(&report, format_report)
 }
 
 fn notes(model: &Architecture, workload: &Workload, first: Option<&Choice<'_>>, market: &Market) -> Vec<String> {
-    let quant = render::word(&workload.quant);
+    let quant = render::variant_name(&workload.quant);
     let beyond = model.context_max.filter(|trained| *trained < workload.context);
     let all = [
         model.basis.caveat().map(|caveat| format!("This is {caveat}.")),
@@ -290,11 +290,15 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
                 ("batch", workload.batch),
             ];
             let options = [
-                flag("quant", render::word(&workload.quant), render::word(&usual.quant)),
+                flag(
+                    "quant",
+                    render::variant_name(&workload.quant),
+                    render::variant_name(&usual.quant),
+                ),
                 flag(
                     "kv-dtype",
-                    render::word(&workload.kv_dtype),
-                    render::word(&usual.kv_dtype),
+                    render::variant_name(&workload.kv_dtype),
+                    render::variant_name(&usual.kv_dtype),
                 ),
                 flag(
                     "gpu-memory-utilization",
@@ -314,7 +318,7 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
         Task::Lora | Task::Qlora if choice.nodes() == 1 && layout.cp == 1 => {
             format!(
                 "holdfast finetune {model} DATA {gpus}{context}{}",
-                flag("method", render::word(&workload.task), "lora".to_owned())
+                flag("method", render::variant_name(&workload.task), "lora".to_owned())
             )
         }
         _ => format!(
@@ -336,7 +340,7 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
     }
 }
 
-fn words(console: &Console<'_>, report: &Report) -> String {
+fn format_report(console: &Console<'_>, report: &Report) -> String {
     let count = |parameters: u64| match parameters as f64 / 1e9 {
         billions if billions < 1.0 => format!("{:.0}M", billions * 1e3),
         billions => format!("{billions:.1}B"),
@@ -351,7 +355,10 @@ fn words(console: &Console<'_>, report: &Report) -> String {
     if report.active_parameters < report.parameters {
         text += &format!(", {} active", count(report.active_parameters));
     }
-    let (task, quant) = (render::word(&workload.task), render::word(&workload.quant));
+    let (task, quant) = (
+        render::variant_name(&workload.task),
+        render::variant_name(&workload.quant),
+    );
     text += &format!(
         "\n{task} in {quant}, {} × {} tokens; GiB on each GPU; {} prices\n\n",
         workload.batch, workload.context, report.source
@@ -411,7 +418,7 @@ fn row(report: &Report, one: &Configuration) -> Vec<String> {
     let mut cells = vec![
         one.devices.clone(),
         sizes.join(" "),
-        render::word(&one.estimate.verdict),
+        render::variant_name(&one.estimate.verdict),
     ];
     cells.extend(bytes.map(|bytes| format!("{:.1}", bytes as f64 / GIB)));
     cells.push(

@@ -8,8 +8,8 @@ mod maintenance;
 use clap::Subcommand;
 use holdfast_client::Client;
 
-use super::console::Console;
 use super::error::{CliError, code};
+use super::terminal::Console;
 
 /// The commands of fleet health.
 #[derive(Debug, Subcommand)]

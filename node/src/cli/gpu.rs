@@ -12,8 +12,8 @@ use holdfast_proto::id::DeviceId;
 use holdfast_proto::node::NodeStatus;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
+use super::terminal::Console;
 
 const POLL: Duration = Duration::from_millis(500);
 /// A little more than the kernel check's default timeout.
@@ -111,7 +111,7 @@ async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -
             return later("which runs when its node is back in service");
         }
         if poll == 0 {
-            console.tell("Running the kernel check");
+            console.note("Running the kernel check");
         }
         tokio::time::sleep(POLL).await;
     }

@@ -12,7 +12,7 @@ use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
 pub(super) use table::{Action, SPELLINGS, Spelling};
 
 use super::error::CliError;
-use super::which::task_flag;
+use super::lease_ref::task_flag;
 use super::{Cli, help, model, run};
 
 /// The verbs that every noun lists first.

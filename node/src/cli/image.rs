@@ -10,8 +10,8 @@ use holdfast_proto::image::{Variant, parse_version};
 use holdfast_proto::volume::VolumeKind;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
+use super::terminal::Console;
 use super::{render, volume, workspace};
 
 /// Subcommands of `holdfast image`.
@@ -112,7 +112,7 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
             (name, variants)
         }
     };
-    let told = match variants.len() {
+    let message = match variants.len() {
         0 => format!("image {name} removed"),
         1 => format!("image {name} has 1 variant"),
         count => format!("image {name} has {count} variants"),
@@ -125,7 +125,7 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
         )
         .await?
         .body;
-    console.show(&done, |_, _| told)
+    console.show(&done, |_, _| message)
 }
 
 async fn show(catalog: &ImageList, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {

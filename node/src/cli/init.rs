@@ -11,10 +11,10 @@ use holdfast_proto::node::NodeRole;
 use holdfast_scheduler::power;
 use serde_json::json;
 
-use super::console::Console;
-use super::daemon::{Daemon, Origin, Serving};
+use super::daemon::{Daemon, Origin, StartupSummary};
 use super::error::CliError;
-use super::service;
+use super::systemd;
+use super::terminal::Console;
 use crate::config::Config;
 
 /// Printed with a join command, to suggest the flags that depend on the joining machine.
@@ -106,8 +106,8 @@ impl NodeFlags {
         node.lease_port = self.lease_port.or(node.lease_port);
         node.bulk_port = self.bulk_port.or(node.bulk_port);
         node.drills = self.drills.or(node.drills);
-        for (place, label) in self.label.iter().enumerate() {
-            if let Some(other) = self.label[..place].iter().find(|other| other.key == label.key) {
+        for (index, label) in self.label.iter().enumerate() {
+            if let Some(other) = self.label[..index].iter().find(|other| other.key == label.key) {
                 return Err(CliError::Usage(format!("conflicting labels {other} and {label}")));
             }
             let labels = node.labels.get_or_insert_default();
@@ -132,71 +132,71 @@ impl NodeFlags {
 /// Returns an error if the bootstrap or the node fails.
 pub fn init(args: InitArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     if args.service {
-        return service::install(args.node, |_| Origin::Init, daemon, console);
+        return systemd::install(args.node, |_| Origin::Init, daemon, console);
     }
     let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
-    Ok(daemon.init(config, &mut |serving| announce(serving, console))?)
+    Ok(daemon.init(config, &mut |summary| announce(summary, console))?)
 }
 
 /// Saves the credentials, and prints the node's address and the next steps.
 ///
 /// # Errors
 /// Fails if the credentials or stdout cannot be written.
-pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
-    save_credentials(serving, console)?;
-    if serving.devices == 0 && serving.role != NodeRole::Witness {
-        console.tell("this node has no devices; run `holdfast doctor`, or restart it with --simulate 8xh100");
+pub fn announce(summary: &StartupSummary, console: &mut Console<'_>) -> Result<(), CliError> {
+    save_credentials(summary, console)?;
+    if summary.devices == 0 && summary.role != NodeRole::Witness {
+        console.note("this node has no devices; run `holdfast doctor`, or restart it with --simulate 8xh100");
     }
-    print_summary(serving, console)
+    print_summary(summary, console)
 }
 
 /// Adds the node to the credentials, setting those of another cluster aside.
-pub(super) fn save_credentials(serving: &Serving, console: &mut Console<'_>) -> Result<Credentials, CliError> {
+pub(super) fn save_credentials(summary: &StartupSummary, console: &mut Console<'_>) -> Result<Credentials, CliError> {
     let path = console.credentials_path()?;
     let known = Credentials::read(&path).ok().flatten();
-    let same = known.as_ref().filter(|known| known.cluster == serving.cluster);
-    let known_bearer = same.and_then(|known| known.bearer.clone());
+    let same = known.as_ref().filter(|known| known.cluster == summary.cluster);
+    let known_token = same.and_then(|known| known.bearer.clone());
     // Prefer the local node, and keep the others for failover.
-    let mut addresses = vec![serving.address.clone()];
+    let mut addresses = vec![summary.address.clone()];
     let others = same.into_iter().flat_map(|known| &known.addresses);
-    addresses.extend(others.filter(|address| **address != serving.address).cloned());
-    if let Some(other) = known.as_ref().filter(|known| known.cluster != serving.cluster) {
-        let kept = path.with_file_name(format!("credentials-{}.toml", other.cluster));
-        std::fs::rename(&path, &kept).map_err(CliError::at(&kept))?;
-        console.tell(&format!(
+    addresses.extend(others.filter(|address| **address != summary.address).cloned());
+    if let Some(other) = known.as_ref().filter(|known| known.cluster != summary.cluster) {
+        let backup_path = path.with_file_name(format!("credentials-{}.toml", other.cluster));
+        std::fs::rename(&path, &backup_path).map_err(CliError::at(&backup_path))?;
+        console.note(&format!(
             "credentials for cluster {} saved in {}",
             other.cluster,
-            kept.display()
+            backup_path.display()
         ));
     }
     let credentials = Credentials {
         addresses,
-        bearer: serving.operator.clone().or(known_bearer),
-        authority: serving.authority.clone(),
-        cluster: serving.cluster,
+        bearer: summary.operator.clone().or(known_token),
+        authority: summary.authority.clone(),
+        cluster: summary.cluster,
     };
     credentials.write(&path)?;
     if !Credentials::path(console.env).is_ok_and(|selected| selected == path) {
-        console.tell("another context is selected; run `holdfast context use default` to use this cluster");
+        console.note("another context is selected; run `holdfast context use default` to use this cluster");
     }
     Ok(credentials)
 }
 
-pub(super) fn print_summary(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
+pub(super) fn print_summary(summary: &StartupSummary, console: &mut Console<'_>) -> Result<(), CliError> {
     let path = console.credentials_path()?;
-    let said = json!({
-        "cluster": serving.cluster,
-        "node": serving.node,
-        "address": serving.address,
+    let output = json!({
+        "cluster": summary.cluster,
+        "node": summary.node,
+        "address": summary.address,
         "credentials": path.display().to_string(),
-        "join": serving.join_line,
+        "join": summary.join_line,
     });
-    console.show(&said, |_, _| {
-        let mut text = format!("cluster {} serves at {}\n", serving.cluster, serving.address);
-        if let Some(line) = &serving.join_line {
+    console.show(&output, |_, _| {
+        let mut text = format!("cluster {} serves at {}\n", summary.cluster, summary.address);
+        if let Some(line) = &summary.join_line {
             text.push_str(&format!("on the next machine:\n  {line}\n  # {JOIN_HINT}\n"));
         }
-        match &serving.operator {
+        match &summary.operator {
             Some(_) => text.push_str(&format!(
                 "operator token saved in {}; commands on this machine need no flags\n",
                 path.display()

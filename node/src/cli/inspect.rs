@@ -5,8 +5,8 @@ use holdfast_proto::billing::display;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use super::console::Console;
 use super::error::{CliError, code};
+use super::terminal::Console;
 use super::{amount, render, runtime};
 
 const ITEM: &str = "shown_item";
@@ -131,7 +131,7 @@ fn describe(fields: &[(String, &Value)], currency: &str, zone: &TimeZone) -> Str
     const TIMESTAMP_MIN: u64 = 1_000_000_000_000;
     let rows = Vec::from_iter(fields.iter().map(|(name, value)| {
         let (name, text) = match (name.rsplit_once('_'), value.as_u64()) {
-            (Some((name, "ms")), Some(ms @ TIMESTAMP_MIN..)) => (name.to_owned(), render::when(ms, zone)),
+            (Some((name, "ms")), Some(ms @ TIMESTAMP_MIN..)) => (name.to_owned(), render::timestamp(ms, zone)),
             (Some((name, "mib")), Some(mib)) => (name.to_owned(), format!("{mib} MiB")),
             (Some((name, "bytes")), Some(bytes)) => (name.to_owned(), render::size(bytes)),
             (_, Some(micros)) if name.contains("micros") => (

@@ -6,9 +6,9 @@ pub use holdfast_base::interrupt::Interrupts;
 use super::error::CliError;
 
 /// Builds a [`CliError::Interrupted`].
-pub fn interrupted(exit_code: u8, told: impl Into<String>) -> CliError {
+pub fn interrupted(exit_code: u8, message: impl Into<String>) -> CliError {
     CliError::Interrupted {
-        told: told.into(),
+        told: message.into(),
         exit_code,
     }
 }

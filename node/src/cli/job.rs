@@ -16,9 +16,9 @@ use holdfast_proto::job::{Input, Job, Output, Volume, relative_parts, split_url}
 use holdfast_proto::setting::is_variable_name;
 use holdfast_proto::time::Span;
 
-use super::console::Console;
 use super::error::CliError;
-use super::which::{self, Which};
+use super::lease_ref::{self, LeaseRef};
+use super::terminal::Console;
 
 /// Image, secrets and data.
 #[derive(Debug, Args)]
@@ -87,7 +87,7 @@ pub struct JobArgs {
 enum InputArg {
     Bucket(Input),
     Lease {
-        source: Which,
+        source: LeaseRef,
         path: String,
         destination: String,
     },
@@ -141,7 +141,7 @@ fn input_arg(text: &str) -> Result<InputArg, String> {
     let from = path(if from.is_empty() { "." } else { from })?;
     let last = from.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     Ok(InputArg::Lease {
-        source: which::parse(name)?,
+        source: lease_ref::parse(name)?,
         destination: path(if to.is_empty() { last } else { to })?,
         path: from,
     })

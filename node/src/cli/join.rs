@@ -8,10 +8,10 @@ use holdfast_base::join::JoinToken;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::console::Console;
 use super::daemon::{Daemon, Origin};
 use super::error::CliError;
 use super::init::{NodeFlags, announce};
+use super::terminal::Console;
 use crate::config::MAIN_PORT;
 
 /// Arguments of `holdfast join`.
@@ -55,16 +55,16 @@ pub fn join(args: JoinArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
             true => Origin::Existing,
             false => Origin::Join(&at, &token),
         };
-        return super::service::install(args.node, origin, daemon, console);
+        return super::systemd::install(args.node, origin, daemon, console);
     }
     let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
     if !has_joined(&config.data, &token) {
-        return Ok(daemon.join(config, &at, token, &mut |serving| announce(serving, console))?);
+        return Ok(daemon.join(config, &at, token, &mut |summary| announce(summary, console))?);
     }
     if is_running(&config.data) {
         return already_running(&config.data, console);
     }
-    Ok(daemon.serve(config, &mut |serving| announce(serving, console))?)
+    Ok(daemon.serve(config, &mut |summary| announce(summary, console))?)
 }
 
 /// Whether the directory holds a node of the token's cluster. The token itself may have expired since.
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn address_without_a_port_gets_the_default() {
-        for (given, taken) in [
+        for (given, expected) in [
             ("host", "host:7400"),
             ("host:1", "host:1"),
             ("10.0.0.1", "10.0.0.1:7400"),
@@ -110,7 +110,7 @@ mod tests {
             ("[::1]:5", "[::1]:5"),
             ("::1", "[::1]:7400"),
         ] {
-            assert_eq!(with_port(given), taken);
+            assert_eq!(with_port(given), expected);
         }
     }
 }

@@ -15,14 +15,14 @@ use holdfast_proto::setting::is_variable_name;
 use holdfast_proto::time::Span;
 
 use super::attach::{Options, attach_with};
-use super::console::Console;
 use super::error::{CliError, code};
 use super::exec;
 use super::interrupt::interrupted;
 use super::job::{JobArgs, sweep};
+use super::lease_ref::{self, LeaseRef};
 use super::shape::ShapeArgs;
+use super::terminal::Console;
 use super::upload::Upload;
-use super::which::{self, Which};
 use super::{amount, array, link, quote, resource, wait};
 
 const LEASE_HELP: &str = "\
@@ -66,16 +66,16 @@ pub struct LeaseArgs {
         default_value = "on-demand",
         default_value_if("spot", "true", "spot")
     )]
-    pub plan: PlanWord,
+    pub plan: PlanArg,
     /// Highest spot price per GPU and hour, before any discount; above it, the lease waits or is preempted.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     pub max_price: Option<u64>,
     /// What to do with the workload while its node is unreachable.
     #[arg(long, value_enum, default_value = "freeze")]
-    pub isolation: IsolationWord,
+    pub isolation: IsolationArg,
     /// Workload kind.
     #[arg(long, value_enum, default_value = "job")]
-    pub kind: KindWord,
+    pub kind: KindArg,
     /// Replicate the checkpoints in HOLDFAST_CHECKPOINT_DIR to another zone, and restore them at each restart.
     #[arg(long)]
     pub checkpoints: bool,
@@ -86,8 +86,8 @@ pub struct LeaseArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub keep_checkpoints: Option<Span>,
     /// Start from the newest checkpoint of another lease; implies --checkpoints.
-    #[arg(long, value_name = "LEASE", value_parser = which::parse)]
-    pub resume_from: Option<Which>,
+    #[arg(long, value_name = "LEASE", value_parser = lease_ref::parse)]
+    pub resume_from: Option<LeaseRef>,
     /// Restart up to N times when the workload itself fails; node and GPU faults do not count.
     #[arg(long, value_name = "N", alias = "max-retries", default_value_t = 0)]
     pub retries: u32,
@@ -128,7 +128,7 @@ pub(super) fn spot() -> Arg {
 
 /// Values of `--plan`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum PlanWord {
+pub enum PlanArg {
     /// Billed per second; preemptible by higher priority if the operator enables it.
     OnDemand,
     /// Runs on one of the tenant's current reservations that has room, and otherwise on demand; see `holdfast reservation create`.
@@ -137,19 +137,19 @@ pub enum PlanWord {
     Spot,
 }
 
-impl From<PlanWord> for Plan {
-    fn from(word: PlanWord) -> Self {
-        match word {
-            PlanWord::OnDemand => Self::OnDemand,
-            PlanWord::Reserved => Self::Reserved,
-            PlanWord::Spot => Self::Spot,
+impl From<PlanArg> for Plan {
+    fn from(plan: PlanArg) -> Self {
+        match plan {
+            PlanArg::OnDemand => Self::OnDemand,
+            PlanArg::Reserved => Self::Reserved,
+            PlanArg::Spot => Self::Spot,
         }
     }
 }
 
 /// Values of `--isolation`: the policy for a workload whose node is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum IsolationWord {
+pub enum IsolationArg {
     /// Freeze it, and thaw it if the node returns in time.
     Freeze,
     /// Stop it.
@@ -160,7 +160,7 @@ pub enum IsolationWord {
 
 /// Values of `--kind`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum KindWord {
+pub enum KindArg {
     /// Batch job.
     Job,
     /// Interactive: runs the command, or a shell, in a terminal, and ends when that exits. With --detach it waits for `exec`.
@@ -184,11 +184,11 @@ pub(super) fn assignment(text: &str) -> Result<(String, String), String> {
 
 impl LeaseArgs {
     async fn options(&self, client: &Client) -> Result<LeaseOptions, CliError> {
-        if self.command.is_empty() && self.kind != KindWord::Session && self.job.image.is_none() {
+        if self.command.is_empty() && self.kind != KindArg::Session && self.job.image.is_none() {
             return Err(CliError::Usage(NO_COMMAND.to_owned()));
         }
         let mut options = self.job.options(&self.command)?;
-        if options.array.is_some() && self.kind != KindWord::Job {
+        if options.array.is_some() && self.kind != KindArg::Job {
             return Err(CliError::Usage(
                 "an array consists of batch jobs; omit --kind".to_owned(),
             ));
@@ -200,50 +200,50 @@ impl LeaseArgs {
         Ok(options)
     }
 
-    pub(super) fn order(self, console: &Console<'_>) -> Result<LeaseOrder, CliError> {
+    pub(super) fn into_request(self, console: &Console<'_>) -> Result<LeaseOrder, CliError> {
         let start_by = self.start_by.as_ref().map(|start| {
             let at = start.ms(console.clock.wall_ms(), &console.zone);
             at.ok_or_else(|| CliError::Usage("--start-by is out of range".to_owned()))
         });
-        let mut order = self.shape.order(self.length.0, self.command)?;
-        order.label = self.name;
-        order.plan = self.plan.into();
-        order.isolation = match self.isolation {
-            IsolationWord::Freeze => Isolation::Freeze,
-            IsolationWord::Stop => Isolation::Stop,
-            IsolationWord::Keep => Isolation::Keep,
+        let mut request = self.shape.order(self.length.0, self.command)?;
+        request.label = self.name;
+        request.plan = self.plan.into();
+        request.isolation = match self.isolation {
+            IsolationArg::Freeze => Isolation::Freeze,
+            IsolationArg::Stop => Isolation::Stop,
+            IsolationArg::Keep => Isolation::Keep,
         };
-        order.kind = match self.kind {
-            KindWord::Job => LeaseKind::Job,
-            KindWord::Session => LeaseKind::Session,
-            KindWord::Service => LeaseKind::Service,
+        request.kind = match self.kind {
+            KindArg::Job => LeaseKind::Job,
+            KindArg::Session => LeaseKind::Session,
+            KindArg::Service => LeaseKind::Service,
         };
         if self.cap == Some(0) {
             return Err(CliError::Usage("--cap must be greater than 0".to_owned()));
         }
-        if self.max_price.is_some() && order.plan != Plan::Spot {
+        if self.max_price.is_some() && request.plan != Plan::Spot {
             return Err(CliError::Usage(
                 "--max-price applies only to spot leases; add --spot".to_owned(),
             ));
         }
-        order.spot_ceiling_micros = self.max_price;
-        order.cap_micros = self.cap;
-        order.reservation = self.reservation;
-        order.grace_ms = self.grace.0;
-        order.environment = self
+        request.spot_ceiling_micros = self.max_price;
+        request.cap_micros = self.cap;
+        request.reservation = self.reservation;
+        request.grace_ms = self.grace.0;
+        request.environment = self
             .job
             .environment(console)?
             .into_iter()
             .chain(self.env)
             .collect::<BTreeMap<_, _>>();
-        order.job = self.job.job()?;
-        order.folder = self.folder;
-        order.checkpoints = self.checkpoints;
-        order.checkpoint_dir = self.checkpoint_dir;
-        order.keep_checkpoints_ms = self.keep_checkpoints.map(|span| span.0);
-        order.retries = self.retries;
-        order.start_by_ms = start_by.transpose()?;
-        Ok(order)
+        request.job = self.job.job()?;
+        request.folder = self.folder;
+        request.checkpoints = self.checkpoints;
+        request.checkpoint_dir = self.checkpoint_dir;
+        request.keep_checkpoints_ms = self.keep_checkpoints.map(|span| span.0);
+        request.retries = self.retries;
+        request.start_by_ms = start_by.transpose()?;
+        Ok(request)
     }
 }
 
@@ -275,48 +275,50 @@ pub(super) async fn submit(
     console: &mut Console<'_>,
 ) -> Result<(LeaseId, u8), CliError> {
     match args.job.is_gated() {
-        true => request(args, run, client, console).await.map_err(sweep::suggest_less),
-        false => request(args, run, client, console)
+        true => create_and_attach(args, run, client, console)
+            .await
+            .map_err(sweep::suggest_less),
+        false => create_and_attach(args, run, client, console)
             .await
             .map_err(sweep::suggest_waiting),
     }
 }
 
-async fn request(
+async fn create_and_attach(
     args: LeaseArgs,
     run: Option<Run>,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(LeaseId, u8), CliError> {
     let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
-    let is_session = matches!(args.kind, KindWord::Session);
+    let is_session = matches!(args.kind, KindArg::Session);
     let (is_gated, tasks) = (args.job.is_gated(), args.job.sweep.spec()?.map(|spec| spec.count()));
     let (archive, quiet) = (args.job.archive(), run.as_ref().map_or(args.job.quiet, |run| run.quiet));
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
     let lease_options = args.options(client).await?;
-    let mut order = args.order(console)?;
+    let mut request = args.into_request(console)?;
     // An interactive command runs through `exec`, which gives it a terminal. The workload itself is an idle shell that
     // keeps the lease alive.
     let is_shell = is_session && lease_options.entrypoint.is_none() && lease_options.image_args.is_none();
-    let interactive = is_shell && !detach && (console.is_terminal || order.command.is_empty());
-    let beside = (interactive || (is_shell && order.command.is_empty()))
-        .then(|| std::mem::replace(&mut order.command, vec!["sh".to_owned()]));
-    order.job.split_output = run.is_some() && !interactive;
-    order.job.stdin =
+    let interactive = is_shell && !detach && (console.is_terminal || request.command.is_empty());
+    let session_command = (interactive || (is_shell && request.command.is_empty()))
+        .then(|| std::mem::replace(&mut request.command, vec!["sh".to_owned()]));
+    request.job.split_output = run.is_some() && !interactive;
+    request.job.stdin =
         !detach && tasks.is_none() && !interactive && (is_session || (run.is_some() && exec::has_input()));
     let project = run.and_then(|run| run.project);
     if lease_options.lease_inputs.is_none() {
-        check_bitstream(&order, project.as_ref())?;
+        check_bitstream(&request, project.as_ref())?;
     }
     let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
     if let Some(source) = source {
-        order.resume_from = Some(array::resume_source(&source, client).await?);
+        request.resume_from = Some(array::resume_source(&source, client).await?);
     }
-    warn_of_mig(&order, lease_options.stall_ms.is_some(), console);
-    super::workspace::warn_unmounted(&order, &lease_options, client, console).await;
-    array::warn::request(&order, &lease_options, client, console).await;
+    warn_of_mig(&request, lease_options.stall_ms.is_some(), console);
+    super::workspace::warn_unmounted(&request, &lease_options, client, console).await;
+    array::warn::request(&request, &lease_options, client, console).await;
     optional.warn(client, console).await;
-    resource::rank_by_fp64(&mut order, fp64, client).await?;
+    resource::rank_by_fp64(&mut request, fp64, client).await?;
     // A released node rejects options that it does not know, even those that leave the price alone.
     let quoted = if is_gated {
         &lease_options
@@ -324,33 +326,33 @@ async fn request(
         &LeaseOptions::default()
     };
     if !yes {
-        confirm(&mut order, quoted, tasks, client, console).await?;
+        confirm(&mut request, quoted, tasks, client, console).await?;
     } else if tasks.is_some() && !quiet {
-        print_quote(&order, quoted, tasks, client, console).await?;
+        print_quote(&request, quoted, tasks, client, console).await?;
     }
     if let Some(project) = project.filter(|project| !project.is_empty()) {
-        order.job.upload = Some(project.send(order.tenant.as_ref(), quiet, client, console).await?);
+        request.job.upload = Some(project.send(request.tenant.as_ref(), quiet, client, console).await?);
     }
-    if let Some((image, archive)) = order.job.image.as_mut().zip(archive) {
-        image.archive = Some(archive.send(order.tenant.as_ref(), quiet, client, console).await?);
+    if let Some((image, archive)) = request.job.image.as_mut().zip(archive) {
+        image.archive = Some(archive.send(request.tenant.as_ref(), quiet, client, console).await?);
     }
     let mut interrupts = Interrupts::listen();
     let accepted: LeaseAccepted = tokio::select! {
-        accepted = client.create_lease(&order, &lease_options) => accepted?.body,
+        accepted = client.create_lease(&request, &lease_options) => accepted?.body,
         exit_code = interrupts.next() => return Err(interrupted(exit_code, MAY_EXIST)),
     };
     if !quiet {
-        report(&accepted, &order, &lease_options, client, console).await;
+        report(&accepted, &request, &lease_options, client, console).await;
     }
     if detach || console.json {
         console.show(&accepted, |_, accepted| accepted.lease.to_string())?;
     }
-    let (lease, split, stdin) = (accepted.lease, order.job.split_output, order.job.stdin);
+    let (lease, split, stdin) = (accepted.lease, request.job.split_output, request.job.stdin);
     let exit_code = if detach {
         code::DONE
     } else if tasks.is_some() {
         wait::attach(lease, quiet, client, console, &mut interrupts).await?
-    } else if let Some(command) = beside
+    } else if let Some(command) = session_command
         && let Some(code) = exec::session(lease, command, client, console, &mut interrupts).await?
     {
         code
@@ -360,17 +362,17 @@ async fn request(
     Ok((lease, exit_code))
 }
 
-fn warn_of_mig(order: &LeaseOrder, has_stall_timeout: bool, console: &mut Console<'_>) {
-    if has_stall_timeout && order.models.iter().any(is_mig_profile) {
-        console.tell("warning: --stall cannot detect a stall on a MIG instance, which reports no power or utilization of its own");
+fn warn_of_mig(request: &LeaseOrder, has_stall_timeout: bool, console: &mut Console<'_>) {
+    if has_stall_timeout && request.models.iter().any(is_mig_profile) {
+        console.note("warning: --stall cannot detect a stall on a MIG instance, which reports no power or utilization of its own");
     }
-    if order.devices > 1 && order.models.iter().any(is_mig_profile) {
-        console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
+    if request.devices > 1 && request.models.iter().any(is_mig_profile) {
+        console.note("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
     }
 }
 
-fn check_bitstream(order: &LeaseOrder, project: Option<&Upload>) -> Result<(), CliError> {
-    if let Some(path) = order.job.bitstream.as_ref().filter(|_| order.job.inputs.is_empty())
+fn check_bitstream(request: &LeaseOrder, project: Option<&Upload>) -> Result<(), CliError> {
+    if let Some(path) = request.job.bitstream.as_ref().filter(|_| request.job.inputs.is_empty())
         && !project.is_some_and(|project| project.has(path))
     {
         return Err(CliError::Usage(format!(
@@ -391,63 +393,63 @@ pub(super) fn require_terminal(console: &Console<'_>) -> Result<(), CliError> {
 }
 
 async fn print_quote(
-    order: &LeaseOrder,
+    request: &LeaseOrder,
     options: &LeaseOptions,
     tasks: Option<u32>,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Quote, CliError> {
     let quote: Quote = client
-        .query("/v1/quotes", &WithOptions::new(order, options))
+        .query("/v1/quotes", &WithOptions::new(request, options))
         .await?
         .body;
     let lines = match tasks {
         Some(tasks) => quote::priced_tasks(
             &quote,
             tasks,
-            order.devices_max.unwrap_or(order.devices),
-            Span(order.duration_ms),
+            request.devices_max.unwrap_or(request.devices),
+            Span(request.duration_ms),
         ),
-        None => quote::priced(&quote, order),
+        None => quote::priced(&quote, request),
     };
-    lines.iter().for_each(|line| console.tell(line));
+    lines.iter().for_each(|line| console.note(line));
     if tasks.is_some() {
-        array::warn::funds(&quote, order.tenant.as_ref(), client, console).await;
+        array::warn::funds(&quote, request.tenant.as_ref(), client, console).await;
     }
     Ok(quote)
 }
 
 async fn confirm(
-    order: &mut LeaseOrder,
+    request: &mut LeaseOrder,
     options: &LeaseOptions,
     tasks: Option<u32>,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
     require_terminal(console)?;
-    let quote = print_quote(order, options, tasks, client, console).await?;
-    if !console.ask("lease?")? {
+    let quote = print_quote(request, options, tasks, client, console).await?;
+    if !console.confirm("lease?")? {
         return Err(CliError::Declined);
     }
     // Pin the quoted reservation. If it fills up meanwhile, the lease waits instead of paying an unquoted price.
-    order.reservation = order.reservation.or(quote.reservation);
+    request.reservation = request.reservation.or(quote.reservation);
     Ok(())
 }
 
 /// Prints a new lease's reservation and links.
 async fn report(
     accepted: &LeaseAccepted,
-    order: &LeaseOrder,
+    request: &LeaseOrder,
     options: &LeaseOptions,
     client: &Client,
     console: &mut Console<'_>,
 ) {
-    if order.plan == Plan::Reserved && order.reservation.is_none() {
+    if request.plan == Plan::Reserved && request.reservation.is_none() {
         report_claim(accepted, client, console).await;
     }
     if options.ports.is_some() || options.templates.is_some() {
         for (title, target) in link::lines(client, accepted.lease, &accepted.lease.to_string()).await {
-            console.tell(&format!("{title}: {target}"));
+            console.note(&format!("{title}: {target}"));
         }
     }
 }
@@ -456,11 +458,11 @@ async fn report(
 async fn report_claim(accepted: &LeaseAccepted, client: &Client, console: &mut Console<'_>) {
     match client.get::<LeaseView>(&format!("/v1/leases/{}", accepted.lease)).await {
         Ok(shown) => match shown.body.reservation {
-            Some(reservation) => console.tell(&quote::claims(reservation)),
-            None if shown.body.plan == Plan::OnDemand => console.tell(quote::OVERAGE),
+            Some(reservation) => console.note(&quote::reservation_notice(reservation)),
+            None if shown.body.plan == Plan::OnDemand => console.note(quote::OVERAGE),
             None => {}
         },
-        Err(error) => console.tell(&format!(
+        Err(error) => console.note(&format!(
             "warning: cannot tell whether a reservation pays for the lease: {error}"
         )),
     }
@@ -471,3 +473,5 @@ fn is_mig_profile(model: &Name) -> bool {
     let mut parts = model.as_str().split('-');
     parts.any(|part| matches!(part.as_bytes(), [b'1'..=b'8', b'g']))
 }
+
+released_names!(cli::lease);

@@ -5,11 +5,11 @@ use holdfast_client::Client;
 use holdfast_client::wire::lease::LeaseList;
 use holdfast_client::wire::token::TenantList;
 
-use super::console::Console;
 use super::error::CliError;
 use super::page::{self, Filters, parameter};
-use super::render::word_of;
+use super::render::flag_value;
 use super::show::{LeasesArgs, table};
+use super::terminal::Console;
 
 /// Arguments of `holdfast lease list`.
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ impl From<LeasesArgs> for ListArgs {
 
 pub(super) async fn list(args: ListArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let LeasesArgs { ended, tenant, limit } = args.basic;
-    let statuses: Vec<String> = args.status.iter().map(word_of).collect();
+    let statuses: Vec<String> = args.status.iter().map(flag_value).collect();
     let filters = [
         parameter("status", (!statuses.is_empty()).then(|| statuses.join(","))),
         parameter("node", args.node),
@@ -82,7 +82,7 @@ pub(super) async fn list(args: ListArgs, client: &Client, console: &mut Console<
     if let Some(tenant) = tenant.filter(|_| all.list.leases.is_empty() && !console.json) {
         let known: TenantList = client.get("/v1/tenants").await?.body;
         if known.tenants.iter().all(|known| known.tenant != tenant) {
-            console.tell(&format!(
+            console.note(&format!(
                 "no tenant is named {tenant} (case matters); see `holdfast tenant list`"
             ));
             return Ok(());
@@ -90,7 +90,7 @@ pub(super) async fn list(args: ListArgs, client: &Client, console: &mut Console<
     }
     if all.list.leases.is_empty() && limit > 0 && !ended && statuses.is_empty() {
         let which = if filters.is_empty() { "" } else { "matching " };
-        console.tell(&format!(
+        console.note(&format!(
             "no {which}active leases; `holdfast lease list --ended` lists ended ones"
         ));
     }

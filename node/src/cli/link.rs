@@ -48,7 +48,7 @@ pub(super) async fn ticket(client: &Client, lease: LeaseId, port: u16) -> Result
 }
 
 /// Returns the argument that selects a link in `holdfast open`.
-pub(super) fn word(link: &LinkView) -> String {
+pub(super) fn selector(link: &LinkView) -> String {
     link.template
         .as_ref()
         .map_or_else(|| link.port.to_string(), Name::to_string)
@@ -61,7 +61,7 @@ pub(super) async fn lines(client: &Client, lease: LeaseId, name: &str) -> Vec<(S
     for link in list(client, lease).await.unwrap_or_default() {
         let (ticket, command) = (
             ticket(client, lease, link.port).await,
-            format!("holdfast open {name} {}", word(&link)),
+            format!("holdfast open {name} {}", selector(&link)),
         );
         lines.push((link.title, ticket.map_or(command, |ticket| ticket.url)));
     }

@@ -18,10 +18,10 @@ use merge::Merge;
 use tokio::time::{Sleep, sleep};
 
 use super::array;
-use super::console::Console;
 use super::error::CliError;
 use super::interrupt::interrupted;
-use super::which::{self, Located, Which};
+use super::lease_ref::{self, LeaseRef, LeaseTarget};
+use super::terminal::Console;
 
 /// How long one rank's partial line holds back the live output of the others.
 const HOLD: Duration = Duration::from_millis(500);
@@ -32,8 +32,8 @@ const BULK_BYTES: usize = 32 * 1_024;
 #[derive(Debug, Args)]
 pub struct LogsArgs {
     /// Lease ID, such as lease-12, or the name set with `lease create --name`.
-    #[arg(value_parser = which::parse)]
-    pub lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    pub lease: LeaseRef,
     /// Stream logs until the lease ends.
     #[arg(short, long)]
     pub follow: bool,
@@ -72,17 +72,17 @@ pub(super) fn line_count(text: &str) -> Result<u64, &'static str> {
 /// Fails if the cluster is unreachable or rejects the request.
 pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let mut located = args.lease.locate(client).await?;
-    while let Located::Task(array, task) = &mut located
+    while let LeaseTarget::Task(array, task) = &mut located
         && args.follow
         && array::is_unstarted(task)
     {
         sleep(array::POLL).await;
         let (array, index) = (*array, task.index);
-        **task = array::patiently(|| array::task(array, index, client)).await?;
+        **task = array::retry_during_outage(|| array::task(array, index, client)).await?;
     }
     let lease = located.lease()?;
     let is_array = match args.follow {
-        true => array::patiently(|| array::is_array(lease, client)).await?,
+        true => array::retry_during_outage(|| array::is_array(lease, client)).await?,
         false => array::is_array(lease, client).await?,
     };
     let mut interrupts = Interrupts::listen();
@@ -103,7 +103,7 @@ pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) ->
     }
     let mut log = client.log(lease, args.follow).of_rank(args.rank).with_options(options);
     let mut printer = match args.rank {
-        Some(_) => Printer::of_one(lease),
+        Some(_) => Printer::for_single_rank(lease),
         None => Printer::new(lease),
     };
     let outcome = loop {
@@ -128,7 +128,7 @@ pub struct Printer {
     /// Only one rank was requested.
     one_rank: bool,
     /// Whether to write to stderr instead of stdout.
-    errors: bool,
+    to_stderr: bool,
     epoch: u32,
     merge: Merge,
     /// Runs while a partial line holds other ranks back.
@@ -146,7 +146,7 @@ impl Printer {
             lease,
             gang: None,
             one_rank: false,
-            errors: false,
+            to_stderr: false,
             epoch: 0,
             merge: Merge::default(),
             hold: None,
@@ -156,15 +156,15 @@ impl Printer {
     }
 
     /// Creates a printer for a lease's stderr.
-    pub(super) fn of_errors(lease: LeaseId) -> Self {
+    pub(super) fn for_stderr(lease: LeaseId) -> Self {
         Self {
-            errors: true,
+            to_stderr: true,
             ..Self::new(lease)
         }
     }
 
     /// Creates a printer for one rank, without prefixes.
-    pub fn of_one(lease: LeaseId) -> Self {
+    pub fn for_single_rank(lease: LeaseId) -> Self {
         Self {
             gang: Some(false),
             one_rank: true,
@@ -185,7 +185,7 @@ impl Printer {
             self.epoch = line.epoch;
         }
         if let Some(note) = &line.note {
-            self.tell(note, console);
+            self.note(note, console);
             return Ok(());
         }
         if self.gang.is_none() {
@@ -239,14 +239,14 @@ impl Printer {
     }
 
     /// Prints a message to standard error, on a line of its own.
-    pub(super) fn tell(&mut self, text: &str, console: &mut Console<'_>) {
+    pub(super) fn note(&mut self, text: &str, console: &mut Console<'_>) {
         self.end_screen_line(console);
-        console.tell(text);
+        console.note(text);
     }
 
     pub(super) fn end_screen_line(&mut self, console: &mut Console<'_>) {
         if std::mem::take(&mut self.screen_open) {
-            console.tell("");
+            console.note("");
         }
     }
 
@@ -260,7 +260,7 @@ impl Printer {
         let Some(last) = bytes.last() else { return Ok(()) };
         self.line_open = *last != b'\n';
         self.screen_open = self.line_open;
-        match self.errors {
+        match self.to_stderr {
             true => console
                 .err
                 .write_all(bytes)
@@ -270,3 +270,5 @@ impl Printer {
         }
     }
 }
+
+released_names!(cli::log);

@@ -14,14 +14,14 @@ use holdfast_proto::id::Name;
 use reqwest::Method;
 use serde_json::json;
 
-use super::console::Console;
 use super::error::CliError;
+use super::terminal::Console;
 use super::{context, render, secret};
 
 /// Increase of the poll interval after `slow_down`, from RFC 8628.
 const SLOW_DOWN_MS: u64 = 5_000;
 /// Timeout for an unreachable cluster. It is short because the command is interactive.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `holdfast login`.
 #[derive(Debug, Args)]
@@ -95,7 +95,7 @@ pub(super) fn login(args: &LoginArgs, named: Option<&str>, console: &mut Console
             let tenant = session.tenant.as_ref().map(|tenant| format!(", tenant {tenant}"));
             let until = session
                 .expires_ms
-                .map(|at| format!(" until {}", render::when(at, &console.zone)));
+                .map(|at| format!(" until {}", render::timestamp(at, &console.zone)));
             let (role, tenant, until) = (&session.role, tenant.unwrap_or_default(), until.unwrap_or_default());
             render::plain(&format!(
                 "signed in as {who} (role {role}{tenant}){until}; saved as context {name}"
@@ -130,11 +130,11 @@ pub(super) fn logout(args: &LogoutArgs, console: &mut Console<'_>) -> Result<(),
                     .await;
                 ended.map(|_| true)
             }
-            Err(error) if !is_worthless(&error) => Err(error),
+            Err(error) if !is_token_invalid(&error) => Err(error),
             _ => Ok(false),
         };
         if revoked.is_err() && !args.force {
-            console.tell("pass --force to remove the token without revoking it");
+            console.note("pass --force to remove the token without revoking it");
         }
         let revoked = revoked.or_else(|error| if args.force { Ok(false) } else { Err(error) })?;
         credentials.bearer = None;
@@ -198,7 +198,7 @@ fn connect(credentials: &Credentials, console: &Console<'_>) -> Result<Client, C
         console.clock.clone(),
         console.entropy.clone(),
     )?;
-    Ok(client.with_timeout(PATIENCE))
+    Ok(client.with_timeout(RETRY_TIMEOUT))
 }
 
 /// Fetches the token's session. The inner error is the request's.
@@ -213,7 +213,7 @@ fn is_irreplaceable(session: &Session) -> bool {
 }
 
 /// An unknown token does not count: a node without a quorum may just not know it yet.
-fn is_worthless(error: &ClientError) -> bool {
+fn is_token_invalid(error: &ClientError) -> bool {
     let code = error.problem().map(|problem| problem.code.as_str());
     matches!(code, Some("token-expired" | "token-revoked"))
 }
@@ -232,7 +232,7 @@ async fn check_replaceable(name: &str, path: &Path, new: &Credentials, console: 
         match session(&old, console).await? {
             Ok(session) if is_irreplaceable(&session) => "an operator token".to_owned(),
             Err(error) if error.problem().is_none() => return Err(error.into()),
-            Err(error) if !is_worthless(&error) => "a token that cannot be checked".to_owned(),
+            Err(error) if !is_token_invalid(&error) => "a token that cannot be checked".to_owned(),
             _ => return Ok(()),
         }
     };
@@ -267,7 +267,7 @@ async fn device_flow(
             return Ok(token.parse().map_err(CredentialsError::Token)?);
         }
         if console.clock.boot_ms() >= deadline_ms {
-            console.tell("the code expired before it was confirmed");
+            console.note("the code expired before it was confirmed");
             return Err(CliError::Declined);
         }
         interval_ms += if status.slow_down { SLOW_DOWN_MS } else { 0 };

@@ -16,10 +16,10 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::amount;
-use super::console::Console;
 use super::error::CliError;
-use super::render::{self, plain, word};
+use super::render::{self, plain, variant_name};
 use super::show::money;
+use super::terminal::Console;
 
 const NOT_ISOLATED: &str = "warning: this tenant is trusted, so its workloads run without a sandbox and its members are not isolated from each other";
 
@@ -39,7 +39,7 @@ pub enum TeamCommand {
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
     /// List members with their GPUs, spending and limits.
-    List(OfTenant),
+    List(TenantFlag),
     /// Add a member, and print their sign-in link or invitation.
     #[command(alias = "create", alias = "add")]
     Invite(InviteArgs),
@@ -52,13 +52,13 @@ pub enum MemberCommand {
 
 /// The tenant that a command is about.
 #[derive(Debug, Args)]
-pub struct OfTenant {
+pub struct TenantFlag {
     /// Tenant [default: the token's].
     #[arg(long)]
     tenant: Option<Name>,
 }
 
-impl OfTenant {
+impl TenantFlag {
     fn path(&self, resource: &str) -> String {
         let query = self
             .tenant
@@ -79,7 +79,7 @@ pub struct User {
     #[arg(value_name = "USER", value_parser = user_name)]
     name: String,
     #[command(flatten)]
-    of: OfTenant,
+    of: TenantFlag,
 }
 
 impl User {
@@ -96,7 +96,7 @@ fn user_name(text: &str) -> Result<String, &'static str> {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum RoleWord {
+enum RoleArg {
     Member,
     #[value(alias = "administrator", alias = "tenant")]
     Admin,
@@ -125,7 +125,7 @@ pub struct Change {
     user: User,
     /// An admin manages the tenant and uses all its resources.
     #[arg(long, ignore_case = true)]
-    role: Option<RoleWord>,
+    role: Option<RoleArg>,
     /// Most GPUs in their leases, including waiting ones, or `none` for no limit.
     #[arg(long, value_name = "N", value_parser = gpus)]
     gpus: Option<Limit<u32>>,
@@ -138,8 +138,8 @@ impl Change {
     fn order(&self) -> MemberOrder {
         MemberOrder {
             role: self.role.map(|role| match role {
-                RoleWord::Member => MemberRole::Member,
-                RoleWord::Admin => MemberRole::Admin,
+                RoleArg::Member => MemberRole::Member,
+                RoleArg::Admin => MemberRole::Admin,
             }),
             devices_max: self.gpus,
             budget_micros: self.budget,
@@ -194,13 +194,13 @@ impl TeamCommand {
 
 fn list(list: &MemberList, console: &mut Console<'_>) -> Result<(), CliError> {
     if list.trusted && !list.members.is_empty() {
-        console.tell(NOT_ISOLATED);
+        console.note(NOT_ISOLATED);
     }
     let rows = list.members.iter().map(|member| {
         vec![
             member.user.clone(),
-            word(&member.role),
-            word(&member.status),
+            variant_name(&member.role),
+            variant_name(&member.status),
             member.devices.to_string(),
             member.devices_max.map(|most| most.to_string()).unwrap_or_default(),
             display::amount(member.spent_micros, &list.currency),
@@ -218,16 +218,16 @@ async fn invite(args: InviteArgs, client: &Client, console: &mut Console<'_>) ->
     let (user, name) = (&args.change.user, plain(&args.change.user.name));
     let list = user.of.members(client).await?;
     let link = list.sign_in_url.filter(|_| !args.token && args.life.is_none());
-    if link.is_none() && matches!(args.change.role, Some(RoleWord::Admin)) {
+    if link.is_none() && matches!(args.change.role, Some(RoleArg::Admin)) {
         let advice = "an admin joins through single sign-on; without it, use `holdfast token create --role tenant`";
         return Err(CliError::Usage(advice.to_owned()));
     }
     args.change.apply(client).await?;
     if list.trusted {
-        console.tell(NOT_ISOLATED);
+        console.note(NOT_ISOLATED);
     }
     if let Some(link) = link {
-        console.tell(&format!("# send this link to {name}; it admits only invited people"));
+        console.note(&format!("# send this link to {name}; it admits only invited people"));
         return console.show(&json!({ "sign_in_url": link }), |_, _| link.clone());
     }
     let life_ms = args.life.map(|life| life.0);
@@ -237,8 +237,8 @@ async fn invite(args: InviteArgs, client: &Client, console: &mut Console<'_>) ->
         .body;
     let until = made
         .expires_ms
-        .map_or("revoked".to_owned(), |at| render::when(at, &console.zone));
-    console.tell(&format!(
+        .map_or("revoked".to_owned(), |at| render::timestamp(at, &console.zone));
+    console.note(&format!(
         "# {name} pastes this into `holdfast login`; it is valid until {until} and not shown again"
     ));
     console.show(&made, |_, made| made.invitation.as_ref().unwrap_or(&made.token).clone())

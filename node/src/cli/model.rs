@@ -18,9 +18,9 @@ use holdfast_proto::download::MODELS_VARIABLE;
 use serde_json::Value;
 
 use self::volume::{Location, Scope};
-use super::console::Console;
 use super::error::CliError;
 use super::lease::LeaseArgs;
+use super::terminal::Console;
 
 /// Configs with a list of every quantised module reach a megabyte.
 const CONFIG_BYTES_MAX: u64 = 16 << 20;
@@ -135,7 +135,7 @@ impl Model {
             .as_ref()
             .filter(|_| self.architecture.basis == Basis::Unknown)
         {
-            Some(why) if has_gpus => console.tell(&format!("warning: cannot size {why}")),
+            Some(why) if has_gpus => console.note(&format!("warning: cannot size {why}")),
             Some(why) => {
                 return Err(CliError::Usage(format!(
                     "{why}; to serve or fine-tune it without sizing, name the GPUs, such as 2xh100"
@@ -319,7 +319,7 @@ pub(super) async fn pin(
         let path = format!("api/models/{name}/revision/{}", revision.replace('/', "%2F"));
         let found = hub::json(name, &path, console).await.unwrap_or_default();
         let commit = found["sha"].as_str().unwrap_or_else(|| {
-            console.tell(&format!(
+            console.note(&format!(
                 "warning: the hub names no commit of {name}, so each start follows `{revision}`"
             ));
             revision

@@ -15,12 +15,12 @@ use holdfast_proto::rejection::Rejection;
 use reqwest::Method;
 use serde_json::json;
 
-use super::console::Console;
 use super::drain::{self, DrainArgs};
 use super::error::CliError;
 use super::event::Labels;
-use super::render::{self, word};
+use super::render::{self, variant_name};
 use super::resource::percent;
+use super::terminal::Console;
 
 /// The argument that selects a node.
 #[derive(Debug, Args)]
@@ -77,7 +77,7 @@ pub async fn nodes(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
         && let Some(status) = status(client).await
     {
         for warning in status.warnings.iter().filter(|one| one.code == "nodes-restarting") {
-            console.tell(&warning.message);
+            console.note(&warning.message);
         }
     }
     Ok(())
@@ -86,7 +86,7 @@ pub async fn nodes(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
 /// Fetches the cluster status for optional warnings. Returns `None` on an error or timeout.
 async fn status(client: &Client) -> Option<ClusterStatus> {
     let request = client.get::<ClusterStatus>("/v1/cluster?consistency=stale");
-    Some(tokio::time::timeout(STATUS_WITHIN, request).await.ok()?.ok()?.body)
+    Some(tokio::time::timeout(STATUS_TIMEOUT, request).await.ok()?.ok()?.body)
 }
 
 /// Formats nodes as a table.
@@ -109,7 +109,7 @@ fn row(node: &NodeView) -> Vec<String> {
     let votes = match (node.leader, node.voter) {
         (true, _) => "leader".to_owned(),
         (false, true) => "voter".to_owned(),
-        (false, false) => word(&node.role),
+        (false, false) => variant_name(&node.role),
     };
     let mut notes = Vec::new();
     if let Some(reason) = &node.cordoned {
@@ -155,10 +155,10 @@ fn row(node: &NodeView) -> Vec<String> {
     vec![
         node.label.to_string(),
         node.zone.to_string(),
-        word(&node.status) + if is_full { ",disk-full" } else { "" },
+        variant_name(&node.status) + if is_full { ",disk-full" } else { "" },
         votes,
         format!("{}/{}", node.devices_free, node.devices),
-        node.isolation.as_ref().map(word).unwrap_or_default(),
+        node.isolation.as_ref().map(variant_name).unwrap_or_default(),
         node.address.clone(),
         node.labels.iter().map(Label::to_string).collect::<Vec<_>>().join(" "),
         notes.join(", "),
@@ -184,7 +184,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
             let xid = gpu.xid.filter(|xid| !gpu.reason.contains(&format!("xid {xid}")));
             let fault = xid.map(|xid| format!("Xid {xid} ")).unwrap_or_default();
             let passed_ms = gpu.checks.iter().filter_map(|check| check.passed_ms).max();
-            let age = passed_ms.map(|at_ms| render::length(console.clock.wall_ms().saturating_sub(at_ms)));
+            let age = passed_ms.map(|at_ms| render::duration(console.clock.wall_ms().saturating_sub(at_ms)));
             let mut notes = vec![format!("{fault}{}", gpu.reason)];
             notes.extend(age.map(|age| format!("last passed a check {age} ago")));
             let doubtful = gpu
@@ -198,7 +198,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
                 gpu.zone.clone(),
                 gpu.model.to_string(),
                 format!("{} MiB", gpu.memory_mib),
-                word(&gpu.grade),
+                variant_name(&gpu.grade),
                 held,
                 gpu.uuid.clone().unwrap_or_else(|| gpu.id.to_string()),
                 notes.join("; "),
@@ -274,7 +274,7 @@ async fn remove(args: RemoveArgs, client: &Client, console: &mut Console<'_>) ->
             Err(error) if awaits_replicas(&error) => {
                 let line = format!("waiting: {error}");
                 if line != reported {
-                    console.tell(&line);
+                    console.note(&line);
                     reported = line;
                 }
                 tokio::time::sleep(REMOVE_RETRY).await;
@@ -283,12 +283,12 @@ async fn remove(args: RemoveArgs, client: &Client, console: &mut Console<'_>) ->
         }
     };
     if let Some(leases) = logs {
-        console.tell(&format!(
+        console.note(&format!(
             "warning: only {name} has logs of {leases}; to keep them, copy `executor/` from its data directory"
         ));
     }
     if may_vote.len() <= 3 && node.is_some_and(|node| may_vote.contains(&node)) {
-        console.tell("warning: fewer than three nodes can vote, so no voter may fail; join a replica or a witness");
+        console.note("warning: fewer than three nodes can vote, so no voter may fail; join a replica or a witness");
     }
     console.show(&done, |_, _| format!("{name} removed"))
 }
@@ -306,7 +306,7 @@ fn reword(mut error: ClientError, name: &str) -> ClientError {
     error
 }
 
-const STATUS_WITHIN: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between attempts to remove a node whose replicas are being copied.
 const REMOVE_RETRY: Duration = Duration::from_secs(3);
 

@@ -17,18 +17,18 @@ use serde_json::json;
 use tokio::io::DuplexStream;
 use tokio::net::TcpListener;
 
-use super::console::Console;
 use super::error::CliError;
-use super::web::{lines, open_browser};
-use super::which::{self, Which};
+use super::lease_ref::{self, LeaseRef};
+use super::terminal::Console;
+use super::web_console::{lines, open_browser};
 use super::{link, port};
 
 /// Arguments of `holdfast open`.
 #[derive(Debug, Args)]
 pub struct OpenArgs {
     /// Workspace name, or lease ID or name.
-    #[arg(value_parser = which::parse)]
-    lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    lease: LeaseRef,
     /// A port, or one of its templates [default: its first link].
     #[arg(value_name = "PORT|TEMPLATE")]
     target: Option<String>,
@@ -45,10 +45,10 @@ impl OpenArgs {
         let target = self.target.as_deref();
         let linked = links
             .iter()
-            .find(|link| target.is_none_or(|target| link::word(link) == target));
+            .find(|link| target.is_none_or(|target| link::selector(link) == target));
         let port = linked.map(|link| link.port).or_else(|| target?.parse().ok());
         port.filter(|port| *port > 0).ok_or_else(|| {
-            let known = match Vec::from_iter(links.iter().map(link::word)).join(", ") {
+            let known = match Vec::from_iter(links.iter().map(link::selector)).join(", ") {
                 none if none.is_empty() => "was started without --template or --port".to_owned(),
                 words => format!("has links for {words}"),
             };
@@ -115,7 +115,7 @@ pub(super) async fn serve(
     let show = |console: &mut Console<'_>, url: &str| console.show(&json!({ "url": url }), |_, _| url.to_owned());
     let url = proxy.issue();
     show(console, &url)?;
-    console.tell("The link signs one browser in, once. Press Enter for a new link, or Ctrl-C to stop.");
+    console.note("The link signs one browser in, once. Press Enter for a new link, or Ctrl-C to stop.");
     if !no_open {
         open_browser(&url, console);
     }
@@ -130,8 +130,8 @@ pub(super) async fn serve(
                 // A browser drops connections all the time.
                 Ok(()) | Err(CliError::Io(_)) => {}
                 Err(error) => {
-                    if std::mem::replace(&mut reported, error.told()) != reported {
-                        console.tell(&reported);
+                    if std::mem::replace(&mut reported, error.message()) != reported {
+                        console.note(&reported);
                     }
                 }
             },

@@ -7,8 +7,8 @@ use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
 use serde::de::DeserializeOwned;
 
-use super::console::Console;
 use super::error::CliError;
+use super::terminal::Console;
 
 /// Filters that `lease list` and `queue` share.
 #[derive(Debug, Default, Args)]
@@ -99,7 +99,7 @@ pub(super) fn report_rest<T>(console: &mut Console<'_>, page: &Page<T>, shown: u
     {
         let bound = if page.total_is_partial { "at least " } else { "" };
         let (shown, total) = (grouped(shown as u64), grouped(total));
-        console.tell(&format!(
+        console.note(&format!(
             "{shown} of {bound}{total} {noun}; `--limit all` lists the rest"
         ));
     }

@@ -7,11 +7,11 @@ use holdfast_client::wire::preview::Preview;
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 
-use super::console::Console;
 use super::error::CliError;
-use super::lease::{PlanWord, spot};
+use super::lease::{PlanArg, spot};
 use super::render;
 use super::shape::ShapeArgs;
+use super::terminal::Console;
 
 /// Arguments of `holdfast plan`.
 #[derive(Debug, Args)]
@@ -30,7 +30,7 @@ pub struct PlanArgs {
         default_value = "on-demand",
         default_value_if("spot", "true", "spot")
     )]
-    pub plan: PlanWord,
+    pub plan: PlanArg,
 }
 
 /// Prints a placement preview.
@@ -40,15 +40,15 @@ pub struct PlanArgs {
 pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     args.shape.place.optional_models().warn(client, console).await;
     let fp64 = args.shape.place.fp64;
-    let mut order = args.shape.order(args.length.0, vec!["true".to_owned()])?;
-    super::resource::rank_by_fp64(&mut order, fp64, client).await?;
-    order.plan = args.plan.into();
-    let preview: Preview = client.query("/v1/previews", &order).await?.body;
-    console.show(&preview, |console, preview| told(console, preview))
+    let mut request = args.shape.order(args.length.0, vec!["true".to_owned()])?;
+    super::resource::rank_by_fp64(&mut request, fp64, client).await?;
+    request.plan = args.plan.into();
+    let preview: Preview = client.query("/v1/previews", &request).await?.body;
+    console.show(&preview, |console, preview| format_preview(console, preview))
 }
 
 /// Formats a placement preview.
-pub fn told(console: &Console<'_>, preview: &Preview) -> String {
+pub fn format_preview(console: &Console<'_>, preview: &Preview) -> String {
     let mut text = String::new();
     if preview.fits {
         text.push_str("would be placed now on\n");
@@ -83,7 +83,7 @@ pub fn told(console: &Console<'_>, preview: &Preview) -> String {
     if let Some(ms) = preview.earliest_ms {
         text.push_str(&format!(
             "could start at {}, if other leases end on schedule\n",
-            render::when(ms, &console.zone)
+            render::timestamp(ms, &console.zone)
         ));
     }
     if preview.give_way > 0 {
@@ -97,3 +97,5 @@ pub fn told(console: &Console<'_>, preview: &Preview) -> String {
     }
     text
 }
+
+released_names!(cli::plan);

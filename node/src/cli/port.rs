@@ -16,17 +16,17 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use super::console::Console;
 use super::error::CliError;
 use super::exec::{connect, pump, raw_stdin, relay};
-use super::which::{self, Which};
+use super::lease_ref::{self, LeaseRef};
+use super::terminal::Console;
 
 /// Ports to forward.
 #[derive(Debug, Args)]
 pub struct PortArgs {
     /// Lease ID or name.
-    #[arg(value_parser = which::parse)]
-    lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    lease: LeaseRef,
     /// Ports on the workload's loopback interface, such as 8888, or 9000:8888; local port 0 picks a free one.
     #[arg(required = true, value_name = "[LOCAL:]REMOTE", value_parser = ports)]
     ports: Vec<(u16, u16)>,
@@ -55,7 +55,7 @@ pub(super) async fn forward(args: PortArgs, client: &Client, console: &mut Conso
         (false, _) => listen(lease, &args, client, console).await,
         (true, [(_, port)]) => {
             let connection = connect(client, lease, args.rank, Control::Port(*port), |text| {
-                console.tell(text)
+                console.note(text)
             })
             .await?;
             let (to, input) = mpsc::channel(4);
@@ -101,7 +101,7 @@ async fn listen(lease: LeaseId, args: &PortArgs, client: &Client, console: &mut 
                 Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status < 500) => return Err(error.into()),
                 // A browser drops connections all the time.
                 Ok(()) | Err(CliError::Io(_)) => {}
-                Err(error) => console.tell(&error.told()),
+                Err(error) => console.note(&error.message()),
             },
         }
     }

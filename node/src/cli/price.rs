@@ -13,10 +13,10 @@ use holdfast_proto::time::Timestamp;
 use reqwest::Method;
 use serde::Serialize;
 
-use super::console::Console;
 use super::error::CliError;
-use super::lease::PlanWord;
+use super::lease::PlanArg;
 use super::show::money;
+use super::terminal::Console;
 use super::{amount, render, resource};
 
 /// Subcommands of `holdfast price`.
@@ -34,7 +34,7 @@ pub enum PriceCommand {
         amount: u64,
         /// Pricing plan.
         #[arg(long, value_enum, default_value = "on-demand")]
-        plan: PlanWord,
+        plan: PlanArg,
     },
 }
 
@@ -62,7 +62,7 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
         let spot = pricing.map(|pricing| pricing.spot);
         console.show(&Prices { tariff, spot, cpu }, table)?;
         if let Some(at) = scheduled {
-            console.tell(&format!("another tariff applies from {at}; see `holdfast tariff show`"));
+            console.note(&format!("another tariff applies from {at}; see `holdfast tariff show`"));
         }
         return Ok(());
     };
@@ -91,7 +91,7 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
     };
     resource::warn_absent([&model], &present, console);
     if let Some(at) = scheduled {
-        console.tell(&format!(
+        console.note(&format!(
             "warning: the tariff scheduled for {at} will replace this price"
         ));
     }
@@ -107,7 +107,7 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
         .filter(|_| pricing.is_some())
         && spot.micros_per_device_hour > list.micros_per_device_hour
     {
-        console.tell("warning: the spot price is above the on-demand price, which is charged instead");
+        console.note("warning: the spot price is above the on-demand price, which is charged instead");
     }
     console.show(&done, |_, _| format!("{model} now costs {costs} per hour{under}"))
 }
@@ -143,7 +143,7 @@ fn spot_cell(console: &Console<'_>, spot: &SpotView, currency: &str) -> String {
         format!(
             ", {} from {}",
             money(next.micros, currency),
-            render::when(next.from.0, &console.zone)
+            render::timestamp(next.from.0, &console.zone)
         )
     });
     money(spot.micros_per_device_hour, currency) + &next.unwrap_or_default()

@@ -7,10 +7,10 @@ use holdfast_client::Client;
 use holdfast_client::wire::queue::{QueueLease, QueueTenant, QueueView};
 use holdfast_proto::id::Name;
 
-use super::console::Console;
 use super::error::CliError;
 use super::page::{self, Filters, parameter};
-use super::render::{self, word};
+use super::render::{self, variant_name};
+use super::terminal::Console;
 
 /// Explains the queue order in `--help`.
 pub const QUEUE_HELP: &str = "\
@@ -103,12 +103,12 @@ fn row(lease: &QueueLease, console: &Console<'_>) -> Vec<String> {
         lease.lease.to_string(),
         lease.tenant.to_string(),
         super::resource::shape_name(lease.devices, models),
-        word(&lease.plan),
+        variant_name(&lease.plan),
         lease.priority.to_string(),
-        render::when(lease.requested_ms, &console.zone),
+        render::timestamp(lease.requested_ms, &console.zone),
         lease
             .starts_by_ms
-            .map_or_else(String::new, |at| render::when(at, &console.zone)),
+            .map_or_else(String::new, |at| render::timestamp(at, &console.zone)),
         lease.waits_because.clone().unwrap_or_default(),
     ]
 }

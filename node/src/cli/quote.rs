@@ -16,11 +16,11 @@ use holdfast_proto::time::Span;
 use holdfast_proto::time::Timestamp;
 
 use super::amount::{self, percent, rounded};
-use super::console::Console;
 use super::error::CliError;
 use super::render;
 use super::resource::{Devices, Optional, shape_name};
 use super::show::money;
+use super::terminal::Console;
 
 const QUOTE_HELP: &str = "\
 The grace period counts as fully used. Checkpoints count as evenly spaced, with the three newest kept. A commitment is
@@ -71,7 +71,7 @@ pub struct QuoteArgs {
 }
 
 pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let order = ComparisonOrder {
+    let request = ComparisonOrder {
         tenant: args.tenant,
         devices: if args.no_gpu {
             0
@@ -89,19 +89,19 @@ pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Consol
     let mut options = ComparisonOptions::default();
     (options.cpu_milli_per_device, options.memory_mib_per_device) = (args.cpu, args.memory);
     let comparison: Comparison = client
-        .query("/v1/quotes/compare", &WithOptions::new(&order, options))
+        .query("/v1/quotes/compare", &WithOptions::new(&request, options))
         .await?
         .body;
-    if order.models.len() > 1 {
-        Optional(order.models.clone()).warn(client, console).await;
+    if request.models.len() > 1 {
+        Optional(request.models.clone()).warn(client, console).await;
     }
     let pricing: PricingView = client.get("/v1/pricing").await?.body;
     if let Some(at) = pricing.scheduled.map(|next| Timestamp(next.effective_ms)) {
-        console.tell(&format!(
+        console.note(&format!(
             "note: prices and tax may change at {at}; see `holdfast tariff show`"
         ));
     }
-    console.show(&comparison, |console, comparison| table(console, comparison, &order))
+    console.show(&comparison, |console, comparison| table(console, comparison, &request))
 }
 
 /// Names a plan, such as `12-month commitment`.
@@ -116,10 +116,10 @@ pub(super) fn plan_name(plan: Plan, months: Option<u32>) -> String {
 
 type Column = (&'static str, fn(&PlanCost) -> u64);
 
-fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder) -> String {
+fn table(console: &Console<'_>, comparison: &Comparison, request: &ComparisonOrder) -> String {
     let Comparison { currency, plans, .. } = comparison;
     let parts: [Column; 6] = [
-        (if order.devices == 0 { "cpu time" } else { "gpu time" }, |cost| {
+        (if request.devices == 0 { "cpu time" } else { "gpu time" }, |cost| {
             cost.gpu_micros
         }),
         ("grace", |cost| cost.grace_micros),
@@ -133,13 +133,13 @@ fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder
     columns.push(("total", |cost| cost.total_micros));
     let floats = plans.iter().any(|cost| cost.most_micros > cost.total_micros);
     columns.extend(floats.then_some::<Column>(("at most", |cost| cost.most_micros)));
-    let share = order
+    let share = request
         .share_milli
         .map(|milli| format!(":{}", percent(u32::from(milli) * 1_000)));
     let row = |cost: &PlanCost| {
-        let gpus = shape_name(order.devices, &cost.model) + share.as_deref().unwrap_or_default();
+        let gpus = shape_name(request.devices, &cost.model) + share.as_deref().unwrap_or_default();
         let amounts = columns.iter().map(|(_, of)| rounded(of(cost), currency));
-        let each = (order.devices > 1).then(|| per_gpu(cost.micros_per_hour, order.devices));
+        let each = (request.devices > 1).then(|| per_gpu(cost.micros_per_hour, request.devices));
         let rates = each
             .into_iter()
             .chain([cost.micros_per_hour])
@@ -148,25 +148,25 @@ fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder
         start.into_iter().chain(rates).chain(amounts).collect()
     };
     let titles = columns.iter().map(|(title, _)| *title);
-    let rates = (order.devices > 1)
+    let rates = (request.devices > 1)
         .then_some("per gpu-hour")
         .into_iter()
         .chain(["per hour"]);
     let head: Vec<&str> = ["gpus", "plan"].into_iter().chain(rates).chain(titles).collect();
-    render::table(console.width, &head, plans.iter().map(row)) + "\n" + &notes(comparison, order)
+    render::table(console.width, &head, plans.iter().map(row)) + "\n" + &notes(comparison, request)
 }
 
-fn notes(comparison: &Comparison, order: &ComparisonOrder) -> String {
+fn notes(comparison: &Comparison, request: &ComparisonOrder) -> String {
     let Comparison {
         currency, fees, plans, ..
     } = comparison;
-    let mut notes = vec![format!("Amounts are in {currency}, for {}.", Span(order.duration_ms))];
+    let mut notes = vec![format!("Amounts are in {currency}, for {}.", Span(request.duration_ms))];
     if plans.iter().any(|cost| cost.plan == Plan::Reserved) {
         notes.push("Reservations and commitments are billed for their whole term, used or not.".to_owned());
     }
     let shares = plans
         .iter()
-        .filter_map(|cost| Some(share_note(cost.billed_share?, &cost.model, order.devices)));
+        .filter_map(|cost| Some(share_note(cost.billed_share?, &cost.model, request.devices)));
     notes.extend(shares.collect::<std::collections::BTreeSet<_>>());
     let is_fixed = |cost: &PlanCost| cost.plan != Plan::Spot || cost.most_micros == cost.total_micros;
     notes.extend(
@@ -177,7 +177,7 @@ fn notes(comparison: &Comparison, order: &ComparisonOrder) -> String {
         .iter()
         .filter(|cost| cost.plan == Plan::Spot && cost.most_micros_per_hour > 0);
     notes.extend(spot.map(|cost| {
-        let highest = hourly(cost.most_micros_per_hour, order.devices, currency);
+        let highest = hourly(cost.most_micros_per_hour, request.devices, currency);
         format!("Spot {} costs at most {highest}.", cost.model)
     }));
     notes.extend(time_notes(fees).chain(fee_notes(fees, currency)));
@@ -256,18 +256,23 @@ pub(super) const OVERAGE: &str =
     "No current reservation has room for this lease, so it is billed on demand as overage.";
 
 /// Returns the notice for a lease that runs on a reservation.
-pub(super) fn claims(reservation: ReservationId) -> String {
+pub(super) fn reservation_notice(reservation: ReservationId) -> String {
     format!("This lease runs on {reservation}, which pays for its GPUs, and cannot outlast it.")
 }
 
 /// Returns the lines that precede the confirmation of a lease.
-pub(super) fn priced(quote: &Quote, order: &LeaseOrder) -> Vec<String> {
-    let mut lines = Vec::from_iter(quote.offers.iter().map(|offer| offered(offer, order, &quote.currency)));
+pub(super) fn priced(quote: &Quote, request: &LeaseOrder) -> Vec<String> {
+    let mut lines = Vec::from_iter(
+        quote
+            .offers
+            .iter()
+            .map(|offer| offered(offer, request, &quote.currency)),
+    );
     let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
-    let asked = order.models.iter().map(|model| catalog::resolve(model, &offered));
-    let absent = asked.filter(|model| !offered.contains(model));
+    let requested = request.models.iter().map(|model| catalog::resolve(model, &offered));
+    let absent = requested.filter(|model| !offered.contains(model));
     lines.extend(absent.map(|model| format!("This cluster has no {model}.")));
-    with_terms(quote, order.devices_max.unwrap_or(order.devices), lines)
+    with_terms(quote, request.devices_max.unwrap_or(request.devices), lines)
 }
 
 /// As [`priced`], for the tasks of an array.
@@ -298,7 +303,7 @@ pub(super) fn priced_tasks(quote: &Quote, tasks: u32, devices: u32, length: Span
 fn with_terms(quote: &Quote, devices: u32, offers: Vec<String>) -> Vec<String> {
     let (currency, fees) = (&quote.currency, quote.fees.as_ref());
     let mut lines = Vec::from_iter(quote.overage.then(|| OVERAGE.to_owned()));
-    lines.extend(quote.reservation.map(claims));
+    lines.extend(quote.reservation.map(reservation_notice));
     lines.extend(offers);
     lines.extend(
         quote
@@ -326,23 +331,23 @@ fn with_terms(quote: &Quote, devices: u32, offers: Vec<String>) -> Vec<String> {
     lines
 }
 
-fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
-    let mut text = match order.devices_max {
-        _ if order.devices == 0 => {
-            let (cpu_milli, memory_mib) = order.reserved_per_device();
+fn offered(offer: &Offer, request: &LeaseOrder, currency: &str) -> String {
+    let mut text = match request.devices_max {
+        _ if request.devices == 0 => {
+            let (cpu_milli, memory_mib) = request.reserved_per_device();
             format!("No GPU, {} CPU and {memory_mib} MiB", f64::from(cpu_milli) / 1e3)
         }
         Some(most) => format!("with all {most}x{}", offer.model),
-        None => format!("{}x{}", order.devices, offer.model),
+        None => format!("{}x{}", request.devices, offer.model),
     };
-    let devices = order.devices_max.unwrap_or(order.devices);
+    let devices = request.devices_max.unwrap_or(request.devices);
     let (rate, total) = (
         hourly(offer.micros_per_hour, devices, currency),
         display::amount(offer.total_micros, currency),
     );
-    text += &format!(": {rate}, {total} for {}", Span(order.duration_ms));
+    text += &format!(": {rate}, {total} for {}", Span(request.duration_ms));
     if let Some(ms) = offer.capped_after_ms {
-        text += &format!(", the cap ends it after {}", render::length(ms));
+        text += &format!(", the cap ends it after {}", render::duration(ms));
     }
     if offer.most_micros_per_hour > offer.micros_per_hour {
         let by_node = offer.billed_share.is_some_and(|share| share.milli < share.most_milli);
@@ -356,13 +361,13 @@ fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
             hourly(offer.most_micros_per_hour, devices, currency)
         );
     }
-    if order
+    if request
         .spot_ceiling_micros
         .is_some_and(|ceiling| offer.micros_per_device_hour > ceiling)
     {
         text += "; the lease does not start while this price is above --max-price";
     }
-    match order.devices {
+    match request.devices {
         0 => text + ".",
         _ => text + &format!("; {} free now.", offer.free),
     }

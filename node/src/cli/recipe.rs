@@ -9,10 +9,10 @@ use holdfast_client::wire::recipe::{RecipeList, RecipeOptions};
 use holdfast_proto::job::Output;
 use serde_json::json;
 
-use super::console::Console;
 use super::error::CliError;
 use super::lease::LeaseArgs;
 use super::render;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast recipe`.
 #[derive(Debug, Subcommand)]
@@ -74,7 +74,7 @@ pub(super) fn recipe(command: Option<RecipeCommand>, console: &mut Console<'_>) 
                 } else {
                     "run"
                 };
-                console.tell(&format!(
+                console.note(&format!(
                     "in that directory, start it with `holdfast {command} -f {}.toml`",
                     job.name
                 ));

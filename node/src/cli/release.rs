@@ -6,17 +6,17 @@ use holdfast_client::{Client, ClientError};
 use reqwest::Method;
 use serde_json::json;
 
-use super::console::Console;
 use super::error::{CliError, code};
+use super::lease_ref::{self, LeaseRef, LeaseTarget};
 use super::show::{self, ShowArgs};
-use super::which::{self, Located, Which};
+use super::terminal::Console;
 
 /// The leases to release.
 #[derive(Debug, Args)]
 pub struct ReleaseArgs {
     /// Lease IDs, such as lease-12, or names set with `lease create --name`.
-    #[arg(value_name = "LEASE", value_parser = which::parse, required = true)]
-    leases: Vec<Which>,
+    #[arg(value_name = "LEASE", value_parser = lease_ref::parse, required = true)]
+    leases: Vec<LeaseRef>,
 }
 
 /// Releases every lease that it can, and returns the exit code of the first failure.
@@ -26,7 +26,7 @@ pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Co
         return Ok(code::DONE);
     }
     // Look all names up first: a release changes what a name refers to.
-    let mut found: Vec<Result<Located, CliError>> = Vec::new();
+    let mut found: Vec<Result<LeaseTarget, CliError>> = Vec::new();
     for which in &args.leases {
         match which.locate(client).await {
             Err(error) if is_unreachable(&error) => return Err(error),
@@ -52,7 +52,7 @@ pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Co
                 line["lease"] = json!(which.to_string());
                 match console.json {
                     true => console.print_json(&line)?,
-                    false => console.tell(&format!("holdfast: cannot release {which}: {}", error.told())),
+                    false => console.note(&format!("holdfast: cannot release {which}: {}", error.message())),
                 }
             }
         }
@@ -65,14 +65,14 @@ fn is_unreachable(error: &CliError) -> bool {
     matches!(error, CliError::Client(ClientError::Unreachable { .. }))
 }
 
-pub(super) async fn request(lease: &Located, client: &Client) -> Result<Applied, CliError> {
+pub(super) async fn request(lease: &LeaseTarget, client: &Client) -> Result<Applied, CliError> {
     let path = match lease {
-        Located::Lease(lease) => format!("/v1/leases/{lease}"),
-        Located::Task(array, task) => format!("/v1/leases/{array}/tasks/{}", task.index),
+        LeaseTarget::Lease(lease) => format!("/v1/leases/{lease}"),
+        LeaseTarget::Task(array, task) => format!("/v1/leases/{array}/tasks/{}", task.index),
     };
     Ok(client.command(Method::DELETE, &path, &json!({})).await?.body)
 }
 
-pub(super) fn message(lease: &Located) -> String {
+pub(super) fn message(lease: &LeaseTarget) -> String {
     format!("{lease} released; any running workload is being stopped, and time used is billed")
 }

@@ -59,7 +59,7 @@ pub(super) fn owned_table(
 }
 
 /// Formats Unix milliseconds as a local time with its UTC offset.
-pub fn when(ms: u64, zone: &TimeZone) -> String {
+pub fn timestamp(ms: u64, zone: &TimeZone) -> String {
     let instant = i64::try_from(ms)
         .ok()
         .and_then(|ms| Timestamp::from_millisecond(ms).ok());
@@ -73,7 +73,7 @@ pub fn when(ms: u64, zone: &TimeZone) -> String {
 }
 
 /// Formats a duration in its two largest units, such as `1d1h`.
-pub fn length(ms: u64) -> String {
+pub fn duration(ms: u64) -> String {
     let parts = [
         (ms / 86_400_000, "d"),
         (ms / 3_600_000 % 24, "h"),
@@ -115,13 +115,13 @@ pub fn command(words: &[String]) -> String {
 }
 
 /// Returns an enum variant's name as a flag value.
-pub fn word_of(value: &impl clap::ValueEnum) -> String {
+pub fn flag_value(value: &impl clap::ValueEnum) -> String {
     let possible = value.to_possible_value();
     possible.map(|word| word.get_name().to_owned()).unwrap_or_default()
 }
 
 /// Returns a unit enum variant's name in JSON.
-pub fn word(value: &impl serde::Serialize) -> String {
+pub fn variant_name(value: &impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(word)) => word,
         _ => String::new(),
@@ -139,6 +139,8 @@ pub(super) fn size(bytes: u64) -> String {
         ),
     }
 }
+
+released_names!(cli::render);
 
 #[cfg(test)]
 mod tests {
@@ -207,14 +209,14 @@ mod tests {
     #[test]
     fn timestamps_follow_daylight_saving_time() {
         let zone = TimeZone::get("Europe/Berlin").unwrap_or(TimeZone::UTC);
-        let winter = when(1_800_000_000_000, &TimeZone::UTC);
+        let winter = timestamp(1_800_000_000_000, &TimeZone::UTC);
         assert_eq!(winter, "2027-01-15 08:00:00 +00:00");
         if zone != TimeZone::UTC {
             // Half an hour before and after the clocks go forward on 2027-03-28.
-            assert_eq!(when(1_806_193_800_000, &zone), "2027-03-28 01:30:00 +01:00");
-            assert_eq!(when(1_806_197_400_000, &zone), "2027-03-28 03:30:00 +02:00");
+            assert_eq!(timestamp(1_806_193_800_000, &zone), "2027-03-28 01:30:00 +01:00");
+            assert_eq!(timestamp(1_806_197_400_000, &zone), "2027-03-28 03:30:00 +02:00");
         }
-        assert_eq!(when(u64::MAX, &zone), "out of range");
+        assert_eq!(timestamp(u64::MAX, &zone), "out of range");
     }
 
     #[test]
@@ -239,7 +241,7 @@ mod tests {
             (90_061_000, "1d1h"),
             (86_400_000, "1d"),
         ] {
-            assert_eq!(length(ms), text);
+            assert_eq!(duration(ms), text);
         }
     }
 }

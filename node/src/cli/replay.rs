@@ -13,10 +13,10 @@ use holdfast_tools::table::TableError;
 use holdfast_tools::trace::{Inventory, Trace};
 use serde_json::json;
 
-use super::console::Console;
 use super::daemon::DaemonError;
 use super::error::{CliError, code};
 use super::render;
+use super::terminal::Console;
 
 const REPLAY_HELP: &str = "\
 Nodes and requests are CSV files. gpu_milli is the requested fraction of each GPU in thousandths; gpu_spec lists the
@@ -77,16 +77,16 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
     let mut inventory = Inventory::read_with(&args.nodes, &mut warnings).map_err(usage)?;
     let trace = Trace::read_with(&args.pods, &mut inventory, &mut warnings).map_err(usage)?;
     for warning in warnings {
-        console.tell(&warning);
+        console.note(&warning);
     }
     for absent in inventory.absent_models() {
-        console.tell(&format!(
+        console.note(&format!(
             "warning: no node has {absent}, which {} asks for",
             args.pods.display()
         ));
     }
     if let Some(load) = args.churn {
-        return churned(&args, load, &inventory, &trace, console);
+        return compare_under_churn(&args, load, &inventory, &trace, console);
     }
     let orders = match &args.order {
         Some(path) => orders(path, args.seed, trace.requests.len()).map_err(usage)?,
@@ -97,12 +97,12 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
         runs = through_cluster(&args, (&inventory, &trace), &orders, console)?;
     }
     for policy in args.policy.iter().filter(|_| !args.through_cluster) {
-        let word = render::word_of(policy);
+        let policy_name = render::flag_value(policy);
         for order in &orders {
-            let (what, rows, seed) = (format!("{word}, order {}", order.seed), &order.rows, order.seed);
-            let mut tell = |done, all| console.progress(&what, done, all);
-            let outcome = run(&inventory, &trace, rows, *policy, args.mix, seed, &mut tell);
-            runs.push((word.clone(), order, outcome));
+            let (label, rows, seed) = (format!("{policy_name}, order {}", order.seed), &order.rows, order.seed);
+            let mut on_progress = |done, all| console.progress(&label, done, all);
+            let outcome = run(&inventory, &trace, rows, *policy, args.mix, seed, &mut on_progress);
+            runs.push((policy_name.clone(), order, outcome));
         }
     }
     if let Some(path) = &args.svg {
@@ -116,8 +116,8 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
     if !console.json {
         console.print(&table(console.width, &runs))?;
     }
-    for found in runs.iter().flat_map(|(_, _, outcome)| &outcome.found) {
-        console.tell(found);
+    for finding in runs.iter().flat_map(|(_, _, outcome)| &outcome.found) {
+        console.note(finding);
     }
     summaries(&runs, console)
 }
@@ -132,10 +132,10 @@ fn through_cluster<'a>(
     let program = std::env::current_exe().map_err(CliError::Io)?;
     let runtime = tokio::runtime::Runtime::new().map_err(CliError::Io)?;
     let run = |order: &'a Order| {
-        let what = format!("through a cluster, order {}", order.seed);
-        let mut tell = |done, all| console.progress(&what, done, all);
-        let work = through_cluster::run(&program, &args.nodes, (inventory, trace), &order.rows, &mut tell);
-        let Some(outcome) = runtime.block_on(interruptible(work)) else {
+        let label = format!("through a cluster, order {}", order.seed);
+        let mut on_progress = |done, all| console.progress(&label, done, all);
+        let future = through_cluster::run(&program, &args.nodes, (inventory, trace), &order.rows, &mut on_progress);
+        let Some(outcome) = runtime.block_on(interruptible(future)) else {
             return Err(CliError::Interrupted {
                 told: "interrupted; cleanup complete".to_owned(),
                 exit_code: code::INTERRUPTED,
@@ -148,7 +148,7 @@ fn through_cluster<'a>(
 }
 
 /// Compares policies under churn, where requests both arrive and finish.
-fn churned(
+fn compare_under_churn(
     args: &ReplayArgs,
     load: u8,
     inventory: &Inventory,
@@ -166,10 +166,10 @@ fn churned(
     let seed = args.seed.unwrap_or(1);
     let mut rows = Vec::new();
     for (done, policy) in args.policy.iter().enumerate() {
-        let word = render::word_of(policy);
-        console.progress(&word, done, args.policy.len());
+        let policy_name = render::flag_value(policy);
+        console.progress(&policy_name, done, args.policy.len());
         let place = policy.make(inventory, trace, args.mix, seed);
-        rows.push((word, churn::run(inventory, trace, place, load, seed)));
+        rows.push((policy_name, churn::run(inventory, trace, place, load, seed)));
     }
     console.progress("", 1, 1);
     if !console.json {
@@ -184,23 +184,23 @@ fn churned(
             "violations",
             "requests",
         ];
-        let row = |(policy, churned): &(String, churn::ChurnReport)| {
+        let row = |(policy, report): &(String, churn::ChurnReport)| {
             vec![
                 policy.clone(),
-                format!("{:.2} %", churned.allocated),
-                format!("{:.1} s", churned.wait_p50_s),
-                format!("{:.1} s", churned.wait_p99_s),
-                format!("{:.0} s", churned.wait_max_s),
-                churned.starved.to_string(),
-                format!("{:.2}", churned.moved_per_1000),
-                churned.violations.to_string(),
-                churned.requests.to_string(),
+                format!("{:.2} %", report.allocated),
+                format!("{:.1} s", report.wait_p50_s),
+                format!("{:.1} s", report.wait_p99_s),
+                format!("{:.0} s", report.wait_max_s),
+                report.starved.to_string(),
+                format!("{:.2}", report.moved_per_1000),
+                report.violations.to_string(),
+                report.requests.to_string(),
             ]
         };
         console.print(&render::table(console.width, &head, rows.iter().map(row)))?;
     }
-    rows.iter().try_for_each(|(policy, churned)| {
-        console.print_json(&json!({ "policy": policy, "load": load, "churn": churned }))
+    rows.iter().try_for_each(|(policy, report)| {
+        console.print_json(&json!({ "policy": policy, "load": load, "churn": report }))
     })
 }
 

@@ -8,11 +8,11 @@ use holdfast_client::wire::report::Period;
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::Name;
 
-use super::console::Console;
 use super::error::CliError;
+use super::lease_ref::{self, LeaseRef};
 use super::page::parameter;
 use super::render;
-use super::which::{self, Which};
+use super::terminal::Console;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum InvoiceFormat {
@@ -109,8 +109,8 @@ pub struct UsageArgs {
 #[derive(Debug, Args)]
 pub struct SlaArgs {
     /// Lease ID or name [default: all leases].
-    #[arg(value_parser = which::parse)]
-    lease: Option<Which>,
+    #[arg(value_parser = lease_ref::parse)]
+    lease: Option<LeaseRef>,
     /// Filter by tenant.
     #[arg(long)]
     tenant: Option<Name>,
@@ -167,7 +167,7 @@ pub(super) async fn invoices(args: InvoicesArgs, client: &Client, console: &mut 
 
 /// Prints GPU hours and cost.
 pub(super) async fn usage(args: UsageArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let by: Vec<String> = args.by.iter().map(render::word_of).collect();
+    let by: Vec<String> = args.by.iter().map(render::flag_value).collect();
     let query = [
         parameter("tenant", args.tenant),
         parameter("project", args.project),
@@ -199,7 +199,7 @@ async fn print(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let format = match (format.as_ref().map(render::word_of), console.json) {
+    let format = match (format.as_ref().map(render::flag_value), console.json) {
         (Some(other), true) if other != "json" => {
             return Err(CliError::Usage(format!("--json conflicts with --format {other}")));
         }

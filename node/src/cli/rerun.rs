@@ -11,19 +11,19 @@ use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
-use super::console::Console;
 use super::error::{CliError, code};
 use super::interrupt::{Interrupts, interrupted};
 use super::job::sweep::suggest_less;
+use super::lease_ref::{self, LeaseRef};
+use super::terminal::Console;
 use super::upload::Upload;
-use super::which::{self, Which};
 use super::{amount, lease, quote, wait};
 
 /// An array, and the terms that change.
 #[derive(Debug, Args)]
 pub struct RerunArgs {
     /// The ID or name of an array that has ended.
-    #[arg(value_parser = |text: &str| which::parse(text).map(ArrayName))]
+    #[arg(value_parser = |text: &str| lease_ref::parse(text).map(ArrayName))]
     array: ArrayName,
     /// Duration of each task [default: unchanged].
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
@@ -59,7 +59,7 @@ pub struct RerunArgs {
 
 /// A type of its own, so that the command gets no `--task`.
 #[derive(Debug, Clone)]
-struct ArrayName(Which);
+struct ArrayName(LeaseRef);
 
 fn limit(text: &str) -> Result<NonZeroU32, &'static str> {
     text.trim_start_matches('%')
@@ -106,12 +106,12 @@ pub(super) async fn rerun(args: RerunArgs, client: &Client, console: &mut Consol
         );
         quote::priced_tasks(&quote, tasks, devices, length)
             .iter()
-            .for_each(|line| console.tell(line));
+            .for_each(|line| console.note(line));
         super::array::warn::funds(&quote, Some(&view.tenant), client, console).await;
     }
     if !args.yes {
         lease::require_terminal(console)?;
-        console.ask("rerun?")?.then_some(()).ok_or(CliError::Declined)?;
+        console.confirm("rerun?")?.then_some(()).ok_or(CliError::Declined)?;
     }
     if let Some(project) = project {
         body["upload"] = json!(project.send(Some(&view.tenant), args.quiet, client, console).await?);

@@ -18,12 +18,12 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::amount::rounded;
-use super::console::Console;
 use super::error::CliError;
 use super::quote::{fee_notes, plan_name, plus_tax};
 use super::render;
 use super::shape::PlaceArgs;
 use super::show::money;
+use super::terminal::Console;
 
 const RESERVE_HELP: &str = "\
 Shows the price and asks for confirmation. The devices are exclusively yours during the window. Before it, they can run
@@ -90,30 +90,30 @@ pub struct UnreserveArgs {
 /// # Errors
 /// If the request fails or the user declines.
 pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let order = order(&args, console)?;
+    let request = build_request(&args, console)?;
     args.place.optional_models().warn(client, console).await;
     if !args.yes {
         if !console.is_terminal {
-            let told = "cannot prompt for confirmation: pass --yes to accept the price";
-            return Err(CliError::Usage(told.to_owned()));
+            let message = "cannot prompt for confirmation: pass --yes to accept the price";
+            return Err(CliError::Usage(message.to_owned()));
         }
-        let quote: ReservationQuote = client.query("/v1/reservations/quote", &order).await?.body;
-        console.tell(&offered(&quote, console));
+        let quote: ReservationQuote = client.query("/v1/reservations/quote", &request).await?.body;
+        console.note(&describe_quote(&quote, console));
         let notes = quote.fees.iter().flat_map(|fees| fee_notes(fees, &quote.currency));
-        notes.for_each(|note| console.tell(&note));
-        if !console.ask("reserve?")? {
+        notes.for_each(|note| console.note(&note));
+        if !console.confirm("reserve?")? {
             return Err(CliError::Declined);
         }
     }
-    let accepted: ReservationAccepted = client.command(Method::POST, "/v1/reservations", &order).await?.body;
+    let accepted: ReservationAccepted = client.command(Method::POST, "/v1/reservations", &request).await?.body;
     console.show(&accepted, |_, accepted| accepted.reservation.to_string())
 }
 
-fn order(args: &ReserveArgs, console: &Console<'_>) -> Result<ReservationOrder, CliError> {
+fn build_request(args: &ReserveArgs, console: &Console<'_>) -> Result<ReservationOrder, CliError> {
     let place = &args.place;
     if place.devices.share_milli.is_some() || place.devices.most.is_some() {
-        let told = "a reservation requires a fixed number of whole devices, such as 8xh100";
-        return Err(CliError::Usage(told.to_owned()));
+        let message = "a reservation requires a fixed number of whole devices, such as 8xh100";
+        return Err(CliError::Usage(message.to_owned()));
     }
     let from_ms = match args.from {
         Moment::After(Span(0)) => None,
@@ -130,7 +130,7 @@ fn order(args: &ReserveArgs, console: &Console<'_>) -> Result<ReservationOrder, 
     })
 }
 
-fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
+fn describe_quote(quote: &ReservationQuote, console: &Console<'_>) -> String {
     let price = |micros| display::amount(micros, &quote.currency);
     let cancelling = match quote.months {
         Some(months) => format!("cancelling this {months}-month commitment owes the remaining term"),
@@ -138,9 +138,9 @@ fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
     };
     format!(
         "{} from {} until {}: {} per hour, {} in total{}, used or not; {cancelling}.",
-        places(&quote.members),
-        render::when(quote.from_ms, &console.zone),
-        render::when(quote.until_ms, &console.zone),
+        format_placement(&quote.members),
+        render::timestamp(quote.from_ms, &console.zone),
+        render::timestamp(quote.until_ms, &console.zone),
         money(quote.micros_per_hour, &quote.currency),
         price(quote.total_micros),
         plus_tax(quote.tax_micros, quote.fees.as_ref(), &quote.currency)
@@ -148,7 +148,7 @@ fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
 }
 
 /// Formats devices and their nodes, such as `4xh100 on n1, 4xh100 on n2`.
-fn places(members: &[PreviewMember]) -> String {
+fn format_placement(members: &[PreviewMember]) -> String {
     let place = |member: &PreviewMember| {
         let models: Vec<&str> = member.models.iter().map(Name::as_str).collect();
         format!("{}x{} on {}", member.devices, models.join("+"), member.node)
@@ -170,17 +170,21 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
                 _ => rounded(micros, &one.currency),
             };
             let leases: Vec<String> = one.leases.iter().map(ToString::to_string).collect();
-            let places = match one.members.iter().map(|member| member.devices).sum::<u32>() {
+            let placement = match one.members.iter().map(|member| member.devices).sum::<u32>() {
                 0 => format!("none of {} available now", one.devices),
-                up if up < one.devices => format!("{} ({up} of {} available now)", places(&one.members), one.devices),
-                _ => places(&one.members),
+                up if up < one.devices => format!(
+                    "{} ({up} of {} available now)",
+                    format_placement(&one.members),
+                    one.devices
+                ),
+                _ => format_placement(&one.members),
             };
             vec![
                 one.id.to_string(),
                 one.tenant.to_string(),
-                render::when(one.from_ms, &console.zone),
-                render::when(one.until_ms, &console.zone),
-                places,
+                render::timestamp(one.from_ms, &console.zone),
+                render::timestamp(one.until_ms, &console.zone),
+                placement,
                 leases.join(", "),
                 format!("{} per hour", money(one.micros_per_hour, &one.currency)),
                 one.months.map(|months| format!("{months} mo")).unwrap_or_default(),
@@ -243,6 +247,6 @@ fn confirm_cancel(commitment: &ReservationView, console: &mut Console<'_>) -> Re
     if !console.is_terminal {
         return Err(CliError::Usage(format!("{cost}; pass --yes to cancel it")));
     }
-    console.tell(&format!("{cost}."));
-    console.ask("cancel it?")?.then_some(()).ok_or(CliError::Declined)
+    console.note(&format!("{cost}."));
+    console.confirm("cancel it?")?.then_some(()).ok_or(CliError::Declined)
 }

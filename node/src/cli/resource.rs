@@ -11,8 +11,8 @@ use holdfast_device::catalog;
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
 
-use super::console::Console;
 use super::error::CliError;
+use super::terminal::Console;
 
 /// Writes `8xh100`, or `no GPU`.
 pub(super) fn shape_name(devices: u32, models: impl std::fmt::Display) -> String {
@@ -65,7 +65,7 @@ pub(super) fn warn_absent<'a>(models: impl IntoIterator<Item = &'a Name>, presen
         .filter(|model| !present.contains(model))
         .collect::<BTreeSet<_>>()
     {
-        console.tell(&format!("warning: no node has {absent}; the cluster has {has}"));
+        console.note(&format!("warning: no node has {absent}; the cluster has {has}"));
     }
 }
 

@@ -12,10 +12,10 @@ use holdfast_client::Client;
 use toml::Spanned;
 use toml::de::DeValue as Value;
 
-use super::console::Console;
 use super::error::CliError;
 use super::job::text::{self, scalar};
 use super::lease::{self, LeaseArgs, Run};
+use super::terminal::Console;
 use super::upload::Upload;
 
 pub(super) const RUN_HELP: &str = "\
@@ -83,7 +83,7 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
         .covering_volume()
         .filter(|_| project.is_some() && !args.lease.job.quiet)
     {
-        console.tell(&format!(
+        console.note(&format!(
             "warning: {volume} at /workspace hides the uploaded files; mount it elsewhere, or pass --no-upload"
         ));
     }
@@ -322,8 +322,8 @@ mod tests {
             ("checkpoints = 'yes'", "`checkpoints`: expected true or false"),
             ("image = ['a', 'b']", "`image`: expected a single value"),
         ] {
-            let told = expanded(file, "").unwrap_err();
-            assert!(told.contains(error), "{told}");
+            let message = expanded(file, "").unwrap_err();
+            assert!(message.contains(error), "{message}");
         }
     }
 }

@@ -14,11 +14,11 @@ use holdfast_proto::setting::{SECRET_BYTES_MAX, is_variable_name};
 use reqwest::Method;
 use rustix::termios::{self, LocalModes, OptionalActions};
 
-use super::console::Console;
 use super::error::CliError;
 use super::job::text;
 use super::render;
 use super::services::tenant_query;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast secret`.
 #[derive(Debug, Subcommand)]
@@ -155,11 +155,11 @@ pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mu
                 _ => (value, Vec::new()),
             };
             for note in notes {
-                console.tell(&note.replace(char::is_control, " "));
+                console.note(&note.replace(char::is_control, " "));
             }
             let done: Applied = client.command(Method::PUT, &path, &SecretOrder { value }).await?.body;
             for service in of.services_with(name, client).await {
-                console.tell(&format!(
+                console.note(&format!(
                     "running instances keep the old value until `holdfast service update {service} --restart`"
                 ));
             }
@@ -179,7 +179,7 @@ pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mu
                 .await?
                 .body;
             for service in of.services_with(&name, client).await {
-                console.tell(&format!("warning: service {service} cannot start instances until {name} is set again, or dropped with --remove-secret"));
+                console.note(&format!("warning: service {service} cannot start instances until {name} is set again, or dropped with --remove-secret"));
             }
             console.show(&done, |_, _| format!("secret {name} removed"))
         }

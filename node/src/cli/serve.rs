@@ -3,11 +3,11 @@
 use clap::Args;
 use serde_json::json;
 
-use super::console::Console;
-use super::daemon::{Daemon, Origin, Serving};
+use super::daemon::{Daemon, Origin, StartupSummary};
 use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use super::join::with_port;
+use super::terminal::Console;
 
 /// Arguments of `holdfast serve`.
 #[derive(Debug, Args)]
@@ -32,21 +32,21 @@ pub struct ServeArgs {
 /// If the configuration is invalid, the data directory is not initialized, or the node fails.
 pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     if args.service {
-        return super::service::install(args.node, |_| Origin::Existing, daemon, console);
+        return super::systemd::install(args.node, |_| Origin::Existing, daemon, console);
     }
     let mut config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
     config.node.peers.extend(args.peers.iter().map(|peer| with_port(peer)));
     config.node.hold_upgrade |= args.hold_upgrade;
     // Printed first because log recovery after a crash can be slow.
-    console.tell(&format!(
+    console.note(&format!(
         "starting the node in {}: loading state",
         config.data.display()
     ));
-    Ok(daemon.serve(config, &mut |serving| tell(serving, console))?)
+    Ok(daemon.serve(config, &mut |serving| print_ready(serving, console))?)
 }
 
 /// Prints the node's address. Writes credentials only when it completes an interrupted bootstrap.
-fn tell(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
+fn print_ready(serving: &StartupSummary, console: &mut Console<'_>) -> Result<(), CliError> {
     if serving.operator.is_some() {
         // The bootstrap was interrupted before the operator token was saved.
         let mut serving = serving.clone();
@@ -54,8 +54,8 @@ fn tell(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
         serving.join_line.take_if(|_| (console.env)("JOURNAL_STREAM").is_some());
         return announce(&serving, console);
     }
-    let said = json!({ "cluster": serving.cluster, "node": serving.node, "address": serving.address });
-    console.show(&said, |_, _| {
+    let summary = json!({ "cluster": serving.cluster, "node": serving.node, "address": serving.address });
+    console.show(&summary, |_, _| {
         format!(
             "node {} of cluster {} serves at {}\n",
             serving.node, serving.cluster, serving.address

@@ -19,8 +19,8 @@ use holdfast_proto::id::{Name, TokenId};
 use reqwest::Method;
 
 use self::settings::Instances;
-use super::console::Console;
 use super::error::{CliError, code};
+use super::terminal::Console;
 
 const CREATE_HELP: &str = "\
 Uploads the current directory as `holdfast run` does, and prints the service's URL. The command must serve HTTP on \
@@ -230,7 +230,10 @@ pub(super) async fn service(
 }
 
 async fn delete(target: &Target, yes: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    if !yes && console.is_terminal && !console.ask(&format!("delete service {} and its API keys?", target.service))? {
+    if !yes
+        && console.is_terminal
+        && !console.confirm(&format!("delete service {} and its API keys?", target.service))?
+    {
         return Err(CliError::Declined);
     }
     let done: Applied = client
@@ -252,7 +255,7 @@ async fn key(command: KeyCommand, client: &Client, console: &mut Console<'_>) ->
                 .command(Method::POST, &target.path("/keys"), &KeyOrder { note })
                 .await?
                 .body;
-            console.tell(&format!("API key {} created; it is not shown again", created.id));
+            console.note(&format!("API key {} created; it is not shown again", created.id));
             console.show(&created, |_, created| created.key.clone())
         }
         KeyCommand::List(target) => {

@@ -144,8 +144,8 @@ impl PlaceArgs {
         order.device_ids = self.device;
         order.labels = self.label;
         let suited = self.work.map(WorkClass::preferred).unwrap_or_default();
-        let usual: Vec<Name> = order.models.iter().map(|model| catalog::resolve(model, &[])).collect();
-        let accepted = |model: &Name| usual.is_empty() || usual.contains(model);
+        let canonical: Vec<Name> = order.models.iter().map(|model| catalog::resolve(model, &[])).collect();
+        let accepted = |model: &Name| canonical.is_empty() || canonical.contains(model);
         order.prefer_models = suited.into_iter().filter(|(model, _)| accepted(model)).collect();
         for Preference { zone, name, weight } in self.prefer {
             let weights = match zone {
@@ -184,8 +184,8 @@ pub struct Preference {
 
 /// Parses a compute capability into tenths: `9.0` is 90.
 fn capability(text: &str) -> Result<u16, String> {
-    let digits = |part: &str, most: usize| {
-        let plain = (1..=most).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());
+    let digits = |part: &str, max_len: usize| {
+        let plain = (1..=max_len).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());
         plain.then(|| part.parse::<u16>().ok()).flatten()
     };
     let (major, minor) = text.split_once('.').unwrap_or((text, "0"));
@@ -205,17 +205,17 @@ fn kind(text: &str) -> Result<DeviceKind, String> {
 }
 
 pub(super) fn prefer(text: &str) -> Result<Preference, String> {
-    let wrong = || "expected a preference such as a100=3 or zone:a=2, weights 1 to 1000".to_owned();
-    let (what, weight) = text.split_once('=').ok_or_else(wrong)?;
-    let (zone, name) = match what.strip_prefix("zone:") {
+    let usage = || "expected a preference such as a100=3 or zone:a=2, weights 1 to 1000".to_owned();
+    let (target, weight) = text.split_once('=').ok_or_else(usage)?;
+    let (zone, name) = match target.strip_prefix("zone:") {
         Some(zone) => (true, zone.parse::<Name>().map_err(|error| error.to_string())),
-        None => (false, resource::model(what)),
+        None => (false, resource::model(target)),
     };
     let weight = weight.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
     Ok(Preference {
         zone,
-        name: name.map_err(|error| format!("{error}; {}", wrong()))?,
-        weight: weight.ok_or_else(wrong)?,
+        name: name.map_err(|error| format!("{error}; {}", usage()))?,
+        weight: weight.ok_or_else(usage)?,
     })
 }
 

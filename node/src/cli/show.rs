@@ -13,11 +13,11 @@ use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
-use super::render::{self, word};
+use super::lease_ref::{self, LeaseRef, LeaseTarget};
+use super::render::{self, variant_name};
 use super::resource::percent;
-use super::which::{self, Located, Which};
+use super::terminal::Console;
 use super::{array, leases, page, release};
 
 /// Filters for listing leases.
@@ -38,16 +38,16 @@ pub struct LeasesArgs {
 #[derive(Debug, Args)]
 pub struct ShowArgs {
     /// Lease ID, such as lease-12, or the name set with `--name`.
-    #[arg(value_parser = which::parse)]
-    pub lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    pub lease: LeaseRef,
 }
 
 /// Arguments of `holdfast lease renew`.
 #[derive(Debug, Args)]
 pub struct RenewArgs {
     /// Lease ID, such as lease-12, or the name set with `--name`.
-    #[arg(value_parser = which::parse)]
-    pub lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    pub lease: LeaseRef,
     /// Time to add, such as 1h.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub more: Span,
@@ -63,8 +63,8 @@ HOLDFAST_LOCAL_DEVICES and HOLDFAST_WORLD_SIZE hold the new size.";
 #[derive(Debug, Args)]
 pub struct ResizeArgs {
     /// Lease ID, such as lease-12, or the name set with `--name`.
-    #[arg(value_parser = which::parse)]
-    pub lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    pub lease: LeaseRef,
     /// New maximum device count, within the range originally requested.
     pub devices: u32,
 }
@@ -88,9 +88,9 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
                 (_, Some(array)) => format!("{}: {}", status(lease), array::counts(&array.progress)),
                 _ => status(lease),
             },
-            asked(lease),
-            places(lease),
-            so_far(lease),
+            format_devices(lease),
+            format_nodes(lease),
+            format_cost(lease),
             lease.label.as_ref().map(Name::to_string).unwrap_or_default(),
             render::command(&lease.command),
         ]
@@ -113,13 +113,13 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
 /// If the cluster is unreachable or rejects the request.
 pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = match args.lease.locate(client).await? {
-        Located::Lease(lease) => lease,
-        Located::Task(array, task) => return array::show::task(array, &task, client, console).await,
+        LeaseTarget::Lease(lease) => lease,
+        LeaseTarget::Task(array, task) => return array::show::task(array, &task, client, console).await,
     };
     let lease: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
     match &lease.lease.array {
         Some(array) => array::show::array(&lease, array, client, console).await,
-        None => console.show(&lease, |console, lease| told(console, lease, &[])),
+        None => console.show(&lease, |console, lease| describe(console, lease, &[])),
     }
 }
 
@@ -171,22 +171,22 @@ pub fn money(amount: u64, currency: &str) -> String {
     display::price(amount, currency)
 }
 
-fn is_over(lease: &LeaseView) -> bool {
+fn has_ended(lease: &LeaseView) -> bool {
     lease.status == "ended"
 }
 
 /// Formats a lease's cost, marked "so far" until the lease ends.
-fn so_far(lease: &LeaseView) -> String {
+fn format_cost(lease: &LeaseView) -> String {
     // An older node reports only `charged_micros`.
     let amount = display::amount(lease.so_far_micros.max(lease.charged_micros), &lease.currency);
-    match is_over(lease) {
+    match has_ended(lease) {
         true => amount,
         false => format!("{amount} so far"),
     }
 }
 
 fn at_risk(failover: &FailoverView) -> String {
-    match (failover.would_lose_ms.map(render::length), &failover.checkpoint) {
+    match (failover.would_lose_ms.map(render::duration), &failover.checkpoint) {
         (None, _) => String::new(),
         (Some(time), None) => format!("would lose {time} of work and start from scratch"),
         (Some(time), Some(name)) if failover.zones > 1 => format!("would lose {time} of work and resume from {name}"),
@@ -206,7 +206,7 @@ fn retries(failover: &FailoverView) -> String {
 /// Describes when and why the workload will be or was stopped.
 pub(super) fn notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<String> {
     let notice = shown.notice.as_ref()?;
-    let (when, cause) = (render::when(notice.stop_ms, &console.zone), notice.cause);
+    let (when, cause) = (render::timestamp(notice.stop_ms, &console.zone), notice.cause);
     Some(
         match notice.stop_ms > shown.lease.as_of_ms && shown.lease.end_reason.is_none() {
             true => format!("the workload will be stopped at {when}: {cause}"),
@@ -219,10 +219,10 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
     let lease = &shown.lease;
     // The notice's cause is more specific than the end reason, which would be `capped` or `released`.
     let status = match shown.notice.as_ref().filter(|_| lease.end_reason.is_some()) {
-        Some(notice) => format!("{} ({})", lease.status, word(&notice.cause)),
+        Some(notice) => format!("{} ({})", lease.status, variant_name(&notice.cause)),
         None => status(lease),
     };
-    let since = render::when(lease.since_ms, &console.zone);
+    let since = render::timestamp(lease.since_ms, &console.zone);
     [
         ("lease", lease.id.to_string()),
         ("tenant", lease.tenant.to_string()),
@@ -242,7 +242,9 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
 }
 
 fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 6] {
-    let (stall, when) = (lease.stall.unwrap_or_default(), |at| render::when(at, &console.zone));
+    let (stall, when) = (lease.stall.unwrap_or_default(), |at| {
+        render::timestamp(at, &console.zone)
+    });
     let caveat = if stall.undetectable {
         ", but a stall cannot be detected on these devices"
     } else {
@@ -278,16 +280,16 @@ fn goodput(goodput: Goodput) -> String {
     format!(
         "{} of {} of GPU time ({lost})",
         share(productive),
-        render::length(goodput.held_gpu_ms)
+        render::duration(goodput.held_gpu_ms)
     )
 }
 
-pub(super) fn told(console: &Console<'_>, shown: &LeaseWithNotice, task_rows: &[(&'static str, String)]) -> String {
+pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows: &[(&'static str, String)]) -> String {
     let lease = &shown.lease;
-    let when = |at: u64| render::when(at, &console.zone);
+    let when = |at: u64| render::timestamp(at, &console.zone);
     let failover = lease.failover.clone().unwrap_or_default();
     let rows = [
-        ("devices", asked(lease)),
+        ("devices", format_devices(lease)),
         (
             "reservation",
             lease.reservation.map(|claimed| claimed.to_string()).unwrap_or_default(),
@@ -296,8 +298,8 @@ pub(super) fn told(console: &Console<'_>, shown: &LeaseWithNotice, task_rows: &[
         ("duration", Span(lease.duration_ms).to_string()),
         ("starts by", lease.start_by_ms.map(when).unwrap_or_default()),
         ("expires", lease.expires_ms.map(when).unwrap_or_default()),
-        ("plan", word(&lease.plan)),
-        ("isolation", word(&lease.isolation)),
+        ("plan", variant_name(&lease.plan)),
+        ("isolation", variant_name(&lease.isolation)),
         (
             "cap",
             lease
@@ -314,9 +316,9 @@ pub(super) fn told(console: &Console<'_>, shown: &LeaseWithNotice, task_rows: &[
         ),
         (
             "charged",
-            match is_over(lease) {
+            match has_ended(lease) {
                 true => display::amount(lease.charged_micros, &lease.currency),
-                false => format!("{}, as of {}", so_far(lease), when(lease.as_of_ms)),
+                false => format!("{}, as of {}", format_cost(lease), when(lease.as_of_ms)),
             },
         ),
         (
@@ -375,12 +377,12 @@ fn member_lines(member: &MemberView) -> String {
 
 fn status(lease: &LeaseView) -> String {
     match &lease.end_reason {
-        Some(reason) => format!("{} ({})", lease.status, word(reason)),
+        Some(reason) => format!("{} ({})", lease.status, variant_name(reason)),
         None => lease.status.clone(),
     }
 }
 
-fn asked(lease: &LeaseView) -> String {
+fn format_devices(lease: &LeaseView) -> String {
     if lease.devices_min == 0 {
         return "no GPU".to_owned();
     }
@@ -391,25 +393,28 @@ fn asked(lease: &LeaseView) -> String {
         models.join("|")
     };
     let share = lease.share_milli.map(|milli| format!(":{}", percent(milli)));
-    let most = lease.devices_max.map(|most| format!("-{most}"));
-    let has: usize = lease.members.iter().map(|member| member.devices.len()).sum();
-    let has = most.as_ref().filter(|_| has > 0).map(|_| format!("{has} of "));
+    let max = lease.devices_max.map(|max| format!("-{max}"));
+    let allocated: usize = lease.members.iter().map(|member| member.devices.len()).sum();
+    let allocated = max
+        .as_ref()
+        .filter(|_| allocated > 0)
+        .map(|_| format!("{allocated} of "));
     format!(
         "{}{}{}x{models}{}",
-        has.unwrap_or_default(),
+        allocated.unwrap_or_default(),
         lease.devices_min,
-        most.unwrap_or_default(),
+        max.unwrap_or_default(),
         share.unwrap_or_default()
     )
 }
 
-fn places(lease: &LeaseView) -> String {
+fn format_nodes(lease: &LeaseView) -> String {
     // An evicted lease still lists its previous placement, where it no longer runs.
     let has_left = match lease.devices_min {
         0 => lease.status == "migrating",
         _ => lease.devices == 0,
     };
-    if has_left && !is_over(lease) {
+    if has_left && !has_ended(lease) {
         return String::new();
     }
     let mut labels: Vec<&str> = lease.members.iter().map(|member| member.label.as_str()).collect();

@@ -8,9 +8,9 @@ use holdfast_proto::customer::sign_up::ApplicationStatus;
 use reqwest::Method;
 use serde_json::json;
 
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast sign-up`.
 #[derive(Debug, Subcommand)]
@@ -64,8 +64,8 @@ fn table(console: &Console<'_>, list: &SignUpList) -> String {
             render::plain(&view.person),
             render::plain(email),
             view.tenant.to_string(),
-            render::word(&view.status),
-            render::when(view.created_ms, &console.zone),
+            render::variant_name(&view.status),
+            render::timestamp(view.created_ms, &console.zone),
         ]
     });
     render::table(

@@ -5,9 +5,9 @@ mod key;
 
 use clap::Subcommand;
 
-use super::console::Console;
 use super::error::{CliError, code};
 use super::exec::{self, ExecArgs};
+use super::terminal::Console;
 
 /// The SSH commands.
 #[derive(Debug, Subcommand)]
@@ -49,7 +49,7 @@ impl SshCommand {
             Self::Config(args) => config::print(args, &client, console).await.map(|()| code::DONE),
             Self::Key(command) => key::run(command, &client, console).await.map(|()| code::DONE),
         };
-        console.keep_addresses(&client);
+        console.save_addresses(&client);
         result
     }
 }

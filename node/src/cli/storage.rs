@@ -7,10 +7,10 @@ use holdfast_proto::id::{LeaseId, Name};
 use reqwest::Method;
 use serde::Serialize;
 
-use super::console::Console;
 use super::error::CliError;
+use super::lease_ref::{self, LeaseRef};
 use super::render::{self, size};
-use super::which::{self, Which};
+use super::terminal::Console;
 
 /// Subcommands of `holdfast storage`.
 #[derive(Debug, Subcommand)]
@@ -35,8 +35,8 @@ pub struct Owner {
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
     /// Ended leases, whose uploads, outputs, checkpoints and scratch are permanently deleted.
-    #[arg(value_name = "LEASE", value_parser = which::parse, required_unless_present_any = ["cache", "images", "uploads", "all"])]
-    leases: Vec<Which>,
+    #[arg(value_name = "LEASE", value_parser = lease_ref::parse, required_unless_present_any = ["cache", "images", "uploads", "all"])]
+    leases: Vec<LeaseRef>,
     /// Delete the cache on every node.
     #[arg(long)]
     cache: bool,
@@ -103,7 +103,7 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
     let lease = |lease: &LeaseStorage| {
         let until = lease
             .expires_ms
-            .map_or("in use".to_owned(), |ms| render::when(ms, &console.zone));
+            .map_or("in use".to_owned(), |ms| render::timestamp(ms, &console.zone));
         let sizes = [lease.upload_bytes, lease.output_bytes, lease.checkpoint_bytes].map(size);
         let name = lease.label.as_ref().map_or("-", Name::as_str);
         [lease.lease.to_string(), name.to_owned()]
@@ -144,13 +144,13 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
 
 /// The JSON of `storage delete`.
 #[derive(Default, Serialize)]
-struct Deleted {
+struct DeleteSummary {
     leases: Vec<LeaseId>,
     /// For `scratch`, `cache`, `images` and `uploads`, where some are left.
     nodes: std::collections::BTreeMap<&'static str, StorageDeleted>,
 }
 
-impl Deleted {
+impl DeleteSummary {
     async fn lease(&mut self, lease: LeaseId, client: &Client) -> Result<(), CliError> {
         let path = format!("/v1/leases/{lease}/storage");
         let left: StorageDeleted = client.command(Method::DELETE, &path, &()).await?.body;
@@ -174,11 +174,11 @@ async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) ->
                 "--all permanently deletes checkpoints and outputs; confirm with --yes".to_owned(),
             ));
         }
-        if !console.ask("delete the checkpoints, outputs, uploads and scratch of every ended lease?")? {
+        if !console.confirm("delete the checkpoints, outputs, uploads and scratch of every ended lease?")? {
             return Err(CliError::Declined);
         }
     }
-    let mut deleted = Deleted::default();
+    let mut deleted = DeleteSummary::default();
     for lease in &args.leases {
         deleted.lease(lease.find(client).await?, client).await?;
     }
@@ -192,13 +192,13 @@ async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) ->
             deleted.lease(lease.lease, client).await?;
         }
     }
-    for (files, is_asked) in [
+    for (files, is_requested) in [
         ("scratch", false),
         ("cache", args.cache),
         ("images", args.images),
         ("uploads", args.uploads),
     ] {
-        if is_asked || args.all {
+        if is_requested || args.all {
             let left = client
                 .command(Method::DELETE, &args.of.path(&format!("/{files}")), &())
                 .await?;

@@ -8,9 +8,9 @@ use holdfast_client::wire::session::SignInMethods;
 use holdfast_proto::customer::sign_up::{SIGN_UPS_PER_HOUR, SignUpMode, Storefront};
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
 const PATH: &str = "/v1/storefront";
 
@@ -120,11 +120,11 @@ impl StorefrontCommand {
 async fn warn(client: &Client, console: &mut Console<'_>) {
     let methods = client.get::<SignInMethods>("/v1/sign-in").await;
     if methods.is_ok_and(|methods| methods.body.oidc.is_none()) {
-        console.tell("warning: nobody can sign up until holdfast.toml has an [oidc] section");
+        console.note("warning: nobody can sign up until holdfast.toml has an [oidc] section");
     }
     let pricing = client.get::<PricingView>("/v1/pricing").await;
     if pricing.is_ok_and(|pricing| pricing.body.policy.new_tenant_devices_max.is_none()) {
-        console.tell("warning: one new customer can lease every GPU; set new_tenants.devices in the tariff");
+        console.note("warning: one new customer can lease every GPU; set new_tenants.devices in the tariff");
     }
 }
 
@@ -139,7 +139,7 @@ fn describe(settings: &Storefront) -> String {
         ("terms", optional(settings.terms_url.as_deref())),
         ("support", optional(settings.support.as_deref())),
         ("public prices", state(settings.public_prices)),
-        ("sign-up", render::word(&settings.sign_up)),
+        ("sign-up", render::variant_name(&settings.sign_up)),
         ("domains", or(&settings.domains.join(", "), "any")),
         ("sign-ups per hour", per_hour.to_string()),
         ("invitations", state(settings.invitations)),

@@ -21,11 +21,11 @@ use holdfast_proto::version::LATEST;
 use reqwest::Method;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::console::Console;
 use super::error::CliError;
 use super::event::{FilterArgs, Labels, print};
 use super::interrupt::interrupted;
 use super::render;
+use super::terminal::Console;
 
 /// Events per page.
 const PAGE: usize = 1_000;
@@ -33,9 +33,9 @@ const PAGE: usize = 1_000;
 const ACKNOWLEDGE_EVERY: Duration = Duration::from_secs(1);
 /// The cursor is acknowledged after this many log entries without a matching event, so that it stays ahead of
 /// compaction, which removes far more at once.
-const PASSED_ENTRIES: u64 = 4_096;
+const SKIPPED_ENTRIES_MAX: u64 = 4_096;
 /// Timeout of the acknowledgement on exit. Unacknowledged events are redelivered.
-const LAST_WORD: Duration = Duration::from_secs(3);
+const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `holdfast subscription follow` and `create`.
 #[derive(Debug, Args)]
@@ -87,25 +87,25 @@ pub struct AcknowledgeArgs {
 /// If the cluster is unreachable or rejects the request.
 pub async fn subscribe(args: SubscribeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let labels = Labels::fetch(client).await;
-    let view = open(&args, &labels, client).await?;
+    let view = get_or_create(&args, &labels, client).await?;
     let through = view.acknowledged;
-    console.tell(&format!("subscription {}: resuming after {through}", args.name));
+    console.note(&format!("subscription {}: resuming after {through}", args.name));
     let mut acks = Acks::new(client, path(&args.name, args.owner.as_ref(), "/cursor"), through);
-    acks.asleep = args.no_acknowledge;
+    acks.manual = args.no_acknowledge;
     let read = match args.once {
-        true => read_page_by_page(&args, &labels, &mut acks, client, console).await,
-        false => read_for_ever(&args, &labels, &mut acks, client, console).await,
+        true => read_pending(&args, &labels, &mut acks, client, console).await,
+        false => follow_stream(&args, &labels, &mut acks, client, console).await,
     };
     // Acknowledge even after a failure, so that printed events are not redelivered.
     let finished = acks.finish().await;
     match read {
         Err(CliError::Interrupted { exit_code, .. }) => {
-            let goes_on = format!(
+            let hint = format!(
                 "stopped; `holdfast subscription follow {}` resumes after {}",
-                args.name, acks.done
+                args.name, acks.acknowledged
             );
             finished?;
-            Err(interrupted(exit_code, goes_on))
+            Err(interrupted(exit_code, hint))
         }
         Ok(()) => finished,
         failed => failed,
@@ -119,8 +119,8 @@ pub(super) async fn create(args: &SubscribeArgs, console: &mut Console<'_>) -> R
         return Err(CliError::Usage(message.to_owned()));
     }
     let client = console.client()?;
-    let view = open(args, &Labels::fetch(&client).await, &client).await?;
-    console.keep_addresses(&client);
+    let view = get_or_create(args, &Labels::fetch(&client).await, &client).await?;
+    console.save_addresses(&client);
     console.show(&view, |_, view| {
         format!(
             "subscription {} delivers the events after {}",
@@ -130,10 +130,10 @@ pub(super) async fn create(args: &SubscribeArgs, console: &mut Console<'_>) -> R
 }
 
 /// Returns the subscription, creating it if needed. Fails if it exists with different filters.
-async fn open(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<SubscriptionView, CliError> {
+async fn get_or_create(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<SubscriptionView, CliError> {
     let wanted = args.filter.filter(labels)?;
-    let place = path(&args.name, args.owner.as_ref(), "");
-    match client.get::<SubscriptionView>(&place).await {
+    let url = path(&args.name, args.owner.as_ref(), "");
+    match client.get::<SubscriptionView>(&url).await {
         Ok(found) if wanted == EventFilter::default() || wanted == found.body.filter => return Ok(found.body),
         Ok(_) => {
             return Err(CliError::Usage(format!(
@@ -146,9 +146,9 @@ async fn open(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<
         Err(error) => return Err(error.into()),
     }
     let order = order(args.name.clone(), args.from.clone(), &args.filter, labels)?;
-    let made = format!("/v1/subscriptions{}", of(args.owner.as_ref()));
-    client.command::<Applied>(Method::POST, &made, &order).await?;
-    Ok(client.get::<SubscriptionView>(&place).await?.body)
+    let create_url = format!("/v1/subscriptions{}", owner_query(args.owner.as_ref()));
+    client.command::<Applied>(Method::POST, &create_url, &order).await?;
+    Ok(client.get::<SubscriptionView>(&url).await?.body)
 }
 
 /// Builds the request that creates a subscription.
@@ -174,11 +174,15 @@ fn is_unknown(error: &ClientError) -> bool {
 }
 
 fn path(name: &Name, owner: Option<&Name>, rest: &str) -> String {
-    format!("/v1/subscriptions/{}{rest}{}", segment(name.as_str()), of(owner))
+    format!(
+        "/v1/subscriptions/{}{rest}{}",
+        segment(name.as_str()),
+        owner_query(owner)
+    )
 }
 
 /// Returns the `?owner=` query string, which is empty without an owner.
-pub fn of(owner: Option<&Name>) -> String {
+pub fn owner_query(owner: Option<&Name>) -> String {
     owner.map_or(String::new(), |owner| format!("?owner={}", segment(owner.as_str())))
 }
 
@@ -187,7 +191,7 @@ fn query(args: &SubscribeArgs) -> String {
     format!("subscription={}{owner}", segment(args.name.as_str()))
 }
 
-async fn read_for_ever(
+async fn follow_stream(
     args: &SubscribeArgs,
     labels: &Labels,
     acks: &mut Acks<'_>,
@@ -195,7 +199,7 @@ async fn read_for_ever(
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
     let mut interrupts = Interrupts::listen();
-    let mut stream = client.events(&query(args), Some(acks.seen));
+    let mut stream = client.events(&query(args), Some(acks.processed));
     loop {
         let item = tokio::select! {
             item = stream.next() => item?,
@@ -206,23 +210,23 @@ async fn read_for_ever(
             exit_code = interrupts.next() => return Err(interrupted(exit_code, "")),
         };
         match item {
-            Item::Event(told) => {
-                let at = told.id;
-                print(&CloudEvent::from(*told), labels, console)?;
-                acks.written(at);
+            Item::Event(event) => {
+                let at = event.id;
+                print(&CloudEvent::from(*event), labels, console)?;
+                acks.mark_printed(at);
             }
             Item::Compacted(next) => {
-                console.tell(&format!(
+                console.note(&format!(
                     "some events up to {next} are no longer retained; skipping them"
                 ));
-                acks.written(next);
+                acks.mark_printed(next);
             }
-            Item::Bookmark(next) => acks.passed(next),
+            Item::Bookmark(next) => acks.mark_skipped(next),
         }
     }
 }
 
-async fn read_page_by_page(
+async fn read_pending(
     args: &SubscribeArgs,
     labels: &Labels,
     acks: &mut Acks<'_>,
@@ -233,16 +237,16 @@ async fn read_page_by_page(
         let page = format!(
             "/v1/events?limit={PAGE}&version={LATEST}&{}&after={}",
             query(args),
-            acks.seen
+            acks.processed
         );
         let page: EventPage = client.get(&page).await?.body;
         for event in &page.events {
             print(event, labels, console)?;
-            acks.written(event.id);
+            acks.mark_printed(event.id);
         }
-        acks.passed(page.next);
+        acks.mark_skipped(page.next);
         if let Some(floor) = page.telemetry_expired {
-            console.tell(&format!("telemetry up to {floor} is no longer retained"));
+            console.note(&format!("telemetry up to {floor} is no longer retained"));
         }
         if page.end {
             return Ok(());
@@ -255,68 +259,68 @@ struct Acks<'a> {
     client: &'a Client,
     path: String,
     /// The last position that the cluster has confirmed.
-    done: Cursor,
+    acknowledged: Cursor,
     /// The last position that was printed or skipped.
-    seen: Cursor,
+    processed: Cursor,
     /// Whether there is enough progress to acknowledge.
     due: bool,
     /// Set by `--no-acknowledge`: the consumer of the output acknowledges instead.
-    asleep: bool,
+    manual: bool,
     /// Elapses when the next acknowledgement may be sent.
-    rest: Pin<Box<Sleep>>,
-    flying: Option<Flying<'a>>,
+    throttle: Pin<Box<Sleep>>,
+    in_flight: Option<AckFuture<'a>>,
 }
 
-type Flying<'a> = BoxFuture<'a, (Cursor, Result<(), ClientError>)>;
+type AckFuture<'a> = BoxFuture<'a, (Cursor, Result<(), ClientError>)>;
 
 impl<'a> Acks<'a> {
     fn new(client: &'a Client, path: String, done: Cursor) -> Self {
         Self {
             client,
             path,
-            done,
-            seen: done,
+            acknowledged: done,
+            processed: done,
             due: false,
-            asleep: false,
-            rest: Box::pin(sleep(Duration::ZERO)),
-            flying: None,
+            manual: false,
+            throttle: Box::pin(sleep(Duration::ZERO)),
+            in_flight: None,
         }
     }
 
-    fn written(&mut self, at: Cursor) {
-        self.seen = self.seen.max(at);
+    fn mark_printed(&mut self, at: Cursor) {
+        self.processed = self.processed.max(at);
         self.due = true;
     }
 
-    fn passed(&mut self, at: Cursor) {
-        self.seen = self.seen.max(at);
-        self.due |= self.seen.index.saturating_sub(self.done.index) >= PASSED_ENTRIES;
+    fn mark_skipped(&mut self, at: Cursor) {
+        self.processed = self.processed.max(at);
+        self.due |= self.processed.index.saturating_sub(self.acknowledged.index) >= SKIPPED_ENTRIES_MAX;
     }
 
     /// Waits until an acknowledgement is due, sends it and handles the response. Cancel safe.
     async fn step(&mut self) -> Result<(), CliError> {
-        if self.flying.is_none() {
-            if !self.due || self.asleep {
+        if self.in_flight.is_none() {
+            if !self.due || self.manual {
                 std::future::pending::<()>().await;
             }
-            self.rest.as_mut().await;
+            self.throttle.as_mut().await;
         }
-        self.land().await
+        self.flush().await
     }
 
-    async fn land(&mut self) -> Result<(), CliError> {
-        let (client, through) = (self.client, self.seen);
+    async fn flush(&mut self) -> Result<(), CliError> {
+        let (client, through) = (self.client, self.processed);
         let path = &self.path;
         let due = &mut self.due;
-        let flying = self.flying.get_or_insert_with(|| {
+        let in_flight = self.in_flight.get_or_insert_with(|| {
             *due = false;
             acknowledge_at(client, path.clone(), through)
         });
-        let (through, result) = flying.await;
-        self.flying = None;
-        self.rest = Box::pin(sleep(ACKNOWLEDGE_EVERY));
+        let (through, result) = in_flight.await;
+        self.in_flight = None;
+        self.throttle = Box::pin(sleep(ACKNOWLEDGE_EVERY));
         match result {
-            Ok(()) => self.done = self.done.max(through),
+            Ok(()) => self.acknowledged = self.acknowledged.max(through),
             // Another reader of this subscription is ahead.
             Err(ClientError::Refused { problem })
                 if matches!(problem.rejection, Some(Rejection::AcknowledgedBeyond { .. })) => {}
@@ -327,22 +331,22 @@ impl<'a> Acks<'a> {
         Ok(())
     }
 
-    /// Sends any outstanding acknowledgement, waiting at most [`LAST_WORD`].
+    /// Sends any outstanding acknowledgement, waiting at most [`FINAL_ACK_TIMEOUT`].
     async fn finish(&mut self) -> Result<(), CliError> {
         let all = async {
-            while self.flying.is_some() || (self.due && !self.asleep) {
-                self.land().await?;
+            while self.in_flight.is_some() || (self.due && !self.manual) {
+                self.flush().await?;
             }
             Ok(())
         };
-        timeout(LAST_WORD, all).await.unwrap_or(Ok(()))
+        timeout(FINAL_ACK_TIMEOUT, all).await.unwrap_or(Ok(()))
     }
 }
 
-fn acknowledge_at(client: &Client, path: String, through: Cursor) -> Flying<'_> {
+fn acknowledge_at(client: &Client, path: String, through: Cursor) -> AckFuture<'_> {
     Box::pin(async move {
-        let said = Acknowledgement { through };
-        let done = client.command::<Applied>(Method::PUT, &path, &said).await;
+        let body = Acknowledgement { through };
+        let done = client.command::<Applied>(Method::PUT, &path, &body).await;
         (through, done.map(drop))
     })
 }
@@ -352,9 +356,9 @@ fn acknowledge_at(client: &Client, path: String, through: Cursor) -> Flying<'_> 
 /// # Errors
 /// If the cluster is unreachable or rejects the request.
 pub async fn acknowledge(args: AcknowledgeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let said = Acknowledgement { through: args.through };
+    let body = Acknowledgement { through: args.through };
     let cursor = path(&args.name, args.owner.as_ref(), "/cursor");
-    let done: Applied = client.command(Method::PUT, &cursor, &said).await?.body;
+    let done: Applied = client.command(Method::PUT, &cursor, &body).await?.body;
     console.show(&done, |_, _| {
         format!("subscription {} acknowledged through {}", args.name, args.through)
     })
@@ -365,11 +369,8 @@ pub async fn acknowledge(args: AcknowledgeArgs, client: &Client, console: &mut C
 /// # Errors
 /// If the cluster is unreachable or rejects the request.
 pub async fn unsubscribe(args: UnsubscribeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let place = path(&args.name, args.owner.as_ref(), "");
-    let done: Applied = client
-        .command(Method::DELETE, &place, &serde_json::json!({}))
-        .await?
-        .body;
+    let url = path(&args.name, args.owner.as_ref(), "");
+    let done: Applied = client.command(Method::DELETE, &url, &serde_json::json!({})).await?.body;
     console.show(&done, |_, _| format!("subscription {} deleted", args.name))
 }
 
@@ -384,10 +385,10 @@ pub async fn subscriptions(client: &Client, console: &mut Console<'_>) -> Result
             vec![
                 one.name.to_string(),
                 one.owner.as_ref().map(ToString::to_string).unwrap_or_default(),
-                about(&one.filter),
+                describe_filter(&one.filter),
                 one.acknowledged.to_string(),
                 one.behind.to_string(),
-                render::when(one.acknowledged_ms, &console.zone),
+                render::timestamp(one.acknowledged_ms, &console.zone),
             ]
         });
         let heads = [
@@ -403,7 +404,7 @@ pub async fn subscriptions(client: &Client, console: &mut Console<'_>) -> Result
 }
 
 /// Formats an event filter for display.
-pub fn about(filter: &EventFilter) -> String {
+pub fn describe_filter(filter: &EventFilter) -> String {
     let topics: Vec<&str> = filter.topics.iter().map(|topic| topic.name()).collect();
     let types: Vec<&str> = filter.types.iter().map(Name::as_str).collect();
     let parts = [
@@ -413,10 +414,12 @@ pub fn about(filter: &EventFilter) -> String {
         filter.tenant.as_ref().map(|tenant| format!("tenant {tenant}")),
         filter.node.map(|node| format!("node {node}")),
     ];
-    let said: Vec<String> = parts.into_iter().flatten().collect();
-    if said.is_empty() {
+    let clauses: Vec<String> = parts.into_iter().flatten().collect();
+    if clauses.is_empty() {
         "all events".to_owned()
     } else {
-        said.join("; ")
+        clauses.join("; ")
     }
 }
+
+released_names!(cli::subscribe);

@@ -11,9 +11,9 @@ use holdfast_client::{Client, ClientError, View};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
 const ENDPOINT: &str = "/v1/cluster/support-bundle";
 
@@ -34,7 +34,7 @@ pub(super) async fn bundle(file: Option<PathBuf>, console: &mut Console<'_>) -> 
     }
     // A temporary file has mode 0600.
     let mut out = NamedTempFile::new_in(file.parent().unwrap_or(Path::new("."))).map_err(CliError::at(&file))?;
-    console.tell("collecting from all nodes");
+    console.note("collecting from all nodes");
     download(out.as_file_mut(), console).await?;
     let manifest = out.reopen().and_then(verify).map_err(CliError::at(&file))?;
     out.persist_noclobber(&file)

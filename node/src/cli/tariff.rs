@@ -17,10 +17,10 @@ use serde_json::json;
 
 use self::file::{Change, Terms};
 pub(super) use self::settings::tax_rate;
-use super::console::Console;
 use super::error::CliError;
 use super::job::text;
 use super::resource;
+use super::terminal::Console;
 
 const APPLY_HELP: &str = "\
 Start from `holdfast tariff show > tariff.toml`. A key that the file omits keeps its value, and \"none\" removes a price,

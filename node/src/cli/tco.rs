@@ -16,12 +16,12 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::amount::{self, rounded};
-use super::console::Console;
 use super::error::CliError;
 use super::quote::plan_name;
 use super::render;
 use super::resource::Devices;
 use super::show::money;
+use super::terminal::Console;
 
 const TCO_HELP: &str = "\
 The defaults are round assumptions in USD, not market data: replace them with your own figures. Rental rates are the
@@ -200,7 +200,7 @@ fn cluster_rates(args: &TcoArgs, model: &Name, console: &mut Console<'_>) -> Res
             if matches!(rejection, Some(Rejection::ModelUnknown { .. })) && args.tenant.is_none() {
                 return Ok(None);
             }
-            console.tell("hint: --catalog compares without a cluster");
+            console.note("hint: --catalog compares without a cluster");
             return Err(error.into());
         }
     };

@@ -11,10 +11,10 @@ use holdfast_proto::id::Name;
 use holdfast_proto::link::Template;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::job::text;
 use super::render;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast template`.
 #[derive(Debug, Subcommand)]

@@ -14,8 +14,8 @@ use holdfast_proto::limits::STORAGE_BYTES_MAX;
 use reqwest::Method;
 
 use super::account::status::{self, AccountCommand};
-use super::console::Console;
 use super::error::CliError;
+use super::terminal::Console;
 use super::{amount, render};
 
 /// Subcommands of `holdfast tenant`.
@@ -26,8 +26,8 @@ pub enum TenantCommand {
         /// Tenant name.
         tenant: Name,
         /// Maximum devices across all its leases, or `any` (the default for a new tenant).
-        #[arg(long, value_name = "DEVICES", value_parser = most)]
-        devices: Option<Most>,
+        #[arg(long, value_name = "DEVICES", value_parser = device_limit)]
+        devices: Option<DeviceLimit>,
         /// Run its workloads without a sandbox, as the daemon's user. New tenants other than `default` are sandboxed.
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         trusted: Option<bool>,
@@ -62,57 +62,57 @@ pub struct LimitArgs {
     pub tenant: Name,
     /// Maximum devices of a model, or `any`; repeatable.
     #[arg(long = "model", value_name = "MODEL=DEVICES", value_parser = model_limit, required_unless_present_any = ["per_hour", "priority"])]
-    pub models: Vec<(Name, Most)>,
+    pub models: Vec<(Name, DeviceLimit)>,
     /// Maximum hourly cost across all its leases, in the cluster's currency, or `any`.
-    #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = spend)]
-    pub per_hour: Option<Spend>,
+    #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = spend_limit)]
+    pub per_hour: Option<SpendLimit>,
     /// Maximum lease priority, or `any`.
-    #[arg(long, value_name = "PRIORITY", value_parser = rank)]
-    pub priority: Option<Rank>,
+    #[arg(long, value_name = "PRIORITY", value_parser = priority_limit)]
+    pub priority: Option<PriorityLimit>,
 }
 
 /// A maximum lease priority; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rank(Option<u8>);
+pub struct PriorityLimit(Option<u8>);
 
-fn rank(text: &str) -> Result<Rank, String> {
+fn priority_limit(text: &str) -> Result<PriorityLimit, String> {
     match text {
-        "any" => Ok(Rank(None)),
-        most => most
+        "any" => Ok(PriorityLimit(None)),
+        max => max
             .parse()
-            .map(|most| Rank(Some(most)))
+            .map(|max| PriorityLimit(Some(max)))
             .map_err(|_| "expected a priority from 0 to 255, or `any`".to_owned()),
     }
 }
 
 /// A maximum hourly cost, in millionths of the currency; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Spend(Option<u64>);
+pub struct SpendLimit(Option<u64>);
 
-fn spend(text: &str) -> Result<Spend, String> {
+fn spend_limit(text: &str) -> Result<SpendLimit, String> {
     match text {
-        "any" => Ok(Spend(None)),
-        amount => amount::money(amount).map(|micros| Spend(Some(micros))),
+        "any" => Ok(SpendLimit(None)),
+        amount => amount::money(amount).map(|micros| SpendLimit(Some(micros))),
     }
 }
 
-fn model_limit(text: &str) -> Result<(Name, Most), String> {
-    let wrong = || "expected MODEL=DEVICES, such as h100=8 or h100=any".to_owned();
-    let (model, count) = text.split_once('=').ok_or_else(wrong)?;
-    let model = super::resource::model(model).map_err(|_| wrong())?;
-    Ok((model, most(count).map_err(|_| wrong())?))
+fn model_limit(text: &str) -> Result<(Name, DeviceLimit), String> {
+    let usage = || "expected MODEL=DEVICES, such as h100=8 or h100=any".to_owned();
+    let (model, count) = text.split_once('=').ok_or_else(usage)?;
+    let model = super::resource::model(model).map_err(|_| usage())?;
+    Ok((model, device_limit(count).map_err(|_| usage())?))
 }
 
 /// A maximum device count; `None` is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Most(Option<u32>);
+pub struct DeviceLimit(Option<u32>);
 
-fn most(text: &str) -> Result<Most, String> {
+fn device_limit(text: &str) -> Result<DeviceLimit, String> {
     match text {
-        "any" => Ok(Most(None)),
+        "any" => Ok(DeviceLimit(None)),
         count => count
             .parse()
-            .map(|count| Most(Some(count)))
+            .map(|count| DeviceLimit(Some(count)))
             .map_err(|_| "expected a device count, or `any`".to_owned()),
     }
 }
@@ -139,7 +139,7 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
             fractions,
         } => {
             let order = TenantOrder {
-                devices_max: devices.map(|Most(most)| most),
+                devices_max: devices.map(|DeviceLimit(max)| max),
                 trusted,
             };
             let mut order = TenantRequest::new(order, TenantOptions::default());
@@ -153,7 +153,7 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                 .await?
                 .body;
             console.show(&done, |_, _| match devices {
-                Some(Most(most)) => format!("tenant {tenant} quota set to {}", allowance(most)),
+                Some(DeviceLimit(max)) => format!("tenant {tenant} quota set to {}", allowance(max)),
                 None if trusted == Some(true) => {
                     format!("tenant {tenant} is trusted; its workloads start without a sandbox")
                 }
@@ -177,11 +177,11 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                     vec![
                         tenant.tenant.to_string(),
                         allowance(tenant.devices_max),
-                        has(tenant),
+                        format_usage(tenant),
                         limits(tenant, &currency),
                         match status {
                             Status::Active => mode.to_owned(),
-                            _ => format!("{mode}, {}", render::word(status)),
+                            _ => format!("{mode}, {}", render::variant_name(status)),
                         },
                     ]
                 });
@@ -197,10 +197,10 @@ async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> R
         models: args
             .models
             .into_iter()
-            .map(|(model, Most(most))| (model, most))
+            .map(|(model, DeviceLimit(max))| (model, max))
             .collect(),
-        micros_per_hour_max: args.per_hour.map(|Spend(most)| most),
-        priority_max: args.priority.map(|Rank(most)| most),
+        micros_per_hour_max: args.per_hour.map(|SpendLimit(max)| max),
+        priority_max: args.priority.map(|PriorityLimit(max)| max),
     };
     let done: Applied = client
         .command(
@@ -216,10 +216,10 @@ async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> R
 }
 
 /// Formats the devices that a tenant has allocated and queued. Both count towards its quota.
-fn has(tenant: &TenantView) -> String {
+fn format_usage(tenant: &TenantView) -> String {
     match tenant.devices_held.saturating_sub(tenant.devices) {
         0 => tenant.devices.to_string(),
-        waits => format!("{}, {waits} more requested", tenant.devices),
+        queued => format!("{}, {queued} more requested", tenant.devices),
     }
 }
 
@@ -232,11 +232,11 @@ fn limits(tenant: &TenantView, currency: &str) -> String {
         .map(|limit| format!("{} of {} {}", limit.devices_held, limit.devices_max, limit.model));
     let money = tenant
         .micros_per_hour_max
-        .map(|most| format!("{} of {} per hour", rate(tenant.micros_per_hour), rate(most)));
-    let priority = tenant.priority_max.map(|most| format!("max priority {most}"));
+        .map(|max| format!("{} of {} per hour", rate(tenant.micros_per_hour), rate(max)));
+    let priority = tenant.priority_max.map(|max| format!("max priority {max}"));
     let storage = tenant
         .storage_bytes_max
-        .map(|most| format!("{} of storage", render::size(most)));
+        .map(|max| format!("{} of storage", render::size(max)));
     let fractions = (tenant.fractions == Some(false)).then(|| "whole GPUs only".to_owned());
     models
         .chain(money)
@@ -246,6 +246,8 @@ fn limits(tenant: &TenantView, currency: &str) -> String {
         .collect::<Vec<_>>()
         .join(", ")
 }
+
+released_names!(cli::tenant);
 
 #[cfg(test)]
 mod tests {
@@ -259,17 +261,24 @@ mod tests {
             ("H100=any", "h100", None),
             ("t4=0", "t4", Some(0)),
         ] {
-            assert_eq!(model_limit(text), Ok((model.parse().unwrap(), Most(count))), "{text}");
+            assert_eq!(
+                model_limit(text),
+                Ok((model.parse().unwrap(), DeviceLimit(count))),
+                "{text}"
+            );
         }
         for text in ["h100", "h100=", "=8", "h100=-1", "h/100=8", "h100=8.5"] {
             assert!(model_limit(text).unwrap_err().contains("such as h100=8"), "{text}");
         }
         assert_eq!(
-            (spend("60"), spend("any")),
-            (Ok(Spend(Some(60_000_000))), Ok(Spend(None)))
+            (spend_limit("60"), spend_limit("any")),
+            (Ok(SpendLimit(Some(60_000_000))), Ok(SpendLimit(None)))
         );
-        assert!(spend("-1").is_err());
-        assert_eq!((rank("50"), rank("any")), (Ok(Rank(Some(50))), Ok(Rank(None))));
-        assert!(rank("256").is_err());
+        assert!(spend_limit("-1").is_err());
+        assert_eq!(
+            (priority_limit("50"), priority_limit("any")),
+            (Ok(PriorityLimit(Some(50))), Ok(PriorityLimit(None)))
+        );
+        assert!(priority_limit("256").is_err());
     }
 }

@@ -22,15 +22,15 @@ use holdfast_storage::backup::Backup;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 
-use super::console::Console;
 use super::daemon::{Daemon, DaemonError, Ready, Recovery};
 use super::error::{CliError, code};
 use super::run;
+use super::terminal::Console;
 use crate::config::Config;
 
 mod accounts;
 mod lists;
-mod placing;
+mod placement;
 mod pricing;
 
 /// A daemon that fails every attempt to start a node.
@@ -38,19 +38,19 @@ struct NoDaemon;
 
 impl Daemon for NoDaemon {
     fn init(&self, _: Config, _: Ready<'_>) -> Result<(), DaemonError> {
-        Err(refusal())
+        Err(in_use_error())
     }
     fn join(&self, _: Config, _: &str, _: JoinToken, _: Ready<'_>) -> Result<(), DaemonError> {
-        Err(refusal())
+        Err(in_use_error())
     }
     fn serve(&self, _: Config, _: Ready<'_>) -> Result<(), DaemonError> {
-        Err(refusal())
+        Err(in_use_error())
     }
     fn restore(&self, _: Config, _: Backup, _: bool, _: Ready<'_>) -> Result<(), DaemonError> {
-        Err(refusal())
+        Err(in_use_error())
     }
     fn recover(&self, _: Config, _: bool) -> Result<Recovery, DaemonError> {
-        Err(refusal())
+        Err(in_use_error())
     }
     fn demo(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError> {
         // Use the real flag parser. The tests pass only invalid arguments, so nothing runs.
@@ -61,22 +61,22 @@ impl Daemon for NoDaemon {
     }
 }
 
-fn refusal() -> DaemonError {
+fn in_use_error() -> DaemonError {
     DaemonError {
         reason: "the data directory is in use".to_owned(),
-        exit_code: code::REFUSED,
+        exit_code: code::REJECTED,
     }
 }
 
 /// A command's exit code, stdout and stderr.
 #[derive(Debug)]
-struct Ended {
+struct CliOutput {
     code: u8,
     out: String,
     err: String,
 }
 
-impl Ended {
+impl CliOutput {
     fn json(&self) -> Value {
         serde_json::from_str(self.out.lines().last().unwrap_or_default()).unwrap_or_else(|_| panic!("{self:?}"))
     }
@@ -84,13 +84,13 @@ impl Ended {
 
 /// A caller of the CLI, either interactive or a script.
 #[derive(Clone)]
-struct Person {
+struct CliUser {
     env: BTreeMap<String, String>,
-    types: String,
+    stdin: String,
     is_terminal: bool,
 }
 
-impl Person {
+impl CliUser {
     fn new(world: &World, bearer: &BearerToken) -> Self {
         let env = [
             ("HOLDFAST_CONFIG", "/nonexistent/holdfast".to_owned()),
@@ -101,7 +101,7 @@ impl Person {
         let env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         Self {
             env,
-            types: String::new(),
+            stdin: String::new(),
             is_terminal: false,
         }
     }
@@ -111,11 +111,11 @@ impl Person {
         self
     }
 
-    fn runs(&self, line: &str) -> Ended {
-        self.runs_all(line.split_whitespace().map(str::to_owned).collect())
+    fn run_blocking(&self, line: &str) -> CliOutput {
+        self.run_args(line.split_whitespace().map(str::to_owned).collect())
     }
 
-    fn runs_all(&self, words: Vec<String>) -> Ended {
+    fn run_args(&self, words: Vec<String>) -> CliOutput {
         let arguments = std::iter::once("holdfast".to_owned())
             .chain(words)
             .map(OsString::from)
@@ -127,7 +127,7 @@ impl Person {
             &mut Console {
                 out: &mut out,
                 err: &mut err,
-                input: &mut Cursor::new(self.types.clone()),
+                input: &mut Cursor::new(self.stdin.clone()),
                 env: &|name| self.env.get(name).cloned(),
                 is_terminal: self.is_terminal,
                 width: 120,
@@ -139,7 +139,7 @@ impl Person {
                 view: View::Fresh,
             },
         );
-        Ended {
+        CliOutput {
             code,
             out: String::from_utf8(out).unwrap(),
             err: String::from_utf8(err).unwrap(),
@@ -147,21 +147,23 @@ impl Person {
     }
 
     /// Runs a command on a blocking thread, so that the test's runtime keeps serving the API.
-    async fn run(&self, line: &str) -> Ended {
-        let (person, line) = (self.clone(), line.to_owned());
-        tokio::task::spawn_blocking(move || person.runs(&line)).await.unwrap()
+    async fn run(&self, line: &str) -> CliOutput {
+        let (user, line) = (self.clone(), line.to_owned());
+        tokio::task::spawn_blocking(move || user.run_blocking(&line))
+            .await
+            .unwrap()
     }
 }
 
-async fn operator() -> (Arc<World>, Person) {
+async fn operator() -> (Arc<World>, CliUser) {
     let world = World::start().await;
-    let person = Person::new(&world, &world.operator);
-    (world, person)
+    let user = CliUser::new(&world, &world.operator);
+    (world, user)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_have_their_exit_code_in_text_and_json() {
-    let (world, person) = operator().await;
+    let (world, user) = operator().await;
     let free = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -170,110 +172,113 @@ async fn errors_have_their_exit_code_in_text_and_json() {
     let reader = world.token(Role::ReadOnly, None, None);
     let long = format!("lease 1xh100 --for 1h --name {} --yes -- true", "漢".repeat(3_400));
     let cases = [
-        ("leases --colour", person.clone(), code::USAGE, "usage"),
+        ("leases --colour", user.clone(), code::USAGE, "usage"),
         (
             "lease 1xh100 --for 1h --name a\u{1b}[2J\0b --yes -- true",
-            person.clone(),
+            user.clone(),
             code::USAGE,
             "usage",
         ),
-        (long.as_str(), person.clone(), code::USAGE, "usage"),
-        ("demo --colour", person.clone(), code::USAGE, "usage"),
-        ("bench nothing", person.clone(), code::USAGE, "usage"),
-        ("events --node nope", person.clone(), code::REFUSED, "node-unknown"),
+        (long.as_str(), user.clone(), code::USAGE, "usage"),
+        ("demo --colour", user.clone(), code::USAGE, "usage"),
+        ("bench nothing", user.clone(), code::USAGE, "usage"),
+        ("events --node nope", user.clone(), code::REJECTED, "node-unknown"),
         (
             "lease 8xh100 --for 5µ --yes -- true",
-            person.clone(),
+            user.clone(),
             code::USAGE,
             "usage",
         ),
         (
             "lease 2147483648xh100 --for 2h --yes -- true",
-            person.clone(),
+            user.clone(),
             code::USAGE,
             "usage",
         ),
-        ("lease 1xh100 --for 2h -- true", person.clone(), code::USAGE, "usage"),
-        ("show lease-99999999999999999999", person.clone(), code::USAGE, "usage"),
-        ("join host --token hf1.nonsense", person.clone(), code::USAGE, "usage"),
+        ("lease 1xh100 --for 2h -- true", user.clone(), code::USAGE, "usage"),
+        ("show lease-99999999999999999999", user.clone(), code::USAGE, "usage"),
+        ("join host --token hf1.nonsense", user.clone(), code::USAGE, "usage"),
         (
             "nodes",
-            person.clone().with("HOLDFAST_ADDRESS", &free),
+            user.clone().with("HOLDFAST_ADDRESS", &free),
             code::UNAVAILABLE,
             "unreachable",
         ),
         (
             "nodes",
-            person.clone().with("HOLDFAST_TOKEN", ""),
-            code::NO_RIGHTS,
+            user.clone().with("HOLDFAST_TOKEN", ""),
+            code::NO_PERMISSION,
             "token-missing",
         ),
         (
             "nodes",
-            person
-                .clone()
+            user.clone()
                 .with("HOLDFAST_TOKEN", &auth_header(&BearerToken::generate(&OsEntropy))[7..]),
-            code::NO_RIGHTS,
+            code::NO_PERMISSION,
             "token-unknown",
         ),
         (
             "nodes",
-            person.clone().with("HOLDFAST_TOKEN", "nonsense"),
+            user.clone().with("HOLDFAST_TOKEN", "nonsense"),
             code::CONFIG,
             "credentials",
         ),
         (
             "nodes",
-            person.clone().with("HOLDFAST_CA", "/nonexistent"),
+            user.clone().with("HOLDFAST_CA", "/nonexistent"),
             code::CONFIG,
             "credentials",
         ),
         (
             "cordon n1",
-            Person::new(&world, &reader),
-            code::NO_RIGHTS,
+            CliUser::new(&world, &reader),
+            code::NO_PERMISSION,
             "not-allowed",
         ),
-        ("show lease-4711", person.clone(), code::REFUSED, "lease-unknown"),
-        ("cordon n9", person.clone(), code::REFUSED, "node-unknown"),
+        ("show lease-4711", user.clone(), code::REJECTED, "lease-unknown"),
+        ("cordon n9", user.clone(), code::REJECTED, "node-unknown"),
         (
             "lease 9xh100 --for 2h --yes -- true",
-            person.clone(),
-            code::REFUSED,
+            user.clone(),
+            code::REJECTED,
             "cannot-fit",
         ),
         (
             "lease 1xh900 --for 2h --yes -- true",
-            person.clone(),
-            code::REFUSED,
+            user.clone(),
+            code::REJECTED,
             "model-unknown",
         ),
         (
             "serve",
-            person.clone().with("HOME", "/nonexistent"),
-            code::REFUSED,
+            user.clone().with("HOME", "/nonexistent"),
+            code::REJECTED,
             "node-failed",
         ),
         (
             "serve --config /nonexistent",
-            person.clone(),
+            user.clone(),
             code::CONFIG,
             "configuration",
         ),
     ];
-    for (line, person, exit, word) in cases {
-        let told = person.run(line).await;
-        assert_eq!((told.code, told.out.as_str()), (exit, ""), "{line}: {told:?}");
-        assert!(!told.err.trim().is_empty(), "{line}");
-        assert!(!told.err.contains(['\u{1b}', '\0']), "{line}: {told:?}");
-        let asked = format!("--json {line}");
-        let told = person.run(&asked).await;
-        assert_eq!((told.code, told.err.as_str()), (exit, ""), "{asked}: {told:?}");
-        let error = &told.json()["error"];
+    for (line, user, exit, error_code) in cases {
+        let output = user.run(line).await;
+        assert_eq!((output.code, output.out.as_str()), (exit, ""), "{line}: {output:?}");
+        assert!(!output.err.trim().is_empty(), "{line}");
+        assert!(!output.err.contains(['\u{1b}', '\0']), "{line}: {output:?}");
+        let json_line = format!("--json {line}");
+        let output = user.run(&json_line).await;
+        assert_eq!(
+            (output.code, output.err.as_str()),
+            (exit, ""),
+            "{json_line}: {output:?}"
+        );
+        let error = &output.json()["error"];
         assert_eq!(
             (error["code"].as_str(), error["exit_code"].as_u64()),
-            (Some(word), Some(exit.into())),
-            "{asked}: {told:?}"
+            (Some(error_code), Some(exit.into())),
+            "{json_line}: {output:?}"
         );
     }
 }
@@ -281,10 +286,10 @@ async fn errors_have_their_exit_code_in_text_and_json() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_attached_lease_confirms_its_price_and_exits_with_the_workloads_code() {
     for wanted in [0, 1, 3] {
-        let (world, mut person) = operator().await;
-        person.is_terminal = true;
-        person.types = "y\n".to_owned();
-        let command = person.run("lease 2xh100 --for 2h --cap 60 --name training -- python3 train.py");
+        let (world, mut user) = operator().await;
+        user.is_terminal = true;
+        user.stdin = "y\n".to_owned();
+        let command = user.run("lease 2xh100 --for 2h --cap 60 --name training -- python3 train.py");
         let cluster = async {
             let lease = loop {
                 let state = world.state();
@@ -300,7 +305,7 @@ async fn an_attached_lease_confirms_its_price_and_exits_with_the_workloads_code(
         let (ended, ()) = tokio::join!(command, cluster);
         assert_eq!(i32::from(ended.code), wanted, "{ended:?}");
         assert_eq!(ended.out, "step 1\nstep 2\n");
-        for said in [
+        for expected in [
             "5.00 USD per hour",
             "10.00 USD for 2h",
             "lease? [y/N]",
@@ -308,36 +313,36 @@ async fn an_attached_lease_confirms_its_price_and_exits_with_the_workloads_code(
             "Running on n1 (2 × H100, $5.00/h)",
             &format!("(exit code {wanted}, $"),
         ] {
-            assert!(ended.err.contains(said), "{said}: {}", ended.err);
+            assert!(ended.err.contains(expected), "{expected}: {}", ended.err);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn declining_the_price_creates_no_lease() {
-    let (world, mut person) = operator().await;
-    person.is_terminal = true;
+    let (world, mut user) = operator().await;
+    user.is_terminal = true;
     for answer in ["n\n", "\n", "", "yess\n", "maybe\nno\n"] {
-        person.types = answer.to_owned();
-        let ended = person.run("lease 1xh100 --for 2h -- true").await;
-        assert_eq!(ended.code, code::REFUSED, "{ended:?}");
-        let asked_again = ended.err.contains("please answer y or n");
-        assert_eq!(asked_again, ["yess\n", "maybe\nno\n"].contains(&answer), "{ended:?}");
+        user.stdin = answer.to_owned();
+        let ended = user.run("lease 1xh100 --for 2h -- true").await;
+        assert_eq!(ended.code, code::REJECTED, "{ended:?}");
+        let prompted_again = ended.err.contains("please answer y or n");
+        assert_eq!(prompted_again, ["yess\n", "maybe\nno\n"].contains(&answer), "{ended:?}");
     }
     assert!(world.state().leases.is_empty());
-    person.types = "maybe\ny\n".to_owned();
-    let ended = person.run("lease 1xh100 --for 2h --detach -- true").await;
+    user.stdin = "maybe\ny\n".to_owned();
+    let ended = user.run("lease 1xh100 --for 2h --detach -- true").await;
     assert_eq!(ended.code, code::DONE, "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_print_text_and_json() {
-    let (world, person) = operator().await;
-    let accepted = person.run("lease 1xh100 --for 1h --yes --detach -- sh -c true").await;
+    let (world, user) = operator().await;
+    let accepted = user.run("lease 1xh100 --for 1h --yes --detach -- sh -c true").await;
     assert_eq!(accepted.code, code::DONE, "{accepted:?}");
     let lease = accepted.out.trim().to_owned();
     world.run(lease.parse().unwrap());
-    for (line, reads, parses) in [
+    for (line, expected, json_pointer) in [
         ("nodes".to_owned(), "n1", "/nodes/0/label"),
         ("gpus".to_owned(), lease.as_str(), "/gpus/0/model"),
         ("leases".to_owned(), "active", "/leases/0/status"),
@@ -365,15 +370,15 @@ async fn commands_print_text_and_json() {
         (format!("renew {lease} --for 1h"), "extended by", "/index"),
         (format!("release {lease}"), "released", ""),
     ] {
-        let told = person.run(&line).await;
-        assert_eq!(told.code, code::DONE, "{line}: {told:?}");
-        assert!(told.out.contains(reads), "{line}: {told:?}");
-        if !parses.is_empty() {
-            let told = person.run(&format!("{line} --json")).await;
-            assert_eq!(told.code, code::DONE, "{line}: {told:?}");
+        let output = user.run(&line).await;
+        assert_eq!(output.code, code::DONE, "{line}: {output:?}");
+        assert!(output.out.contains(expected), "{line}: {output:?}");
+        if !json_pointer.is_empty() {
+            let output = user.run(&format!("{line} --json")).await;
+            assert_eq!(output.code, code::DONE, "{line}: {output:?}");
             assert!(
-                !told.json().pointer(parses).unwrap_or(&Value::Null).is_null(),
-                "{line}: {told:?}"
+                !output.json().pointer(json_pointer).unwrap_or(&Value::Null).is_null(),
+                "{line}: {output:?}"
             );
         }
     }
@@ -381,65 +386,69 @@ async fn commands_print_text_and_json() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_shows_the_state_at_a_past_log_index() {
-    let (world, person) = operator().await;
-    let asked = person.run("lease 1xh100 --for 1m --yes --detach -- true").await;
-    assert_eq!(asked.code, code::DONE, "{asked:?}");
+    let (world, user) = operator().await;
+    let created = user.run("lease 1xh100 --for 1m --yes --detach -- true").await;
+    assert_eq!(created.code, code::DONE, "{created:?}");
     let lease = world.state().leases.keys().next().copied().unwrap();
     let index = world.state().applied.index;
     world.run(lease);
     world.finish(lease, 0);
-    let then = person.run(&format!("--json show {lease} --at {index}")).await.json();
-    let now = person.run(&format!("--json show {lease}")).await.json();
+    let then = user.run(&format!("--json show {lease} --at {index}")).await.json();
+    let now = user.run(&format!("--json show {lease}")).await.json();
     assert_eq!((&then["status"], &now["status"]), (&"pending".into(), &"ended".into()));
-    let state = person.run(&format!("cluster state --at {index}")).await;
+    let state = user.run(&format!("cluster state --at {index}")).await;
     assert!(
         state.out.contains("1 live, 1 waiting") && state.out.contains("8 of 8 free"),
         "{state:?}"
     );
-    assert_eq!(person.run("nodes --at 3 --stale").await.code, code::USAGE);
+    assert_eq!(user.run("nodes --at 3 --stale").await.code, code::USAGE);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_leader_only_stale_reads_succeed() {
-    let (world, person) = operator().await;
+    let (world, user) = operator().await;
     world.leaderless.store(true, std::sync::atomic::Ordering::SeqCst);
-    let told = person.run("nodes").await;
-    assert_eq!((told.code, told.out.as_str()), (code::UNAVAILABLE, ""), "{told:?}");
+    let output = user.run("nodes").await;
+    assert_eq!(
+        (output.code, output.out.as_str()),
+        (code::UNAVAILABLE, ""),
+        "{output:?}"
+    );
     assert!(
-        told.err.contains("no leader") && told.err.contains("--stale"),
-        "{told:?}"
+        output.err.contains("no leader") && output.err.contains("--stale"),
+        "{output:?}"
     );
     for line in ["nodes --stale", "--stale leases", "gpus --stale", "tenant list --stale"] {
-        assert_eq!(person.run(line).await.code, code::DONE, "{line}");
+        assert_eq!(user.run(line).await.code, code::DONE, "{line}");
     }
-    let status = person.run("cluster status --stale").await;
-    for said in [
+    let status = user.run("cluster status --stale").await;
+    for expected in [
         "none reachable: n1 led term 1 and was last seen 7s ago",
         "1 of 1 ready at last leader contact, 7s ago",
         "n1 reachable",
     ] {
-        assert!(status.out.contains(said), "{said}: {status:?}");
+        assert!(status.out.contains(expected), "{expected}: {status:?}");
     }
-    let status = person.run("--json cluster status --stale").await.json();
+    let status = user.run("--json cluster status --stale").await.json();
     assert_eq!(status["leader_heard_ms_ago"], 7_000);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_found_by_id_or_name() {
-    let (world, person) = operator().await;
-    let order = "lease 1xh100 --for 1h --yes --detach --name training -- sh -c";
-    let words = order
+    let (world, user) = operator().await;
+    let prefix = "lease 1xh100 --for 1h --yes --detach --name training -- sh -c";
+    let words = prefix
         .split_whitespace()
         .map(str::to_owned)
         .chain(["echo hi; sleep 5".to_owned()]);
-    let (same, words) = (person.clone(), words.collect());
-    let first = tokio::task::spawn_blocking(move || same.runs_all(words)).await.unwrap();
+    let (same, words) = (user.clone(), words.collect());
+    let first = tokio::task::spawn_blocking(move || same.run_args(words)).await.unwrap();
     let lease = first.out.trim().to_owned();
     world.run(lease.parse().unwrap());
-    let shown = person.run("show training").await;
+    let shown = user.run("show training").await;
     assert!(shown.out.contains("sh -c 'echo hi; sleep 5'"), "{shown:?}");
     assert!(shown.out.contains("USD so far, as of 20"), "{shown:?}");
-    let listed = person.run("leases").await;
+    let listed = user.run("leases").await;
     assert!(
         listed.out.contains("so far") && listed.out.contains("'echo hi; sleep 5'"),
         "{listed:?}"
@@ -450,111 +459,108 @@ async fn a_lease_is_found_by_id_or_name() {
         "logs training",
         "renew training --for 1h",
     ] {
-        assert_eq!(person.run(line).await.code, code::DONE, "{line}");
+        assert_eq!(user.run(line).await.code, code::DONE, "{line}");
     }
-    let why = person.run("why training").await;
+    let why = user.run("why training").await;
     assert!(why.out.contains("2.50 USD per hour"), "{why:?}");
-    let unknown = person.run("show nothing").await;
-    assert_eq!(unknown.code, code::REFUSED, "{unknown:?}");
+    let unknown = user.run("show nothing").await;
+    assert_eq!(unknown.code, code::REJECTED, "{unknown:?}");
     // A name shared by two live leases is ambiguous.
-    person
-        .run("lease 1xh100 --for 1h --yes --detach --name training -- true")
+    user.run("lease 1xh100 --for 1h --yes --detach --name training -- true")
         .await;
-    let both = person.run("release training").await;
-    assert_eq!(both.code, code::REFUSED, "{both:?}");
+    let both = user.run("release training").await;
+    assert_eq!(both.code, code::REJECTED, "{both:?}");
     assert!(both.err.contains(&lease) && both.err.contains("by ID"), "{both:?}");
     world.finish(lease.parse().unwrap(), 0);
-    let ended = person.run(&format!("show {lease}")).await;
+    let ended = user.run(&format!("show {lease}")).await;
     assert!(!ended.out.contains("so far"), "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reservation_is_quoted_claimed_and_cancelled() {
-    let (world, mut person) = operator().await;
-    let early = person.run("reserve 2xh100 --for 4h --yes").await;
+    let (world, mut user) = operator().await;
+    let early = user.run("reserve 2xh100 --for 4h --yes").await;
     assert!(early.err.contains("requires cluster version 4"), "{early:?}");
     for level in 2..=4 {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }
-    person.is_terminal = true;
-    person.types = "y\n".to_owned();
-    let made = person.run("reserve 2xh100 --from 2h --for 4h --name launch").await;
-    assert_eq!(made.code, code::DONE, "{made:?}");
-    for said in [
+    user.is_terminal = true;
+    user.stdin = "y\n".to_owned();
+    let created = user.run("reserve 2xh100 --from 2h --for 4h --name launch").await;
+    assert_eq!(created.code, code::DONE, "{created:?}");
+    for expected in [
         "2xh100 on n1",
         "5.00 USD per hour",
         "20.00 USD in total",
         "at least 2.00 USD if cancelled",
         "reserve? [y/N]",
     ] {
-        assert!(made.err.contains(said), "{said}: {made:?}");
+        assert!(created.err.contains(expected), "{expected}: {created:?}");
     }
-    let id = made.out.trim().to_owned();
-    let refused = person.run("reserve 8xh100 --from 3h --for 1h --yes").await;
-    assert_eq!(refused.code, code::REFUSED, "{refused:?}");
+    let id = created.out.trim().to_owned();
+    let rejected = user.run("reserve 8xh100 --from 3h --for 1h --yes").await;
+    assert_eq!(rejected.code, code::REJECTED, "{rejected:?}");
     assert!(
-        refused.err.contains("6 available; all are available from"),
-        "the error should report what would fit: {refused:?}"
+        rejected.err.contains("6 available; all are available from"),
+        "the error should report what would fit: {rejected:?}"
     );
     let claim = format!("lease 2xh100 --reservation {id} --for 1h --yes --detach -- true");
-    let lease = person.run(&claim).await.out.trim().to_owned();
-    let why = person.run(&format!("why {lease}")).await;
+    let lease = user.run(&claim).await.out.trim().to_owned();
+    let why = user.run(&format!("why {lease}")).await;
     assert!(why.out.contains(&format!("{id} starts at")), "{why:?}");
-    let listed = person.run("--json reservations").await.json();
+    let listed = user.run("--json reservations").await.json();
     let one = &listed["reservations"][0];
     assert_eq!(
         (&one["label"], &one["leases"][0]),
         (&"launch".into(), &lease.as_str().into())
     );
-    assert!(person.run("reservations").await.out.contains("2xh100"));
-    let in_use = person.run(&format!("unreserve {id}")).await;
+    assert!(user.run("reservations").await.out.contains("2xh100"));
+    let in_use = user.run(&format!("unreserve {id}")).await;
     assert!(in_use.err.contains(&format!("{lease} uses {id}")), "{in_use:?}");
-    person.run(&format!("release {lease}")).await;
-    let over = person.run(&format!("unreserve {id}")).await;
+    user.run(&format!("release {lease}")).await;
+    let over = user.run(&format!("unreserve {id}")).await;
     assert!(over.out.contains("charged 2.00"), "{over:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_and_tenants_keep_their_settings() {
-    let (_world, person) = operator().await;
-    let noted = person.run("token create -m rack7").await;
+    let (_world, user) = operator().await;
+    let noted = user.run("token create -m rack7").await;
     assert_eq!(noted.code, code::USAGE, "{noted:?}");
-    let made = person
+    let created = user
         .run("--json token create --role read-only -m dashboard")
         .await
         .json();
-    assert!(person.run("token list").await.out.contains("dashboard"));
-    let revoke = format!("token revoke {}", made["id"].as_str().unwrap());
-    assert!(person.run(&revoke).await.out.trim_end().ends_with(" revoked"));
-    let again = person.run(&revoke).await;
+    assert!(user.run("token list").await.out.contains("dashboard"));
+    let revoke = format!("token revoke {}", created["id"].as_str().unwrap());
+    assert!(user.run(&revoke).await.out.trim_end().ends_with(" revoked"));
+    let again = user.run(&revoke).await;
     assert_eq!(again.code, code::DONE, "{again:?}");
     assert!(again.out.contains("was already revoked; nothing changed"), "{again:?}");
 
     assert!(
-        person
-            .run("tenant set blue --devices 4")
+        user.run("tenant set blue --devices 4")
             .await
             .out
             .contains("quota set to 4 devices")
     );
-    assert!(person.run("tenant set blue").await.out.contains("quota unchanged"));
-    assert!(person.run("tenant list").await.out.contains("4 devices"));
+    assert!(user.run("tenant set blue").await.out.contains("quota unchanged"));
+    assert!(user.run("tenant list").await.out.contains("4 devices"));
     assert!(
-        person
-            .run("tenant set blue --devices any")
+        user.run("tenant set blue --devices any")
             .await
             .out
             .contains("any number")
     );
-    let listed = person.run("--json tenant list").await.json();
+    let listed = user.run("--json tenant list").await.json();
     assert!(listed["tenants"][0]["devices_max"].is_null(), "{listed}");
-    assert_eq!(person.run("tenant set blue --devices many").await.code, code::USAGE);
+    assert_eq!(user.run("tenant set blue --devices many").await.code, code::USAGE);
 }
 
 /// A pipe whose reader has exited, as after `| head`.
-struct Gone;
+struct ClosedPipe;
 
-impl std::io::Write for Gone {
+impl std::io::Write for ClosedPipe {
     fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
         Err(std::io::ErrorKind::BrokenPipe.into())
     }
@@ -570,7 +576,7 @@ fn a_broken_pipe_exits_silently() {
         ["holdfast", "completions", "bash"].map(OsString::from).to_vec(),
         &NoDaemon,
         &mut Console {
-            out: &mut Gone,
+            out: &mut ClosedPipe,
             err: &mut err,
             input: &mut Cursor::new(""),
             env: &|_| None,
@@ -589,15 +595,15 @@ fn a_broken_pipe_exits_silently() {
 
 #[test]
 fn help_lists_every_exit_code_and_completions_are_generated() {
-    let world = Person {
+    let user = CliUser {
         env: BTreeMap::new(),
-        types: String::new(),
+        stdin: String::new(),
         is_terminal: false,
     };
-    let help = world.runs("help --all");
+    let help = user.run_blocking("help --all");
     assert_eq!((help.code, help.err.as_str()), (code::DONE, ""));
     for code in [
-        code::REFUSED,
+        code::REJECTED,
         code::LEASE_ENDED,
         code::USAGE,
         code::UNAVAILABLE,
@@ -605,7 +611,7 @@ fn help_lists_every_exit_code_and_completions_are_generated() {
         code::IO,
         code::UNKNOWN,
         code::PROTOCOL,
-        code::NO_RIGHTS,
+        code::NO_PERMISSION,
         code::CONFIG,
         code::INTERRUPTED,
     ] {
@@ -617,16 +623,16 @@ fn help_lists_every_exit_code_and_completions_are_generated() {
         );
     }
     assert!(!help.out.contains("supervise"));
-    assert!(world.runs("completions bash").out.contains("holdfast"));
-    assert_eq!(world.runs("nodes").code, code::CONFIG);
+    assert!(user.run_blocking("completions bash").out.contains("holdfast"));
+    assert_eq!(user.run_blocking("nodes").code, code::CONFIG);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_command_prints_the_callers_token() {
-    let (world, person) = operator().await;
+    let (world, user) = operator().await;
     let text = auth_header(&world.operator);
     let secret = text.rsplit('.').next().unwrap();
-    let broken = person.clone().with("HOLDFAST_TOKEN", &format!("hfa.{secret}"));
+    let broken = user.clone().with("HOLDFAST_TOKEN", &format!("hfa.{secret}"));
     for line in [
         "nodes",
         "token list",
@@ -637,9 +643,9 @@ async fn no_command_prints_the_callers_token() {
         "cordon n9",
         "--json nodes",
     ] {
-        for person in [&person, &broken] {
-            let told = person.run(line).await;
-            assert!(!format!("{told:?}").contains(secret), "{line}");
+        for user in [&user, &broken] {
+            let output = user.run(line).await;
+            assert!(!format!("{output:?}").contains(secret), "{line}");
         }
     }
 }
@@ -652,14 +658,14 @@ fn credentials_are_owner_only_and_overridden_by_the_environment() {
     use holdfast_client::credentials::{CredentialsError, Overrides};
 
     let cluster = holdfast_proto::id::ClusterId([7; 16]);
-    let authority = ClusterCa::generate(cluster, holdfast_base::env::Clock::wall_ms(&OsClock)).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("deep").join("credentials.toml");
+    let ca = ClusterCa::generate(cluster, holdfast_base::env::Clock::wall_ms(&OsClock)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("deep").join("credentials.toml");
     let bearer = BearerToken::generate(&OsEntropy);
     let credentials = Credentials {
         addresses: vec!["10.0.0.1:7400".to_owned(), "[::1]:7400".to_owned()],
         bearer: Some(bearer.clone()),
-        authority: authority.certificate().clone(),
+        authority: ca.certificate().clone(),
         cluster,
     };
     assert!(Credentials::read(&path).unwrap().is_none());
@@ -681,7 +687,7 @@ fn credentials_are_owner_only_and_overridden_by_the_environment() {
 
     let given = Overrides {
         address: Some("a:1, b:2".to_owned()),
-        authority: Some(pem_of(authority.certificate())),
+        authority: Some(pem_of(ca.certificate())),
         token: None,
     };
     let found = Credentials::find(&path, &given).unwrap();
@@ -703,48 +709,48 @@ fn credentials_are_owner_only_and_overridden_by_the_environment() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscription_redelivers_only_unacknowledged_events() {
-    let (world, person) = operator().await;
+    let (world, user) = operator().await;
     for level in [2, 3] {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }
-    let first = person.run("note tests before").await;
+    let first = user.run("note tests before").await;
     assert_eq!(first.code, code::DONE, "{first:?}");
-    let made = person.run("subscribe notes --type annotated --once").await;
-    assert_eq!((made.code, made.out.as_str()), (code::DONE, ""), "{made:?}");
-    person.run("note tests one").await;
-    person.run("note tests two").await;
-    let told = person.run("subscribe notes --once").await;
+    let created = user.run("subscribe notes --type annotated --once").await;
+    assert_eq!((created.code, created.out.as_str()), (code::DONE, ""), "{created:?}");
+    user.run("note tests one").await;
+    user.run("note tests two").await;
+    let output = user.run("subscribe notes --once").await;
     assert!(
-        told.out.contains("one") && told.out.contains("two") && !told.out.contains("before"),
-        "{told:?}"
+        output.out.contains("one") && output.out.contains("two") && !output.out.contains("before"),
+        "{output:?}"
     );
-    assert_eq!(told.out.lines().count(), 2);
-    person.run("note tests three").await;
-    let by_hand = person.run("--json subscribe notes --once --no-acknowledge").await;
+    assert_eq!(output.out.lines().count(), 2);
+    user.run("note tests three").await;
+    let by_hand = user.run("--json subscribe notes --once --no-acknowledge").await;
     assert_eq!(by_hand.json()["data"]["text"], "three");
-    let again = person
+    let again = user
         .run("subscribe notes --type annotated --once --no-acknowledge")
         .await;
     assert!(again.out.contains("three"), "{again:?}");
     let id = by_hand.json()["id"].as_str().unwrap().to_owned();
-    let done = person.run(&format!("acknowledge notes {id}")).await;
+    let done = user.run(&format!("acknowledge notes {id}")).await;
     assert_eq!(done.code, code::DONE, "{done:?}");
-    assert_eq!(person.run("subscribe notes --once").await.out, "");
+    assert_eq!(user.run("subscribe notes --once").await.out, "");
 
-    let other = person.run("subscribe notes --topic lease --once").await;
+    let other = user.run("subscribe notes --topic lease --once").await;
     assert_eq!(other.code, code::USAGE, "{other:?}");
-    let listed = person.run("subscriptions").await;
+    let listed = user.run("subscriptions").await;
     assert!(
         listed.out.contains("notes") && listed.out.contains("types annotated"),
         "{listed:?}"
     );
-    let shown = person.run("events").await;
+    let shown = user.run("events").await;
     assert!(!shown.out.contains("acknowledged through"), "{shown:?}");
-    let asked = person.run("events --type events-acknowledged").await;
+    let filtered = user.run("events --type events-acknowledged").await;
     assert!(
-        asked.out.contains("subscription notes acknowledged through"),
-        "{asked:?}"
+        filtered.out.contains("subscription notes acknowledged through"),
+        "{filtered:?}"
     );
-    assert_eq!(person.run("unsubscribe notes").await.code, code::DONE);
-    assert_eq!(person.run("unsubscribe notes").await.code, code::REFUSED);
+    assert_eq!(user.run("unsubscribe notes").await.code, code::DONE);
+    assert_eq!(user.run("unsubscribe notes").await.code, code::REJECTED);
 }

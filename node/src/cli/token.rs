@@ -13,10 +13,10 @@ use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::init::JOIN_HINT;
 use super::render;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast token`.
 #[derive(Debug, Subcommand)]
@@ -40,7 +40,7 @@ pub enum TokenCommand {
 pub struct CreateArgs {
     /// Role: replica, worker or witness for a join token; operator, tenant, subscriber, read-only or metrics for an access token.
     #[arg(long, value_enum, default_value = "replica")]
-    pub role: RoleWord,
+    pub role: TokenRole,
     /// Tenant to scope the token to [default: a tenant's own].
     #[arg(long)]
     pub tenant: Option<Name>,
@@ -60,7 +60,7 @@ pub struct CreateArgs {
 
 /// The role of a join token or an access token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum RoleWord {
+pub enum TokenRole {
     /// Node with devices that is eligible to vote.
     Replica,
     /// Non-voting node with devices.
@@ -82,15 +82,15 @@ pub enum RoleWord {
 }
 
 impl CreateArgs {
-    fn order(self) -> Result<TokenOrder, CliError> {
+    fn into_request(self) -> Result<TokenOrder, CliError> {
         let life_ms = self.life.map(|life| life.0);
         let access = |role| match role {
-            RoleWord::Operator => Some(Role::Operator),
-            RoleWord::Tenant => Some(Role::Tenant),
-            RoleWord::Subscriber => Some(Role::Subscriber),
-            RoleWord::ReadOnly => Some(Role::ReadOnly),
-            RoleWord::Member => Some(Role::Member),
-            RoleWord::Metrics => Some(Role::Metrics),
+            TokenRole::Operator => Some(Role::Operator),
+            TokenRole::Tenant => Some(Role::Tenant),
+            TokenRole::Subscriber => Some(Role::Subscriber),
+            TokenRole::ReadOnly => Some(Role::ReadOnly),
+            TokenRole::Member => Some(Role::Member),
+            TokenRole::Metrics => Some(Role::Metrics),
             _ => None,
         };
         if let Some(role) = access(self.role) {
@@ -106,8 +106,8 @@ impl CreateArgs {
             });
         }
         let role = match self.role {
-            RoleWord::Worker => NodeRole::Worker,
-            RoleWord::Witness => NodeRole::Witness,
+            TokenRole::Worker => NodeRole::Worker,
+            TokenRole::Witness => NodeRole::Witness,
             _ => NodeRole::Replica,
         };
         if self.tenant.is_some() || self.project.is_some() {
@@ -125,29 +125,31 @@ impl CreateArgs {
 }
 
 async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let (uses, order) = (args.uses, args.order()?);
+    let (uses, order) = (args.uses, args.into_request()?);
     let request = TokenRequest { order, uses };
-    let made: TokenMade = match client.command(Method::POST, "/v1/tokens", &request).await {
+    let created: TokenMade = match client.command(Method::POST, "/v1/tokens", &request).await {
         // Only the node knows whether the caller is a tenant, whose tokens need no --tenant.
         Err(ClientError::Refused { problem }) if matches!(&problem.rejection, Some(Rejection::OutOfRange { field, given, .. }) if field == "tenant" && given == "absent") =>
         {
             return Err(CliError::Usage("a tenant token requires --tenant".to_owned()));
         }
-        made => made?.body,
+        created => created?.body,
     };
-    console.show(&made, |_, made| made.join_line.as_ref().unwrap_or(&made.token).clone())?;
-    let until = made.expires_ms.map_or("until revoked".to_owned(), |at| {
-        format!("until {}", render::when(at, &console.zone))
+    console.show(&created, |_, created| {
+        created.join_line.as_ref().unwrap_or(&created.token).clone()
+    })?;
+    let until = created.expires_ms.map_or("until revoked".to_owned(), |at| {
+        format!("until {}", render::timestamp(at, &console.zone))
     });
-    console.tell(&match (&made.join_line, uses) {
-        (None, _) => format!("# token {}, valid {until}; it is not shown again", made.id),
+    console.note(&match (&created.join_line, uses) {
+        (None, _) => format!("# token {}, valid {until}; it is not shown again", created.id),
         (_, None | Some(1)) => format!("# admits one machine, valid {until}; {JOIN_HINT}"),
         (_, Some(uses)) => format!("# admits {uses} machines, valid {until}; {JOIN_HINT}"),
     });
     // It holds the secret, which must not reach the log of a script that captures only standard output.
-    if let Some(invitation) = made.invitation.as_ref().filter(|_| console.is_terminal) {
-        console.tell("# to sign in with it, run `holdfast login` and paste this invitation:");
-        console.tell(&format!("# {invitation}"));
+    if let Some(invitation) = created.invitation.as_ref().filter(|_| console.is_terminal) {
+        console.note("# to sign in with it, run `holdfast login` and paste this invitation:");
+        console.note(&format!("# {invitation}"));
     }
     Ok(())
 }
@@ -179,7 +181,7 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                         },
                         token
                             .expires_ms
-                            .map(|at| render::when(at, &console.zone))
+                            .map(|at| render::timestamp(at, &console.zone))
                             .unwrap_or_default(),
                         token.note.clone(),
                     ];
@@ -212,3 +214,5 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
         }
     }
 }
+
+released_names!(cli::token);

@@ -20,9 +20,9 @@ use tokio::sync::mpsc;
 use self::screen::Screen;
 use self::sheet::Tab;
 use self::snapshot::Snapshot;
-use super::console::Console;
 use super::error::{CliError, code};
 use super::render;
+use super::terminal::Console;
 
 /// Time from one response to the next request.
 const REFRESH: Duration = Duration::from_secs(2);
@@ -89,8 +89,8 @@ async fn watch(
             Some(refresh) = refreshes.next() => match refresh {
                 Ok(Ok(snapshot)) => screen.update(snapshot),
                 Ok(Err(error)) => match CliError::from(error) {
-                    error if error.exit_code() == code::NO_RIGHTS => return Err(error),
-                    error => screen.fail(&error.told()),
+                    error if error.exit_code() == code::NO_PERMISSION => return Err(error),
+                    error => screen.fail(&error.message()),
                 },
                 Err(_) => screen.fail("no node responds"),
             },

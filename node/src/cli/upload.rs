@@ -22,9 +22,9 @@ use holdfast_proto::job::{CHUNK_BYTES, Volume};
 use holdfast_transfer::manifest::digest_of;
 use reqwest::Method;
 
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
 /// The file and offset of each chunk.
 type Places<'a> = BTreeMap<Chunk, (&'a Path, u64)>;
@@ -191,7 +191,7 @@ impl Upload {
             if let Some(upload) = status.upload {
                 let files = self.file_count();
                 if !quiet {
-                    console.tell(&format!(
+                    console.note(&format!(
                         "Uploaded {files} ({}, {} new)",
                         render::size(self.bytes()),
                         render::size(sent as u64)

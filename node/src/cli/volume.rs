@@ -14,9 +14,9 @@ use holdfast_proto::volume::VolumeKind;
 use reqwest::Method;
 
 use self::mirror::{MirrorArgs, MirrorFlags};
-use super::console::Console;
 use super::error::CliError;
 use super::render;
+use super::terminal::Console;
 
 /// Subcommands of `holdfast volume`.
 #[derive(Debug, Subcommand)]
@@ -25,7 +25,7 @@ pub enum VolumeCommand {
     Create(CreateArgs),
     /// Subcommands shared with workspaces.
     #[command(flatten)]
-    Shared(Shared),
+    Shared(SharedCommand),
 }
 
 /// A new volume.
@@ -39,7 +39,7 @@ pub struct CreateArgs {
 
 /// Subcommands shared by workspaces and volumes.
 #[derive(Debug, Subcommand)]
-pub enum Shared {
+pub enum SharedCommand {
     /// List them with their state and size.
     #[command(alias = "ls")]
     List {
@@ -159,7 +159,7 @@ impl DeleteArgs {
                 "this permanently deletes {what}; confirm with --yes"
             )));
         }
-        if !self.yes && !console.ask(&format!("permanently delete {what}?"))? {
+        if !self.yes && !console.confirm(&format!("permanently delete {what}?"))? {
             return Err(CliError::Declined);
         }
         let done: Applied = client.command(Method::DELETE, path, &()).await?.body;
@@ -167,7 +167,7 @@ impl DeleteArgs {
     }
 }
 
-impl Shared {
+impl SharedCommand {
     pub(super) fn is_read(&self) -> bool {
         matches!(self, Self::List { .. } | Self::Show(_) | Self::Snapshots(_))
     }
@@ -209,7 +209,7 @@ impl Shared {
                 let (name, before) = (&target.name, target.view(kind, client).await?.snapshot);
                 if !yes
                     && console.is_terminal
-                    && !console.ask(&format!("replace the files of {name} with snapshot {snapshot}?"))?
+                    && !console.confirm(&format!("replace the files of {name} with snapshot {snapshot}?"))?
                 {
                     return Err(CliError::Declined);
                 }

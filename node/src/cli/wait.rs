@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::array::{self, POLL};
-use super::console::Console;
 use super::error::{CliError, code};
 use super::interrupt::{Interrupts, interrupted};
-use super::which::{self, Located, Which};
+use super::lease_ref::{self, LeaseRef, LeaseTarget};
+use super::terminal::Console;
 use super::{attach, render};
 
 /// The exit code of timeout(1).
@@ -40,8 +40,8 @@ Exit codes: 0 if all succeeded, and 124 at the timeout. Otherwise that of the fi
 #[command(after_help = HELP)]
 pub struct WaitArgs {
     /// IDs or names of leases, arrays or tasks.
-    #[arg(value_name = "LEASE", value_parser = which::parse, required = true)]
-    leases: Vec<Which>,
+    #[arg(value_name = "LEASE", value_parser = lease_ref::parse, required = true)]
+    leases: Vec<LeaseRef>,
     /// Give up after this long, such as 30m.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     timeout: Option<Span>,
@@ -86,16 +86,20 @@ pub(super) async fn attach(
     interrupts: &mut Interrupts,
 ) -> Result<u8, CliError> {
     if !quiet {
-        console.tell(&format!(
+        console.note(&format!(
             "Submitted {lease}; `holdfast logs -f {lease}` follows the output of its tasks"
         ));
     }
-    let goes_on =
+    let hint =
         format!("{lease} is still active: `holdfast wait {lease}` follows it, `holdfast release {lease}` ends it");
-    let (mut watch, name, target) = (Watch::new(quiet, u64::MAX), lease.to_string(), Located::Lease(lease));
+    let (mut watch, name, target) = (
+        Watch::new(quiet, u64::MAX),
+        lease.to_string(),
+        LeaseTarget::Lease(lease),
+    );
     let result = tokio::select! {
         ended = watch.until_ended(&name, &target, client, console) => ended,
-        exit_code = interrupts.next() => Err(interrupted(exit_code, goes_on)),
+        exit_code = interrupts.next() => Err(interrupted(exit_code, hint)),
     };
     watch.clear(console);
     result
@@ -114,10 +118,10 @@ enum Status {
     },
 }
 
-async fn status(target: &Located, client: &Client) -> Result<Status, CliError> {
+async fn status(target: &LeaseTarget, client: &Client) -> Result<Status, CliError> {
     let (array, task) = match target {
-        Located::Lease(lease) => return lease_status(*lease, client).await,
-        Located::Task(array, task) => (*array, array::task(*array, task.index, client).await?),
+        LeaseTarget::Lease(lease) => return lease_status(*lease, client).await,
+        LeaseTarget::Task(array, task) => (*array, array::task(*array, task.index, client).await?),
     };
     let text = array::show::outcome(&task);
     Ok(match task.status {
@@ -205,8 +209,8 @@ impl Watch {
     ) -> Result<T, CliError> {
         match read().await {
             Err(error) if array::is_outage(&error) => {
-                self.tell(&format!("Retrying: {error}"), console);
-                array::patiently(read).await
+                self.print_status(&format!("Retrying: {error}"), console);
+                array::retry_during_outage(read).await
             }
             result => result,
         }
@@ -215,7 +219,7 @@ impl Watch {
     async fn until_ended(
         &mut self,
         name: &str,
-        target: &Located,
+        target: &LeaseTarget,
         client: &Client,
         console: &mut Console<'_>,
     ) -> Result<u8, CliError> {
@@ -223,7 +227,7 @@ impl Watch {
         loop {
             match self.read(|| status(target, client), console).await? {
                 Status::Ended { lines, json, exit_code } => {
-                    lines.iter().for_each(|line| self.tell(line, console));
+                    lines.iter().for_each(|line| self.print_status(line, console));
                     return console.show(&json, |_, _| String::new()).map(|()| exit_code);
                 }
                 Status::Live { .. } if console.clock.boot_ms() >= self.deadline_ms => return Err(timed_out(name)),
@@ -233,7 +237,7 @@ impl Watch {
                     if let Some(reason) =
                         reason.filter(|reason| explained.as_ref().is_none_or(|last| is_idle && last != reason))
                     {
-                        self.tell(&format!("Waiting: {reason}"), console);
+                        self.print_status(&format!("Waiting: {reason}"), console);
                         explained = Some(reason);
                     }
                     let done = |of: usize| {
@@ -268,7 +272,7 @@ impl Watch {
                 .write_all(line.as_bytes())
                 .and_then(|()| console.err.flush());
         } else if is_due || now_ms >= self.printed.1 + LINE_EVERY_MS {
-            console.tell(&text);
+            console.note(&text);
         } else {
             return;
         }
@@ -281,10 +285,10 @@ impl Watch {
         }
     }
 
-    fn tell(&mut self, text: &str, console: &mut Console<'_>) {
+    fn print_status(&mut self, text: &str, console: &mut Console<'_>) {
         if !self.quiet {
             self.clear(console);
-            console.tell(text);
+            console.note(text);
         }
     }
 }

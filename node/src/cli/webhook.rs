@@ -16,15 +16,15 @@ use holdfast_proto::time::Span;
 use reqwest::{Method, Url};
 use tokio::time::{sleep, timeout};
 
-use super::console::Console;
 use super::error::CliError;
 use super::event::{FilterArgs, Labels};
 use super::render;
-use super::subscribe::{about, of, order};
+use super::subscribe::{describe_filter, order, owner_query};
+use super::terminal::Console;
 
 /// Timeout for the delivery of a test event. It exceeds the 15 s that a receiver has to respond.
-const TEST_WITHIN: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Subcommands of `holdfast webhook`.
 #[derive(Debug, Subcommand)]
@@ -34,19 +34,19 @@ pub enum WebhookCommand {
     /// List webhooks and their delivery status.
     List,
     /// Show a webhook's position, pending deliveries and dead letters.
-    Show(WhichArgs),
+    Show(WebhookRef),
     /// Delete a webhook.
-    Remove(WhichArgs),
+    Remove(WebhookRef),
     /// Rotate the signing secret and print it once; the delivery position is kept.
     #[command(name = "rotate")]
     RotateSecret(RotateArgs),
     /// [`Self::RotateSecret`] with the default overlap.
     #[command(skip)]
-    Rotate(WhichArgs),
+    Rotate(WebhookRef),
     /// Send a test event and report whether the receiver accepts it.
-    Test(WhichArgs),
+    Test(WebhookRef),
     /// Retry dead letters and pending deliveries now.
-    Retry(WhichArgs),
+    Retry(WebhookRef),
 }
 
 /// Arguments of `holdfast webhook create`.
@@ -70,7 +70,7 @@ pub struct AddArgs {
 
 /// Arguments that identify a webhook.
 #[derive(Debug, Args)]
-pub struct WhichArgs {
+pub struct WebhookRef {
     /// Webhook name.
     pub name: Name,
     /// Owning tenant, if not your own (operators only).
@@ -82,18 +82,18 @@ pub struct WhichArgs {
 #[derive(Debug, Args)]
 pub struct RotateArgs {
     #[command(flatten)]
-    which: WhichArgs,
+    which: WebhookRef,
     /// How long the old secret keeps signing too; use 0s if it has leaked [default: 24h].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     overlap: Option<Span>,
 }
 
-impl WhichArgs {
+impl WebhookRef {
     fn path(&self, rest: &str) -> String {
         format!(
             "/v1/webhooks/{}{rest}{}",
             segment(self.name.as_str()),
-            of(self.owner.as_ref())
+            owner_query(self.owner.as_ref())
         )
     }
 }
@@ -103,33 +103,46 @@ impl WhichArgs {
 /// # Errors
 /// If the request fails, or the receiver does not accept a test event.
 pub async fn webhook(command: WebhookCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let nothing = serde_json::json!({});
+    let empty_body = serde_json::json!({});
     match command {
         WebhookCommand::Add(args) => add(args, client, console).await,
         WebhookCommand::List => {
             let list: WebhookList = client.get("/v1/webhooks").await?.body;
             console.show(&list, |console, list| table(list, console.width))
         }
-        WebhookCommand::Show(which) => {
-            let view: WebhookView = client.get(&which.path("")).await?.body;
-            console.show(&view, |console, view| described(view, console))
+        WebhookCommand::Show(target) => {
+            let view: WebhookView = client.get(&target.path("")).await?.body;
+            console.show(&view, |console, view| describe(view, console))
         }
-        WebhookCommand::Remove(which) => {
-            let done: Applied = client.command(Method::DELETE, &which.path(""), &nothing).await?.body;
-            console.show(&done, |_, _| format!("webhook {} removed\n", which.name))
+        WebhookCommand::Remove(target) => {
+            let done: Applied = client
+                .command(Method::DELETE, &target.path(""), &empty_body)
+                .await?
+                .body;
+            console.show(&done, |_, _| format!("webhook {} removed\n", target.name))
         }
         WebhookCommand::RotateSecret(args) => rotate(args, client, console).await,
-        WebhookCommand::Rotate(which) => rotate(RotateArgs { which, overlap: None }, client, console).await,
-        WebhookCommand::Test(which) => test(&which, client, console).await,
-        WebhookCommand::Retry(which) => {
+        WebhookCommand::Rotate(target) => {
+            rotate(
+                RotateArgs {
+                    which: target,
+                    overlap: None,
+                },
+                client,
+                console,
+            )
+            .await
+        }
+        WebhookCommand::Test(target) => test(&target, client, console).await,
+        WebhookCommand::Retry(target) => {
             let done: Applied = client
-                .command(Method::POST, &which.path("/retry"), &nothing)
+                .command(Method::POST, &target.path("/retry"), &empty_body)
                 .await?
                 .body;
             console.show(&done, |_, _| {
                 format!(
                     "retry requested; see `holdfast webhook show {}` for remaining failures\n",
-                    which.name
+                    target.name
                 )
             })
         }
@@ -146,14 +159,17 @@ async fn add(args: AddArgs, client: &Client, console: &mut Console<'_>) -> Resul
         url: args.url,
         subscription: order(name, args.from, &args.filter, &labels)?,
     };
-    let path = format!("/v1/webhooks{}", of(args.owner.as_ref()));
-    let made: WebhookMade = client.command(Method::POST, &path, &request).await?.body;
-    console.show(&made, |_, made| made.secret.clone())?;
-    console.tell(&format!(
+    let path = format!("/v1/webhooks{}", owner_query(args.owner.as_ref()));
+    let created: WebhookMade = client.command(Method::POST, &path, &request).await?.body;
+    console.show(&created, |_, created| created.secret.clone())?;
+    console.note(&format!(
         "# webhook {}: signing secret; it is not shown again",
-        made.name
+        created.name
     ));
-    console.tell(&format!("# `holdfast webhook test {}` sends a test event", made.name));
+    console.note(&format!(
+        "# `holdfast webhook test {}` sends a test event",
+        created.name
+    ));
     Ok(())
 }
 
@@ -184,23 +200,23 @@ async fn rotate(args: RotateArgs, client: &Client, console: &mut Console<'_>) ->
         ms => format!("also signs for {}", Span(ms)),
     };
     let name = &rotated.made.name;
-    console.tell(&format!(
+    console.note(&format!(
         "# webhook {name}: new signing secret, not shown again; the old one {old}"
     ));
     Ok(())
 }
 
-async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let (path, nothing) = (which.path("/test"), serde_json::json!({}));
+async fn test(target: &WebhookRef, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (path, empty_body) = (target.path("/test"), serde_json::json!({}));
     let index = client
-        .command::<Applied>(Method::POST, &path, &nothing)
+        .command::<Applied>(Method::POST, &path, &empty_body)
         .await?
         .body
         .index;
-    let name = &which.name;
-    let looking = async {
+    let name = &target.name;
+    let poll = async {
         loop {
-            let view: WebhookView = client.get(&which.path("")).await?.body;
+            let view: WebhookView = client.get(&target.path("")).await?.body;
             if view.acknowledged.index >= index {
                 return console.show(&view, |_, _| format!("webhook {name}: test event delivered\n"));
             }
@@ -214,17 +230,17 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
                         waiting.event, waiting.reason
                     )));
                 }
-                (status, _) => return Err(CliError::NotTaken(hindered(status).to_owned())),
+                (status, _) => return Err(CliError::NotTaken(suspension_reason(status).to_owned())),
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     let late = || CliError::NotTaken(format!("no response yet; see `holdfast webhook show {name}`"));
-    timeout(TEST_WITHIN, looking).await.unwrap_or_else(|_| Err(late()))
+    timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| Err(late()))
 }
 
 /// Explains a status that suspends delivery. Empty for any other status.
-fn hindered(status: &str) -> &'static str {
+fn suspension_reason(status: &str) -> &'static str {
     match status {
         "gone" => "delivery suspended: the receiver returned 410 Gone; `holdfast webhook retry` resumes it",
         "token-ended" => {
@@ -243,7 +259,7 @@ fn table(list: &WebhookList, width: u16) -> String {
             hook.name.to_string(),
             hook.owner.as_ref().map(ToString::to_string).unwrap_or_default(),
             hook.url.clone(),
-            about(&hook.filter),
+            describe_filter(&hook.filter),
             hook.status.clone(),
             hook.behind.to_string(),
             hook.dead_letters.len().to_string(),
@@ -261,18 +277,18 @@ fn table(list: &WebhookList, width: u16) -> String {
     render::table(width, &heads, rows)
 }
 
-fn described(view: &WebhookView, console: &Console<'_>) -> String {
+fn describe(view: &WebhookView, console: &Console<'_>) -> String {
     let mut text = format!(
         "{} posts {} to {}\nstatus {}; delivered through {}, {} log entries behind\n",
         view.name,
-        about(&view.filter),
+        describe_filter(&view.filter),
         render::plain(&view.url),
         view.status,
         view.acknowledged,
         view.behind
     );
-    let tried = |one: &UndeliveredView| {
-        let when = render::when(one.at_ms, &console.zone);
+    let describe_failure = |one: &UndeliveredView| {
+        let when = render::timestamp(one.at_ms, &console.zone);
         format!(
             "event {} failed {} times, last {when}: {}",
             one.event,
@@ -280,17 +296,17 @@ fn described(view: &WebhookView, console: &Console<'_>) -> String {
             render::plain(&one.reason)
         )
     };
-    if !hindered(&view.status).is_empty() {
-        text.push_str(&format!("{}\n", hindered(&view.status)));
+    if !suspension_reason(&view.status).is_empty() {
+        text.push_str(&format!("{}\n", suspension_reason(&view.status)));
     }
     if let Some(waiting) = &view.waiting {
         let next = waiting
             .next_ms
-            .map_or("now".to_owned(), |at| render::when(at, &console.zone));
-        text.push_str(&format!("{}; next attempt {next}\n", tried(waiting)));
+            .map_or("now".to_owned(), |at| render::timestamp(at, &console.zone));
+        text.push_str(&format!("{}; next attempt {next}\n", describe_failure(waiting)));
     }
     for letter in &view.dead_letters {
-        text.push_str(&format!("dead letter: {}\n", tried(letter)));
+        text.push_str(&format!("dead letter: {}\n", describe_failure(letter)));
     }
     if !view.dead_letters.is_empty() {
         text.push_str(&format!(
@@ -300,6 +316,8 @@ fn described(view: &WebhookView, console: &Console<'_>) -> String {
     }
     text
 }
+
+released_names!(cli::webhook);
 
 #[cfg(test)]
 mod tests {

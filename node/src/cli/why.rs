@@ -9,24 +9,24 @@ use holdfast_client::wire::report::{SlaReport, SlaRow};
 use holdfast_proto::time::Span;
 use serde_json::json;
 
-use super::console::Console;
 use super::error::CliError;
-use super::which::{self, Located, Which};
+use super::lease_ref::{self, LeaseRef, LeaseTarget};
+use super::terminal::Console;
 use super::{array, plan, render, show};
 
 /// Arguments of `holdfast why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
     /// Lease ID, such as lease-12, or the name set with `--name`.
-    #[arg(value_parser = which::parse)]
-    pub lease: Which,
+    #[arg(value_parser = lease_ref::parse)]
+    pub lease: LeaseRef,
 }
 
 /// Lists the outages, and then the totals of `sla`, which include any that are no longer listed.
 fn outages(console: &Console<'_>, outages: &[OutageView], months: &[SlaRow]) -> String {
     let listed = outages.iter().map(|outage| {
         let (from, cause) = (
-            render::when(outage.from_ms, &console.zone),
+            render::timestamp(outage.from_ms, &console.zone),
             render::plain(&outage.cause),
         );
         match outage.down_ms {
@@ -54,7 +54,7 @@ fn outages(console: &Console<'_>, outages: &[OutageView], months: &[SlaRow]) -> 
 /// If the cluster is unreachable or rejects the request.
 pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = match args.lease.locate(client).await? {
-        Located::Task(array, task) if task.lease.is_none() => {
+        LeaseTarget::Task(array, task) if task.lease.is_none() => {
             return array::show::task(array, &task, client, console).await;
         }
         located => located.lease()?,
@@ -83,7 +83,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
             .max()
             .unwrap_or(0);
         let line = |line: &holdfast_client::wire::event::HistoryLine| {
-            let when = render::when(line.at_ms, &console.zone);
+            let when = render::timestamp(line.at_ms, &console.zone);
             format!(
                 "{:>widest$}  {when}  {}\n",
                 line.cursor.to_string(),
@@ -116,7 +116,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
     }
     // Only a queued lease has a preview, and older nodes lack the endpoint, so errors are ignored.
     match client.get::<Preview>(&format!("/v1/leases/{lease}/preview")).await {
-        Ok(preview) => console.print(&format!("now: {}", plan::told(console, &preview.body))),
+        Ok(preview) => console.print(&format!("now: {}", plan::format_preview(console, &preview.body))),
         Err(_) => Ok(()),
     }
 }

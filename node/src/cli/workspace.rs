@@ -19,14 +19,14 @@ use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
 
-use self::flags::{Remembered, StartFlags};
-use super::console::Console;
+use self::flags::{ResettableOption, StartFlags};
 use super::daemon::DaemonError;
 use super::error::{CliError, code};
 use super::interrupt::interrupted;
+use super::terminal::Console;
 use super::upload::Upload;
 use super::volume::mirror::MirrorFlags;
-use super::volume::{self, Shared, Target, show};
+use super::volume::{self, SharedCommand, Target, show};
 use super::{job, link, quote, render};
 
 const KIND: VolumeKind = VolumeKind::Workspace;
@@ -55,7 +55,7 @@ pub enum WorkspaceCommand {
     Fork(CopyArgs),
     /// Subcommands shared with volumes.
     #[command(flatten)]
-    Shared(Shared),
+    Shared(SharedCommand),
 }
 
 /// A new workspace.
@@ -82,7 +82,7 @@ pub struct StartArgs {
     flags: StartFlags,
     /// Drop these options of the last start; repeatable.
     #[arg(long, value_name = "OPTION", value_delimiter = ',')]
-    reset: Vec<Remembered>,
+    reset: Vec<ResettableOption>,
 }
 
 /// A fork or a saved image.
@@ -174,7 +174,7 @@ async fn restore(args: CreateArgs, starts: bool, client: &Client, console: &mut 
             console,
         )
         .await
-        .inspect_err(|_| console.tell(&text)),
+        .inspect_err(|_| console.note(&text)),
         false => console.show(&target.view(KIND, client).await?, |_, _| text),
     }
 }
@@ -187,7 +187,7 @@ async fn start(args: StartArgs, client: &Client, console: &mut Console<'_>) -> R
     if !args.flags.yes {
         view.unsaved
             .iter()
-            .for_each(|why| console.tell(&format!("warning: {why}")));
+            .for_each(|why| console.note(&format!("warning: {why}")));
         confirm(target, last.merged(&start), client, console).await?;
     }
     launch(
@@ -223,9 +223,9 @@ async fn confirm(
         .order;
     order.tenant.clone_from(&target.tenant);
     let quote: Quote = client.query("/v1/quotes", &order).await?.body;
-    quote::priced(&quote, &order).iter().for_each(|line| console.tell(line));
+    quote::priced(&quote, &order).iter().for_each(|line| console.note(line));
     console
-        .ask(&format!("start {}?", target.name))?
+        .confirm(&format!("start {}?", target.name))?
         .then_some(())
         .ok_or(CliError::Declined)
 }
@@ -233,7 +233,7 @@ async fn confirm(
 fn warn(view: &VolumeView, console: &mut Console<'_>) {
     view.warnings
         .iter()
-        .for_each(|warning| console.tell(&format!("warning: {warning}")));
+        .for_each(|warning| console.note(&format!("warning: {warning}")));
 }
 
 /// Returns the source and the path of each volume that a workspace mounts.
@@ -267,7 +267,7 @@ pub(super) async fn warn_unmounted(
         return;
     };
     for (source, path) in volumes(&view).filter(|(_, path)| order.job.volumes.iter().all(|own| own.target != *path)) {
-        console.tell(&format!(
+        console.note(&format!(
             "warning: the job does not get the workspace's volume at {path}; pass --volume {source}:{path}"
         ));
     }
@@ -337,7 +337,7 @@ async fn launch(
     rows.extend(links.iter().map(|(title, link)| (title.as_str(), link.clone())));
     rows.push((
         "Stops",
-        format!("in {}{advice}", render::length(left.min(lease.duration_ms))),
+        format!("in {}{advice}", render::duration(left.min(lease.duration_ms))),
     ));
     let gpus = view.gpus.as_deref().filter(|_| lease.devices > 0).unwrap_or("no GPU");
     let (node, price) = (show::node(&view), show::price(&view));
@@ -355,13 +355,13 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
         .body;
     if detach {
         return console.show(&target.view(KIND, client).await?, |_, view| {
-            format!("workspace {name} is {}", render::word(&view.state))
+            format!("workspace {name} is {}", render::variant_name(&view.state))
         });
     }
     let view = wait::saved(target, done.index, client, console).await?;
     if let Some(why) = &view.unsaved {
         if view.state == VolumeState::Unsaved {
-            console.tell(&format!(
+            console.note(&format!(
                 "To delete files, run `holdfast workspace start {} --no-gpu`",
                 target.words()
             ));
@@ -373,8 +373,8 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
     }
     if let Some(lost) = view.rollback.as_ref().filter(|_| view.rollback != before.rollback) {
         let (at, age) = (
-            render::when(lost.files_from_ms, &console.zone),
-            render::length(view.as_of_ms.saturating_sub(lost.files_from_ms)),
+            render::timestamp(lost.files_from_ms, &console.zone),
+            render::duration(view.as_of_ms.saturating_sub(lost.files_from_ms)),
         );
         let text = format!(
             "workspace {name} lost its newest files on node {}; the saved files are from {at} ({age} ago)",
@@ -422,7 +422,7 @@ pub(super) async fn copy(
     // The copy lacks whatever the original's snapshot lacks.
     warn(&original, console);
     for (volume, _) in volumes(&view).filter(|(source, _)| !source.starts_with('/')) {
-        console.tell(&format!(
+        console.note(&format!(
             "It also mounts {volume}, which only one lease can write; `start --reset volume` drops it"
         ));
     }

@@ -33,8 +33,8 @@ pub(crate) async fn checks(
     };
     match credentials.and_then(|credentials| Ok((connect(&credentials)?, credentials.addresses))) {
         Ok((http, addresses)) => {
-            let ask = async |address: &String| (address.clone(), request(&http, address, clock, timeout).await);
-            evaluate(&join_all(addresses.iter().map(ask)).await)
+            let probe = async |address: &String| (address.clone(), request(&http, address, clock, timeout).await);
+            evaluate(&join_all(addresses.iter().map(probe)).await)
         }
         Err(error) => vec![Check::error(
             "cluster",

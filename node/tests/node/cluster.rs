@@ -3,19 +3,19 @@
 //! Waits poll the cluster for a condition, with a generous timeout.
 
 mod doctor;
-mod edges;
 mod example;
-mod fleet;
 mod jobs;
+mod join;
 mod leaders;
 mod lists;
 mod nvml;
 mod output;
-mod placing;
-mod returning;
+mod placement;
+mod rejoin;
+mod single_node;
 mod streams;
 mod telemetry;
-mod typing;
+mod user_input;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ use serde_json::Value;
 
 use crate::cluster_slot;
 
-const WITHIN: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_holdfast"))
@@ -51,8 +51,8 @@ async fn configured(nodes: usize, config: Option<&Path>) -> LocalCluster {
     until(&cluster, &["nodes"], |list| {
         let list = list["nodes"].as_array()?;
         let count = |key: &str, value: Value| list.iter().filter(|node| node[key] == value).count();
-        let takes_work = count("devices_free", 2.into()) == nodes;
-        (takes_work && count("status", "ready".into()) == nodes && count("voter", true.into()) == voters).then_some(())
+        let schedulable = count("devices_free", 2.into()) == nodes;
+        (schedulable && count("status", "ready".into()) == nodes && count("voter", true.into()) == voters).then_some(())
     })
     .await;
     cluster
@@ -61,19 +61,19 @@ async fn configured(nodes: usize, config: Option<&Path>) -> LocalCluster {
 /// Repeats a command until `found` returns `Some` for its JSON output.
 async fn until<T>(cluster: &LocalCluster, arguments: &[&str], found: impl Fn(&Value) -> Option<T>) -> T {
     let last = std::cell::RefCell::new(String::new());
-    let asking = async {
+    let poll = async {
         loop {
             match cluster.json(arguments).await {
-                Ok(answer) => match found(&answer) {
+                Ok(response) => match found(&response) {
                     Some(value) => return value,
-                    None => *last.borrow_mut() = answer.to_string(),
+                    None => *last.borrow_mut() = response.to_string(),
                 },
                 Err(error) => *last.borrow_mut() = error.to_string(),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    match tokio::time::timeout(WITHIN, asking).await {
+    match tokio::time::timeout(TIMEOUT, poll).await {
         Ok(value) => value,
         Err(_) => panic!(
             "timed out polling `{}`; last response: {}",
@@ -97,9 +97,9 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-async fn lease(cluster: &LocalCluster, shape: &str, work: &[&str]) -> String {
+async fn lease(cluster: &LocalCluster, shape: &str, workload: &[&str]) -> String {
     let mut arguments = vec!["lease", shape, "--for", "10m", "--yes", "--detach", "--"];
-    arguments.extend(work);
+    arguments.extend(workload);
     cluster.json(&arguments).await.unwrap()["lease"]
         .as_str()
         .unwrap()
@@ -149,12 +149,16 @@ async fn an_attached_lease_prints_its_log_and_exits_with_the_workloads_code() {
 async fn infeasible_requests_and_unrunnable_commands_are_explained() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
-    for (shape, told) in [("1xh900", "a100"), ("64xa100", "2"), ("0xa100", "1")] {
-        let order = ["lease", shape, "--for", "1h", "--yes", "--detach", "--", "true"];
-        let output = run(&cluster, &order).await;
+    for (shape, expected) in [("1xh900", "a100"), ("64xa100", "2"), ("0xa100", "1")] {
+        let args = ["lease", shape, "--for", "1h", "--yes", "--detach", "--", "true"];
+        let output = run(&cluster, &args).await;
         let code = if shape.starts_with('0') { 64 } else { 65 };
         assert_eq!(output.status.code(), Some(code), "{shape}");
-        assert!(text(&output.stderr).contains(told), "{shape}: {}", text(&output.stderr));
+        assert!(
+            text(&output.stderr).contains(expected),
+            "{shape}: {}",
+            text(&output.stderr)
+        );
     }
     let missing = lease(&cluster, "1xa100", &["no-such-program-anywhere"]).await;
     let shown = status(&cluster, &missing, "ended").await;
@@ -164,8 +168,8 @@ async fn infeasible_requests_and_unrunnable_commands_are_explained() {
     assert!(log.contains("command not found: no-such-program-anywhere"), "{log}");
     // Repeated user errors must not cordon the node.
     for _ in 0..4 {
-        let refused = lease(&cluster, "1xa100", &["/etc/passwd"]).await;
-        let shown = status(&cluster, &refused, "ended").await;
+        let not_executable = lease(&cluster, "1xa100", &["/etc/passwd"]).await;
+        let shown = status(&cluster, &not_executable, "ended").await;
         assert_eq!(
             (&shown["end_reason"], &shown["exit_code"]),
             (&"failed".into(), &126.into())
@@ -186,19 +190,19 @@ async fn an_expired_or_capped_workload_is_not_restarted() {
         (["--for", "2s", "--cap", "9"], "expired"),
         (["--for", "1h", "--cap", "0.001"], "capped"),
     ] {
-        let order = [
+        let args = [
             &["lease", "1xa100"],
             &bound[..],
             &["--yes", "--detach", "--", "sleep", "99"],
         ]
         .concat();
-        let leased = cluster.json(&order).await.unwrap();
+        let leased = cluster.json(&args).await.unwrap();
         let lease = leased["lease"].as_str().unwrap();
         assert_eq!(status(&cluster, lease, "ended").await["end_reason"], reason);
-        let told = text(&run(&cluster, &["why", lease]).await.stdout);
+        let history = text(&run(&cluster, &["why", lease]).await.stdout);
         assert!(
-            told.contains("starting attempt 1") && !told.contains("attempt 1 ended"),
-            "{told}"
+            history.contains("starting attempt 1") && !history.contains("attempt 1 ended"),
+            "{history}"
         );
     }
 }
@@ -255,16 +259,16 @@ async fn a_short_workload_reports_its_start_before_its_exit() {
             .iter()
             .map(|event| event["type"].as_str().unwrap())
             .collect();
-        let place = |kind: &str| kinds.iter().position(|other| *other == format!("holdfast.{kind}"));
-        let course = [
+        let position = |kind: &str| kinds.iter().position(|other| *other == format!("holdfast.{kind}"));
+        let lifecycle = [
             "allocation-started",
             "lease-activated",
             "allocation-exited",
             "lease-ended",
         ]
-        .map(place);
+        .map(position);
         assert!(
-            course.iter().all(Option::is_some) && course.is_sorted(),
+            lifecycle.iter().all(Option::is_some) && lifecycle.is_sorted(),
             "{lease}: {kinds:?}"
         );
     }
@@ -274,12 +278,12 @@ async fn a_short_workload_reports_its_start_before_its_exit() {
 async fn each_workload_gets_its_committed_devices_exclusively() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
-    let work = ["sh", "-c", "echo $CUDA_VISIBLE_DEVICES; sleep 600"];
-    let first = lease(&cluster, "1xa100", &work).await;
+    let workload = ["sh", "-c", "echo $CUDA_VISIBLE_DEVICES; sleep 600"];
+    let first = lease(&cluster, "1xa100", &workload).await;
     status(&cluster, &first, "active").await;
     // An unrelated update must not free the first lease's device.
     run(&cluster, &["renew", &first, "--for", "1h"]).await;
-    let second = lease(&cluster, "1xa100", &work).await;
+    let second = lease(&cluster, "1xa100", &workload).await;
     let mut given = Vec::new();
     for lease in [&first, &second] {
         let shown = status(&cluster, lease, "active").await;
@@ -292,7 +296,7 @@ async fn each_workload_gets_its_committed_devices_exclusively() {
                 }
             }
         };
-        let printed = tokio::time::timeout(WITHIN, printed).await.unwrap();
+        let printed = tokio::time::timeout(TIMEOUT, printed).await.unwrap();
         assert_eq!(printed, named);
         let gpus = cluster.json(&["gpus"]).await.unwrap();
         let held = gpus["gpus"]
@@ -315,18 +319,18 @@ async fn a_lease_cancelled_after_failover_never_runs_and_restarts_leak_no_device
     let mut cluster = cluster(3).await;
     let done = cluster.path().join("done");
     let script = format!("while [ ! -e {} ]; do sleep 0.05; done", done.display());
-    let holds = lease(&cluster, "2xh100", &["sh", "-c", &script]).await;
-    status(&cluster, &holds, "active").await;
+    let running = lease(&cluster, "2xh100", &["sh", "-c", &script]).await;
+    status(&cluster, &running, "active").await;
     let queued = lease(&cluster, "2xh100", &["true"]).await;
     let old = leader(&cluster).await;
     cluster.kill_daemon(old).await;
     // Retry until a new leader is elected.
     let released = async { while !run(&cluster, &["release", &queued]).await.status.success() {} };
-    tokio::time::timeout(WITHIN, released).await.unwrap();
+    tokio::time::timeout(TIMEOUT, released).await.unwrap();
     status(&cluster, &queued, "ended").await;
     cluster.restart(old).await.unwrap();
     std::fs::write(&done, "").unwrap();
-    let ended = status(&cluster, &holds, "ended").await;
+    let ended = status(&cluster, &running, "ended").await;
     assert_eq!(ended["end_reason"], "completed", "{ended}");
     let failed = lease(&cluster, "1xany", &["false"]).await;
     status(&cluster, &failed, "ended").await;
@@ -373,7 +377,7 @@ async fn each_kind_of_invalid_join_token_has_its_own_error() {
     let expired = token(cluster.json(&["token", "create", "--for", "1s"]).await.unwrap());
     // Cluster time advances only with log entries, so write one.
     until(&cluster, &["note", "clock", "ticks"], |_| Some(())).await;
-    let mut answers = Vec::new();
+    let mut errors = Vec::new();
     let mut mistyped = good.clone();
     mistyped.pop();
     // The second node is a learner and cannot sign certificates; machines join through it all the same.
@@ -413,19 +417,19 @@ async fn each_kind_of_invalid_join_token_has_its_own_error() {
         let output = run(&cluster, &arguments).await;
         let code = if name == "mistyped" { 64 } else { 65 };
         assert_eq!(output.status.code(), Some(code), "{name}");
-        let answer = text(&output.stderr);
+        let error = text(&output.stderr);
         assert!(
-            answer.contains("holdfast token create") || answer.contains("join command"),
-            "{name}: {answer}"
+            error.contains("holdfast token create") || error.contains("join command"),
+            "{name}: {error}"
         );
         if name == "expired" {
-            assert!(answer.contains("expired at 20") && answer.contains("s ago"), "{answer}");
+            assert!(error.contains("expired at 20") && error.contains("s ago"), "{error}");
         }
-        answers.push(answer);
+        errors.push(error);
     }
-    answers.sort();
-    answers.dedup();
-    assert_eq!(answers.len(), 4, "{answers:#?}");
+    errors.sort();
+    errors.dedup();
+    assert_eq!(errors.len(), 4, "{errors:#?}");
 }
 
 #[tokio::test]
@@ -438,7 +442,7 @@ async fn writes_resume_after_the_leader_is_killed_and_none_are_lost() {
     let after = until(
         &cluster,
         &["lease", "1xany", "--for", "10m", "--yes", "--detach", "--", "true"],
-        |answer| answer["lease"].as_str().map(str::to_owned),
+        |response| response["lease"].as_str().map(str::to_owned),
     )
     .await;
     let listed = until(&cluster, &["leases"], |list| Some(list.to_string())).await;
@@ -517,25 +521,25 @@ async fn a_node_without_a_leader_serves_committed_events_with_a_staleness_warnin
     .await;
     assert!(events > 0);
     let listed = run(&cluster, &["events"]).await;
-    let told = text(&listed.stderr);
+    let report = text(&listed.stderr);
     assert!(
-        listed.status.success() && told.contains("newer events may be missing"),
-        "{told}"
+        listed.status.success() && report.contains("newer events may be missing"),
+        "{report}"
     );
-    let refused = run(&cluster, &["note", "without", "a leader", "--json"]).await;
+    let write = run(&cluster, &["note", "without", "a leader", "--json"]).await;
     assert_eq!(
-        refused.status.code(),
+        write.status.code(),
         Some(75),
         "a minority acknowledged or rejected a write"
     );
-    let told: Value = serde_json::from_slice(&refused.stdout).unwrap();
-    assert_eq!(told["error"]["code"], "outcome-unknown");
+    let report: Value = serde_json::from_slice(&write.stdout).unwrap();
+    assert_eq!(report["error"]["code"], "outcome-unknown");
     let aged = cluster.json(&["cluster", "status", "--stale"]).await.unwrap();
     assert!(aged["applied"].as_u64() > Some(0), "{aged}");
     let fresh = run(&cluster, &["nodes", "--json"]).await;
     assert_eq!(fresh.status.code(), Some(69), "{}", text(&fresh.stdout));
-    let told: Value = serde_json::from_slice(&fresh.stdout).unwrap();
-    assert_eq!(told["error"]["code"], "not-fresh", "{told}");
+    let report: Value = serde_json::from_slice(&fresh.stdout).unwrap();
+    assert_eq!(report["error"]["code"], "not-fresh", "{report}");
     // Only `logs -f` waits for quorum to return.
     let logs = run(&cluster, &["logs", &lease, "--json"]).await;
     assert_eq!(logs.status.code(), Some(69), "{}", text(&logs.stdout));
@@ -545,16 +549,16 @@ async fn a_node_without_a_leader_serves_committed_events_with_a_staleness_warnin
     })
     .await;
     let shown = text(&run(&cluster, &["cluster", "status", "--stale"]).await.stdout);
-    for said in ["none reachable", "a1 unreachable", "b1 unreachable", "c1 reachable"] {
-        assert!(shown.contains(said), "{said}: {shown}");
+    for expected in ["none reachable", "a1 unreachable", "b1 unreachable", "c1 reachable"] {
+        assert!(shown.contains(expected), "{expected}: {shown}");
     }
 }
 
 #[tokio::test]
 async fn the_demo_passes_its_checks_and_cleans_up() {
     let _slot = cluster_slot().await;
-    let traces = Traces::new();
-    let output = traces.demo().output().await.unwrap();
+    let leaks = LeakCheck::new();
+    let output = leaks.demo().output().await.unwrap();
     let last = text(&output.stdout).lines().last().unwrap_or_default().to_owned();
     assert!(output.status.success(), "{last}\n{}", text(&output.stderr));
     let summary: Value = serde_json::from_str(&last).unwrap();
@@ -564,26 +568,26 @@ async fn the_demo_passes_its_checks_and_cleans_up() {
     );
     assert!(summary["failover_s"].as_f64().unwrap() > 0.0 && summary["bill_total_micros"].as_u64().unwrap() > 0);
     assert_eq!(summary["workspace_file_equal"], true);
-    traces.assert_none().await;
+    leaks.assert_none().await;
 }
 
 #[tokio::test]
 async fn the_demo_interrupted_at_any_moment_leaves_nothing_behind() {
     let _slot = cluster_slot().await;
-    let mut moment = u64::from(std::process::id());
+    let mut seed = u64::from(std::process::id());
     for _ in 0..10 {
-        moment = moment
+        seed = seed
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        let traces = Traces::new();
-        let mut command = traces.demo();
+        let leaks = LeakCheck::new();
+        let mut command = leaks.demo();
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         // Interrupt at a random time.
-        tokio::time::sleep(Duration::from_millis((moment >> 33) % 8_000)).await;
+        tokio::time::sleep(Duration::from_millis((seed >> 33) % 8_000)).await;
         let pid = rustix::process::Pid::from_raw(i32::try_from(child.id().unwrap()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-        tokio::time::timeout(WITHIN, child.wait()).await.unwrap().unwrap();
-        traces.assert_none().await;
+        tokio::time::timeout(TIMEOUT, child.wait()).await.unwrap().unwrap();
+        leaks.assert_none().await;
     }
 }
 
@@ -609,12 +613,12 @@ async fn a_real_trace_runs_to_completion() {
 
 /// Detects files, processes, mounts and cgroups that a demo leaks. Other clusters may be running, so the demo gets its
 /// own `TMPDIR`, whose path identifies its resources.
-struct Traces {
+struct LeakCheck {
     scratch: tempfile::TempDir,
     groups: BTreeSet<String>,
 }
 
-impl Traces {
+impl LeakCheck {
     fn new() -> Self {
         let scratch = tempfile::Builder::new().prefix("hf").tempdir().unwrap();
         Self {
@@ -645,7 +649,7 @@ impl Traces {
         // A new, empty cgroup is either our leak or belongs to a cluster that is starting or stopping, so wait for it
         // to clear.
         let empty = |group: &String| !has_processes(&Path::new(GROUPS).join(group));
-        let deadline = tokio::time::Instant::now() + WITHIN;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while groups().difference(&self.groups).any(empty) {
             assert!(tokio::time::Instant::now() < deadline, "leaked cgroups");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -656,8 +660,8 @@ impl Traces {
 /// The cgroup v1 freezer hierarchy.
 const GROUPS: &str = "/sys/fs/cgroup/freezer";
 
-fn names(folder: &Path) -> BTreeSet<String> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn names(dir: &Path) -> BTreeSet<String> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .collect()

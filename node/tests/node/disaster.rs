@@ -24,7 +24,7 @@ use tokio::process::{Child, Command};
 
 use crate::cluster_slot;
 
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_holdfast"))
@@ -42,17 +42,17 @@ async fn cluster() -> LocalCluster {
 
 async fn until(cluster: &LocalCluster, arguments: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
     let last = std::cell::RefCell::new(String::new());
-    let asking = async {
+    let poll = async {
         loop {
             match cluster.json(arguments).await {
-                Ok(answer) if holds(&answer) => return answer,
-                Ok(answer) => *last.borrow_mut() = answer.to_string(),
+                Ok(response) if holds(&response) => return response,
+                Ok(response) => *last.borrow_mut() = response.to_string(),
                 Err(error) => *last.borrow_mut() = error.to_string(),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let found = tokio::time::timeout(WITHIN, asking).await;
+    let found = tokio::time::timeout(TIMEOUT, poll).await;
     found.unwrap_or_else(|_| {
         panic!(
             "timed out polling `{}`; last response: {}",
@@ -89,12 +89,12 @@ async fn notes(cluster: &LocalCluster) -> Vec<String> {
 }
 
 async fn write_note(client: &Client, text: &str) -> bool {
-    let order = NoteOrder {
+    let request = NoteOrder {
         subject: "disaster".parse().unwrap(),
         text: text.to_owned(),
     };
     client
-        .command::<Applied>(Method::POST, "/v1/notes", &order)
+        .command::<Applied>(Method::POST, "/v1/notes", &request)
         .await
         .is_ok()
 }
@@ -143,7 +143,7 @@ async fn kills_under_load_neither_lose_nor_duplicate_acknowledged_writes() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let served = tokio::time::timeout(WITHIN, served).await;
+        let served = tokio::time::timeout(TIMEOUT, served).await;
         assert!(served.is_ok(), "writes did not resume after kill {round}");
     }
     stop.store(true, Ordering::SeqCst);
@@ -194,13 +194,13 @@ async fn start(config: &Path, arguments: &[&str]) -> (Child, Value) {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let line = tokio::time::timeout(WITHIN, lines.next_line()).await.unwrap().unwrap();
+    let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap();
     let ready: Value = serde_json::from_str(&line.unwrap_or_default()).unwrap_or_default();
     assert!(ready["address"].is_string(), "{arguments:?} did not get ready: {ready}");
     (child, ready)
 }
 
-async fn asked(config: &Path, arguments: &[&str]) -> Value {
+async fn run_json(config: &Path, arguments: &[&str]) -> Value {
     let output = Command::new(program())
         .args(arguments)
         .arg("--json")
@@ -213,7 +213,7 @@ async fn asked(config: &Path, arguments: &[&str]) -> Value {
         .unwrap_or_else(|_| panic!("{arguments:?}: {text}{}", String::from_utf8_lossy(&output.stderr)))
 }
 
-const ALONE: [&str; 8] = [
+const LOOPBACK_FLAGS: [&str; 8] = [
     "--bind",
     "127.0.0.1",
     "--port",
@@ -239,12 +239,12 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
         ])
         .await;
     let lease = lease.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("backup");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup");
     let name = file.to_str().unwrap();
-    let made = cluster.json(&["cluster", "backup", name]).await.unwrap();
+    let created = cluster.json(&["cluster", "backup", name]).await.unwrap();
     let verified = cluster.json(&["cluster", "backup-verify", name]).await.unwrap();
-    assert_eq!(made, verified);
+    assert_eq!(created, verified);
     assert!(
         cluster.json(&["cluster", "backup", name]).await.is_err(),
         "an existing backup must not be overwritten"
@@ -252,33 +252,33 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
     let before = cluster.json(&["cluster", "status"]).await.unwrap();
     drop(cluster);
 
-    let cut = folder.path().join("cut");
+    let truncated = dir.path().join("cut");
     let bytes = std::fs::read(&file).unwrap();
-    std::fs::write(&cut, &bytes[..bytes.len() - 10]).unwrap();
-    let refused = asked(folder.path(), &["cluster", "backup-verify", cut.to_str().unwrap()]).await;
-    assert_eq!(refused["error"]["code"], "backup", "{refused}");
+    std::fs::write(&truncated, &bytes[..bytes.len() - 10]).unwrap();
+    let rejected = run_json(dir.path(), &["cluster", "backup-verify", truncated.to_str().unwrap()]).await;
+    assert_eq!(rejected["error"]["code"], "backup", "{rejected}");
 
     for adopt in [false, true] {
-        let place = folder.path().join(format!("adopt-{adopt}"));
-        std::fs::create_dir(&place).unwrap();
-        let (config, data) = (place.join("config"), place.join("data"));
+        let root = dir.path().join(format!("adopt-{adopt}"));
+        std::fs::create_dir(&root).unwrap();
+        let (config, data) = (root.join("config"), root.join("data"));
         let mut arguments = vec!["cluster", "restore", name, "--data", data.to_str().unwrap()];
-        arguments.extend(ALONE);
+        arguments.extend(LOOPBACK_FLAGS);
         if adopt {
             arguments.push("--adopt");
         }
         let (mut node, ready) = start(&config, &arguments).await;
-        let status = asked(&config, &["cluster", "status"]).await;
+        let status = run_json(&config, &["cluster", "status"]).await;
         assert_eq!(status["id"] == before["id"], adopt);
         assert_eq!(status["era"], 1);
         assert_eq!(status["nodes"], 1, "nodes must not be restored from a backup");
         assert!(
-            status["applied"].as_u64() > made["index"].as_u64(),
+            status["applied"].as_u64() > created["index"].as_u64(),
             "log indexes must continue after the backup's"
         );
-        let tenants = asked(&config, &["tenant", "list"]).await;
+        let tenants = run_json(&config, &["tenant", "list"]).await;
         assert!(tenants.to_string().contains("blue"), "{tenants}");
-        let leases = asked(&config, &["leases"]).await;
+        let leases = run_json(&config, &["leases"]).await;
         assert!(
             leases.to_string().contains(lease["lease"].as_str().unwrap_or("?")),
             "{leases} {lease}"
@@ -287,7 +287,7 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
         node.kill().await.unwrap();
         let (_again, served) = start(&config, &["serve", "--data", data.to_str().unwrap()]).await;
         assert_eq!(served["node"], ready["node"]);
-        assert_eq!(asked(&config, &["cluster", "status"]).await["era"], 1);
+        assert_eq!(run_json(&config, &["cluster", "status"]).await["era"], 1);
     }
 }
 
@@ -300,7 +300,7 @@ async fn a_survivor_recovers_from_quorum_loss() {
     // Wait until every node has the note, so that the survivor's log is up to date.
     for node in 0..3 {
         let address = cluster.nodes()[node].address.clone();
-        let seen = async {
+        let replicated = async {
             loop {
                 let text = cluster
                     .json(&["events", "--topic", "cluster", "--address", &address])
@@ -311,20 +311,20 @@ async fn a_survivor_recovers_from_quorum_loss() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(WITHIN, seen).await.unwrap();
+        tokio::time::timeout(TIMEOUT, replicated).await.unwrap();
     }
     for node in 0..3 {
         cluster.kill_daemon(node).await;
     }
     let data = cluster.nodes()[0].data.to_str().unwrap().to_owned();
     let config = cluster.path().join("config");
-    let looked = asked(&config, &["cluster", "recover", "--dry-run", "--data", &data]).await;
+    let dry_run = run_json(&config, &["cluster", "recover", "--dry-run", "--data", &data]).await;
     assert_eq!(
-        (looked["done"].as_bool(), looked["without"].as_array().unwrap().len()),
+        (dry_run["done"].as_bool(), dry_run["without"].as_array().unwrap().len()),
         (Some(false), 2),
-        "{looked}"
+        "{dry_run}"
     );
-    let done = asked(&config, &["cluster", "recover", "--yes", "--data", &data]).await;
+    let done = run_json(&config, &["cluster", "recover", "--yes", "--data", &data]).await;
     assert_eq!(done["done"], true, "{done}");
     cluster.restart(0).await.unwrap();
     let status = until(&cluster, &["cluster", "status"], |view| {

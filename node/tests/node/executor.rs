@@ -31,7 +31,7 @@ mod launch;
 mod limits;
 
 /// Long enough for any of these tests on a machine that is overloaded tenfold.
-const HANG: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// A deadline that no test reaches.
 const FAR_MS: u64 = 3_600_000;
 
@@ -46,25 +46,25 @@ fn wait_until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(start.elapsed() < HANG, "timed out waiting for: {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for: {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
 
 /// An executor directory and a cgroup root. Kills any remaining processes on drop.
-struct Bench {
-    folder: tempfile::TempDir,
+struct Fixture {
+    dir: tempfile::TempDir,
     launcher: Launcher,
     root: String,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let folder = tempfile::tempdir().unwrap();
-        let launcher = Launcher::new(program(), folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let launcher = Launcher::new(program(), dir.path()).unwrap();
         let root = format!("hftest-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        Self { folder, launcher, root }
+        Self { dir, launcher, root }
     }
 
     fn spec(&self, run: &str, script: &str) -> Spec {
@@ -75,7 +75,7 @@ impl Bench {
             boot_ms() + FAR_MS,
         );
         spec.env.insert("PATH".into(), "/usr/local/bin:/usr/bin:/bin".into());
-        spec.env.insert("DIR".into(), self.folder.path().display().to_string());
+        spec.env.insert("DIR".into(), self.dir.path().display().to_string());
         // An overloaded machine may exceed `STOP_BOUND`, which is tested separately without processes.
         spec.freeze_bound_ms = 30_000;
         spec
@@ -94,7 +94,7 @@ impl Bench {
         for attempt in 1..8 {
             spec.run = format!("1-1-e1-a{attempt}");
             spec.deadline_boot_ms = boot_ms() + (first_ms << attempt);
-            let folder = self.launcher.run_dir(&spec.run);
+            let dir = self.launcher.run_dir(&spec.run);
             self.launcher.launch(spec).unwrap();
             let ticked = wait_until("a tick or the deadline", || {
                 let passed = boot_ms() >= spec.deadline_boot_ms;
@@ -103,7 +103,7 @@ impl Bench {
             if ticked {
                 return;
             }
-            if let AttachOutcome::Running(mut attached, _) = attach(&folder).unwrap() {
+            if let AttachOutcome::Running(mut attached, _) = attach(&dir).unwrap() {
                 attached.send(Some(RunRequest::Kill)).unwrap();
             }
             self.exit(&spec.run);
@@ -113,12 +113,12 @@ impl Bench {
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn exit(&self, run: &str) -> ExitRecord {
-        let folder = self.launcher.run_dir(run);
-        wait_until("an exit record", || record::read(&folder, record::EXIT_FILE).unwrap())
+        let dir = self.launcher.run_dir(run);
+        wait_until("an exit record", || record::read(&dir, record::EXIT_FILE).unwrap())
     }
 
     fn output(&self, run: &str) -> String {
@@ -145,7 +145,7 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         for one in find_orphans(self.launcher.dir(), &self.root, &BTreeSet::new()) {
             let _ = one.end();
@@ -173,8 +173,8 @@ fn detached_ticker() -> String {
 }
 
 /// Returns the combinations of cgroup version and namespace that this machine supports.
-fn ways() -> Vec<(GroupChoice, NamespaceChoice)> {
-    let mut ways = vec![
+fn isolation_modes() -> Vec<(GroupChoice, NamespaceChoice)> {
+    let mut modes = vec![
         (GroupChoice::Off, NamespaceChoice::Auto),
         (GroupChoice::Off, NamespaceChoice::Off),
     ];
@@ -183,50 +183,50 @@ fn ways() -> Vec<(GroupChoice, NamespaceChoice)> {
         let root = format!("hfways-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let group = Group::create(choice, &root, "trial", &Default::default());
         if group.can_freeze() {
-            ways.extend([(choice, NamespaceChoice::Auto), (choice, NamespaceChoice::Off)]);
+            modes.extend([(choice, NamespaceChoice::Auto), (choice, NamespaceChoice::Off)]);
         } else {
             println!("no freezer in cgroup {choice:?}: {:?}", group.missing);
         }
         group.remove();
     }
     // A host usually has only one of the two versions.
-    if ways.iter().all(|(choice, _)| *choice == GroupChoice::Off) {
+    if modes.iter().all(|(choice, _)| *choice == GroupChoice::Off) {
         holdfast_base::testing::skip("no cgroup can be frozen");
     }
-    ways
+    modes
 }
 
 /// Runs a test in each isolation mode with a fresh fixture. Prints the mode, to identify a failure.
-fn in_every_way(run: &str, script: &str, test: impl Fn(&Bench, Spec)) {
-    for (group, namespace) in ways() {
+fn for_each_mode(run: &str, script: &str, test: impl Fn(&Fixture, Spec)) {
+    for (group, namespace) in isolation_modes() {
         println!("mode: {group:?} {namespace:?}");
-        let bench = Bench::new();
-        let mut spec = bench.spec(run, script);
+        let fixture = Fixture::new();
+        let mut spec = fixture.spec(run, script);
         (spec.group, spec.namespace) = (group, namespace);
-        test(&bench, spec);
+        test(&fixture, spec);
     }
 }
 
 #[test]
 fn the_exit_code_and_the_output_are_kept_and_nothing_is_left_behind() {
-    let bench = Bench::new();
-    let spec = bench.spec("1-1-e1-a1", "echo out; echo err >&2; exit 7");
-    bench.launcher.launch(&spec).unwrap();
-    let exit = bench.exit(&spec.run);
+    let fixture = Fixture::new();
+    let spec = fixture.spec("1-1-e1-a1", "echo out; echo err >&2; exit 7");
+    fixture.launcher.launch(&spec).unwrap();
+    let exit = fixture.exit(&spec.run);
     assert_eq!((exit.cause, exit.code, exit.signal), (EndCause::Exited, Some(7), None));
     assert!(
         exit.started_boot_ms
             .is_some_and(|started| started <= exit.ended_boot_ms)
     );
-    let output = read_output(&bench.launcher.run_dir(&spec.run), 0, 1_000).unwrap();
+    let output = read_output(&fixture.launcher.run_dir(&spec.run), 0, 1_000).unwrap();
     assert_eq!(output.bytes, b"out\nerr\n");
-    bench.wait_for_nothing_left();
+    fixture.wait_for_nothing_left();
 }
 
 #[test]
 fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
-    let bench = Bench::new();
-    let script = bench.file("no-interpreter");
+    let fixture = Fixture::new();
+    let script = fixture.file("no-interpreter");
     fs::write(&script, "#!/no/such/interpreter\n").unwrap();
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let long = format!("/{}", "x".repeat(300));
@@ -267,10 +267,10 @@ fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
         ),
     ];
     for (number, (program, cwd, code, expected)) in cases.into_iter().enumerate() {
-        let mut spec = bench.spec(&format!("1-{number}-e1-a1"), "");
+        let mut spec = fixture.spec(&format!("1-{number}-e1-a1"), "");
         spec.argv = vec![program.into()];
         spec.cwd = cwd.map(PathBuf::from);
-        let AttachOutcome::Ended(exit) = bench.launcher.launch(&spec).unwrap() else {
+        let AttachOutcome::Ended(exit) = fixture.launcher.launch(&spec).unwrap() else {
             panic!("it should have ended")
         };
         let text = exit.launch_error.clone().unwrap();
@@ -278,83 +278,86 @@ fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
         assert!(text.contains(expected), "{text}");
         // It would fail on any node, so it counts as the workload's exit and not as a node fault.
         assert_eq!(exit_of(&exit), Exit::Code(code), "{text}");
-        let output = read_output(&bench.launcher.run_dir(&spec.run), 0, 1_000).unwrap();
+        let output = read_output(&fixture.launcher.run_dir(&spec.run), 0, 1_000).unwrap();
         assert_eq!(output.bytes, format!("holdfast: {text}\n").as_bytes());
     }
-    bench.wait_for_nothing_left();
+    fixture.wait_for_nothing_left();
 }
 
 #[test]
 fn launching_an_attempt_is_idempotent() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let script = "echo started >> $DIR/starts; while [ ! -e $DIR/go ]; do sleep 0.02; done; exit 3";
-    let spec = bench.spec("1-1-e1-a1", script);
-    let first = bench.launch(&spec).identity().clone();
-    let second = bench.launch(&spec).identity().clone();
+    let spec = fixture.spec("1-1-e1-a1", script);
+    let first = fixture.launch(&spec).identity().clone();
+    let second = fixture.launch(&spec).identity().clone();
     assert_eq!(first, second);
-    fs::write(bench.file("go"), "").unwrap();
-    let exit = bench.exit(&spec.run);
-    let AttachOutcome::Ended(again) = bench.launcher.launch(&spec).unwrap() else {
+    fs::write(fixture.file("go"), "").unwrap();
+    let exit = fixture.exit(&spec.run);
+    let AttachOutcome::Ended(again) = fixture.launcher.launch(&spec).unwrap() else {
         panic!("it should have ended")
     };
     assert_eq!((again.code, again), (Some(3), exit));
-    assert_eq!(fs::read_to_string(bench.file("starts")).unwrap(), "started\n");
+    assert_eq!(fs::read_to_string(fixture.file("starts")).unwrap(), "started\n");
 }
 
 #[test]
 fn failed_launches_leak_nothing() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     for number in 0..20 {
-        let mut spec = bench.spec(&format!("1-{number}-e1-a1"), "");
+        let mut spec = fixture.spec(&format!("1-{number}-e1-a1"), "");
         spec.argv = vec!["/no/such/program".into()];
-        assert!(matches!(bench.launcher.launch(&spec).unwrap(), AttachOutcome::Ended(_)));
+        assert!(matches!(
+            fixture.launcher.launch(&spec).unwrap(),
+            AttachOutcome::Ended(_)
+        ));
     }
-    let good = bench.spec("1-20-e1-a1", "exit 0");
-    bench.launcher.launch(&good).unwrap();
-    assert_eq!(bench.exit(&good.run).code, Some(0));
-    bench.wait_for_nothing_left();
+    let good = fixture.spec("1-20-e1-a1", "exit 0");
+    fixture.launcher.launch(&good).unwrap();
+    assert_eq!(fixture.exit(&good.run).code, Some(0));
+    fixture.wait_for_nothing_left();
 }
 
 #[test]
 fn a_setsid_grandchild_that_ignores_sigterm_is_gone_before_the_stop_is_reported() {
     let script = "trap '' TERM; setsid sh -c 'trap \"\" TERM; echo x > $DIR/up; exec sleep 1000' & exec sleep 1000";
-    in_every_way("1-1-e1-a1", script, |bench, spec| {
-        let mut attached = bench.launch(&spec);
-        bench.wait_for("up");
+    for_each_mode("1-1-e1-a1", script, |fixture, spec| {
+        let mut attached = fixture.launch(&spec);
+        fixture.wait_for("up");
         let members = procfs::descendants(attached.identity().pid).unwrap();
         attached.send(Some(RunRequest::Stop { grace_ms: 50 })).unwrap();
-        let exit = bench.exit(&spec.run);
+        let exit = fixture.exit(&spec.run);
         for (pid, stat) in members {
             assert!(procfs::open(pid, stat.start_ticks).is_none(), "{pid} is still alive");
         }
         assert_eq!(exit.cause, EndCause::Stopped);
-        bench.wait_for_nothing_left();
+        fixture.wait_for_nothing_left();
     });
 }
 
 #[test]
 fn a_stopped_workload_can_exit_within_its_grace_period() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let script = "trap 'echo saved; exit 85' TERM; echo x > $DIR/up; while :; do sleep 0.02; done";
-    let spec = bench.spec("1-1-e1-a1", script);
-    let mut attached = bench.launch(&spec);
-    bench.wait_for("up");
+    let spec = fixture.spec("1-1-e1-a1", script);
+    let mut attached = fixture.launch(&spec);
+    fixture.wait_for("up");
     attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
-    let exit = bench.exit(&spec.run);
+    let exit = fixture.exit(&spec.run);
     assert_eq!((exit.cause, exit.code), (EndCause::Stopped, Some(85)));
     assert_eq!(read_output(attached.dir(), 0, 100).unwrap().bytes, b"saved\n");
 }
 
 #[test]
 fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
-    in_every_way("1-1-e1-a1", &detached_ticker(), |bench, mut spec| {
-        let mut other = bench.spec("1-2-e1-a1", "while :; do echo tick >> $DIR/other; sleep 0.02; done");
+    for_each_mode("1-1-e1-a1", &detached_ticker(), |fixture, mut spec| {
+        let mut other = fixture.spec("1-2-e1-a1", "while :; do echo tick >> $DIR/other; sleep 0.02; done");
         other.group = spec.group;
-        bench.launch(&other);
-        bench.launch_before_deadline(&mut spec, 500);
-        let folder = bench.launcher.run_dir(&spec.run);
+        fixture.launch(&other);
+        fixture.launch_before_deadline(&mut spec, 500);
+        let dir = fixture.launcher.run_dir(&spec.run);
         // There is no daemon to renew the deadline.
-        let mut attached = wait_until("frozen", || match attach(&folder).unwrap() {
+        let mut attached = wait_until("frozen", || match attach(&dir).unwrap() {
             AttachOutcome::Running(attached, status) => {
                 matches!(status.phase, Phase::Frozen { .. }).then_some(attached)
             }
@@ -363,9 +366,9 @@ fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
         if spec.group != GroupChoice::Off {
             assert!(attached.identity().group.is_frozen(), "the cgroup is not frozen");
         }
-        assert!(!grows(&bench.file("ticks")), "the frozen workload is executing");
+        assert!(!grows(&fixture.file("ticks")), "the frozen workload is executing");
         wait_until("a tick of the other lease", || {
-            grows(&bench.file("other")).then_some(())
+            grows(&fixture.file("other")).then_some(())
         });
 
         let lapsed = attached.send(Some(RunRequest::Thaw {
@@ -390,38 +393,38 @@ fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
             }))
             .unwrap();
         assert_eq!(status.phase, Phase::Running);
-        wait_until("a tick after the thaw", || grows(&bench.file("ticks")).then_some(()));
+        wait_until("a tick after the thaw", || grows(&fixture.file("ticks")).then_some(()));
         attached.send(Some(RunRequest::Kill)).unwrap();
-        let exit = bench.exit(&spec.run);
+        let exit = fixture.exit(&spec.run);
         assert_eq!((exit.cause, exit.frozen_ms > 0), (EndCause::Killed, true));
     });
 }
 
 #[test]
 fn killing_a_frozen_workload_does_not_let_it_run() {
-    in_every_way("1-1-e1-a1", TICKER, |bench, spec| {
-        let mut attached = bench.launch(&spec);
-        bench.wait_for("ticks");
+    for_each_mode("1-1-e1-a1", TICKER, |fixture, spec| {
+        let mut attached = fixture.launch(&spec);
+        fixture.wait_for("ticks");
         let status = attached.send(Some(RunRequest::Freeze)).unwrap();
         assert!(matches!(status.phase, Phase::Frozen { .. }), "{status:?}");
-        let ticks = fs::metadata(bench.file("ticks")).unwrap().len();
+        let ticks = fs::metadata(fixture.file("ticks")).unwrap().len();
         attached.send(Some(RunRequest::Kill)).unwrap();
-        bench.exit(&spec.run);
-        assert_eq!(fs::metadata(bench.file("ticks")).unwrap().len(), ticks);
-        bench.wait_for_nothing_left();
+        fixture.exit(&spec.run);
+        assert_eq!(fs::metadata(fixture.file("ticks")).unwrap().len(), ticks);
+        fixture.wait_for_nothing_left();
     });
 }
 
 #[test]
 fn the_stop_policy_kills_at_the_deadline_and_keep_runs_until_lease_expiry() {
-    let bench = Bench::new();
-    let mut stop = bench.spec("1-1-e1-a1", TICKER);
+    let fixture = Fixture::new();
+    let mut stop = fixture.spec("1-1-e1-a1", TICKER);
     stop.policy = DeadlinePolicy::Stop;
-    let mut keep = bench.spec("1-2-e1-a1", "exec sleep 1000");
+    let mut keep = fixture.spec("1-2-e1-a1", "exec sleep 1000");
     (keep.policy, keep.deadline_boot_ms, keep.grace_ms) = (DeadlinePolicy::Keep, boot_ms() + 10, 60_000);
-    bench.launch_before_deadline(&mut stop, 250);
-    let mut kept = bench.launch(&keep);
-    let exit = bench.exit(&stop.run);
+    fixture.launch_before_deadline(&mut stop, 250);
+    let mut kept = fixture.launch(&keep);
+    let exit = fixture.exit(&stop.run);
     assert_eq!((exit.cause, exit.code), (EndCause::Deadline, None));
     assert!(exit.ended_boot_ms >= stop.deadline_boot_ms);
     assert_eq!(kept.send(None).unwrap().phase, Phase::Running);
@@ -430,38 +433,38 @@ fn the_stop_policy_kills_at_the_deadline_and_keep_runs_until_lease_expiry() {
         run_until_boot_ms: Some(boot_ms()),
     }))
     .unwrap();
-    let exit = bench.exit(&keep.run);
+    let exit = fixture.exit(&keep.run);
     assert_eq!((exit.cause, exit.signal), (EndCause::RunUntil, Some(15)));
 }
 
 #[test]
 fn a_spec_whose_deadline_has_passed_starts_nothing() {
-    let bench = Bench::new();
-    let mut spec = bench.spec("1-1-e1-a1", "touch $DIR/ran");
+    let fixture = Fixture::new();
+    let mut spec = fixture.spec("1-1-e1-a1", "touch $DIR/ran");
     spec.deadline_boot_ms = boot_ms();
-    let AttachOutcome::Ended(exit) = bench.launcher.launch(&spec).unwrap() else {
+    let AttachOutcome::Ended(exit) = fixture.launcher.launch(&spec).unwrap() else {
         panic!("it should have ended")
     };
     assert_eq!((exit.cause, exit.started_boot_ms), (EndCause::LaunchFailed, None));
-    assert!(!bench.file("ran").exists());
+    assert!(!fixture.file("ran").exists());
 }
 
 #[test]
 fn the_guard_freezes_in_place_of_a_supervisor_that_was_stopped() {
-    in_every_way("1-1-e1-a1", TICKER, |bench, mut spec| {
-        bench.launch_before_deadline(&mut spec, 500);
-        let folder = bench.launcher.run_dir(&spec.run);
-        let stopped: Identity = record::read(&folder, record::IDENTITY_FILE).unwrap().unwrap();
+    for_each_mode("1-1-e1-a1", TICKER, |fixture, mut spec| {
+        fixture.launch_before_deadline(&mut spec, 500);
+        let dir = fixture.launcher.run_dir(&spec.run);
+        let stopped: Identity = record::read(&dir, record::IDENTITY_FILE).unwrap().unwrap();
         procfs::signal(stopped.pid, stopped.start_ticks, Signal::STOP);
         wait_until("its last tick", || {
-            (boot_ms() > spec.deadline_boot_ms && !grows(&bench.file("ticks"))).then_some(())
+            (boot_ms() > spec.deadline_boot_ms && !grows(&fixture.file("ticks"))).then_some(())
         });
         assert!(
-            !grows(&bench.file("ticks")),
+            !grows(&fixture.file("ticks")),
             "the workload is executing past its deadline"
         );
         procfs::signal(stopped.pid, stopped.start_ticks, Signal::CONT);
-        wait_until("frozen", || match attach(&folder).unwrap() {
+        wait_until("frozen", || match attach(&dir).unwrap() {
             AttachOutcome::Running(
                 _,
                 Status {
@@ -476,10 +479,10 @@ fn the_guard_freezes_in_place_of_a_supervisor_that_was_stopped() {
 
 #[test]
 fn killing_the_supervisor_kills_the_workload() {
-    in_every_way("1-1-e1-a1", &detached_ticker(), |bench, spec| {
-        let attached = bench.launch(&spec);
+    for_each_mode("1-1-e1-a1", &detached_ticker(), |fixture, spec| {
+        let attached = fixture.launch(&spec);
         let identity = attached.identity().clone();
-        bench.wait_for("ticks");
+        fixture.wait_for("ticks");
         procfs::signal(identity.pid, identity.start_ticks, Signal::KILL);
         let lost = wait_until("lost", || match attach(attached.dir()).unwrap() {
             AttachOutcome::Lost(lost) => Some(lost),
@@ -487,36 +490,36 @@ fn killing_the_supervisor_kills_the_workload() {
         });
         assert_eq!(lost, LossCause::SupervisorGone);
         // Without a supervisor, nothing would enforce the deadline.
-        wait_until("its end", || (!grows(&bench.file("ticks"))).then_some(()));
-        bench.wait_for_nothing_left();
+        wait_until("its end", || (!grows(&fixture.file("ticks"))).then_some(()));
+        fixture.wait_for_nothing_left();
     });
 }
 
 #[test]
 fn killing_the_guard_kills_the_workload_and_is_recorded() {
-    in_every_way("1-1-e1-a1", &detached_ticker(), |bench, spec| {
-        let attached = bench.launch(&spec);
-        bench.wait_for("ticks");
+    for_each_mode("1-1-e1-a1", &detached_ticker(), |fixture, spec| {
+        let attached = fixture.launch(&spec);
+        fixture.wait_for("ticks");
         let identity = attached.identity();
         procfs::signal(identity.guard_pid, identity.guard_start_ticks, Signal::KILL);
-        assert_eq!(bench.exit(&spec.run).cause, EndCause::GuardLost);
-        assert!(!grows(&bench.file("ticks")));
-        bench.wait_for_nothing_left();
+        assert_eq!(fixture.exit(&spec.run).cause, EndCause::GuardLost);
+        assert!(!grows(&fixture.file("ticks")));
+        fixture.wait_for_nothing_left();
     });
 }
 
 #[test]
 fn a_restarted_daemon_reattaches_and_stops_the_workload() {
-    let bench = Bench::new();
-    let spec = bench.spec("1-1-e1-a1", "exec sleep 1000");
-    let folder = bench.launcher.run_dir(&spec.run);
-    fs::create_dir(&folder).unwrap();
-    record::write_atomic(&folder, record::SPEC_FILE, &spec).unwrap();
+    let fixture = Fixture::new();
+    let spec = fixture.spec("1-1-e1-a1", "exec sleep 1000");
+    let dir = fixture.launcher.run_dir(&spec.run);
+    fs::create_dir(&dir).unwrap();
+    record::write_atomic(&dir, record::SPEC_FILE, &spec).unwrap();
     // A shell stands in for the daemon, so that the test can kill it.
     let line = format!(
         "'{}' supervise '{}' && exec sleep 1000",
         program().display(),
-        folder.display()
+        dir.display()
     );
     let mut daemon = Command::new("sh")
         .args(["-c", &line])
@@ -524,34 +527,34 @@ fn a_restarted_daemon_reattaches_and_stops_the_workload() {
         .spawn()
         .unwrap();
     wait_until("the workload", || {
-        matches!(attach(&folder).unwrap(), AttachOutcome::Running(..)).then_some(())
+        matches!(attach(&dir).unwrap(), AttachOutcome::Running(..)).then_some(())
     });
     daemon.kill().unwrap();
     assert_eq!(daemon.wait().unwrap().signal(), Some(9));
 
-    let mut attached = wait_until("running", || match attach(&folder).unwrap() {
+    let mut attached = wait_until("running", || match attach(&dir).unwrap() {
         AttachOutcome::Running(attached, status) => (status.phase == Phase::Running).then_some(attached),
         other => panic!("it should still be running: {other:?}"),
     });
     attached.send(Some(RunRequest::Stop { grace_ms: 60_000 })).unwrap();
-    let exit = bench.exit(&spec.run);
+    let exit = fixture.exit(&spec.run);
     assert_eq!((exit.cause, exit.signal), (EndCause::Stopped, Some(15)));
     for _ in 0..2 {
-        let AttachOutcome::Ended(again) = attach(&folder).unwrap() else {
+        let AttachOutcome::Ended(again) = attach(&dir).unwrap() else {
             panic!("it should have ended")
         };
         assert_eq!(again, exit);
     }
-    bench.wait_for_nothing_left();
+    fixture.wait_for_nothing_left();
 }
 
 #[test]
 fn an_exit_while_the_daemon_is_down_is_found_on_restart() {
-    let bench = Bench::new();
-    let spec = bench.spec("1-1-e1-a1", "exit 5");
-    drop(bench.launcher.launch(&spec).unwrap());
-    let exit = bench.exit(&spec.run);
-    let AttachOutcome::Ended(found) = attach(&bench.launcher.run_dir(&spec.run)).unwrap() else {
+    let fixture = Fixture::new();
+    let spec = fixture.spec("1-1-e1-a1", "exit 5");
+    drop(fixture.launcher.launch(&spec).unwrap());
+    let exit = fixture.exit(&spec.run);
+    let AttachOutcome::Ended(found) = attach(&fixture.launcher.run_dir(&spec.run)).unwrap() else {
         panic!("it should have ended")
     };
     assert_eq!((found.code, found), (Some(5), exit));
@@ -559,15 +562,15 @@ fn an_exit_while_the_daemon_is_down_is_found_on_restart() {
 
 #[test]
 fn a_bystander_with_the_recorded_pid_is_not_touched() {
-    let bench = Bench::new();
-    let spec = bench.spec("1-1-e1-a1", "exec sleep 1000");
-    let attached = bench.launch(&spec);
-    let folder = attached.dir().to_owned();
+    let fixture = Fixture::new();
+    let spec = fixture.spec("1-1-e1-a1", "exec sleep 1000");
+    let attached = fixture.launch(&spec);
+    let dir = attached.dir().to_owned();
     let identity = attached.identity().clone();
     drop(attached);
     procfs::signal(identity.pid, identity.start_ticks, Signal::KILL);
     wait_until("lost", || {
-        matches!(attach(&folder).unwrap(), AttachOutcome::Lost(_)).then_some(())
+        matches!(attach(&dir).unwrap(), AttachOutcome::Lost(_)).then_some(())
     });
 
     let mut bystander = Command::new("sleep").arg("1000").spawn().unwrap();
@@ -577,8 +580,8 @@ fn a_bystander_with_the_recorded_pid_is_not_touched() {
         let mut forged = identity.clone();
         (forged.pid, forged.guard_pid) = (pid, pid);
         (forged.start_ticks, forged.guard_start_ticks) = (start, start);
-        record::write_atomic(&folder, record::IDENTITY_FILE, &forged).unwrap();
-        let found = attach_in(&folder, boot, HANG).unwrap();
+        record::write_atomic(&dir, record::IDENTITY_FILE, &forged).unwrap();
+        let found = attach_in(&dir, boot, TIMEOUT).unwrap();
         assert!(
             matches!(found, AttachOutcome::Lost(lost) if lost == expected),
             "{found:?}"
@@ -594,9 +597,9 @@ fn a_bystander_with_the_recorded_pid_is_not_touched() {
 
 #[test]
 fn a_record_that_names_another_workloads_cgroup_is_rejected() {
-    let bench = Bench::new();
-    let first = bench.launch(&bench.spec("1-1-e1-a1", "exec sleep 1000"));
-    let second = bench.launch(&bench.spec("1-2-e1-a1", "exec sleep 1000"));
+    let fixture = Fixture::new();
+    let first = fixture.launch(&fixture.spec("1-1-e1-a1", "exec sleep 1000"));
+    let second = fixture.launch(&fixture.spec("1-2-e1-a1", "exec sleep 1000"));
     if !first.identity().group.can_freeze() {
         holdfast_base::testing::skip("cannot create cgroups here");
         return;
@@ -611,21 +614,21 @@ fn a_record_that_names_another_workloads_cgroup_is_rejected() {
 
 #[test]
 fn an_orphaned_workload_is_found_and_killed() {
-    in_every_way("1-1-e1-a1", &detached_ticker(), |bench, spec| {
-        let attached = bench.launch(&spec);
-        let kept = bench.spec("1-2-e1-a1", "exec sleep 1000");
-        let kept_attached = bench.launch(&kept);
-        bench.wait_for("ticks");
+    for_each_mode("1-1-e1-a1", &detached_ticker(), |fixture, spec| {
+        let attached = fixture.launch(&spec);
+        let kept = fixture.spec("1-2-e1-a1", "exec sleep 1000");
+        let kept_attached = fixture.launch(&kept);
+        fixture.wait_for("ticks");
         fs::remove_dir_all(attached.dir()).unwrap();
         let known = BTreeSet::from([kept.run.clone()]);
-        let found = find_orphans(bench.launcher.dir(), &bench.root, &known);
+        let found = find_orphans(fixture.launcher.dir(), &fixture.root, &known);
         assert_eq!(
             found.iter().map(|one| one.run.as_str()).collect::<Vec<_>>(),
             [spec.run.as_str()]
         );
         found[0].end().unwrap();
-        assert!(!grows(&bench.file("ticks")));
-        assert!(find_orphans(bench.launcher.dir(), &bench.root, &known).is_empty());
+        assert!(!grows(&fixture.file("ticks")));
+        assert!(find_orphans(fixture.launcher.dir(), &fixture.root, &known).is_empty());
         assert!(matches!(
             attach(kept_attached.dir()).unwrap(),
             AttachOutcome::Running(..)
@@ -635,32 +638,32 @@ fn an_orphaned_workload_is_found_and_killed() {
 
 #[test]
 fn heavy_output_is_bounded_on_disk_and_does_not_block_the_workload() {
-    let bench = Bench::new();
-    let mut spec = bench.spec("1-1-e1-a1", "head -c 20000000 /dev/zero; echo end");
+    let fixture = Fixture::new();
+    let mut spec = fixture.spec("1-1-e1-a1", "head -c 20000000 /dev/zero; echo end");
     spec.output = OutputLimits {
         segment_bytes: 64 << 10,
         segments: 4,
     };
-    bench.launcher.launch(&spec).unwrap();
-    assert_eq!(bench.exit(&spec.run).code, Some(0));
-    let folder = bench.launcher.run_dir(&spec.run);
-    assert_eq!(output_end(&folder).unwrap(), 20_000_004);
-    assert_eq!(read_output(&folder, 20_000_000, 100).unwrap().bytes, b"end\n");
-    let logs = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap());
+    fixture.launcher.launch(&spec).unwrap();
+    assert_eq!(fixture.exit(&spec.run).code, Some(0));
+    let dir = fixture.launcher.run_dir(&spec.run);
+    assert_eq!(output_end(&dir).unwrap(), 20_000_004);
+    assert_eq!(read_output(&dir, 20_000_000, 100).unwrap().bytes, b"end\n");
+    let logs = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap());
     let logs = logs.filter(|entry| entry.file_name().to_str().unwrap().starts_with("out."));
     assert!(logs.map(|entry| entry.metadata().unwrap().len()).sum::<u64>() <= 4 * (64 << 10));
 }
 
 #[test]
 fn a_workload_gets_only_the_specs_environment_and_leads_a_session() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     // Use `exec`, because a shell changes its signal mask while it spawns children.
     let script = "env; echo session $(cut -d' ' -f1,6 /proc/$$/stat); exec cat /proc/self/status";
-    let mut spec = bench.spec("1-1-e1-a1", script);
+    let mut spec = fixture.spec("1-1-e1-a1", script);
     spec.env.insert("HOLDFAST_FENCING_TOKEN".into(), "1.42".into());
-    bench.launcher.launch(&spec).unwrap();
-    bench.exit(&spec.run);
-    let output = read_output(&bench.launcher.run_dir(&spec.run), 0, 100_000)
+    fixture.launcher.launch(&spec).unwrap();
+    fixture.exit(&spec.run);
+    let output = read_output(&fixture.launcher.run_dir(&spec.run), 0, 100_000)
         .unwrap()
         .bytes;
     let output = String::from_utf8(output).unwrap();
@@ -675,28 +678,28 @@ fn a_workload_gets_only_the_specs_environment_and_leads_a_session() {
 
 #[test]
 fn an_oom_kill_is_counted_even_if_the_shell_exits_cleanly() {
-    let isolation = isolation::report(&program(), &Bench::new().root).unwrap();
+    let isolation = isolation::report(&program(), &Fixture::new().root).unwrap();
     if !isolation.memory {
         holdfast_base::testing::skip(format!("memory limits are not enforced here: {:?}", isolation.missing));
         return;
     }
-    let bench = Bench::new();
-    let mut spec = bench.spec("1-1-e1-a1", "head -c 400000000 /dev/zero | tail >/dev/null; exit 0");
+    let fixture = Fixture::new();
+    let mut spec = fixture.spec("1-1-e1-a1", "head -c 400000000 /dev/zero | tail >/dev/null; exit 0");
     spec.limits.memory_bytes = Some(64 << 20);
-    bench.launcher.launch(&spec).unwrap();
-    let exit = bench.exit(&spec.run);
+    fixture.launcher.launch(&spec).unwrap();
+    let exit = fixture.exit(&spec.run);
     assert_eq!((exit.code, exit.oom_kills > 0), (Some(0), true), "{exit:?}");
-    let output = bench.output(&spec.run);
+    let output = fixture.output(&spec.run);
     assert!(output.contains("(limit 64 MiB; raise it with --memory)"), "{output}");
 }
 
 #[test]
 fn the_isolation_report_matches_a_real_launch_and_leaks_nothing() {
-    let bench = Bench::new();
-    let found = isolation::report(&program(), &bench.root).unwrap();
+    let fixture = Fixture::new();
+    let found = isolation::report(&program(), &fixture.root).unwrap();
     println!("{}", found.summary());
-    assert!(list_groups(GroupChoice::Auto, &bench.root).is_empty());
-    let attached = bench.launch(&bench.spec("1-1-e1-a1", "exec sleep 1000"));
+    assert!(list_groups(GroupChoice::Auto, &fixture.root).is_empty());
+    let attached = fixture.launch(&fixture.spec("1-1-e1-a1", "exec sleep 1000"));
     assert_eq!(attached.identity().namespace, found.namespace);
     assert_eq!(attached.identity().group.can_freeze(), found.freezer.is_some());
     if found.namespace == Namespace::None {

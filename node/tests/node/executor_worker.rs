@@ -30,7 +30,7 @@ use holdfast_proto::time::Span;
 use holdfast_proto::workload::Workload;
 use holdfast_storage::disk::RealDisk;
 
-const HANG: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const TTL_MS: u64 = 3_600_000;
 
 fn wait_until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
@@ -39,12 +39,12 @@ fn wait_until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(start.elapsed() < HANG, "timed out waiting for: {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for: {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-fn work(script: &str, folder: &Path) -> Arc<RankSpec> {
+fn shell_workload(script: &str, dir: &Path) -> Arc<RankSpec> {
     let requested = LeaseRequested {
         lease: LeaseId { cell: 0, index: 42 },
         tenant: "blue".parse().unwrap(),
@@ -72,7 +72,7 @@ fn work(script: &str, folder: &Path) -> Arc<RankSpec> {
         },
         workload: Workload {
             command: vec!["sh".into(), "-c".into(), script.into()],
-            environment: vec![("DIR".into(), folder.display().to_string())],
+            environment: vec![("DIR".into(), dir.display().to_string())],
             folder: None,
             image: None,
             checkpoints: false,
@@ -99,8 +99,8 @@ fn work(script: &str, folder: &Path) -> Arc<RankSpec> {
 
 /// The fake state machine and node lease.
 #[derive(Default)]
-struct Log {
-    duties: Assignments,
+struct FakeState {
+    assignments: Assignments,
     renewed: bool,
     /// Replaces the deadline of each renewal.
     deadline_ms: Option<u64>,
@@ -110,12 +110,12 @@ struct Log {
 }
 
 #[derive(Clone)]
-struct Around(Arc<Mutex<Log>>);
+struct FakeCluster(Arc<Mutex<FakeState>>);
 
-impl WorkerContext for Around {
+impl WorkerContext for FakeCluster {
     fn authority(&mut self, now_ms: u64) -> RunPermit {
-        let log = self.0.lock().unwrap();
-        let until = log.renewed.then_some(log.deadline_ms.unwrap_or(now_ms + TTL_MS));
+        let state = self.0.lock().unwrap();
+        let until = state.renewed.then_some(state.deadline_ms.unwrap_or(now_ms + TTL_MS));
         RunPermit {
             permit_until_ms: until,
             deadline_ms: until,
@@ -124,9 +124,9 @@ impl WorkerContext for Around {
     }
 
     fn duties(&mut self, _: &[RunKey]) -> Arc<Assignments> {
-        let mut log = self.0.lock().unwrap();
-        log.turns += 1;
-        Arc::new(log.duties.clone())
+        let mut state = self.0.lock().unwrap();
+        state.turns += 1;
+        Arc::new(state.assignments.clone())
     }
 
     fn computed_ms(&self, _: DeviceId) -> Option<u64> {
@@ -134,7 +134,7 @@ impl WorkerContext for Around {
     }
 
     fn propose(&mut self, command: Command) {
-        let mut log = self.0.lock().unwrap();
+        let mut state = self.0.lock().unwrap();
         match command {
             Command::ReportPrepared {
                 lease,
@@ -143,16 +143,16 @@ impl WorkerContext for Around {
                 incarnation,
                 ..
             } => {
-                let duty = log.duties.members.get_mut(&(lease, epoch)).unwrap();
-                assert_eq!(duty.attempt, follows);
-                duty.attempt = Attempt(follows.0 + 1);
-                (duty.standing, duty.run) = (PlacementStatus::Current, RankStatus::Accepted(incarnation));
+                let assignment = state.assignments.members.get_mut(&(lease, epoch)).unwrap();
+                assert_eq!(assignment.attempt, follows);
+                assignment.attempt = Attempt(follows.0 + 1);
+                (assignment.standing, assignment.run) = (PlacementStatus::Current, RankStatus::Accepted(incarnation));
             }
             Command::ReportStarted {
                 lease, epoch, attempt, ..
             } => {
-                log.duties.members.get_mut(&(lease, epoch)).unwrap().run = RankStatus::Started;
-                log.started.push(RunKey { lease, epoch, attempt });
+                state.assignments.members.get_mut(&(lease, epoch)).unwrap().run = RankStatus::Started;
+                state.started.push(RunKey { lease, epoch, attempt });
             }
             Command::ReportExited {
                 lease,
@@ -161,10 +161,10 @@ impl WorkerContext for Around {
                 exit,
                 ..
             } => {
-                let duty = log.duties.members.get_mut(&(lease, epoch)).unwrap();
-                (duty.run, duty.standing) = (RankStatus::Exited, PlacementStatus::Ending);
-                duty.attempt = duty.attempt.max(attempt);
-                log.exits.push((RunKey { lease, epoch, attempt }, exit));
+                let assignment = state.assignments.members.get_mut(&(lease, epoch)).unwrap();
+                (assignment.run, assignment.standing) = (RankStatus::Exited, PlacementStatus::Ending);
+                assignment.attempt = assignment.attempt.max(attempt);
+                state.exits.push((RunKey { lease, epoch, attempt }, exit));
             }
             other => panic!("an executor does not propose {other:?}"),
         }
@@ -176,42 +176,42 @@ impl WorkerContext for Around {
 }
 
 struct Node {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     root: String,
-    log: Arc<Mutex<Log>>,
+    state: Arc<Mutex<FakeState>>,
     worker: Option<Worker>,
 }
 
 impl Node {
     fn new(name: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let root = format!("hftest-{}-{name}", std::process::id());
-        let log = Arc::new(Mutex::new(Log {
+        let state = Arc::new(Mutex::new(FakeState {
             renewed: true,
-            ..Log::default()
+            ..FakeState::default()
         }));
         Self {
-            folder,
+            dir,
             root,
-            log,
+            state,
             worker: None,
         }
     }
 
     fn start(&mut self, incarnation: u64) {
         let program = PathBuf::from(env!("CARGO_BIN_EXE_holdfast"));
-        let launcher = Launcher::new(program, self.folder.path()).unwrap();
-        let folder = launcher.dir().to_owned();
-        let outfit = LaunchConfig {
+        let launcher = Launcher::new(program, self.dir.path()).unwrap();
+        let dir = launcher.dir().to_owned();
+        let launch_config = LaunchConfig {
             node: NodeId(1),
             group_root: self.root.clone(),
             path: "/usr/local/bin:/usr/bin:/bin".into(),
         };
-        let journal = Journal::open(Arc::new(RealDisk), &folder).unwrap();
+        let journal = Journal::open(Arc::new(RealDisk), &dir).unwrap();
         let supervised = SupervisedProcesses::new(launcher, self.root.clone());
-        let core = Core::new(outfit, Incarnation(incarnation), &folder, supervised, journal).unwrap();
+        let core = Core::new(launch_config, Incarnation(incarnation), &dir, supervised, journal).unwrap();
         let clock: Arc<dyn Clock> = Arc::new(OsClock);
-        self.worker = Some(Worker::start(core, clock, Around(Arc::clone(&self.log))).unwrap());
+        self.worker = Some(Worker::start(core, clock, FakeCluster(Arc::clone(&self.state))).unwrap());
     }
 
     fn stop(&mut self) {
@@ -223,24 +223,33 @@ impl Node {
     }
 
     fn place_as(&self, lease: LeaseId, script: &str) {
-        let duty = Assignment {
+        let assignment = Assignment {
             token: FencingToken::default(),
             standing: PlacementStatus::Waiting,
             attempt: Attempt(0),
             run: RankStatus::Idle,
             prepared: None,
             lost: false,
-            work: work(script, self.folder.path()),
+            work: shell_workload(script, self.dir.path()),
         };
-        let mut log = self.log.lock().unwrap();
-        log.duties.members.insert((lease, Epoch(1)), duty);
-        log.duties.remembered.insert(lease);
-        drop(log);
+        let mut state = self.state.lock().unwrap();
+        state.assignments.members.insert((lease, Epoch(1)), assignment);
+        state.assignments.remembered.insert(lease);
+        drop(state);
         self.wake();
     }
 
     fn change(&self, change: impl FnOnce(&mut Assignment)) {
-        change(self.log.lock().unwrap().duties.members.values_mut().next().unwrap());
+        change(
+            self.state
+                .lock()
+                .unwrap()
+                .assignments
+                .members
+                .values_mut()
+                .next()
+                .unwrap(),
+        );
         self.wake();
     }
 
@@ -250,31 +259,31 @@ impl Node {
         }
     }
 
-    fn folder_of(&self, run: RunKey) -> PathBuf {
-        self.folder.path().join(format!("lease-{run}"))
+    fn run_dir(&self, run: RunKey) -> PathBuf {
+        self.dir.path().join(format!("lease-{run}"))
     }
 
     fn wait_started(&self, count: usize) {
         wait_until("a start", || {
-            (self.log.lock().unwrap().started.len() == count).then_some(())
+            (self.state.lock().unwrap().started.len() == count).then_some(())
         });
     }
 
     fn wait_exit(&self) -> (RunKey, Exit) {
-        wait_until("an exit", || self.log.lock().unwrap().exits.first().cloned())
+        wait_until("an exit", || self.state.lock().unwrap().exits.first().cloned())
     }
 
     fn strays(&self) -> usize {
-        let folder = std::fs::canonicalize(self.folder.path()).unwrap();
-        find_orphans(&folder, &self.root, &BTreeSet::new()).len()
+        let dir = std::fs::canonicalize(self.dir.path()).unwrap();
+        find_orphans(&dir, &self.root, &BTreeSet::new()).len()
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
         self.worker.take();
-        let folder = std::fs::canonicalize(self.folder.path()).unwrap();
-        for one in find_orphans(&folder, &self.root, &BTreeSet::new()) {
+        let dir = std::fs::canonicalize(self.dir.path()).unwrap();
+        for one in find_orphans(&dir, &self.root, &BTreeSet::new()) {
             let _ = one.end();
         }
     }
@@ -294,15 +303,15 @@ fn a_lease_is_prepared_started_and_its_exit_code_reported_once() {
     node.start(7);
     node.place("echo rank $HOLDFAST_RANK lease $HOLDFAST_LEASE; exit 4");
     assert_eq!(node.wait_exit(), (first(), Exit::Code(4)));
-    let output = read_output(&node.folder_of(first()), 0, 1_000).unwrap().bytes;
+    let output = read_output(&node.run_dir(first()), 0, 1_000).unwrap().bytes;
     assert_eq!(output, b"rank 0 lease lease-42\n");
-    assert_eq!(node.log.lock().unwrap().exits.len(), 1);
+    assert_eq!(node.state.lock().unwrap().exits.len(), 1);
 
     // Once the state machine drops the lease, its directory is removed.
-    node.log.lock().unwrap().duties = Assignments::default();
+    node.state.lock().unwrap().assignments = Assignments::default();
     node.wake();
     wait_until("the directory's removal", || {
-        (!node.folder_of(first()).exists()).then_some(())
+        (!node.run_dir(first()).exists()).then_some(())
     });
     assert_eq!(node.strays(), 0);
 }
@@ -323,11 +332,11 @@ fn a_workload_is_adopted_after_daemon_restarts_and_reported_once() {
         worker.live_runs().iter().map(|work| work.lease).collect::<Vec<_>>(),
         [first().lease]
     );
-    node.change(|duty| duty.standing = PlacementStatus::Ending);
+    node.change(|assignment| assignment.standing = PlacementStatus::Ending);
     assert_eq!(node.wait_exit(), (first(), Exit::Stopped));
     wait_until("nothing left", || (node.strays() == 0).then_some(()));
-    let log = node.log.lock().unwrap();
-    assert_eq!((log.started.len(), log.exits.len()), (1, 1));
+    let state = node.state.lock().unwrap();
+    assert_eq!((state.started.len(), state.exits.len()), (1, 1));
 }
 
 #[test]
@@ -337,9 +346,9 @@ fn an_exit_without_a_daemon_is_reported_by_the_next_one() {
     node.place("while [ ! -e $DIR/go ]; do sleep 0.02; done; exit 9");
     node.wait_started(1);
     node.stop();
-    std::fs::write(node.folder.path().join("go"), "").unwrap();
+    std::fs::write(node.dir.path().join("go"), "").unwrap();
     wait_until("its end", || {
-        matches!(attach(&node.folder_of(first())).unwrap(), AttachOutcome::Ended(_)).then_some(())
+        matches!(attach(&node.run_dir(first())).unwrap(), AttachOutcome::Ended(_)).then_some(())
     });
     node.start(8);
     assert_eq!(node.wait_exit(), (first(), Exit::Code(9)));
@@ -348,18 +357,18 @@ fn an_exit_without_a_daemon_is_reported_by_the_next_one() {
 #[test]
 fn a_start_waits_for_a_node_lease_renewal() {
     let mut node = Node::new("permit");
-    node.log.lock().unwrap().renewed = false;
+    node.state.lock().unwrap().renewed = false;
     node.start(7);
     node.place("exec sleep 1000");
-    let turns = node.log.lock().unwrap().turns;
+    let turns = node.state.lock().unwrap().turns;
     wait_until("three more turns", || {
-        (node.log.lock().unwrap().turns > turns + 3).then_some(())
+        (node.state.lock().unwrap().turns > turns + 3).then_some(())
     });
-    assert!(!node.folder_of(first()).exists());
-    node.log.lock().unwrap().renewed = true;
+    assert!(!node.run_dir(first()).exists());
+    node.state.lock().unwrap().renewed = true;
     node.wake();
     node.wait_started(1);
-    let phase = match attach(&node.folder_of(first())).unwrap() {
+    let phase = match attach(&node.run_dir(first())).unwrap() {
         AttachOutcome::Running(_, status) => status.phase,
         other => panic!("{other:?}"),
     };
@@ -373,8 +382,8 @@ fn a_workload_without_records_is_killed_and_reported_as_vanished() {
     node.place("exec sleep 1000");
     node.wait_started(1);
     node.stop();
-    std::fs::remove_dir_all(node.folder.path().join(format!("lease-{}", first()))).unwrap();
-    std::fs::remove_file(node.folder.path().join("journal")).unwrap();
+    std::fs::remove_dir_all(node.dir.path().join(format!("lease-{}", first()))).unwrap();
+    std::fs::remove_file(node.dir.path().join("journal")).unwrap();
     node.start(8);
     assert_eq!(node.wait_exit(), (first(), Exit::Vanished));
     assert_eq!(node.strays(), 0);
@@ -383,16 +392,16 @@ fn a_workload_without_records_is_killed_and_reported_as_vanished() {
 #[test]
 fn a_missing_command_exits_with_127() {
     let mut node = Node::new("missing");
-    let mut broken = RankSpec::clone(&work("", node.folder.path()));
+    let mut broken = RankSpec::clone(&shell_workload("", node.dir.path()));
     let mut requested = LeaseRequested::clone(&broken.requested);
     requested.workload.command = vec!["no-such-program".into()];
     broken.requested = Arc::new(requested);
     node.start(7);
     node.place("true");
     drop(node.wait_exit());
-    node.log.lock().unwrap().exits.clear();
-    node.change(|duty| {
-        (duty.work, duty.standing) = (Arc::new(broken), PlacementStatus::Waiting);
+    node.state.lock().unwrap().exits.clear();
+    node.change(|assignment| {
+        (assignment.work, assignment.standing) = (Arc::new(broken), PlacementStatus::Waiting);
     });
     let (run, exit) = node.wait_exit();
     assert_eq!(run.attempt, Attempt(2));
@@ -402,9 +411,9 @@ fn a_missing_command_exits_with_127() {
 #[test]
 fn an_interrupted_preparation_is_redone_after_a_restart() {
     let mut node = Node::new("prepared");
-    std::fs::create_dir_all(node.folder_of(first()).join("checkpoints/half-restored")).unwrap();
+    std::fs::create_dir_all(node.run_dir(first()).join("checkpoints/half-restored")).unwrap();
     node.start(7);
-    assert!(!node.folder_of(first()).exists());
+    assert!(!node.run_dir(first()).exists());
     node.place("ls $HOLDFAST_CHECKPOINT_DIR | wc -l; exit 0");
     assert_eq!(node.wait_exit(), (first(), Exit::Code(0)));
 }

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// Starts a run of 80 steps. A pause between them gives a test seconds of slack to send its signal in time.
-fn start(place: &Path, step_ms: &str) -> Child {
+fn start(dir: &Path, step_ms: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_holdfast-trainer"))
         .args([
             "--steps",
@@ -21,7 +21,7 @@ fn start(place: &Path, step_ms: &str) -> Child {
             "--step-ms",
             step_ms,
         ])
-        .env("HOLDFAST_CHECKPOINT_DIR", place)
+        .env("HOLDFAST_CHECKPOINT_DIR", dir)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap()
@@ -48,8 +48,8 @@ fn sigterm_checkpoints_and_sigkill_resumes_from_the_last_checkpoint() {
     let (status, undisturbed) = follow(start(whole.path(), "0"), None);
     assert!(status.success());
 
-    let place = tempfile::tempdir().unwrap();
-    let (status, lines) = follow(start(place.path(), "250"), Some(("step=3 ", Signal::SIGTERM)));
+    let dir = tempfile::tempdir().unwrap();
+    let (status, lines) = follow(start(dir.path(), "250"), Some(("step=3 ", Signal::SIGTERM)));
     assert_eq!(status.code(), Some(143));
     let stopped: u64 = lines
         .last()
@@ -60,14 +60,11 @@ fn sigterm_checkpoints_and_sigkill_resumes_from_the_last_checkpoint() {
         .unwrap();
     assert!((3..80).contains(&stopped), "{lines:?}");
 
-    let (status, lines) = follow(
-        start(place.path(), "250"),
-        Some(("checkpoint step=10", Signal::SIGKILL)),
-    );
+    let (status, lines) = follow(start(dir.path(), "250"), Some(("checkpoint step=10", Signal::SIGKILL)));
     assert_eq!(status.signal(), Some(Signal::SIGKILL as i32));
     assert_eq!(lines[0], format!("resumed step={stopped}"));
 
-    let (status, lines) = follow(start(place.path(), "0"), None);
+    let (status, lines) = follow(start(dir.path(), "0"), None);
     assert!(status.success());
     let resumed: u64 = lines[0].strip_prefix("resumed step=").unwrap().parse().unwrap();
     assert!((10..80).contains(&resumed) && resumed.is_multiple_of(10), "{lines:?}");

@@ -7,10 +7,10 @@ use holdfast_proto::billing::account::{Level, Status};
 use holdfast_proto::billing::display;
 
 use super::{Tenant, payment};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::render::{self, word};
+use crate::cli::render::{self, variant_name};
 use crate::cli::show::money;
+use crate::cli::terminal::Console;
 
 /// Arguments of `holdfast balance`. By default, it shows every tenant visible to the token.
 #[derive(Debug, Args)]
@@ -53,7 +53,7 @@ async fn suggest_top_up(account: &AccountView, client: &Client, console: &mut Co
             .is_ok_and(|offer| !offer.methods.is_empty())
     {
         let tenant = &account.tenant;
-        console.tell(&format!(
+        console.note(&format!(
             "An administrator can add funds with `holdfast top-up AMOUNT --tenant {tenant}`."
         ));
     }
@@ -66,11 +66,11 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
                 name(limit, &account.currency),
                 display::amount(limit.left_micros, &account.currency),
             );
-            format!("{name}: {left} left ({})", word(&limit.level))
+            format!("{name}: {left} left ({})", variant_name(&limit.level))
         });
         vec![
             account.tenant.to_string(),
-            word(&account.status),
+            variant_name(&account.status),
             balances(account),
             display::amount(account.billed_micros.unwrap_or(account.spent_micros), &account.currency),
             money(account.micros_per_hour, &account.currency),
@@ -95,7 +95,7 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
     let spent = display::amount(account.billed_micros.unwrap_or(account.spent_micros), currency);
     let text = render::fields(&[
         ("tenant", account.tenant.to_string()),
-        ("status", word(&account.status)),
+        ("status", variant_name(&account.status)),
         ("address", account.address.replace('\n', ", ")),
         ("balance", balances(account)),
         ("spent", format!("{spent} in {}, before tax", account.month)),
@@ -112,7 +112,7 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
             name(limit, currency),
             display::amount(limit.left_micros, currency),
             lasts(limit.lasts_ms),
-            word(&limit.level),
+            variant_name(&limit.level),
             if limit.stop { "stops workloads" } else { "warns" }.to_owned(),
         ]
     });
@@ -132,7 +132,7 @@ fn name(limit: &SpendLimitView, currency: &str) -> String {
 }
 
 fn lasts(ms: Option<u64>) -> String {
-    ms.map(render::length).unwrap_or_default()
+    ms.map(render::duration).unwrap_or_default()
 }
 
 /// The balance, followed by any in earlier currencies.

@@ -8,8 +8,8 @@ use holdfast_proto::id::Name;
 
 use super::{Tenant, TenantAmount, parse_amount};
 use crate::cli::amount;
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
+use crate::cli::terminal::Console;
 
 /// Subcommands of `holdfast budget`.
 #[derive(Debug, Subcommand)]

@@ -10,9 +10,9 @@ use holdfast_proto::billing::month::Month;
 use reqwest::Method;
 
 use super::{Tenant, TenantAmount, balance, parse_amount};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::which::{self, Which};
+use crate::cli::lease_ref::{self, LeaseRef};
+use crate::cli::terminal::Console;
 use crate::cli::{amount, tariff};
 
 const LIMIT_HELP: &str = "\
@@ -30,8 +30,8 @@ pub enum CreditCommand {
         #[command(flatten)]
         transaction: TransactionArgs,
         /// Lease to refund, by ID or name.
-        #[arg(long, group = "against", value_parser = which::parse)]
-        lease: Option<Which>,
+        #[arg(long, group = "against", value_parser = lease_ref::parse)]
+        lease: Option<LeaseRef>,
         /// Month to refund, such as 2027-01.
         #[arg(long, group = "against")]
         month: Option<Month>,
@@ -87,7 +87,7 @@ pub(in crate::cli) async fn credit(
     };
     let currency = args.currency.map(|code| code.to_ascii_uppercase());
     let (tenant, amount) = args.target.split()?;
-    let order = TransactionOrder {
+    let body = TransactionOrder {
         kind,
         amount_micros: parse_amount(&amount, currency.as_deref(), client).await?,
         currency,
@@ -100,7 +100,7 @@ pub(in crate::cli) async fn credit(
         month,
     };
     let path = tenant.path("transactions");
-    let request = WithOptions::new(order.clone(), options);
+    let request = WithOptions::new(body.clone(), options);
     let done: Applied = client.command(Method::POST, &path, &request).await?.body;
     let what = match kind {
         TransactionKind::Payment => "payment",
@@ -108,11 +108,11 @@ pub(in crate::cli) async fn credit(
         TransactionKind::Adjustment => "charge",
         TransactionKind::Refund => "refund",
     };
-    let currency = match order.currency {
+    let currency = match body.currency {
         Some(currency) => currency,
         None => amount::currency(client).await,
     };
-    let text = format!("{what} of {} recorded", display::exact(order.amount_micros, &currency));
+    let text = format!("{what} of {} recorded", display::exact(body.amount_micros, &currency));
     report(&done, &text, &tenant, client, console).await
 }
 
@@ -123,8 +123,8 @@ async fn set_limit(target: TenantAmount, client: &Client, console: &mut Console<
         "none" | "any" | "unlimited" => None,
         _ => Some(parse_amount(&amount, None, client).await?),
     };
-    let order = limit.map(|amount_micros| CreditLimitOrder { amount_micros });
-    let done = tenant.set("credit-limit", order, client).await?;
+    let body = limit.map(|amount_micros| CreditLimitOrder { amount_micros });
+    let done = tenant.set("credit-limit", body, client).await?;
     let text = match limit {
         None => "credit limit removed".to_owned(),
         Some(0) => "account set to prepaid".to_owned(),

@@ -8,9 +8,9 @@ use holdfast_proto::id::Name;
 use reqwest::Method;
 
 use super::parse_amount;
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::{page, render, web};
+use crate::cli::terminal::Console;
+use crate::cli::{page, render, web_console};
 
 /// Arguments of `holdfast top-up`.
 #[derive(Debug, Args)]
@@ -56,18 +56,18 @@ pub(in crate::cli) async fn top_up(
     let Some(amount) = args.amount else {
         return console.show(&methods(client).await?, method_table);
     };
-    let order = TopUpOrder {
+    let request = TopUpOrder {
         amount_micros: parse_amount(&amount, None, client).await?,
         method: args.method,
         language: None,
     };
     let path = format!("/v1/top-ups?{}", page::parameter("tenant", args.tenant));
-    let checkout: TopUpPage = client.command(Method::POST, &path, &order).await?.body;
+    let checkout: TopUpPage = client.command(Method::POST, &path, &request).await?.body;
     console.show(&checkout, |_, checkout| checkout.url.clone())?;
     if !console.json {
-        console.tell("Pay at this link. `holdfast balance` shows the money once the provider confirms it.");
+        console.note("Pay at this link. `holdfast balance` shows the money once the provider confirms it.");
         if !args.no_open {
-            web::open_browser(&checkout.url, console);
+            web_console::open_browser(&checkout.url, console);
         }
     }
     Ok(())
@@ -107,7 +107,7 @@ fn tables(console: &Console<'_>, list: &PaymentList) -> String {
         vec![
             payment
                 .at_ms
-                .map(|ms| render::when(ms, &console.zone))
+                .map(|ms| render::timestamp(ms, &console.zone))
                 .unwrap_or_default(),
             payment.tenant.to_string(),
             money(payment.amount_micros),

@@ -6,8 +6,8 @@ use holdfast_client::wire::account::{AddressOrder, StatusOrder};
 use holdfast_proto::billing::account::Status;
 
 use super::Tenant;
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
+use crate::cli::terminal::Console;
 
 /// The `holdfast tenant` subcommands that change an account.
 #[derive(Debug, Subcommand)]
@@ -68,8 +68,8 @@ fn confirm_close(tenant: &Tenant, console: &mut Console<'_>) -> Result<(), CliEr
     if console.json || !console.is_terminal {
         return Err(CliError::Usage(format!("{effect}; pass --yes to confirm")));
     }
-    console.tell(&effect);
-    match console.ask("close?")? {
+    console.note(&effect);
+    match console.confirm("close?")? {
         true => Ok(()),
         false => Err(CliError::Usage("nothing was changed".to_owned())),
     }

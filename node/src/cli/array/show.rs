@@ -8,10 +8,10 @@ use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::EndReason;
 use serde_json::json;
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::render::{self, word};
-use crate::cli::show::{money, told};
+use crate::cli::render::{self, variant_name};
+use crate::cli::show::{describe, money};
+use crate::cli::terminal::Console;
 
 const GRID_COLUMNS: usize = 50;
 const GRID_TASKS_MAX: usize = 1_000;
@@ -31,7 +31,7 @@ pub(in crate::cli) async fn array(
     value["failed_tasks"] = json!(failed);
     let advice = failures(&shown.lease, &failed, client).await;
     console.show(&value, |console, _| {
-        let mut text = told(console, shown, &[]) + "\n";
+        let mut text = describe(console, shown, &[]) + "\n";
         if first.tasks.is_empty() {
             return text + "The records of its tasks were deleted";
         }
@@ -65,7 +65,7 @@ pub(in crate::cli) async fn task(
         let shown: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
         let mut value = json!(shown);
         (value["variables"], value["earlier"]) = (json!(task.variables), json!(task.earlier));
-        return console.show(&value, |console, _| told(console, &shown, &rows));
+        return console.show(&value, |console, _| describe(console, &shown, &rows));
     }
     let (waits, ended) = match (task.status, super::lookup(array, client).await?) {
         (TaskStatus::Waiting, Some(view)) => (view.waits_because.or(Some("earlier tasks go first".to_owned())), None),
@@ -139,9 +139,11 @@ fn variables(task: &TaskView) -> String {
 pub(in crate::cli) fn outcome(task: &TaskView) -> String {
     match (task.status, task.end_reason, task.exit_code) {
         (TaskStatus::Failed, Some(EndReason::Capped), _) => "failed (spending limit)".to_owned(),
-        (TaskStatus::Failed, Some(reason), _) if reason != EndReason::Failed => format!("failed ({})", word(&reason)),
+        (TaskStatus::Failed, Some(reason), _) if reason != EndReason::Failed => {
+            format!("failed ({})", variant_name(&reason))
+        }
         (TaskStatus::Failed, _, Some(code)) => format!("failed (exit code {code})"),
-        (status, ..) => word(&status),
+        (status, ..) => variant_name(&status),
     }
 }
 

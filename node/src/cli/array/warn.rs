@@ -11,8 +11,8 @@ use holdfast_proto::gate::GateFailure;
 use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::lease::EndReason;
 
-use crate::cli::console::Console;
 use crate::cli::job::sweep::paying_tenant;
+use crate::cli::terminal::Console;
 
 /// Variables that a node sets regardless of the request, apart from `HOLDFAST_*`, which a matrix rejects.
 const OVERRIDDEN: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"];
@@ -26,18 +26,18 @@ pub(in crate::cli) async fn request(
     for axis in options.matrix.iter().flatten() {
         let name = &axis.name;
         if OVERRIDDEN.contains(&name.as_str()) {
-            console.tell(&format!(
+            console.note(&format!(
                 "warning: Holdfast overrides {name}, because it assigns each task's GPUs; remove it from the matrix"
             ));
         } else if let Some(value) = axis.values.iter().find(|value| is_sweep_expression(value)) {
-            console.tell(&format!(
+            console.note(&format!(
                 "warning: {name}={value:.60} is one value and is not expanded; list the values, such as {name}=1,2,3"
             ));
         }
     }
     let mentions = |text: &str| order.command.iter().any(|word| word.contains(text));
     if options.array.is_some() && mentions("SLURM_ARRAY_TASK_ID") && !mentions("HOLDFAST_ARRAY_INDEX") {
-        console.tell("warning: Holdfast does not set SLURM_ARRAY_TASK_ID; use HOLDFAST_ARRAY_INDEX");
+        console.note("warning: Holdfast does not set SLURM_ARRAY_TASK_ID; use HOLDFAST_ARRAY_INDEX");
     }
     dependencies(options, client, console).await;
 }
@@ -72,7 +72,7 @@ async fn dependencies(options: &LeaseOptions, client: &Client, console: &mut Con
             label: view.label,
             reason,
         };
-        return console.tell(&format!(
+        return console.note(&format!(
             "warning: this lease cannot start, because {failure}; {advice}"
         ));
     }
@@ -92,7 +92,7 @@ pub(in crate::cli) async fn funds(quote: &Quote, tenant: Option<&Name>, client: 
     {
         let left = funds.left_micros.max(0).unsigned_abs();
         if left < quote.most_micros.saturating_add(quote.tax_micros) {
-            console.tell(&format!(
+            console.note(&format!(
                 "warning: the tenant has only {} left, and tasks are stopped when its funds run out; see `holdfast balance`",
                 display::amount(left, &quote.currency)
             ));

@@ -9,9 +9,9 @@ use holdfast_client::wire::log::{LogOptions, Stream};
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::LeaseId;
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::log::Printer;
+use crate::cli::terminal::Console;
 
 struct Source<'a> {
     log: Log<'a>,
@@ -44,14 +44,14 @@ impl<'a> Output<'a> {
             exhausted: false,
         };
         let first = source(split.then_some(Stream::Stdout), Printer::new(lease));
-        let errors = split.then(|| source(Some(Stream::Stderr), Printer::of_errors(lease)));
+        let errors = split.then(|| source(Some(Stream::Stderr), Printer::for_stderr(lease)));
         Self {
             sources: [first].into_iter().chain(errors).collect(),
             gap: false,
         }
     }
 
-    pub(super) fn is_silent(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         self.sources.iter().all(|source| source.exhausted)
     }
 
@@ -114,13 +114,13 @@ impl<'a> Output<'a> {
     }
 
     /// Prints a status line.
-    pub(super) fn tell(&mut self, text: &str, console: &mut Console<'_>) {
+    pub(super) fn note(&mut self, text: &str, console: &mut Console<'_>) {
         // An open line of standard output shares the screen with it only on a terminal.
         let (first, last) = (console.is_terminal || self.sources.len() == 1, self.sources.len() - 1);
         if first {
             self.sources[0].printer.end_screen_line(console);
         }
-        self.sources[last].printer.tell(text, console);
+        self.sources[last].printer.note(text, console);
     }
 
     pub(super) fn finish(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {

@@ -148,7 +148,7 @@ impl Status {
             Event::LeaseThawed { node, .. } => Some(format!("Resumed: {} is reachable again", self.labels.of(*node))),
             Event::FieldsSet(set) if let Some(notice) = set.fields.notice => {
                 self.warned = notice.cause.is_some();
-                Some(format!("Notice: {}", self.labels.told(event)))
+                Some(format!("Notice: {}", self.labels.describe(event)))
             }
             // The reason would be `capped` or `released`; the summary has the real one.
             Event::LeaseEnding {
@@ -189,7 +189,7 @@ impl Status {
             | Event::AttemptEnded { .. }
             | Event::AllocationEnded { .. }
             | Event::LeaseEnded { .. } => None,
-            other => Some(format!("{}: {}", self.lease, self.labels.told(other))),
+            other => Some(format!("{}: {}", self.lease, self.labels.describe(other))),
         }
     }
 
@@ -208,7 +208,7 @@ impl Status {
         let started_ms = view
             .expires_ms
             .map(|expires_ms| expires_ms.saturating_sub(view.duration_ms));
-        let after = render::length(
+        let after = render::duration(
             view.since_ms
                 .saturating_sub(started_ms.unwrap_or(0).max(view.requested_ms)),
         );

@@ -19,17 +19,17 @@ use reqwest::Method;
 use tokio::sync::mpsc;
 
 use super::{Source, receive};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::exec::relay;
 use crate::cli::render;
+use crate::cli::terminal::Console;
 use crate::cli::volume::Target;
 
 const FRAME_BYTES: usize = 256 << 10;
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
 /// A volume or a workspace.
-pub(super) struct Stored {
+pub(super) struct StoredVolume {
     target: Target,
     pub(super) view: VolumeView,
 }
@@ -74,7 +74,7 @@ fn measure(source: &Source) -> io::Result<(u64, u64)> {
     Ok((sent, stored))
 }
 
-impl Stored {
+impl StoredVolume {
     pub(super) async fn find(target: Target, client: &Client) -> Result<Option<Self>, CliError> {
         for kind in [VolumeKind::Volume, VolumeKind::Workspace] {
             match target.view(kind, client).await {
@@ -124,7 +124,7 @@ impl Stored {
                 .command::<Applied>(Method::POST, &target.path(view.kind, "/snapshots"), &())
                 .await;
             if let (Err(_), Some(last)) = (&saved, &view.snapshot) {
-                console.tell(&format!("--snapshot {} copies the files that were saved last", last.id));
+                console.note(&format!("--snapshot {} copies the files that were saved last", last.id));
             }
             saved?;
             warnings = target.view(view.kind, client).await?.warnings;
@@ -148,7 +148,7 @@ impl Stored {
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
         for warning in self.check_mounts(&Path::new(&source.destination).join(&source.top))? {
-            console.tell(&format!("warning: {warning}"));
+            console.note(&format!("warning: {warning}"));
         }
         let measured = tokio::task::spawn_blocking(move || measure(&source).map(|sizes| (sizes, source))).await;
         let ((all, bytes), source) = measured

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use super::{CopyArgs, files_url, name_differing, read_report, unpack};
 use crate::cli::array::{self, named};
-use crate::cli::console::Console;
 use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
+use crate::cli::terminal::Console;
 
 /// Below a tenant's limit on downloads, so that its other copies still get a turn.
 const PARALLEL_MAX: usize = 4;
@@ -48,7 +48,7 @@ pub(super) async fn download(
                 report
                     .missing
                     .iter()
-                    .for_each(|rank| console.tell(&format!("task {}: {rank}", task.index)));
+                    .for_each(|rank| console.note(&format!("task {}: {rank}", task.index)));
             }
             Err(why) => {
                 missing.push(task.index);
@@ -58,18 +58,18 @@ pub(super) async fn download(
         console.progress("Copying", copied + missing.len(), count as usize);
     }
     if !unfinished.is_empty() {
-        console.tell(&format!(
+        console.note(&format!(
             "warning: {} had not succeeded, so those files may be partial",
             named(&mut unfinished)
         ));
     }
     if let Some(cause) = cause {
-        let told = format!(
+        let message = format!(
             "copied {copied} of {}; the copy lacks {} ({cause})",
             array::counted(count),
             named(&mut missing)
         );
-        return Err(interrupted(code::UNAVAILABLE, told));
+        return Err(interrupted(code::UNAVAILABLE, message));
     }
     Ok(json!({ "copied": copied, "unfinished": unfinished }))
 }
@@ -107,7 +107,7 @@ async fn copy(
     match unpack(&files_url(lease, args.rank, path), &target, write, client, |_| Ok(())).await {
         Ok(Some(report)) if report.incomplete => Ok(Err(report.missing.join("; "))),
         Ok(report) => Ok(Ok(report.unwrap_or_default())),
-        Err(error) if error.exit_code() == code::NO_RIGHTS => Err(error),
+        Err(error) if error.exit_code() == code::NO_PERMISSION => Err(error),
         Err(CliError::Client(error @ (ClientError::Refused { .. } | ClientError::Garbled { .. }))) => {
             Ok(Err(error.to_string()))
         }

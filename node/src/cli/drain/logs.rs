@@ -13,13 +13,13 @@ use serde_json::Value;
 use crate::cli::page;
 
 /// A drain or a removal does not wait longer for the list.
-const SEARCH_WITHIN: Duration = Duration::from_secs(3);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 const NAMED_MAX: usize = 50;
 
 /// Names the leases, and says so if the list is incomplete. `None` if there are none.
 pub(in crate::cli) async fn leases_on(client: &Client, node: NodeId, now_ms: u64) -> Option<String> {
     let mut found = Vec::new();
-    let searched = tokio::time::timeout(SEARCH_WITHIN, search(client, node, now_ms, &mut found)).await;
+    let searched = tokio::time::timeout(SEARCH_TIMEOUT, search(client, node, now_ms, &mut found)).await;
     match (matches!(searched, Ok(Some(true))), found.is_empty()) {
         (true, true) => None,
         (true, false) => Some(found.join(", ")),

@@ -5,9 +5,9 @@ use holdfast_client::wire::node::{CheckView, GpuList, GpuView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::{DeviceId, Name};
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::render::{self, word};
+use crate::cli::render::{self, variant_name};
+use crate::cli::terminal::Console;
 
 /// Subcommands of `holdfast check`.
 #[derive(Debug, Subcommand)]
@@ -34,9 +34,9 @@ pub(super) async fn check(command: CheckCommand, client: &Client, console: &mut 
     let path = format!("/v1/gpus/{gpu}/checks/{}", segment(name.as_str()));
     let view: CheckView = client.get(&path).await?.body;
     console.show(&view, |console, view| {
-        let when = |ms| render::when(ms, &console.zone);
+        let when = |ms| render::timestamp(ms, &console.zone);
         let summary = render::fields(&[
-            ("outcome", word(&view.outcome)),
+            ("outcome", variant_name(&view.outcome)),
             ("detail", view.detail.clone()),
             ("time", when(view.at_ms)),
             ("last passed", view.passed_ms.map_or("never".to_owned(), when)),
@@ -62,8 +62,8 @@ fn table(console: &Console<'_>, list: &GpuList) -> String {
             gpu.label.clone(),
             check.name.to_string(),
             gpu.uuid.clone().unwrap_or_else(|| gpu.id.to_string()),
-            word(&check.outcome),
-            render::when(check.at_ms, &console.zone),
+            variant_name(&check.outcome),
+            render::timestamp(check.at_ms, &console.zone),
             check.detail.clone(),
         ]
     };

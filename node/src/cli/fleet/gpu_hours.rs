@@ -6,9 +6,9 @@ use holdfast_client::Client;
 use holdfast_client::wire::fleet::{Utilization, UtilizationRow};
 use holdfast_proto::time::Span;
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render;
+use crate::cli::terminal::Console;
 
 /// Arguments of `holdfast utilization`.
 #[derive(Debug, Args)]
@@ -31,16 +31,16 @@ pub(super) async fn utilization(
     loop {
         let report: Utilization = client.get(&path).await?.body;
         if report.complete || read_until.replace(report.until_ms) == Some(report.until_ms) {
-            return console.show(&report, words);
+            return console.show(&report, format_report);
         }
-        console.tell(&format!(
+        console.note(&format!(
             "the node has read its log up to {}",
-            render::when(report.until_ms, &console.zone)
+            render::timestamp(report.until_ms, &console.zone)
         ));
     }
 }
 
-fn words(console: &Console<'_>, report: &Utilization) -> String {
+fn format_report(console: &Console<'_>, report: &Utilization) -> String {
     let percent = |part: f64, whole: f64| format!("{:.1} %", if whole > 0.0 { 100.0 * part / whole } else { 0.0 });
     let table = |title: &str, rows: &[UtilizationRow]| {
         let cells = rows.iter().map(|row| {
@@ -70,7 +70,7 @@ fn words(console: &Console<'_>, report: &Utilization) -> String {
             percent(hours, total.total_hours),
         ]
     });
-    let [since, until] = [report.since_ms, report.until_ms].map(|ms| render::when(ms, &console.zone));
+    let [since, until] = [report.since_ms, report.until_ms].map(|ms| render::timestamp(ms, &console.zone));
     let [allocated, busy] = [total.allocated_hours, total.hours.busy].map(|hours| percent(hours, total.total_hours));
     let partial = if report.complete { "" } else { " (incomplete)" };
     let mut parts = vec![

@@ -9,9 +9,9 @@ use holdfast_client::wire::fleet::FleetHealth;
 use holdfast_proto::fleet::HealthPolicy;
 use reqwest::Method;
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render;
+use crate::cli::terminal::Console;
 
 /// Arguments of `holdfast health`.
 #[derive(Debug, Args)]
@@ -59,7 +59,7 @@ pub(super) async fn health(args: HealthArgs, client: &Client, console: &mut Cons
         idle_release,
     }) = args.command
     else {
-        return console.show(&health, |console, health| words(console, health, args.all));
+        return console.show(&health, |console, health| format_health(console, health, args.all));
     };
     let idle_warn_ms = idle_warn.map_or(health.policy.idle_warn_ms, |time| time.0);
     let policy = HealthPolicy {
@@ -73,7 +73,7 @@ pub(super) async fn health(args: HealthArgs, client: &Client, console: &mut Cons
             .await?;
     }
     console.show(&policy, |_, policy| {
-        let time = |ms: Option<u64>| ms.map_or("off".to_owned(), render::length);
+        let time = |ms: Option<u64>| ms.map_or("off".to_owned(), render::duration);
         let migrate = if policy.migrate { "on" } else { "off" };
         render::fields(&[
             ("migrate", migrate.to_owned()),
@@ -83,13 +83,13 @@ pub(super) async fn health(args: HealthArgs, client: &Client, console: &mut Cons
     })
 }
 
-fn words(console: &Console<'_>, health: &FleetHealth, all: bool) -> String {
+fn format_health(console: &Console<'_>, health: &FleetHealth, all: bool) -> String {
     let shown: Vec<_> = health.gpus.iter().filter(|gpu| all || gpu.score > 0).collect();
     let rows = shown.iter().map(|gpu| {
         let status = if gpu.warned_ms.is_some() && !gpu.grade.ends_work() {
             "at risk".to_owned()
         } else {
-            render::word(&gpu.grade)
+            render::variant_name(&gpu.grade)
         };
         vec![
             gpu.node.to_string(),

@@ -12,10 +12,10 @@ use holdfast_proto::fleet::StepPhase;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
-use crate::cli::console::Console;
 use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
 use crate::cli::render;
+use crate::cli::terminal::Console;
 
 const PATH: &str = "/v1/maintenance";
 const POLL_EVERY: Duration = Duration::from_millis(500);
@@ -82,20 +82,20 @@ pub(super) async fn maintenance(
                     return Err(CliError::Usage("no node is left from the last run".to_owned()));
                 }
             }
-            let order = MaintenanceOrder {
+            let request = MaintenanceOrder {
                 nodes: args.nodes,
                 parallel: args.parallel,
                 deadline_ms: args.deadline.0,
                 timeout_ms: args.timeout.0,
             };
-            client.command::<Applied>(Method::POST, PATH, &order).await?;
+            client.command::<Applied>(Method::POST, PATH, &request).await?;
             if !args.detach {
                 return follow(client, console).await;
             }
         }
     }
     console
-        .show(&client.get::<MaintenanceView>(PATH).await?.body, words)
+        .show(&client.get::<MaintenanceView>(PATH).await?.body, format_progress)
         .map(|()| code::DONE)
 }
 
@@ -104,11 +104,11 @@ async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliErr
     loop {
         match client.get::<MaintenanceView>(PATH).await.map(|response| response.body) {
             Ok(view) if view.status != "running" => {
-                return console.show(&view, words).map(|()| {
+                return console.show(&view, format_progress).map(|()| {
                     if view.status == "done" {
                         code::DONE
                     } else {
-                        code::REFUSED
+                        code::REJECTED
                     }
                 });
             }
@@ -120,10 +120,10 @@ async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliErr
                 for node in view.nodes.iter().filter(|node| !shown.contains(*node)) {
                     match (node.phase, &node.waits_for) {
                         (StepPhase::Waiting, Some(what)) if is_stalled => {
-                            console.tell(&format!("{}: waiting for {what}", node.label))
+                            console.note(&format!("{}: waiting for {what}", node.label))
                         }
                         (StepPhase::Waiting, _) => {}
-                        (phase, _) => console.tell(&format!("{}: {}", node.label, render::word(&phase))),
+                        (phase, _) => console.note(&format!("{}: {}", node.label, render::variant_name(&phase))),
                     }
                 }
                 shown = view.nodes;
@@ -142,15 +142,15 @@ async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliErr
     }
 }
 
-fn words(console: &Console<'_>, view: &MaintenanceView) -> String {
+fn format_progress(console: &Console<'_>, view: &MaintenanceView) -> String {
     if view.nodes.is_empty() {
         return "No maintenance has been run.".to_owned();
     }
     let rows = view.nodes.iter().map(|node| {
         vec![
             node.label.clone(),
-            render::word(&node.phase),
-            render::when(node.since_ms, &console.zone),
+            render::variant_name(&node.phase),
+            render::timestamp(node.since_ms, &console.zone),
             node.waits_for.clone().unwrap_or_default(),
         ]
     });

@@ -10,7 +10,7 @@ use holdfast_proto::id::Name;
 
 use super::{InputArg, JobArgs, matrix};
 use crate::cli::error::CliError;
-use crate::cli::which::{self, Which};
+use crate::cli::lease_ref::{self, LeaseRef};
 
 /// How many tasks run, and when.
 #[derive(Debug, Args)]
@@ -25,10 +25,10 @@ pub(in crate::cli) struct SweepArgs {
     matrix: Vec<MatrixAxis>,
     /// Wait, unbilled, until these leases or arrays have succeeded; comma-separated or repeated.
     #[arg(long, value_name = "LEASE", value_delimiter = ',', value_parser = dependency)]
-    after: Vec<Which>,
+    after: Vec<LeaseRef>,
     /// Wait until all of these have ended, whatever their outcome.
     #[arg(long, value_name = "LEASE", value_delimiter = ',', value_parser = dependency)]
-    after_any: Vec<Which>,
+    after_any: Vec<LeaseRef>,
     /// Wait while the quota is in use, instead of being rejected; implied by an array or a dependency.
     #[arg(long)]
     wait_for_quota: bool,
@@ -42,8 +42,8 @@ fn indexes(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-fn dependency(text: &str) -> Result<Which, String> {
-    which::parse(text.trim())
+fn dependency(text: &str) -> Result<LeaseRef, String> {
+    lease_ref::parse(text.trim())
 }
 
 impl SweepArgs {
@@ -98,7 +98,7 @@ impl JobArgs {
             }
             _ => paying_tenant(tenant, client).await?,
         };
-        let find = async |which: &Which| which.locate_in(tenant.as_ref(), client).await?.lease();
+        let find = async |which: &LeaseRef| which.locate_in(tenant.as_ref(), client).await?.lease();
         for (names, ids) in [
             (&self.sweep.after, &mut options.after),
             (&self.sweep.after_any, &mut options.after_any),

@@ -9,9 +9,9 @@ use serde_json::json;
 
 use super::LogsArgs;
 use crate::cli::array;
-use crate::cli::console::Console;
 use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
+use crate::cli::terminal::Console;
 
 /// Tasks that are followed at once, within the 128 streams of a connection. Others are read in full as these end.
 const FOLLOWED_MAX: usize = 100;
@@ -75,7 +75,7 @@ fn print_line(index: u32, line: &LogLine, console: &mut Console<'_>) -> Result<(
         rank => format!("[{index}:{rank}] "),
     };
     if let Some(note) = &line.note {
-        console.tell(&format!("{prefix}{note}"));
+        console.note(&format!("{prefix}{note}"));
         return Ok(());
     }
     // A progress bar would overwrite its prefix.

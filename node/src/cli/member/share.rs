@@ -6,10 +6,10 @@ use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
 use reqwest::Method;
 
-use super::OfTenant;
-use crate::cli::console::Console;
+use super::TenantFlag;
 use crate::cli::error::CliError;
-use crate::cli::{render, which};
+use crate::cli::terminal::Console;
+use crate::cli::{lease_ref, render};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Kind {
@@ -30,7 +30,7 @@ pub struct ShareArgs {
     /// Its name, or a lease's ID.
     name: String,
     #[command(flatten)]
-    of: OfTenant,
+    of: TenantFlag,
 }
 
 pub(super) async fn set(
@@ -42,7 +42,7 @@ pub(super) async fn set(
     let mut name = args.name;
     let kind = match args.kind {
         Kind::Lease => {
-            let lease = which::parse(&name).map_err(CliError::Usage)?;
+            let lease = lease_ref::parse(&name).map_err(CliError::Usage)?;
             name = lease.find(client).await?.to_string();
             ShareKind::Lease
         }

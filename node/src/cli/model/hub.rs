@@ -8,8 +8,8 @@ use reqwest::{Response, StatusCode};
 use serde_json::Value;
 
 use super::{CONFIG_BYTES_MAX, mirror, parse};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
+use crate::cli::terminal::Console;
 
 const HUB: &str = "https://huggingface.co";
 const HUB_TIMEOUT: Duration = Duration::from_secs(30);

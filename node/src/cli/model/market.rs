@@ -47,8 +47,8 @@ pub(in crate::cli) async fn first_allowed<'a>(
     let mut rejection = None;
     for choice in choices {
         let preview = async {
-            let order = shaped(&choice, lease.shape.clone()).order(PREVIEW_MS, vec!["true".to_owned()])?;
-            Ok::<_, CliError>(client.query::<Preview>("/v1/previews", &order).await?)
+            let request = shaped(&choice, lease.shape.clone()).order(PREVIEW_MS, vec!["true".to_owned()])?;
+            Ok::<_, CliError>(client.query::<Preview>("/v1/previews", &request).await?)
         };
         match preview.await {
             Ok(_) => return Ok(Some(choice)),

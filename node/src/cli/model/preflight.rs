@@ -7,9 +7,9 @@ use holdfast_model::engine::{TRANSFORMERS, TooOld, can_train, too_old};
 use holdfast_model::market::Choice;
 
 use super::{Model, Weights, hub};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::lease::LeaseArgs;
+use crate::cli::terminal::Console;
 
 /// Gives the workload the tenant's token if the hub wants one for the model, and fails if there is none.
 pub(in crate::cli) async fn token(
@@ -44,7 +44,7 @@ pub(in crate::cli) async fn token(
         )));
     }
     if !lease.job.secret.iter().any(|secret| secret == hub::TOKEN) {
-        console.tell(&format!("{name} is gated or private, so it gets your secret HF_TOKEN"));
+        console.note(&format!("{name} is gated or private, so it gets your secret HF_TOKEN"));
         lease.job.secret.push(hub::TOKEN.to_owned());
     }
     Ok(())
@@ -96,7 +96,7 @@ pub(in crate::cli) async fn trainer(
             "{line}; name an --image with peft and a transformers that has it, or see `holdfast recipe copy finetune`"
         )));
     }
-    console.tell(&format!(
+    console.note(&format!(
         "warning: {line}; the job fails unless its Python has peft and a transformers that has it"
     ));
     Ok(())
@@ -133,6 +133,6 @@ pub(in crate::cli) async fn engine(
     {
         return Err(CliError::Usage(line));
     }
-    console.tell(&format!("warning: {line}"));
+    console.note(&format!("warning: {line}"));
     Ok(())
 }

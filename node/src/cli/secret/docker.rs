@@ -36,7 +36,7 @@ pub(super) fn resolve_helpers(text: String) -> (String, Vec<String>) {
             continue;
         };
         let program = format!("docker-credential-{helper}");
-        match ask(&program, &host) {
+        match query_helper(&program, &host) {
             Ok(entry) => {
                 notes.push(format!(
                     "{host}: stored the login from {program}; set the secret again when it expires"
@@ -50,7 +50,7 @@ pub(super) fn resolve_helpers(text: String) -> (String, Vec<String>) {
 }
 
 /// Returns a registry's entry for `auths`.
-fn ask(program: &str, host: &str) -> io::Result<Value> {
+fn query_helper(program: &str, host: &str) -> io::Result<Value> {
     if program.contains('/') {
         return Err(io::Error::other("a helper is a name, not a path"));
     }
@@ -63,8 +63,8 @@ fn ask(program: &str, host: &str) -> io::Result<Value> {
     let _ = child.stdin.take().map(|mut stdin| stdin.write_all(host.as_bytes()));
     let output = child.wait_with_output()?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stdout);
-        return Err(io::Error::other(format!("{}: {:.200}", output.status, said.trim())));
+        let message = String::from_utf8_lossy(&output.stdout);
+        return Err(io::Error::other(format!("{}: {:.200}", output.status, message.trim())));
     }
     let login: Value = serde_json::from_slice(&output.stdout)?;
     match (login["Username"].as_str(), login["Secret"].as_str()) {

@@ -184,7 +184,7 @@ pub(super) fn difference(before: &ServiceView, after: &ServiceView) -> Vec<Strin
         let is_opaque = name.starts_with("environment.") || is_upload(name);
         let duration = name.strip_suffix("_ms").filter(|name| !is_opaque && *name != "until");
         let text = |value: Option<&Value>| match (value, duration.and(value).and_then(Value::as_u64)) {
-            (_, Some(ms)) => render::length(ms),
+            (_, Some(ms)) => render::duration(ms),
             (value, None) => value.map_or_else(|| "unset".to_owned(), Value::to_string),
         };
         let change = match (old.get(name), new.get(name)) {

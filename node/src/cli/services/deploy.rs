@@ -18,11 +18,11 @@ use holdfast_proto::time::Span;
 use holdfast_proto::version::UNATTENDED;
 use reqwest::Method;
 
-use super::super::console::Console;
 use super::super::error::CliError;
 use super::super::fit::EngineArgs;
 use super::super::lease::LeaseArgs;
 use super::super::show::money;
+use super::super::terminal::Console;
 use super::super::upload::Upload;
 use super::change::{Removals, difference, overlay, remounted};
 use super::rollout::follow;
@@ -223,7 +223,7 @@ impl DeployArgs {
             let unused = || CliError::Usage("options that size a model need --model".to_owned());
             return (self.engine == EngineArgs::default()).then_some(()).ok_or_else(unused);
         };
-        let wanted = model::Wanted {
+        let wanted = model::ModelRequest {
             model,
             name: self.served_model_name.as_deref().unwrap_or(self.service.as_str()),
             flags: &self.engine,
@@ -342,7 +342,7 @@ impl DeployArgs {
         let InstanceArgs { lease, given } = self.instance;
         let (yes, archive, source) = (lease.yes, lease.job.archive(), lease.resume_from.clone());
         let ports = lease.links.port.clone();
-        let mut order = lease.order(console)?;
+        let mut order = lease.into_request(console)?;
         set_port(&mut order, &ports)?;
         (order.duration_ms, order.cap_micros) = (TERM_MS_DEFAULT, None);
         if let Some(source) = source {
@@ -422,13 +422,13 @@ async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut C
     for offer in &quote.offers {
         let [one, all] =
             [1, most].map(|count| money(offer.micros_per_hour.saturating_mul(count.into()), &quote.currency));
-        console.tell(&format!(
+        console.note(&format!(
             "{}x{}: {one} per instance and hour; {all} per hour with {most}",
             order.devices, offer.model
         ));
     }
-    console.tell("Billed per second, before any added tax, until the service is deleted or scales to zero.");
-    console.ask("deploy?")?.then_some(()).ok_or(CliError::Declined)
+    console.note("Billed per second, before any added tax, until the service is deleted or scales to zero.");
+    console.confirm("deploy?")?.then_some(()).ok_or(CliError::Declined)
 }
 
 pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
@@ -511,11 +511,11 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
         .await?;
     let after = target.get(client).await?;
     let (changes, rolls) = (difference(&before, &after), after.revision != before.revision);
-    changes.iter().for_each(|line| console.tell(line));
+    changes.iter().for_each(|line| console.note(line));
     if rolls {
-        console.tell(&format!("rolling out revision {}", after.revision));
+        console.note(&format!("rolling out revision {}", after.revision));
     } else if changes.is_empty() && after.status == before.status {
-        console.tell("nothing changed; --restart replaces the instances anyway");
+        console.note("nothing changed; --restart replaces the instances anyway");
     }
     follow(
         &target,

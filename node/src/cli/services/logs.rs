@@ -13,10 +13,10 @@ use holdfast_client::{Client, segment};
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::LeaseKind;
 
-use super::super::console::Console;
 use super::super::error::CliError;
 use super::super::interrupt::interrupted;
 use super::super::log::line_count;
+use super::super::terminal::Console;
 use super::Target;
 
 /// How often `--follow` looks for new instances.
@@ -83,12 +83,12 @@ pub(super) async fn logs(args: LogsArgs, client: &Client, console: &mut Console<
                 }
             }
             next = streams.next(), if !streams.is_empty() => match next {
-                Some((lease, Ok(LogLine { note: Some(note), .. }))) => console.tell(&format!("{lease}: {note}")),
+                Some((lease, Ok(LogLine { note: Some(note), .. }))) => console.note(&format!("{lease}: {note}")),
                 Some((lease, Ok(line))) => {
                     let shown = serde_json::json!({ "lease": lease, "rank": line.rank, "text": line.text });
                     console.show(&shown, |_, _| format!("{lease} | {}", line.text.trim_end_matches('\n')))?;
                 }
-                Some((lease, Err(error))) => console.tell(&format!("warning: cannot read the logs of {lease}: {error}")),
+                Some((lease, Err(error))) => console.note(&format!("warning: cannot read the logs of {lease}: {error}")),
                 None => {}
             },
         }

@@ -10,12 +10,12 @@ use holdfast_model::sizing::Task;
 use holdfast_proto::job::Volume;
 use holdfast_proto::time::Span;
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::fit::EngineArgs;
 use crate::cli::lease::LeaseArgs;
 use crate::cli::model::volume::{Scope, mount_of};
 use crate::cli::model::{self, Model, market, preflight};
+use crate::cli::terminal::Console;
 use crate::cli::upload::Upload;
 use crate::cli::{recipe, render, resource};
 
@@ -30,7 +30,7 @@ pub(super) struct Engine {
 }
 
 /// A model, the name that requests use for it, and whether the user has chosen its GPUs.
-pub(super) struct Wanted<'a> {
+pub(super) struct ModelRequest<'a> {
     pub(super) model: &'a str,
     pub(super) name: &'a str,
     pub(super) flags: &'a EngineArgs,
@@ -39,7 +39,7 @@ pub(super) struct Wanted<'a> {
     pub(super) kept: Option<&'a LeaseOrder>,
 }
 
-impl Wanted<'_> {
+impl ModelRequest<'_> {
     async fn find(&self, lease: &LeaseArgs, console: &Console<'_>) -> Result<Model, CliError> {
         let named = &lease.job.volume;
         let stays = |old: &&Volume| named.iter().all(|new| Path::new(&new.target) != Path::new(&old.target));
@@ -93,7 +93,7 @@ fn lora_flags(name: &str, rank: u32, files: &model::Files) -> Vec<String> {
 
 /// Gives the lease its GPUs and its engine. Words of its command become further flags of vLLM.
 pub(super) async fn prepare(
-    wanted: Wanted<'_>,
+    wanted: ModelRequest<'_>,
     lease: &mut LeaseArgs,
     client: &Client,
     console: &mut Console<'_>,
@@ -115,7 +115,7 @@ pub(super) async fn prepare(
     if needs_other_checkpoint(&found.architecture, &plan.0) {
         return Err(CliError::Usage(format!(
             "--quant {} needs a checkpoint in that format",
-            render::word(&plan.0.quant)
+            render::variant_name(&plan.0.quant)
         )));
     }
     let market = market::from_offers(resource::offers(lease.shape.place.tenant.as_ref(), client).await?);
@@ -129,7 +129,7 @@ pub(super) async fn prepare(
     let choice = market::first_allowed(choices, lease, client)
         .await?
         .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit`".to_owned()))?;
-    console.tell(&market::apply(&choice, lease)?);
+    console.note(&market::apply(&choice, lease)?);
     let (mut flags, mut name) = (vllm_flags(&choice.case), wanted.name.to_owned());
     if let Some(tokens) = wanted.flags.context_length
         && !flags.iter().any(|flag| flag == "--max-model-len")
@@ -144,7 +144,7 @@ pub(super) async fn prepare(
     let mut settings = vec![("MODEL", source), ("NAME", name)];
     settings.extend(model::pin(&found.weights, revision(&flags), lease, console).await);
     let options = if choice.stock.is_simulated {
-        console.tell(&format!(
+        console.note(&format!(
             "the GPUs are simulated, so a CPU engine runs in place of `vllm serve {}`",
             flags.join(" ")
         ));

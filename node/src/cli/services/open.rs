@@ -7,10 +7,10 @@ use holdfast_proto::id::LeaseId;
 use reqwest::Method;
 
 use super::Target;
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::open;
-use crate::cli::web::open_browser;
+use crate::cli::terminal::Console;
+use crate::cli::web_console::open_browser;
 
 /// Arguments of `holdfast service open`.
 #[derive(Debug, Args)]

@@ -7,9 +7,9 @@ use holdfast_base::interrupt::Interrupts;
 use holdfast_client::Client;
 
 use super::Target;
-use crate::cli::console::Console;
 use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
+use crate::cli::terminal::Console;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
@@ -31,13 +31,13 @@ pub(super) async fn follow(
             );
             let line = line + &String::from_iter(place.chain(instance.problem.iter().map(|why| format!(": {why}"))));
             if shown.insert(instance.lease, line.clone()).as_ref() != Some(&line) {
-                console.tell(&line);
+                console.note(&line);
             }
         }
         if let Some(why) = view.problem.as_ref().filter(|_| !detach && view.problem != problem)
             && !(view.instances.iter()).any(|one| one.status == "queued" && one.problem.as_ref() == Some(why))
         {
-            console.tell(why);
+            console.note(why);
         }
         problem.clone_from(&view.problem);
         let has_failed = !detach && matches!(&*view.status, "failed" | "halted" | "stopped" | "deleting");
@@ -46,7 +46,7 @@ pub(super) async fn follow(
                 .stable_revision
                 .filter(|_| view.status == "halted")
                 .map(|stable| format!("; revision {stable} keeps serving"));
-            console.tell(&format!(
+            console.note(&format!(
                 "service {}: {}{}; see `holdfast service logs {0}`",
                 view.name,
                 view.status,
@@ -55,7 +55,7 @@ pub(super) async fn follow(
         }
         if detach || has_failed || matches!(&*view.status, "ready" | "idle") {
             if let Some(url) = view.host_url.as_ref().filter(|_| !has_failed && !console.json) {
-                console.tell(&format!("dedicated host name: {url}"));
+                console.note(&format!("dedicated host name: {url}"));
             }
             if console.json || !has_failed {
                 console.show(&view, |_, view| view.url.clone().unwrap_or_default())?;

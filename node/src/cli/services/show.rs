@@ -5,9 +5,9 @@ use holdfast_gateway::autoscale::LATENCY_GOAL_MS;
 use holdfast_proto::billing::display;
 use holdfast_proto::service::{RequestCounts, ScalingSignal};
 
-use super::super::console::Console;
-use super::super::render::{command, fields, length, owned_table, owner, table, when, word};
+use super::super::render::{command, duration, fields, owned_table, owner, table, timestamp, variant_name};
 use super::super::show::money;
+use super::super::terminal::Console;
 use super::settings::schedule_text;
 
 /// Scaling decisions that `show` lists.
@@ -154,7 +154,10 @@ fn workload(view: &ServiceView) -> [(&'static str, String); 7] {
     let inputs = job.inputs.iter().map(|input| format!("{}:{}", input.url, input.path));
     let variables = order.environment.iter().map(|(name, value)| format!("{name}={value}"));
     [
-        ("GPUs", format!("{count}x{models} per instance, {}", word(&order.plan))),
+        (
+            "GPUs",
+            format!("{count}x{models} per instance, {}", variant_name(&order.plan)),
+        ),
         ("image", image.collect()),
         ("command", command(&order.command)),
         ("environment", command(&Vec::from_iter(variables))),
@@ -184,7 +187,7 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
         ),
         ("other zones", view.urls.get(1..).unwrap_or_default().join("  ")),
         ("host name", view.host_url.clone().unwrap_or_default()),
-        ("access", word(&view.options.access.unwrap_or_default())),
+        ("access", variant_name(&view.options.access.unwrap_or_default())),
         ("model", settings.model.clone().unwrap_or_default()),
         ("health check", view.health.path.clone().unwrap_or_default()),
         ("revision", revision(view)),
@@ -198,7 +201,10 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
         ("instances", size(view)),
         ("latency goal", latency_goal(view).unwrap_or_default()),
         ("concurrency", concurrency(view)),
-        ("scale down", format!("after {}", length(settings.scale_down_after_ms))),
+        (
+            "scale down",
+            format!("after {}", duration(settings.scale_down_after_ms)),
+        ),
         (
             "schedules",
             Vec::from_iter(settings.schedules.iter().map(schedule_text)).join("; "),
@@ -221,7 +227,10 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
         ("cap", settings.cap_micros.map(price).unwrap_or_default()),
         (
             "stops at",
-            settings.until_ms.map(|ms| when(ms, &console.zone)).unwrap_or_default(),
+            settings
+                .until_ms
+                .map(|ms| timestamp(ms, &console.zone))
+                .unwrap_or_default(),
         ),
     ];
     fields(&[&pairs[..], &workload(view)].concat())
@@ -244,7 +253,7 @@ pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
     let decisions = view.decisions[view.decisions.len().saturating_sub(DECISIONS_SHOWN)..].iter();
     let decisions = decisions.map(|decision| {
         vec![
-            when(decision.at_ms, &console.zone),
+            timestamp(decision.at_ms, &console.zone),
             decision.instances.to_string(),
             decision.reason.clone(),
         ]
@@ -266,7 +275,7 @@ pub(super) fn keys(console: &Console<'_>, keys: &[KeyView]) -> String {
         vec![
             key.id.to_string(),
             key.note.clone(),
-            when(key.created_ms, &console.zone),
+            timestamp(key.created_ms, &console.zone),
             usage(&key.usage),
         ]
     };

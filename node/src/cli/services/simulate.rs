@@ -10,9 +10,9 @@ use holdfast_proto::time::Span;
 use holdfast_tools::table::{Table, TableError};
 use serde::Serialize;
 
-use super::super::console::Console;
 use super::super::error::CliError;
-use super::super::render::{length, table};
+use super::super::render::{duration, table};
+use super::super::terminal::Console;
 use super::settings::ScalingArgs;
 
 /// Bounds the time that a simulation takes.
@@ -191,7 +191,7 @@ pub(in super::super) fn simulate(args: &SimulateArgs, console: &mut Console<'_>)
         )));
     }
     let (trace, warning) = read(&args.trace).map_err(|error| CliError::Usage(holdfast_base::error::chain(&error)))?;
-    warning.iter().for_each(|warning| console.tell(warning));
+    warning.iter().for_each(|warning| console.note(warning));
     let last = trace
         .last()
         .ok_or_else(|| CliError::Usage(format!("{} has no requests", args.trace.display())))?;
@@ -242,5 +242,9 @@ fn text(console: &Console<'_>, report: &Report) -> String {
         &["POLICY", "SLO MET", "INSTANCE HOURS", "COLD STARTS"],
         report.policies.iter().map(cells),
     );
-    format!("{} requests in {}\n{rows}", report.requests, length(report.duration_ms))
+    format!(
+        "{} requests in {}\n{rows}",
+        report.requests,
+        duration(report.duration_ms)
+    )
 }

@@ -17,9 +17,9 @@ use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::key::{self, Owner};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::which::{self, Which};
+use crate::cli::lease_ref::{self, LeaseRef};
+use crate::cli::terminal::Console;
 use crate::cli::{exec, render};
 
 const READ_BYTES: usize = 64 << 10;
@@ -28,8 +28,8 @@ const READ_BYTES: usize = 64 << 10;
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
     /// Workspace, lease name or lease ID [default: every workspace].
-    #[arg(value_parser = which::parse)]
-    name: Option<Which>,
+    #[arg(value_parser = lease_ref::parse)]
+    name: Option<LeaseRef>,
     /// Node rank; the entry is then named NAME-RANK.
     #[arg(long, requires = "name")]
     rank: Option<u32>,
@@ -43,14 +43,14 @@ pub struct ConfigArgs {
     pub(super) proxy: Vec<String>,
 }
 
-async fn names(given: Option<Which>, tenant: &TenantId, client: &Client) -> Result<Vec<String>, CliError> {
+async fn names(given: Option<LeaseRef>, tenant: &TenantId, client: &Client) -> Result<Vec<String>, CliError> {
     #[derive(Deserialize)]
-    struct Listed {
+    struct ListEntry {
         name: Name,
     }
     #[derive(Deserialize)]
     struct List {
-        workspaces: Vec<Listed>,
+        workspaces: Vec<ListEntry>,
     }
     let list: List = client
         .get(&format!("/v1/workspaces?tenant={}", segment(tenant.as_str())))
@@ -116,7 +116,7 @@ async fn identity(
     let private = write(directory, &name, &pair.private_file())?;
     write(directory, &format!("{name}.pub"), &line)?;
     let added = of.add(line, None, client).await?;
-    console.tell(&format!(
+    console.note(&format!(
         "Created {} and added it as SSH key {}",
         private.display(),
         added.name

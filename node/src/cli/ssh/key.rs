@@ -13,10 +13,10 @@ use holdfast_proto::ssh::KEYS_MAX;
 use holdfast_ssh::key::{Key, KeyError, is_private};
 use reqwest::Method;
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::job::text;
 use crate::cli::render;
+use crate::cli::terminal::Console;
 
 /// As for a file.
 const INPUT_BYTES_MAX: u64 = 1 << 20;

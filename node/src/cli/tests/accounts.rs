@@ -4,18 +4,18 @@ use holdfast_proto::version::BILLING;
 
 use super::*;
 
-async fn billing_operator() -> (Arc<World>, Person) {
-    let (world, person) = operator().await;
+async fn billing_operator() -> (Arc<World>, CliUser) {
+    let (world, user) = operator().await;
     for level in world.state().cluster.level + 1..=BILLING {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }
-    assert_eq!(person.run("tenant set blue --trusted").await.code, code::DONE);
-    (world, person)
+    assert_eq!(user.run("tenant set blue --trusted").await.code, code::DONE);
+    (world, user)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn account_commands_report_their_effect_or_change_nothing() {
-    let (_world, person) = billing_operator().await;
+    let (_world, user) = billing_operator().await;
     let lease = "lease 1xh100 --for 1h --yes --detach --tenant blue -- true";
     #[rustfmt::skip]
     let script = [
@@ -23,18 +23,18 @@ async fn account_commands_report_their_effect_or_change_nothing() {
         (lease, code::ACCOUNT_BLOCKED, "funds are insufficient"),
         ("credit add blue 100 --reference a", code::DONE, "balance 100.00"),
         ("credit add --tenant blue 0.5 --reference b --note hello", code::DONE, "balance 100.50"),
-        ("credit add blue 100 --reference a", code::REFUSED, "nothing was changed"),
+        ("credit add blue 100 --reference a", code::REJECTED, "nothing was changed"),
         ("credit add blue --tenant blue 1 --reference c", code::USAGE, "expected TENANT AMOUNT"),
         ("credit add 1 --reference c", code::USAGE, "--tenant"),
         ("credit add blue -1 --reference c", code::USAGE, "use an amount such as"),
-        ("credit add blue 0 --reference c", code::REFUSED, "amount"),
+        ("credit add blue 0 --reference c", code::REJECTED, "amount"),
         ("credit add blue 1JPY --reference c", code::USAGE, "does not convert"),
         ("credit add --tenant blue 1JPY --reference c", code::USAGE, "does not convert"),
-        ("credit add bleu 1 --reference c", code::REFUSED, "bleu"),
+        ("credit add bleu 1 --reference c", code::REJECTED, "bleu"),
         ("credit charge blue 20 --reference c", code::DONE, "balance 80.50"),
         ("credit refund blue 1 --reference d", code::USAGE, "--month"),
-        ("credit refund blue 1 --reference d --month 1999-01", code::REFUSED, "at most 0.00"),
-        ("credit withdraw blue 81 --reference d", code::REFUSED, "at most 80.50"),
+        ("credit refund blue 1 --reference d --month 1999-01", code::REJECTED, "at most 0.00"),
+        ("credit withdraw blue 81 --reference d", code::REJECTED, "at most 80.50"),
         ("credit withdraw blue 80 --reference d", code::DONE, "balance 0.50"),
         ("credit limit --tenant blue 10", code::DONE, "credit limit set to 10.00"),
         ("budget set blue 30", code::DONE, "only warns"),
@@ -51,12 +51,12 @@ async fn account_commands_report_their_effect_or_change_nothing() {
         ("tenant resume --tenant blue", code::DONE, "active"),
     ];
     for (line, code, text) in script {
-        let ended = person.run(line).await;
+        let ended = user.run(line).await;
         assert_eq!(ended.code, code, "{line}: {ended:?}");
         let printed = if code == code::DONE { &ended.out } else { &ended.err };
         assert!(printed.contains(text), "{line}: {ended:?}");
     }
-    let account = person.run("balance --tenant blue --json").await.json();
+    let account = user.run("balance --tenant blue --json").await.json();
     assert_eq!(account["balance_micros"], 500_000);
     assert_eq!(account["limits"].as_array().unwrap().len(), 1);
 }
@@ -64,17 +64,17 @@ async fn account_commands_report_their_effect_or_change_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closing_a_tenant_needs_confirmation() {
     let (_world, script) = billing_operator().await;
-    let typing = |answer: &str| Person {
-        types: answer.to_owned(),
+    let typing = |answer: &str| CliUser {
+        stdin: answer.to_owned(),
         is_terminal: true,
         ..script.clone()
     };
-    for (person, status) in [
+    for (user, status) in [
         (script.clone(), "active"),
         (typing("n\n"), "active"),
         (typing("y\n"), "closed"),
     ] {
-        let ended = person.run("tenant close blue").await;
+        let ended = user.run("tenant close blue").await;
         assert!(ended.err.contains("revokes its tokens"), "{ended:?}");
         assert_eq!(ended.code == code::DONE, status == "closed");
         assert_eq!(

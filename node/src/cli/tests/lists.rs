@@ -5,7 +5,7 @@ use holdfast_client::wire::page::Page;
 use holdfast_proto::id::LeaseId;
 
 use super::*;
-use crate::cli::which::{self, Which};
+use crate::cli::lease_ref::{self, LeaseRef};
 
 fn request(world: &World, name: &str) -> LeaseId {
     let mut order = LeaseOrder::new(1, 3_600_000, vec!["true".to_owned()]);
@@ -16,18 +16,21 @@ fn request(world: &World, name: &str) -> LeaseId {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_list_says_how_much_it_omits_and_hides_no_name() {
-    let (world, person) = operator().await;
+    let (world, user) = operator().await;
     let first = request(&world, "7b-first");
     world.run(first);
     for _ in 0..1_100 {
         request(&world, "sweep");
     }
-    for (line, said) in [
+    for (line, expected) in [
         ("leases", "100 of 1,101 leases"),
         ("queue --limit 5", "5 of 1,100 waiting"),
     ] {
-        let listed = person.run(line).await;
-        assert!(listed.err.starts_with(said) && !listed.out.contains(said), "{listed:?}");
+        let listed = user.run(line).await;
+        assert!(
+            listed.err.starts_with(expected) && !listed.out.contains(expected),
+            "{listed:?}"
+        );
     }
     for (line, count, total) in [
         ("leases --limit 1050", 1_050, 1_101),
@@ -37,17 +40,17 @@ async fn a_long_list_says_how_much_it_omits_and_hides_no_name() {
         ("leases --until 1h", 0, 0),
         ("queue --tenant blue", 0, 0),
     ] {
-        let listed = person.run(&format!("--json {line}")).await.json();
+        let listed = user.run(&format!("--json {line}")).await.json();
         let leases = listed["leases"].as_array().unwrap();
         assert_eq!((leases.len(), &listed["total"]), (count, &total.into()), "{line}");
     }
-    let running = person.run("ps --status RUNNING").await;
+    let running = user.run("ps --status RUNNING").await;
     assert!(
         running.out.contains("7b-first") && running.err.is_empty(),
         "{running:?}"
     );
-    assert_eq!(person.run("--json show 7b-first").await.json()["id"], first.to_string());
-    let ambiguous = person.run("release sweep").await;
+    assert_eq!(user.run("--json show 7b-first").await.json()["id"], first.to_string());
+    let ambiguous = user.run("release sweep").await;
     assert!(ambiguous.err.contains("and more; specify one by ID"), "{ambiguous:?}");
 
     // What a node without filters returns.
@@ -62,28 +65,28 @@ async fn a_long_list_says_how_much_it_omits_and_hides_no_name() {
         next: None,
     };
     let name = "7b-first".parse().unwrap();
-    assert!(which::matches(unfiltered(999), &name, false).unwrap().0.is_empty());
-    assert!(which::matches(unfiltered(1_000), &name, false).is_err());
+    assert!(lease_ref::matches(unfiltered(999), &name, false).unwrap().0.is_empty());
+    assert!(lease_ref::matches(unfiltered(1_000), &name, false).is_err());
     assert!(crate::cli::page::require_filters(&unfiltered(1), "&status=pending").is_err());
 }
 
 #[test]
 fn a_name_may_start_with_a_digit_but_a_number_is_an_id() {
     for name in ["7b", "2026-sweep", "lease-test", "reservation-test"] {
-        assert_eq!(which::parse(name), Ok(Which::Label(name.parse().unwrap())));
+        assert_eq!(lease_ref::parse(name), Ok(LeaseRef::Label(name.parse().unwrap())));
     }
-    assert_eq!(which::parse("12"), Ok(Which::Id(LeaseId::from_index(12))));
+    assert_eq!(lease_ref::parse("12"), Ok(LeaseRef::Id(LeaseId::from_index(12))));
     for mistake in ["", "lease-", "lease-12x", "reservation-12", "99999999999999999999"] {
-        assert!(which::parse(mistake).is_err(), "{mistake}");
+        assert!(lease_ref::parse(mistake).is_err(), "{mistake}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn release_continues_after_a_failure() {
-    let (world, person) = operator().await;
+    let (world, user) = operator().await;
     let [a, b, twin, other, kept] = ["a", "b", "twin", "twin", "kept"].map(|name| request(&world, name));
-    let released = person.run(&format!("release a nobody {a} {twin} twin b")).await;
-    assert_eq!(released.code, code::REFUSED);
+    let released = user.run(&format!("release a nobody {a} {twin} twin b")).await;
+    assert_eq!(released.code, code::REJECTED);
     assert_eq!(
         (released.out.lines().count(), released.err.lines().count()),
         (3, 2),
@@ -95,7 +98,7 @@ async fn release_continues_after_a_failure() {
         [true, true, true, false, false]
     );
 
-    let released = person.run("--json cancel nobody twin").await;
+    let released = user.run("--json cancel nobody twin").await;
     let lines: Vec<Value> = released.out.lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(
         (&lines[0]["lease"], &lines[0]["error"]["code"]),
@@ -103,14 +106,14 @@ async fn release_continues_after_a_failure() {
     );
     assert_eq!(lines[1]["lease"], other.to_string());
 
-    assert_eq!(person.run("extend kept --for 1h").await.code, code::DONE);
-    let one = person.run("--json release kept").await.json();
+    assert_eq!(user.run("extend kept --for 1h").await.code, code::DONE);
+    let one = user.run("--json release kept").await.json();
     assert_eq!(one, serde_json::json!({ "index": world.state().applied.index }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn help_is_a_command_too() {
-    let (_world, person) = operator().await;
+    let (_world, user) = operator().await;
     for command in [
         "",
         "lease",
@@ -121,20 +124,20 @@ async fn help_is_a_command_too() {
         "token create",
         "demo",
     ] {
-        let help = person.run(&format!("help {command}")).await;
+        let help = user.run(&format!("help {command}")).await;
         assert_eq!(help.code, code::DONE, "{help:?}");
-        assert_eq!(help.out, person.run(&format!("{command} --help")).await.out);
+        assert_eq!(help.out, user.run(&format!("{command} --help")).await.out);
     }
     for line in ["help nothing", "help release lease-1"] {
-        assert_eq!(person.run(line).await.code, code::USAGE, "{line}");
+        assert_eq!(user.run(line).await.code, code::USAGE, "{line}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn show_prints_one_item_of_the_list() {
-    let (_world, person) = operator().await;
+    let (_world, user) = operator().await;
     for line in ["tenant create blue", "subscription create feed"] {
-        let created = person.run(line).await;
+        let created = user.run(line).await;
         assert_eq!(created.code, code::DONE, "{created:?}");
     }
     for (noun, key) in [
@@ -144,14 +147,11 @@ async fn show_prints_one_item_of_the_list() {
         ("token", "id"),
         ("subscription", "name"),
     ] {
-        let list = person.run(&format!("{noun} list --json")).await.json();
+        let list = user.run(&format!("{noun} list --json")).await.json();
         let name = list[format!("{noun}s")][0][key].as_str().unwrap();
-        assert_eq!(
-            person.run(&format!("{noun} show {name} --json")).await.json()[key],
-            name
-        );
-        let shown = person.run(&format!("{noun} --stale show {name}")).await;
+        assert_eq!(user.run(&format!("{noun} show {name} --json")).await.json()[key], name);
+        let shown = user.run(&format!("{noun} --stale show {name}")).await;
         assert!(shown.out.lines().next().unwrap().ends_with(name), "{shown:?}");
-        assert_eq!(person.run(&format!("{noun} show absent")).await.code, code::REFUSED);
+        assert_eq!(user.run(&format!("{noun} show absent")).await.code, code::REJECTED);
     }
 }

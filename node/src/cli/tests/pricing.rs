@@ -5,22 +5,21 @@ use holdfast_storage::machine::LEVEL_MAX;
 use super::*;
 
 /// An operator who has applied a tariff with every fee.
-async fn operator_with_fees() -> (Arc<World>, Person) {
-    let (world, person) = operator().await;
+async fn operator_with_fees() -> (Arc<World>, CliUser) {
+    let (world, user) = operator().await;
     for level in 2..=LEVEL_MAX {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }
     let file = "gpus.h100.spot = 1\ndiscounts.default = '10%'\ntax = { name = 'VAT', rate = '20%' }\nspot.floating = true\n\
                 fees = { storage_per_gb_month = 0.02, transfer_per_gb = 0.01, minimum = '1m' }";
-    assert_eq!(apply(&person, file, "").await.code, code::DONE);
-    (world, person)
+    assert_eq!(apply(&user, file, "").await.code, code::DONE);
+    (world, user)
 }
 
-async fn apply(person: &Person, text: &str, flags: &str) -> Ended {
+async fn apply(user: &CliUser, text: &str, flags: &str) -> CliOutput {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
-    person
-        .run(&format!("tariff apply {} {flags}", file.path().display()))
+    user.run(&format!("tariff apply {} {flags}", file.path().display()))
         .await
 }
 
@@ -33,43 +32,43 @@ fn assert_has(text: &str, parts: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tariff_is_scheduled_shown_and_replaced() {
-    let (world, person) = operator_with_fees().await;
-    let scheduled = apply(&person, "effective = 2020-01-01\ngpus.h100 = 3", "--effective 2d").await;
+    let (world, user) = operator_with_fees().await;
+    let scheduled = apply(&user, "effective = 2020-01-01\ngpus.h100 = 3", "--effective 2d").await;
     assert_has(
         &scheduled.out,
         &["~ gpus.h100.on_demand = 2.50 -> 3.00 scheduled for 20"],
     );
-    let (index, shown) = (world.state().applied.index, person.run("tariff show").await.out);
+    let (index, shown) = (world.state().applied.index, user.run("tariff show").await.out);
     assert_has(
         &shown,
         &["h100.on_demand = 2.50", "# ~ gpus.h100.on_demand = 2.50 -> 3.00"],
     );
-    for file in [shown, person.run("tariff show --scheduled").await.out] {
-        assert_eq!(apply(&person, &file, "--replace").await.out, "no changes\n");
+    for file in [shown, user.run("tariff show --scheduled").await.out] {
+        assert_eq!(apply(&user, &file, "--replace").await.out, "no changes\n");
     }
-    let dry = apply(&person, "gpus.h100 = 4", "--dry-run").await;
+    let dry = apply(&user, "gpus.h100 = 4", "--dry-run").await;
     assert_has(&dry.out, &["2.50 -> 4.00 - the tariff scheduled for", "dry run"]);
     assert_eq!(world.state().applied.index, index);
-    let backdated = apply(&person, "effective = 2020-01-01\ngpus.h100 = 4", "").await;
-    assert_eq!(backdated.code, code::REFUSED, "{backdated:?}");
+    let backdated = apply(&user, "effective = 2020-01-01\ngpus.h100 = 4", "").await;
+    assert_eq!(backdated.code, code::REJECTED, "{backdated:?}");
     assert_has(
-        &person.run("price set h100 0.80").await.err,
+        &user.run("price set h100 0.80").await.err,
         &["will replace this price", "is charged instead"],
     );
-    assert_has(&person.run("price list").await.out, &["h100 0.80 USD - 0.80 USD"]);
-    assert_eq!(person.run("tariff cancel").await.code, code::DONE);
+    assert_has(&user.run("price list").await.out, &["h100 0.80 USD - 0.80 USD"]);
+    assert_eq!(user.run("tariff cancel").await.code, code::DONE);
     assert!(world.state().books.scheduled().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_confirmation_names_every_fee() {
-    let (_world, mut person) = operator_with_fees().await;
-    person.is_terminal = true;
-    let asked = person
+    let (_world, mut user) = operator_with_fees().await;
+    user.is_terminal = true;
+    let prompted = user
         .run("lease 2xh100 --for 1h --spot --max-price 2 --grace 6m10s -- true")
         .await;
     assert_has(
-        &asked.err,
+        &prompted.err,
         &[
             "1.80 USD per hour (0.90 per GPU), 1.80 USD for 1h",
             "the spot price floats, up to 3.60 USD per hour (1.80 per GPU)",
@@ -82,14 +81,14 @@ async fn a_confirmation_names_every_fee() {
         ],
     );
     assert_has(
-        &person.run("lease 1xh100 --for 1h --plan reserved -- true").await.err,
+        &user.run("lease 1xh100 --for 1h --plan reserved -- true").await.err,
         &["overage"],
     );
     assert_eq!(
-        person.run("lease 1xh100 --for 1h --max-price 2 -- true").await.code,
+        user.run("lease 1xh100 --for 1h --max-price 2 -- true").await.code,
         code::USAGE
     );
-    let compared = person
+    let compared = user
         .run("quote 2xh100 --for 10h --checkpoint-size 100GB --keep-checkpoints 730h")
         .await;
     assert_has(
@@ -107,16 +106,16 @@ async fn a_confirmation_names_every_fee() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn amounts_have_the_decimals_of_the_currency() {
     for (currency, rate, total, balance) in [("JPY", "450.5", "53", "500"), ("KWD", "450.500", "52.558", "500.000")] {
-        let (_world, mut person) = operator_with_fees().await;
+        let (_world, mut user) = operator_with_fees().await;
         let file = format!("currency = '{currency}'\ngpus.h100 = 450.5");
-        assert_eq!(apply(&person, &file, "--replace").await.code, code::DONE);
+        assert_eq!(apply(&user, &file, "--replace").await.code, code::DONE);
         assert_has(
-            &person.run("credit add default 500 --reference wire").await.out,
+            &user.run("credit add default 500 --reference wire").await.out,
             &[&format!("payment of {balance} recorded; balance {balance} {currency}")],
         );
-        person.is_terminal = true;
+        user.is_terminal = true;
         assert_has(
-            &person.run("lease 1xh100 --for 7m -- true").await.err,
+            &user.run("lease 1xh100 --for 7m -- true").await.err,
             &[&format!("{rate} {currency} per hour, {total} {currency} for 7m")],
         );
     }
@@ -124,16 +123,16 @@ async fn amounts_have_the_decimals_of_the_currency() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelling_a_commitment_needs_confirmation() {
-    let (world, mut person) = operator_with_fees().await;
+    let (world, mut user) = operator_with_fees().await;
     for wrong in [
         "reserve 2xh100 --yes",
         "reserve 2xh100 --months 1 --for 1h --yes",
         "reserve 2xh100 --months 0 --yes",
     ] {
-        assert_eq!(person.run(wrong).await.code, code::USAGE, "{wrong}");
+        assert_eq!(user.run(wrong).await.code, code::USAGE, "{wrong}");
     }
-    (person.is_terminal, person.types) = (true, "y\n".to_owned());
-    let made = person.run("reserve 2xh100 --months 1").await;
+    (user.is_terminal, user.stdin) = (true, "y\n".to_owned());
+    let made = user.run("reserve 2xh100 --months 1").await;
     assert_has(
         &made.err,
         &[
@@ -141,30 +140,30 @@ async fn cancelling_a_commitment_needs_confirmation() {
             "owes the remaining term",
         ],
     );
-    assert_has(&person.run("reservations").await.out, &["1 mo", "2299.50 2299.50"]);
+    assert_has(&user.run("reservations").await.out, &["1 mo", "2299.50 2299.50"]);
     let unreserve = format!("unreserve {}", made.out.trim());
-    person.types = "n\n".to_owned();
-    for (is_terminal, exit) in [(true, code::REFUSED), (false, code::USAGE)] {
-        person.is_terminal = is_terminal;
-        let kept = person.run(&unreserve).await;
+    user.stdin = "n\n".to_owned();
+    for (is_terminal, exit) in [(true, code::REJECTED), (false, code::USAGE)] {
+        user.is_terminal = is_terminal;
+        let kept = user.run(&unreserve).await;
         assert_has(&kept.err, &["still owes the remaining term", "2299.50 USD in all"]);
         assert_eq!((kept.code, world.state().reservations.len()), (exit, 1));
     }
     assert_has(
-        &person.run(&format!("{unreserve} --yes")).await.out,
+        &user.run(&format!("{unreserve} --yes")).await.out,
         &["charged 2299.50 USD"],
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tco_takes_the_clusters_rates_or_else_the_catalogs() {
-    let (_world, person) = operator_with_fees().await;
-    let mut alone = person.clone();
+    let (_world, user) = operator_with_fees().await;
+    let mut alone = user.clone();
     alone.env.retain(|name, _| name == "HOLDFAST_CONFIG");
     for (who, flags, source, rate) in [
-        (&person, "", "cluster", 2_250_000),
-        (&person, "--catalog", "catalog", 2_900_000),
-        (&person, "4x4090", "catalog", 450_000),
+        (&user, "", "cluster", 2_250_000),
+        (&user, "--catalog", "catalog", 2_900_000),
+        (&user, "4x4090", "catalog", 450_000),
         (&alone, "--purchase $30000", "catalog", 2_900_000),
         (&alone, "--rate on-demand=2", "catalog", 2_000_000),
     ] {
@@ -201,6 +200,6 @@ async fn tco_takes_the_clusters_rates_or_else_the_catalogs() {
     ] {
         assert_eq!(alone.run(&format!("tco {wrong}")).await.code, code::USAGE, "{wrong}");
     }
-    apply(&person, "currency = 'EUR'\ngpus.h100 = 2", "--replace").await;
-    assert_has(&person.run("tco").await.err, &["--purchase is required"]);
+    apply(&user, "currency = 'EUR'\ngpus.h100 = 2", "--replace").await;
+    assert_has(&user.run("tco").await.err, &["--purchase is required"]);
 }

@@ -97,9 +97,9 @@ fn gpus(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
     let row = |(position, gpu): (usize, &&GpuView)| {
         let reading = readings.get(&gpu.id);
         let health = match nodes.get(&gpu.node) {
-            Some(node) if node.status != NodeStatus::Ready => status(render::word(&node.status), true),
+            Some(node) if node.status != NodeStatus::Ready => status(render::variant_name(&node.status), true),
             Some(node) if node.cordoned.is_some() && gpu.grade == Grade::Healthy => status("cordoned".to_owned(), true),
-            _ => status(render::word(&gpu.grade), gpu.grade != Grade::Healthy),
+            _ => status(render::variant_name(&gpu.grade), gpu.grade != Grade::Healthy),
         };
         let memory = |mib| format!("{}/{}", gib(mib), gib(gpu.memory_mib.into()));
         vec![
@@ -131,7 +131,7 @@ fn holder(gpu: &GpuView) -> Cell {
 
 fn since(snapshot: &Snapshot, at_ms: u64) -> Cell {
     let ms = snapshot.cluster.time_ms.saturating_sub(at_ms);
-    number(Some(ms), |_| render::length(ms))
+    number(Some(ms), |_| render::duration(ms))
 }
 
 fn leases(snapshot: &Snapshot) -> Vec<Vec<Cell>> {

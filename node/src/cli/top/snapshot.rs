@@ -65,11 +65,11 @@ impl Snapshot {
     }
 
     pub(super) fn has_quorum(&self) -> bool {
-        let is_heard = self
+        let is_reachable = self
             .cluster
             .leader_heard_ms_ago
             .is_some_and(|ms| ms <= LEADER_SILENT_MS);
-        self.cluster.leader.is_some() && is_heard
+        self.cluster.leader.is_some() && is_reachable
     }
 
     /// Three lines: the cluster, its GPUs and leases, and the totals of the readings.

@@ -13,7 +13,7 @@ pub(super) struct Git<'a> {
 }
 
 /// An entry of the index.
-pub(super) struct Tracked {
+pub(super) struct IndexEntry {
     pub(super) path: PathBuf,
     pub(super) is_submodule: bool,
     pub(super) is_sparse: bool,
@@ -41,12 +41,12 @@ impl Git<'_> {
         Err(error.split_whitespace().collect::<Vec<_>>().join(" "))
     }
 
-    pub(super) fn index(&self) -> Result<Vec<Tracked>, String> {
+    pub(super) fn index(&self) -> Result<Vec<IndexEntry>, String> {
         let listing = self.run(&["ls-files", "-z", "-v", "--stage"])?;
         // Each record is `TAG MODE OBJECT STAGE\tPATH`. Assume-unchanged makes the tag lowercase.
         let parse = |record: &[u8]| {
             let path = record.splitn(2, |byte| *byte == b'\t').nth(1)?;
-            Some(Tracked {
+            Some(IndexEntry {
                 path: self.top.join(OsStr::from_bytes(path)),
                 is_submodule: record.get(2..)?.starts_with(b"160000"),
                 is_sparse: matches!(record.first()?, b'S' | b's'),

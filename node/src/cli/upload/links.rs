@@ -23,19 +23,19 @@ pub(super) fn warnings(root: &Path, files: &[(PathBuf, Entry)], provided: &[&str
     let warning = |(local, entry): &(PathBuf, Entry)| {
         let Kind::Link(target) = &entry.kind else { return None };
         let problem = match resolve(&tree, &entry.path) {
-            Resolved::Uploaded => return None,
-            Resolved::Loop => "is a loop",
-            Resolved::Missing(path) if is_provided(&path) => return None,
-            Resolved::Missing(path) if path.starts_with(root) => {
+            LinkTarget::Uploaded => return None,
+            LinkTarget::Loop => "is a loop",
+            LinkTarget::Missing(path) if is_provided(&path) => return None,
+            LinkTarget::Missing(path) if path.starts_with(root) => {
                 "uses an absolute path on this machine; make it relative"
             }
-            Resolved::Missing(path) if path.is_absolute() || path.starts_with("..") => {
+            LinkTarget::Missing(path) if path.is_absolute() || path.starts_with("..") => {
                 "leads outside the project, so its target is not uploaded; copy it in, or use --input or --volume"
             }
-            Resolved::Missing(_) if local.exists() => {
+            LinkTarget::Missing(_) if local.exists() => {
                 "leads to an ignored path; include that with `!` in .holdfastignore"
             }
-            Resolved::Missing(_) => "leads to a path that does not exist",
+            LinkTarget::Missing(_) => "leads to a path that does not exist",
         };
         Some(format!(
             "symlink {} -> {} {problem}",
@@ -46,30 +46,30 @@ pub(super) fn warnings(root: &Path, files: &[(PathBuf, Entry)], provided: &[&str
     files.iter().filter_map(warning).collect()
 }
 
-enum Resolved {
+enum LinkTarget {
     Uploaded,
     /// The path that remains where resolution leaves the upload.
     Missing(PathBuf),
     Loop,
 }
 
-fn resolve(tree: &HashMap<&Path, &Kind>, link: &Path) -> Resolved {
+fn resolve(tree: &HashMap<&Path, &Kind>, link: &Path) -> LinkTarget {
     let mut path = link.to_owned();
     for _ in 0..=HOPS_MAX {
         let (mut reached, mut rest) = (PathBuf::new(), path.components());
         path = loop {
             let next = match rest.next() {
-                None => return Resolved::Uploaded,
+                None => return LinkTarget::Uploaded,
                 Some(Component::CurDir) => continue,
                 Some(Component::ParentDir) if reached.pop() => continue,
                 Some(name) => reached.join(name),
             };
             match tree.get(next.as_path()) {
-                None => return Resolved::Missing(next.join(rest)),
+                None => return LinkTarget::Missing(next.join(rest)),
                 Some(Kind::Link(target)) => break reached.join(target).join(rest),
                 Some(_) => reached = next,
             }
         };
     }
-    Resolved::Loop
+    LinkTarget::Loop
 }

@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::project::SCANNED_MAX;
 use super::{Upload, bytes_of};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render;
+use crate::cli::terminal::Console;
 
 /// A dataset made of symlinks must not fill the screen.
 const WARNINGS_MAX: usize = 10;
@@ -43,9 +43,9 @@ impl Upload {
         });
         console.print(&lines.collect::<String>())?;
         for warning in &self.warnings {
-            console.tell(&format!("warning: {warning}"));
+            console.note(&format!("warning: {warning}"));
         }
-        console.tell(&format!(
+        console.note(&format!(
             "Would upload {} ({})",
             self.file_count(),
             render::size(self.bytes())

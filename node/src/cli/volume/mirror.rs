@@ -11,10 +11,10 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::Target;
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::exec::relay;
 use crate::cli::render;
+use crate::cli::terminal::Console;
 
 pub(super) fn url(text: &str) -> Result<String, &'static str> {
     split_url(text)
@@ -69,7 +69,7 @@ impl MirrorFlags {
         );
         set(target, kind, &self.mirror, client)
             .await
-            .inspect_err(|_| console.tell(&advice))
+            .inspect_err(|_| console.note(&advice))
     }
 
     pub(in crate::cli) fn restores(&self) -> bool {
@@ -148,7 +148,7 @@ async fn import(
     let restored = relay(connection, tokio::sync::mpsc::channel(1).1, async |frame| {
         console.progress("", 1, 1);
         match frame {
-            Frame::Stdout(text) => console.tell(&String::from_utf8_lossy(&text)),
+            Frame::Stdout(text) => console.note(&String::from_utf8_lossy(&text)),
             Frame::Stderr(text) if console.is_terminal && !console.json => {
                 write!(console.err, "{}", render::cell(&String::from_utf8_lossy(&text))).map_err(CliError::Io)?;
             }
@@ -169,7 +169,7 @@ pub(super) async fn restore(
 ) -> Result<(), CliError> {
     if !yes
         && console.is_terminal
-        && !console.ask(&format!("replace the files of {} with those in {url}?", target.name))?
+        && !console.confirm(&format!("replace the files of {} with those in {url}?", target.name))?
     {
         return Err(CliError::Declined);
     }
@@ -186,7 +186,7 @@ pub(super) fn status(console: &Console<'_>, view: &VolumeView) -> Option<String>
     let copied = status
         .snapshot
         .zip(status.at)
-        .map(|(id, at)| format!("snapshot {id}, copied {}", render::when(at.0, &console.zone)));
+        .map(|(id, at)| format!("snapshot {id}, copied {}", render::timestamp(at.0, &console.zone)));
     let next = match (status.error, head) {
         (Some(error), _) => format!("; failing: {error}"),
         (None, Some(id)) if head != status.snapshot => format!("; snapshot {id} is pending"),

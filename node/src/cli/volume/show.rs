@@ -5,8 +5,8 @@ use holdfast_client::wire::workspace::{SnapshotList, SnapshotView, VolumeView};
 use holdfast_proto::billing::display;
 use holdfast_proto::volume::VolumeKind;
 
-use crate::cli::console::Console;
-use crate::cli::render::{self, size, when, word};
+use crate::cli::render::{self, size, timestamp, variant_name};
+use crate::cli::terminal::Console;
 
 fn join(items: impl IntoIterator<Item: ToString>) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
@@ -63,7 +63,7 @@ fn owner(view: &VolumeView) -> String {
 }
 
 fn age(view: &VolumeView) -> String {
-    format!("{} ago", render::length(view.as_of_ms.saturating_sub(view.saved_ms)))
+    format!("{} ago", render::duration(view.as_of_ms.saturating_sub(view.saved_ms)))
 }
 
 fn note(view: &VolumeView) -> String {
@@ -93,7 +93,7 @@ pub(super) fn workspaces(console: &Console<'_>, views: &[VolumeView]) -> String 
         vec![
             view.name.to_string(),
             view.tenant.to_string(),
-            word(&view.state),
+            variant_name(&view.state),
             join(&view.gpus),
             node,
             price(view),
@@ -113,7 +113,7 @@ pub(super) fn volumes(console: &Console<'_>, views: &[VolumeView]) -> String {
         vec![
             view.name.to_string(),
             view.tenant.to_string(),
-            word(&view.state),
+            variant_name(&view.state),
             join(writer(view).map(|lease| lease.id)),
             view.readers.len().to_string(),
             size(view.bytes),
@@ -133,7 +133,7 @@ pub(in crate::cli) fn images(console: &Console<'_>, views: &[VolumeView]) -> Str
             view.tenant.to_string(),
             join(&view.image),
             size(view.bytes),
-            when(view.created_ms, &console.zone),
+            timestamp(view.created_ms, &console.zone),
             note(view),
         ]
     };
@@ -146,7 +146,7 @@ pub(super) fn snapshots(console: &Console<'_>, list: &SnapshotList) -> String {
         vec![
             one.id.to_string(),
             one.kind.clone(),
-            when(one.taken_ms, &console.zone),
+            timestamp(one.taken_ms, &console.zone),
             size(one.bytes),
             replicas(one),
             join(one.current.then_some("yes")),
@@ -175,7 +175,7 @@ fn remembered(view: &VolumeView) -> [(&'static str, String); 3] {
 }
 
 pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
-    let (kind, at) = (view.kind.to_string(), |ms| when(ms, &console.zone));
+    let (kind, at) = (view.kind.to_string(), |ms| timestamp(ms, &console.zone));
     let reason = view.stopped_because.clone().or_else(|| activity(view));
     let newer = view
         .dirty_on
@@ -187,7 +187,7 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         ("owner", owner(view)),
         (
             "state",
-            word(&view.state) + &join(reason.map(|why| format!(" ({why})"))),
+            variant_name(&view.state) + &join(reason.map(|why| format!(" ({why})"))),
         ),
         ("image", join(&view.image)),
         ("GPUs", join(&view.gpus)),
@@ -201,7 +201,7 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         ("SSH", join(&view.ssh)),
     ];
     rows.extend(view.links.iter().map(|link| {
-        let command = || format!("holdfast open {} {}", view.name, crate::cli::link::word(link));
+        let command = || format!("holdfast open {} {}", view.name, crate::cli::link::selector(link));
         let access = if link.public { " (public)" } else { "" };
         (link.title.as_str(), link.url.clone().unwrap_or_else(command) + access)
     }));

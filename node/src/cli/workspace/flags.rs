@@ -14,11 +14,11 @@ use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Span;
 use serde_json::{Value, json};
 
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::lease::{self, PlanWord};
+use crate::cli::lease::{self, PlanArg};
 use crate::cli::link::LinkArgs;
 use crate::cli::resource::Devices;
+use crate::cli::terminal::Console;
 use crate::cli::{amount, job, shape};
 
 #[derive(Debug, Args)]
@@ -52,7 +52,7 @@ pub(super) struct StartFlags {
     gpu_memory: Option<u32>,
     /// Pricing plan; on-demand at first.
     #[arg(long, value_enum, default_value_if("spot", "true", "spot"))]
-    plan: Option<PlanWord>,
+    plan: Option<PlanArg>,
     /// Highest spot price per GPU and hour, before any discount.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     max_price: Option<u64>,
@@ -139,7 +139,7 @@ impl StartFlags {
 
 /// An option that no value of its flag removes.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(super) enum Remembered {
+pub(super) enum ResettableOption {
     Env,
     Secret,
     Volume,
@@ -149,7 +149,7 @@ pub(super) enum Remembered {
     Command,
 }
 
-impl Remembered {
+impl ResettableOption {
     /// Makes a start drop what the last one had, and keeps what it sets itself.
     pub(super) fn reset(self, last: &WorkspaceStart, start: &mut WorkspaceStart) {
         let variables = last

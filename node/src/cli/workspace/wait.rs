@@ -6,8 +6,8 @@ use holdfast_client::Client;
 use holdfast_client::wire::workspace::{VolumeState, VolumeView};
 
 use super::{KIND, is_stopping};
-use crate::cli::console::Console;
 use crate::cli::error::CliError;
+use crate::cli::terminal::Console;
 use crate::cli::volume::{Target, show};
 
 /// A shorter wait needs no explanation.
@@ -42,7 +42,7 @@ pub(super) async fn until(
         }
         let (waited, line) = (console.clock.boot_ms().saturating_sub(began), status(&view));
         if waited >= QUIET_MS && line != printed {
-            console.tell(&line);
+            console.note(&line);
             printed = line;
         }
         // Polling adds at most 5 % to a long wait.

@@ -4,7 +4,7 @@
 #[path = "../../../client/examples/lease.rs"]
 mod program;
 
-use super::{WITHIN, cluster, cluster_slot};
+use super::{TIMEOUT, cluster, cluster_slot};
 
 #[tokio::test]
 async fn the_example_follows_its_lease_to_the_exit_code() {
@@ -13,6 +13,6 @@ async fn the_example_follows_its_lease_to_the_exit_code() {
     let config = cluster.credentials().parent().unwrap().display().to_string();
     let env = |name: &str| (name == "HOLDFAST_CONFIG").then(|| config.clone());
     let command = ["sh", "-c", "exit 7"].map(str::to_owned).into();
-    let code = tokio::time::timeout(WITHIN, program::run(command, &env)).await;
+    let code = tokio::time::timeout(TIMEOUT, program::run(command, &env)).await;
     assert_eq!(code.unwrap().unwrap(), 7);
 }

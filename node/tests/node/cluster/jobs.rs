@@ -17,7 +17,9 @@ async fn logged(cluster: &LocalCluster, lease: &str, wanted: &str) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(WITHIN, polling).await.expect("the output appears");
+    tokio::time::timeout(TIMEOUT, polling)
+        .await
+        .expect("the output appears");
 }
 
 #[tokio::test]

@@ -7,13 +7,10 @@ async fn leader_changes_affect_neither_lease_expiry_nor_cost() {
     const LENGTH_MS: u64 = 15_000;
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
-    let order = [
+    let args = [
         "lease", "1xh100", "--for", "15s", "--yes", "--detach", "--", "sleep", "600",
     ];
-    let lease = cluster.json(&order).await.unwrap()["lease"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let lease = cluster.json(&args).await.unwrap()["lease"].as_str().unwrap().to_owned();
     let begun = status(&cluster, &lease, "active").await;
     let expires = begun["expires_ms"].as_u64().unwrap();
     let mut changes = 0;
@@ -44,20 +41,20 @@ async fn leader_changes_affect_neither_lease_expiry_nor_cost() {
         ended.then(|| events.clone())
     })
     .await;
-    let of = |kind: &str| -> Vec<&Value> {
+    let of_type = |kind: &str| -> Vec<&Value> {
         let kind = format!("holdfast.{kind}");
         events.iter().filter(|event| event["type"] == kind.as_str()).collect()
     };
     assert_eq!(
-        (of("lease-activated").len(), of("lease-renewed").len()),
+        (of_type("lease-activated").len(), of_type("lease-renewed").len()),
         (1, 0),
         "{events:#?}"
     );
     let at = |event: &Value| event["timems"].as_u64().unwrap();
-    let started = at(of("lease-activated")[0]);
+    let started = at(of_type("lease-activated")[0]);
     assert_eq!(expires - started, LENGTH_MS);
     assert!(
-        at(of("lease-ending")[0]) >= expires,
+        at(of_type("lease-ending")[0]) >= expires,
         "the lease ended before its expiry"
     );
     // However late the expiry is proposed, the lease pays only for its duration, less any time its node was
@@ -67,7 +64,7 @@ async fn leader_changes_affect_neither_lease_expiry_nor_cost() {
     let whole = rate * LENGTH_MS / 3_600_000;
     let total = bill["total_micros"].as_u64().unwrap();
     assert!(total <= whole + 1, "{bill}");
-    if of("lease-frozen").is_empty() {
+    if of_type("lease-frozen").is_empty() {
         assert!(total + 1 >= whole, "{bill}");
     }
 }
@@ -79,8 +76,8 @@ async fn a_restarted_follower_catches_up_without_disrupting_the_leader() {
     let term = |status: &Value| status["term"].as_u64();
     let before = until(&cluster, &["cluster", "status"], term).await;
     for round in 0..3 {
-        let leads = leader(&cluster).await;
-        let follower = (0..3).find(|node| *node != leads).unwrap();
+        let leader_index = leader(&cluster).await;
+        let follower = (0..3).find(|node| *node != leader_index).unwrap();
         // SIGKILL leaves the leader with a stale connection, and the follower returns at the same address.
         let address = cluster.nodes()[follower].address.clone();
         cluster.kill_daemon(follower).await;

@@ -35,7 +35,7 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(WITHIN, polling).await.expect(what);
+    tokio::time::timeout(TIMEOUT, polling).await.expect(what);
 }
 
 impl Host {
@@ -140,7 +140,7 @@ impl Host {
     async fn visible(&self, shape: &str) -> String {
         let line = format!("lease {shape} --for 5m --yes -- printenv CUDA_DEVICE_ORDER CUDA_VISIBLE_DEVICES");
         let words: Vec<_> = line.split(' ').collect();
-        let output = tokio::time::timeout(WITHIN, run(&self.cluster, &words)).await.unwrap();
+        let output = tokio::time::timeout(TIMEOUT, run(&self.cluster, &words)).await.unwrap();
         assert!(output.status.success(), "{output:?}");
         text(&output.stdout)
             .trim()

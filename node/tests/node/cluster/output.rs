@@ -18,7 +18,7 @@ fn spawn(cluster: &LocalCluster, arguments: &[&str]) -> Child {
 async fn expect(child: &mut Child, expected: &str) {
     let mut read = vec![0; expected.len()];
     let reading = child.stdout.as_mut().unwrap().read_exact(&mut read);
-    tokio::time::timeout(WITHIN, reading).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, reading).await.unwrap().unwrap();
     assert_eq!(text(&read), expected);
 }
 

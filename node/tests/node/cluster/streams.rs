@@ -10,7 +10,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use super::*;
 
 /// A running CLI command and its output lines.
-struct Running {
+struct CliProcess {
     child: Child,
     out: UnboundedReceiver<String>,
     err: UnboundedReceiver<String>,
@@ -29,7 +29,7 @@ fn lines(from: impl AsyncRead + Unpin + Send + 'static) -> UnboundedReceiver<Str
     receiver
 }
 
-impl Running {
+impl CliProcess {
     fn start(cluster: &LocalCluster, through: &[usize], arguments: &[&str]) -> Self {
         let addresses: Vec<&str> = through
             .iter()
@@ -48,7 +48,7 @@ impl Running {
 
     /// The next line of standard output; `None` at its end.
     async fn line(&mut self) -> Option<String> {
-        tokio::time::timeout(WITHIN, self.out.recv())
+        tokio::time::timeout(TIMEOUT, self.out.recv())
             .await
             .expect("timed out waiting for output")
     }
@@ -73,17 +73,17 @@ impl Running {
         read
     }
 
-    async fn told(&mut self) -> String {
-        let mut told = String::new();
-        while let Some(line) = tokio::time::timeout(WITHIN, self.err.recv()).await.unwrap() {
-            told.push_str(&line);
-            told.push('\n');
+    async fn read_stderr(&mut self) -> String {
+        let mut stderr = String::new();
+        while let Some(line) = tokio::time::timeout(TIMEOUT, self.err.recv()).await.unwrap() {
+            stderr.push_str(&line);
+            stderr.push('\n');
         }
-        told
+        stderr
     }
 
     async fn code(&mut self) -> Option<i32> {
-        let ended = tokio::time::timeout(WITHIN, self.child.wait()).await;
+        let ended = tokio::time::timeout(TIMEOUT, self.child.wait()).await;
         ended
             .expect("timed out waiting for the command to exit")
             .unwrap()
@@ -117,37 +117,37 @@ async fn streams_fail_over_when_the_serving_node_hangs() {
     let _slot = cluster_slot().await;
     let cluster = cluster(3).await;
     let done = cluster.path().join("done");
-    let work = counting(&done);
+    let script = counting(&done);
     // The workload runs on the second node and is read through the first.
-    let order = ["lease", "1xh100", "--for", "10m", "--yes", "--", "sh", "-c", &work];
-    let mut attached = Running::start(&cluster, &[0, 1, 2], &order);
-    let mut seen = attached.until("count 3").await;
+    let args = ["lease", "1xh100", "--for", "10m", "--yes", "--", "sh", "-c", &script];
+    let mut attached = CliProcess::start(&cluster, &[0, 1, 2], &args);
+    let mut attached_lines = attached.until("count 3").await;
     let listed = cluster.json(&["leases"]).await.unwrap();
     let lease = listed["leases"][0]["id"].as_str().unwrap().to_owned();
     assert_eq!(listed["leases"][0]["members"][0]["label"], "b1", "{listed}");
-    let mut logs = Running::start(&cluster, &[0, 2, 1], &["logs", "-f", &lease]);
+    let mut logs = CliProcess::start(&cluster, &[0, 2, 1], &["logs", "-f", &lease]);
     let mut logged = logs.until("count 3").await;
     let follow = ["--json", "events", "-f", "--after", "0", "--lease", &lease];
-    let mut events = Running::start(&cluster, &[0, 2, 1], &follow);
-    let mut told = events.until("lease-activated").await;
+    let mut events = CliProcess::start(&cluster, &[0, 2, 1], &follow);
+    let mut event_lines = events.until("lease-activated").await;
 
     let paused = cluster.nodes()[0].pid();
     send(paused, Signal::STOP);
     // Lines written after the pause must have come through another node.
     let beyond = format!("count {}", counts(&logged).last().unwrap() + 100);
-    seen.extend(attached.until(&beyond).await);
+    attached_lines.extend(attached.until(&beyond).await);
     logged.extend(logs.until(&beyond).await);
     // A new stream that tries the paused node first also fails over.
-    let mut late = Running::start(&cluster, &[0, 1, 2], &["logs", "-f", &lease]);
+    let mut late = CliProcess::start(&cluster, &[0, 1, 2], &["logs", "-f", &lease]);
     let mut late_lines = late.until(&beyond).await;
     std::fs::write(&done, "").unwrap();
-    assert_eq!(attached.code().await, Some(5), "{}", attached.told().await);
-    seen.extend(attached.rest().await);
+    assert_eq!(attached.code().await, Some(5), "{}", attached.read_stderr().await);
+    attached_lines.extend(attached.rest().await);
     for (name, running, lines) in [("logs", &mut logs, &mut logged), ("late", &mut late, &mut late_lines)] {
-        assert_eq!(running.code().await, Some(0), "{name}: {}", running.told().await);
+        assert_eq!(running.code().await, Some(0), "{name}: {}", running.read_stderr().await);
         lines.extend(running.rest().await);
     }
-    told.extend(events.until("lease-ended").await);
+    event_lines.extend(events.until("lease-ended").await);
     events.signal(Signal::INT);
     assert_eq!(events.code().await, Some(130));
     send(paused, Signal::CONT);
@@ -155,7 +155,7 @@ async fn streams_fail_over_when_the_serving_node_hangs() {
     let all = text(&run(&cluster, &["logs", &lease]).await.stdout);
     let all: Vec<u32> = counts(&all.lines().map(str::to_owned).collect::<Vec<_>>());
     assert_eq!(all, (0..u32::try_from(all.len()).unwrap()).collect::<Vec<_>>());
-    for (name, lines) in [("attached", seen), ("logs", logged), ("late", late_lines)] {
+    for (name, lines) in [("attached", attached_lines), ("logs", logged), ("late", late_lines)] {
         assert_eq!(counts(&lines), all, "{name} has a gap or a repeat");
     }
     let position = |line: &String| {
@@ -168,7 +168,7 @@ async fn streams_fail_over_when_the_serving_node_hangs() {
         id.map(|(index, sub): (Result<u64, _>, Result<u32, _>)| (index.unwrap(), sub.unwrap()))
             .unwrap()
     };
-    let positions: Vec<(u64, u32)> = told.iter().map(position).collect();
+    let positions: Vec<(u64, u32)> = event_lines.iter().map(position).collect();
     assert!(positions.is_sorted_by(|left, right| left < right), "{positions:?}");
     let ids: Vec<String> = until(&cluster, &["events", "--after", "0", "--lease", &lease], |page| {
         let events = page.as_array()?;
@@ -176,33 +176,33 @@ async fn streams_fail_over_when_the_serving_node_hangs() {
         ended.then(|| events.iter().map(|event| event["id"].to_string()).collect())
     })
     .await;
-    assert_eq!(told.len(), ids.len(), "{told:#?}");
+    assert_eq!(event_lines.len(), ids.len(), "{event_lines:#?}");
 }
 
 #[tokio::test]
 async fn any_node_serves_gang_logs_with_rank_prefixes() {
     let _slot = cluster_slot().await;
     let cluster = cluster(3).await;
-    let work = "echo rank $HOLDFAST_RANK of $HOLDFAST_WORLD_SIZE under $HOLDFAST_LEADER_HOST; exit 0";
+    let script = "echo rank $HOLDFAST_RANK of $HOLDFAST_WORLD_SIZE under $HOLDFAST_LEADER_HOST; exit 0";
     let shape = ["4xany", "--zone", "a", "--zone", "b"];
     let mut arguments = vec!["lease"];
     arguments.extend(shape);
-    arguments.extend(["--for", "10m", "--yes", "--", "sh", "-c", work]);
+    arguments.extend(["--for", "10m", "--yes", "--", "sh", "-c", script]);
     let expected = ["[0] rank 0 of 2 under 127.0.0.1", "[1] rank 1 of 2 under 127.0.0.1"];
     // The third node runs no rank.
-    let mut attached = Running::start(&cluster, &[2], &arguments);
+    let mut attached = CliProcess::start(&cluster, &[2], &arguments);
     let mut lines = attached.rest().await;
     lines.sort();
-    assert_eq!(attached.code().await, Some(0), "{}", attached.told().await);
+    assert_eq!(attached.code().await, Some(0), "{}", attached.read_stderr().await);
     assert_eq!(lines, expected);
     let ended = cluster.json(&["leases", "--ended"]).await.unwrap();
     let lease = ended["leases"][0]["id"].as_str().unwrap().to_owned();
     for node in 0..3 {
-        let mut logs = Running::start(&cluster, &[node], &["logs", &lease]);
+        let mut logs = CliProcess::start(&cluster, &[node], &["logs", &lease]);
         let mut lines = logs.rest().await;
         lines.sort();
         assert_eq!(lines, expected, "through node {node}");
-        let mut one = Running::start(&cluster, &[node], &["logs", "--rank", "1", &lease]);
+        let mut one = CliProcess::start(&cluster, &[node], &["logs", "--rank", "1", &lease]);
         assert_eq!(one.rest().await, ["rank 1 of 2 under 127.0.0.1"], "through node {node}");
     }
 }
@@ -212,31 +212,31 @@ async fn interrupting_an_attached_cli_leaves_the_lease_running() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let done = cluster.path().join("done");
-    let work = counting(&done);
-    let order = ["lease", "1xa100", "--for", "10m", "--yes", "--", "sh", "-c", &work];
+    let script = counting(&done);
+    let args = ["lease", "1xa100", "--for", "10m", "--yes", "--", "sh", "-c", &script];
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
-        let mut attached = Running::start(&cluster, &[0], &order);
+        let mut attached = CliProcess::start(&cluster, &[0], &args);
         attached.until("count 1").await;
         attached.signal(signal);
         assert_eq!(attached.code().await, Some(code));
-        let told = attached.told().await;
+        let stderr = attached.read_stderr().await;
         let live = cluster.json(&["leases"]).await.unwrap();
         let lease = live["leases"][0]["id"].as_str().unwrap().to_owned();
         assert_eq!(live["leases"][0]["status"], "active", "{live}");
         let next = format!(
             "{lease} is still active: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
         );
-        assert!(told.contains(&next), "{told}");
+        assert!(stderr.contains(&next), "{stderr}");
         run(&cluster, &["release", &lease]).await;
         status(&cluster, &lease, "ended").await;
     }
     // A closed pipe, as after `| head`, and then a terminal hangup.
-    let mut unread = Running::start(&cluster, &[0], &order);
+    let mut unread = CliProcess::start(&cluster, &[0], &args);
     unread.until("count 1").await;
     let closed = unread.out;
     drop(closed);
     assert_eq!(unread.child.wait().await.unwrap().code(), Some(74));
-    let mut hung_up = Running::start(&cluster, &[0], &order);
+    let mut hung_up = CliProcess::start(&cluster, &[0], &args);
     hung_up.until("count 1").await;
     hung_up.signal(Signal::HUP);
     assert_eq!(hung_up.code().await, Some(129));
@@ -255,9 +255,9 @@ async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outc
     let cluster = cluster(1).await;
     // The confirmation prompt needs a terminal.
     let pty = nix::pty::openpty(None, None).unwrap();
-    let order = ["lease", "1xa100", "--for", "10m", "--", "sleep", "600"];
-    let mut asked = cluster
-        .command(&order)
+    let args = ["lease", "1xa100", "--for", "10m", "--", "sleep", "600"];
+    let mut prompting = cluster
+        .command(&args)
         .stdin(Stdio::from(pty.slave.try_clone().unwrap()))
         .stderr(Stdio::from(pty.slave))
         .stdout(Stdio::null())
@@ -273,11 +273,11 @@ async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outc
         // Keep the terminal open, so that only the signal can end the command.
         terminal
     });
-    let _terminal = tokio::time::timeout(WITHIN, reading).await.unwrap().unwrap();
+    let _terminal = tokio::time::timeout(TIMEOUT, reading).await.unwrap().unwrap();
     let pid = |child: &Child| child.id().and_then(|pid| i32::try_from(pid).ok());
     // Not SIGINT, which is ignored if a script started these tests in the background.
-    send(pid(&asked), Signal::TERM);
-    let ended = tokio::time::timeout(WITHIN, asked.wait()).await.unwrap().unwrap();
+    send(pid(&prompting), Signal::TERM);
+    let ended = tokio::time::timeout(TIMEOUT, prompting.wait()).await.unwrap().unwrap();
     assert!(!ended.success(), "{ended}");
     let listed = cluster.json(&["leases"]).await.unwrap();
     assert!(listed["leases"].as_array().unwrap().is_empty(), "{listed}");
@@ -285,10 +285,10 @@ async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outc
     // Interrupt while the request is in flight to a paused node.
     let node = cluster.nodes()[0].pid();
     send(node, Signal::STOP);
-    let order = ["lease", "1xa100", "--for", "10m", "--yes", "--detach", "--", "true"];
-    let mut sent = Running::start(&cluster, &[0], &order);
+    let args = ["lease", "1xa100", "--for", "10m", "--yes", "--detach", "--", "true"];
+    let mut sent = CliProcess::start(&cluster, &[0], &args);
     let status = format!("/proc/{}/status", pid(&sent.child).unwrap());
-    let listens = async {
+    let handles_sigint = async {
         loop {
             let status = std::fs::read_to_string(&status).unwrap();
             let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
@@ -298,14 +298,14 @@ async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outc
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WITHIN, listens).await.unwrap();
+    tokio::time::timeout(TIMEOUT, handles_sigint).await.unwrap();
     sent.signal(Signal::INT);
     assert_eq!(sent.code().await, Some(130));
-    let told = sent.told().await;
+    let stderr = sent.read_stderr().await;
     send(node, Signal::CONT);
     assert!(
-        told.contains("the lease may have been created") && told.contains("holdfast lease list"),
-        "{told}"
+        stderr.contains("the lease may have been created") && stderr.contains("holdfast lease list"),
+        "{stderr}"
     );
 }
 
@@ -313,27 +313,27 @@ async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outc
 async fn logs_label_each_epoch_and_report_a_lost_nodes_output_as_missing() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
-    let work = "echo written on $HOLDFAST_NODE; sleep 600";
-    let lease = lease(&cluster, "1xany", &["sh", "-c", work]).await;
+    let script = "echo written on $HOLDFAST_NODE; sleep 600";
+    let lease = lease(&cluster, "1xany", &["sh", "-c", script]).await;
     let first = status(&cluster, &lease, "active").await["members"][0]["label"]
         .as_str()
         .unwrap()
         .to_owned();
-    let place = cluster
+    let index = cluster
         .nodes()
         .iter()
         .position(|node| node.spec.label == first)
         .unwrap();
-    let mut before = Running::start(&cluster, &[(place + 1) % 3], &["logs", "-f", &lease]);
+    let mut before = CliProcess::start(&cluster, &[(index + 1) % 3], &["logs", "-f", &lease]);
     before.until("written on").await;
     before.signal(Signal::INT);
-    cluster.kill_all(place).await;
+    cluster.kill_all(index).await;
     let second = until(&cluster, &["show", &lease], |shown| {
         let moved = shown["status"] == "active" && shown["epoch"].as_u64() > Some(1);
         moved.then(|| shown["members"][0]["label"].as_str().unwrap().to_owned())
     })
     .await;
-    let told = async {
+    let poll = async {
         loop {
             let output = run(&cluster, &["logs", &lease]).await;
             if text(&output.stdout).contains("written on") {
@@ -341,24 +341,25 @@ async fn logs_label_each_epoch_and_report_a_lost_nodes_output_as_missing() {
             }
         }
     };
-    let (out, err) = tokio::time::timeout(WITHIN, told).await.unwrap();
+    let (out, err) = tokio::time::timeout(TIMEOUT, poll).await.unwrap();
     assert_eq!(out.lines().count(), 1, "{out}");
-    for said in [
+    for expected in [
         format!("— epoch 1 on {first} —"),
         format!("the output of epoch 1 is on {first}, which has been unreachable since 20"),
         "that part is missing".to_owned(),
         format!("— epoch 2 on {second} —"),
     ] {
-        assert!(err.contains(&said), "{said}: {err}");
+        assert!(err.contains(&expected), "{expected}: {err}");
     }
 }
 
 /// Extracts the number from each note event, in delivery order.
 fn numbers(lines: &[String]) -> Vec<u64> {
-    let told = lines
+    let events = lines
         .iter()
         .map(|line| serde_json::from_str::<Value>(line).unwrap_or_else(|error| panic!("{error}: {line}")));
-    told.map(|event| event["data"]["text"].as_str().unwrap().parse().unwrap())
+    events
+        .map(|event| event["data"]["text"].as_str().unwrap().parse().unwrap())
         .collect()
 }
 
@@ -367,7 +368,7 @@ async fn a_subscription_delivers_each_event_once_during_a_rolling_restart() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     // The reader is given only the first node, and discovers the others from it.
-    let order = [
+    let args = [
         "--json",
         "subscribe",
         "counts",
@@ -376,9 +377,9 @@ async fn a_subscription_delivers_each_event_once_during_a_rolling_restart() {
         "--type",
         "annotated",
     ];
-    let mut reader = Running::start(&cluster, &[0], &order);
+    let mut reader = CliProcess::start(&cluster, &[0], &args);
     cluster.json(&["note", "count", "1"]).await.unwrap();
-    let (mut told, mut written) = (reader.until("\"text\":\"1\"").await, 1);
+    let (mut delivered, mut written) = (reader.until("\"text\":\"1\"").await, 1);
     for restarted in 0..3 {
         for step in 0..3 {
             match step {
@@ -392,17 +393,17 @@ async fn a_subscription_delivers_each_event_once_during_a_rolling_restart() {
                 cluster.json(&["note", "count", &number]).await.unwrap();
             }
             let last = format!("\"text\":\"{written}\"");
-            told.extend(reader.until(&last).await);
+            delivered.extend(reader.until(&last).await);
         }
     }
     let all: Vec<u64> = (1..=written).collect();
-    assert_eq!(numbers(&told), all);
+    assert_eq!(numbers(&delivered), all);
     // The reader acknowledges what it printed, so the next one resumes after that.
     reader.signal(Signal::INT);
     assert_eq!(reader.code().await, Some(130));
     written += 1;
     cluster.json(&["note", "count", &written.to_string()]).await.unwrap();
-    let mut next = Running::start(&cluster, &[1], &["--json", "subscribe", "counts", "--once"]);
+    let mut next = CliProcess::start(&cluster, &[1], &["--json", "subscribe", "counts", "--once"]);
     assert_eq!(numbers(&next.rest().await), [written]);
     assert_eq!(next.code().await, Some(0));
 }
@@ -412,13 +413,13 @@ async fn receiver() -> (String, UnboundedReceiver<(String, String)>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/notes", listener.local_addr().unwrap());
     let (sender, posts) = unbounded_channel();
-    let take = move |headers: axum::http::HeaderMap, body: axum::Json<Value>| {
+    let handler = move |headers: axum::http::HeaderMap, body: axum::Json<Value>| {
         let text = body["data"]["text"].as_str().unwrap_or("test").to_owned();
         let id = headers["webhook-id"].to_str().unwrap().to_owned();
         let _ = sender.send((id, text));
         std::future::ready(())
     };
-    let router = axum::Router::new().route("/notes", axum::routing::post(take));
+    let router = axum::Router::new().route("/notes", axum::routing::post(handler));
     tokio::spawn(async move { axum::serve(listener, router).await });
     (url, posts)
 }
@@ -427,20 +428,20 @@ async fn receiver() -> (String, UnboundedReceiver<(String, String)>) {
 async fn webhook_delivery_resumes_after_the_leader_is_killed() {
     let _slot = cluster_slot().await;
     let (url, mut posts) = receiver().await;
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("holdfast.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("holdfast.toml");
     std::fs::write(&config, "[webhooks]\nnetworks = [\"127.0.0.0/8\"]\n").unwrap();
     let mut cluster = configured(3, Some(&config)).await;
-    let order = ["webhook", "add", &url, "--name", "notes", "--type", "annotated"];
+    let args = ["webhook", "add", &url, "--name", "notes", "--type", "annotated"];
     // Retry until the cluster version supports webhooks.
-    until(&cluster, &order, |made| made["secret"].as_str().map(str::to_owned)).await;
+    until(&cluster, &args, |made| made["secret"].as_str().map(str::to_owned)).await;
     // The signing secret is derived from the CA key, which a voter receives shortly after its promotion. Killing the
     // key's only holder before then would stall delivery until it returned.
     let keys = || cluster.nodes().iter().map(|node| node.data.join("identity/ca.key"));
     while !keys().all(|key| key.exists()) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let mut told: Vec<(String, String)> = Vec::new();
+    let mut delivered: Vec<(String, String)> = Vec::new();
     for number in 1..=12 {
         if number == 5 {
             let leader = leader(&cluster).await;
@@ -448,15 +449,15 @@ async fn webhook_delivery_resumes_after_the_leader_is_killed() {
         }
         cluster.json(&["note", "count", &number.to_string()]).await.unwrap();
     }
-    while told.last().is_none_or(|(_, text)| text != "12") {
-        let posted = tokio::time::timeout(WITHIN, posts.recv()).await;
+    while delivered.last().is_none_or(|(_, text)| text != "12") {
+        let posted = tokio::time::timeout(TIMEOUT, posts.recv()).await;
         let posted = posted.expect("timed out waiting for a delivery").unwrap();
         // A redelivery has the same ID.
-        if !told.contains(&posted) {
-            told.push(posted);
+        if !delivered.contains(&posted) {
+            delivered.push(posted);
         }
     }
-    let texts: Vec<&str> = told.iter().map(|(_, text)| text.as_str()).collect();
+    let texts: Vec<&str> = delivered.iter().map(|(_, text)| text.as_str()).collect();
     assert_eq!(texts, ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12"]);
     let tested = run(&cluster, &["webhook", "test", "notes"]).await;
     assert!(tested.status.success(), "{}", text(&tested.stderr));

@@ -18,7 +18,7 @@ async fn readings_series_and_raft_status_cross_nodes_and_outlast_the_quorum() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        tokio::time::timeout(WITHIN, polling).await.expect(path);
+        tokio::time::timeout(TIMEOUT, polling).await.expect(path);
     };
     poll(&format!("/v1/leases/{lease}/series"), &|set| {
         let mut power = set["series"][1]["power_mw"].as_array().into_iter().flatten();

@@ -26,10 +26,10 @@ async fn copy(data: &Path, name: &str) -> PathBuf {
 
 /// Serves `data` on new ports, and expects the daemon to exit with `message`.
 async fn exits(cluster: &LocalCluster, data: &Path, message: &str) {
-    let serve = [&["serve", "--data", data.to_str().unwrap()], &ALONE[..]].concat();
+    let serve = [&["serve", "--data", data.to_str().unwrap()], &LOOPBACK_FLAGS[..]].concat();
     let mut command = cluster.command(&serve);
     command.env("HOLDFAST_CONFIG", data.join("credentials"));
-    let output = tokio::time::timeout(WITHIN, command.output()).await.unwrap().unwrap();
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await.unwrap().unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(70), "{log}");
     assert!(log.lines().last().unwrap().contains(message), "{log}");
@@ -59,7 +59,7 @@ async fn a_copy_of_a_running_leader_voter_learner_or_worker_exits_and_the_origin
     let token = cluster.json(&["token", "create", "--role", "worker"]).await.unwrap();
     let (data, through) = (cluster.path().join("worker"), &cluster.nodes()[0].address);
     let mut join = vec!["join", through, "--token", token["token"].as_str().unwrap()];
-    join.extend([&["--name", "w1", "--data", data.to_str().unwrap()], &ALONE[..]].concat());
+    join.extend([&["--name", "w1", "--data", data.to_str().unwrap()], &LOOPBACK_FLAGS[..]].concat());
     let (mut worker, _) = start(&cluster.path().join("worker-config"), &join).await;
     let all_ready = |view: &Value| view["nodes_ready"] == 5;
     until(&cluster, &["cluster", "status"], all_ready).await;
@@ -108,7 +108,7 @@ async fn a_copy_finds_an_original_that_has_moved_through_the_other_nodes() {
     let mut cluster = cluster().await;
     cluster.kill_daemon(0).await;
     let copy = copy(&cluster.nodes()[0].data, "copy").await;
-    cluster.restart_with(0, &ALONE).await.unwrap();
+    cluster.restart_with(0, &LOOPBACK_FLAGS).await.unwrap();
     let address = cluster.nodes()[0].address.clone();
     until(&cluster, &["nodes"], |list| list.to_string().contains(&address)).await;
     exits(&cluster, &copy, COPY).await;
@@ -126,10 +126,10 @@ async fn a_copy_that_starts_while_no_node_responds_exits_once_they_do() {
         pids.for_each(|pid| kill_process(pid, signal).unwrap());
     };
     signal_all(Signal::STOP);
-    let serve = [&["serve", "--data", copy.to_str().unwrap()], &ALONE[..]].concat();
+    let serve = [&["serve", "--data", copy.to_str().unwrap()], &LOOPBACK_FLAGS[..]].concat();
     let (mut daemon, _) = start(&copy.join("credentials"), &serve).await;
     signal_all(Signal::CONT);
-    let status = tokio::time::timeout(WITHIN, daemon.wait()).await.unwrap().unwrap();
+    let status = tokio::time::timeout(TIMEOUT, daemon.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(70));
     participates(&cluster, &cluster.nodes()[2].address).await;
     assert_eq!(cluster.ended(2), None);

@@ -134,7 +134,7 @@ async fn no_restore_of_a_backup_repeats_an_id() {
             "--data",
             data.to_str().unwrap(),
         ];
-        let (_node, _) = start(&config, &[&restore[..], &ALONE].concat()).await;
+        let (_node, _) = start(&config, &[&restore[..], &LOOPBACK_FLAGS].concat()).await;
         // A reader of the old cluster resumes where it stopped, and misses none of the new events.
         let mut events = Command::new(program());
         events.args(["--json", "events", "--after", &issued.to_string()]);
@@ -143,7 +143,7 @@ async fn no_restore_of_a_backup_repeats_an_id() {
             String::from_utf8_lossy(&events.stdout).contains("cluster-initialized"),
             "{events:?}"
         );
-        issued = asked(&config, &["note", "after", "restore"]).await["index"]
+        issued = run_json(&config, &["note", "after", "restore"]).await["index"]
             .as_u64()
             .unwrap();
         assert!(issued < 1 << 53);

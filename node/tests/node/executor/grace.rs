@@ -8,21 +8,21 @@ trap 'touch $DIR/signalled; until [ -e $DIR/go ]; do sleep 0.02; done; echo save
 touch $DIR/up
 while :; do sleep 0.02; done";
 
-fn start(bench: &Bench, spec: &Spec) -> Box<SupervisorHandle> {
-    fs::write(bench.file("train"), TRAINER).unwrap();
-    let attached = bench.launch(spec);
-    bench.wait_for("up");
+fn start(fixture: &Fixture, spec: &Spec) -> Box<SupervisorHandle> {
+    fs::write(fixture.file("train"), TRAINER).unwrap();
+    let attached = fixture.launch(spec);
+    fixture.wait_for("up");
     attached
 }
 
-fn saves(bench: &Bench, spec: &Spec, attached: &mut SupervisorHandle) -> ExitRecord {
-    bench.wait_for("signalled");
+fn saves(fixture: &Fixture, spec: &Spec, attached: &mut SupervisorHandle) -> ExitRecord {
+    fixture.wait_for("signalled");
     assert!(matches!(attached.send(None).unwrap().phase, Phase::Stopping { .. }));
-    fs::write(bench.file("go"), "").unwrap();
-    let exit = bench.exit(&spec.run);
-    let output = bench.output(&spec.run);
+    fs::write(fixture.file("go"), "").unwrap();
+    let exit = fixture.exit(&spec.run);
+    let output = fixture.output(&spec.run);
     assert!(output.contains("saved\n") && !output.contains("next"), "{output}");
-    bench.wait_for_nothing_left();
+    fixture.wait_for_nothing_left();
     exit
 }
 
@@ -39,45 +39,45 @@ fn a_trainer_behind_a_shell_saves_within_the_grace_period() {
         "trap '' TERM; env --default-signal=TERM sh $DIR/train; exit",
     ] {
         println!("script: {script}");
-        in_every_way("1-1-e1-a1", script, |bench, spec| {
-            let mut attached = start(bench, &spec);
+        for_each_mode("1-1-e1-a1", script, |fixture, spec| {
+            let mut attached = start(fixture, &spec);
             attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
-            assert_eq!(saves(bench, &spec, &mut attached).cause, EndCause::Stopped);
+            assert_eq!(saves(fixture, &spec, &mut attached).cause, EndCause::Stopped);
         });
     }
 }
 
 #[test]
 fn a_process_that_handles_sigterm_keeps_its_workers_while_it_saves() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let script = format!("sh -c '{TICKER}' & . $DIR/train");
-    let spec = bench.spec("1-1-e1-a1", &script);
-    let mut attached = start(&bench, &spec);
-    bench.wait_for("ticks");
+    let spec = fixture.spec("1-1-e1-a1", &script);
+    let mut attached = start(&fixture, &spec);
+    fixture.wait_for("ticks");
     attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
-    wait_until("the worker runs on", || grows(&bench.file("ticks")).then_some(()));
-    saves(&bench, &spec, &mut attached);
+    wait_until("the worker runs on", || grows(&fixture.file("ticks")).then_some(()));
+    saves(&fixture, &spec, &mut attached);
 }
 
 #[test]
 fn a_clean_exit_during_a_shutdown_does_not_complete_the_job() {
     for signal in [Signal::TERM, Signal::URG] {
-        let bench = Bench::new();
-        let mut spec = bench.spec("1-1-e1-a1", "exec sh $DIR/train");
+        let fixture = Fixture::new();
+        let mut spec = fixture.spec("1-1-e1-a1", "exec sh $DIR/train");
         spec.grace_ms = FAR_MS;
-        let mut attached = start(&bench, &spec);
+        let mut attached = start(&fixture, &spec);
         procfs::signal(attached.identity().pid, attached.identity().start_ticks, signal);
-        let exit = saves(&bench, &spec, &mut attached);
+        let exit = saves(&fixture, &spec, &mut attached);
         assert_eq!((exit.code, exit_of(&exit)), (Some(0), Exit::Vanished));
     }
 }
 
 #[test]
 fn a_job_that_ends_by_itself_does_not_wait_for_its_children() {
-    in_every_way("1-1-e1-a1", "sleep 1000 & kill -40 $$", |bench, spec| {
-        bench.launcher.launch(&spec).unwrap();
-        assert_eq!(exit_of(&bench.exit(&spec.run)), Exit::Signal(40));
-        bench.wait_for_nothing_left();
+    for_each_mode("1-1-e1-a1", "sleep 1000 & kill -40 $$", |fixture, spec| {
+        fixture.launcher.launch(&spec).unwrap();
+        assert_eq!(exit_of(&fixture.exit(&spec.run)), Exit::Signal(40));
+        fixture.wait_for_nothing_left();
     });
 }
 
@@ -87,8 +87,8 @@ fn a_workload_does_not_inherit_signals_that_the_daemon_ignores() {
 
     // SAFETY: ignoring a signal installs no handler.
     unsafe { signal(SIGQUIT, SigHandler::SigIgn) }.unwrap();
-    let bench = Bench::new();
-    let spec = bench.spec("1-1-e1-a1", "kill -QUIT $$");
-    bench.launcher.launch(&spec).unwrap();
-    assert_eq!(exit_of(&bench.exit(&spec.run)), Exit::Signal(3));
+    let fixture = Fixture::new();
+    let spec = fixture.spec("1-1-e1-a1", "kill -QUIT $$");
+    fixture.launcher.launch(&spec).unwrap();
+    assert_eq!(exit_of(&fixture.exit(&spec.run)), Exit::Signal(3));
 }

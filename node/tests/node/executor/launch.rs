@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_launch_returns_when_the_workload_is_frozen_before_its_program_executes() {
-    in_every_way("1-1-e1-a1", TICKER, |bench, mut spec| {
+    for_each_mode("1-1-e1-a1", TICKER, |fixture, mut spec| {
         if spec.group == GroupChoice::Off {
             return;
         }
@@ -12,10 +12,10 @@ fn a_launch_returns_when_the_workload_is_frozen_before_its_program_executes() {
         let mut launches = (1..8).map(|attempt| {
             spec.run = format!("1-1-e1-a{attempt}");
             // The process stops as it enters this group, so it cannot reach `exec` before the deadline.
-            let group = Group::create(spec.group, &bench.root, &spec.run, &Default::default());
+            let group = Group::create(spec.group, &fixture.root, &spec.run, &Default::default());
             group.freeze(spec.freeze_bound_ms).unwrap();
             spec.deadline_boot_ms = boot_ms() + (250 << attempt);
-            bench.launcher.launch(&spec).unwrap()
+            fixture.launcher.launch(&spec).unwrap()
         });
         let frozen = launches.find_map(|found| match found {
             AttachOutcome::Running(attached, status) => {
@@ -23,11 +23,11 @@ fn a_launch_returns_when_the_workload_is_frozen_before_its_program_executes() {
             }
             _ => None,
         });
-        assert!(!bench.file("ticks").exists());
+        assert!(!fixture.file("ticks").exists());
         let until_boot_ms = boot_ms() + FAR_MS;
         let mut attached = frozen.unwrap();
         let status = attached.send(Some(RunRequest::Thaw { until_boot_ms })).unwrap();
         assert!(!matches!(status.phase, Phase::Frozen { .. }));
-        bench.wait_for("ticks");
+        fixture.wait_for("ticks");
     });
 }

@@ -4,20 +4,17 @@ use super::*;
 
 /// The output of `script` under a supervisor whose shell command begins with `prefix`.
 fn output_under(prefix: &str, script: &str) -> String {
-    let bench = Bench::new();
-    let mut spec = bench.spec("1-1-e1-a1", script);
+    let fixture = Fixture::new();
+    let mut spec = fixture.spec("1-1-e1-a1", script);
     spec.group = GroupChoice::Off;
-    let folder = bench.launcher.run_dir(&spec.run);
-    fs::create_dir(&folder).unwrap();
-    record::write_atomic(&folder, record::SPEC_FILE, &spec).unwrap();
+    let dir = fixture.launcher.run_dir(&spec.run);
+    fs::create_dir(&dir).unwrap();
+    record::write_atomic(&dir, record::SPEC_FILE, &spec).unwrap();
     let line = format!(r#"{prefix} "$0" supervise "$1""#);
-    let status = Command::new("sh")
-        .args(["-c", &line])
-        .args([program(), folder])
-        .status();
+    let status = Command::new("sh").args(["-c", &line]).args([program(), dir]).status();
     assert!(status.unwrap().success());
-    bench.exit(&spec.run);
-    bench.output(&spec.run)
+    fixture.exit(&spec.run);
+    fixture.output(&spec.run)
 }
 
 #[test]
@@ -42,17 +39,17 @@ fn a_user_namespace_that_cannot_be_mapped_is_not_used() {
 
 #[test]
 fn the_pids_limit_stops_runaway_forks() {
-    let bench = Bench::new();
-    if !isolation::report(&program(), &bench.root).unwrap().pids {
+    let fixture = Fixture::new();
+    if !isolation::report(&program(), &fixture.root).unwrap().pids {
         holdfast_base::testing::skip("no pids limit is enforced here");
         return;
     }
-    let mut spec = bench.spec(
+    let mut spec = fixture.spec(
         "1-1-e1-a1",
         "for n in 1 2 3 4 5; do sleep 1000 & echo $n; done 2>/dev/null",
     );
     spec.limits.pids_max = Some(3);
-    bench.launcher.launch(&spec).unwrap();
-    bench.exit(&spec.run);
-    assert_eq!(bench.output(&spec.run), "1\n2\n");
+    fixture.launcher.launch(&spec).unwrap();
+    fixture.exit(&spec.run);
+    assert_eq!(fixture.output(&spec.run), "1\n2\n");
 }

@@ -21,8 +21,8 @@ impl Node {
     fn blocked(name: &str, file: &str, ttl_ms: u64) -> (Self, File) {
         let mut node = Self::new(name);
         node.start(7);
-        let fifo = node.folder_of(first()).join(file);
-        fs::create_dir(node.folder_of(first())).unwrap();
+        let fifo = node.run_dir(first()).join(file);
+        fs::create_dir(node.run_dir(first())).unwrap();
         assert!(
             std::process::Command::new("mkfifo")
                 .arg(&fifo)
@@ -30,7 +30,7 @@ impl Node {
                 .unwrap()
                 .success()
         );
-        node.log.lock().unwrap().deadline_ms = Some(OsClock.boot_ms() + ttl_ms);
+        node.state.lock().unwrap().deadline_ms = Some(OsClock.boot_ms() + ttl_ms);
         node.place("touch $DIR/ran");
         let open = || {
             File::options()
@@ -45,23 +45,23 @@ impl Node {
     }
 
     fn wait_turn(&self) {
-        let turns = self.log.lock().unwrap().turns;
+        let turns = self.state.lock().unwrap().turns;
         wait_until("a whole turn", || {
             self.wake();
-            (self.log.lock().unwrap().turns > turns + 1).then_some(())
+            (self.state.lock().unwrap().turns > turns + 1).then_some(())
         });
     }
 
     /// Returns the new deadline.
     fn renew(&self) -> u64 {
         let deadline_ms = OsClock.boot_ms() + TTL_MS;
-        self.log.lock().unwrap().deadline_ms = Some(deadline_ms);
+        self.state.lock().unwrap().deadline_ms = Some(deadline_ms);
         self.wait_turn();
         deadline_ms
     }
 
     fn has_run(&self) -> bool {
-        self.folder.path().join("ran").exists()
+        self.dir.path().join("ran").exists()
     }
 }
 
@@ -75,18 +75,18 @@ fn a_blocked_launch_or_clean_up_holds_up_neither_launches_nor_renewals() {
         };
         node.place_as(other.lease, "exec sleep 1000");
         wait_until("the other start", || {
-            node.log.lock().unwrap().started.contains(&other).then_some(())
+            node.state.lock().unwrap().started.contains(&other).then_some(())
         });
         let deadline_ms = node.renew();
-        wait_until("the renewal", || match attach(&node.folder_of(other)).unwrap() {
+        wait_until("the renewal", || match attach(&node.run_dir(other)).unwrap() {
             AttachOutcome::Running(_, status) => (status.deadline_boot_ms == deadline_ms).then_some(()),
             _ => None,
         });
         assert!(
-            !node.folder_of(first()).join("control.sock").exists(),
+            !node.run_dir(first()).join("control.sock").exists(),
             "a request could block on the control socket"
         );
-        assert_eq!(node.log.lock().unwrap().exits, []);
+        assert_eq!(node.state.lock().unwrap().exits, []);
         drop(writer);
         assert_eq!(node.wait_exit(), (first(), Exit::Code(0)));
     }
@@ -97,7 +97,7 @@ fn a_launch_outlasts_its_first_deadline_only_if_renewals_had_no_gap() {
     let (renewed, first_writer) = Node::blocked("renewed", DEFAULTS_FILE, SHORT_TTL_MS);
     renewed.renew();
     let (lapsed, second_writer) = Node::blocked("lapsed", DEFAULTS_FILE, SHORT_TTL_MS);
-    let deadline_ms = lapsed.log.lock().unwrap().deadline_ms.unwrap();
+    let deadline_ms = lapsed.state.lock().unwrap().deadline_ms.unwrap();
     wait_until("both deadlines", || (OsClock.boot_ms() > deadline_ms).then_some(()));
     lapsed.renew();
     drop((first_writer, second_writer));
@@ -109,7 +109,7 @@ fn a_launch_outlasts_its_first_deadline_only_if_renewals_had_no_gap() {
 #[test]
 fn a_stop_during_the_launch_keeps_the_program_from_starting() {
     let (node, writer) = Node::blocked("cancel", DEFAULTS_FILE, TTL_MS);
-    node.change(|duty| duty.standing = PlacementStatus::Ending);
+    node.change(|assignment| assignment.standing = PlacementStatus::Ending);
     node.wait_turn();
     node.renew();
     drop(writer);
@@ -120,7 +120,7 @@ fn a_stop_during_the_launch_keeps_the_program_from_starting() {
 #[test]
 fn a_stop_kills_a_launch_that_never_returns() {
     let (node, _writer) = Node::blocked("hung", DEFAULTS_FILE, TTL_MS);
-    node.change(|duty| duty.standing = PlacementStatus::Ending);
+    node.change(|assignment| assignment.standing = PlacementStatus::Ending);
     assert_eq!(node.wait_exit().1, Exit::NotStarted);
     assert_eq!(node.strays(), 0);
 }
@@ -128,7 +128,7 @@ fn a_stop_kills_a_launch_that_never_returns() {
 #[test]
 fn a_stop_during_the_clean_up_keeps_the_exit_code() {
     let (node, writer) = Node::blocked("late", NOTICE_FILE, TTL_MS);
-    node.change(|duty| duty.standing = PlacementStatus::Ending);
+    node.change(|assignment| assignment.standing = PlacementStatus::Ending);
     node.wait_turn();
     node.wait_turn();
     drop(writer);
@@ -153,10 +153,10 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
     node.place("exec sleep 1000");
     node.wait_started(1);
     node.stop();
-    let folder = node.folder_of(first());
-    let identity: Identity = record::read(&folder, record::IDENTITY_FILE).unwrap().unwrap();
+    let dir = node.run_dir(first());
+    let identity: Identity = record::read(&dir, record::IDENTITY_FILE).unwrap().unwrap();
     procfs::signal(identity.pid, identity.start_ticks, Signal::STOP);
-    let launcher = Launcher::new(env!("CARGO_BIN_EXE_holdfast").into(), node.folder.path()).unwrap();
+    let launcher = Launcher::new(env!("CARGO_BIN_EXE_holdfast").into(), node.dir.path()).unwrap();
     let mut restarted = SupervisedProcesses::new(launcher, node.root.clone());
     assert_eq!(restarted.recover()[&first()], ObservedState::Silent);
 
@@ -167,9 +167,9 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
         run_until_boot_ms: None,
     };
     for (left, expected) in [(long, bound), (RunRequest::Kill, RunRequest::Kill)] {
-        record::write_atomic(&folder, "order.json", &left).unwrap();
+        record::write_atomic(&dir, "order.json", &left).unwrap();
         restarted.order(first(), bound);
-        assert_eq!(record::read(&folder, "order.json").unwrap(), Some(expected));
+        assert_eq!(record::read(&dir, "order.json").unwrap(), Some(expected));
     }
 
     procfs::signal(identity.pid, identity.start_ticks, Signal::CONT);
@@ -179,7 +179,7 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
             .pop()
             .filter(|(_, found)| *found != ObservedState::Silent)
     });
-    let deadline_ms = wait_until("its status", || match attach(&folder).unwrap() {
+    let deadline_ms = wait_until("its status", || match attach(&dir).unwrap() {
         AttachOutcome::Running(_, status) => Some(status.deadline_boot_ms),
         _ => None,
     });

@@ -26,9 +26,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::offline::{Offline, Server};
+use super::offline::{OfflineNode, Server};
 use super::*;
-use crate::boot::settings::Kept;
+use crate::boot::settings::StoredSettings;
 
 /// Each archive, and whether its node starts from a snapshot.
 const ARCHIVES: [(&str, bool); 2] = [("07fe530/log.tar.gz", false), ("07fe530/snapshot.tar.gz", true)];
@@ -52,7 +52,7 @@ struct Fixture {
     expected: Expected,
     scenario: Scenario,
     adapter: Adapter<TokioRuntime>,
-    node: Arc<Offline>,
+    node: Arc<OfflineNode>,
     unpacked: tempfile::TempDir,
 }
 
@@ -63,7 +63,7 @@ impl Fixture {
         let json = fs::read(data.part("expected.json")).unwrap();
         let expected: Expected = serde_json::from_slice(&json).unwrap();
         let adapter = open(unpacked.path(), expected.index).await;
-        let node = Offline {
+        let node = OfflineNode {
             identity: Arc::new(Identity::load(&data, &file).unwrap()),
             state: adapter.source().state(),
             data,
@@ -254,7 +254,7 @@ async fn saved_tokens_and_keys_still_work() {
         assert_eq!(gateway.get("/v1/models", &wrong).await.0, 401);
 
         let webhook = fixture.node.state.webhooks.values().next().unwrap();
-        let secret = fixture.node.authority().secret(&webhook.salt).unwrap();
+        let secret = fixture.node.ca().secret(&webhook.salt).unwrap();
         assert_eq!(secret.reveal().expose(), &fixture.scenario.webhook_secret);
         assert_eq!(secret.digest(), webhook.secret);
     }
@@ -392,9 +392,9 @@ async fn node_local_records_decode() {
     for (archive, _) in ARCHIVES {
         let fixture = Fixture::open(archive).await;
         let data = fixture.node.data.root();
-        let settings = Kept::read(&fixture.node.data).unwrap();
+        let settings = StoredSettings::read(&fixture.node.data).unwrap();
         assert_eq!(settings.simulate.as_deref(), Some("4xh100"));
-        round_trip::<Kept>(data, "settings.json").unwrap();
+        round_trip::<StoredSettings>(data, "settings.json").unwrap();
         let promises = PromiseFile::in_data(Arc::new(RealDisk), data).load().unwrap();
         assert!(promises[&fixture.node.identity.node.0] > 0);
 

@@ -35,9 +35,9 @@ use holdfast_storage::source::{CommittedSource, ReadState};
 use openraft_rt_tokio::TokioRuntime;
 use rustls::ServerConfig;
 
-use crate::boot::api::{AuthorityHere, LogsHere};
+use crate::boot::api::{LocalCa, LocalLogs};
 
-pub(super) struct Offline {
+pub(super) struct OfflineNode {
     pub(super) data: DataDir,
     pub(super) identity: Arc<Identity>,
     pub(super) state: Arc<State>,
@@ -71,14 +71,14 @@ impl Server {
     }
 }
 
-impl Offline {
+impl OfflineNode {
     fn read_state(&self) -> ReadState {
         let state = self.state.clone();
         Arc::new(move || state.clone())
     }
 
-    pub(super) fn authority(&self) -> AuthorityHere {
-        AuthorityHere::new(&self.data, self.identity.clone())
+    pub(super) fn ca(&self) -> LocalCa {
+        LocalCa::new(&self.data, self.identity.clone())
     }
 
     pub(super) fn api(self: &Arc<Self>, committed: Arc<dyn CommittedState>) -> Server {
@@ -91,9 +91,9 @@ impl Offline {
             committed,
             standing: self.clone(),
             footprint: self.clone(),
-            logs: Arc::new(LogsHere::new(&self.data, identity.node, self.read_state())),
+            logs: Arc::new(LocalLogs::new(&self.data, identity.node, self.read_state())),
             admit: self.clone(),
-            signing: Arc::new(self.authority()),
+            signing: Arc::new(self.ca()),
             outlet: Arc::new(HttpSender::new(EgressPolicy { networks: Vec::new() })),
             metrics: Vec::new(),
             kill: None,
@@ -141,7 +141,7 @@ impl Offline {
     }
 }
 
-impl Clock for Offline {
+impl Clock for OfflineNode {
     fn boot_ms(&self) -> u64 {
         OsClock.boot_ms()
     }
@@ -151,7 +151,7 @@ impl Clock for Offline {
     }
 }
 
-impl ConsensusStatus for Offline {
+impl ConsensusStatus for OfflineNode {
     fn leadership(&self) -> backend::Leadership {
         backend::Leadership {
             leader: Some(self.identity.node),
@@ -165,7 +165,7 @@ impl ConsensusStatus for Offline {
     }
 }
 
-impl Lead for Offline {
+impl Lead for OfflineNode {
     fn leadership(&self) -> Leadership {
         Leadership::default()
     }
@@ -179,19 +179,19 @@ impl Lead for Offline {
     }
 }
 
-impl Linearize for Offline {
+impl Linearize for OfflineNode {
     fn linearize(&self) -> BoxFuture<'_, Result<u64, ReadError>> {
         ready(Ok(self.state.applied.index)).boxed()
     }
 }
 
-impl Propose for Offline {
+impl Propose for OfflineNode {
     fn propose(&self, _: Envelope) -> BoxFuture<'_, Outcome> {
         pending().boxed()
     }
 }
 
-impl Transport for Offline {
+impl Transport for OfflineNode {
     fn call(&self, node: NodeId, _: Class, _: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
         ready(Err(NetError::NoAddress { node })).boxed()
     }
@@ -201,13 +201,13 @@ impl Transport for Offline {
     }
 }
 
-impl Footprint for Offline {
+impl Footprint for OfflineNode {
     fn measure(&self) -> Disk {
         Disk::default()
     }
 }
 
-impl Admit for Offline {
+impl Admit for OfflineNode {
     fn admit(&self, _: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>> {
         ready(Err(AdmitError::NotHere)).boxed()
     }

@@ -20,10 +20,10 @@ fn join(cluster: &LocalCluster, token: &str, name: &str, flags: &[&str]) -> Comm
 async fn serving(command: &mut Command) -> (Child, Value) {
     let mut child = command.stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let line = tokio::time::timeout(WITHIN, lines.next_line()).await.unwrap();
-    let said: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
-    assert!(said["node"].is_string(), "{said}");
-    (child, said)
+    let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.unwrap();
+    let printed: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
+    assert!(printed["node"].is_string(), "{printed}");
+    (child, printed)
 }
 
 async fn token(cluster: &LocalCluster, flags: &[&str]) -> String {
@@ -43,7 +43,7 @@ async fn one_token_joins_its_number_of_machines_and_a_join_can_be_repeated() {
         join(&cluster, &token, "GPU_01", &flags),
         join(&cluster, &token, "w2", &[]),
     );
-    let ((mut first, said), _second) = tokio::join!(serving(&mut one), serving(&mut two));
+    let ((mut first, printed), _second) = tokio::join!(serving(&mut one), serving(&mut two));
     let third = join(&cluster, &token, "w3", &[]).output().await.unwrap();
     assert_eq!(third.status.code(), Some(65));
     assert!(text(&third.stdout).contains("at most 2"), "{third:?}");
@@ -55,7 +55,7 @@ async fn one_token_joins_its_number_of_machines_and_a_join_can_be_repeated() {
     );
     first.kill().await.unwrap();
     let (_first, same) = serving(one.stdout(Stdio::piped())).await;
-    assert_eq!(same["node"], said["node"]);
+    assert_eq!(same["node"], printed["node"]);
     let address = &same["address"];
 
     let order = "lease 1xt4 --zone 北京 --label cuda=12.4 --name llama-3.1-8b --for 1m --yes -- echo 好";
@@ -74,11 +74,11 @@ async fn an_unreachable_address_is_reported_and_uses_nothing_up() {
     // The machine listens on 127.0.0.1 only.
     let mut wrong = join(&cluster, &token, "b1", &["--host", "127.0.0.9"]);
     let failed = wrong.output().await.unwrap();
-    let said = text(&failed.stdout);
-    assert_eq!(failed.status.code(), Some(65), "{said}");
+    let printed = text(&failed.stdout);
+    assert_eq!(failed.status.code(), Some(65), "{printed}");
     assert!(
-        said.contains("cannot reach this machine at 127.0.0.9 on UDP") && said.contains("TCP"),
-        "{said}"
+        printed.contains("cannot reach this machine at 127.0.0.9 on UDP") && printed.contains("TCP"),
+        "{printed}"
     );
     let nodes = cluster.json(&["nodes"]).await.unwrap();
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 1);
@@ -120,7 +120,7 @@ async fn a_metrics_token_cannot_read_events_over_quic() {
     let cluster = cluster(1).await;
     let token = token(&cluster, &["--role", "metrics"]).await;
     let mut follow = cluster.command(&["events", "-f"]);
-    let output = tokio::time::timeout(WITHIN, follow.env("HOLDFAST_TOKEN", token).output()).await;
+    let output = tokio::time::timeout(TIMEOUT, follow.env("HOLDFAST_TOKEN", token).output()).await;
     let output = output.unwrap().unwrap();
     assert_eq!((output.status.code(), output.stdout.len()), (Some(77), 0), "{output:?}");
 }

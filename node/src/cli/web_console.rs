@@ -10,9 +10,9 @@ use nix::sys::signal::{SigSet, Signal};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::console::Console;
 use super::error::CliError;
 use super::exec::raw_stdin;
+use super::terminal::Console;
 
 /// Arguments of `holdfast console`.
 #[derive(Debug, Args)]
@@ -28,7 +28,7 @@ pub struct WebArgs {
 pub(super) async fn serve(args: WebArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     // Reports a bad token or address here instead of in the browser, and learns the other nodes. It needs no quorum.
     client.get::<Value>("/v1/tariff?consistency=stale").await?;
-    console.keep_addresses(client);
+    console.save_addresses(client);
     let credentials = console.credentials()?;
     let tls = credentials.tls()?;
     let bearer = credentials
@@ -42,7 +42,7 @@ pub(super) async fn serve(args: WebArgs, client: &Client, console: &mut Console<
     let show = |console: &mut Console<'_>, link: &str| console.show(&json!({ "link": link }), |_, _| link.to_owned());
     let link = links.issue();
     show(console, &link)?;
-    console.tell("The link signs one browser in, once. Press Enter for a new link, or Ctrl-C to stop.");
+    console.note("The link signs one browser in, once. Press Enter for a new link, or Ctrl-C to stop.");
     if !args.no_open {
         open_browser(&link, console);
     }

@@ -4,12 +4,12 @@ use std::any::TypeId;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 
-use super::Which;
+use super::LeaseRef;
 
 const ID: &str = "array_task";
 
 fn is_subject(arg: &Arg) -> bool {
-    arg.get_value_parser().type_id() == TypeId::of::<Which>() && (arg.is_positional() || arg.get_id() == "lease")
+    arg.get_value_parser().type_id() == TypeId::of::<LeaseRef>() && (arg.is_positional() || arg.get_id() == "lease")
 }
 
 /// Adds the flag to a command and its subcommands.

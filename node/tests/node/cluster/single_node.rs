@@ -12,7 +12,7 @@ use super::*;
 
 /// A machine with its own home directory.
 struct Machine {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// A running daemon and the JSON that it printed when ready.
@@ -23,12 +23,12 @@ struct Node {
 
 impl Machine {
     fn new() -> Self {
-        let folder = tempfile::Builder::new().prefix("holdfast-edges-").tempdir().unwrap();
-        Self { folder }
+        let dir = tempfile::Builder::new().prefix("holdfast-edges-").tempdir().unwrap();
+        Self { dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn command(&self, words: &[&str]) -> Command {
@@ -36,7 +36,7 @@ impl Machine {
         command
             .args(words)
             .env("HOLDFAST_CONFIG", self.path("config"))
-            .env("HOME", self.folder.path())
+            .env("HOME", self.dir.path())
             .stdin(Stdio::null())
             .kill_on_drop(true);
         command
@@ -61,30 +61,30 @@ impl Machine {
     }
 
     /// Starts a node and waits until it is ready or exits.
-    async fn start(&self, words: &[&str], data: &Path) -> Result<Node, Ended> {
+    async fn start(&self, words: &[&str], data: &Path) -> Result<Node, StartFailure> {
         self.start_as(self.node(words, data)).await
     }
 
-    async fn start_as(&self, mut command: Command) -> Result<Node, Ended> {
+    async fn start_as(&self, mut command: Command) -> Result<Node, StartFailure> {
         let mut child = command.spawn().unwrap();
         let mut out = BufReader::new(child.stdout.take().unwrap());
         let mut line = String::new();
-        tokio::time::timeout(WITHIN, out.read_line(&mut line))
+        tokio::time::timeout(TIMEOUT, out.read_line(&mut line))
             .await
             .unwrap()
             .unwrap();
-        let said: Value = serde_json::from_str(&line).unwrap_or_default();
-        if said["address"].is_string() {
-            return Ok(Node { child, ready: said });
+        let output: Value = serde_json::from_str(&line).unwrap_or_default();
+        if output["address"].is_string() {
+            return Ok(Node { child, ready: output });
         }
-        let status = tokio::time::timeout(WITHIN, child.wait()).await.unwrap().unwrap();
-        let mut told = said["error"]["message"].as_str().unwrap_or_default().to_owned();
-        if told.is_empty() {
-            child.stderr.take().unwrap().read_to_string(&mut told).await.unwrap();
+        let status = tokio::time::timeout(TIMEOUT, child.wait()).await.unwrap().unwrap();
+        let mut message = output["error"]["message"].as_str().unwrap_or_default().to_owned();
+        if message.is_empty() {
+            child.stderr.take().unwrap().read_to_string(&mut message).await.unwrap();
         }
-        Err(Ended {
+        Err(StartFailure {
             code: status.code(),
-            told,
+            message,
         })
     }
 
@@ -102,7 +102,7 @@ impl Machine {
 
     /// Waits until a lease has the given status.
     async fn status(&self, lease: &str, wanted: &str) -> Value {
-        let asking = async {
+        let poll = async {
             loop {
                 let shown = self.json(&["show", lease]).await;
                 if shown["status"] == wanted {
@@ -110,22 +110,22 @@ impl Machine {
                 }
             }
         };
-        tokio::time::timeout(WITHIN, asking).await.unwrap()
+        tokio::time::timeout(TIMEOUT, poll).await.unwrap()
     }
 }
 
 /// The exit code and error message of a node that failed to start.
 #[derive(Debug)]
-struct Ended {
+struct StartFailure {
     code: Option<i32>,
-    told: String,
+    message: String,
 }
 
 impl Node {
     async fn stop(mut self) {
         let pid = self.child.id().and_then(|pid| i32::try_from(pid).ok());
         kill_process(Pid::from_raw(pid.unwrap()).unwrap(), Signal::TERM).unwrap();
-        tokio::time::timeout(WITHIN, self.child.wait()).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, self.child.wait()).await.unwrap().unwrap();
     }
 
     async fn kill(mut self) {
@@ -133,8 +133,8 @@ impl Node {
     }
 
     /// Waits for the daemon to exit, and returns its exit code and log.
-    async fn ended(mut self) -> (Option<i32>, String) {
-        let status = tokio::time::timeout(WITHIN, self.child.wait()).await.unwrap().unwrap();
+    async fn wait_for_exit(mut self) -> (Option<i32>, String) {
+        let status = tokio::time::timeout(TIMEOUT, self.child.wait()).await.unwrap().unwrap();
         let mut log = String::new();
         self.child
             .stderr
@@ -161,28 +161,30 @@ async fn data_directories_and_ports_are_exclusive() {
         .unwrap()
         .to_owned();
     let cluster = node.ready["cluster"].clone();
-    let told = |ended: Result<Node, Ended>, code: i32, words: &[&str]| {
-        let Err(ended) = ended else { panic!("the node started") };
-        assert_eq!(ended.code, Some(code), "{ended:?}");
-        assert!(words.iter().all(|word| ended.told.contains(word)), "{ended:?}");
+    let assert_fails = |failure: Result<Node, StartFailure>, code: i32, words: &[&str]| {
+        let Err(failure) = failure else {
+            panic!("the node started")
+        };
+        assert_eq!(failure.code, Some(code), "{failure:?}");
+        assert!(words.iter().all(|word| failure.message.contains(word)), "{failure:?}");
     };
     for words in [&["init"], &["serve"]] {
-        told(machine.start(words, &data).await, 65, &["in use by process", "--data"]);
+        assert_fails(machine.start(words, &data).await, 65, &["in use by process", "--data"]);
     }
     // A port conflict leaves no data directory behind, so the command can be retried with another port.
     let other = machine.path("other");
     let taken = machine.node_on([&port, "0", "0"], &["init"], &other);
-    told(
+    assert_fails(
         machine.start_as(taken).await,
         65,
         &["cannot listen on TCP", &port, "--lease-port"],
     );
     assert!(!other.exists());
     let twice = machine.node_on(["0", "7777", "7777"], &["init"], &other);
-    told(machine.start_as(twice).await, 64, &["port 7777 is specified twice"]);
+    assert_fails(machine.start_as(twice).await, 64, &["port 7777 is specified twice"]);
     node.stop().await;
 
-    told(
+    assert_fails(
         machine.start(&["init"], &data).await,
         65,
         &["already holds node", "holdfast serve"],
@@ -192,23 +194,23 @@ async fn data_directories_and_ports_are_exclusive() {
     let line = elsewhere.ready["join"].as_str().unwrap().to_owned();
     let join: Vec<&str> = line.split_whitespace().skip(1).collect();
     let own = cluster.as_str().unwrap();
-    told(
+    assert_fails(
         machine.start(&join, &data).await,
         65,
         &["already holds node", "of cluster", own, "--data"],
     );
     elsewhere.stop().await;
-    told(
+    assert_fails(
         machine.start(&["serve"], &other).await,
         65,
         &["is not initialized", "holdfast init"],
     );
     let file = machine.path("file");
     std::fs::write(&file, "").unwrap();
-    told(machine.start(&["init"], &file).await, 65, &["file"]);
+    assert_fails(machine.start(&["init"], &file).await, 65, &["file"]);
     // A node that has lost its Raft log must not vote again under the same ID.
     std::fs::rename(data.join("raft"), machine.path("raft-moved-away")).unwrap();
-    told(
+    assert_fails(
         machine.start(&["serve"], &data).await,
         65,
         &["no data", "holdfast node delete", "holdfast join"],
@@ -220,32 +222,32 @@ async fn data_directories_and_ports_are_exclusive() {
     }
     std::os::unix::fs::chown(&data, Some(12_345), None).unwrap();
     for words in [&["init"], &["serve"]] {
-        told(machine.start(words, &data).await, 65, &["12345"]);
+        assert_fails(machine.start(words, &data).await, 65, &["12345"]);
     }
 }
 
 #[tokio::test]
 async fn an_interrupted_bootstrap_resumes_and_saves_the_operator_token() {
     let _slot = cluster_slot().await;
-    let mut moment = u64::from(std::process::id());
+    let mut seed = u64::from(std::process::id());
     for round in 0..8 {
         let machine = Machine::new();
         let data = machine.path("data");
-        moment = moment
+        seed = seed
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
         let mut child = machine.node(&["init"], &data).spawn().unwrap();
         // Kill at a random time.
-        tokio::time::sleep(Duration::from_millis((moment >> 33) % 600)).await;
+        tokio::time::sleep(Duration::from_millis((seed >> 33) % 600)).await;
         child.kill().await.unwrap();
         let words = if round % 2 == 0 { "init" } else { "serve" };
         let again = match machine.start(&[words], &data).await {
             Ok(node) => node,
             // Killed too early for `serve`, or too late for another `init`.
-            Err(ended) => {
+            Err(failure) => {
                 assert!(
-                    ended.told.contains("holdfast init") || ended.told.contains("holdfast serve"),
-                    "{ended:?}"
+                    failure.message.contains("holdfast init") || failure.message.contains("holdfast serve"),
+                    "{failure:?}"
                 );
                 let other = if words == "init" { "serve" } else { "init" };
                 machine.start(&[other], &data).await.unwrap()
@@ -265,23 +267,23 @@ async fn a_restarted_node_keeps_its_settings() {
     let _slot = cluster_slot().await;
     let machine = Machine::new();
     let data = machine.path("data");
-    let made = ["init", "--label", "cooling=liquid", "--drills"];
-    let mut node = machine.start(&made, &data).await.unwrap();
+    let init = ["init", "--label", "cooling=liquid", "--drills"];
+    let mut node = machine.start(&init, &data).await.unwrap();
     // Restart twice, because each start rewrites the settings file.
     for _ in 0..2 {
         node.kill().await;
         node = machine.start(&["serve"], &data).await.unwrap();
         assert_eq!(machine.json(&["cluster", "status"]).await["drills"], true);
-        let kept: Value = serde_json::from_slice(&std::fs::read(data.join("settings.json")).unwrap()).unwrap();
+        let settings: Value = serde_json::from_slice(&std::fs::read(data.join("settings.json")).unwrap()).unwrap();
         assert_eq!(
-            (&kept["labels"]["cooling"], &kept["simulate"]),
+            (&settings["labels"]["cooling"], &settings["simulate"]),
             (&"liquid".into(), &"1xt4".into())
         );
     }
     let labelled = async {
         while machine.json(&["nodes"]).await["nodes"][0]["labels"] != serde_json::json!(["cooling=liquid"]) {}
     };
-    tokio::time::timeout(WITHIN, labelled).await.unwrap();
+    tokio::time::timeout(TIMEOUT, labelled).await.unwrap();
     node.stop().await;
 }
 
@@ -316,12 +318,15 @@ async fn a_torn_log_tail_is_repaired_but_earlier_corruption_is_fatal() {
     let middle = bytes.windows(5).position(|part| part == b"three").unwrap();
     bytes[middle] ^= 1;
     std::fs::write(&segment, &bytes).unwrap();
-    let Err(ended) = machine.start(&["serve"], &data).await else {
+    let Err(failure) = machine.start(&["serve"], &data).await else {
         panic!("the node started with a corrupt log")
     };
-    assert_eq!(ended.code, Some(70), "{ended:?}");
+    assert_eq!(failure.code, Some(70), "{failure:?}");
     let name = segment.file_name().unwrap().to_string_lossy().into_owned();
-    assert!(ended.told.contains(&name) && ended.told.contains("join"), "{ended:?}");
+    assert!(
+        failure.message.contains(&name) && failure.message.contains("join"),
+        "{failure:?}"
+    );
     bytes[middle] ^= 1;
     std::fs::write(&segment, &bytes).unwrap();
     machine.start(&["serve"], &data).await.unwrap().stop().await;
@@ -341,8 +346,8 @@ async fn hold_upgrade_pins_the_cluster_version() {
     // The scheduler raises the cluster version before it places leases, so a finished lease shows that it had the
     // chance.
     for _ in 0..2 {
-        let order = ["lease", "1xt4", "--for", "1h", "--yes", "--detach", "--", "true"];
-        let lease = machine.json(&order).await["lease"].as_str().unwrap().to_owned();
+        let args = ["lease", "1xt4", "--for", "1h", "--yes", "--detach", "--", "true"];
+        let lease = machine.json(&args).await["lease"].as_str().unwrap().to_owned();
         machine.status(&lease, "ended").await;
         assert_eq!(machine.json(&["cluster", "status"]).await["machine_level"], 1);
         node.stop().await;
@@ -352,7 +357,7 @@ async fn hold_upgrade_pins_the_cluster_version() {
 
     let node = machine.start(&["serve"], &data).await.unwrap();
     let finished = async { while machine.json(&["cluster", "status"]).await["machine_level"] == 1 {} };
-    tokio::time::timeout(WITHIN, finished).await.unwrap();
+    tokio::time::timeout(TIMEOUT, finished).await.unwrap();
     node.stop().await;
 }
 
@@ -405,8 +410,8 @@ async fn a_node_starts_without_a_free_block_or_inode_by_releasing_its_reserve() 
         .map_while(|number| std::fs::write(disk.0.join(format!("{number}")), "").ok())
         .for_each(drop);
     let node = machine.start_as(serve).await.unwrap();
-    let order: Vec<&str> = "lease 1xt4 --for 1h --yes --detach -- true".split(' ').collect();
-    let lease = machine.json(&order).await["lease"].as_str().unwrap().to_owned();
+    let args: Vec<&str> = "lease 1xt4 --for 1h --yes --detach -- true".split(' ').collect();
+    let lease = machine.json(&args).await["lease"].as_str().unwrap().to_owned();
     assert_eq!(machine.status(&lease, "ended").await["end_reason"], "completed");
     node.stop().await;
 }
@@ -420,18 +425,18 @@ async fn a_full_disk_stops_the_node_until_space_is_freed() {
         return;
     };
     let data = disk.0.join("data");
-    let told = |ended: Result<Node, Ended>| {
-        let Err(ended) = ended else {
+    let assert_disk_full = |failure: Result<Node, StartFailure>| {
+        let Err(failure) = failure else {
             panic!("the node started on a full disk")
         };
-        assert_eq!(ended.code, Some(70), "{ended:?}");
+        assert_eq!(failure.code, Some(70), "{failure:?}");
         assert!(
-            ended.told.contains("No space left") && ended.told.contains("free space"),
-            "{ended:?}"
+            failure.message.contains("No space left") && failure.message.contains("free space"),
+            "{failure:?}"
         );
     };
-    told(machine.start(&["init"], &data).await);
-    told(machine.start(&["init"], &data).await);
+    assert_disk_full(machine.start(&["init"], &data).await);
+    assert_disk_full(machine.start(&["init"], &data).await);
     disk.remount("size=600m");
     // The same command resumes the bootstrap.
     let node = machine.start(&["init"], &data).await.unwrap();
@@ -439,23 +444,23 @@ async fn a_full_disk_stops_the_node_until_space_is_freed() {
 
     // Wait for the trial container, whose cleanup would otherwise free space later.
     let tried = async { while !machine.json(&["nodes"]).await.to_string().contains("\"containers\"") {} };
-    tokio::time::timeout(WITHIN, tried).await.unwrap();
+    tokio::time::timeout(TIMEOUT, tried).await.unwrap();
     // Without its reserved blocks, as on a file system that has no `fallocate`, the journal's next append fails.
     let journal = std::fs::File::options().write(true).open(data.join("executor/journal"));
     let journal = journal.unwrap();
     journal.set_len(journal.metadata().unwrap().len()).unwrap();
     let fill = disk.fill();
-    let order = [
+    let args = [
         "lease", "1xt4", "--for", "1h", "--yes", "--detach", "--", "sleep", "600",
     ];
-    let lease = machine.json(&order).await["lease"].as_str().unwrap().to_owned();
-    let (code, log) = node.ended().await;
+    let lease = machine.json(&args).await["lease"].as_str().unwrap().to_owned();
+    let (code, log) = node.wait_for_exit().await;
     assert_eq!(code, Some(70), "{log}");
     assert!(
         log.contains("cannot write executor journal") || log.contains("No space left"),
         "{log}"
     );
-    told(machine.start(&["serve"], &data).await);
+    assert_disk_full(machine.start(&["serve"], &data).await);
     std::fs::remove_file(fill).unwrap();
     let node = machine.start(&["serve"], &data).await.unwrap();
     let shown = machine.status(&lease, "active").await;
@@ -529,7 +534,7 @@ async fn token_secrets_are_stored_only_in_the_credentials_file() {
 
     assert!(!secrets.iter().any(|secret| printed.contains(secret.as_str())));
     let owners = machine.path("config/credentials.toml");
-    let found = holding(machine.folder.path(), &secrets);
+    let found = files_containing(machine.dir.path(), &secrets);
     assert_eq!(found, [owners], "a secret leaked to disk");
     for file in ["identity/node.key", "identity/ca.key"] {
         let mode = std::fs::metadata(data.join(file)).unwrap().permissions().mode();
@@ -539,14 +544,14 @@ async fn token_secrets_are_stored_only_in_the_credentials_file() {
 
 /// Returns the files in a directory tree that contain any of these hex strings, as text or decoded. Uses `grep`,
 /// because a debug build would take minutes to search logs of this size.
-fn holding(folder: &Path, secrets: &[String]) -> Vec<PathBuf> {
+fn files_containing(dir: &Path, secrets: &[String]) -> Vec<PathBuf> {
     let search = |kind: &str, patterns: &[String]| {
         let patterns = patterns.iter().flat_map(|pattern| ["-e", pattern]);
         let mut grep = std::process::Command::new("grep");
         grep.args(["-r", "-l", "-a", kind])
             .args(patterns)
             .arg("--")
-            .arg(folder)
+            .arg(dir)
             .env("LC_ALL", "C");
         let output = grep.output().unwrap();
         assert!(output.stderr.is_empty(), "{}", text(&output.stderr));
@@ -565,8 +570,8 @@ fn holding(folder: &Path, secrets: &[String]) -> Vec<PathBuf> {
 }
 
 /// Returns the log segment that contains the text.
-fn segment_with(folder: &Path, wanted: &str) -> PathBuf {
-    let mut found = holding(folder, &[hex::encode(wanted)]);
+fn segment_with(dir: &Path, wanted: &str) -> PathBuf {
+    let mut found = files_containing(dir, &[hex::encode(wanted)]);
     assert_eq!(found.len(), 1, "{found:?}");
     found.remove(0)
 }

@@ -24,22 +24,22 @@ const IDS_SHOWN: usize = 10;
 
 /// An unresolved reference to a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Which {
+pub enum LeaseRef {
     /// A lease ID.
     Id(LeaseId),
     /// The name of a lease, a workspace or a task.
     Label(Name),
 }
 
-/// The lease or task that a [`Which`] resolves to.
-pub(super) enum Located {
+/// The lease or task that a [`LeaseRef`] resolves to.
+pub(super) enum LeaseTarget {
     /// A lease or a whole array.
     Lease(LeaseId),
     /// An array and one of its tasks, which may have no lease.
     Task(LeaseId, Box<TaskView>),
 }
 
-impl Located {
+impl LeaseTarget {
     pub(super) fn lease(&self) -> Result<LeaseId, CliError> {
         match self {
             Self::Lease(lease) => Ok(*lease),
@@ -57,7 +57,7 @@ impl Located {
     }
 }
 
-impl fmt::Display for Located {
+impl fmt::Display for LeaseTarget {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lease(lease) => lease.fmt(out),
@@ -66,7 +66,7 @@ impl fmt::Display for Located {
     }
 }
 
-impl fmt::Display for Which {
+impl fmt::Display for LeaseRef {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             _ if let Some((array, index)) = self.as_task() => write!(out, "{array}_{index}"),
@@ -80,7 +80,7 @@ impl fmt::Display for Which {
 ///
 /// # Errors
 /// If the text is none of these.
-pub fn parse(text: &str) -> Result<Which, String> {
+pub fn parse(text: &str) -> Result<LeaseRef, String> {
     // `lr_3` stays a name, because a lease may have it.
     parse_lease(text).or_else(|error| {
         let (array, index) = split_task(text).ok_or(error)?;
@@ -89,14 +89,14 @@ pub fn parse(text: &str) -> Result<Which, String> {
 }
 
 /// Splits `lr[3]` or `lr_3`.
-fn split_task(text: &str) -> Option<(Which, u32)> {
+fn split_task(text: &str) -> Option<(LeaseRef, u32)> {
     let (array, index) = text
         .strip_suffix(']')
         .map_or(text.rsplit_once('_'), |rest| rest.split_once('['))?;
     parse_lease(array).ok().zip(index.parse().ok())
 }
 
-fn parse_lease(text: &str) -> Result<Which, String> {
+fn parse_lease(text: &str) -> Result<LeaseRef, String> {
     let is_id_of = |prefix| {
         let rest = text.strip_prefix(prefix);
         rest.is_some_and(|rest: &str| rest.chars().next().is_none_or(|first| first.is_ascii_digit()))
@@ -110,12 +110,12 @@ fn parse_lease(text: &str) -> Result<Which, String> {
     let like_an_id = is_id_of("lease-") || text.bytes().all(|byte| byte.is_ascii_digit());
     match (text.parse::<LeaseId>(), text.parse::<Name>()) {
         // A name such as `0.25` also parses as an id: lease 25 of cell 0.
-        (_, Ok(label)) if !like_an_id => Ok(Which::Label(label)),
-        (id, _) => id.map(Which::Id).map_err(|error| error.to_string()),
+        (_, Ok(label)) if !like_an_id => Ok(LeaseRef::Label(label)),
+        (id, _) => id.map(LeaseRef::Id).map_err(|error| error.to_string()),
     }
 }
 
-impl Which {
+impl LeaseRef {
     /// Names a task of this array. The enum is released and gains no variants, so this is a label that nobody can type:
     /// `parse_lease` takes it for a mistyped ID.
     pub(super) fn task(&self, index: u32) -> Result<Self, String> {
@@ -138,17 +138,17 @@ impl Which {
         self.locate(client).await?.lease()
     }
 
-    pub(super) async fn locate(&self, client: &Client) -> Result<Located, CliError> {
+    pub(super) async fn locate(&self, client: &Client) -> Result<LeaseTarget, CliError> {
         self.locate_in(None, client).await
     }
 
     /// Looks a name up in one tenant, or in all that the caller sees.
-    pub(super) async fn locate_in(&self, tenant: Option<&Name>, client: &Client) -> Result<Located, CliError> {
+    pub(super) async fn locate_in(&self, tenant: Option<&Name>, client: &Client) -> Result<LeaseTarget, CliError> {
         let label = match self {
-            Self::Id(id) => return Ok(Located::Lease(*id)),
+            Self::Id(id) => return Ok(LeaseTarget::Lease(*id)),
             _ if let Some((array, index)) = self.as_task() => {
                 let array = Box::pin(array.locate_in(tenant, client)).await?.lease()?;
-                return Located::task(array, index, client).await;
+                return LeaseTarget::task(array, index, client).await;
             }
             Self::Label(label) => label,
         };
@@ -162,7 +162,7 @@ impl Which {
                 return own
                     .body
                     .last_lease
-                    .map(Located::Lease)
+                    .map(LeaseTarget::Lease)
                     .ok_or(CliError::LeaseUnknown(advice));
             }
             Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => {}
@@ -186,7 +186,7 @@ impl Which {
                 _ => {}
             }
         }
-        own.map(|own| Located::Lease(own.id)).ok_or_else(|| {
+        own.map(|own| LeaseTarget::Lease(own.id)).ok_or_else(|| {
             let scope = tenant.map(|tenant| format!(" in tenant {tenant}")).unwrap_or_default();
             CliError::LeaseUnknown(format!(
                 "no lease named {label}{scope}; see `holdfast lease list`, `holdfast workspace list` or `holdfast volume list`"
@@ -201,13 +201,13 @@ impl Which {
         since: Option<LeaseId>,
         tenant: Option<&Name>,
         client: &Client,
-    ) -> Result<Option<Located>, CliError> {
+    ) -> Result<Option<LeaseTarget>, CliError> {
         let view = match self {
             Self::Id(id) => array::lookup(*id, client).await?,
             Self::Label(label) => named(label, tenant, client).await?,
         };
         match view.filter(|view| view.array.is_some() && Some(view.id) > since) {
-            Some(view) => Located::task(view.id, index, client).await.map(Some),
+            Some(view) => LeaseTarget::task(view.id, index, client).await.map(Some),
             None => Ok(None),
         }
     }
@@ -226,11 +226,11 @@ async fn named(label: &Name, tenant: Option<&Name>, client: &Client) -> Result<O
                 .map(|lease| lease.id.to_string())
                 .collect();
             let more = if several.len() > IDS_SHOWN { " and more" } else { "" };
-            let told = format!(
+            let message = format!(
                 "several active leases are named {label}: {}{more}; specify one by ID",
                 ids.join(", ")
             );
-            return Err(CliError::LeaseUnknown(told));
+            return Err(CliError::LeaseUnknown(message));
         }
     }
 
@@ -275,3 +275,5 @@ pub(super) fn matches(
     leases.retain(|lease| lease.label.as_ref() == Some(label));
     Ok((leases, page.next))
 }
+
+released_names!(cli::lease_ref);

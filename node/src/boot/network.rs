@@ -32,8 +32,8 @@ use holdfast_storage::source::ReadState;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::runtime::Handle;
 
-use super::bootstrap::Beginning;
-use super::storage::{DIVERGED_FILE, Storage, keep_divergence};
+use super::bootstrap::NodeSetup;
+use super::storage::{DIVERGED_FILE, Storage, record_divergence};
 use crate::cli::daemon::DaemonError;
 use crate::config::{Config, MAIN_PORT};
 
@@ -41,7 +41,7 @@ use crate::config::{Config, MAIN_PORT};
 pub(super) type NodeConsensus = RunningReplica<TokioRuntime, Adapter<TokioRuntime>>;
 
 /// The node's QUIC endpoints, request router and peer addresses.
-pub(super) struct Link {
+pub(super) struct Network {
     pub(super) quic: Arc<Quic>,
     pub(super) router: Arc<Router>,
     book: Arc<AddressBook>,
@@ -55,12 +55,12 @@ pub(super) struct Link {
 }
 
 /// Interval between attempts to contact a configured peer.
-const MEET_AGAIN: Duration = Duration::from_secs(1);
+const PEER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Link {
+impl Network {
     /// Binds the sockets. Requests are rejected until their services are registered.
     pub(super) fn bind(
-        beginning: &Beginning,
+        setup: &NodeSetup,
         lease_runtime: &LeaseRuntime,
         bulk_runtime: &Handle,
         gateway_runtime: &Handle,
@@ -69,14 +69,14 @@ impl Link {
         let (book, admission) = (Arc::new(AddressBook::default()), Arc::new(Admission::default()));
         book.learners().run_on(learners_runtime);
         // Only a directory that has been in use can be a copy.
-        admission.set_quarantined(beginning.file.established);
-        for Peer { node, address } in &beginning.peers {
+        admission.set_quarantined(setup.file.established);
+        for Peer { node, address } in &setup.peers {
             book.commit(*node, address);
         }
         let router = Arc::new(Router::new());
         let quic = Quic::bind(&QuicSetup {
-            identity: &beginning.identity,
-            listen: beginning.sockets.listen,
+            identity: &setup.identity,
+            listen: setup.sockets.listen,
             book: book.clone(),
             admission: admission.clone(),
             router: router.clone(),
@@ -100,26 +100,26 @@ impl Link {
     pub(super) async fn start_consensus(
         &self,
         config: &Config,
-        beginning: &Beginning,
+        setup: &NodeSetup,
         storage: &mut Storage,
         clock: &Arc<dyn Clock>,
         stopper: &Stopper,
         signer: &Arc<Signer>,
     ) -> Result<NodeConsensus, DaemonError> {
-        let raft_config = consensus_config::config(beginning.identity.cluster, config.timing.profile())
+        let raft_config = consensus_config::config(setup.identity.cluster, config.timing.profile())
             .map_err(|error| DaemonError::failed(&error))?;
-        let key_file = beginning.folder.part("identity").join("ca.key");
+        let key_file = setup.data_dir.part("identity").join("ca.key");
         let (applied, level, members) = (storage.state.clone(), storage.state.clone(), storage.state.clone());
         let stopper = stopper.clone();
         let started = start::start(Parts {
-            me: beginning.identity.node,
+            me: setup.identity.node,
             config: raft_config,
             log: storage.log.clone(),
             kept: Arc::new(RaftStorage {
                 snapshots: storage.snapshots.clone(),
                 log: storage.log.clone(),
             }),
-            promises: PromiseFile::in_data(storage.disk.clone(), beginning.folder.root()),
+            promises: PromiseFile::in_data(storage.disk.clone(), setup.data_dir.root()),
             machine: storage.take_machine()?,
             events: storage.events.clone(),
             files: Arc::new(StoredSnapshots::new(storage.snapshots.clone())),
@@ -133,9 +133,9 @@ impl Link {
             authority_key: Arc::new(move || std::fs::read_to_string(&key_file).ok().map(Secret::new)),
             hashes: Arc::new(AppliedHashes(storage.source.clone())),
             on_diverged: {
-                let (stopper, file) = (stopper.clone(), beginning.folder.part(DIVERGED_FILE));
+                let (stopper, file) = (stopper.clone(), setup.data_dir.part(DIVERGED_FILE));
                 Arc::new(move |reason: String| {
-                    keep_divergence(&file, &reason);
+                    record_divergence(&file, &reason);
                     stopper.stop(reason);
                 })
             },
@@ -148,9 +148,9 @@ impl Link {
         let started = started.await.map_err(|error| DaemonError::failed(&error))?;
         let (replica, state) = (&started.replica, storage.state.clone());
         replica.follow_departures(move || departure::departures(&state()));
-        let previous = beginning.folder.part("identity").join("previous-ca.key");
+        let previous = setup.data_dir.part("identity").join("previous-ca.key");
         replica.share_previous_key(move || holdfast_control::certificate::read_key(&previous));
-        let questions = KindRouter::default()
+        let handlers = KindRouter::default()
             .with(wire::kind::CONTROL_REQUEST, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))
             .with(peer::KIND, self.responder.clone())
@@ -161,20 +161,20 @@ impl Link {
                 discovery::kind::PEERS_REQUEST,
                 Arc::new(DiscoveryService(self.book.clone())),
             );
-        self.router.register(Class::Control, Arc::new(questions));
+        self.router.register(Class::Control, Arc::new(handlers));
         Ok(started)
     }
 
     /// Starts tracking and contacting peers. Fails if another running node has this node's identity.
-    pub(super) async fn connect(&self, beginning: &Beginning, shared: &Shared) -> Result<(), DaemonError> {
+    pub(super) async fn connect(&self, setup: &NodeSetup, shared: &Shared) -> Result<(), DaemonError> {
         members::follow(shared, self.book.clone(), self.admission.clone());
-        if beginning.file.established {
+        if setup.file.established {
             let checked = duplicate::check(shared, self.quic.clone(), self.book.clone(), self.admission.clone());
             checked
                 .await
                 .map_err(|Fatal(reason)| DaemonError { reason, exit_code: 70 })?;
         }
-        self.meet(&beginning.config.node.peers);
+        self.contact_peers(&setup.config.node.peers);
         discovery::discover_peers(shared, self.book.clone());
         departure::stop_when_revoked(shared, self.quic.clone());
         Ok(())
@@ -182,7 +182,7 @@ impl Link {
 
     /// Contacts the configured peers in the background. If all nodes restart at new addresses, those in the Raft log
     /// are useless. Each peer learns this node's address from its packets.
-    fn meet(&self, addresses: &[String]) {
+    fn contact_peers(&self, addresses: &[String]) {
         for address in addresses {
             let (quic, address) = (self.quic.clone(), address.clone());
             tokio::spawn(async move {
@@ -190,7 +190,7 @@ impl Link {
                 let (host, port) = (host.trim_matches(['[', ']']), port.parse().unwrap_or(MAIN_PORT));
                 while let Err(why) = quic.discover(host, port).await {
                     tracing::info!(%address, why, "no cluster member responds at this address yet");
-                    tokio::time::sleep(MEET_AGAIN).await;
+                    tokio::time::sleep(PEER_RETRY_INTERVAL).await;
                 }
                 tracing::info!(%address, "discovered a cluster member");
             });

@@ -14,11 +14,11 @@ use holdfast_client::wire::token::{TokenMade, TokenOrder};
 use holdfast_proto::node::NodeRole;
 use reqwest::Method;
 
-use super::console::Console;
 use super::daemon::{Daemon, DaemonError, Origin};
 use super::error::{CliError, code};
 use super::init::{NodeFlags, print_summary, save_credentials};
 use super::join::{already_running, is_running};
+use super::terminal::Console;
 
 const SERVICE: &str = "holdfast.service";
 /// Installed when no package has provided it.
@@ -57,7 +57,7 @@ pub(super) fn install<'a>(
     if systemctl(&["is-active", SERVICE]).is_ok() {
         if !matches!(origin, Origin::Existing) || !is_running(&config.data) {
             let reason = format!("{SERVICE} already runs a node on this machine; see `systemctl status holdfast`");
-            return Err(failure(code::REFUSED, reason));
+            return Err(failure(code::REJECTED, reason));
         }
         systemctl(&["enable", SERVICE])?;
         return already_running(&config.data, console);
@@ -72,7 +72,7 @@ pub(super) fn install<'a>(
     let waiting = wait_ready(&client, origin, serving.operator.is_some());
     serving.join_line = runtime.map_err(CliError::Io)?.block_on(waiting)?;
     print_summary(&serving, console)?;
-    console.tell(&format!(
+    console.note(&format!(
         "{SERVICE} runs the node and starts at boot; `journalctl -u holdfast` shows its log"
     ));
     Ok(())
@@ -121,7 +121,7 @@ pub(crate) fn prevent_restart() {
     // SAFETY: it installs no handler. The stop job's signal must not replace the exit code.
     unsafe { nix::libc::signal(nix::libc::SIGTERM, nix::libc::SIG_IGN) };
     if let Err(error) = systemctl(&["stop", "--no-block", SERVICE]) {
-        tracing::warn!(error = %error.told(), "cannot stop the unit; run `systemctl disable --now holdfast`");
+        tracing::warn!(error = %error.message(), "cannot stop the unit; run `systemctl disable --now holdfast`");
     }
 }
 
@@ -130,7 +130,7 @@ pub(crate) fn require_raft_mount(log: Option<&Path>) {
     if is_service()
         && let Err(error) = write_raft_drop_in(log)
     {
-        tracing::warn!(error = %error.told(), "cannot update the unit; set RequiresMountsFor= to the Raft log's directory");
+        tracing::warn!(error = %error.message(), "cannot update the unit; set RequiresMountsFor= to the Raft log's directory");
     }
 }
 

@@ -119,15 +119,15 @@ impl Console<'_> {
         self.print(&format!("{text}\n"))
     }
 
-    /// Prints a value as JSON with `--json`, and otherwise formats it with `words`.
+    /// Prints a value as JSON with `--json`, and otherwise formats it with `to_text`.
     ///
     /// # Errors
     /// Fails if the output cannot be written.
-    pub fn show<T: Serialize>(&mut self, value: &T, words: impl FnOnce(&Self, &T) -> String) -> Result<(), CliError> {
+    pub fn show<T: Serialize>(&mut self, value: &T, to_text: impl FnOnce(&Self, &T) -> String) -> Result<(), CliError> {
         if self.json {
             return self.print_json(value);
         }
-        let mut text = words(self, value);
+        let mut text = to_text(self, value);
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
         }
@@ -135,7 +135,7 @@ impl Console<'_> {
     }
 
     /// Prints a status line or warning to stderr. Does nothing with `--json`.
-    pub fn tell(&mut self, text: &str) {
+    pub fn note(&mut self, text: &str) {
         if !self.json {
             // A closed stderr must not fail the command.
             let _ = writeln!(self.err, "{}", render::plain(text));
@@ -143,16 +143,16 @@ impl Console<'_> {
     }
 
     /// Draws a progress bar on a terminal, and erases it on completion.
-    pub fn progress(&mut self, what: &str, done: usize, all: usize) {
+    pub fn progress(&mut self, label: &str, done: usize, total: usize) {
         const CELLS: usize = 30;
         if !self.is_terminal || self.json {
             return;
         }
-        let share = |of: usize| (done * of).checked_div(all).unwrap_or(of);
-        let text = match done < all {
+        let share = |of: usize| (done * of).checked_div(total).unwrap_or(of);
+        let text = match done < total {
             true => format!(
                 "\r{} [{:<CELLS$}] {:>3} %",
-                render::plain(what),
+                render::plain(label),
                 "#".repeat(share(CELLS)),
                 share(100)
             ),
@@ -172,12 +172,12 @@ impl Console<'_> {
             let _ = self.print_json(&error.json());
         } else if let CliError::Usage(text) = error {
             // clap's messages span several lines and already start with `error:`.
-            let said = if text.starts_with("error:") { "" } else { "holdfast: " };
+            let prefix = if text.starts_with("error:") { "" } else { "holdfast: " };
             // The message quotes user input, which may contain control characters.
             let lines: Vec<String> = text.lines().map(render::plain).collect();
-            let _ = writeln!(self.err, "{said}{}", lines.join("\n"));
+            let _ = writeln!(self.err, "{prefix}{}", lines.join("\n"));
         } else {
-            let _ = writeln!(self.err, "holdfast: {}", render::plain(&error.told()));
+            let _ = writeln!(self.err, "holdfast: {}", render::plain(&error.message()));
         }
         error.exit_code()
     }
@@ -186,10 +186,10 @@ impl Console<'_> {
     ///
     /// # Errors
     /// Fails if stdin cannot be read.
-    pub fn ask(&mut self, question: &str) -> Result<bool, CliError> {
-        let mut question = render::plain(question);
+    pub fn confirm(&mut self, prompt: &str) -> Result<bool, CliError> {
+        let mut prompt = render::plain(prompt);
         loop {
-            let _ = write!(self.err, "{question} [y/N] ");
+            let _ = write!(self.err, "{prompt} [y/N] ");
             let _ = self.err.flush();
             let mut answer = String::new();
             let read = self.input.read_line(&mut answer).map_err(CliError::Io)?;
@@ -197,7 +197,7 @@ impl Console<'_> {
                 "y" | "yes" => return Ok(true),
                 "" | "n" | "no" => return Ok(false),
                 _ if read == 0 => return Ok(false),
-                _ => "please answer y or n".clone_into(&mut question),
+                _ => "please answer y or n".clone_into(&mut prompt),
             }
         }
     }
@@ -235,7 +235,7 @@ impl Console<'_> {
 
     /// Saves the node addresses that the client discovered, so that later commands can fail over to them. Ignores
     /// errors.
-    pub fn keep_addresses(&self, client: &Client) {
+    pub fn save_addresses(&self, client: &Client) {
         let overrides = self.overrides();
         let overridden = overrides.address.is_some() || overrides.authority.is_some();
         let Ok(path) = Credentials::path(self.env) else { return };
@@ -264,4 +264,4 @@ impl Console<'_> {
     }
 }
 
-released_names!(cli::console);
+released_names!(cli::terminal);

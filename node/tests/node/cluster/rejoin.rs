@@ -19,13 +19,13 @@ fn certificate(path: &Path) -> CertificateDer<'static> {
 
 /// Replaces a stopped node's certificate with one issued three years ago. `signer` is an identity directory with the CA
 /// key.
-fn age(identity: &Path, signer: &Path) {
+fn expire_certificate(identity: &Path, signer: &Path) {
     let secret = |path: PathBuf| Secret::new(std::fs::read_to_string(path).unwrap());
     let root = certificate(&signer.join("ca.crt"));
     let cluster = cluster_of_ca(&root).unwrap();
-    let authority = ClusterCa::load(root, &secret(signer.join("ca.key"))).unwrap();
+    let ca = ClusterCa::load(root, &secret(signer.join("ca.key"))).unwrap();
     let key = NodeKey::from_pem(&secret(identity.join("node.key"))).unwrap();
-    let old = authority.issue(&key.spki(), cluster, &[], OsClock.wall_ms() - 3 * YEAR_MS);
+    let old = ca.issue(&key.spki(), cluster, &[], OsClock.wall_ms() - 3 * YEAR_MS);
     std::fs::write(identity.join("node.crt"), pem(&old.unwrap())).unwrap();
 }
 
@@ -39,19 +39,19 @@ async fn a_cluster_recovers_from_expired_certificates_and_changed_addresses() {
     }
     let identities: Vec<PathBuf> = cluster.nodes().iter().map(|node| node.data.join("identity")).collect();
     for identity in &identities {
-        age(identity, &identities[0]);
+        expire_certificate(identity, &identities[0]);
     }
     // A node without the CA key must request its certificate. The key may not have reached it yet, so ignore errors.
     let _ = std::fs::remove_file(identities[2].join("ca.key"));
 
-    let elsewhere = ["--port", "0", "--lease-port", "0", "--bulk-port", "0"];
+    let new_ports = ["--port", "0", "--lease-port", "0", "--bulk-port", "0"];
     for node in 0..2 {
-        cluster.restart_with(node, &elsewhere).await.unwrap();
+        cluster.restart_with(node, &new_ports).await.unwrap();
     }
     let others = [0, 1].map(|node| cluster.nodes()[node].address.clone());
-    let told = ["--peer", &others[0], "--peer", &others[1]];
+    let peers = ["--peer", &others[0], "--peer", &others[1]];
     cluster
-        .restart_with(2, &[&elsewhere[..], &told].concat())
+        .restart_with(2, &[&new_ports[..], &peers].concat())
         .await
         .unwrap();
 
@@ -67,15 +67,15 @@ async fn a_cluster_recovers_from_expired_certificates_and_changed_addresses() {
     })
     .await;
     let renewed = async {
-        let runs = |identity: &PathBuf| {
+        let is_valid = |identity: &PathBuf| {
             let subject = Subject::read(&certificate(&identity.join("node.crt"))).unwrap();
             subject.not_after_s > i64::try_from(OsClock.wall_ms() / 1_000).unwrap()
         };
-        while !identities.iter().all(runs) {
+        while !identities.iter().all(is_valid) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(WITHIN, renewed).await.unwrap();
+    tokio::time::timeout(TIMEOUT, renewed).await.unwrap();
 }
 
 /// Cloning a machine's disk gives two daemons the same node ID.
@@ -118,16 +118,16 @@ async fn a_daemon_on_a_cloned_data_directory_is_rejected() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut said = BufReader::new(second.stderr.take().unwrap()).lines();
-    let told = async {
-        while let Some(line) = said.next_line().await.unwrap() {
+    let mut log = BufReader::new(second.stderr.take().unwrap()).lines();
+    let reported = async {
+        while let Some(line) = log.next_line().await.unwrap() {
             if line.contains("another daemon runs as this node") {
                 return;
             }
         }
         panic!("the daemon exited without reporting the duplicate");
     };
-    tokio::time::timeout(WITHIN, told).await.unwrap();
+    tokio::time::timeout(TIMEOUT, reported).await.unwrap();
     assert_eq!(until(&cluster, &["nodes"], ready).await, address);
     second.kill().await.unwrap();
 }

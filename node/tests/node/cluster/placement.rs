@@ -3,7 +3,7 @@
 use super::*;
 
 /// Waits for cluster version 2, which fractional GPUs and drains require.
-async fn rules(cluster: &LocalCluster) {
+async fn wait_for_version_2(cluster: &LocalCluster) {
     until(cluster, &["cluster", "status"], |status| {
         (status["machine_level"].as_u64() >= Some(2)).then_some(())
     })
@@ -12,11 +12,11 @@ async fn rules(cluster: &LocalCluster) {
 
 /// Waits for the event `last`, then returns the event types of a lease or the cluster in order, each followed by its
 /// epoch if it has one.
-async fn course(cluster: &LocalCluster, lease: Option<&str>, last: &str) -> Vec<String> {
+async fn event_types(cluster: &LocalCluster, lease: Option<&str>, last: &str) -> Vec<String> {
     let mut arguments = vec!["events", "--after", "0"];
     arguments.extend(lease.iter().flat_map(|lease| ["--lease", lease]));
     until(cluster, &arguments, |page| {
-        let word = |event: &Value| {
+        let name = |event: &Value| {
             let kind = event["type"]
                 .as_str()
                 .unwrap()
@@ -27,8 +27,8 @@ async fn course(cluster: &LocalCluster, lease: Option<&str>, last: &str) -> Vec<
                 None => kind,
             }
         };
-        let course: Vec<String> = page.as_array()?.iter().map(word).collect();
-        course.iter().any(|word| word == last).then_some(course)
+        let types: Vec<String> = page.as_array()?.iter().map(name).collect();
+        types.iter().any(|name| name == last).then_some(types)
     })
     .await
 }
@@ -37,36 +37,36 @@ async fn course(cluster: &LocalCluster, lease: Option<&str>, last: &str) -> Vec<
 async fn fractional_leases_share_a_gpu_pay_pro_rata_and_survive_a_restart() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(1).await;
-    rules(&cluster).await;
-    let work = [
+    wait_for_version_2(&cluster).await;
+    let workload = [
         "sh",
         "-c",
         "echo $HOLDFAST_GPU_SHARE $CUDA_MPS_ACTIVE_THREAD_PERCENTAGE $CUDA_VISIBLE_DEVICES; sleep 600",
     ];
     let mut leases = Vec::new();
     for shape in ["1xa100:40%", "1xa100:60%", "1xa100:12.5%"] {
-        leases.push(lease(&cluster, shape, &work).await);
+        leases.push(lease(&cluster, shape, &workload).await);
     }
     let mut shown = Vec::new();
     for lease in &leases {
         shown.push(status(&cluster, lease, "active").await);
     }
-    let card = |shown: &Value| shown["members"][0]["devices"][0].as_str().unwrap().to_owned();
-    assert_eq!(card(&shown[0]), card(&shown[1]), "{shown:?}");
-    assert_ne!(card(&shown[0]), card(&shown[2]), "{shown:?}");
+    let gpu_of = |shown: &Value| shown["members"][0]["devices"][0].as_str().unwrap().to_owned();
+    assert_eq!(gpu_of(&shown[0]), gpu_of(&shown[1]), "{shown:?}");
+    assert_ne!(gpu_of(&shown[0]), gpu_of(&shown[2]), "{shown:?}");
     let rate = |shown: &Value| shown["micros_per_hour"].as_u64().unwrap();
     let whole = rate(&shown[0]) + rate(&shown[1]);
     assert_eq!(
         [0, 1, 2].map(|at| rate(&shown[at]) * 1000),
         [400, 600, 125].map(|milli| whole * milli)
     );
-    let told = format!("40 40 {}\n", card(&shown[0]));
+    let told = format!("40 40 {}\n", gpu_of(&shown[0]));
     let printed = async { while text(&run(&cluster, &["logs", &leases[0]]).await.stdout) != told {} };
-    tokio::time::timeout(WITHIN, printed).await.unwrap();
+    tokio::time::timeout(TIMEOUT, printed).await.unwrap();
 
     // Both GPUs are partly allocated, so a request for a whole one is queued.
-    let waits = lease(&cluster, "1xa100", &["true"]).await;
-    let reason = until(&cluster, &["show", &waits], |shown| {
+    let queued = lease(&cluster, "1xa100", &["true"]).await;
+    let reason = until(&cluster, &["show", &queued], |shown| {
         shown["waits_because"].as_str().map(str::to_owned)
     })
     .await;
@@ -86,10 +86,10 @@ async fn fractional_leases_share_a_gpu_pay_pro_rata_and_survive_a_restart() {
     expected.sort();
     assert_eq!(held, expected);
     assert!(run(&cluster, &["release", &leases[2]]).await.status.success());
-    status(&cluster, &waits, "ended").await;
-    let refused = run(&cluster, &["lease", "2xa100:40%", "--for", "1h", "--yes", "--", "true"]).await;
-    let error = text(&refused.stderr);
-    assert_eq!(refused.status.code(), Some(64), "{error}");
+    status(&cluster, &queued, "ended").await;
+    let rejected = run(&cluster, &["lease", "2xa100:40%", "--for", "1h", "--yes", "--", "true"]).await;
+    let error = text(&rejected.stderr);
+    assert_eq!(rejected.status.code(), Some(64), "{error}");
     assert!(
         error.contains("at character 8: a fractional GPU requires a count of 1"),
         "{error}"
@@ -101,7 +101,7 @@ async fn fractional_leases_share_a_gpu_pay_pro_rata_and_survive_a_restart() {
 async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
-    rules(&cluster).await;
+    wait_for_version_2(&cluster).await;
     let may_end = cluster.path().join("may-end");
     // After SIGTERM, the workload exits only once the test creates the file.
     let script = format!(
@@ -129,16 +129,13 @@ async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
     cluster.kill_daemon(old).await;
     cluster.restart(old).await.unwrap();
     // The workload is evicted but has not exited, so the drain is incomplete.
-    let course_so_far = course(&cluster, Some(&moved), "lease-evicted 1").await;
-    assert!(
-        !course_so_far.contains(&"allocation-ended 1".to_owned()),
-        "{course_so_far:?}"
-    );
+    let events = event_types(&cluster, Some(&moved), "lease-evicted 1").await;
+    assert!(!events.contains(&"allocation-ended 1".to_owned()), "{events:?}");
     let path = ["node", "drain", &from, "--watch"];
     let mut watching = cluster.command(&path).stdout(Stdio::piped()).spawn().unwrap();
     assert!(watching.try_wait().unwrap().is_none());
     std::fs::write(&may_end, "").unwrap();
-    let watched = tokio::time::timeout(WITHIN, watching.wait()).await.unwrap().unwrap();
+    let watched = tokio::time::timeout(TIMEOUT, watching.wait()).await.unwrap().unwrap();
     assert!(watched.success());
     let shown = until(&cluster, &["show", &moved], |shown| {
         (shown["status"] == "active" && shown["epoch"] == 2).then(|| shown.clone())
@@ -146,13 +143,13 @@ async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
     .await;
     assert_ne!(shown["members"][0]["node"].as_str(), Some(from.as_str()), "{shown}");
 
-    let all = course(&cluster, None, "node-drained").await;
-    let place = |word: &str| all.iter().position(|other| other == word);
-    let order = ["node-draining", "lease-evicted 1", "allocation-ended 1", "node-drained"].map(place);
+    let all = event_types(&cluster, None, "node-drained").await;
+    let position = |name: &str| all.iter().position(|other| other == name);
+    let order = ["node-draining", "lease-evicted 1", "allocation-ended 1", "node-drained"].map(position);
     assert!(order.iter().all(Option::is_some) && order.is_sorted(), "{all:?}");
-    let starts: Vec<&String> = all.iter().filter(|word| *word == "start-accepted 2").collect();
+    let starts: Vec<&String> = all.iter().filter(|name| *name == "start-accepted 2").collect();
     assert_eq!(
-        (starts.len(), place("start-accepted 2") > order[2]),
+        (starts.len(), position("start-accepted 2") > order[2]),
         (1, true),
         "{all:?}"
     );
@@ -167,9 +164,9 @@ async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
 async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
-    rules(&cluster).await;
-    let order = ["lease", "2xa100", "--for", "1h", "--yes", "--detach", "--", "true"];
-    for (limit, told) in [
+    wait_for_version_2(&cluster).await;
+    let args = ["lease", "2xa100", "--for", "1h", "--yes", "--detach", "--", "true"];
+    for (limit, message) in [
         (
             ["--model", "a100=1"],
             "2 GPUs requested, 1 left in the quota of tenant default for a100",
@@ -181,23 +178,20 @@ async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
     ] {
         let set = |limit: [&'static str; 2]| [["tenant", "limit", "default"].as_slice(), &limit].concat();
         assert!(run(&cluster, &set(limit)).await.status.success());
-        let refused = run(&cluster, &order).await;
-        let error = text(&refused.stderr);
-        assert_eq!(refused.status.code(), Some(65), "{error}");
-        assert!(error.contains(told), "{error}");
+        let rejected = run(&cluster, &args).await;
+        let error = text(&rejected.stderr);
+        assert_eq!(rejected.status.code(), Some(65), "{error}");
+        assert!(error.contains(message), "{error}");
         let any = if limit[0] == "--model" { "a100=any" } else { "any" };
         assert!(run(&cluster, &set([limit[0], any])).await.status.success());
     }
 
-    let order = [
+    let args = [
         "lease", "2xa100", "--plan", "spot", "--for", "10m", "--yes", "--detach", "--", "sleep", "600",
     ];
-    let spot = cluster.json(&order).await.unwrap()["lease"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let spot = cluster.json(&args).await.unwrap()["lease"].as_str().unwrap().to_owned();
     let cheap = status(&cluster, &spot, "active").await;
-    let asked = lease(&cluster, "1xa100", &["sleep", "2"]).await;
+    let on_demand = lease(&cluster, "1xa100", &["sleep", "2"]).await;
     let queue = until(&cluster, &["queue"], |queue| {
         (queue["waiting"] == 1).then(|| queue.clone())
     })
@@ -208,15 +202,18 @@ async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
             &queue["leases"][0]["place"],
             &queue["tenants"][0]["devices"]
         ),
-        (&asked.as_str().into(), &1.into(), &2.into()),
+        (&on_demand.as_str().into(), &1.into(), &2.into()),
         "{queue}"
     );
-    let paid = status(&cluster, &asked, "active").await;
+    let paid = status(&cluster, &on_demand, "active").await;
     let rate = |shown: &Value| shown["micros_per_hour"].as_u64().unwrap();
     assert!(rate(&cheap) < rate(&paid) * 2, "{cheap} {paid}");
-    let told = text(&run(&cluster, &["why", &spot]).await.stdout);
-    assert!(told.contains(&format!("spot lease preempted by {asked}")), "{told}");
-    status(&cluster, &asked, "ended").await;
+    let message = text(&run(&cluster, &["why", &spot]).await.stdout);
+    assert!(
+        message.contains(&format!("spot lease preempted by {on_demand}")),
+        "{message}"
+    );
+    status(&cluster, &on_demand, "ended").await;
     let again = status(&cluster, &spot, "active").await;
     assert_eq!(again["epoch"], 2, "{again}");
 }
@@ -224,31 +221,31 @@ async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
 #[tokio::test]
 async fn a_trace_replays_through_a_cluster() {
     let _slot = cluster_slot().await;
-    let folder = tempfile::tempdir().unwrap();
-    let (nodes, pods) = (folder.path().join("nodes.csv"), folder.path().join("pods.csv"));
+    let dir = tempfile::tempdir().unwrap();
+    let (nodes, pods) = (dir.path().join("nodes.csv"), dir.path().join("pods.csv"));
     let hosts = "sn,cpu_milli,memory_mib,gpu,model\nn1,32000,65536,2,A\nn2,32000,65536,4,B\n";
     std::fs::write(&nodes, hosts).unwrap();
     // These fill every GPU. `d` requests none. `h` does not fit, nor does the repeat of `a`, which reaches the target
     // load.
-    let asked = "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n\
+    let requests = "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n\
         a,4000,1024,1,1000,\nb,1000,1024,1,400,A\nc,1000,1024,1,600,A\nd,1000,1024,0,0,\n\
         e,8000,1024,2,1000,B\nf,1000,1024,1,1000,\ng,1000,1024,1,1000,\nh,1000,1024,1,1000,A\n";
-    std::fs::write(&pods, asked).unwrap();
+    std::fs::write(&pods, requests).unwrap();
     let mut replay = tokio::process::Command::new(program());
     replay
         .args(["--json", "replay", "--through-cluster", "--nodes"])
         .arg(&nodes);
     replay.arg("--pods").arg(&pods).kill_on_drop(true);
-    let output = tokio::time::timeout(WITHIN, replay.output()).await.unwrap().unwrap();
+    let output = tokio::time::timeout(TIMEOUT, replay.output()).await.unwrap().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    let told: Value = serde_json::from_str(text.lines().next().unwrap_or_default()).expect(&text);
+    let report: Value = serde_json::from_str(text.lines().next().unwrap_or_default()).expect(&text);
     assert_eq!(
-        (&told["violations"], &told["policy"]),
+        (&report["violations"], &report["policy"]),
         (&0.into(), &"cluster".into()),
         "{text}"
     );
     assert_eq!(
-        (&told["allocated_at_130"], &told["unplaced"]),
+        (&report["allocated_at_130"], &report["unplaced"]),
         (&100.0.into(), &2.into()),
         "{text}"
     );
@@ -257,8 +254,8 @@ async fn a_trace_replays_through_a_cluster() {
 #[tokio::test]
 async fn configured_labels_survive_a_restart_and_a_missed_start_deadline_is_free() {
     let _slot = cluster_slot().await;
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("node.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("node.toml");
     std::fs::write(&config, "[node]\nlabels = { cooling = \"liquid\" }\n").unwrap();
     let mut cluster = configured(1, Some(&config)).await;
     // Labels are reported once the cluster version supports them, and again after each restart.
@@ -266,16 +263,16 @@ async fn configured_labels_survive_a_restart_and_a_missed_start_deadline_is_free
     until(&cluster, &["nodes"], labelled).await;
     cluster.kill_daemon(0).await;
     cluster.restart(0).await.unwrap();
-    let order = |label: &'static str, work: [&'static str; 2]| {
-        let order = [
+    let args = |label: &'static str, workload: [&'static str; 2]| {
+        let args = [
             "lease", "2xa100", "--for", "10m", "--yes", "--detach", "--label", label, "--",
         ];
-        [order.as_slice(), &work].concat()
+        [args.as_slice(), &workload].concat()
     };
-    let found = cluster.json(&order("cooling=liquid", ["sleep", "600"])).await.unwrap();
+    let found = cluster.json(&args("cooling=liquid", ["sleep", "600"])).await.unwrap();
     status(&cluster, found["lease"].as_str().unwrap(), "active").await;
-    let refused = run(&cluster, &order("cooling=air", ["sleep", "600"])).await;
-    let error = text(&refused.stderr);
+    let rejected = run(&cluster, &args("cooling=air", ["sleep", "600"])).await;
+    let error = text(&rejected.stderr);
     assert!(
         error.contains("2 would fit without \"only on nodes with cooling=air\" (1 node has cooling=liquid)"),
         "{error}"
