@@ -8,7 +8,7 @@ use holdfast_chaos::case::Case;
 use holdfast_chaos::fault::Plan;
 use holdfast_chaos::page;
 use holdfast_chaos::real::command;
-use holdfast_chaos::report::{Report, Verdict, last_told};
+use holdfast_chaos::report::{Report, Verdict, recent_without_polls};
 use holdfast_chaos::shrink;
 use holdfast_chaos::world;
 
@@ -31,7 +31,7 @@ pub(crate) fn finish(report: &Report, dump: Option<&Path>) -> Result<Verdict, Bo
 /// Reruns a case, and warns if its trace differs from the recorded one.
 fn rerun(file: &Path, complete: bool) -> Result<Report, Box<dyn Error>> {
     let case = Case::read(file)?;
-    let mut report = world::run_and_tell(case.seed, &case.options(complete));
+    let mut report = world::run_with_diagnostics(case.seed, &case.options(complete));
     report.replay = format!("holdfast-chaos replay {}", file.display());
     let trace = format!("{:016x}", report.trace);
     if trace != case.trace {
@@ -48,7 +48,7 @@ pub(crate) fn replay(file: &Path, until: Option<u64>, dump: Option<&Path>) -> Re
     let complete = until.is_some() || dump.is_some();
     let mut report = rerun(file, complete)?;
     if let Some(until) = until {
-        for event in last_told(report.upto(until)) {
+        for event in recent_without_polls(report.upto(until)) {
             println!("{event}");
         }
         if dump.is_none() {
@@ -80,7 +80,7 @@ pub(crate) fn shrink(file: &Path, out: &Path, runs: u64) -> Result<Verdict, Box<
     let case = Case::read(file)?;
     let mut said = case.plan.steps.len();
     let mut again = |case: &Case| {
-        let ran = case.again();
+        let ran = case.rerun();
         if ran.checker.is_some() && ran.plan.steps.len() < said {
             said = ran.plan.steps.len();
             eprintln!("still fails with {said} faults");

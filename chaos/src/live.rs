@@ -123,7 +123,7 @@ async fn drill(door: &Door, args: &LiveArgs, stop: watch::Receiver<bool>) -> Res
         .cursor;
     let clients = Clients::start(door, &seats, after, LOAD)?;
     let mut checkers = Checkers::of(vec![
-        Box::new(acknowledged::Acknowledged::default()),
+        Box::new(acknowledged::Acknowledgements::default()),
         Box::new(stream::Streams::default()),
         Box::new(attempts::Attempts::default()),
     ]);

@@ -16,9 +16,9 @@ use clap::error::ErrorKind;
 use clap::{Parser, Subcommand, ValueEnum as _};
 use holdfast_base::duration;
 use holdfast_base::env::{Clock as _, OsClock};
-use holdfast_chaos::case::{Case, are_voters};
+use holdfast_chaos::case::{Case, is_valid_replica_count};
 use holdfast_chaos::fault::Plan;
-use holdfast_chaos::hunt::{Hunted, hunt};
+use holdfast_chaos::hunt::{MutantSummary, hunt};
 use holdfast_chaos::live::{self, LiveArgs};
 use holdfast_chaos::mutant::Mutant;
 use holdfast_chaos::real::command::{self, RealArgs};
@@ -27,7 +27,7 @@ use holdfast_chaos::renewals::{self, Outcome};
 use holdfast_chaos::report::{Report, Verdict};
 use holdfast_chaos::sweep::{self, Sweep};
 use holdfast_chaos::world::{self, Options};
-use holdfast_chaos::{streams, told};
+use holdfast_chaos::{logging, streams};
 use holdfast_proto::time::Span;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -201,7 +201,7 @@ struct World {
 fn replicas(text: &str) -> Result<u8, String> {
     let number = text.parse().ok();
     number
-        .filter(|number| are_voters(*number))
+        .filter(|number| is_valid_replica_count(*number))
         .ok_or_else(|| "expected 3, 5, 7 or 9 voters".to_owned())
 }
 
@@ -248,7 +248,7 @@ fn main() -> ExitCode {
             return ExitCode::from(if wanted { 0 } else { USAGE });
         }
     };
-    let told = arguments.log.as_deref().map_or(Ok(()), told::tell);
+    let told = arguments.log.as_deref().map_or(Ok(()), logging::init);
     match told.map_err(Into::into).and_then(|()| carry_out(arguments.verb)) {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
@@ -354,7 +354,7 @@ fn run_once(
 ) -> Result<Verdict, Box<dyn Error>> {
     let plan = plan.map(|file| read_plan(&file, world.nodes)).transpose()?;
     let options = world.options(plan, dump.is_some());
-    let mut report = world::run_and_tell(seed, &options);
+    let mut report = world::run_with_diagnostics(seed, &options);
     if let Some(file) = keep {
         Case::of(&report, &options).write(file)?;
         report.replay = format!("holdfast-chaos replay {}", file.display());
@@ -463,19 +463,19 @@ fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn
         }
         Some(caught)
     };
-    let hunted = Hunted::of(all.into_iter().map_while(hunt).collect());
+    let hunted = MutantSummary::of(all.into_iter().map_while(hunt).collect());
     if hunted.mutants.len() < asked {
         eprintln!("interrupted after testing {} of {asked} bugs", hunted.mutants.len());
     }
     if json {
         println!("{}", serde_json::to_string(&hunted).expect("plain data serialises"));
     } else {
-        let Hunted { caught, missed, .. } = hunted;
+        let MutantSummary { caught, missed, .. } = hunted;
         println!("{caught} caught, {missed} missed");
     }
     Ok(match hunted {
-        Hunted { missed: 1.., .. } => Verdict::Violation,
-        Hunted { caught: 0, .. } => Verdict::Void,
+        MutantSummary { missed: 1.., .. } => Verdict::Violation,
+        MutantSummary { caught: 0, .. } => Verdict::Void,
         _ => Verdict::Pass,
     })
 }

@@ -149,7 +149,7 @@ pub async fn run(options: &Options, stop: watch::Receiver<bool>, tell: impl Fn(S
 fn checkers() -> Checkers {
     Checkers::of(vec![
         Box::new(agreement::Agreement::default()),
-        Box::new(acknowledged::Acknowledged::default()),
+        Box::new(acknowledged::Acknowledgements::default()),
         Box::new(attempts::Attempts::default()),
         Box::new(occupancy::Occupancy::default()),
         Box::new(registers::Registers::default()),

@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::node::Cluster;
-use crate::check::reading::{Reading, judge};
+use crate::check::delivery::{DeliveryRecord, verify};
 use crate::workload::setup;
 
 /// Events written as one batch.
@@ -127,11 +127,11 @@ pub fn run(options: Options) -> Result<Outcome, ProofError> {
     for reader in readers {
         accounts.push(crowd.block_on(reader).map_err(ProofError::of)?);
     }
-    let readings: Vec<Reading> = accounts.iter().map(|account| account.reading.clone()).collect();
+    let readings: Vec<DeliveryRecord> = accounts.iter().map(|account| account.reading.clone()).collect();
     let sum = |of: fn(&reader::Account) -> u64| -> u64 { accounts.iter().map(of).sum() };
     Ok(Outcome {
-        violations: judge(&readings, options.events + 1),
-        events: readings.first().map_or(0, Reading::events),
+        violations: verify(&readings, options.events + 1),
+        events: readings.first().map_or(0, DeliveryRecord::events),
         deliveries: sum(|account| account.reading.events()),
         connections: sum(|account| account.connections),
         sent_elsewhere: sum(|account| account.sent_elsewhere),

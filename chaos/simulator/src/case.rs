@@ -20,7 +20,7 @@ const CLIENTS_MAX: u64 = 64;
 
 /// Returns whether `replicas` is a supported cluster size: 3, 5, 7 or 9. Fewer than three tolerate no failure.
 #[must_use]
-pub fn are_voters(replicas: u8) -> bool {
+pub fn is_valid_replica_count(replicas: u8) -> bool {
     (3..=REPLICAS_MAX).contains(&replicas) && !replicas.is_multiple_of(2)
 }
 
@@ -112,7 +112,7 @@ pub enum CaseError {
 
 /// Fields common to all format versions.
 #[derive(Deserialize)]
-struct Head {
+struct Header {
     format: u32,
     program: String,
 }
@@ -152,7 +152,7 @@ impl Case {
     }
 
     /// Reruns the case and returns a copy with the new result.
-    pub fn again(&self) -> Self {
+    pub fn rerun(&self) -> Self {
         Self::of(&self.run(false), &self.options(false))
     }
 
@@ -161,7 +161,7 @@ impl Case {
     /// # Errors
     /// The file is unreadable or malformed, or its format version, size or plan is invalid.
     pub fn read(path: &Path) -> Result<Self, CaseError> {
-        let no_text = |source| CaseError::Text {
+        let parse_error = |source| CaseError::Text {
             path: path.to_owned(),
             source,
         };
@@ -170,7 +170,7 @@ impl Case {
             path: path.to_owned(),
             source,
         })?;
-        let Head { format, program } = serde_json::from_str(&text).map_err(no_text)?;
+        let Header { format, program } = serde_json::from_str(&text).map_err(parse_error)?;
         if format != FORMAT {
             return Err(CaseError::Format {
                 path: path.to_owned(),
@@ -178,9 +178,9 @@ impl Case {
                 program,
             });
         }
-        let case: Self = serde_json::from_str(&text).map_err(no_text)?;
+        let case: Self = serde_json::from_str(&text).map_err(parse_error)?;
         let (replicas, clients) = (case.plan.replicas, case.clients);
-        if !are_voters(replicas) || clients > CLIENTS_MAX {
+        if !is_valid_replica_count(replicas) || clients > CLIENTS_MAX {
             return Err(CaseError::Size {
                 path: path.to_owned(),
                 replicas,
@@ -200,12 +200,12 @@ impl Case {
     /// When the file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), CaseError> {
         let text = serde_json::to_string_pretty(self).expect("plain data serialises");
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(".part");
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(".part");
         let write = || {
-            let mut file = std::fs::File::create(&beside)?;
+            let mut file = std::fs::File::create(&temporary)?;
             writeln!(file, "{text}")?;
-            std::fs::rename(&beside, path)
+            std::fs::rename(&temporary, path)
         };
         write().map_err(|source| CaseError::File {
             verb: "write",
@@ -214,6 +214,8 @@ impl Case {
         })
     }
 }
+
+released_names!(case);
 
 #[cfg(test)]
 mod tests {
@@ -229,25 +231,25 @@ mod tests {
             make_up: false,
             checker: Some("agreement".to_owned()),
             trace: "00000000000000ab".to_owned(),
-            plan: Plan::calm(3, 5_000),
+            plan: Plan::without_faults(3, 5_000),
         }
     }
 
-    fn said(text: &str) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("case.json");
+    fn read_error(text: &str) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("case.json");
         std::fs::write(&path, text).unwrap();
         Case::read(&path).unwrap_err().to_string()
     }
 
     #[test]
     fn case_round_trips() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("case.json");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("case.json");
         case().write(&path).unwrap();
         assert_eq!(Case::read(&path).unwrap(), case());
         assert_eq!(
-            std::fs::read_dir(folder.path()).unwrap().count(),
+            std::fs::read_dir(dir.path()).unwrap().count(),
             1,
             "temporary file was left behind"
         );
@@ -256,7 +258,7 @@ mod tests {
     #[test]
     fn format_is_checked_before_other_fields() {
         let text = r#"{"format":9,"program":"4.2.0","what":"nobody knows"}"#;
-        let error = said(text);
+        let error = read_error(text);
         assert!(
             error.contains("has format 9 and was written by version 4.2.0"),
             "{error}"
@@ -266,8 +268,8 @@ mod tests {
 
     #[test]
     fn parse_error_explains_how_to_create_a_case() {
-        assert!(said("{}").contains("holdfast-chaos run --keep FILE"));
-        assert!(said("seed 7").contains("is not a case file"));
+        assert!(read_error("{}").contains("holdfast-chaos run --keep FILE"));
+        assert!(read_error("seed 7").contains("is not a case file"));
     }
 
     #[test]
@@ -276,7 +278,7 @@ mod tests {
             let mut case = case();
             case.plan.replicas = replicas;
             case.clients = clients;
-            let error = said(&serde_json::to_string(&case).unwrap());
+            let error = read_error(&serde_json::to_string(&case).unwrap());
             assert!(
                 error.contains("3, 5, 7 or 9 replicas and at most 64 clients"),
                 "{error}"

@@ -7,23 +7,23 @@ pub mod acknowledged;
 pub mod agreement;
 pub mod attempts;
 pub(crate) mod books;
+pub mod checkpoints;
 mod commitments;
 pub mod content;
-pub mod copies;
+pub mod delivery;
+pub mod exclusion;
+pub mod expiry;
 pub mod grants;
 pub mod ledger;
 pub mod linearize;
+pub mod liveness;
 pub(crate) mod money;
 pub mod occupancy;
-pub mod owed;
-pub mod reading;
 pub mod registers;
-pub mod renewed;
-pub mod saved;
+pub mod renewals;
 mod shards;
 pub mod stream;
 mod sweeps;
-pub mod term;
 mod time;
 pub mod volumes;
 
@@ -35,18 +35,18 @@ use holdfast_proto::event::{Event, EventRecord, RequestKey};
 use holdfast_proto::id::{Cursor, Digest, Generation, LeaseId, NodeId};
 use holdfast_storage::machine::ApplyOutcome;
 
-use self::registers::{Ended, Register};
+use self::registers::{CallOutcome, Register};
 
 /// One process of a replica. Every restart creates a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Seen {
+pub struct ReplicaProcess {
     /// The replica.
     pub replica: NodeId,
     /// Number of restarts before this process.
     pub life: u32,
 }
 
-impl fmt::Display for Seen {
+impl fmt::Display for ReplicaProcess {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} (restart {})", self.replica, self.life)
     }
@@ -54,7 +54,7 @@ impl fmt::Display for Seen {
 
 /// A Raft log ID. It includes the leader because openraft allows successive leaders within one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct LogPosition {
     /// Term in which the entry was created.
     pub term: u64,
     /// The leader that created it.
@@ -63,7 +63,7 @@ pub struct Place {
     pub index: u64,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for LogPosition {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "index {} of {} in term {}", self.index, self.leader, self.term)
     }
@@ -71,7 +71,7 @@ impl fmt::Display for Place {
 
 /// The final outcome of a request, as seen by its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Knowledge {
+pub enum RequestOutcome {
     /// Acknowledged at this log index.
     Acknowledged(u64),
     /// Definitively rejected.
@@ -95,10 +95,10 @@ impl Decision {
     /// Classifies an entry by its events.
     #[must_use]
     pub fn of(events: &[EventRecord]) -> Self {
-        let mut answers = events
+        let mut results = events
             .iter()
             .filter(|record| ApplyOutcome::is_response_event(&record.event));
-        match answers.next().map(|record| &record.event) {
+        match results.next().map(|record| &record.event) {
             None => Self::Nothing,
             Some(Event::RequestRefused { .. }) => Self::Refused,
             Some(_) => Self::Effect,
@@ -112,18 +112,18 @@ pub enum Observation {
     /// A leader or follower appended an entry to its log.
     Appended {
         /// The replica.
-        by: Seen,
+        by: ReplicaProcess,
         /// The entry's log ID.
-        place: Place,
+        place: LogPosition,
         /// Digest of the entry.
         content: u64,
     },
     /// A replica applied an entry.
     Applied {
         /// The replica.
-        by: Seen,
+        by: ReplicaProcess,
         /// The entry's log ID.
-        place: Place,
+        place: LogPosition,
         /// Digest of the entry.
         content: u64,
         /// Digest of the resulting state. `None` in the middle of a batch.
@@ -145,7 +145,7 @@ pub enum Observation {
         /// The request.
         request: RequestKey,
         /// The outcome that the client saw.
-        knowledge: Knowledge,
+        knowledge: RequestOutcome,
     },
     /// A subscriber received an event.
     Received {
@@ -251,7 +251,7 @@ pub enum Observation {
         /// True time of the response.
         at_ns: u64,
         /// The outcome.
-        ended: Ended,
+        ended: CallOutcome,
     },
 }
 
@@ -318,24 +318,24 @@ impl Default for Checkers {
     fn default() -> Self {
         Self::of(vec![
             Box::new(agreement::Agreement::default()),
-            Box::new(content::OneContent::default()),
-            Box::new(acknowledged::Acknowledged::default()),
+            Box::new(content::LogMatching::default()),
+            Box::new(acknowledged::Acknowledgements::default()),
             Box::new(occupancy::Occupancy::default()),
             Box::new(stream::Streams::default()),
             Box::new(registers::Registers::default()),
-            Box::new(copies::Copies::default()),
-            Box::new(term::Terms::default()),
+            Box::new(exclusion::MutualExclusion::default()),
+            Box::new(expiry::LeaseExpiry::default()),
             Box::new(ledger::Ledger::default()),
             Box::new(money::Money::default()),
             Box::new(commitments::Commitments::default()),
             Box::new(time::Time::default()),
             Box::new(grants::Grants::default()),
             Box::new(sweeps::Sweeps::default()),
-            Box::new(owed::Owed::default()),
-            Box::new(saved::Saved::default()),
+            Box::new(liveness::LeaseLiveness::default()),
+            Box::new(checkpoints::CheckpointDurability::default()),
             Box::new(shards::Shards::default()),
             Box::new(volumes::Volumes::default()),
-            Box::new(renewed::Renewals::default()),
+            Box::new(renewals::Renewals::default()),
         ])
     }
 }
@@ -391,8 +391,8 @@ impl Checkers {
     pub fn undecided(&self) -> Vec<String> {
         let of = |checker: &dyn Checker| {
             let name = checker.name();
-            let told = |text: &String| format!("{name}: {text}");
-            checker.undecided().iter().map(told).collect::<Vec<_>>()
+            let prefixed = |text: &String| format!("{name}: {text}");
+            checker.undecided().iter().map(prefixed).collect::<Vec<_>>()
         };
         self.checkers.iter().flat_map(|checker| of(&**checker)).collect()
     }
@@ -408,6 +408,8 @@ impl Checkers {
     }
 }
 
+released_names!(check);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -415,12 +417,12 @@ mod tests {
     #[test]
     fn violation_names_its_checker_and_checking_continues() {
         let mut checkers = Checkers::default();
-        let by = Seen {
+        let by = ReplicaProcess {
             replica: NodeId(1),
             life: 0,
         };
         for content in [7, 8, 9] {
-            let place = Place {
+            let place = LogPosition {
                 term: 1,
                 leader: NodeId(1),
                 index: 1,

@@ -70,18 +70,18 @@ impl Coverage {
 
     /// Records an injected fault.
     pub fn note(&mut self, fault: FaultKind, situations: &[Situation]) {
-        let met = self.0.entry(fault).or_default();
+        let covered = self.0.entry(fault).or_default();
         situations
             .iter()
-            .for_each(|situation| *met.entry(*situation).or_default() += 1);
+            .for_each(|situation| *covered.entry(*situation).or_default() += 1);
     }
 
     /// Adds another run's counts.
     pub fn add(&mut self, other: &Self) {
         for (fault, situations) in &other.0 {
-            let met = self.0.entry(*fault).or_default();
+            let covered = self.0.entry(*fault).or_default();
             for (situation, times) in situations {
-                *met.entry(*situation).or_default() += times;
+                *covered.entry(*situation).or_default() += times;
             }
         }
     }
@@ -89,24 +89,24 @@ impl Coverage {
     /// Formats one line per fault kind, e.g. `Kill: Queue 1, Active 3`.
     pub fn lines(&self) -> Vec<String> {
         let line = |(fault, situations): (&FaultKind, &BTreeMap<Situation, u64>)| {
-            let met = situations
+            let covered = situations
                 .iter()
                 .map(|(situation, times)| format!("{situation:?} {times}"));
-            format!("{fault:?}: {}", met.collect::<Vec<_>>().join(", "))
+            format!("{fault:?}: {}", covered.collect::<Vec<_>>().join(", "))
         };
         self.0.iter().map(line).collect()
     }
 
     /// Returns the pairs that were never covered.
     pub fn missing(&self) -> Vec<(FaultKind, Situation)> {
-        let met = |fault: &FaultKind, situation: &Situation| {
-            let times = self.0.get(fault).and_then(|met| met.get(situation));
+        let covered = |fault: &FaultKind, situation: &Situation| {
+            let times = self.0.get(fault).and_then(|covered| covered.get(situation));
             times.is_some()
         };
         let pairs = FaultKind::ALL
             .iter()
             .flat_map(|fault| Situation::ALL.iter().map(move |situation| (*fault, *situation)));
-        pairs.filter(|(fault, situation)| !met(fault, situation)).collect()
+        pairs.filter(|(fault, situation)| !covered(fault, situation)).collect()
     }
 }
 

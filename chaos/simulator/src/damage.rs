@@ -12,7 +12,7 @@ use crate::check::Violation;
 use crate::runtime::{self, Host, Simulated};
 use crate::world::cluster::Cluster;
 use crate::world::judge::Judge;
-use crate::world::{found, people};
+use crate::world::{bootstrap, clients};
 
 /// A disk fault scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -48,27 +48,27 @@ pub struct Outcome {
 
 /// How long the cluster runs before and after the fault.
 const RUN: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Long enough to keep a node down until it is explicitly restarted.
 const DOWN_MS: u64 = 3_600_000;
 /// Entries applied since the last snapshot: some, but too few to trigger the next.
-const AHEAD: std::ops::Range<u64> = 5..20;
+const ENTRIES_SINCE_SNAPSHOT: std::ops::Range<u64> = 5..20;
 
 /// Runs one scenario under one seed.
 pub fn run(seed: u64, damage: Damage) -> Outcome {
-    Simulated::seeded(seed).simulate(live(damage)).0
+    Simulated::seeded(seed).simulate(run_scenario(damage)).0
 }
 
-async fn live(damage: Damage) -> Outcome {
+async fn run_scenario(damage: Damage) -> Outcome {
     let cluster = Cluster::new(3, 0, Judge::default(), None);
-    found(&cluster, true).await;
+    bootstrap(&cluster, true).await;
     let clients: Vec<_> = (1..=4)
-        .map(|number| runtime::spawn_on(Host(1_000 + number), people::client(cluster.clone(), number)))
+        .map(|number| runtime::spawn_on(Host(1_000 + number), clients::client(cluster.clone(), number)))
         .collect();
     runtime::sleep(RUN).await;
     let leaders = cluster.judge.counts().leader_changes;
-    let silence = runtime::spawn_on(Host::WORLD, longest_silence(cluster.clone()));
+    let commit_gap = runtime::spawn_on(Host::WORLD, longest_commit_gap(cluster.clone()));
     match damage {
         Damage::Snapshot => snapshot(&cluster).await,
         Damage::RolledBack => rolled_back(&cluster).await,
@@ -97,21 +97,21 @@ async fn live(damage: Damage) -> Outcome {
         // The runtime records client panics, which are reported below.
         let _ = client.await;
     }
-    cluster.quieten();
+    cluster.quiesce();
     converge(&cluster).await;
     for panic in runtime::panics() {
         let text = format!("on host {}: {}", panic.host.0, panic.text);
         cluster.judge.violate("panic", text);
     }
-    let silence_ms = silence.await.unwrap_or(u64::MAX);
-    let mut judged = cluster.judge.finish();
-    judged
+    let silence_ms = commit_gap.await.unwrap_or(u64::MAX);
+    let mut results = cluster.judge.finish();
+    results
         .violations
-        .extend(judged.undecided.into_iter().map(|text| Violation {
+        .extend(results.undecided.into_iter().map(|text| Violation {
             checker: "undecided",
             text,
         }));
-    let (counts, violations) = (judged.counts, judged.violations);
+    let (counts, violations) = (results.counts, results.violations);
     Outcome {
         violations,
         elections,
@@ -121,24 +121,24 @@ async fn live(damage: Damage) -> Outcome {
 }
 
 /// Polls until a condition holds. Records a violation on timeout.
-async fn wait(cluster: &Cluster, what: &'static str, mut come: impl FnMut() -> bool) {
-    let give_up_ns = runtime::true_now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap_or(u64::MAX);
-    while !come() {
-        if runtime::true_now_ns() > give_up_ns {
+async fn wait(cluster: &Cluster, what: &'static str, mut condition: impl FnMut() -> bool) {
+    let deadline_ns = runtime::true_now_ns() + u64::try_from(WAIT_TIMEOUT.as_nanos()).unwrap_or(u64::MAX);
+    while !condition() {
+        if runtime::true_now_ns() > deadline_ns {
             return cluster
                 .judge
                 .violate("damage", format!("timed out waiting until {what}"));
         }
-        runtime::sleep(LOOK).await;
+        runtime::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the longest gap between commits, in ms, until the cluster is closed to clients.
-async fn longest_silence(cluster: Cluster) -> u64 {
-    let (mut decided, mut since_ns, mut longest_ns) = (cluster.judge.decided(), runtime::true_now_ns(), 0);
+async fn longest_commit_gap(cluster: Cluster) -> u64 {
+    let (mut decided, mut since_ns, mut longest_ns) = (cluster.judge.applied_index(), runtime::true_now_ns(), 0);
     while !cluster.is_closed() {
-        runtime::sleep(LOOK).await;
-        let (now, now_ns) = (cluster.judge.decided(), runtime::true_now_ns());
+        runtime::sleep(POLL_INTERVAL).await;
+        let (now, now_ns) = (cluster.judge.applied_index(), runtime::true_now_ns());
         longest_ns = longest_ns.max(now_ns - since_ns);
         if now > decided {
             (decided, since_ns) = (now, now_ns);
@@ -153,21 +153,21 @@ async fn leader(cluster: &Cluster) -> usize {
 }
 
 async fn snapshot(cluster: &Cluster) {
-    let place = (leader(cluster).await + 1) % cluster.machines.len();
-    let machine = &cluster.machines[place];
-    let reached = cluster.judge.decided();
+    let index = (leader(cluster).await + 1) % cluster.machines.len();
+    let machine = &cluster.machines[index];
+    let reached = cluster.judge.applied_index();
     // Long enough to take two snapshots and compact the log up to the older one.
     wait(cluster, "three more snapshots could be taken", || {
-        cluster.judge.decided() > reached + 700
+        cluster.judge.applied_index() > reached + 700
     })
     .await;
-    cluster.crash(place, true, DOWN_MS);
+    cluster.crash(index, true, DOWN_MS);
     if !machine.disk.damage_newest_snapshot() {
         cluster
             .judge
             .violate("damage", "there was no snapshot to fall back to".to_owned());
     }
-    cluster.start(place);
+    cluster.start(index);
     wait(cluster, "the replica started from the previous snapshot", || {
         machine.live().is_some()
     })
@@ -176,26 +176,26 @@ async fn snapshot(cluster: &Cluster) {
 
 async fn rolled_back(cluster: &Cluster) {
     let leader = leader(cluster).await;
-    let place = (leader + 1) % cluster.machines.len();
-    let machine = &cluster.machines[place];
+    let index = (leader + 1) % cluster.machines.len();
+    let machine = &cluster.machines[index];
     let image = machine.disk.image();
     runtime::sleep(RUN).await;
-    cluster.judge.expect_forgetting(machine.id);
+    cluster.judge.expect_data_loss(machine.id);
     // Crash the leader too, so that only the third replica can detect the rollback.
     cluster.crash(leader, false, 3_000);
-    cluster.crash(place, true, DOWN_MS);
-    machine.disk.put_back(&image);
-    cluster.start(place);
+    cluster.crash(index, true, DOWN_MS);
+    machine.disk.restore(&image);
+    cluster.start(index);
     wait(cluster, "the disk rollback was detected", || {
-        cluster.judge.found_out(machine.id)
+        cluster.judge.detected_data_loss(machine.id)
     })
     .await;
-    cluster.crash(place, true, DOWN_MS);
+    cluster.crash(index, true, DOWN_MS);
 }
 
 async fn log_rolled_back(cluster: &Cluster) {
-    let place = (leader(cluster).await + 1) % cluster.machines.len();
-    let machine = &cluster.machines[place];
+    let index = (leader(cluster).await + 1) % cluster.machines.len();
+    let machine = &cluster.machines[index];
     let image = machine.disk.image();
     runtime::sleep(RUN).await;
     // An up-to-date snapshot would make the lost log entries unnecessary.
@@ -203,39 +203,39 @@ async fn log_rolled_back(cluster: &Cluster) {
         machine.live().is_some_and(|live| {
             let metrics = live.replica.raft().metrics().borrow_watched().clone();
             let ends = metrics.last_applied.zip(metrics.snapshot);
-            ends.is_some_and(|(applied, snapshot)| AHEAD.contains(&(applied.index - snapshot.index)))
+            ends.is_some_and(|(applied, snapshot)| ENTRIES_SINCE_SNAPSHOT.contains(&(applied.index - snapshot.index)))
         })
     })
     .await;
-    cluster.judge.expect_forgetting(machine.id);
-    cluster.crash(place, true, DOWN_MS);
+    cluster.judge.expect_data_loss(machine.id);
+    cluster.crash(index, true, DOWN_MS);
     let now = machine.disk.image();
     machine
         .disk
-        .put_back(&image.with(&now, |path| !path.starts_with("/raft")));
-    cluster.start(place);
+        .restore(&image.with(&now, |path| !path.starts_with("/raft")));
+    cluster.start(index);
     wait(cluster, "the log rollback was detected", || {
-        cluster.judge.found_out(machine.id)
+        cluster.judge.detected_data_loss(machine.id)
     })
     .await;
-    cluster.crash(place, true, DOWN_MS);
+    cluster.crash(index, true, DOWN_MS);
 }
 
 async fn misdirected(cluster: &Cluster) {
-    let place = (leader(cluster).await + 1) % cluster.machines.len();
-    let machine = &cluster.machines[place];
-    cluster.judge.expect_forgetting(machine.id);
+    let index = (leader(cluster).await + 1) % cluster.machines.len();
+    let machine = &cluster.machines[index];
+    cluster.judge.expect_data_loss(machine.id);
     machine.disk.misdirect_next_write();
     wait(cluster, "a write was misdirected", || !machine.disk.will_misdirect()).await;
     // Allow a few more writes, but not a snapshot that would cover the hole.
-    runtime::sleep(LOOK).await;
-    cluster.crash(place, true, DOWN_MS);
-    cluster.start(place);
+    runtime::sleep(POLL_INTERVAL).await;
+    cluster.crash(index, true, DOWN_MS);
+    cluster.start(index);
     wait(cluster, "the hole in the log was found", || {
-        cluster.judge.found_out(machine.id)
+        cluster.judge.detected_data_loss(machine.id)
     })
     .await;
-    cluster.crash(place, true, DOWN_MS);
+    cluster.crash(index, true, DOWN_MS);
 }
 
 async fn stalled(cluster: &Cluster) {
@@ -247,28 +247,28 @@ async fn stalled(cluster: &Cluster) {
 
 /// Fails the leader's disk. Its replica must stop, be replaced as leader, and restart once the disk is repaired.
 async fn broken(cluster: &Cluster, faults: impl Fn(u64) -> Faults) {
-    let place = leader(cluster).await;
-    let machine = &cluster.machines[place];
+    let index = leader(cluster).await;
+    let machine = &cluster.machines[index];
     machine.disk.set_faults(faults(machine.disk.used()));
     let has_stopped = || machine.live().is_none_or(|live| live.has_stopped());
     wait(cluster, "the replica on the broken disk stopped", has_stopped).await;
     // In production, the process exits when its replica stops.
-    cluster.crash(place, false, DOWN_MS);
+    cluster.crash(index, false, DOWN_MS);
     wait(cluster, "another replica became leader", || cluster.leader().is_some()).await;
     machine.disk.set_faults(Faults::default());
-    cluster.start(place);
+    cluster.start(index);
     wait(cluster, "the replica started again", || machine.live().is_some()).await;
 }
 
 /// Waits until every replica has applied the commit index, except those with detected data loss.
 async fn converge(cluster: &Cluster) {
     wait(cluster, "the replicas converged", || {
-        let decided = cluster.judge.decided();
-        let stands = |machine: &crate::world::cluster::Machine| {
-            cluster.judge.found_out(machine.id)
+        let decided = cluster.judge.applied_index();
+        let caught_up = |machine: &crate::world::cluster::Machine| {
+            cluster.judge.detected_data_loss(machine.id)
                 || machine.live().is_some_and(|live| live.state().applied.index == decided)
         };
-        cluster.machines.iter().all(stands)
+        cluster.machines.iter().all(caught_up)
     })
     .await;
 }

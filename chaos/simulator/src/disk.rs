@@ -28,10 +28,10 @@ pub struct SimulatedDisk {
 #[derive(Debug)]
 struct Shared {
     host: Host,
-    syncs_lie: AtomicBool,
+    skip_syncs: AtomicBool,
     syncs_late: AtomicBool,
     /// Fsync is a no-op under this directory.
-    lies_below: OnceLock<PathBuf>,
+    skip_syncs_under: OnceLock<PathBuf>,
     /// A power loss is scheduled for an upcoming call.
     armed: AtomicBool,
     /// The power loss waits for the first fsync after `calls_left` writes.
@@ -44,9 +44,9 @@ struct Shared {
     /// I/O errors were enabled at some point since the process started.
     failed: AtomicBool,
     /// A snapshot was silently corrupted.
-    rotted: AtomicBool,
+    snapshot_corrupt: AtomicBool,
     /// The next Raft log write goes to the wrong offset.
-    strays: AtomicBool,
+    misdirect_next: AtomicBool,
     power_lost: UnboundedSender<Host>,
     writes: AtomicU64,
     syncs: AtomicU64,
@@ -58,7 +58,7 @@ struct Shared {
 }
 
 /// Bytes by which a misdirected write is displaced.
-const STRAYS_BY: u64 = 64 << 10;
+const MISDIRECT_OFFSET: u64 = 64 << 10;
 
 /// Minimum and maximum fsync latency of a healthy disk.
 const SYNC_US: (u64, u64) = (100, 600);
@@ -69,17 +69,17 @@ impl SimulatedDisk {
         let seed = runtime::stream("disk", &[host.0]).next();
         let shared = Shared {
             host,
-            syncs_lie: AtomicBool::new(false),
+            skip_syncs: AtomicBool::new(false),
             syncs_late: AtomicBool::new(false),
-            lies_below: OnceLock::new(),
+            skip_syncs_under: OnceLock::new(),
             armed: AtomicBool::new(false),
             at_sync: AtomicBool::new(false),
             calls_left: AtomicU64::new(0),
             off: AtomicBool::new(false),
             fails: AtomicBool::new(false),
             failed: AtomicBool::new(false),
-            rotted: AtomicBool::new(false),
-            strays: AtomicBool::new(false),
+            snapshot_corrupt: AtomicBool::new(false),
+            misdirect_next: AtomicBool::new(false),
             power_lost,
             writes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
@@ -94,18 +94,18 @@ impl SimulatedDisk {
     }
 
     /// Injects a bug: every fsync succeeds without doing anything.
-    pub fn let_syncs_lie(&self) {
-        self.shared.syncs_lie.store(true, SeqCst);
+    pub fn skip_syncs(&self) {
+        self.shared.skip_syncs.store(true, SeqCst);
     }
 
-    /// Like [`Self::let_syncs_lie`], but only under one directory.
-    pub fn let_syncs_lie_below(&self, folder: &Path) {
-        self.shared.lies_below.get_or_init(|| folder.to_owned());
+    /// Like [`Self::skip_syncs`], but only under one directory.
+    pub fn skip_syncs_under(&self, dir: &Path) {
+        self.shared.skip_syncs_under.get_or_init(|| dir.to_owned());
     }
 
     /// Returns a copy of the data under a directory that is guaranteed to survive a power loss.
-    pub fn durable_below(&self, folder: &Path) -> MemoryDisk {
-        self.memory.durable_below(folder)
+    pub fn durable_below(&self, dir: &Path) -> MemoryDisk {
+        self.memory.durable_below(dir)
     }
 
     /// Schedules a power loss after `calls` more mutating calls or, with `at_sync`, during the first fsync after them.
@@ -121,7 +121,7 @@ impl SimulatedDisk {
     }
 
     /// Injects a bug: fsync returns at once, but takes effect only at the file's next write. Reads cannot detect this.
-    pub fn let_syncs_be_late(&self) {
+    pub fn defer_syncs(&self) {
         self.shared.syncs_late.store(true, SeqCst);
     }
 
@@ -138,7 +138,7 @@ impl SimulatedDisk {
     }
 
     /// Resets [`Self::has_failed`] for a new process.
-    pub fn begin_life(&self) {
+    pub fn on_process_start(&self) {
         self.shared.failed.store(self.shared.fails.load(SeqCst), SeqCst);
     }
 
@@ -164,14 +164,14 @@ impl SimulatedDisk {
     }
 
     /// Restores an image. The host must be down.
-    pub fn put_back(&self, image: &Image) {
+    pub fn restore(&self, image: &Image) {
         self.memory.restore_image(image);
         runtime::note(self.shared.host, Kind::Lose, [0, self.memory.trace(), 1]);
     }
 
     /// Erases the disk. The host must be down.
     pub fn wipe(&self) {
-        self.put_back(&MemoryDisk::new(0).image());
+        self.restore(&MemoryDisk::new(0).image());
     }
 
     /// Returns the bytes in use.
@@ -188,7 +188,7 @@ impl SimulatedDisk {
     }
 
     /// Undoes [`Self::set_faults`].
-    pub fn mend(&self) {
+    pub fn clear_faults(&self) {
         if self.shared.fails.load(SeqCst) {
             self.set_faults(Faults::default());
         }
@@ -196,33 +196,33 @@ impl SimulatedDisk {
 
     /// Silently zeroes the newest snapshot if there is an older one to fall back to. Returns whether it did.
     pub fn damage_newest_snapshot(&self) -> bool {
-        let folder = Path::new("/snapshots");
-        let mut names = self.memory.list(folder).unwrap_or_default();
+        let dir = Path::new("/snapshots");
+        let mut names = self.memory.list(dir).unwrap_or_default();
         names.retain(|name| name.ends_with(".snap"));
         let [.., _, newest] = &names[..] else { return false };
-        self.memory.corrupt(&folder.join(newest), 0, |bytes| bytes.fill(0));
-        self.shared.rotted.store(true, SeqCst);
+        self.memory.corrupt(&dir.join(newest), 0, |bytes| bytes.fill(0));
+        self.shared.snapshot_corrupt.store(true, SeqCst);
         true
     }
 
     /// Makes the next Raft log write go to the wrong offset and report success.
     pub fn misdirect_next_write(&self) {
-        self.shared.strays.store(true, SeqCst);
+        self.shared.misdirect_next.store(true, SeqCst);
     }
 
     /// Returns whether a misdirected write is still pending.
     pub fn will_misdirect(&self) -> bool {
-        self.shared.strays.load(SeqCst)
+        self.shared.misdirect_next.load(SeqCst)
     }
 
     /// Returns whether a snapshot was corrupted and the replica has not yet recovered.
-    pub fn has_rotted(&self) -> bool {
-        self.shared.rotted.load(SeqCst)
+    pub fn has_corrupt_snapshot(&self) -> bool {
+        self.shared.snapshot_corrupt.load(SeqCst)
     }
 
     /// Records that the replica has started. Returns whether it had a corrupt snapshot.
-    pub fn got_over_it(&self) -> bool {
-        self.shared.rotted.swap(false, SeqCst)
+    pub fn mark_recovered(&self) -> bool {
+        self.shared.snapshot_corrupt.swap(false, SeqCst)
     }
 
     /// Sets the maximum fsync latency. `None` restores the default.
@@ -233,8 +233,8 @@ impl SimulatedDisk {
     }
 
     /// Samples the latency of the next fsync, during which a power loss can still drop its writes.
-    pub fn sync_time(&self, draws: &mut Stream) -> Duration {
-        Duration::from_micros(draws.between(SYNC_US.0, self.shared.sync_us_max.load(SeqCst)))
+    pub fn sync_time(&self, rng: &mut Stream) -> Duration {
+        Duration::from_micros(rng.between(SYNC_US.0, self.shared.sync_us_max.load(SeqCst)))
     }
 
     /// Writes and syncs so far.
@@ -248,12 +248,12 @@ impl Shared {
         self.unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lies(&self, path: &Path) -> bool {
-        self.syncs_lie.load(SeqCst) || self.lies_below.get().is_some_and(|folder| path.starts_with(folder))
+    fn skips_sync(&self, path: &Path) -> bool {
+        self.skip_syncs.load(SeqCst) || self.skip_syncs_under.get().is_some_and(|dir| path.starts_with(dir))
     }
 
     /// Traces a call, and notifies `power_lost` if it failed because of a scheduled power loss.
-    fn noted<T>(&self, kind: Kind, path: &Path, second: u64, third: u64, result: io::Result<T>) -> io::Result<T> {
+    fn traced<T>(&self, kind: Kind, path: &Path, second: u64, third: u64, result: io::Result<T>) -> io::Result<T> {
         runtime::note(
             self.host,
             kind,
@@ -272,14 +272,14 @@ impl Disk for SimulatedDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let opened = self.memory.open(path, how);
         let file = if matches!(how, Open::Create | Open::Ensure) {
-            self.shared.noted(Kind::Write, path, u64::MAX, 0, opened)?
+            self.shared.traced(Kind::Write, path, u64::MAX, 0, opened)?
         } else {
             opened?
         };
         Ok(Arc::new(SimulatedFile {
             shared: self.shared.clone(),
             memory: self.memory.clone(),
-            owes_sync: AtomicBool::new(false),
+            sync_deferred: AtomicBool::new(false),
             path: path.to_owned(),
             file,
         }))
@@ -296,32 +296,32 @@ impl Disk for SimulatedDisk {
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let linked = self.memory.link(from, to);
         let name = digest(to.as_os_str().as_encoded_bytes());
-        self.shared.noted(Kind::Write, from, u64::MAX, name, linked)
+        self.shared.traced(Kind::Write, from, u64::MAX, name, linked)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let renamed = self.memory.rename(from, to);
         let name = digest(to.as_os_str().as_encoded_bytes());
-        self.shared.noted(Kind::Write, from, u64::MAX, name, renamed)
+        self.shared.traced(Kind::Write, from, u64::MAX, name, renamed)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let removed = self.memory.remove(path);
-        self.shared.noted(Kind::Write, path, u64::MAX, 1, removed)
+        self.shared.traced(Kind::Write, path, u64::MAX, 1, removed)
     }
 
     fn remove_all(&self, path: &Path) -> io::Result<()> {
         let removed = self.memory.remove_all(path);
-        self.shared.noted(Kind::Write, path, u64::MAX, 2, removed)
+        self.shared.traced(Kind::Write, path, u64::MAX, 2, removed)
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        let synced = if self.shared.lies(path) {
+        let synced = if self.shared.skips_sync(path) {
             Ok(())
         } else {
             self.memory.sync_dir(path)
         };
-        self.shared.noted(Kind::Sync, path, u64::MAX, 0, synced)
+        self.shared.traced(Kind::Sync, path, u64::MAX, 0, synced)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
@@ -334,7 +334,7 @@ struct SimulatedFile {
     shared: Arc<Shared>,
     memory: MemoryDisk,
     /// The last fsync reported success but was deferred.
-    owes_sync: AtomicBool,
+    sync_deferred: AtomicBool,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
 }
@@ -350,38 +350,38 @@ impl DiskFile for SimulatedFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.shared.writes.fetch_add(1, SeqCst);
-        if self.shared.syncs_late.load(SeqCst) && self.owes_sync.swap(false, SeqCst) {
+        if self.shared.syncs_late.load(SeqCst) && self.sync_deferred.swap(false, SeqCst) {
             self.file.sync_data()?;
         }
         let calls_left = self.shared.calls_left.load(SeqCst);
         self.shared.calls_left.store(calls_left.saturating_sub(1), SeqCst);
         *self.shared.unsynced().entry(self.path.clone()).or_default() += 1;
-        let strays = self.path.starts_with("/raft") && self.shared.strays.swap(false, SeqCst);
-        let offset = if strays { offset + STRAYS_BY } else { offset };
+        let misdirected = self.path.starts_with("/raft") && self.shared.misdirect_next.swap(false, SeqCst);
+        let offset = if misdirected { offset + MISDIRECT_OFFSET } else { offset };
         let written = self.file.write_at(bytes, offset);
         self.shared
-            .noted(Kind::Write, &self.path, offset, digest(bytes), written)
+            .traced(Kind::Write, &self.path, offset, digest(bytes), written)
     }
 
     fn preallocate(&self, size: u64) -> io::Result<()> {
         let allocated = self.file.preallocate(size);
-        self.shared.noted(Kind::Write, &self.path, size, 0, allocated)
+        self.shared.traced(Kind::Write, &self.path, size, 0, allocated)
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.shared.syncs.fetch_add(1, SeqCst);
         let covered = self.shared.unsynced().remove(&self.path).unwrap_or(0);
-        let strikes = self.shared.armed.load(SeqCst) && self.shared.at_sync.load(SeqCst);
-        if strikes && covered > 0 && self.shared.calls_left.load(SeqCst) == 0 {
+        let armed_for_sync = self.shared.armed.load(SeqCst) && self.shared.at_sync.load(SeqCst);
+        if armed_for_sync && covered > 0 && self.shared.calls_left.load(SeqCst) == 0 {
             self.memory.set_faults(Faults {
                 power_off_after: Some(0),
                 ..Faults::default()
             });
         } else if self.shared.syncs_late.load(SeqCst) {
-            self.owes_sync.store(true, SeqCst);
-            return self.shared.noted(Kind::Sync, &self.path, covered, 0, Ok(()));
+            self.sync_deferred.store(true, SeqCst);
+            return self.shared.traced(Kind::Sync, &self.path, covered, 0, Ok(()));
         }
-        let synced = if self.shared.lies(&self.path) {
+        let synced = if self.shared.skips_sync(&self.path) {
             Ok(())
         } else {
             self.file.sync_data()
@@ -389,9 +389,11 @@ impl DiskFile for SimulatedFile {
         if synced.is_err() {
             self.shared.dropped.fetch_add(covered, SeqCst);
         }
-        self.shared.noted(Kind::Sync, &self.path, covered, 0, synced)
+        self.shared.traced(Kind::Sync, &self.path, covered, 0, synced)
     }
 }
+
+released_names!(disk);
 
 #[cfg(test)]
 mod tests {
@@ -440,7 +442,7 @@ mod tests {
     fn skipped_fsync_loses_writes() {
         in_simulation(|disk, _| {
             let file = synced_file(&disk);
-            disk.let_syncs_lie();
+            disk.skip_syncs();
             for _ in 0..20 {
                 file.write_at(b"other", 0).unwrap();
                 file.sync_data().unwrap();
@@ -453,7 +455,7 @@ mod tests {
     fn deferred_fsync_loses_only_the_last_writes() {
         in_simulation(|disk, _| {
             let file = synced_file(&disk);
-            disk.let_syncs_be_late();
+            disk.defer_syncs();
             for bytes in [b"other", b"third"] {
                 file.write_at(bytes, 0).unwrap();
                 file.sync_data().unwrap();

@@ -7,7 +7,7 @@ mod swarm;
 
 use serde::{Deserialize, Serialize};
 
-use crate::net::Weather;
+use crate::net::LinkConditions;
 
 /// The replica that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub enum Target {
 /// The traffic that a network fault affects, relative to its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Way {
+pub enum Direction {
     /// Inbound and outbound.
     Both,
     /// Inbound only.
@@ -44,7 +44,7 @@ pub enum DiskError {
 /// How a GPU fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum CardError {
+pub enum GpuError {
     /// It reaches its temperature limit.
     Hot,
     /// Driver calls hang.
@@ -117,7 +117,7 @@ pub enum Fault {
         /// The affected replica.
         target: Target,
         /// The direction to block.
-        way: Way,
+        way: Direction,
         /// Duration of the fault.
         span_ms: u64,
     },
@@ -144,14 +144,14 @@ pub enum Fault {
         /// The affected replica.
         target: Target,
         /// The direction to delay.
-        way: Way,
+        way: Direction,
         /// Duration of the fault.
         span_ms: u64,
     },
     /// All links are degraded.
     Storm {
         /// Latency, loss and duplication during the fault.
-        weather: Weather,
+        weather: LinkConditions,
         /// Duration of the fault.
         span_ms: u64,
     },
@@ -201,7 +201,7 @@ pub enum Fault {
         /// Its slot, from 0.
         slot: u8,
         /// The failure mode.
-        error: CardError,
+        error: GpuError,
     },
 }
 
@@ -281,7 +281,7 @@ impl Fault {
     }
 
     /// Returns the replica indexes that the fault refers to.
-    fn places(&self) -> Vec<u8> {
+    fn replica_indexes(&self) -> Vec<u8> {
         match self {
             Self::Kill { target, .. }
             | Self::Restart { target, .. }
@@ -362,7 +362,7 @@ pub enum PlanError {
 
 impl Plan {
     /// A plan without faults.
-    pub const fn calm(replicas: u8, span_ms: u64) -> Self {
+    pub const fn without_faults(replicas: u8, span_ms: u64) -> Self {
         Self {
             replicas,
             span_ms,
@@ -382,7 +382,12 @@ impl Plan {
     /// The first invalid step.
     pub fn check(&self) -> Result<(), PlanError> {
         for (step, at) in self.steps.iter().enumerate() {
-            if let Some(place) = at.fault.places().into_iter().find(|place| *place >= self.replicas) {
+            if let Some(place) = at
+                .fault
+                .replica_indexes()
+                .into_iter()
+                .find(|place| *place >= self.replicas)
+            {
                 return Err(PlanError::NoSuchReplica {
                     step,
                     place,
@@ -403,6 +408,8 @@ impl Plan {
         Ok(())
     }
 }
+
+released_names!(fault);
 
 #[cfg(test)]
 mod tests {
@@ -487,7 +494,7 @@ mod tests {
         );
         let late = Plan {
             steps: vec![Step { at_ms: 11, fault }],
-            ..Plan::calm(4, 10)
+            ..Plan::without_faults(4, 10)
         };
         let error = late.check().expect_err("the step is after the end of the plan");
         assert_eq!(error.to_string(), "step 0 is at 11 ms, but the plan ends at 10 ms");

@@ -7,7 +7,7 @@ use crate::world::{self, Options};
 
 /// The result of testing one mutant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Caught {
+pub struct MutantResult {
     /// The bug.
     pub mutant: Mutant,
     /// Number of seeds needed to catch it, or `None` if it survived.
@@ -17,20 +17,20 @@ pub struct Caught {
 }
 
 /// Runs seeds `1..=seeds_max` until one catches the mutant. Returns `None` if `stopped` interrupts the search.
-pub fn hunt(mutant: Mutant, seeds_max: u64, stopped: &dyn Fn() -> bool) -> Option<Caught> {
+pub fn hunt(mutant: Mutant, seeds_max: u64, stopped: &dyn Fn() -> bool) -> Option<MutantResult> {
     for seed in 1..=seeds_max {
         if stopped() {
             return None;
         }
         if let Some(checker) = mutant.caught(seed) {
-            return Some(Caught {
+            return Some(MutantResult {
                 mutant,
                 seeds: Some(seed),
                 checker: Some(checker.to_owned()),
             });
         }
     }
-    Some(Caught {
+    Some(MutantResult {
         mutant,
         seeds: None,
         checker: None,
@@ -39,7 +39,7 @@ pub fn hunt(mutant: Mutant, seeds_max: u64, stopped: &dyn Fn() -> bool) -> Optio
 
 /// The results of all tested mutants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Hunted {
+pub struct MutantSummary {
     /// Number of mutants caught.
     pub caught: usize,
     /// Number of mutants that survived.
@@ -47,7 +47,7 @@ pub struct Hunted {
     /// Median number of seeds needed, over the caught mutants.
     pub median_seeds: Option<u64>,
     /// Per-mutant results.
-    pub mutants: Vec<Caught>,
+    pub mutants: Vec<MutantResult>,
 }
 
 impl Mutant {
@@ -72,9 +72,9 @@ impl Mutant {
     }
 }
 
-impl Hunted {
+impl MutantSummary {
     /// Summarizes per-mutant results.
-    pub fn of(mutants: Vec<Caught>) -> Self {
+    pub fn of(mutants: Vec<MutantResult>) -> Self {
         let mut seeds: Vec<u64> = mutants.iter().filter_map(|caught| caught.seeds).collect();
         seeds.sort_unstable();
         Self {
@@ -85,3 +85,5 @@ impl Hunted {
         }
     }
 }
+
+released_names!(hunt);

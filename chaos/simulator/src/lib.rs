@@ -7,6 +7,9 @@
 //! `holdfast-chaos` provides the CLI and re-exports these modules. They are a separate crate so that debug builds can
 //! optimize them.
 
+#[macro_use]
+mod compat;
+
 pub mod case;
 pub mod check;
 pub mod coverage;
@@ -14,6 +17,7 @@ pub mod damage;
 pub mod disk;
 pub mod fault;
 pub mod hunt;
+pub mod logging;
 pub mod mutant;
 pub mod net;
 pub mod page;
@@ -23,7 +27,6 @@ pub mod report;
 pub mod runtime;
 pub mod shrink;
 pub mod sweep;
-pub mod told;
 pub mod trace;
 pub mod workload;
 pub mod world;

@@ -6,10 +6,10 @@
 use holdfast_consensus::nodelease::Rules;
 use serde::{Deserialize, Serialize};
 
-use crate::fault::{Fault, Plan, Step, Target, Way};
+use crate::fault::{Direction, Fault, Plan, Step, Target};
 #[doc(hidden)]
-pub use crate::hunt::{Caught, Hunted, hunt};
-use crate::net::Weather;
+pub use crate::hunt::{MutantResult, MutantSummary, hunt};
+use crate::net::LinkConditions;
 
 /// An injectable bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, Serialize, Deserialize)]
@@ -179,11 +179,11 @@ impl Mutant {
     }
 
     /// Returns a plan that exposes the bug, if random plans rarely do. It replaces the seed's plan.
-    pub fn trap(self) -> Option<Plan> {
+    pub fn targeted_plan(self) -> Option<Plan> {
         let (target, down_ms) = (Target::Replica(2), OUTAGE_MS);
         let only = |fault| Plan {
             steps: vec![Step { at_ms: 1_000, fault }],
-            ..Plan::calm(3, 14_000)
+            ..Plan::without_faults(3, 14_000)
         };
         match self {
             Self::StartingIsFree
@@ -194,10 +194,10 @@ impl Mutant {
             | Self::BalanceUnrounded
             | Self::FinalSnapshotSkipped
             | Self::StaleWorkingCopy
-            | Self::TaxBackdated => Some(Plan::calm(3, 8_000)),
+            | Self::TaxBackdated => Some(Plan::without_faults(3, 8_000)),
             Self::IsolatedIsFree => Some(only(Fault::Isolate {
                 target,
-                way: Way::Both,
+                way: Direction::Both,
                 span_ms: down_ms,
             })),
             Self::RestartIsFree => Some(only(Fault::Restart { target, down_ms })),
@@ -205,11 +205,11 @@ impl Mutant {
                 Some(only(Fault::PowerLoss { target, down_ms }))
             }
             Self::WrongClockTrusted => Some(boots_with_fast_clocks()),
-            Self::VoteInOwnFile => Some(stands_before_its_entries_are_durable()),
-            Self::DeadlineFromReceipt => Some(answered_late_and_then_silent()),
-            Self::RenewalBeforeOwnTerm => Some(leads_before_it_has_caught_up()),
-            Self::RestoreForgotten | Self::ShardDropped => Some(goes_dark_with_work_that_has_saved()),
-            _ => self.needs_sweeps().then(|| Plan::calm(3, 4_000)),
+            Self::VoteInOwnFile => Some(campaign_with_unsynced_entries()),
+            Self::DeadlineFromReceipt => Some(late_renewal_then_partition()),
+            Self::RenewalBeforeOwnTerm => Some(lagging_new_leader()),
+            Self::RestoreForgotten | Self::ShardDropped => Some(power_loss_after_checkpoint()),
+            _ => self.needs_sweeps().then(|| Plan::without_faults(3, 4_000)),
         }
     }
 }
@@ -222,19 +222,19 @@ fn boots_with_fast_clocks() -> Plan {
         .flat_map(|target| [Fault::PowerLoss { target, down_ms }, Fault::ClockStep { target, by_ms }]);
     Plan {
         steps: faults.map(|fault| Step { at_ms: 1_000, fault }).collect(),
-        ..Plan::calm(3, 14_000)
+        ..Plan::without_faults(3, 14_000)
     }
 }
 
 /// The leader can reach only one follower, whose disk is slow. That follower then loses the leader, campaigns with the
 /// third node's vote, and loses power while its messages to the leader are in flight.
-fn stands_before_its_entries_are_durable() -> Plan {
+fn campaign_with_unsynced_entries() -> Plan {
     let (leader, follower, third) = (0, 1, 2);
     let target = Target::Replica(follower);
-    let slow = Weather {
+    let slow = LinkConditions {
         delay_min_us: 1_000,
         delay_max_us: 120_000,
-        ..Weather::FAIR
+        ..LinkConditions::FAIR
     };
     let steps = [
         (
@@ -272,53 +272,53 @@ fn stands_before_its_entries_are_durable() -> Plan {
     ];
     Plan {
         steps: steps.map(|(at_ms, fault)| Step { at_ms, fault }).to_vec(),
-        ..Plan::calm(3, 10_000)
+        ..Plan::without_faults(3, 10_000)
     }
 }
 
 /// A renewal response to the last node is delayed just before that node's outbound traffic is blocked.
-fn answered_late_and_then_silent() -> Plan {
+fn late_renewal_then_partition() -> Plan {
     let target = Target::Replica(2);
     let clog = Fault::Clog {
         target,
-        way: Way::Inward,
+        way: Direction::Inward,
         span_ms: 2_300,
     };
-    let silent = Fault::Isolate {
+    let partition = Fault::Isolate {
         target,
-        way: Way::Outward,
+        way: Direction::Outward,
         span_ms: 9_000,
     };
-    let steps = [(1_000, clog), (1_500, silent)];
+    let steps = [(1_000, clog), (1_500, partition)];
     Plan {
         steps: steps.map(|(at_ms, fault)| Step { at_ms, fault }).to_vec(),
-        ..Plan::calm(3, 12_000)
+        ..Plan::without_faults(3, 12_000)
     }
 }
 
 /// The last node is partitioned and declared unreachable. The second node appends that entry but never learns that it
 /// committed, because the leader is partitioned from it and then crashes. It becomes leader with a slow disk, just as
 /// the last node returns and requests a renewal.
-fn leads_before_it_has_caught_up() -> Plan {
-    let (leader, next, away) = (0, 1, 2);
-    let far = Weather {
+fn lagging_new_leader() -> Plan {
+    let (leader, next, isolated) = (0, 1, 2);
+    let slow = LinkConditions {
         delay_min_us: 1_000,
         delay_max_us: 120_000,
-        ..Weather::FAIR
+        ..LinkConditions::FAIR
     };
     let steps = [
         (
             1_000,
             Fault::Isolate {
-                target: Target::Replica(away),
-                way: Way::Both,
+                target: Target::Replica(isolated),
+                way: Direction::Both,
                 span_ms: 2_000,
             },
         ),
         (
             2_000,
             Fault::Storm {
-                weather: far,
+                weather: slow,
                 span_ms: 4_000,
             },
         ),
@@ -350,21 +350,23 @@ fn leads_before_it_has_caught_up() -> Plan {
     ];
     Plan {
         steps: steps.map(|(at_ms, fault)| Step { at_ms, fault }).to_vec(),
-        ..Plan::calm(3, 8_000)
+        ..Plan::without_faults(3, 8_000)
     }
 }
 
 /// The last node loses power, so its workloads must resume elsewhere from their checkpoints.
-fn goes_dark_with_work_that_has_saved() -> Plan {
+fn power_loss_after_checkpoint() -> Plan {
     let fault = Fault::PowerLoss {
         target: Target::Replica(2),
         down_ms: 9_000,
     };
     Plan {
         steps: vec![Step { at_ms: 3_000, fault }],
-        ..Plan::calm(3, 12_000)
+        ..Plan::without_faults(3, 12_000)
     }
 }
+
+released_names!(mutant);
 
 #[cfg(test)]
 mod tests {
@@ -372,13 +374,13 @@ mod tests {
 
     #[test]
     fn surviving_mutants_are_excluded_from_the_median() {
-        let caught = |seeds| Caught {
+        let caught = |seeds| MutantResult {
             mutant: Mutant::LateSync,
             seeds,
             checker: None,
         };
-        let hunted = Hunted::of(vec![caught(Some(9)), caught(None), caught(Some(1)), caught(Some(2))]);
-        assert_eq!((hunted.caught, hunted.missed, hunted.median_seeds), (3, 1, Some(2)));
-        assert_eq!(Hunted::of(Vec::new()).median_seeds, None);
+        let summary = MutantSummary::of(vec![caught(Some(9)), caught(None), caught(Some(1)), caught(Some(2))]);
+        assert_eq!((summary.caught, summary.missed, summary.median_seeds), (3, 1, Some(2)));
+        assert_eq!(MutantSummary::of(Vec::new()).median_seeds, None);
     }
 }

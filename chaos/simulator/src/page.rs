@@ -6,24 +6,24 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use crate::report::{Counts, Report, last_told};
+use crate::report::{Counts, Report, recent_without_polls};
 use crate::trace::{Event, Kind, LEASE_PHASES};
-use crate::world::people::{CLIENTS, SUBSCRIBERS};
+use crate::world::clients::{CLIENTS, SUBSCRIBERS};
 
 /// Widths of the timeline and its label column, in pixels.
 const WIDTH: f64 = 1_100.0;
-const NAMES: f64 = 110.0;
+const LABEL_WIDTH: f64 = 110.0;
 /// Heights of a lane and of the applied-index chart, in pixels.
-const LANE: f64 = 26.0;
-const CURVES: f64 = 160.0;
+const LANE_HEIGHT: f64 = 26.0;
+const CHART_HEIGHT: f64 = 160.0;
 /// Height of a lease's row, in pixels.
-const ROW: f64 = 8.0;
+const ROW_HEIGHT: f64 = 8.0;
 const LEASES_MAX: usize = 60;
 /// Curves are downsampled to about this many points.
 const POINTS_MAX: usize = 300;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stretch {
+struct Interval {
     from_ns: u64,
     to_ns: u64,
 }
@@ -31,15 +31,15 @@ struct Stretch {
 /// One replica's timeline.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Lane {
-    down: Vec<Stretch>,
-    leads: Vec<Stretch>,
+    down: Vec<Interval>,
+    leads: Vec<Interval>,
     /// `(time, applied index)` pairs.
     applied: Vec<(u64, u64)>,
 }
 
 /// The timeline extracted from a trace. Times are in nanoseconds.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Times {
+struct Timeline {
     end_ns: u64,
     replicas: BTreeMap<u64, Lane>,
     /// `(time, step number in the plan)` pairs.
@@ -50,78 +50,78 @@ struct Times {
     leases: BTreeMap<u64, Vec<(u64, u64)>>,
 }
 
-impl Times {
+impl Timeline {
     fn of(events: &[Event]) -> Self {
-        let mut times = Self {
+        let mut timeline = Self {
             end_ns: events.last().map_or(1, |event| event.at_ns.max(1)),
             ..Self::default()
         };
         let mut leader: Option<(u64, u64)> = None;
-        let mut fell: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut down_since: BTreeMap<u64, u64> = BTreeMap::new();
         for event in events {
             let (at_ns, host) = (event.at_ns, event.host);
             let replica = (1..CLIENTS).contains(&host);
             // Only a task poll shows that the process has restarted: packet events also occur while it is down.
             if event.kind == Kind::Poll
-                && let Some(from_ns) = fell.remove(&host)
+                && let Some(from_ns) = down_since.remove(&host)
             {
-                let down = Stretch { from_ns, to_ns: at_ns };
-                times.replicas.entry(host).or_default().down.push(down);
+                let down = Interval { from_ns, to_ns: at_ns };
+                timeline.replicas.entry(host).or_default().down.push(down);
             }
             match event.kind {
                 Kind::Kill if replica => {
-                    fell.insert(host, at_ns);
-                    times.led(leader.take_if(|(led, _)| *led == host), at_ns);
+                    down_since.insert(host, at_ns);
+                    timeline.end_leadership(leader.take_if(|(led, _)| *led == host), at_ns);
                 }
-                Kind::Lead => times.led(leader.replace((host, at_ns)), at_ns),
+                Kind::Lead => timeline.end_leadership(leader.replace((host, at_ns)), at_ns),
                 Kind::Apply if replica => {
-                    let lane = times.replicas.entry(host).or_default();
+                    let lane = timeline.replicas.entry(host).or_default();
                     lane.applied.push((at_ns, event.words[0]));
                 }
                 Kind::Lease => {
-                    let lease = times.leases.entry(event.words[0]).or_default();
+                    let lease = timeline.leases.entry(event.words[0]).or_default();
                     lease.push((at_ns, event.words[1]));
                 }
-                Kind::Fault => times.faults.push((at_ns, event.words[0])),
+                Kind::Fault => timeline.faults.push((at_ns, event.words[0])),
                 Kind::Operation if (CLIENTS..SUBSCRIBERS).contains(&host) => {
-                    let client = times.requests.entry(host - CLIENTS).or_default();
+                    let client = timeline.requests.entry(host - CLIENTS).or_default();
                     client.push((at_ns, event.words[1]));
                 }
                 _ => {}
             }
         }
-        let end_ns = times.end_ns;
-        times.led(leader, end_ns);
-        for (host, from_ns) in fell {
-            let down = Stretch { from_ns, to_ns: end_ns };
-            times.replicas.entry(host).or_default().down.push(down);
+        let end_ns = timeline.end_ns;
+        timeline.end_leadership(leader, end_ns);
+        for (host, from_ns) in down_since {
+            let down = Interval { from_ns, to_ns: end_ns };
+            timeline.replicas.entry(host).or_default().down.push(down);
         }
-        times
+        timeline
     }
 
     /// Closes the leadership interval of `leader`, given as `(host, start time)`.
-    fn led(&mut self, leader: Option<(u64, u64)>, to_ns: u64) {
+    fn end_leadership(&mut self, leader: Option<(u64, u64)>, to_ns: u64) {
         if let Some((host, from_ns)) = leader {
             self.replicas
                 .entry(host)
                 .or_default()
                 .leads
-                .push(Stretch { from_ns, to_ns });
+                .push(Interval { from_ns, to_ns });
         }
     }
 
     fn x(&self, at_ns: u64) -> f64 {
-        NAMES + (WIDTH - NAMES) * (at_ns as f64) / (self.end_ns as f64)
+        LABEL_WIDTH + (WIDTH - LABEL_WIDTH) * (at_ns as f64) / (self.end_ns as f64)
     }
 
-    fn bar(&self, svg: &mut String, class: &str, stretch: Stretch, y: f64) {
-        let (x, end) = (self.x(stretch.from_ns), self.x(stretch.to_ns));
+    fn bar(&self, svg: &mut String, class: &str, interval: Interval, y: f64) {
+        let (x, end) = (self.x(interval.from_ns), self.x(interval.to_ns));
         let width = (end - x).max(1.0);
         // Writing to a string cannot fail.
         let _ = write!(
             svg,
             r#"<rect class="{class}" x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{:.1}"/>"#,
-            LANE - 8.0
+            LANE_HEIGHT - 8.0
         );
     }
 
@@ -130,7 +130,7 @@ impl Times {
         let _ = write!(
             svg,
             r#"<line class="{class}" x1="{x:.1}" x2="{x:.1}" y1="{y:.1}" y2="{:.1}"><title>{}</title></line>"#,
-            y + LANE - 8.0,
+            y + LANE_HEIGHT - 8.0,
             escaped(title)
         );
     }
@@ -139,7 +139,7 @@ impl Times {
         let each = lane.applied.len().div_ceil(POINTS_MAX).max(1);
         let mut points = String::new();
         for (at_ns, index) in lane.applied.iter().step_by(each).chain(lane.applied.last()) {
-            let y = top + CURVES - CURVES * (*index as f64) / (index_max.max(1) as f64);
+            let y = top + CHART_HEIGHT - CHART_HEIGHT * (*index as f64) / (index_max.max(1) as f64);
             let _ = write!(points, "{:.1},{y:.1} ", self.x(*at_ns));
         }
         let _ = write!(svg, r#"<polyline class="curve c{}" points="{points}"/>"#, number % 5);
@@ -166,15 +166,15 @@ impl Times {
                     svg,
                     r#"<rect class="{name}" x="{x:.1}" y="{y:.1}" width="{:.1}" height="{:.1}"><title>lease-{lease} {name}</title></rect>"#,
                     (end - x).max(1.0),
-                    ROW - 2.0
+                    ROW_HEIGHT - 2.0
                 );
             }
-            y += ROW;
+            y += ROW_HEIGHT;
         }
         y
     }
 
-    fn picture(&self, report: &Report) -> String {
+    fn svg(&self, report: &Report) -> String {
         let (mut svg, mut y) = (String::new(), 24.0);
         let name = |svg: &mut String, y: f64, text: &str| {
             let _ = write!(svg, r#"<text x="0" y="{:.1}">{}</text>"#, y + 13.0, escaped(text));
@@ -190,20 +190,20 @@ impl Times {
             let step = usize::try_from(*number)
                 .ok()
                 .and_then(|number| report.plan.steps.get(number));
-            let title = step.map_or_else(String::new, |step| format!("{number}: {}", told(&step.fault)));
+            let title = step.map_or_else(String::new, |step| format!("{number}: {}", fault_json(&step.fault)));
             self.tick(&mut svg, "fault", *at_ns, y, &title);
         }
-        y += LANE;
+        y += LANE_HEIGHT;
         for (host, lane) in &self.replicas {
             name(&mut svg, y, &format!("replica {host}"));
-            let whole = Stretch {
+            let whole = Interval {
                 from_ns: 0,
                 to_ns: self.end_ns,
             };
             self.bar(&mut svg, "up", whole, y);
             lane.leads.iter().for_each(|lead| self.bar(&mut svg, "leads", *lead, y));
             lane.down.iter().for_each(|down| self.bar(&mut svg, "down", *down, y));
-            y += LANE;
+            y += LANE_HEIGHT;
         }
         for (client, requests) in &self.requests {
             name(&mut svg, y, &format!("client {client}"));
@@ -215,7 +215,7 @@ impl Times {
                 };
                 self.tick(&mut svg, class, *at_ns, y, class);
             }
-            y += LANE;
+            y += LANE_HEIGHT;
         }
         name(&mut svg, y, "applied index");
         let index_max = self
@@ -226,14 +226,14 @@ impl Times {
         for (number, lane) in self.replicas.values().enumerate() {
             self.curve(&mut svg, lane, number, y, index_max);
         }
-        y += CURVES + 16.0;
+        y += CHART_HEIGHT + 16.0;
         let height = self.leases(&mut svg, y) + 8.0;
         format!(r#"<svg viewBox="0 0 {WIDTH} {height:.0}" role="img" aria-label="timeline">{svg}</svg>"#)
     }
 }
 
 /// Formats a fault as it appears in a plan file.
-fn told(fault: &crate::fault::Fault) -> String {
+fn fault_json(fault: &crate::fault::Fault) -> String {
     serde_json::to_string(fault).unwrap_or_else(|error| error.to_string())
 }
 
@@ -244,7 +244,7 @@ fn escaped(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
-fn counted(counts: &Counts) -> [(&'static str, u64); 16] {
+fn counter_rows(counts: &Counts) -> [(&'static str, u64); 16] {
     [
         ("commands committed", counts.commands),
         ("leader changes", counts.leader_changes),
@@ -276,7 +276,7 @@ pre{background:#1d232b}.up{fill:#2b3a4a}}";
 
 /// Renders the run as a self-contained HTML page.
 pub fn html(report: &Report) -> String {
-    let picture = Times::of(report.before_it()).picture(report);
+    let timeline = Timeline::of(report.events_before_violation()).svg(report);
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>seed {seed}</title><style>{STYLE}</style>\
          <h1>Seed {seed}: {verdict:?}</h1>\n",
@@ -288,7 +288,7 @@ pub fn html(report: &Report) -> String {
     }
     let _ = writeln!(
         page,
-        "<p>Replay: <code>{}</code></p>\n{picture}",
+        "<p>Replay: <code>{}</code></p>\n{timeline}",
         escaped(&report.replay)
     );
     if let Some(event) = report.broke_after {
@@ -302,12 +302,12 @@ pub fn html(report: &Report) -> String {
          <span>green, brown, red ticks: acknowledged, rejected, unknown</span>\
          <span>leases: grey queued, yellow placed, green running, violet frozen</span></p>\n<h2>Counters</h2><table>",
     );
-    for (what, count) in counted(&report.counts) {
+    for (what, count) in counter_rows(&report.counts) {
         let _ = write!(page, "<tr><td>{what}<td>{count}");
     }
     page.push_str("</table>\n<h2>Faults</h2><table><tr><th>number<th>ms<th>fault");
     for (number, step) in report.plan.steps.iter().enumerate() {
-        let fault = escaped(&told(&step.fault));
+        let fault = escaped(&fault_json(&step.fault));
         let _ = write!(page, "<tr><td>{number}<td>{}<td><code>{fault}</code>", step.at_ms);
     }
     page.push_str("</table>\n<h2>Cluster state at fault injection</h2><pre>");
@@ -320,7 +320,7 @@ pub fn html(report: &Report) -> String {
         .iter()
         .for_each(|line| page.push_str(&format!("{}\n", escaped(line))));
     page.push_str("</pre>\n<h2>Last events</h2><pre>");
-    last_told(report.before_it())
+    recent_without_polls(report.events_before_violation())
         .iter()
         .for_each(|event| page.push_str(&format!("{}\n", escaped(&event.to_string()))));
     page.push_str("</pre></html>\n");
@@ -338,12 +338,12 @@ pub fn markdown(report: &Report) -> String {
         "\nReplay: `{}`\n\n| counter | count |\n| --- | --- |",
         report.replay
     );
-    for (what, count) in counted(&report.counts) {
+    for (what, count) in counter_rows(&report.counts) {
         let _ = writeln!(text, "| {what} | {count} |");
     }
     text.push_str("\n| number | ms | fault |\n| --- | --- | --- |\n");
     for (number, step) in report.plan.steps.iter().enumerate() {
-        let _ = writeln!(text, "| {number} | {} | `{}` |", step.at_ms, told(&step.fault));
+        let _ = writeln!(text, "| {number} | {} | `{}` |", step.at_ms, fault_json(&step.fault));
     }
     text.push_str("\nCluster state at fault injection:\n\n");
     for line in report.coverage.lines() {
@@ -355,7 +355,7 @@ pub fn markdown(report: &Report) -> String {
         .iter()
         .for_each(|line| text.push_str(&format!("    {line}\n")));
     text.push_str("\nLast events:\n\n");
-    last_told(report.before_it())
+    recent_without_polls(report.events_before_violation())
         .iter()
         .for_each(|event| text.push_str(&format!("    {event}\n")));
     text
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn timeline_shows_leaders_downtime_and_request_outcomes() {
-        let times = Times::of(&[
+        let timeline = Timeline::of(&[
             event(10, 1, Kind::Lead, [1, 0, 0]),
             event(20, 1, Kind::Apply, [7, 0, 0]),
             event(25, 1_002, Kind::Operation, [0, 3, 0]),
@@ -390,16 +390,16 @@ mod tests {
             event(80, 0, Kind::Lease, [12, 2, 0]),
             event(90, 0, Kind::Fault, [3, 0, 0]),
         ]);
-        let first = &times.replicas[&1];
-        let stretch = |from_ns, to_ns| Stretch { from_ns, to_ns };
+        let first = &timeline.replicas[&1];
+        let interval = |from_ns, to_ns| Interval { from_ns, to_ns };
         assert_eq!(
             (&*first.leads, &*first.down),
-            (&[stretch(10, 30)][..], &[stretch(30, 60)][..])
+            (&[interval(10, 30)][..], &[interval(30, 60)][..])
         );
-        assert_eq!(times.replicas[&2].leads, [stretch(50, 90)]);
-        assert_eq!((&*first.applied, &*times.faults), (&[(20, 7)][..], &[(90, 3)][..]));
-        assert_eq!(times.requests[&2], [(25, 3)]);
-        assert_eq!(times.leases[&12], [(70, 1), (80, 2)]);
+        assert_eq!(timeline.replicas[&2].leads, [interval(50, 90)]);
+        assert_eq!((&*first.applied, &*timeline.faults), (&[(20, 7)][..], &[(90, 3)][..]));
+        assert_eq!(timeline.requests[&2], [(25, 3)]);
+        assert_eq!(timeline.leases[&12], [(70, 1), (80, 2)]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::runtime::{self, Host, Simulated};
-use crate::world::assembly::Live;
+use crate::world::assembly::LiveReplica;
 use crate::world::clock::SimulatedEntropy;
 use crate::world::cluster::Cluster;
 use crate::world::judge::Judge;
@@ -33,13 +33,13 @@ use crate::world::judge::Judge;
 const FIRST_NODE: u64 = 10_000;
 
 /// Timeout of a renewal request, as in production.
-const CALL_WAIT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a killed leader stays down.
 const DOWN_MS: u64 = 1_000;
 
 /// Time between leader kills: long enough for a failure to renew to show.
-const BETWEEN: Duration = Duration::from_secs(6);
+const KILL_INTERVAL: Duration = Duration::from_secs(6);
 
 /// The result of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -73,13 +73,13 @@ struct Shared {
     outcome: Mutex<Outcome>,
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {
     fn count(&self, change: impl FnOnce(&mut Outcome)) {
-        change(&mut held(&self.outcome));
+        change(&mut lock(&self.outcome));
     }
 
     /// Applies a leader's node status proposal as if it had committed.
@@ -89,7 +89,7 @@ impl Shared {
             Verdict::Lost(generations) => (generations, NodeStatus::Lost),
         };
         for (node, generation) in generations {
-            let mut nodes = held(&self.nodes);
+            let mut nodes = lock(&self.nodes);
             let Some(view) = Arc::make_mut(&mut *nodes)
                 .get_mut(node)
                 .filter(|view| view.generation == *generation)
@@ -114,10 +114,10 @@ struct Voter {
 }
 
 impl LeaseHost for Voter {
-    type View = Picture;
+    type View = NodeTable;
 
-    fn view(&self) -> Arc<Picture> {
-        Arc::new(Picture(held(&self.shared.nodes).clone()))
+    fn view(&self) -> Arc<NodeTable> {
+        Arc::new(NodeTable(lock(&self.shared.nodes).clone()))
     }
 
     fn applied(&self) -> LocalView {
@@ -144,12 +144,12 @@ impl LeaseHost for Voter {
 }
 
 /// Starts the lease server on a newly started voter.
-fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
-    let machine = &cluster.machines[place];
-    let (node, host, (life, _)) = (machine.id, machine.host, machine.life());
+fn start_lease_server(shared: &Arc<Shared>, cluster: &Cluster, index: usize, live: &LiveReplica) {
+    let machine = &cluster.machines[index];
+    let (node, host, (life, _)) = (machine.id, machine.host, machine.incarnation_and_boot());
     let source = live.source.clone();
     let (inner, _) = NodeLeaseHost::of(node, &live.replica, Arc::new(move || source.state()));
-    let draws = runtime::stream("voter", &[node.0, life.into()]);
+    let rng = runtime::stream("voter", &[node.0, life.into()]);
     let (keeper, task): (Arc<LeaseDriver<Voter, Simulated>>, _) = LeaseDriver::new(LeaseDriverConfig {
         timing: Timing::METRO,
         asker: LeaseClientConfig {
@@ -164,7 +164,7 @@ fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
         }),
         transport: Arc::new(cluster.network.transport(host)),
         clock: Arc::new(machine.clock.clone()),
-        entropy: Arc::new(SimulatedEntropy::new(draws)),
+        entropy: Arc::new(SimulatedEntropy::new(rng)),
     });
     cluster.network.serve(host, Class::Lease, keeper.clone());
     runtime::spawn_on(host, task);
@@ -172,9 +172,9 @@ fn answer(shared: &Arc<Shared>, cluster: &Cluster, place: usize, live: &Live) {
 }
 
 /// The part of the replicated state that the lease server reads.
-struct Picture(Arc<BTreeMap<NodeId, NodeView>>);
+struct NodeTable(Arc<BTreeMap<NodeId, NodeView>>);
 
-impl ClusterView for Picture {
+impl ClusterView for NodeTable {
     fn for_each_node(&self, visit: &mut dyn FnMut(NodeView)) {
         self.0.values().for_each(|view| visit(*view));
     }
@@ -197,9 +197,9 @@ pub fn run(seed: u64, nodes: u64, changes: u64) -> Outcome {
         outcome: Mutex::default(),
     });
     let judge = Judge::default();
-    let world = live(shared.clone(), judge.clone(), nodes, changes);
+    let world = run_scenario(shared.clone(), judge.clone(), nodes, changes);
     let ((), finished) = Simulated::seeded(seed).simulate(world);
-    let mut outcome = held(&shared.outcome).clone();
+    let mut outcome = lock(&shared.outcome).clone();
     outcome.nodes = nodes;
     outcome.leader_changes = judge.counts().leader_changes;
     outcome.simulated_ms = u64::try_from(finished.elapsed.as_millis()).unwrap_or(u64::MAX);
@@ -207,15 +207,15 @@ pub fn run(seed: u64, nodes: u64, changes: u64) -> Outcome {
     outcome
 }
 
-async fn live(shared: Arc<Shared>, judge: Judge, nodes: u64, changes: u64) {
+async fn run_scenario(shared: Arc<Shared>, judge: Judge, nodes: u64, changes: u64) {
     let voters = shared.clone();
-    let duties = move |cluster: &Cluster, place: usize, live: &Live| {
-        answer(&voters, cluster, place, live);
+    let on_start = move |cluster: &Cluster, index: usize, live: &LiveReplica| {
+        start_lease_server(&voters, cluster, index, live);
         None
     };
-    let cluster = Cluster::with_duties(3, 0, judge, None, Arc::new(duties));
-    crate::world::found(&cluster, false).await;
-    let mut draws = runtime::stream("nodes", &[]);
+    let cluster = Cluster::with_start_hook(3, 0, judge, None, Arc::new(on_start));
+    crate::world::bootstrap(&cluster, false).await;
+    let mut rng = runtime::stream("nodes", &[]);
     for number in 0..nodes {
         let node = NodeId(FIRST_NODE + number);
         let view = NodeView {
@@ -225,21 +225,24 @@ async fn live(shared: Arc<Shared>, judge: Judge, nodes: u64, changes: u64) {
             status: NodeStatus::Ready,
             quiet: None,
         };
-        Arc::make_mut(&mut *held(&shared.nodes)).insert(node, view);
+        Arc::make_mut(&mut *lock(&shared.nodes)).insert(node, view);
         // Within the clock drift bound of ±1 %.
-        runtime::set_rate(Host(node.0), draws.between(990_000, 1_010_000));
-        let first = Duration::from_millis(draws.below(Timing::METRO.renew_every_ms));
-        runtime::spawn_on(Host(node.0), ask(shared.clone(), cluster.clone(), node, first));
+        runtime::set_rate(Host(node.0), rng.between(990_000, 1_010_000));
+        let initial_delay = Duration::from_millis(rng.below(Timing::METRO.renew_every_ms));
+        runtime::spawn_on(
+            Host(node.0),
+            run_lease_client(shared.clone(), cluster.clone(), node, initial_delay),
+        );
     }
-    runtime::sleep(BETWEEN).await;
+    runtime::sleep(KILL_INTERVAL).await;
     for _ in 0..changes {
         while cluster.leader().is_none() {
             runtime::sleep(Duration::from_millis(10)).await;
         }
-        if let Some(place) = cluster.leader() {
-            cluster.crash(place, false, DOWN_MS);
+        if let Some(index) = cluster.leader() {
+            cluster.crash(index, false, DOWN_MS);
         }
-        runtime::sleep(BETWEEN).await;
+        runtime::sleep(KILL_INTERVAL).await;
     }
 }
 
@@ -248,27 +251,27 @@ fn boot_ms() -> u64 {
 }
 
 /// Runs one node's lease client, after an initial delay.
-async fn ask(shared: Arc<Shared>, cluster: Cluster, node: NodeId, first: Duration) {
-    runtime::sleep(first).await;
+async fn run_lease_client(shared: Arc<Shared>, cluster: Cluster, node: NodeId, initial_delay: Duration) {
+    runtime::sleep(initial_delay).await;
     let setup = LeaseClientConfig {
         node,
         incarnation: incarnation(node),
         nonce_seed: node.0 << 20,
         rebooted: false,
     };
-    let mut asker = LeaseClient::new(Timing::METRO, setup, cluster.nodes());
+    let mut lease_client = LeaseClient::new(Timing::METRO, setup, cluster.nodes());
     let (sender, mut replies) = mpsc::unbounded_channel();
     let mut frozen = false;
     loop {
         let now_ms = boot_ms();
-        if let Some(deadline_ms) = asker.deadline_ms() {
+        if let Some(deadline_ms) = lease_client.deadline_ms() {
             let passed = now_ms >= deadline_ms;
             if passed && !frozen {
                 shared.count(|outcome| outcome.frozen += 1);
             }
             frozen = passed;
         }
-        let status = held(&shared.nodes)
+        let status = lock(&shared.nodes)
             .get(&node)
             .map(|view| (view.generation, view.status));
         let Some((generation, status)) = status else { return };
@@ -277,19 +280,19 @@ async fn ask(shared: Arc<Shared>, cluster: Cluster, node: NodeId, first: Duratio
             generation,
             status,
         };
-        asker.set_nodes(held(&shared.nodes).len() as u64);
-        let mut outputs = asker.applied(LocalView {
+        lease_client.set_nodes(lock(&shared.nodes).len() as u64);
+        let mut outputs = lease_client.applied(LocalView {
             index: u64::MAX,
             standing: Some(standing),
         });
-        outputs.extend(asker.tick(now_ms));
+        outputs.extend(lease_client.tick(now_ms));
         send(&shared, &cluster, node, outputs, &sender);
-        let wait_ms = asker.wake_ms(now_ms).saturating_sub(now_ms).max(1);
+        let wait_ms = lease_client.wake_ms(now_ms).saturating_sub(now_ms).max(1);
         let arrived = runtime::timeout(Duration::from_millis(wait_ms), replies.recv()).await;
         if let Ok(Some((from, reply))) = arrived {
-            let before = asker.deadline_ms();
-            let outputs = asker.reply(boot_ms(), from, &reply);
-            note_margin(&shared, before, asker.deadline_ms());
+            let before = lease_client.deadline_ms();
+            let outputs = lease_client.reply(boot_ms(), from, &reply);
+            note_margin(&shared, before, lease_client.deadline_ms());
             send(&shared, &cluster, node, outputs, &sender);
         }
     }
@@ -322,18 +325,18 @@ fn send(shared: &Shared, cluster: &Cluster, node: NodeId, outputs: Vec<client::O
             shared.count(|outcome| outcome.questions += 1);
             runtime::spawn_on(
                 Host(node.0),
-                question(cluster.clone(), node, to, renew, replies.clone()),
+                request_renewal(cluster.clone(), node, to, renew, replies.clone()),
             );
         }
     }
 }
 
 /// Sends one renewal request to a voter and forwards the reply.
-async fn question(cluster: Cluster, node: NodeId, to: NodeId, renew: Renew, replies: Replies) {
+async fn request_renewal(cluster: Cluster, node: NodeId, to: NodeId, renew: Renew, replies: Replies) {
     let transport = cluster.network.transport(Host(node.0));
     let call = transport.call(to, Class::Lease, wire::encode(&Message::Question(renew)));
-    let answer = runtime::timeout(CALL_WAIT, call).await.ok().and_then(Result::ok);
-    if let Some(Ok(Message::Reply(reply))) = answer.map(|frame| wire::decode(&frame)) {
+    let response = runtime::timeout(REQUEST_TIMEOUT, call).await.ok().and_then(Result::ok);
+    if let Some(Ok(Message::Reply(reply))) = response.map(|frame| wire::decode(&frame)) {
         // The lease client may have exited.
         let _ = replies.send((to, reply));
     }

@@ -14,7 +14,7 @@ use crate::net::Traffic;
 use crate::trace::{Event, Kind, RECENT_EVENTS};
 
 /// A log event and the time at which a replica first applied it, in nanoseconds since the run began.
-pub type Decided = (u64, EventRecord);
+pub type TimedEvent = (u64, EventRecord);
 
 /// A run with fewer committed commands is void.
 pub const COMMANDS_MIN: u64 = 200;
@@ -26,7 +26,7 @@ pub const LOSSY_CRASHES_MIN: u64 = 1;
 pub const STARTS_MIN: u64 = 10;
 
 /// Maximum violations to print. Later ones usually follow from the first.
-const VIOLATIONS_TOLD_MAX: usize = 5;
+const PRINTED_VIOLATIONS_MAX: usize = 5;
 
 /// The outcome of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -100,7 +100,7 @@ pub struct Counts {
 impl Counts {
     /// Returns the first minimum that the run missed, if any.
     pub fn void_reason(&self) -> Option<String> {
-        let least = [
+        let minimums = [
             ("committed commands", self.commands, COMMANDS_MIN),
             ("leader changes", self.leader_changes, LEADER_CHANGES_MIN),
             (
@@ -110,7 +110,7 @@ impl Counts {
             ),
             ("workload starts", self.starts, STARTS_MIN),
         ];
-        let (what, got, wanted) = least.into_iter().find(|(_, got, wanted)| got < wanted)?;
+        let (what, got, wanted) = minimums.into_iter().find(|(_, got, wanted)| got < wanted)?;
         Some(format!("{got} {what}, at least {wanted} are needed"))
     }
 }
@@ -150,7 +150,7 @@ pub struct Report {
     pub recent: Vec<Event>,
     /// The state machine's events. Recorded only with a complete trace.
     #[serde(skip)]
-    pub log: Vec<Decided>,
+    pub log: Vec<TimedEvent>,
 }
 
 fn hex<S: Serializer>(trace: &u64, serializer: S) -> Result<S::Ok, S::Error> {
@@ -189,7 +189,7 @@ impl Report {
     }
 
     /// Returns the retained events up to the first violation, or all of them if there is none.
-    pub fn before_it(&self) -> &[Event] {
+    pub fn events_before_violation(&self) -> &[Event] {
         let has_all = self.recent.len() as u64 == self.events;
         self.upto(self.broke_after.filter(|_| has_all).unwrap_or(u64::MAX))
     }
@@ -203,10 +203,10 @@ impl Report {
     /// Renders a failure: violations, fault plan, replica states, recent events and commands to reproduce it.
     pub fn failure(&self) -> String {
         let mut text = String::new();
-        for violation in self.violations.iter().take(VIOLATIONS_TOLD_MAX) {
+        for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
             text.push_str(&format!("violation: {violation}\n"));
         }
-        if let Some(more @ 1..) = self.violations.len().checked_sub(VIOLATIONS_TOLD_MAX) {
+        if let Some(more @ 1..) = self.violations.len().checked_sub(PRINTED_VIOLATIONS_MAX) {
             text.push_str(&format!("violation: and {more} more, possibly caused by these\n"));
         }
         for undecided in &self.undecided {
@@ -223,7 +223,7 @@ impl Report {
                 .map_or_else(String::new, |event| format!(", up to event {event}"));
             text.push_str(&format!("recent events{event}:\n"));
         }
-        for event in last_told(self.before_it()) {
+        for event in recent_without_polls(self.events_before_violation()) {
             text.push_str(&format!("  {event}\n"));
         }
         if !self.violations.is_empty() {
@@ -238,9 +238,9 @@ impl Report {
 }
 
 /// Returns the last [`RECENT_EVENTS`] events, excluding polls.
-pub fn last_told(events: &[Event]) -> Vec<&Event> {
-    let told: Vec<&Event> = events.iter().filter(|event| event.kind != Kind::Poll).collect();
-    told[told.len().saturating_sub(RECENT_EVENTS)..].to_vec()
+pub fn recent_without_polls(events: &[Event]) -> Vec<&Event> {
+    let shown: Vec<&Event> = events.iter().filter(|event| event.kind != Kind::Poll).collect();
+    shown[shown.len().saturating_sub(RECENT_EVENTS)..].to_vec()
 }
 
 impl fmt::Display for Report {
@@ -274,6 +274,8 @@ impl fmt::Display for Report {
     }
 }
 
+released_names!(report);
+
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -295,7 +297,7 @@ pub(crate) mod tests {
             violations: Vec::new(),
             undecided: Vec::new(),
             coverage: Coverage::default(),
-            plan: Plan::calm(3, 20_000),
+            plan: Plan::without_faults(3, 20_000),
             replay: "holdfast-chaos run --seed 7".to_owned(),
             replicas: Vec::new(),
             broke_after: None,
@@ -366,7 +368,10 @@ pub(crate) mod tests {
             broke_after: Some(600),
             ..report()
         };
-        let shown: Vec<u64> = last_told(run.before_it()).iter().map(|event| event.at_ns).collect();
+        let shown: Vec<u64> = recent_without_polls(run.events_before_violation())
+            .iter()
+            .map(|event| event.at_ns)
+            .collect();
         assert_eq!(shown, (100..300).collect::<Vec<_>>());
     }
 

@@ -24,7 +24,7 @@ use futures_util::FutureExt;
 use openraft_rt::{AsyncRuntime, OptionalSend};
 
 pub use self::clock::{Instant, TRUE_RATE_PPM};
-pub use self::executor::{Finished, Host, Panic};
+pub use self::executor::{Host, Panic, SimulationSummary};
 pub use self::timer::{Elapsed, Sleep, Timeout};
 pub use self::watch::OrderedWatch;
 use crate::random::Stream;
@@ -46,12 +46,12 @@ impl Simulated {
     ///
     /// # Panics
     /// If the future panics, the simulation deadlocks, or this thread is already running a simulation.
-    pub fn simulate<T>(&self, future: impl Future<Output = T>) -> (T, Finished) {
+    pub fn simulate<T>(&self, future: impl Future<Output = T>) -> (T, SimulationSummary) {
         executor::run(self.seed, Trace::default(), future)
     }
 
     /// Like [`Self::simulate`], but retains every event, to find where two runs diverge.
-    pub fn simulate_complete<T>(&self, future: impl Future<Output = T>) -> (T, Finished) {
+    pub fn simulate_complete<T>(&self, future: impl Future<Output = T>) -> (T, SimulationSummary) {
         executor::run(self.seed, Trace::complete(), future)
     }
 }
@@ -82,7 +82,7 @@ pub fn current_host() -> Host {
 }
 
 /// Returns the current host and [`elapsed_ns`], or `None` outside a simulation.
-pub fn speaking() -> Option<(Host, u64)> {
+pub fn log_context() -> Option<(Host, u64)> {
     executor::try_with(|sim| (sim.host(), sim.elapsed_ns()))
 }
 
@@ -266,6 +266,8 @@ impl AsyncRuntime for Simulated {
         std::future::ready(Ok(body()))
     }
 }
+
+released_names!(runtime);
 
 #[cfg(test)]
 mod tests;

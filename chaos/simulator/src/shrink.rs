@@ -14,7 +14,7 @@ const SPAN_MS_MIN: u64 = 500;
 
 /// The result of shrinking a case.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shrunk {
+pub struct ShrinkResult {
     /// The smallest failing case found, with its trace hash.
     pub case: Case,
     /// How many cases were run.
@@ -24,47 +24,47 @@ pub struct Shrunk {
 }
 
 /// The search state. `case` is the smallest failing case so far.
-struct Trial<'a> {
+struct Shrinker<'a> {
     runs: u64,
-    may_go_on: &'a dyn Fn(u64) -> bool,
+    has_budget: &'a dyn Fn(u64) -> bool,
     checker: String,
     case: Case,
-    fires: &'a mut dyn FnMut(&Case) -> Case,
+    run_case: &'a mut dyn FnMut(&Case) -> Case,
 }
 
-impl Trial<'_> {
+impl Shrinker<'_> {
     /// Keeps the change if the same checker still fails with it.
-    fn take(&mut self, change: impl FnOnce(&mut Case)) -> bool {
+    fn try_change(&mut self, change: impl FnOnce(&mut Case)) -> bool {
         let mut smaller = self.case.clone();
         change(&mut smaller);
-        if self.over() || smaller == self.case {
+        if self.is_exhausted() || smaller == self.case {
             return false;
         }
         self.runs += 1;
-        let ran = (self.fires)(&smaller);
-        let alike = ran.checker.as_deref() == Some(&*self.checker);
-        if alike {
+        let ran = (self.run_case)(&smaller);
+        let same_failure = ran.checker.as_deref() == Some(&*self.checker);
+        if same_failure {
             self.case = ran;
         }
-        alike
+        same_failure
     }
 
-    fn over(&self) -> bool {
-        !(self.may_go_on)(self.runs)
+    fn is_exhausted(&self) -> bool {
+        !(self.has_budget)(self.runs)
     }
 
     /// Removes faults in successively smaller chunks, until no single fault can be removed.
     fn faults(&mut self) {
         let mut pieces = 1;
-        while !self.case.plan.steps.is_empty() && !self.over() {
+        while !self.case.plan.steps.is_empty() && !self.is_exhausted() {
             let steps = self.case.plan.steps.len();
             let size = steps.div_ceil(pieces);
-            let gone = (0..steps).step_by(size).any(|from| {
-                self.take(|case| {
+            let removed = (0..steps).step_by(size).any(|from| {
+                self.try_change(|case| {
                     case.plan.steps.drain(from..steps.min(from + size));
                 })
             });
-            if gone {
+            if removed {
                 pieces = pieces.saturating_sub(1).max(1);
             } else if size == 1 {
                 break;
@@ -75,7 +75,7 @@ impl Trial<'_> {
     }
 
     fn clients(&mut self) {
-        while self.case.clients > 1 && self.take(|case| case.clients /= 2) {}
+        while self.case.clients > 1 && self.try_change(|case| case.clients /= 2) {}
     }
 
     /// Repeatedly halves the fault injection period, dropping the faults after it.
@@ -85,7 +85,7 @@ impl Trial<'_> {
             let end_ms = case.plan.span_ms;
             case.plan.steps.retain(|step| step.at_ms < end_ms);
         };
-        while self.take(halve) {}
+        while self.try_change(halve) {}
     }
 
     fn replicas(&mut self) {
@@ -95,14 +95,14 @@ impl Trial<'_> {
                 .replicas
                 .saturating_sub(2)
                 .max(REPLICAS_MIN.min(case.plan.replicas));
-            case.plan = within(&case.plan);
+            case.plan = without_invalid_steps(&case.plan);
         };
-        while self.take(fewer) {}
+        while self.try_change(fewer) {}
     }
 }
 
 /// Drops the steps that target a replica that the plan no longer has.
-fn within(plan: &Plan) -> Plan {
+fn without_invalid_steps(plan: &Plan) -> Plan {
     let fits = |step: &&crate::fault::Step| {
         let alone = Plan {
             steps: vec![**step],
@@ -118,35 +118,41 @@ fn within(plan: &Plan) -> Plan {
 
 /// Shrinks a case. Returns `None` if it does not fail.
 ///
-/// `may_go_on` takes the number of runs so far and returns whether another is allowed. `fires` runs a case and returns
-/// it with its result, as [`Case::again`] does.
-pub fn shrink(case: &Case, may_go_on: &dyn Fn(u64) -> bool, fires: &mut dyn FnMut(&Case) -> Case) -> Option<Shrunk> {
-    let first = fires(case);
-    let mut trial = Trial {
+/// `has_budget` takes the number of runs so far and returns whether another is allowed. `run_case` runs a case and returns
+/// it with its result, as [`Case::rerun`] does.
+pub fn shrink(
+    case: &Case,
+    has_budget: &dyn Fn(u64) -> bool,
+    run_case: &mut dyn FnMut(&Case) -> Case,
+) -> Option<ShrinkResult> {
+    let first = run_case(case);
+    let mut shrinker = Shrinker {
         runs: 1,
-        may_go_on,
+        has_budget,
         checker: first.checker.clone()?,
         case: first,
-        fires,
+        run_case,
     };
     // Extra faults after the plan would hide which of the planned ones are needed.
-    trial.take(|case| case.make_up = false);
+    shrinker.try_change(|case| case.make_up = false);
     loop {
-        let before = trial.case.clone();
-        trial.faults();
-        trial.clients();
-        trial.span();
-        trial.replicas();
-        if trial.case == before || trial.over() {
+        let before = shrinker.case.clone();
+        shrinker.faults();
+        shrinker.clients();
+        shrinker.span();
+        shrinker.replicas();
+        if shrinker.case == before || shrinker.is_exhausted() {
             break;
         }
     }
-    Some(Shrunk {
-        cut_short: trial.over(),
-        runs: trial.runs,
-        case: trial.case,
+    Some(ShrinkResult {
+        cut_short: shrinker.is_exhausted(),
+        runs: shrinker.runs,
+        case: shrinker.case,
     })
 }
+
+released_names!(shrink);
 
 #[cfg(test)]
 mod tests {
@@ -154,9 +160,9 @@ mod tests {
     use crate::case::FORMAT;
     use crate::fault::{Fault, Step, Target};
 
-    fn kill(place: u8, at_ms: u64) -> Step {
+    fn kill(index: u8, at_ms: u64) -> Step {
         let fault = Fault::Kill {
-            target: Target::Replica(place),
+            target: Target::Replica(index),
             down_ms: 1,
         };
         Step { at_ms, fault }
@@ -185,7 +191,7 @@ mod tests {
     }
 
     /// Returns a fake runner, in which `fails` names the failing checker.
-    fn judged(fails: impl Fn(&Case) -> Option<&'static str>) -> impl FnMut(&Case) -> Case {
+    fn fake_runner(fails: impl Fn(&Case) -> Option<&'static str>) -> impl FnMut(&Case) -> Case {
         move |case| Case {
             checker: fails(case).map(str::to_owned),
             ..case.clone()
@@ -200,7 +206,7 @@ mod tests {
             let all = pair.iter().all(|step| case.plan.steps.contains(step));
             all.then_some("agreement")
         };
-        let shrunk = shrink(&case(steps), &upto(1_000), &mut judged(both)).unwrap();
+        let shrunk = shrink(&case(steps), &upto(1_000), &mut fake_runner(both)).unwrap();
         assert_eq!(shrunk.case.plan.steps, pair);
         assert_eq!((shrunk.case.clients, shrunk.case.plan.replicas), (1, 3));
         assert!(
@@ -214,18 +220,18 @@ mod tests {
     fn different_failure_is_not_accepted() {
         let steps = vec![kill(0, 1), kill(1, 2)];
         let wanted = steps.clone();
-        let judge = move |case: &Case| {
+        let fails = move |case: &Case| {
             let whole = case.plan.steps == wanted;
             Some(if whole { "agreement" } else { "liveness" })
         };
-        let shrunk = shrink(&case(steps.clone()), &upto(1_000), &mut judged(judge)).unwrap();
+        let shrunk = shrink(&case(steps.clone()), &upto(1_000), &mut fake_runner(fails)).unwrap();
         assert_eq!(shrunk.case.plan.steps, steps);
     }
 
     #[test]
     fn removes_all_faults_if_none_is_needed() {
         let steps = (0..9).map(|n| kill(0, n)).collect();
-        let shrunk = shrink(&case(steps), &upto(1_000), &mut judged(|_| Some("panic"))).unwrap();
+        let shrunk = shrink(&case(steps), &upto(1_000), &mut fake_runner(|_| Some("panic"))).unwrap();
         assert_eq!(shrunk.case.plan.steps, []);
         assert_eq!(shrunk.case.plan.span_ms, SPAN_MS_MIN);
     }
@@ -233,23 +239,23 @@ mod tests {
     #[test]
     fn removes_replicas_with_their_faults() {
         let steps = vec![kill(4, 1), kill(0, 2)];
-        let judge = |case: &Case| {
+        let fails = |case: &Case| {
             let first = case.plan.steps.contains(&kill(0, 2));
             (first && case.plan.check().is_ok()).then_some("agreement")
         };
-        let shrunk = shrink(&case(steps), &upto(1_000), &mut judged(judge)).unwrap();
+        let shrunk = shrink(&case(steps), &upto(1_000), &mut fake_runner(fails)).unwrap();
         assert_eq!(shrunk.case.plan.steps, [kill(0, 2)]);
         assert_eq!(shrunk.case.plan.replicas, 3);
     }
 
     #[test]
     fn case_that_passes_is_not_shrunk_and_runs_are_counted() {
-        assert_eq!(shrink(&case(Vec::new()), &upto(10), &mut judged(|_| None)), None);
+        assert_eq!(shrink(&case(Vec::new()), &upto(10), &mut fake_runner(|_| None)), None);
         let steps = (0..40).map(|n| kill(0, n)).collect();
         let shrunk = shrink(
             &case(steps),
             &upto(3),
-            &mut judged(|case| case.plan.steps.first().map(|_| "a")),
+            &mut fake_runner(|case| case.plan.steps.first().map(|_| "a")),
         )
         .unwrap();
         assert!(shrunk.cut_short && shrunk.runs == 3);

@@ -87,24 +87,24 @@ impl Sweep {
     }
 }
 
-/// Runs `count` seeds starting at `from` on `jobs` threads, starting no more once `over` returns true.
+/// Runs `count` seeds starting at `from` on `jobs` threads, starting no more once `should_stop` returns true.
 ///
-/// Passes each report to `told` in completion order.
+/// Passes each report to `on_report` in completion order.
 pub fn run(
     from: u64,
     count: u64,
     jobs: usize,
-    over: impl Fn() -> bool + Sync,
+    should_stop: impl Fn() -> bool + Sync,
     world: impl Fn(u64) -> Report + Sync,
-    told: impl Fn(&Report) + Sync,
+    on_report: impl Fn(&Report) + Sync,
 ) -> Sweep {
     let next = Mutex::new(from..from.saturating_add(count));
     let sweep = Mutex::new(Sweep {
         asked: count,
         ..Sweep::default()
     });
-    let work = || {
-        while !over() {
+    let worker = || {
+        while !should_stop() {
             let Some(seed) = next.lock().unwrap_or_else(PoisonError::into_inner).next() else {
                 return;
             };
@@ -112,12 +112,12 @@ pub fn run(
             let mut sweep = sweep.lock().unwrap_or_else(PoisonError::into_inner);
             sweep.add(&report);
             // Hold the lock so that the output of two reports does not interleave.
-            told(&report);
+            on_report(&report);
         }
     };
     std::thread::scope(|scope| {
         for _ in 0..jobs {
-            scope.spawn(work);
+            scope.spawn(worker);
         }
     });
     let mut sweep = sweep.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -144,12 +144,12 @@ mod tests {
     #[test]
     fn each_seed_runs_once_at_any_parallelism() {
         for jobs in [1, 3] {
-            let told = Mutex::new(Vec::new());
-            let note = |report: &Report| told.lock().unwrap().push(report.seed);
+            let reported = Mutex::new(Vec::new());
+            let note = |report: &Report| reported.lock().unwrap().push(report.seed);
             let sweep = run(10, 20, jobs, || false, void, note);
-            let mut told = told.into_inner().unwrap();
-            told.sort_unstable();
-            assert_eq!(told, (10..30).collect::<Vec<_>>());
+            let mut reported = reported.into_inner().unwrap();
+            reported.sort_unstable();
+            assert_eq!(reported, (10..30).collect::<Vec<_>>());
             assert_eq!((sweep.seeds, sweep.failed.len()), (20, 20));
             assert!(sweep.failed.is_sorted());
         }

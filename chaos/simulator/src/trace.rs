@@ -88,7 +88,7 @@ pub struct Trace {
     hash: u64,
     events: u64,
     recent: VecDeque<Event>,
-    keep: usize,
+    capacity: usize,
 }
 
 impl Default for Trace {
@@ -97,7 +97,7 @@ impl Default for Trace {
             hash: 0,
             events: 0,
             recent: VecDeque::new(),
-            keep: RECENT_EVENTS,
+            capacity: RECENT_EVENTS,
         }
     }
 }
@@ -106,7 +106,7 @@ impl Trace {
     /// A trace that keeps every event, to find the first one in which two runs differ.
     pub fn complete() -> Self {
         Self {
-            keep: usize::MAX,
+            capacity: usize::MAX,
             ..Self::default()
         }
     }
@@ -124,10 +124,10 @@ impl Trace {
         }
         self.events += 1;
         // Polls would crowd out the useful events, so only a complete trace retains them.
-        if kind == Kind::Poll && self.keep != usize::MAX {
+        if kind == Kind::Poll && self.capacity != usize::MAX {
             return;
         }
-        if self.recent.len() >= self.keep {
+        if self.recent.len() >= self.capacity {
             self.recent.pop_front();
         }
         self.recent.push_back(event);

@@ -5,6 +5,6 @@
 
 pub(crate) mod billing;
 pub mod client;
-mod fleet;
 pub(crate) mod service;
 pub mod setup;
+mod tokens;

@@ -5,33 +5,33 @@
 //! the checkers.
 
 pub mod assembly;
-pub mod carriage;
+pub mod checkpoint_files;
 mod checkpoints;
+pub mod clients;
 pub mod clock;
 pub mod cluster;
 mod customers;
 mod demote;
 mod devices;
+pub mod durability;
+pub mod fencing;
 mod fleet;
-pub mod gates;
 mod gateway;
 mod heal;
 pub mod inject;
 pub mod judge;
 pub mod lease;
+pub mod mutation;
 pub mod node;
 pub mod observe;
-pub mod people;
-pub mod planted;
 pub mod reads;
 mod renter;
 mod replace;
-pub mod saves;
 mod shards;
-pub mod shelves;
 pub mod situations;
 pub mod supervisors;
 mod sweeps;
+pub mod transfer;
 mod volumes;
 mod working_copies;
 mod workspaces;
@@ -43,12 +43,12 @@ use holdfast_proto::fleet::{FleetAction, HealthPolicy, MaintenanceTerms};
 use holdfast_storage::types::Peer;
 
 use self::cluster::Cluster;
-use self::judge::{Judge, Judged};
+use self::judge::{Findings, Judge};
 use crate::fault::Plan;
 use crate::mutant::Mutant;
 use crate::random::Stream;
 use crate::report::Report;
-use crate::runtime::{self, Finished, Host, Simulated};
+use crate::runtime::{self, Host, Simulated, SimulationSummary};
 use crate::trace::digest;
 use crate::workload::setup;
 
@@ -90,7 +90,7 @@ const LEARNERS_PER_1000: u64 = 250;
 const LEARNERS: u8 = 2;
 
 /// Timeout for the nodes of a new cluster to become voters.
-const FOUND_MS: u64 = 30_000;
+const BOOTSTRAP_TIMEOUT_MS: u64 = 30_000;
 
 /// The clock rate under [`Mutant::ClockBeyondRho`].
 const SLOW_PPM: u64 = 700_000;
@@ -100,7 +100,7 @@ const SUBSCRIBERS: [(u64, u64); 2] = [(1, 40), (2, 900)];
 
 /// Runs one seed.
 pub fn run(seed: u64, options: &Options) -> Report {
-    let plan = options.plan.clone().or_else(|| options.mutant?.trap());
+    let plan = options.plan.clone().or_else(|| options.mutant?.targeted_plan());
     let plan = plan.unwrap_or_else(|| Plan::swarm(&Stream::seeded(seed), options.replicas, options.span_ms));
     let runtime = Simulated::seeded(seed);
     let judge = if options.complete_trace {
@@ -108,17 +108,17 @@ pub fn run(seed: u64, options: &Options) -> Report {
     } else {
         Judge::default()
     };
-    let world = live(options.clone(), plan.clone(), judge);
-    let (ended, finished) = if options.complete_trace {
+    let world = run_world(options.clone(), plan.clone(), judge);
+    let (result, summary) = if options.complete_trace {
         runtime.simulate_complete(world)
     } else {
         runtime.simulate(world)
     };
-    report(seed, options, plan, ended, &finished)
+    report(seed, options, plan, result, &summary)
 }
 
 /// Runs one seed. If a violation was detected too late to retain the events before it, reruns with a complete trace.
-pub fn run_and_tell(seed: u64, options: &Options) -> Report {
+pub fn run_with_diagnostics(seed: u64, options: &Options) -> Report {
     let report = run(seed, options);
     if !report.recent.is_empty() {
         return report;
@@ -133,8 +133,8 @@ pub fn run_and_tell(seed: u64, options: &Options) -> Report {
     )
 }
 
-fn report(seed: u64, options: &Options, plan: Plan, ended: Ended, finished: &Finished) -> Report {
-    let Judged {
+fn report(seed: u64, options: &Options, plan: Plan, result: WorldResult, summary: &SimulationSummary) -> Report {
+    let Findings {
         counts,
         violations,
         undecided,
@@ -142,24 +142,24 @@ fn report(seed: u64, options: &Options, plan: Plan, ended: Ended, finished: &Fin
         recent,
         broke_after,
         log,
-    } = ended.judged;
+    } = result.findings;
     let recent = match broke_after {
         Some(_) if !options.complete_trace => recent,
-        _ => finished.trace.recent().copied().collect(),
+        _ => summary.trace.recent().copied().collect(),
     };
     Report {
         seed,
-        trace: finished.trace.hash(),
-        events: finished.trace.events(),
-        simulated_ms: u64::try_from(finished.elapsed.as_millis()).unwrap_or(u64::MAX),
+        trace: summary.trace.hash(),
+        events: summary.trace.events(),
+        simulated_ms: u64::try_from(summary.elapsed.as_millis()).unwrap_or(u64::MAX),
         counts,
-        traffic: ended.traffic,
+        traffic: result.traffic,
         violations,
         undecided,
         coverage,
         plan,
         replay: replay(seed, options),
-        replicas: ended.replicas,
+        replicas: result.replicas,
         recent,
         broke_after,
         log,
@@ -184,8 +184,8 @@ fn replay(seed: u64, options: &Options) -> String {
 }
 
 /// The result of a run, apart from its trace.
-struct Ended {
-    judged: Judged,
+struct WorldResult {
+    findings: Findings,
     traffic: crate::net::Traffic,
     replicas: Vec<String>,
 }
@@ -195,7 +195,7 @@ const RENTERS_PER_1000: u64 = 300;
 /// Share of runs in which customers sign up and pay.
 const CUSTOMERS_PER_1000: u64 = 200;
 
-async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
+async fn run_world(options: Options, plan: Plan, judge: Judge) -> WorldResult {
     // A mutant's targeted plan relies on fixed voter indexes.
     let has_learners = options.mutant.is_none() && runtime::stream("learners", &[]).chance(LEARNERS_PER_1000);
     let learners = if has_learners { LEARNERS } else { 0 };
@@ -203,21 +203,21 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
         Cluster::new(options.replicas, plan.spares() + learners, judge, options.mutant).with_learners(learners);
     // Slow clocks are unsafe only under a leader with an accurate one. Pick that node at random, because the first
     // leader soon loses power.
-    let right = runtime::stream("right-clock", &[]).between(1, options.replicas.into());
+    let accurate_node = runtime::stream("right-clock", &[]).between(1, options.replicas.into());
     for machine in cluster.machines.iter() {
         match options.mutant {
-            Some(Mutant::LyingSync) => machine.disk.let_syncs_lie(),
-            Some(Mutant::LateSync) => machine.disk.let_syncs_be_late(),
-            Some(Mutant::HeldUnsynced) => machine.disk.let_syncs_lie_below(carriage::STORE.as_ref()),
-            Some(Mutant::ClockBeyondRho) if machine.id.0 != right => runtime::set_rate(machine.host, SLOW_PPM),
+            Some(Mutant::LyingSync) => machine.disk.skip_syncs(),
+            Some(Mutant::LateSync) => machine.disk.defer_syncs(),
+            Some(Mutant::HeldUnsynced) => machine.disk.skip_syncs_under(transfer::STORE.as_ref()),
+            Some(Mutant::ClockBeyondRho) if machine.id.0 != accurate_node => runtime::set_rate(machine.host, SLOW_PPM),
             // Other mutants are injected when a daemon starts.
             _ => {}
         }
     }
     if options.mutant == Some(Mutant::FollowerCountedTwice) {
-        cluster.network.let_others_answer();
+        cluster.network.enable_impersonation();
     }
-    found(&cluster, true).await;
+    bootstrap(&cluster, true).await;
     let has_renters = || runtime::stream("renters", &[]).chance(RENTERS_PER_1000);
     if options.mutant.map_or_else(has_renters, Mutant::needs_renters) {
         renter::open(&cluster).await;
@@ -225,17 +225,17 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     }
 
     let clients = start_clients(&cluster, options.clients);
-    let beside = futures_util::future::join3(
+    let background = futures_util::future::join3(
         demote::run(&cluster, plan.span_ms),
         crash_learners(&cluster, options.span_ms),
         operate(&cluster, options.span_ms),
     );
-    futures_util::future::join(inject::run(cluster.clone(), plan), beside).await;
+    futures_util::future::join(inject::run(cluster.clone(), plan), background).await;
     cluster.heal();
     // Skip the slow recovery checks after a violation, since they would add no information.
     let sound = cluster.judge.violations() == 0;
     if sound {
-        heal::make_up(&cluster, options.make_up).await;
+        heal::reach_minimums(&cluster, options.make_up).await;
     }
     cluster.close();
     for client in clients {
@@ -243,7 +243,7 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
         let _ = client.await;
     }
     if sound {
-        heal::give_back(&cluster).await;
+        heal::check_recovery(&cluster).await;
         heal::save_volumes(&cluster).await;
         heal::converge(&cluster).await;
     }
@@ -252,8 +252,8 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
             .judge
             .violate("panic", format!("on host {}: {}", panic.host.0, panic.text));
     }
-    let ended = Ended {
-        judged: cluster.judge.finish(),
+    let result = WorldResult {
+        findings: cluster.judge.finish(),
         traffic: cluster.network.traffic(),
         replicas: describe(&cluster),
     };
@@ -262,7 +262,7 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
         .machines
         .iter()
         .for_each(|machine| cluster.network.forget(machine.host));
-    ended
+    result
 }
 
 /// Starts the clients and subscribers. Returns the tasks that end after [`Cluster::close`].
@@ -270,7 +270,12 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
     // The job array client replaces the last regular client, so that these runs take no longer.
     let has_sweeps = count > 0 && sweeps::is_drawn(cluster);
     let mut clients: Vec<_> = (1..=count - u64::from(has_sweeps))
-        .map(|number| runtime::spawn_on(Host(people::CLIENTS + number), people::client(cluster.clone(), number)))
+        .map(|number| {
+            runtime::spawn_on(
+                Host(clients::CLIENTS + number),
+                clients::client(cluster.clone(), number),
+            )
+        })
         .collect();
     if has_sweeps {
         clients.push(runtime::spawn_on(Host::WORLD, sweeps::run(cluster.clone())));
@@ -281,10 +286,10 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
     if count > 0 && cluster.mutant.is_none() && runtime::stream("customers", &[]).chance(CUSTOMERS_PER_1000) {
         clients.push(runtime::spawn_on(Host::WORLD, customers::run(cluster.clone())));
     }
-    for (number, speed_ms) in SUBSCRIBERS {
+    for (number, interval_ms_max) in SUBSCRIBERS {
         runtime::spawn_on(
-            Host(people::SUBSCRIBERS + number),
-            people::subscriber(cluster.clone(), number, speed_ms),
+            Host(clients::SUBSCRIBERS + number),
+            clients::subscriber(cluster.clone(), number, interval_ms_max),
         );
     }
     clients
@@ -292,43 +297,43 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
 
 /// Crashes each learner once, because fault plans target only voters.
 async fn crash_learners(cluster: &Cluster, span_ms: u64) {
-    let mut draws = runtime::stream("learner-faults", &[]);
-    for place in (0..cluster.machines.len()).filter(|place| cluster.is_learner(cluster.machines[*place].id)) {
-        runtime::sleep(Duration::from_millis(draws.below(span_ms / u64::from(LEARNERS)))).await;
-        cluster.crash(place, draws.chance(500), draws.between(50, 7_000));
+    let mut rng = runtime::stream("learner-faults", &[]);
+    for index in (0..cluster.machines.len()).filter(|index| cluster.is_learner(cluster.machines[*index].id)) {
+        runtime::sleep(Duration::from_millis(rng.below(span_ms / u64::from(LEARNERS)))).await;
+        cluster.crash(index, rng.chance(500), rng.between(50, 7_000));
     }
 }
 
 /// Sets the health policy and starts rolling maintenance, if this run enables fleet health.
 async fn operate(cluster: &Cluster, span_ms: u64) {
-    let mut draws = runtime::stream("maintenance", &[]);
+    let mut rng = runtime::stream("maintenance", &[]);
     let policy = HealthPolicy {
         migrate: true,
         idle_warn_ms: Some(1_000),
         idle_release_ms: Some(1_000),
     };
     let terms = MaintenanceTerms {
-        parallel: draws.between(1, 3) as u32,
-        deadline_ms: draws.below(1_000),
+        parallel: rng.between(1, 3) as u32,
+        deadline_ms: rng.below(1_000),
         timeout_ms: 5_000,
     };
     let actions = [FleetAction::Policy(policy), FleetAction::Start(cluster.nodes(), terms)];
     for action in actions.into_iter().filter(|_| setup::has_fleet_health()) {
-        runtime::sleep(Duration::from_millis(draws.below(span_ms / 3))).await;
+        runtime::sleep(Duration::from_millis(rng.below(span_ms / 3))).await;
         let envelope = cluster
             .leader()
             .map(|leader| setup::of_operator(cluster.machines[leader].id, action.into()));
         if let Some(envelope) = envelope {
             // Best effort: a fault may interrupt the request.
-            let _ = runtime::timeout(Duration::from_secs(1), people::propose_there(cluster, &envelope)).await;
+            let _ = runtime::timeout(Duration::from_secs(1), clients::propose_at_origin(cluster, &envelope)).await;
         }
     }
 }
 
 /// Starts all machines and bootstraps a cluster. The first node initializes Raft alone, the others join, and the
-/// production membership task promotes them to voters. With `waits_for_work`, also waits until all are schedulable.
-pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
-    (0..cluster.machines.len()).for_each(|place| cluster.start(place));
+/// production membership task promotes them to voters. With `wait_until_schedulable`, also waits until all are schedulable.
+pub(crate) async fn bootstrap(cluster: &Cluster, wait_until_schedulable: bool) {
+    (0..cluster.machines.len()).for_each(|index| cluster.start(index));
     while cluster.members().any(|machine| machine.live().is_none()) {
         runtime::sleep(Duration::from_millis(20)).await;
     }
@@ -343,14 +348,14 @@ pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
             .judge
             .violate("found", format!("cannot initialize the cluster: {error}"));
     }
-    people::propose_setup(cluster).await;
-    let give_up_ns = runtime::true_now_ns() + FOUND_MS * 1_000_000;
+    clients::propose_setup(cluster).await;
+    let deadline_ns = runtime::true_now_ns() + BOOTSTRAP_TIMEOUT_MS * 1_000_000;
     let joined = || {
         let state = first.state();
         let ready = state
             .nodes
             .values()
-            .filter(|node| !waits_for_work || node.is_schedulable());
+            .filter(|node| !wait_until_schedulable || node.is_schedulable());
         let members = cluster.members().count();
         state.cluster.voters.len()
             == cluster
@@ -360,7 +365,7 @@ pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
             && ready.count() == members
     };
     while !joined() {
-        if runtime::true_now_ns() > give_up_ns {
+        if runtime::true_now_ns() > deadline_ns {
             return cluster.judge.violate(
                 "found",
                 "timed out waiting for nodes to become schedulable voters".to_owned(),
@@ -372,16 +377,18 @@ pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
 
 fn describe(cluster: &Cluster) -> Vec<String> {
     let describe = |machine: &cluster::Machine| {
-        let (life, boots) = machine.life();
+        let (incarnation, boots) = machine.incarnation_and_boot();
         let (writes, syncs) = machine.disk.counts();
-        let stands = machine.live().map_or("down".to_owned(), |live| {
+        let status = machine.live().map_or("down".to_owned(), |live| {
             let state = live.state();
             format!("index {} state {:016x}", state.applied.index, digest(&state.hash().0))
         });
         format!(
-            "{}: restart {life}, boot {boots}, {stands}, {writes} writes, {syncs} syncs",
+            "{}: restart {incarnation}, boot {boots}, {status}, {writes} writes, {syncs} syncs",
             machine.id
         )
     };
     cluster.members().map(describe).collect()
 }
+
+released_names!(world);

@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::door::{Door, DoorError, Seat};
-use crate::check::registers::{Ended, Register};
-use crate::check::{Knowledge, Observation};
+use crate::check::registers::{CallOutcome, Register};
+use crate::check::{Observation, RequestOutcome};
 use crate::trace::digest;
 
 /// Number of tenant quotas, each of which the linearizability checker treats as a register.
@@ -247,19 +247,19 @@ impl Shared {
         call
     }
 
-    fn returned(&self, call: u64, ended: Ended) {
+    fn returned(&self, call: u64, ended: CallOutcome) {
         let at_ns = OsClock.boot_ns();
         let returned = Observation::Returned { call, at_ns, ended };
         self.history().observations.push(returned);
     }
 
-    fn answered(&self, request: RequestId, knowledge: Knowledge) {
+    fn answered(&self, request: RequestId, knowledge: RequestOutcome) {
         let mut history = self.history();
         let counts = &mut history.counts;
         match knowledge {
-            Knowledge::Acknowledged(_) => counts.acknowledged += 1,
-            Knowledge::Refused => counts.refused += 1,
-            Knowledge::Unknown => counts.unknown += 1,
+            RequestOutcome::Acknowledged(_) => counts.acknowledged += 1,
+            RequestOutcome::Refused => counts.refused += 1,
+            RequestOutcome::Unknown => counts.unknown += 1,
         }
         let request = key(request);
         history.observations.push(Observation::Answered { request, knowledge });
@@ -316,13 +316,13 @@ fn key(id: RequestId) -> RequestKey {
 }
 
 /// Sends a command and records its outcome as the client sees it.
-async fn issue(client: &Client, method: Method, path: &str, order: &impl Serialize, shared: &Shared) -> Knowledge {
+async fn issue(client: &Client, method: Method, path: &str, order: &impl Serialize, shared: &Shared) -> RequestOutcome {
     let request = client.new_request_id();
     let knowledge = match client.command_as::<Applied>(request, method, path, order).await {
-        Ok(answer) => Knowledge::Acknowledged(answer.body.index),
+        Ok(answer) => RequestOutcome::Acknowledged(answer.body.index),
         // Definitely not applied: a node rejected it, or it was never sent.
-        Err(ClientError::Refused { .. } | ClientError::Unreachable { .. }) => Knowledge::Refused,
-        Err(_) => Knowledge::Unknown,
+        Err(ClientError::Refused { .. } | ClientError::Unreachable { .. }) => RequestOutcome::Refused,
+        Err(_) => RequestOutcome::Unknown,
     };
     shared.answered(request, knowledge);
     knowledge
@@ -338,7 +338,7 @@ async fn write_notes(client: Client, writer: usize, pause: Duration, shared: Arc
         };
         let sent_ns = OsClock.boot_ns();
         let knowledge = issue(&client, Method::POST, "/v1/notes", &order, &shared).await;
-        if matches!(knowledge, Knowledge::Acknowledged(_)) {
+        if matches!(knowledge, RequestOutcome::Acknowledged(_)) {
             shared.note(writer, sent_ns);
         }
         tokio::time::sleep(pause).await;
@@ -362,10 +362,10 @@ async fn set_quotas(client: Client, pause: Duration, shared: Arc<Shared>) {
         };
         let path = format!("/v1/tenants/{}", tenant(quota));
         match issue(&client, Method::PUT, &path, &order, &shared).await {
-            Knowledge::Acknowledged(_) => shared.returned(call, Ended::Wrote),
-            Knowledge::Refused => shared.returned(call, Ended::Nothing),
+            RequestOutcome::Acknowledged(_) => shared.returned(call, CallOutcome::Wrote),
+            RequestOutcome::Refused => shared.returned(call, CallOutcome::Nothing),
             // The call stays open, because the write may still take effect at any time.
-            Knowledge::Unknown => {}
+            RequestOutcome::Unknown => {}
         }
         tokio::time::sleep(pause).await;
     }
@@ -382,9 +382,9 @@ async fn read_quotas(client: Client, shared: Arc<Shared>) {
                 Ok(answer) => {
                     let name = tenant(quota);
                     let found = answer.body.tenants.iter().find(|found| found.tenant.as_str() == name);
-                    Ended::Read(found.and_then(|found| found.devices_max).unwrap_or_default().into())
+                    CallOutcome::Read(found.and_then(|found| found.devices_max).unwrap_or_default().into())
                 }
-                Err(_) => Ended::Nothing,
+                Err(_) => CallOutcome::Nothing,
             };
             shared.returned(call, ended);
         }

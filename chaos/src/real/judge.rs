@@ -16,7 +16,7 @@ use holdfast_storage::backup;
 
 use super::clients::{Clients, Counts, History, received, record};
 use super::door::Seat;
-use crate::check::{Checkers, Decision, Observation, Place, Seen};
+use crate::check::{Checkers, Decision, LogPosition, Observation, ReplicaProcess};
 use crate::trace::digest;
 
 /// Timeout for a healthy node to catch up or to serve its log.
@@ -155,13 +155,13 @@ pub async fn compare_states(seats: &[Seat], checkers: &mut Checkers) {
         Err(_) => return checkers.violate("serves", format!("applied indexes did not converge within {WITHIN:?}")),
     };
     for (seat, (index, hash)) in seats.iter().zip(hashes) {
-        let place = Place {
+        let place = LogPosition {
             term: 0,
             leader: seats[0].node,
             index,
         };
         checkers.observe(&Observation::Applied {
-            by: Seen {
+            by: ReplicaProcess {
                 replica: seat.node,
                 life: 0,
             },
@@ -194,7 +194,7 @@ mod tests {
     use holdfast_proto::time::Timestamp;
 
     use super::*;
-    use crate::check::Knowledge;
+    use crate::check::RequestOutcome;
 
     fn request(random: u64) -> RequestKey {
         RequestKey {
@@ -227,10 +227,10 @@ mod tests {
         ]
     }
 
-    fn judged(told: &[(u64, Knowledge)], heard: &[EventRecord]) -> usize {
+    fn judged(told: &[(u64, RequestOutcome)], heard: &[EventRecord]) -> usize {
         let mut checkers = Checkers::default();
         decisions(&log()).iter().for_each(|decided| checkers.observe(decided));
-        let answered = |(of, knowledge): &(u64, Knowledge)| Observation::Answered {
+        let answered = |(of, knowledge): &(u64, RequestOutcome)| Observation::Answered {
             request: request(*of),
             knowledge: *knowledge,
         };
@@ -247,9 +247,9 @@ mod tests {
     #[test]
     fn history_that_matches_the_log_passes() {
         let told = [
-            (1, Knowledge::Acknowledged(1)),
-            (5, Knowledge::Refused),
-            (6, Knowledge::Unknown),
+            (1, RequestOutcome::Acknowledged(1)),
+            (5, RequestOutcome::Refused),
+            (6, RequestOutcome::Unknown),
         ];
         // Events after the final cursor are ignored.
         let later = event(9, 0, None, Event::MachineLevelRaised { level: 9 });
@@ -258,8 +258,8 @@ mod tests {
 
     #[test]
     fn outcome_that_contradicts_the_log_is_caught() {
-        assert_eq!(judged(&[(7, Knowledge::Acknowledged(3))], &log()), 1);
-        assert_eq!(judged(&[(1, Knowledge::Refused)], &log()), 1);
+        assert_eq!(judged(&[(7, RequestOutcome::Acknowledged(3))], &log()), 1);
+        assert_eq!(judged(&[(1, RequestOutcome::Refused)], &log()), 1);
     }
 
     #[test]

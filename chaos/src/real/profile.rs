@@ -8,7 +8,7 @@ use std::fmt;
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::fault::{Target, Way};
+use crate::fault::{Direction, Target};
 use crate::random::Stream;
 
 /// Cluster size. Every node is a voter.
@@ -49,7 +49,7 @@ pub enum Blow {
     /// SIGSTOP to the daemon.
     Pause,
     /// A network partition from the other nodes.
-    Cut(Way),
+    Cut(Direction),
     /// Packet loss, in percent.
     Lose(u8),
     /// Discards unsynced writes and kills all processes.
@@ -75,9 +75,9 @@ impl fmt::Display for Blow {
             Self::KillDaemon => out.write_str("daemon killed"),
             Self::KillNode => out.write_str("all processes killed"),
             Self::Pause => out.write_str("daemon paused"),
-            Self::Cut(Way::Both) => out.write_str("partitioned"),
-            Self::Cut(Way::Inward) => out.write_str("partitioned (inbound)"),
-            Self::Cut(Way::Outward) => out.write_str("partitioned (outbound)"),
+            Self::Cut(Direction::Both) => out.write_str("partitioned"),
+            Self::Cut(Direction::Inward) => out.write_str("partitioned (inbound)"),
+            Self::Cut(Direction::Outward) => out.write_str("partitioned (outbound)"),
             Self::Lose(percent) => write!(out, "{percent} % packet loss"),
             Self::LosePower => out.write_str("power lost"),
             Self::RefuseWrites => out.write_str("disk writes fail"),
@@ -121,9 +121,13 @@ impl Profile {
                 let span_ms = doubling(&mut draws, 100, 10).min(doubling(&mut draws, 100, 10));
                 (Blow::Pause, span_ms.min(PAUSE_MS_MAX))
             }
-            Self::Partition => (Blow::Cut(Way::Both), doubling(&mut draws, 100, 7)),
+            Self::Partition => (Blow::Cut(Direction::Both), doubling(&mut draws, 100, 7)),
             Self::OneWay => {
-                let way = if draws.chance(500) { Way::Inward } else { Way::Outward };
+                let way = if draws.chance(500) {
+                    Direction::Inward
+                } else {
+                    Direction::Outward
+                };
                 (Blow::Cut(way), doubling(&mut draws, 100, 7))
             }
             Self::Loss => {
@@ -184,7 +188,7 @@ mod tests {
     fn one_way_partitions_block_exactly_one_direction() {
         let strikes = strikes(Profile::OneWay);
         let count = |way| strikes.iter().filter(|strike| strike.blow == Blow::Cut(way)).count();
-        assert_eq!(count(Way::Both), 0);
-        assert!(count(Way::Inward) > 400 && count(Way::Outward) > 400);
+        assert_eq!(count(Direction::Both), 0);
+        assert!(count(Direction::Inward) > 400 && count(Direction::Outward) > 400);
     }
 }

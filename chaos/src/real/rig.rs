@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::door::Door;
 use super::profile::{Blow, NODES};
 use super::volume::{Volume, VolumeError};
-use crate::fault::Way;
+use crate::fault::Direction;
 
 /// Space for a node's logs, snapshots and disk reserve. The image is sparse.
 const VOLUME_BYTES: u64 = 2 << 30;
@@ -136,9 +136,9 @@ impl Rig {
             Blow::Pause => self.signal(place, Signal::STOP)?,
             Blow::Cut(way) => {
                 let cut = match way {
-                    Way::Both => Cut::Both,
-                    Way::Inward => Cut::Inbound,
-                    Way::Outward => Cut::Outbound,
+                    Direction::Both => Cut::Both,
+                    Direction::Inward => Cut::Inbound,
+                    Direction::Outward => Cut::Outbound,
                 };
                 self.lab()?.partition_from_peers(place, cut)?;
             }

@@ -12,7 +12,7 @@ use holdfast_proto::id::Cursor;
 
 use super::node::{CHANNEL_FRAMES, Doors};
 use super::number;
-use crate::check::reading::Reading;
+use crate::check::delivery::DeliveryRecord;
 use crate::random::Stream;
 
 /// Frames to read before disconnecting voluntarily.
@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// The events that one subscriber received, and its connection counts.
 pub(super) struct Account {
-    pub(super) reading: Reading,
+    pub(super) reading: DeliveryRecord,
     pub(super) connections: u64,
     pub(super) sent_elsewhere: u64,
 }
@@ -39,7 +39,7 @@ struct Place {
 pub(super) async fn read(doors: Doors, subscriber: u64, positions: Arc<[AtomicU64]>, last: u64) -> Account {
     let mut draws = Stream::seeded(subscriber);
     let account = Account {
-        reading: Reading::default(),
+        reading: DeliveryRecord::default(),
         connections: 0,
         sent_elsewhere: 0,
     };

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_chaos::fault::{CardError, Fault, Plan, Step, Target, Way};
+use holdfast_chaos::fault::{Direction, Fault, GpuError, Plan, Step, Target};
 use holdfast_chaos::mutant::Mutant;
-use holdfast_chaos::net::Weather;
-use holdfast_chaos::report::{Counts, Decided, Report};
+use holdfast_chaos::net::LinkConditions;
+use holdfast_chaos::report::{Counts, Report, TimedEvent};
 use holdfast_chaos::world::{self, Options};
 use holdfast_proto::device::Grade;
 use holdfast_proto::event::Event;
@@ -34,7 +34,7 @@ fn run_seed(seed: u64, span_ms: u64, steps: &[(u64, Fault)], complete_trace: boo
     });
     let plan = Plan {
         steps: steps.collect(),
-        ..Plan::calm(3, span_ms)
+        ..Plan::without_faults(3, span_ms)
     };
     let options = Options {
         plan: Some(plan),
@@ -52,7 +52,7 @@ fn events(report: &Report) -> impl Iterator<Item = &Event> {
     report.log.iter().map(|(_, record)| &record.event)
 }
 
-fn away(target: Target, way: Way, span_ms: u64) -> Fault {
+fn away(target: Target, way: Direction, span_ms: u64) -> Fault {
     Fault::Isolate { target, way, span_ms }
 }
 
@@ -82,7 +82,7 @@ fn restart_of_a_quorum_freezes_nothing() {
 fn gang_continues_after_an_interruption_that_loses_its_node() {
     // Whether a gang on a given node lasts that long depends on the random leases.
     let continued = (0..3).any(|place| {
-        let blip = away(Target::Replica(place), Way::Both, 7_000);
+        let blip = away(Target::Replica(place), Direction::Both, 7_000);
         let report = run_seed(LONG_GANGS, 10_000, &[(1_500, blip)], true);
         let mut gangs = BTreeSet::new();
         events(&report).any(|event| match event {
@@ -114,7 +114,7 @@ fn wan_node_lease_outlasts_a_longer_partition() {
     let report = run_seed(
         DISTANT,
         10_000,
-        &[(2_000, away(Target::Leader, Way::Both, 6_500))],
+        &[(2_000, away(Target::Leader, Direction::Both, 6_500))],
         true,
     );
     let is_long =
@@ -128,7 +128,7 @@ fn wan_node_lease_outlasts_a_longer_partition() {
 fn partitioned_node_is_lost_and_its_workloads_migrate() {
     // Whether a workload on a given node lasts until its freeze depends on the random leases.
     let froze = (0..3).any(|place| {
-        let counts = holds(12_000, &[(1_500, away(Target::Replica(place), Way::Both, 9_000))]);
+        let counts = holds(12_000, &[(1_500, away(Target::Replica(place), Direction::Both, 9_000))]);
         assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
         counts.freezes > 0
     });
@@ -138,9 +138,9 @@ fn partitioned_node_is_lost_and_its_workloads_migrate() {
 /// In another system, a slow network orphaned a workload, which held its GPUs for weeks alongside its replacement.
 #[test]
 fn heavy_packet_loss_does_not_duplicate_workloads() {
-    let weather = Weather {
+    let weather = LinkConditions {
         loss_permille: 900,
-        ..Weather::FAIR
+        ..LinkConditions::FAIR
     };
     let span_ms = 9_000;
     let counts = holds(14_000, &[(1_500, Fault::Storm { weather, span_ms })]);
@@ -176,7 +176,7 @@ fn node_recovers_from_power_loss_while_only_workloads_write() {
 #[test]
 fn node_that_returns_during_migration_causes_no_double_run() {
     // The node is declared lost within five seconds, and returns before its leases run elsewhere.
-    let counts = holds(9_000, &[(1_500, away(Target::Replica(2), Way::Both, 5_050))]);
+    let counts = holds(9_000, &[(1_500, away(Target::Replica(2), Direction::Both, 5_050))]);
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
 }
 
@@ -184,19 +184,22 @@ fn node_that_returns_during_migration_causes_no_double_run() {
 fn late_renewal_is_not_timed_from_its_arrival() {
     let clog = Fault::Clog {
         target: Target::Replica(2),
-        way: Way::Inward,
+        way: Direction::Inward,
         span_ms: 1_900,
     };
     let counts = holds(
         10_000,
-        &[(1_400, clog), (1_500, away(Target::Replica(2), Way::Outward, 7_500))],
+        &[
+            (1_400, clog),
+            (1_500, away(Target::Replica(2), Direction::Outward, 7_500)),
+        ],
     );
     assert!(counts.losses > 0, "{counts:?}");
 }
 
 /// Runs the fault plan that exposes a mutant against the unmodified code.
 fn trap_holds(mutant: Mutant) {
-    let plan = mutant.trap().expect("the mutant has a targeted plan");
+    let plan = mutant.targeted_plan().expect("the mutant has a targeted plan");
     let steps: Vec<(u64, Fault)> = plan.steps.iter().map(|step| (step.at_ms, step.fault)).collect();
     let counts = holds(plan.span_ms, &steps);
     assert!(counts.leader_changes > 0 && counts.crashes > 0, "{counts:?}");
@@ -220,27 +223,27 @@ fn new_leader_restarts_node_timeouts() {
         target: Target::Leader,
         down_ms: 400,
     };
-    let steps = [(1_500, away(Target::Replica(2), Way::Both, 9_000)), (4_500, kill)];
+    let steps = [(1_500, away(Target::Replica(2), Direction::Both, 9_000)), (4_500, kill)];
     let counts = holds(12_000, &steps);
     assert!(counts.leader_changes > 0 && counts.losses > 0, "{counts:?}");
 }
 
 #[test]
 fn node_that_returns_in_time_is_not_lost() {
-    let counts = holds(8_000, &[(1_500, away(Target::Replica(1), Way::Both, 3_500))]);
+    let counts = holds(8_000, &[(1_500, away(Target::Replica(1), Direction::Both, 3_500))]);
     assert_eq!((counts.faults, counts.losses), (1, 0), "{counts:?}");
 }
 
 #[test]
 fn leader_with_an_outbound_partition_grants_no_renewal() {
-    let counts = holds(12_000, &[(1_500, away(Target::Leader, Way::Outward, 9_000))]);
+    let counts = holds(12_000, &[(1_500, away(Target::Leader, Direction::Outward, 9_000))]);
     assert!(counts.leader_changes > 0, "{counts:?}");
 }
 
 #[test]
 fn leaders_that_flap_lose_nothing() {
     let steps: Vec<(u64, Fault)> = (0..6)
-        .map(|turn| (1_000 + 1_500 * turn, away(Target::Leader, Way::Both, 900)))
+        .map(|turn| (1_000 + 1_500 * turn, away(Target::Leader, Direction::Both, 900)))
         .collect();
     let counts = holds(11_000, &steps);
     assert!(counts.leader_changes > 2, "{counts:?}");
@@ -262,7 +265,7 @@ fn events_skipped_by_snapshots_are_backfilled_on_every_replica() {
     // Each partition lasts until the other replicas have compacted the missing entries.
     let turns = (0..3).map(|place: u8| {
         let at_ms = 1_000 + 16_000 * u64::from(place);
-        (at_ms, away(Target::Replica(place), Way::Both, 12_000))
+        (at_ms, away(Target::Replica(place), Direction::Both, 12_000))
     });
     let counts = holds(50_000, &turns.collect::<Vec<_>>());
     assert!(counts.snapshots_installed >= 3, "{counts:?}");
@@ -270,7 +273,7 @@ fn events_skipped_by_snapshots_are_backfilled_on_every_replica() {
 
 #[test]
 fn flapping_follower_does_not_depose_the_leader() {
-    let turns = (0..8).map(|turn| (1_000 + 3_000 * turn, away(Target::Replica(2), Way::Both, 1_400)));
+    let turns = (0..8).map(|turn| (1_000 + 3_000 * turn, away(Target::Replica(2), Direction::Both, 1_400)));
     let counts = holds(26_000, &turns.collect::<Vec<_>>());
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
@@ -279,7 +282,7 @@ fn flapping_follower_does_not_depose_the_leader() {
 #[test]
 fn leaderless_period_loses_no_node() {
     // This seed restarts a learner at 1.3 s. If partitioned during startup, it would renew too late afterwards.
-    let alone = (0..3).map(|place| (2_500, away(Target::Replica(place), Way::Both, 30_000)));
+    let alone = (0..3).map(|place| (2_500, away(Target::Replica(place), Direction::Both, 30_000)));
     let counts = holds(40_000, &alone.collect::<Vec<_>>());
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
@@ -319,7 +322,7 @@ fn restart_with_fast_clocks_does_not_jump_cluster_time() {
 
 #[test]
 fn repeated_short_partitions_lose_no_node() {
-    let turns = (0..8).map(|turn| (1_000 + 6_000 * turn, away(Target::Replica(1), Way::Both, 2_800)));
+    let turns = (0..8).map(|turn| (1_000 + 6_000 * turn, away(Target::Replica(1), Direction::Both, 2_800)));
     let counts = holds(50_000, &turns.collect::<Vec<_>>());
     assert!(counts.freezes > 0, "{counts:?}");
     assert_eq!(counts.losses, 0, "{counts:?}");
@@ -365,18 +368,18 @@ fn workload_migrates_off_a_failed_gpu_but_stays_on_a_hot_one() {
         let cards = (0..3).flat_map(|place| (0..8).map(move |slot| Fault::Card { place, slot, error }));
         let steps: Vec<_> = cards.map(|card| (2_500, card)).collect();
         let report = run(20_000, &steps, true);
-        let graded = |(_, record): &Decided| match &record.event {
+        let graded = |(_, record): &TimedEvent| match &record.event {
             Event::DeviceGraded { edge, .. } => Some(edge.grade),
             _ => None,
         };
         let grades: BTreeSet<Grade> = report.log.iter().filter_map(graded).collect();
-        let moved = |(_, record): &Decided| matches!(&record.event, Event::LeaseMigrating { reason, .. } if reason.starts_with("device "));
+        let moved = |(_, record): &TimedEvent| matches!(&record.event, Event::LeaseMigrating { reason, .. } if reason.starts_with("device "));
         (grades, report.log.iter().any(moved))
     };
-    let (grades, moved) = out_of_the_pool(CardError::Memory);
+    let (grades, moved) = out_of_the_pool(GpuError::Memory);
     assert!(grades.contains(&Grade::Quarantined) && moved, "{grades:?}");
-    let (grades, moved) = out_of_the_pool(CardError::Lost);
+    let (grades, moved) = out_of_the_pool(GpuError::Lost);
     assert!(grades.contains(&Grade::Missing) && moved, "{grades:?}");
-    let (grades, moved) = out_of_the_pool(CardError::Hot);
+    let (grades, moved) = out_of_the_pool(GpuError::Hot);
     assert!(grades.contains(&Grade::Suspect) && !moved, "{grades:?}");
 }

@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::event::RequestKey;
 
-use super::{Checker, Decision, Knowledge, Observation};
+use super::{Checker, Decision, Observation, RequestOutcome};
 
 /// The `acknowledged` checker.
 #[derive(Debug, Default)]
-pub struct Acknowledged {
-    told: BTreeMap<RequestKey, Knowledge>,
+pub struct Acknowledgements {
+    outcomes: BTreeMap<RequestKey, RequestOutcome>,
     effects: BTreeMap<RequestKey, u64>,
     /// Each request and log index at which it was committed and not rejected.
     entries: BTreeSet<(RequestKey, u64)>,
 }
 
-impl Acknowledged {
+impl Acknowledgements {
     fn decided(&mut self, index: u64, request: RequestKey, decision: Decision) -> Result<(), String> {
         if decision != Decision::Refused {
             self.entries.insert((request, index));
@@ -35,15 +35,15 @@ impl Acknowledged {
         }
     }
 
-    fn judge(&self, request: &RequestKey, knowledge: Knowledge) -> Result<(), String> {
+    fn check_outcome(&self, request: &RequestKey, knowledge: RequestOutcome) -> Result<(), String> {
         match (knowledge, self.effects.get(request)) {
-            (Knowledge::Acknowledged(index), Some(decided)) if index != *decided => Err(format!(
+            (RequestOutcome::Acknowledged(index), Some(decided)) if index != *decided => Err(format!(
                 "{request:?} was acknowledged at index {index}, but took effect at {decided}"
             )),
-            (Knowledge::Acknowledged(index), _) if !self.entries.contains(&(*request, index)) => {
+            (RequestOutcome::Acknowledged(index), _) if !self.entries.contains(&(*request, index)) => {
                 Err(format!("{request:?} was acknowledged at index {index}, but is lost"))
             }
-            (Knowledge::Refused, Some(decided)) => {
+            (RequestOutcome::Refused, Some(decided)) => {
                 Err(format!("{request:?} was rejected, but took effect at index {decided}"))
             }
             _ => Ok(()),
@@ -51,7 +51,7 @@ impl Acknowledged {
     }
 }
 
-impl Checker for Acknowledged {
+impl Checker for Acknowledgements {
     fn name(&self) -> &'static str {
         "acknowledged"
     }
@@ -59,7 +59,7 @@ impl Checker for Acknowledged {
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Answered { request, knowledge } => {
-                self.told.insert(*request, *knowledge);
+                self.outcomes.insert(*request, *knowledge);
                 Ok(())
             }
             Observation::Decided {
@@ -73,11 +73,13 @@ impl Checker for Acknowledged {
     }
 
     fn finish(&mut self) -> Result<(), String> {
-        self.told
+        self.outcomes
             .iter()
-            .try_for_each(|(request, knowledge)| self.judge(request, *knowledge))
+            .try_for_each(|(request, knowledge)| self.check_outcome(request, *knowledge))
     }
 }
+
+released_names!(check::acknowledged);
 
 #[cfg(test)]
 mod tests {
@@ -103,7 +105,7 @@ mod tests {
         }
     }
 
-    fn answered(request: u64, knowledge: Knowledge) -> Observation {
+    fn responded(request: u64, knowledge: RequestOutcome) -> Observation {
         Observation::Answered {
             request: key(request),
             knowledge,
@@ -111,7 +113,7 @@ mod tests {
     }
 
     fn outcome(history: &[Observation]) -> Result<(), String> {
-        let mut checker = Acknowledged::default();
+        let mut checker = Acknowledgements::default();
         history
             .iter()
             .try_for_each(|observation| checker.observe(observation))?;
@@ -122,33 +124,33 @@ mod tests {
     fn outcomes_that_match_the_log_pass() {
         let history = [
             decided(1, 1, Decision::Effect),
-            answered(1, Knowledge::Acknowledged(1)),
+            responded(1, RequestOutcome::Acknowledged(1)),
             decided(2, 2, Decision::Refused),
-            answered(2, Knowledge::Refused),
-            answered(3, Knowledge::Unknown),
+            responded(2, RequestOutcome::Refused),
+            responded(3, RequestOutcome::Unknown),
             decided(3, 4, Decision::Effect),
             decided(4, 4, Decision::Nothing),
-            answered(4, Knowledge::Unknown),
+            responded(4, RequestOutcome::Unknown),
         ];
         assert_eq!(outcome(&history), Ok(()));
     }
 
     #[test]
     fn lost_acknowledged_command_is_caught() {
-        assert!(outcome(&[answered(1, Knowledge::Acknowledged(1))]).is_err());
+        assert!(outcome(&[responded(1, RequestOutcome::Acknowledged(1))]).is_err());
     }
 
     #[test]
     fn acknowledged_command_may_be_a_no_op() {
         let history = [
             decided(5, 1, Decision::Nothing),
-            answered(1, Knowledge::Acknowledged(5)),
+            responded(1, RequestOutcome::Acknowledged(5)),
         ];
         assert_eq!(outcome(&history), Ok(()));
         assert!(
             outcome(&[
                 decided(5, 1, Decision::Refused),
-                answered(1, Knowledge::Acknowledged(5))
+                responded(1, RequestOutcome::Acknowledged(5))
             ])
             .is_err()
         );
@@ -156,12 +158,18 @@ mod tests {
 
     #[test]
     fn acknowledgement_of_another_index_is_caught() {
-        assert!(outcome(&[decided(2, 1, Decision::Effect), answered(1, Knowledge::Acknowledged(1))]).is_err());
+        assert!(
+            outcome(&[
+                decided(2, 1, Decision::Effect),
+                responded(1, RequestOutcome::Acknowledged(1))
+            ])
+            .is_err()
+        );
     }
 
     #[test]
     fn rejected_command_that_takes_effect_is_caught() {
-        assert!(outcome(&[answered(1, Knowledge::Refused), decided(9, 1, Decision::Effect)]).is_err());
+        assert!(outcome(&[responded(1, RequestOutcome::Refused), decided(9, 1, Decision::Effect)]).is_err());
     }
 
     #[test]

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Checker, Observation, Seen};
+use super::{Checker, Observation, ReplicaProcess};
 
 /// The `agreement` checker.
 #[derive(Debug, Default)]
 pub struct Agreement {
-    states: BTreeMap<u64, (u64, Seen)>,
-    applied: BTreeMap<Seen, u64>,
+    states: BTreeMap<u64, (u64, ReplicaProcess)>,
+    applied: BTreeMap<ReplicaProcess, u64>,
 }
 
 impl Checker for Agreement {
@@ -44,17 +44,17 @@ impl Checker for Agreement {
 mod tests {
     use holdfast_proto::id::NodeId;
 
-    use super::super::Place;
+    use super::super::LogPosition;
     use super::*;
 
     fn applied(replica: u64, life: u32, index: u64, state: u64) -> Observation {
-        let by = Seen {
+        let by = ReplicaProcess {
             replica: NodeId(replica),
             life,
         };
         Observation::Applied {
             by,
-            place: Place {
+            place: LogPosition {
                 term: 1,
                 leader: NodeId(1),
                 index,

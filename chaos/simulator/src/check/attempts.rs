@@ -10,18 +10,18 @@ use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
 
 use super::{Checker, Observation};
 
-type Start = (Epoch, Attempt);
+type AttemptKey = (Epoch, Attempt);
 
 /// The `attempts` checker.
 #[derive(Debug, Default)]
 pub struct Attempts {
-    running: BTreeMap<(LeaseId, NodeId), Start>,
+    running: BTreeMap<(LeaseId, NodeId), AttemptKey>,
 }
 
 impl Attempts {
-    fn start(&mut self, index: u64, lease: LeaseId, node: NodeId, start: Start) -> Result<(), String> {
-        let members = (lease, NodeId(0))..=(lease, NodeId(u64::MAX));
-        let other = self.running.range(members).find(|(_, running)| **running != start);
+    fn start(&mut self, index: u64, lease: LeaseId, node: NodeId, start: AttemptKey) -> Result<(), String> {
+        let ranks = (lease, NodeId(0))..=(lease, NodeId(u64::MAX));
+        let other = self.running.range(ranks).find(|(_, running)| **running != start);
         let broken = other.map(|((_, there), (epoch, attempt))| {
             let (new_epoch, new_attempt) = start;
             format!(

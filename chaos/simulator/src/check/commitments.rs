@@ -17,7 +17,7 @@ use super::{Checker, Observation};
 
 #[derive(Debug)]
 struct Term {
-    made: Reservation,
+    reservation: Reservation,
     claimants: BTreeSet<LeaseId>,
     /// The claimant that is not ending.
     holder: Option<LeaseId>,
@@ -48,7 +48,7 @@ fn mark<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
 }
 
 impl Term {
-    fn judge(&self, charge: &ReservationCharge, at_ms: u64) -> Result<(), String> {
+    fn check_charge(&self, charge: &ReservationCharge, at_ms: u64) -> Result<(), String> {
         let (id, had_ms) = (charge.reservation, charge.had.0);
         if !(self.least_ms..=self.most_ms).contains(&had_ms) {
             return Err(format!(
@@ -56,8 +56,8 @@ impl Term {
                 self.least_ms, self.most_ms
             ));
         }
-        let owed_ms = had_ms + self.made.window.until.0.saturating_sub(at_ms);
-        let owed = (u128::from(owed_ms) * u128::from(self.made.micros_per_hour) + 1_800_000) / 3_600_000;
+        let owed_ms = had_ms + self.reservation.window.until.0.saturating_sub(at_ms);
+        let owed = (u128::from(owed_ms) * u128::from(self.reservation.micros_per_hour) + 1_800_000) / 3_600_000;
         match u128::from(charge.amount_micros) == owed {
             true => Ok(()),
             false => Err(format!("{id} costs {}; expected {owed}", charge.amount_micros)),
@@ -69,7 +69,7 @@ impl Commitments {
     fn count(&mut self, until_ms: u64) {
         let elapsed_ms = until_ms.saturating_sub(self.counted_ms);
         for term in self.terms.values_mut() {
-            let mut parts = term.made.allocations.iter();
+            let mut parts = term.reservation.allocations.iter();
             let Some(part) =
                 parts.find(|part| !self.unreachable.contains(&part.node) && !self.restarting.contains(&part.node))
             else {
@@ -95,7 +95,7 @@ impl Commitments {
         match &record.event {
             Event::ReservationMade(made) => {
                 let term = Term {
-                    made: (**made).clone(),
+                    reservation: (**made).clone(),
                     claimants: BTreeSet::new(),
                     holder: None,
                     failed_on: None,
@@ -109,10 +109,10 @@ impl Commitments {
                 allocations,
                 ..
             } if let Some(term) = self.terms.get_mut(reservation) => {
-                term.made.allocations.clone_from(allocations);
+                term.reservation.allocations.clone_from(allocations);
             }
             Event::ReservationCharged(charge) if let Some(term) = self.terms.remove(&charge.reservation) => {
-                return term.judge(charge, record.at.0);
+                return term.check_charge(charge, record.at.0);
             }
             Event::LeaseConditioned { lease, conditions }
                 if let Some(term) = condition::claimed(conditions).and_then(|id| self.terms.get_mut(&id)) =>
@@ -135,8 +135,12 @@ impl Commitments {
                     .filter(|term| term.claimants.contains(&line.lease));
                 claimed.for_each(|term| term.most_ms += line.until.since(line.from).0);
             }
-            Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
-                let unnoticed_ms = record.at.since(heard).0.min(SILENCE_MS_MIN.max(self.timing.ttl_ms()));
+            Event::FieldsSet(set) if let Some(last_contact) = set.fields.last_heard => {
+                let unnoticed_ms = record
+                    .at
+                    .since(last_contact)
+                    .0
+                    .min(SILENCE_MS_MIN.max(self.timing.ttl_ms()));
                 self.terms
                     .values_mut()
                     .for_each(|term| term.least_ms = term.least_ms.saturating_sub(unnoticed_ms));

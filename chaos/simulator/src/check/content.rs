@@ -6,17 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use super::{Checker, Observation, Place, Seen};
+use super::{Checker, LogPosition, Observation, ReplicaProcess};
 
 /// The `one-content` checker.
 #[derive(Debug, Default)]
-pub struct OneContent {
-    appended: BTreeMap<Place, (u64, Seen)>,
-    applied: BTreeMap<u64, (Place, u64, Seen)>,
+pub struct LogMatching {
+    appended: BTreeMap<LogPosition, (u64, ReplicaProcess)>,
+    applied: BTreeMap<u64, (LogPosition, u64, ReplicaProcess)>,
 }
 
-impl OneContent {
-    fn append(&mut self, by: Seen, place: Place, content: u64) -> Result<(), String> {
+impl LogMatching {
+    fn append(&mut self, by: ReplicaProcess, place: LogPosition, content: u64) -> Result<(), String> {
         let (first, who) = *self.appended.entry(place).or_insert((content, by));
         if first == content {
             return Ok(());
@@ -27,7 +27,7 @@ impl OneContent {
     }
 }
 
-impl Checker for OneContent {
+impl Checker for LogMatching {
     fn name(&self) -> &'static str {
         "one-content"
     }
@@ -37,18 +37,20 @@ impl Checker for OneContent {
             Observation::Appended { by, place, content } => self.append(*by, *place, *content),
             Observation::Applied { by, place, content, .. } => {
                 self.append(*by, *place, *content)?;
-                let (first, told, who) = *self.applied.entry(place.index).or_insert((*place, *content, *by));
-                if (first, told) == (*place, *content) {
+                let (first, first_content, who) = *self.applied.entry(place.index).or_insert((*place, *content, *by));
+                if (first, first_content) == (*place, *content) {
                     return Ok(());
                 }
                 Err(format!(
-                    "{by} applied {place} ({content:016x}), but {who} applied {first} ({told:016x})"
+                    "{by} applied {place} ({content:016x}), but {who} applied {first} ({first_content:016x})"
                 ))
             }
             _ => Ok(()),
         }
     }
 }
+
+released_names!(check::content);
 
 #[cfg(test)]
 mod tests {
@@ -57,13 +59,13 @@ mod tests {
     use super::*;
 
     fn appended(replica: u64, life: u32, term: u64, index: u64, content: u64) -> Observation {
-        let by = Seen {
+        let by = ReplicaProcess {
             replica: NodeId(replica),
             life,
         };
         Observation::Appended {
             by,
-            place: Place {
+            place: LogPosition {
                 term,
                 leader: NodeId(3),
                 index,
@@ -73,13 +75,13 @@ mod tests {
     }
 
     fn applied(replica: u64, term: u64, index: u64, content: u64) -> Observation {
-        let by = Seen {
+        let by = ReplicaProcess {
             replica: NodeId(replica),
             life: 0,
         };
         Observation::Applied {
             by,
-            place: Place {
+            place: LogPosition {
                 term,
                 leader: NodeId(3),
                 index,
@@ -91,7 +93,7 @@ mod tests {
 
     #[test]
     fn uncommitted_entry_may_be_replaced_by_one_of_a_later_term() {
-        let mut checker = OneContent::default();
+        let mut checker = LogMatching::default();
         for observation in [
             appended(1, 0, 1, 5, 7),
             appended(2, 0, 2, 5, 8),
@@ -104,14 +106,14 @@ mod tests {
 
     #[test]
     fn restarted_leader_that_reuses_an_index_is_caught() {
-        let mut checker = OneContent::default();
+        let mut checker = LogMatching::default();
         assert!(checker.observe(&appended(3, 0, 2, 170, 7)).is_ok());
         assert!(checker.observe(&appended(3, 1, 2, 170, 8)).is_err());
     }
 
     #[test]
     fn two_entries_applied_at_one_index_are_caught() {
-        let mut checker = OneContent::default();
+        let mut checker = LogMatching::default();
         assert!(checker.observe(&applied(1, 1, 5, 7)).is_ok());
         assert!(checker.observe(&applied(2, 2, 5, 7)).is_err());
     }

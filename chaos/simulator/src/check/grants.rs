@@ -15,7 +15,7 @@ use holdfast_proto::placement::Allocation;
 use super::{Checker, Observation};
 
 #[derive(Debug)]
-struct Asked {
+struct LeaseDemand {
     tenant: TenantId,
     request: ResourceRequest,
     /// Devices that count against the quota.
@@ -30,7 +30,7 @@ struct Asked {
 #[derive(Debug, Default)]
 pub struct Grants {
     quotas: BTreeMap<TenantId, u64>,
-    leases: BTreeMap<LeaseId, Asked>,
+    leases: BTreeMap<LeaseId, LeaseDemand>,
     cpu_milli: BTreeMap<NodeId, u32>,
     /// Leases that count against the quota only once admitted.
     gated: BTreeSet<LeaseId>,
@@ -38,24 +38,24 @@ pub struct Grants {
 
 impl Grants {
     /// Returns the quota that the tenant's other leases leave for `except`.
-    fn left(&self, tenant: &TenantId, except: LeaseId) -> u64 {
+    fn remaining_quota(&self, tenant: &TenantId, except: LeaseId) -> u64 {
         let others = self
             .leases
             .iter()
-            .filter(|(lease, asked)| **lease != except && asked.tenant == *tenant);
-        let held: u64 = others.map(|(_, asked)| asked.devices).sum();
+            .filter(|(lease, demand)| **lease != except && demand.tenant == *tenant);
+        let held: u64 = others.map(|(_, demand)| demand.devices).sum();
         self.quotas.get(tenant).copied().unwrap_or(0).saturating_sub(held)
     }
 
     fn requested(&mut self, lease: LeaseId, tenant: &TenantId, request: &ResourceRequest) -> Result<(), String> {
-        let asked = Asked {
+        let demand = LeaseDemand {
             tenant: tenant.clone(),
             request: request.clone(),
             devices: 0,
             nodes: None,
             cpu_on: None,
         };
-        self.leases.insert(lease, asked);
+        self.leases.insert(lease, demand);
         match self.gated.remove(&lease) {
             true => Ok(()),
             false => self.admitted(lease),
@@ -63,10 +63,10 @@ impl Grants {
     }
 
     fn admitted(&mut self, lease: LeaseId) -> Result<(), String> {
-        let asked = self.leases.get_mut(&lease).ok_or("an ended lease is admitted")?;
-        asked.devices = asked.request.devices_min.into();
-        let (tenant, devices) = (asked.tenant.clone(), asked.devices);
-        let left = self.left(&tenant, lease);
+        let demand = self.leases.get_mut(&lease).ok_or("an ended lease is admitted")?;
+        demand.devices = demand.request.devices_min.into();
+        let (tenant, devices) = (demand.tenant.clone(), demand.devices);
+        let left = self.remaining_quota(&tenant, lease);
         match devices > left {
             true => Err(format!(
                 "{lease} of {tenant} requests {devices} devices, but the remaining quota is {left}"
@@ -76,14 +76,14 @@ impl Grants {
     }
 
     fn placed(&mut self, lease: LeaseId, allocations: &[Allocation]) -> Result<(), String> {
-        let Some(asked) = self.leases.get(&lease) else {
+        let Some(demand) = self.leases.get(&lease) else {
             return Ok(());
         };
-        if asked.request.devices_max == 0 {
+        if demand.request.devices_max == 0 {
             return self.placed_without_gpus(lease, allocations);
         }
-        let left = self.left(&asked.tenant, lease);
-        let request = &asked.request;
+        let left = self.remaining_quota(&demand.tenant, lease);
+        let request = &demand.request;
         let devices: u64 = allocations
             .iter()
             .map(|allocation| allocation.devices.len() as u64)
@@ -95,7 +95,7 @@ impl Grants {
                 .iter()
                 .all(|member| member.devices.len() as u64 * u64::from(nodes) == devices)
         };
-        if !whole || !together || !asked.nodes.is_none_or(even) {
+        if !whole || !together || !demand.nodes.is_none_or(even) {
             return Err(format!(
                 "{lease} requested {} to {} devices, but got {devices} on {} nodes",
                 request.devices_min,
@@ -103,9 +103,9 @@ impl Grants {
                 allocations.len()
             ));
         }
-        let grown = devices > asked.devices && devices > left;
-        if let Some(asked) = self.leases.get_mut(&lease) {
-            asked.devices = devices;
+        let grown = devices > demand.devices && devices > left;
+        if let Some(demand) = self.leases.get_mut(&lease) {
+            demand.devices = devices;
         }
         match grown {
             true => Err(format!(
@@ -117,16 +117,19 @@ impl Grants {
 
     /// A CPU-only lease gets exactly its request, on one node. Together, such leases may use 1/8 of a node's CPU.
     fn placed_without_gpus(&mut self, lease: LeaseId, allocations: &[Allocation]) -> Result<(), String> {
-        let (Some(asked), [part]) = (self.leases.get_mut(&lease), allocations) else {
+        let (Some(demand), [part]) = (self.leases.get_mut(&lease), allocations) else {
             return Err(format!("CPU-only {lease} was placed on {} nodes", allocations.len()));
         };
-        let size = (asked.request.cpu_milli_per_device, asked.request.memory_mib_per_device);
+        let size = (
+            demand.request.cpu_milli_per_device,
+            demand.request.memory_mib_per_device,
+        );
         if !part.devices.is_empty() || (part.cpu_milli, part.memory_mib) != size {
             return Err(format!("CPU-only {lease} requested {size:?}, but got {part:?}"));
         }
-        asked.cpu_on = Some(part.node);
-        let here = self.leases.values().filter(|asked| asked.cpu_on == Some(part.node));
-        let held: u32 = here.map(|asked| asked.request.cpu_milli_per_device).sum();
+        demand.cpu_on = Some(part.node);
+        let here = self.leases.values().filter(|demand| demand.cpu_on == Some(part.node));
+        let held: u32 = here.map(|demand| demand.request.cpu_milli_per_device).sum();
         match self.cpu_milli.get(&part.node).filter(|all| held > **all / 8) {
             Some(all) => Err(format!(
                 "with {lease}, leases without GPUs hold {held} of {all} millicores"
@@ -146,16 +149,16 @@ impl Grants {
             Event::PlacementCommitted { lease, allocations, .. } => return self.placed(*lease, allocations),
             Event::InventoryReported { node, inventory } => drop(self.cpu_milli.insert(*node, inventory.cpu_milli)),
             Event::AllocationEnded { lease, node, .. } => {
-                if let Some(asked) = self.leases.get_mut(lease) {
-                    asked.cpu_on.take_if(|on| on == node);
+                if let Some(demand) = self.leases.get_mut(lease) {
+                    demand.cpu_on.take_if(|on| on == node);
                 }
             }
             Event::FieldsSet(set) if let Some((lease, GateChange::Admitted)) = set.lease().zip(set.fields.gate) => {
                 return self.admitted(lease);
             }
             Event::FieldsSet(set) => {
-                if let Some(asked) = set.lease().and_then(|lease| self.leases.get_mut(&lease)) {
-                    asked.nodes = set.fields.nodes.or(asked.nodes);
+                if let Some(demand) = set.lease().and_then(|lease| self.leases.get_mut(&lease)) {
+                    demand.nodes = set.fields.nodes.or(demand.nodes);
                 }
             }
             Event::LeaseEnded { lease, .. } => drop(self.leases.remove(lease)),

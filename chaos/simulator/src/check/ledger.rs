@@ -27,11 +27,11 @@ const HOUR_MS: u128 = 3_600_000;
 
 /// An open billing interval, in cluster time.
 #[derive(Debug, Clone, Copy)]
-struct Stretch {
+struct BillingInterval {
     from_ms: u64,
     unpaid_ms: u64,
     /// Start of the current billing pause, e.g. when a rank became unreachable.
-    silent_ms: Option<u64>,
+    paused_since_ms: Option<u64>,
     /// How long the workload was frozen during the pause, as reported by its node.
     frozen_ms: Option<u64>,
     /// Failure detection delay: up to this much time before the pauses may also be free.
@@ -47,10 +47,10 @@ struct Account {
     expires_ms: u64,
     epoch: Epoch,
     rate: u128,
-    members: usize,
+    rank_count: usize,
     /// All ranks of the current attempt have started.
     activated: bool,
-    stretch: Option<Stretch>,
+    interval: Option<BillingInterval>,
     paid: u128,
     /// Total billed time.
     paid_ms: u64,
@@ -63,7 +63,7 @@ struct Account {
     billed_max: u128,
     /// The lease is running or frozen.
     metered: bool,
-    heard: bool,
+    reachable: bool,
     /// The lease claims a reservation, which pays for it.
     claims: bool,
     unbilled: bool,
@@ -74,21 +74,21 @@ struct Account {
 }
 
 /// An expected charge: end time (ms), billed duration (ms) and amount (micro-units).
-type Due = (u64, u64, u128);
+type ExpectedCharge = (u64, u64, u128);
 
 fn price(ms: u64, rate: u128) -> u128 {
     (u128::from(ms) * rate + HOUR_MS / 2) / HOUR_MS
 }
 
 impl Account {
-    fn due(&self, at_ms: u64) -> Option<Due> {
-        let stretch = self.stretch?;
-        let until_ms = stretch
-            .silent_ms
+    fn due(&self, at_ms: u64) -> Option<ExpectedCharge> {
+        let interval = self.interval?;
+        let until_ms = interval
+            .paused_since_ms
             .unwrap_or(at_ms)
             .min(self.expires_ms)
-            .max(stretch.from_ms);
-        let mut paid_ms = (until_ms - stretch.from_ms).saturating_sub(stretch.unpaid_ms);
+            .max(interval.from_ms);
+        let mut paid_ms = (until_ms - interval.from_ms).saturating_sub(interval.unpaid_ms);
         if let Some(cap) = self.cap.filter(|_| self.rate > 0) {
             let affordable = cap.saturating_sub(self.paid) * HOUR_MS / self.rate;
             paid_ms = paid_ms.min(u64::try_from(affordable).unwrap_or(u64::MAX));
@@ -126,30 +126,31 @@ impl Account {
 
     fn running_time(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
         let due = self.due(at_ms);
-        let unnoticed_ms = self.stretch.map_or(0, |stretch| stretch.unnoticed_ms) + self.overdraft_ms;
-        let from_ms = self.stretch.take().map(|stretch| stretch.from_ms);
+        let unnoticed_ms = self.interval.map_or(0, |interval| interval.unnoticed_ms) + self.overdraft_ms;
+        let from_ms = self.interval.take().map(|interval| interval.from_ms);
         let length_ms = line.until.0.saturating_sub(line.from.0);
-        let said = (
+        let actual = (
             line.until.0,
             length_ms.saturating_sub(line.unpaid.0),
             u128::from(line.amount_micros),
         );
-        let told = |line: Option<Due>, from_ms: Option<u64>| match line.zip(from_ms) {
+        let describe = |line: Option<ExpectedCharge>, from_ms: Option<u64>| match line.zip(from_ms) {
             Some(((until_ms, paid_ms, micros), from_ms)) => {
                 format!("{micros} micros for {paid_ms} ms from {from_ms} to {until_ms}")
             }
             None => "nothing".to_owned(),
         };
-        let near = |said_ms: u64, due_ms: u64| (said_ms..=said_ms + unnoticed_ms).contains(&due_ms);
-        let agrees =
-            due.is_some_and(|due| near(said.0, due.0) && near(said.1, due.1) && said.2 == price(said.1, self.rate));
+        let near = |actual_ms: u64, due_ms: u64| (actual_ms..=actual_ms + unnoticed_ms).contains(&due_ms);
+        let agrees = due.is_some_and(|due| {
+            near(actual.0, due.0) && near(actual.1, due.1) && actual.2 == price(actual.1, self.rate)
+        });
         if !agrees || from_ms != Some(line.from.0) || u128::from(line.micros_per_hour) != self.rate {
             return Err(format!(
                 "{} is charged {} at {} per hour; expected {} at {}",
                 line.lease,
-                told(Some(said), Some(line.from.0)),
+                describe(Some(actual), Some(line.from.0)),
                 line.micros_per_hour,
-                told(due, from_ms),
+                describe(due, from_ms),
                 self.rate
             ));
         }
@@ -159,7 +160,7 @@ impl Account {
     /// Closes the billing interval. Fails if it has billable time that was not charged.
     fn close(&mut self, lease: LeaseId, at_ms: u64) -> Result<(), String> {
         let due = self.due(at_ms);
-        let unnoticed_ms = self.stretch.take().map_or(0, |stretch| stretch.unnoticed_ms) + self.overdraft_ms;
+        let unnoticed_ms = self.interval.take().map_or(0, |interval| interval.unnoticed_ms) + self.overdraft_ms;
         match due.filter(|(_, paid_ms, _)| *paid_ms > unnoticed_ms) {
             Some((_, paid_ms, amount)) => Err(format!("{paid_ms} ms of {lease}, worth {amount}, were not billed")),
             None => Ok(()),
@@ -167,15 +168,18 @@ impl Account {
     }
 
     /// Resumes billing once all ranks are reachable again.
-    fn resume(&mut self, at_ms: u64, booked: bool) {
-        let (alone, pauses_until_ms) = (self.members == 1, if booked { self.expires_ms } else { u64::MAX });
-        self.heard = true;
-        match &mut self.stretch {
-            Some(stretch) => {
-                if let Some(since_ms) = stretch.silent_ms.take() {
+    fn resume(&mut self, at_ms: u64, has_ledger: bool) {
+        let (single_node, pauses_until_ms) = (
+            self.rank_count == 1,
+            if has_ledger { self.expires_ms } else { u64::MAX },
+        );
+        self.reachable = true;
+        match &mut self.interval {
+            Some(interval) => {
+                if let Some(since_ms) = interval.paused_since_ms.take() {
                     let gap_ms = at_ms.min(pauses_until_ms).saturating_sub(since_ms);
-                    let frozen_ms = stretch.frozen_ms.take().filter(|_| alone);
-                    stretch.unpaid_ms += frozen_ms.map_or(gap_ms, |frozen| frozen.min(gap_ms));
+                    let frozen_ms = interval.frozen_ms.take().filter(|_| single_node);
+                    interval.unpaid_ms += frozen_ms.map_or(gap_ms, |frozen| frozen.min(gap_ms));
                 }
             }
             None if self.activated => self.open(at_ms),
@@ -185,10 +189,10 @@ impl Account {
 
     fn open(&mut self, at_ms: u64) {
         self.metered = true;
-        self.stretch = Some(Stretch {
+        self.interval = Some(BillingInterval {
             from_ms: at_ms,
             unpaid_ms: 0,
-            silent_ms: None,
+            paused_since_ms: None,
             frozen_ms: None,
             unnoticed_ms: 0,
         });
@@ -202,13 +206,13 @@ pub struct Ledger {
     models: BTreeMap<DeviceId, ModelName>,
     /// Each node's millicores and devices.
     nodes: BTreeMap<NodeId, (u128, BTreeSet<DeviceId>)>,
-    out: BTreeSet<DeviceId>,
+    out_of_service: BTreeSet<DeviceId>,
     accounts: BTreeMap<LeaseId, Account>,
     /// Keyed by the first tariff version that each applies to.
     policies: BTreeMap<u32, Policy>,
     tariff: u32,
     /// The cluster version has a ledger, so a pause counts only until the lease expires.
-    booked: bool,
+    has_ledger: bool,
     /// The cluster version has nodes report run times, even for leases that have ended.
     reports: bool,
     ended: BTreeMap<LeaseId, Account>,
@@ -217,7 +221,7 @@ pub struct Ledger {
     credit_limits: BTreeMap<TenantId, bool>,
     spot: BTreeMap<ModelName, u128>,
     /// The current entry changes a price or stops leases for lack of funds, effective slightly in the past.
-    cuts: bool,
+    is_backdated: bool,
     /// The current entry reports an exit with the node's timestamp, which the money checker verifies.
     exits: bool,
     /// Leases notified of a stop for lack of funds. The stop is deferred until the minimum charge is reached.
@@ -261,7 +265,10 @@ impl Ledger {
         let Some((cpu_milli, devices)) = self.nodes.get(&part.node) else {
             return account.milli;
         };
-        let working = devices.iter().filter(|device| !self.out.contains(device)).count() as u128;
+        let working = devices
+            .iter()
+            .filter(|device| !self.out_of_service.contains(device))
+            .count() as u128;
         let each = u128::from(part.cpu_milli) / part.devices.len() as u128;
         let share = (each * working * 1_000).checked_div(*cpu_milli).unwrap_or(0);
         let share = if each <= 1_000 { share.min(100) } else { share };
@@ -272,7 +279,7 @@ impl Ledger {
         self.policies.range(..=tariff).next_back().map(|(_, policy)| policy)
     }
 
-    fn reprice(&mut self, lease: LeaseId, said: u64, from_ms: u64) -> Result<(), String> {
+    fn reprice(&mut self, lease: LeaseId, actual: u64, from_ms: u64) -> Result<(), String> {
         let Some(rate) = self.accounts.get(&lease).map(|account| self.rate(account)) else {
             return Ok(());
         };
@@ -282,66 +289,66 @@ impl Ledger {
             if account.metered {
                 account.open(from_ms);
                 account
-                    .stretch
+                    .interval
                     .iter_mut()
-                    .filter(|_| !account.heard)
-                    .for_each(|stretch| stretch.silent_ms = Some(from_ms));
+                    .filter(|_| !account.reachable)
+                    .for_each(|interval| interval.paused_since_ms = Some(from_ms));
             }
         }
-        match u128::from(said) == rate {
+        match u128::from(actual) == rate {
             true => Ok(()),
             false => Err(format!(
-                "{lease} is repriced to {said} per hour, but its devices cost {rate}"
+                "{lease} is repriced to {actual} per hour, but its devices cost {rate}"
             )),
         }
     }
 
-    fn place(&mut self, lease: LeaseId, epoch: Epoch, allocations: &[Allocation], said: u64) -> Result<(), String> {
+    fn place(&mut self, lease: LeaseId, epoch: Epoch, allocations: &[Allocation], actual: u64) -> Result<(), String> {
         let Some(account) = self.accounts.get_mut(&lease) else {
             return Ok(());
         };
         account.allocations = allocations.to_vec();
         let rate = self.rate(&self.accounts[&lease]);
         if let Some(account) = self.accounts.get_mut(&lease) {
-            (account.epoch, account.members, account.rate) = (epoch, allocations.len(), rate);
+            (account.epoch, account.rank_count, account.rate) = (epoch, allocations.len(), rate);
             account.activated = false;
         }
-        match u128::from(said) == rate {
+        match u128::from(actual) == rate {
             true => Ok(()),
             false => Err(format!(
-                "{lease} is placed at {said} per hour, but its devices cost {rate}"
+                "{lease} is placed at {actual} per hour, but its devices cost {rate}"
             )),
         }
     }
 
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
-        let (at_ms, booked) = (record.at.0, self.booked);
+        let (at_ms, has_ledger) = (record.at.0, self.has_ledger);
         let mut with = |lease: &LeaseId, change: &mut dyn FnMut(&mut Account) -> Result<(), String>| {
             self.accounts.get_mut(lease).map_or(Ok(()), change)
         };
         match &record.event {
             Event::LeaseActivated { lease, expires, .. } => with(lease, &mut |account| {
                 account.expires_ms = expires.0;
-                (account.activated, account.heard) = (true, true);
+                (account.activated, account.reachable) = (true, true);
                 account.open(at_ms);
                 Ok(())
             }),
             Event::LeaseFrozen { lease, .. } => with(lease, &mut |account| {
-                account.heard = false;
-                if let Some(stretch) = &mut account.stretch {
-                    stretch.silent_ms.get_or_insert(at_ms);
-                    stretch.frozen_ms = None;
+                account.reachable = false;
+                if let Some(interval) = &mut account.interval {
+                    interval.paused_since_ms.get_or_insert(at_ms);
+                    interval.frozen_ms = None;
                 }
                 Ok(())
             }),
             Event::LeaseThawed { lease, .. } => with(lease, &mut |account| {
-                account.resume(at_ms, booked);
+                account.resume(at_ms, has_ledger);
                 Ok(())
             }),
             Event::NodeReturned { work, .. } => work.iter().try_for_each(|done| {
                 with(&done.lease, &mut |account| {
-                    if let Some(stretch) = account.stretch.as_mut().filter(|_| account.epoch == done.epoch) {
-                        stretch.frozen_ms = Some(done.frozen.0);
+                    if let Some(interval) = account.interval.as_mut().filter(|_| account.epoch == done.epoch) {
+                        interval.frozen_ms = Some(done.frozen.0);
                     }
                     Ok(())
                 })
@@ -367,7 +374,7 @@ impl Ledger {
                 account.claims = condition::claimed(conditions).is_some();
                 Ok(())
             }),
-            _ => self.keep_books(record),
+            _ => self.replay_accounting(record),
         }
     }
 
@@ -381,9 +388,9 @@ impl Ledger {
             expires_ms: u64::MAX,
             epoch: Epoch(0),
             rate: 0,
-            members: 0,
+            rank_count: 0,
             activated: false,
-            stretch: None,
+            interval: None,
             paid: 0,
             paid_ms: 0,
             paid_until_ms: 0,
@@ -393,7 +400,7 @@ impl Ledger {
             allocations: Vec::new(),
             billed_max: 0,
             metered: false,
-            heard: true,
+            reachable: true,
             claims: false,
             unbilled: false,
             tenant: requested.tenant.clone(),
@@ -404,7 +411,7 @@ impl Ledger {
     }
 
     /// Replays events that open, price, charge or close accounts.
-    fn keep_books(&mut self, record: &EventRecord) -> Result<(), String> {
+    fn replay_accounting(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
             Event::TariffSet(tariff) => {
                 let price = |price: &holdfast_proto::tariff::Price| {
@@ -415,13 +422,20 @@ impl Ledger {
                 self.tariff = tariff.version;
             }
             Event::MachineLevelRaised { level } => {
-                (self.booked, self.reports) = (*level >= BILLING, *level >= ACCOUNTING)
+                (self.has_ledger, self.reports) = (*level >= BILLING, *level >= ACCOUNTING)
             }
             Event::SilenceEnded { since } => {
                 for account in self.accounts.values_mut() {
-                    let until_ms = record.at.0.min(if self.booked { account.expires_ms } else { u64::MAX });
-                    if let Some(stretch) = account.stretch.as_mut().filter(|stretch| stretch.silent_ms.is_none()) {
-                        stretch.unpaid_ms += until_ms.saturating_sub(since.0);
+                    let until_ms = record
+                        .at
+                        .0
+                        .min(if self.has_ledger { account.expires_ms } else { u64::MAX });
+                    if let Some(interval) = account
+                        .interval
+                        .as_mut()
+                        .filter(|interval| interval.paused_since_ms.is_none())
+                    {
+                        interval.unpaid_ms += until_ms.saturating_sub(since.0);
                     }
                 }
             }
@@ -438,8 +452,8 @@ impl Ledger {
                     account.billed_max = set.fields.billed_milli_max.map_or(account.billed_max, Into::into);
                 }
             }
-            Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out.insert(edge.device)),
-            Event::DeviceGraded { edge, .. } => drop(self.out.remove(&edge.device)),
+            Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out_of_service.insert(edge.device)),
+            Event::DeviceGraded { edge, .. } => drop(self.out_of_service.remove(&edge.device)),
             Event::InventoryReported { node, inventory, .. } => {
                 // A device missing from an inventory still belongs to the node. Only its health grade takes it out of
                 // service.
@@ -465,7 +479,8 @@ impl Ledger {
                     .filter(|_| line.meter.as_str() == "reported-time");
                 let account = self.accounts.get_mut(&line.lease).or(late).ok_or_else(ended)?;
                 let early_ms = record.at.since(line.until).0;
-                let cut = (self.cuts && early_ms < SILENCE_MS_MIN) || (self.exits && early_ms <= 2 * SILENCE_MS_MIN);
+                let cut =
+                    (self.is_backdated && early_ms < SILENCE_MS_MIN) || (self.exits && early_ms <= 2 * SILENCE_MS_MIN);
                 let cut = cut && line.meter.as_str() == "device-time";
                 return account.charge(line, if cut { line.until.0 } else { record.at.0 }, self.reports);
             }
@@ -485,7 +500,7 @@ impl Checker for Ledger {
         match observation {
             Observation::Decided { events, .. } => {
                 let spent = |notice: Notice| matches!(notice.cause, Some(Cause::Funds | Cause::Budget));
-                self.cuts = events.iter().any(|record| match &record.event {
+                self.is_backdated = events.iter().any(|record| match &record.event {
                     Event::SpotPriceChanged(_) | Event::SpendAlerted(_) => true,
                     Event::FieldsSet(set) => set.fields.notice.is_some_and(spent),
                     Event::LeaseEnding { lease, reason } => *reason == EndReason::Capped && self.warned.contains(lease),

@@ -25,7 +25,7 @@ pub trait Model {
 
 /// One operation of a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Timed<O> {
+pub struct TimedOperation<O> {
     /// Invocation time.
     pub called_ns: u64,
     /// Response time, or `None` if the call never returned.
@@ -36,7 +36,7 @@ pub struct Timed<O> {
 
 /// The result of [`search`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum SearchResult {
     /// The history is linearizable.
     Order,
     /// The history is not linearizable. The text describes where the longest valid prefix ends.
@@ -47,13 +47,13 @@ pub enum Found {
 
 /// The operations linearized so far: all before `first`, plus those set in `marks`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Placed {
+struct LinearizedSet {
     first: usize,
     /// Bits from `first` on, without trailing zeros.
     marks: Vec<u64>,
 }
 
-impl Placed {
+impl LinearizedSet {
     const NONE: Self = Self {
         first: 0,
         marks: Vec::new(),
@@ -84,27 +84,32 @@ impl Placed {
 }
 
 /// Searches depth-first for a linearization, visiting at most `budget` configurations.
-pub fn search<M: Model>(model: &M, initial: M::State, mut history: Vec<Timed<M::Operation>>, budget: usize) -> Found {
+pub fn search<M: Model>(
+    model: &M,
+    initial: M::State,
+    mut history: Vec<TimedOperation<M::Operation>>,
+    budget: usize,
+) -> SearchResult {
     history.sort_by_key(|timed| timed.called_ns);
-    let answered = history.iter().filter(|timed| timed.returned_ns.is_some()).count();
-    let mut open = vec![(Placed::NONE, initial, 0)];
+    let completed = history.iter().filter(|timed| timed.returned_ns.is_some()).count();
+    let mut stack = vec![(LinearizedSet::NONE, initial, 0)];
     let mut seen = HashSet::new();
     let mut best: Option<(usize, String)> = None;
-    while let Some((placed, state, done)) = open.pop() {
-        if done == answered {
-            return Found::Order;
+    while let Some((placed, state, done)) = stack.pop() {
+        if done == completed {
+            return SearchResult::Order;
         }
         if !seen.insert((placed.clone(), state.clone())) {
             continue;
         }
         if seen.len() > budget {
-            return Found::Undecided;
+            return SearchResult::Undecided;
         }
         let next = candidates(&history, &placed);
         if best.as_ref().is_none_or(|(most, _)| done > *most) {
-            best = Some((done, stuck(&history, &next, &state, done)));
+            best = Some((done, describe_failure(&history, &next, &state, done)));
         }
-        let before = open.len();
+        let before = stack.len();
         for at in next {
             let timed = &history[at];
             let Some(after) = model.step(&state, &timed.operation) else {
@@ -115,20 +120,20 @@ pub fn search<M: Model>(model: &M, initial: M::State, mut history: Vec<Timed<M::
             let configuration = (placed.with(at), after, done + usize::from(returns));
             if at_once {
                 // Linearizing a matching read now rules out no valid order, so skip the alternatives.
-                open.truncate(before);
-                open.push(configuration);
+                stack.truncate(before);
+                stack.push(configuration);
                 break;
             }
-            open.push(configuration);
+            stack.push(configuration);
         }
         // Try the earliest invocation first.
-        open[before..].reverse();
+        stack[before..].reverse();
     }
-    Found::None(best.map(|(_, text)| text).unwrap_or_default())
+    SearchResult::None(best.map(|(_, text)| text).unwrap_or_default())
 }
 
 /// Returns the operations that may come next: those invoked before any remaining operation returned.
-fn candidates<O>(history: &[Timed<O>], placed: &Placed) -> Vec<usize> {
+fn candidates<O>(history: &[TimedOperation<O>], placed: &LinearizedSet) -> Vec<usize> {
     let (mut next, mut first_return) = (Vec::new(), u64::MAX);
     for (at, timed) in history.iter().enumerate().skip(placed.first) {
         if timed.called_ns > first_return {
@@ -145,7 +150,12 @@ fn candidates<O>(history: &[Timed<O>], placed: &Placed) -> Vec<usize> {
 /// Maximum number of operations listed in a failure message.
 const NAMED_MAX: usize = 6;
 
-fn stuck<O: Debug, S: Debug>(history: &[Timed<O>], next: &[usize], state: &S, done: usize) -> String {
+fn describe_failure<O: Debug, S: Debug>(
+    history: &[TimedOperation<O>],
+    next: &[usize],
+    state: &S,
+    done: usize,
+) -> String {
     let ms = |ns: u64| format!("{}.{:03}", ns / 1_000_000, ns / 1_000 % 1_000);
     let name = |at: &usize| {
         let timed = &history[*at];
@@ -159,6 +169,8 @@ fn stuck<O: Debug, S: Debug>(history: &[Timed<O>], next: &[usize], state: &S, do
     )
 }
 
+released_names!(check::linearize);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -167,30 +179,30 @@ mod tests {
     struct Number;
 
     #[derive(Debug, Clone, PartialEq, Eq)]
-    enum Use {
+    enum RegisterOp {
         Write(u64),
         Read(u64),
     }
-    use Use::{Read, Write};
+    use RegisterOp::{Read, Write};
 
     impl Model for Number {
         type State = u64;
-        type Operation = Use;
+        type Operation = RegisterOp;
 
-        fn step(&self, state: &u64, operation: &Use) -> Option<u64> {
+        fn step(&self, state: &u64, operation: &RegisterOp) -> Option<u64> {
             match operation {
                 Write(value) => Some(*value),
                 Read(value) => (value == state).then_some(*state),
             }
         }
 
-        fn only_looks(&self, operation: &Use) -> bool {
+        fn only_looks(&self, operation: &RegisterOp) -> bool {
             matches!(operation, Read(_))
         }
     }
 
-    fn found(history: &[(u64, u64, Use)]) -> Found {
-        let timed = |(called_ns, returned_ns, operation): &(u64, u64, Use)| Timed {
+    fn check(history: &[(u64, u64, RegisterOp)]) -> SearchResult {
+        let timed = |(called_ns, returned_ns, operation): &(u64, u64, RegisterOp)| TimedOperation {
             called_ns: *called_ns,
             returned_ns: (*returned_ns > 0).then_some(*returned_ns),
             operation: operation.clone(),
@@ -198,11 +210,11 @@ mod tests {
         search(&Number, 0, history.iter().map(timed).collect(), 10_000)
     }
 
-    fn is_linearizable(history: &[(u64, u64, Use)]) -> bool {
-        match found(history) {
-            Found::Order => true,
-            Found::None(_) => false,
-            Found::Undecided => panic!("undecided: {history:?}"),
+    fn is_linearizable(history: &[(u64, u64, RegisterOp)]) -> bool {
+        match check(history) {
+            SearchResult::Order => true,
+            SearchResult::None(_) => false,
+            SearchResult::Undecided => panic!("undecided: {history:?}"),
         }
     }
 
@@ -268,7 +280,7 @@ mod tests {
 
     #[test]
     fn read_of_an_unwritten_value_is_reported() {
-        let Found::None(text) = found(&[(1, 2, Write(5)), (3, 4, Read(7))]) else {
+        let SearchResult::None(text) = check(&[(1, 2, Write(5)), (3, 4, Read(7))]) else {
             panic!("read of an unwritten value was not caught");
         };
         assert!(text.contains("the object is 5") && text.contains("Read(7)"), "{text}");
@@ -279,9 +291,9 @@ mod tests {
         // Twenty writes at once, and a read that none of them explains.
         let mut history: Vec<_> = (1..=20).map(|value| (1, 100, Write(value))).collect();
         history.push((1, 100, Read(99)));
-        assert_eq!(found(&history), Found::Undecided);
+        assert_eq!(check(&history), SearchResult::Undecided);
         history.pop();
-        assert_eq!(found(&history), Found::Order);
+        assert_eq!(check(&history), SearchResult::Order);
     }
 
     #[test]

@@ -40,13 +40,13 @@ struct Run {
     started_ms: Option<u64>,
     /// Log time of the stop request.
     stopped_ms: Option<u64>,
-    heard_ms: u64,
+    last_report_ms: u64,
     billed_ms: u64,
     /// Billed time as of the last charge based on node reports.
     reported_ms: u64,
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
-    cut_off: bool,
+    partitioned: bool,
     /// Its rate is zero, as on reserved GPUs, so its grace period produces no charge.
     is_unpriced: bool,
     /// The attempt's currently unreachable nodes.
@@ -167,7 +167,7 @@ impl Money {
                 ..
             } if let Some(run) = self.latest(*lease, *epoch) => {
                 run.ranks.entry(*node).or_default().exited = true;
-                run.heard_ms = at_ms;
+                run.last_report_ms = at_ms;
                 run.faulted |= matches!(exit, Exit::Vanished | Exit::LaunchFailed(_));
             }
             Event::AllocationEnded { lease, epoch, node } if let Some(run) = self.latest(*lease, *epoch) => {
@@ -177,7 +177,7 @@ impl Money {
                 if let Some((lease, report)) = set.lease().zip(set.fields.rank_report.as_ref())
                     && let Some(run) = self.latest(lease, report.epoch) =>
             {
-                (run.faulted, run.heard_ms) = (run.faulted || report.time.is_none(), at_ms)
+                (run.faulted, run.last_report_ms) = (run.faulted || report.time.is_none(), at_ms)
             }
             Event::FieldsSet(set) if set.fields.disk_evictions.is_some() => {
                 let latest = self.runs.iter_mut().rfind(|(key, _)| Some(key.lease) == set.lease());
@@ -215,7 +215,7 @@ impl Money {
             }
             // A gang waits for its unreachable rank, however long the others execute.
             Event::NodeUnreachable { node, .. } => self.fail(*node, |run| {
-                run.cut_off = true;
+                run.partitioned = true;
                 run.unreachable.insert(*node);
                 run.ranks.len() > 1
             }),
@@ -231,7 +231,7 @@ impl Money {
             .for_each(|run| run.faulted |= applies(run));
     }
 
-    fn judge(&self, run: &Run, lease: &LeaseRequested) -> Result<(), String> {
+    fn check_bill(&self, run: &Run, lease: &LeaseRequested) -> Result<(), String> {
         let ranks = || run.ranks.values().filter(|rank| rank.started_ms > 0);
         let longest_ms = ranks().map(|rank| rank.ran_ms).max().unwrap_or(0);
         // Clocks may drift by 1 % each way.
@@ -261,13 +261,13 @@ impl Money {
             .map_or(0, |started_ms| started_ms.saturating_sub(run.accepted_ms))
             .min(UNNOTICED_MS);
         // Log time can fall behind in an election. A tenant does not pay for a stop request that arrives late.
-        let is_cut_off = lease.terms.isolation == Isolation::Keep && run.cut_off;
+        let is_partitioned = lease.terms.isolation == Isolation::Keep && run.partitioned;
         let killed_ms = run
             .stopped_ms
-            .filter(|_| !is_cut_off)
+            .filter(|_| !is_partitioned)
             .map_or(u64::MAX, |at_ms| at_ms + lease.terms.grace.0);
         let logged_ms = run
-            .heard_ms
+            .last_report_ms
             .min(killed_ms)
             .saturating_sub(run.accepted_ms + frozen_ms - waited_ms);
         let ran_ms = longest_ms
@@ -326,7 +326,7 @@ impl Checker for Money {
                         .leases
                         .get(&key.lease)
                         .ok_or_else(|| format!("{key} has no lease"))?;
-                    self.judge(run, lease).map_err(|text| format!("{key} {text}"))?;
+                    self.check_bill(run, lease).map_err(|text| format!("{key} {text}"))?;
                 }
             }
             _ => {}
@@ -364,11 +364,11 @@ mod tests {
         };
         let run = Run {
             ranks: [(NodeId(1), rank(10_000, first_froze)), (NodeId(2), rank(30_000, false))].into(),
-            heard_ms: 30_001,
+            last_report_ms: 30_001,
             billed_ms,
             ..Run::default()
         };
-        Money::default().judge(&run, &lease).is_ok()
+        Money::default().check_bill(&run, &lease).is_ok()
     }
 
     #[test]

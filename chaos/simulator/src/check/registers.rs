@@ -13,7 +13,7 @@ use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{DeviceId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::linearize::{Found, Model, Timed, search};
+use super::linearize::{Model, SearchResult, TimedOperation, search};
 use super::{Checker, Observation};
 
 /// A value that clients read and write.
@@ -39,7 +39,7 @@ impl fmt::Display for Register {
 
 /// The outcome of a call, as seen by the caller. A call without one may still take effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum CallOutcome {
     /// The value was written.
     Wrote,
     /// This value was read.
@@ -50,33 +50,33 @@ pub enum Ended {
 
 /// A register operation. The value 0 means never written, or a free device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum RegisterOp {
     Write(u64),
     Read(u64),
 }
 
 /// A read/write register that can optionally reset to 0 at any time.
-struct Kept {
-    falls_free: bool,
+struct RegisterModel {
+    may_reset: bool,
 }
 
 /// The last value written, and whether a reset has been observed since.
 type Value = (u64, bool);
 
-impl Model for Kept {
+impl Model for RegisterModel {
     type State = Value;
-    type Operation = Use;
+    type Operation = RegisterOp;
 
-    fn step(&self, (value, freed): &Value, operation: &Use) -> Option<Value> {
+    fn step(&self, (value, freed): &Value, operation: &RegisterOp) -> Option<Value> {
         match *operation {
-            Use::Write(next) => Some((next, false)),
-            Use::Read(0) if self.falls_free => Some((*value, true)),
-            Use::Read(read) => (read == *value && !freed).then_some((*value, false)),
+            RegisterOp::Write(next) => Some((next, false)),
+            RegisterOp::Read(0) if self.may_reset => Some((*value, true)),
+            RegisterOp::Read(read) => (read == *value && !freed).then_some((*value, false)),
         }
     }
 
-    fn only_looks(&self, operation: &Use) -> bool {
-        matches!(operation, Use::Read(_))
+    fn only_looks(&self, operation: &RegisterOp) -> bool {
+        matches!(operation, RegisterOp::Read(_))
     }
 }
 
@@ -85,7 +85,7 @@ struct Call {
     called_ns: u64,
     register: Register,
     write: Option<u64>,
-    ended: Option<(u64, Ended)>,
+    ended: Option<(u64, CallOutcome)>,
 }
 
 /// The `linearizable` checker.
@@ -93,53 +93,57 @@ struct Call {
 pub struct Registers {
     calls: BTreeMap<u64, Call>,
     /// Registers that the state machine wrote without a client request.
-    ruled: BTreeSet<Register>,
+    skipped: BTreeSet<Register>,
     undecided: Vec<String>,
     broke_ns: Option<u64>,
-    budget: usize,
+    search_limit: usize,
 }
 
 /// Maximum configurations to search per register.
-const BUDGET: usize = 100_000;
+const SEARCH_LIMIT: usize = 100_000;
 
 impl Default for Registers {
     fn default() -> Self {
-        Self::with_budget(BUDGET)
+        Self::with_search_limit(SEARCH_LIMIT)
     }
 }
 
 impl Registers {
-    fn with_budget(budget: usize) -> Self {
+    fn with_search_limit(search_limit: usize) -> Self {
         Self {
             calls: BTreeMap::new(),
-            ruled: BTreeSet::new(),
+            skipped: BTreeSet::new(),
             undecided: Vec::new(),
             broke_ns: None,
-            budget,
+            search_limit,
         }
     }
 
     /// Returns each register's history, ignoring responses after `until_ns`.
-    fn histories(&self, until_ns: u64) -> BTreeMap<Register, Vec<Timed<Use>>> {
+    fn histories(&self, until_ns: u64) -> BTreeMap<Register, Vec<TimedOperation<RegisterOp>>> {
         let ended = |call: &Call| call.ended.filter(|(at_ns, _)| *at_ns <= until_ns);
         let read: BTreeSet<(Register, u64)> = self
             .calls
             .values()
             .filter_map(|call| match ended(call) {
-                Some((_, Ended::Read(value))) => Some((call.register, value)),
+                Some((_, CallOutcome::Read(value))) => Some((call.register, value)),
                 _ => None,
             })
             .collect();
-        let mut histories: BTreeMap<Register, Vec<Timed<Use>>> = BTreeMap::new();
-        for call in self.calls.values().filter(|call| !self.ruled.contains(&call.register)) {
+        let mut histories: BTreeMap<Register, Vec<TimedOperation<RegisterOp>>> = BTreeMap::new();
+        for call in self
+            .calls
+            .values()
+            .filter(|call| !self.skipped.contains(&call.register))
+        {
             let (returned_ns, operation) = match (ended(call), call.write) {
-                (Some((at_ns, Ended::Read(value))), _) => (Some(at_ns), Use::Read(value)),
-                (Some((at_ns, Ended::Wrote)), Some(value)) => (Some(at_ns), Use::Write(value)),
+                (Some((at_ns, CallOutcome::Read(value))), _) => (Some(at_ns), RegisterOp::Read(value)),
+                (Some((at_ns, CallOutcome::Wrote)), Some(value)) => (Some(at_ns), RegisterOp::Write(value)),
                 // A pending write whose value was never read can be treated as never applied.
-                (None, Some(value)) if read.contains(&(call.register, value)) => (None, Use::Write(value)),
+                (None, Some(value)) if read.contains(&(call.register, value)) => (None, RegisterOp::Write(value)),
                 _ => continue,
             };
-            histories.entry(call.register).or_default().push(Timed {
+            histories.entry(call.register).or_default().push(TimedOperation {
                 called_ns: call.called_ns,
                 returned_ns,
                 operation,
@@ -149,28 +153,28 @@ impl Registers {
     }
 
     /// Searches for a linearization of one register's history.
-    fn order(&self, register: Register, history: Vec<Timed<Use>>) -> Found {
-        let falls_free = matches!(register, Register::Device(_));
+    fn linearize(&self, register: Register, history: Vec<TimedOperation<RegisterOp>>) -> SearchResult {
+        let may_reset = matches!(register, Register::Device(_));
         // Even a sequential history costs one step per operation.
-        let budget = self.budget.max(10 * history.len());
-        search(&Kept { falls_free }, (0, false), history, budget)
+        let search_limit = self.search_limit.max(10 * history.len());
+        search(&RegisterModel { may_reset }, (0, false), history, search_limit)
     }
 
     /// Returns the time and description of the first response that breaks linearizability. Binary search works because
     /// linearizability is prefix-closed.
-    fn first_broken(&self, register: Register) -> Option<(u64, String)> {
-        let of_it = self.calls.values().filter(|call| call.register == register);
-        let mut answers: Vec<u64> = of_it.filter_map(|call| Some(call.ended?.0)).collect();
-        answers.sort_unstable();
+    fn first_violation(&self, register: Register) -> Option<(u64, String)> {
+        let calls = self.calls.values().filter(|call| call.register == register);
+        let mut response_times: Vec<u64> = calls.filter_map(|call| Some(call.ended?.0)).collect();
+        response_times.sort_unstable();
         let broken = |until_ns: u64| {
             let history = self.histories(until_ns).remove(&register)?;
-            match self.order(register, history) {
-                Found::None(text) => Some((until_ns, text)),
+            match self.linearize(register, history) {
+                SearchResult::None(text) => Some((until_ns, text)),
                 _ => None,
             }
         };
-        let first = answers.partition_point(|until_ns| broken(*until_ns).is_none());
-        answers.get(first).and_then(|until_ns| broken(*until_ns))
+        let first = response_times.partition_point(|until_ns| broken(*until_ns).is_none());
+        response_times.get(first).and_then(|until_ns| broken(*until_ns))
     }
 }
 
@@ -197,13 +201,13 @@ impl Checker for Registers {
                 self.calls.insert(*call, began);
             }
             Observation::Decided { events, .. } => {
-                let by_rule = |record: &EventRecord| match &record.event {
+                let auto_cordon = |record: &EventRecord| match &record.event {
                     Event::NodeCordoned {
                         node, cordoned: true, ..
                     } if record.request.is_none() => Some(Register::Cordon(*node)),
                     _ => None,
                 };
-                self.ruled.extend(events.iter().filter_map(by_rule));
+                self.skipped.extend(events.iter().filter_map(auto_cordon));
             }
             Observation::Returned { call, at_ns, ended } => {
                 if let Some(call) = self.calls.get_mut(call) {
@@ -219,15 +223,15 @@ impl Checker for Registers {
         let mut broken: Option<(u64, String)> = None;
         for (register, history) in self.histories(u64::MAX) {
             let operations = history.len();
-            match self.order(register, history) {
-                Found::Order => {}
-                Found::None(text) => {
-                    let (at_ns, text) = self.first_broken(register).unwrap_or((u64::MAX, text));
+            match self.linearize(register, history) {
+                SearchResult::Order => {}
+                SearchResult::None(text) => {
+                    let (at_ns, text) = self.first_violation(register).unwrap_or((u64::MAX, text));
                     if broken.as_ref().is_none_or(|(first_ns, _)| at_ns < *first_ns) {
                         broken = Some((at_ns, format!("{register}: {text}")));
                     }
                 }
-                Found::Undecided => self.undecided.push(format!(
+                SearchResult::Undecided => self.undecided.push(format!(
                     "{register}: search limit reached for a history of {operations} operations"
                 )),
             }
@@ -245,6 +249,8 @@ impl Checker for Registers {
     }
 }
 
+released_names!(check::registers);
+
 #[cfg(test)]
 mod tests {
     use holdfast_proto::id::Cursor;
@@ -256,18 +262,18 @@ mod tests {
     const DEVICE: Register = Register::Device(DeviceId([1; 16]));
 
     /// Start time, end time, register, written value and outcome.
-    type Line = (u64, u64, Register, Option<u64>, Option<Ended>);
+    type TestCall = (u64, u64, Register, Option<u64>, Option<CallOutcome>);
 
-    fn wrote(from: u64, to: u64, register: Register, value: u64) -> Line {
-        (from, to, register, Some(value), Some(Ended::Wrote))
+    fn wrote(from: u64, to: u64, register: Register, value: u64) -> TestCall {
+        (from, to, register, Some(value), Some(CallOutcome::Wrote))
     }
 
-    fn read(from: u64, to: u64, register: Register, value: u64) -> Line {
-        (from, to, register, None, Some(Ended::Read(value)))
+    fn read(from: u64, to: u64, register: Register, value: u64) -> TestCall {
+        (from, to, register, None, Some(CallOutcome::Read(value)))
     }
 
-    fn observe(checker: &mut Registers, lines: &[Line]) {
-        for (call, (from, to, register, write, ended)) in (0..).zip(lines) {
+    fn observe(checker: &mut Registers, calls: &[TestCall]) {
+        for (call, (from, to, register, write, ended)) in (0..).zip(calls) {
             let (at_ns, register, write) = (*from, *register, *write);
             let called = Observation::Called {
                 call,
@@ -284,15 +290,15 @@ mod tests {
         }
     }
 
-    fn judged(lines: &[Line], budget: usize) -> (Result<(), String>, usize) {
-        let mut checker = Registers::with_budget(budget);
-        observe(&mut checker, lines);
+    fn check(calls: &[TestCall], search_limit: usize) -> (Result<(), String>, usize) {
+        let mut checker = Registers::with_search_limit(search_limit);
+        observe(&mut checker, calls);
         let outcome = checker.finish();
         (outcome, checker.undecided().len())
     }
 
-    fn passes(lines: &[Line]) -> bool {
-        let (outcome, undecided) = judged(lines, BUDGET);
+    fn passes(calls: &[TestCall]) -> bool {
+        let (outcome, undecided) = check(calls, SEARCH_LIMIT);
         assert_eq!(undecided, 0);
         outcome.is_ok()
     }
@@ -300,10 +306,10 @@ mod tests {
     #[test]
     fn fresh_reads_pass_and_a_stale_one_is_caught() {
         let quota = Register::Quota(0);
-        let mut lines = vec![read(1, 2, quota, 0), wrote(3, 4, quota, 900), read(5, 6, quota, 900)];
-        assert!(passes(&lines));
-        lines.push(read(7, 8, quota, 0));
-        assert!(!passes(&lines));
+        let mut calls = vec![read(1, 2, quota, 0), wrote(3, 4, quota, 900), read(5, 6, quota, 900)];
+        assert!(passes(&calls));
+        calls.push(read(7, 8, quota, 0));
+        assert!(!passes(&calls));
     }
 
     #[test]
@@ -311,12 +317,12 @@ mod tests {
         let quota = Register::Quota(0);
         let mut checker = Registers::default();
         let good = (0..40).map(|n| read(10 * n + 10, 10 * n + 15, quota, 900));
-        let lines = [
+        let calls = [
             wrote(1, 2, quota, 900),
             read(101, 107, quota, 0),
             read(201, 207, quota, 0),
         ];
-        observe(&mut checker, &lines.into_iter().chain(good).collect::<Vec<_>>());
+        observe(&mut checker, &calls.into_iter().chain(good).collect::<Vec<_>>());
         assert!(checker.finish().is_err_and(|text| text.contains("Read(0)")));
         assert_eq!(checker.broke_ns(), Some(107));
     }
@@ -358,7 +364,7 @@ mod tests {
             Observation::Returned {
                 call,
                 at_ns,
-                ended: Ended::Read(7),
+                ended: CallOutcome::Read(7),
             },
         ];
         seen.iter().for_each(|seen| assert_eq!(checker.observe(seen), Ok(())));
@@ -398,14 +404,14 @@ mod tests {
     fn pending_write_may_be_read_but_a_rejected_one_may_not() {
         let seen = read(5, 6, Register::Quota(0), 900);
         let write = |ended| (1, 2, Register::Quota(0), Some(900), ended);
-        assert!(!passes(&[write(Some(Ended::Nothing)), seen]));
+        assert!(!passes(&[write(Some(CallOutcome::Nothing)), seen]));
         assert!(passes(&[write(None), seen]));
     }
 
     #[test]
     fn exceeding_the_search_limit_is_undecided() {
-        let mut lines: Vec<Line> = (1..=20).map(|value| wrote(1, 100, Register::Quota(0), value)).collect();
-        lines.push(read(1, 100, Register::Quota(0), 99));
-        assert_eq!(judged(&lines, 1_000), (Ok(()), 1));
+        let mut calls: Vec<TestCall> = (1..=20).map(|value| wrote(1, 100, Register::Quota(0), value)).collect();
+        calls.push(read(1, 100, Register::Quota(0), 99));
+        assert_eq!(check(&calls, 1_000), (Ok(()), 1));
     }
 }

@@ -15,12 +15,12 @@ use crate::trace::digest;
 pub struct Streams {
     /// Digest of every committed event.
     decided: BTreeMap<Cursor, u64>,
-    at: BTreeMap<u64, Cursor>,
+    cursors: BTreeMap<u64, Cursor>,
 }
 
 impl Streams {
     fn receive(&mut self, subscriber: u64, cursor: Cursor, content: u64) -> Result<(), String> {
-        let before = self.at.insert(subscriber, cursor);
+        let before = self.cursors.insert(subscriber, cursor);
         let decided = match before {
             Some(before) if before >= cursor => {
                 return Err(format!("subscriber {subscriber} received {cursor} after {before}"));
@@ -62,7 +62,7 @@ impl Checker for Streams {
                 ..
             } => self.receive(*subscriber, *cursor, *content),
             Observation::Skipped { subscriber, through } => {
-                let before = self.at.insert(*subscriber, *through).unwrap_or_default();
+                let before = self.cursors.insert(*subscriber, *through).unwrap_or_default();
                 Err(format!(
                     "subscriber {subscriber} is at {before}, and no replica has the events from there to {through}"
                 ))
@@ -75,7 +75,7 @@ impl Checker for Streams {
         let Some((last, _)) = self.decided.iter().next_back() else {
             return Ok(());
         };
-        match self.at.iter().find(|(_, at)| *at < last) {
+        match self.cursors.iter().find(|(_, at)| *at < last) {
             None => Ok(()),
             Some((subscriber, at)) => Err(format!(
                 "subscriber {subscriber} is still at {at} of {last} after the cluster healed"

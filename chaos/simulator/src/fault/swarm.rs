@@ -3,15 +3,15 @@
 //! Each seed enables a random subset of the fault kinds (swarm testing), because mixing all kinds hides bugs that need
 //! many faults of a few kinds. Each random step has its own stream, so omitting one does not change the others.
 
-use super::{CardError, DiskError, Fault, FaultKind, Plan, Step, Target, Way};
-use crate::net::Weather;
+use super::{Direction, DiskError, Fault, FaultKind, GpuError, Plan, Step, Target};
+use crate::net::LinkConditions;
 use crate::random::Stream;
 use crate::workload::setup;
 
-const WAYS: [Way; 3] = [Way::Both, Way::Inward, Way::Outward];
+const DIRECTIONS: [Direction; 3] = [Direction::Both, Direction::Inward, Direction::Outward];
 
 /// Every plan enables at least one of these.
-const OFTEN: [FaultKind; 9] = [
+const COMMON_KINDS: [FaultKind; 9] = [
     FaultKind::Kill,
     FaultKind::Restart,
     FaultKind::Power,
@@ -23,7 +23,7 @@ const OFTEN: [FaultKind; 9] = [
     FaultKind::Disk,
 ];
 /// Kinds injected at most once, because they dominate the rest of the run, with their frequency per 1,000 plans.
-const RARELY: [(FaultKind, u64); 5] = [
+const RARE_KINDS: [(FaultKind, u64); 5] = [
     (FaultKind::BrokenDisk, 100),
     (FaultKind::Rot, 100),
     (FaultKind::Burn, 150),
@@ -34,12 +34,12 @@ const RARELY: [(FaultKind, u64); 5] = [
 const FLAPS_PER_1000: u64 = 60;
 
 /// Share of plans with an outage long enough for a node to be declared lost before it returns.
-const LONG_PER_1000: u64 = 350;
+const LONG_OUTAGE_PER_1000: u64 = 350;
 /// Share of long outages during which no other fault is injected. Each new leader restarts failure detection, so
 /// further faults tend to keep the node from being declared lost.
-const ALONE_PER_1000: u64 = 700;
+const UNDISTURBED_PER_1000: u64 = 700;
 /// Duration range of a long outage. It covers failure detection, the wait for workloads to stop, and failover.
-const LONG_MS: (u64, u64) = (6_500, 9_000);
+const LONG_OUTAGE_MS: (u64, u64) = (6_500, 9_000);
 
 impl Plan {
     /// Generates the plan for a seed.
@@ -49,30 +49,30 @@ impl Plan {
     pub fn swarm(seed: &Stream, replicas: u8, span_ms: u64) -> Self {
         assert!(replicas > 0, "a plan needs at least one replica");
         let mut choice = seed.child("plan");
-        let mut enabled: Vec<FaultKind> = OFTEN.into_iter().filter(|_| choice.chance(500)).collect();
+        let mut enabled: Vec<FaultKind> = COMMON_KINDS.into_iter().filter(|_| choice.chance(500)).collect();
         if enabled.is_empty() {
             enabled.push(FaultKind::Cut);
         }
-        let mut steps = Self::spine(&mut choice, span_ms);
+        let mut steps = Self::mandatory_steps(&mut choice, span_ms);
         let (mut span_ms, mut others_ms) = (span_ms, span_ms);
-        if choice.chance(LONG_PER_1000) {
-            let (away, over_ms) = long(&mut choice, replicas, span_ms);
-            if choice.chance(ALONE_PER_1000) {
-                others_ms = away[0].at_ms;
+        if choice.chance(LONG_OUTAGE_PER_1000) {
+            let (outage, over_ms) = long_outage(&mut choice, replicas, span_ms);
+            if choice.chance(UNDISTURBED_PER_1000) {
+                others_ms = outage[0].at_ms;
             }
             // The outage replaces the second mandatory fault.
             steps.truncate(1);
-            steps.extend(away);
+            steps.extend(outage);
             // Leave time for the workloads to fail over and for the node to return.
             span_ms = span_ms.max(over_ms + 2_000);
         }
         let count = choice.between(4, 14);
         steps.extend((0..count).map(|number| {
-            let mut draws = seed.numbered("step", &[number]);
-            let kind = *draws.pick(&enabled).expect("at least one kind is enabled");
+            let mut rng = seed.numbered("step", &[number]);
+            let kind = *rng.pick(&enabled).expect("at least one kind is enabled");
             Step {
-                at_ms: draws.below(others_ms),
-                fault: draw_fault(&mut draws, kind, replicas),
+                at_ms: rng.below(others_ms),
+                fault: draw_fault(&mut rng, kind, replicas),
             }
         }));
         steps.extend(Self::rare(seed, replicas, others_ms));
@@ -86,24 +86,24 @@ impl Plan {
 
     fn rare(seed: &Stream, replicas: u8, span_ms: u64) -> Vec<Step> {
         let mut steps = Vec::new();
-        for (number, (kind, per_1000)) in (0..).zip(RARELY) {
-            let mut draws = seed.numbered("rare", &[number]);
-            if draws.chance(per_1000) {
+        for (number, (kind, per_1000)) in (0..).zip(RARE_KINDS) {
+            let mut rng = seed.numbered("rare", &[number]);
+            if rng.chance(per_1000) {
                 steps.push(Step {
-                    at_ms: draws.below(span_ms),
-                    fault: draw_fault(&mut draws, kind, replicas),
+                    at_ms: rng.below(span_ms),
+                    fault: draw_fault(&mut rng, kind, replicas),
                 });
             }
         }
-        let mut draws = seed.child("flaps");
-        if draws.chance(FLAPS_PER_1000) {
-            let (every_ms, span) = (draws.between(600, 1_800), draws.between(100, 900));
+        let mut rng = seed.child("flaps");
+        if rng.chance(FLAPS_PER_1000) {
+            let (every_ms, span) = (rng.between(600, 1_800), rng.between(100, 900));
             let cut = Fault::Isolate {
                 target: Target::Leader,
-                way: *draws.pick(&WAYS).expect("the array is not empty"),
+                way: *rng.pick(&DIRECTIONS).expect("the array is not empty"),
                 span_ms: span,
             };
-            let times = (1..=draws.between(3, 8)).map(|turn| turn * every_ms);
+            let times = (1..=rng.between(3, 8)).map(|turn| turn * every_ms);
             steps.extend(
                 times
                     .filter(|at_ms| *at_ms < span_ms)
@@ -113,7 +113,7 @@ impl Plan {
         steps
     }
 
-    fn spine(choice: &mut Stream, span_ms: u64) -> Vec<Step> {
+    fn mandatory_steps(choice: &mut Stream, span_ms: u64) -> Vec<Step> {
         let first_ms = choice.between(span_ms / 8, span_ms / 3);
         let second_ms = choice.between(span_ms / 2, span_ms * 3 / 4);
         let down_ms = choice.between(400, 2_000);
@@ -132,7 +132,7 @@ impl Plan {
         } else {
             Fault::Isolate {
                 target: Target::Leader,
-                way: Way::Both,
+                way: Direction::Both,
                 span_ms: span,
             }
         };
@@ -152,10 +152,10 @@ impl Plan {
 /// Returns the steps and end time of an outage long enough for the node to be declared lost.
 ///
 /// May also delay in-flight renewal responses, which the node must not mistake for fresh ones.
-fn long(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
+fn long_outage(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
     let (at_ms, span_ms) = (
         choice.between(plan_ms / 3, plan_ms / 2),
-        choice.between(LONG_MS.0, LONG_MS.1),
+        choice.between(LONG_OUTAGE_MS.0, LONG_OUTAGE_MS.1),
     );
     let target = draw_target(choice, replicas);
     let cut = |way| Fault::Isolate { target, way, span_ms };
@@ -165,17 +165,17 @@ fn long(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
             down_ms: span_ms,
         },
         1 => Fault::Pause { target, span_ms },
-        2 | 3 => cut(Way::Outward),
-        _ => cut(Way::Both),
+        2 | 3 => cut(Direction::Outward),
+        _ => cut(Direction::Both),
     };
     let mut steps = vec![Step { at_ms, fault }];
-    if fault == cut(Way::Outward) && choice.chance(500) {
+    if fault == cut(Direction::Outward) && choice.chance(500) {
         // Start early enough to catch the response to the last renewal request, and hold it for almost the idle
         // timeout. Only a response that late could wrongly extend the node lease past its expiry.
         let before_ms = choice.between(300, 700);
         let fault = Fault::Clog {
             target,
-            way: Way::Inward,
+            way: Direction::Inward,
             span_ms: before_ms + choice.between(1_500, 1_900),
         };
         let at_ms = at_ms.saturating_sub(before_ms);
@@ -184,143 +184,143 @@ fn long(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
     (steps, at_ms + span_ms)
 }
 
-fn draw_target(draws: &mut Stream, replicas: u8) -> Target {
+fn draw_target(rng: &mut Stream, replicas: u8) -> Target {
     // Half of all faults target the leader.
-    if draws.chance(500) {
+    if rng.chance(500) {
         Target::Leader
     } else {
-        Target::Replica(draw_place(draws, replicas))
+        Target::Replica(draw_replica_index(rng, replicas))
     }
 }
 
-fn draw_place(draws: &mut Stream, replicas: u8) -> u8 {
-    u8::try_from(draws.below(u64::from(replicas))).expect("fits in u8")
+fn draw_replica_index(rng: &mut Stream, replicas: u8) -> u8 {
+    u8::try_from(rng.below(u64::from(replicas))).expect("fits in u8")
 }
 
-fn draw_fault(draws: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
-    let target = draw_target(draws, replicas);
+fn draw_fault(rng: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
+    let target = draw_target(rng, replicas);
     match kind {
         FaultKind::Kill => Fault::Kill {
             target,
-            down_ms: draws.between(50, 2_000),
+            down_ms: rng.between(50, 2_000),
         },
         FaultKind::Restart => Fault::Restart {
             target,
-            down_ms: draws.between(200, 3_000),
+            down_ms: rng.between(200, 3_000),
         },
-        FaultKind::Power if draws.chance(500) => Fault::PowerLoss {
+        FaultKind::Power if rng.chance(500) => Fault::PowerLoss {
             target,
-            down_ms: draws.between(50, 2_000),
+            down_ms: rng.between(50, 2_000),
         },
         FaultKind::Power => Fault::PowerLossInWrite {
             target,
-            calls: draws.below(40),
-            at_sync: draws.chance(500),
-            down_ms: draws.between(50, 2_000),
+            calls: rng.below(40),
+            at_sync: rng.chance(500),
+            down_ms: rng.between(50, 2_000),
         },
         FaultKind::Pause => Fault::Pause {
             target,
-            span_ms: draws.between(20, 2_500),
+            span_ms: rng.between(20, 2_500),
         },
-        FaultKind::Clock if draws.chance(500) => {
+        FaultKind::Clock if rng.chance(500) => {
             // Within the clock drift bound of ±1 %.
             Fault::ClockRate {
                 target,
-                rate_ppm: draws.between(990_000, 1_010_000),
+                rate_ppm: rng.between(990_000, 1_010_000),
             }
         }
         FaultKind::Clock => {
-            let by_ms = i64::try_from(draws.below(7_200_000)).expect("two hours fit") - 3_600_000;
+            let by_ms = i64::try_from(rng.below(7_200_000)).expect("two hours fit") - 3_600_000;
             Fault::ClockStep { target, by_ms }
         }
-        FaultKind::Cut => draw_cut(draws, target, replicas),
+        FaultKind::Cut => draw_partition(rng, target, replicas),
         FaultKind::Clog => Fault::Clog {
             target,
-            way: *draws.pick(&WAYS).expect("the array is not empty"),
-            span_ms: draws.between(50, 2_500),
+            way: *rng.pick(&DIRECTIONS).expect("the array is not empty"),
+            span_ms: rng.between(50, 2_500),
         },
         FaultKind::Storm => {
-            let weather = Weather {
-                tail_permille: draws.between(10, 200),
-                tail_us: draws.between(5_000, 60_000),
-                loss_permille: draws.below(150),
-                duplicate_permille: draws.below(150),
-                ..Weather::FAIR
+            let weather = LinkConditions {
+                tail_permille: rng.between(10, 200),
+                tail_us: rng.between(5_000, 60_000),
+                loss_permille: rng.below(150),
+                duplicate_permille: rng.below(150),
+                ..LinkConditions::FAIR
             };
             Fault::Storm {
                 weather,
-                span_ms: draws.between(200, 3_000),
+                span_ms: rng.between(200, 3_000),
             }
         }
         FaultKind::Disk => Fault::SlowDisk {
             target,
-            sync_us_max: draws.between(2_000, 60_000),
-            span_ms: draws.between(200, 3_000),
+            sync_us_max: rng.between(2_000, 60_000),
+            span_ms: rng.between(200, 3_000),
         },
         FaultKind::BrokenDisk | FaultKind::Rot | FaultKind::Burn | FaultKind::Suspend => {
-            draw_grave(draws, kind, target)
+            draw_rare_host_fault(rng, kind, target)
         }
-        FaultKind::Card => draw_card(draws, replicas),
+        FaultKind::Card => draw_gpu_fault(rng, replicas),
     }
 }
 
 /// Generates one of the rare host faults.
-fn draw_grave(draws: &mut Stream, kind: FaultKind, target: Target) -> Fault {
+fn draw_rare_host_fault(rng: &mut Stream, kind: FaultKind, target: Target) -> Fault {
     match kind {
         FaultKind::BrokenDisk => Fault::BrokenDisk {
             target,
-            error: *draws
+            error: *rng
                 .pick(&[DiskError::Sync, DiskError::Full])
                 .expect("the array is not empty"),
-            span_ms: draws.between(200, 3_000),
+            span_ms: rng.between(200, 3_000),
         },
         FaultKind::Rot => Fault::RottenSnapshot {
             target,
-            down_ms: draws.between(50, 2_000),
+            down_ms: rng.between(50, 2_000),
         },
         FaultKind::Suspend => Fault::Suspend {
             target,
-            span_ms: draws.between(500, 9_000),
+            span_ms: rng.between(500, 9_000),
         },
         _ => Fault::Burn { target },
     }
 }
 
-fn draw_card(draws: &mut Stream, replicas: u8) -> Fault {
-    let errors = [CardError::Hot, CardError::Hung, CardError::Lost, CardError::Memory];
+fn draw_gpu_fault(rng: &mut Stream, replicas: u8) -> Fault {
+    let errors = [GpuError::Hot, GpuError::Hung, GpuError::Lost, GpuError::Memory];
     Fault::Card {
-        place: draw_place(draws, replicas),
-        slot: u8::try_from(draws.below(setup::DEVICES_PER_NODE.into())).expect("fits in u8"),
-        error: *draws.pick(&errors).expect("the array is not empty"),
+        place: draw_replica_index(rng, replicas),
+        slot: u8::try_from(rng.below(setup::DEVICES_PER_NODE.into())).expect("fits in u8"),
+        error: *rng.pick(&errors).expect("the array is not empty"),
     }
 }
 
-fn draw_cut(draws: &mut Stream, target: Target, replicas: u8) -> Fault {
-    let span_ms = draws.between(100, 2_500);
-    match draws.below(5) {
+fn draw_partition(rng: &mut Stream, target: Target, replicas: u8) -> Fault {
+    let span_ms = rng.between(100, 2_500);
+    match rng.below(5) {
         0 => Fault::Isolate {
             target,
-            way: Way::Inward,
+            way: Direction::Inward,
             span_ms,
         },
         1 => Fault::Isolate {
             target,
-            way: Way::Outward,
+            way: Direction::Outward,
             span_ms,
         },
         2 => Fault::Isolate {
             target,
-            way: Way::Both,
+            way: Direction::Both,
             span_ms,
         },
         3 => Fault::Split {
             target,
-            size: 1 + draw_place(draws, replicas.max(2) - 1),
+            size: 1 + draw_replica_index(rng, replicas.max(2) - 1),
             span_ms,
         },
         _ => {
-            let from = draw_place(draws, replicas);
-            let to = (from + 1 + draw_place(draws, replicas.max(2) - 1)) % replicas;
+            let from = draw_replica_index(rng, replicas);
+            let to = (from + 1 + draw_replica_index(rng, replicas.max(2) - 1)) % replicas;
             Fault::CutLink { from, to, span_ms }
         }
     }

@@ -42,15 +42,15 @@ struct Sink {
 impl Sink {
     async fn put(&mut self, frame: Option<Bytes>) -> Result<(), NetError> {
         let bytes = frame.clone().unwrap_or_default();
-        let flight = self.network.launch(self.from, self.to, &bytes);
+        let packet = self.network.transmit(self.from, self.to, &bytes);
         let (least, most) = RETRANSMIT_MS;
-        let delay = flight.delays.first().copied().unwrap_or_else(|| {
+        let delay = packet.delays.first().copied().unwrap_or_else(|| {
             // Lost packets are retransmitted. The pump handles partitions.
             Duration::from_millis(self.network.draw(self.from, self.to, |link| link.between(least, most)))
         });
         let arrival_ns = runtime::true_now_ns() + u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
         self.last_arrival_ns = self.last_arrival_ns.max(arrival_ns);
-        let sent = self.pipe.send((self.last_arrival_ns, flight.serial, frame)).await;
+        let sent = self.pipe.send((self.last_arrival_ns, packet.serial, frame)).await;
         sent.map_err(|_| lost(self.to, "the channel ended"))
     }
 }
@@ -95,14 +95,14 @@ struct Pump {
     network: Network,
     from: Host,
     to: Host,
-    lives: (u64, u64),
+    restart_counts: (u64, u64),
     input: mpsc::Receiver<InFlight>,
     output: mpsc::Sender<Result<Option<Bytes>, NetError>>,
     /// Shared by both directions, so that a timeout in one closes the other.
     broken: (watch::Sender<bool>, watch::Receiver<bool>),
 }
 
-enum Next {
+enum PumpEvent {
     Frame(InFlight),
     Dropped,
     Broken,
@@ -112,9 +112,9 @@ impl Pump {
     async fn run(mut self) {
         let end = loop {
             let (arrival_ns, serial, frame) = match self.next().await {
-                Next::Frame(frame) => frame,
-                Next::Dropped => break self.dropped().await,
-                Next::Broken => break lost(self.from, "idle timeout"),
+                PumpEvent::Frame(frame) => frame,
+                PumpEvent::Dropped => break self.dropped().await,
+                PumpEvent::Broken => break lost(self.from, "idle timeout"),
             };
             let wait_ns = arrival_ns.saturating_sub(runtime::true_now_ns());
             runtime::sleep(Duration::from_nanos(wait_ns)).await;
@@ -124,8 +124,8 @@ impl Pump {
                 break lost(self.from, "idle timeout");
             }
             let bytes = frame.clone().unwrap_or_default();
-            if self.reaches_its_process() {
-                let landed = self.network.lands(self.from, self.to, serial, &bytes);
+            if self.is_receiver_alive() {
+                let landed = self.network.try_deliver(self.from, self.to, serial, &bytes);
                 assert!(landed, "the link was up at this same instant");
             }
             let finished = frame.is_none();
@@ -139,25 +139,25 @@ impl Pump {
         drop(self.output.send(Err(end)).await);
     }
 
-    async fn next(&mut self) -> Next {
+    async fn next(&mut self) -> PumpEvent {
         let broken = self.broken.1.wait_until(|broken| *broken);
         match Simulated::select2(broken, self.input.recv()).await {
-            Select2::First(_) => Next::Broken,
-            Select2::Second(Some(frame)) => Next::Frame(frame),
-            Select2::Second(None) => Next::Dropped,
+            Select2::First(_) => PumpEvent::Broken,
+            Select2::Second(Some(frame)) => PumpEvent::Frame(frame),
+            Select2::Second(None) => PumpEvent::Dropped,
         }
     }
 
     /// Handles a sink dropped without `finish`. A live process resets the channel; after a crash, the peer times out.
     async fn dropped(&self) -> NetError {
-        if self.network.life(self.from) != self.lives.0 {
-            runtime::sleep(self.network.give_up_after(self.from, self.to)).await;
+        if self.network.restart_count(self.from) != self.restart_counts.0 {
+            runtime::sleep(self.network.idle_timeout(self.from, self.to)).await;
         }
         lost(self.from, "reset by the other side")
     }
 
-    fn reaches_its_process(&self) -> bool {
-        self.network.life(self.to) == self.lives.1
+    fn is_receiver_alive(&self) -> bool {
+        self.network.restart_count(self.to) == self.restart_counts.1
     }
 
     /// Waits for a partition to heal. Returns false on idle timeout.
@@ -165,11 +165,11 @@ impl Pump {
         if !self.network.is_cut(self.from, self.to) {
             return true;
         }
-        let give_up = self.network.give_up_after(self.from, self.to);
+        let idle_timeout = self.network.idle_timeout(self.from, self.to);
         let began_ns = runtime::true_now_ns();
         while self.network.is_cut(self.from, self.to) {
             runtime::sleep(STALL_POLL).await;
-            if u128::from(runtime::true_now_ns() - began_ns) > give_up.as_nanos() {
+            if u128::from(runtime::true_now_ns() - began_ns) > idle_timeout.as_nanos() {
                 return false;
             }
         }
@@ -178,29 +178,29 @@ impl Pump {
 
     /// Handles a dropped receiver. The sender sees a reset immediately, but a crash only after the idle timeout.
     async fn end_at_dead_receiver(&mut self) {
-        if self.reaches_its_process() {
+        if self.is_receiver_alive() {
             return;
         }
-        let give_up = self.network.give_up_after(self.from, self.to);
+        let idle_timeout = self.network.idle_timeout(self.from, self.to);
         let swallow = async { while self.input.recv().await.is_some() {} };
         // Discard frames until the connection times out.
-        let _ = runtime::timeout(give_up, swallow).await;
+        let _ = runtime::timeout(idle_timeout, swallow).await;
     }
 }
 
 fn pipe(network: &Network, from: Host, to: Host, broken: watch::Sender<bool>) -> (Sink, Source) {
     let (send, input) = mpsc::channel(WINDOW_FRAMES);
     let (output, receive) = mpsc::channel(WINDOW_FRAMES);
-    let lives = (network.life(from), network.life(to));
-    let heard = broken.subscribe();
+    let restart_counts = (network.restart_count(from), network.restart_count(to));
+    let broken_receiver = broken.subscribe();
     let pump = Pump {
         network: network.clone(),
         from,
         to,
-        lives,
+        restart_counts,
         input,
         output,
-        broken: (broken, heard),
+        broken: (broken, broken_receiver),
     };
     runtime::spawn_on(Host::WORLD, pump.run());
     let sink = Sink {
@@ -224,10 +224,10 @@ fn pipe(network: &Network, from: Host, to: Host, broken: watch::Sender<bool>) ->
 pub(super) async fn open(network: Network, from: Host, to: Host, class: Class) -> Result<Channel, NetError> {
     let node = NodeId(to.0);
     for (sender, receiver) in [(from, to), (to, from)] {
-        let flight = network.launch(sender, receiver, class.alpn());
-        let delay = flight.delays.first().copied();
-        runtime::sleep(delay.unwrap_or_else(|| network.give_up_after(from, to))).await;
-        if delay.is_none() || !network.lands(sender, receiver, flight.serial, class.alpn()) {
+        let packet = network.transmit(sender, receiver, class.alpn());
+        let delay = packet.delays.first().copied();
+        runtime::sleep(delay.unwrap_or_else(|| network.idle_timeout(from, to))).await;
+        if delay.is_none() || !network.try_deliver(sender, receiver, packet.serial, class.alpn()) {
             return Err(NetError::Unreachable {
                 node,
                 why: "the handshake timed out".to_owned(),
@@ -240,15 +240,15 @@ pub(super) async fn open(network: Network, from: Host, to: Host, class: Class) -
         why: "nobody listens".to_owned(),
     })?;
     let (broken, _) = OrderedWatch::channel(false);
-    let (near_sink, far_source) = pipe(&network, from, to, broken.clone());
-    let (far_sink, near_source) = pipe(&network, to, from, broken);
-    let far = Channel {
-        sink: Box::new(far_sink),
-        source: Box::new(far_source),
+    let (local_sink, remote_source) = pipe(&network, from, to, broken.clone());
+    let (remote_sink, local_source) = pipe(&network, to, from, broken);
+    let remote = Channel {
+        sink: Box::new(remote_sink),
+        source: Box::new(remote_source),
     };
-    runtime::spawn_on(to, service.channel(NodeId(from.0), far));
+    runtime::spawn_on(to, service.channel(NodeId(from.0), remote));
     Ok(Channel {
-        sink: Box::new(near_sink),
-        source: Box::new(near_source),
+        sink: Box::new(local_sink),
+        source: Box::new(local_source),
     })
 }

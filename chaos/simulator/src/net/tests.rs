@@ -47,15 +47,15 @@ impl Service for Echo {
     }
 }
 
-fn with_echo(weather: Weather) -> (Network, Arc<Echo>, SimulatedTransport) {
-    let network = Network::new(weather);
+fn with_echo(conditions: LinkConditions) -> (Network, Arc<Echo>, SimulatedTransport) {
+    let network = Network::new(conditions);
     let echo = Arc::new(Echo::default());
     network.serve(TWO, Class::Control, echo.clone());
     let transport = network.transport(ONE);
     (network, echo, transport)
 }
 
-async fn ask(transport: &SimulatedTransport, text: &'static str) -> Result<Bytes, NetError> {
+async fn call(transport: &SimulatedTransport, text: &'static str) -> Result<Bytes, NetError> {
     transport
         .call(NodeId(2), Class::Control, Bytes::from_static(text.as_bytes()))
         .await
@@ -64,11 +64,11 @@ async fn ask(transport: &SimulatedTransport, text: &'static str) -> Result<Bytes
 #[test]
 fn call_takes_one_round_trip() {
     Simulated::seeded(1).simulate(async {
-        let (network, _, transport) = with_echo(Weather::FAIR);
+        let (network, _, transport) = with_echo(LinkConditions::FAIR);
         let before = runtime::true_now_ns();
-        assert_eq!(ask(&transport, "hello").await.unwrap(), "hello");
+        assert_eq!(call(&transport, "hello").await.unwrap(), "hello");
         assert!(runtime::true_now_ns() - before >= 200_000);
-        assert!(matches!(ask(&transport, "").await, Err(NetError::Refused { .. })));
+        assert!(matches!(call(&transport, "").await, Err(NetError::Refused { .. })));
         assert_eq!(network.traffic().delivered, 4);
     });
 }
@@ -76,42 +76,42 @@ fn call_takes_one_round_trip() {
 #[test]
 fn partition_is_one_way_and_heals() {
     Simulated::seeded(1).simulate(async {
-        let (network, echo, transport) = with_echo(Weather::FAIR);
+        let (network, echo, transport) = with_echo(LinkConditions::FAIR);
         network.cut(TWO, ONE);
-        assert!(matches!(ask(&transport, "x").await, Err(NetError::Lost { .. })));
+        assert!(matches!(call(&transport, "x").await, Err(NetError::Lost { .. })));
         assert_eq!(echo.calls.load(SeqCst), 1, "only the response was lost");
-        network.mend(TWO, ONE);
+        network.heal(TWO, ONE);
         network.cut(ONE, TWO);
-        assert!(ask(&transport, "x").await.is_err());
+        assert!(call(&transport, "x").await.is_err());
         assert_eq!(echo.calls.load(SeqCst), 1);
-        network.mend_all();
-        assert!(ask(&transport, "x").await.is_ok());
+        network.heal_all();
+        assert!(call(&transport, "x").await.is_ok());
     });
 }
 
 #[test]
 fn clogged_link_delays_a_response_without_losing_it() {
     Simulated::seeded(1).simulate(async {
-        let (network, echo, transport) = with_echo(Weather::FAIR);
+        let (network, echo, transport) = with_echo(LinkConditions::FAIR);
         let until_ns = runtime::true_now_ns() + 900_000_000;
         network.clog(TWO, ONE, until_ns);
-        assert!(ask(&transport, "x").await.is_ok());
+        assert!(call(&transport, "x").await.is_ok());
         assert!(runtime::true_now_ns() >= until_ns);
         assert_eq!(echo.calls.load(SeqCst), 1);
         network.clog(ONE, TWO, u64::MAX);
-        network.mend_all();
-        assert!(ask(&transport, "x").await.is_ok());
+        network.heal_all();
+        assert!(call(&transport, "x").await.is_ok());
     });
 }
 
 #[test]
 fn duplicated_request_executes_twice() {
     Simulated::seeded(1).simulate(async {
-        let (_, echo, transport) = with_echo(Weather {
+        let (_, echo, transport) = with_echo(LinkConditions {
             duplicate_permille: 1_000,
-            ..Weather::FAIR
+            ..LinkConditions::FAIR
         });
-        assert!(ask(&transport, "x").await.is_ok());
+        assert!(call(&transport, "x").await.is_ok());
         runtime::sleep(Duration::from_secs(1)).await;
         assert_eq!(echo.calls.load(SeqCst), 2);
     });
@@ -120,18 +120,18 @@ fn duplicated_request_executes_twice() {
 #[test]
 fn restarted_host_does_not_receive_earlier_requests() {
     Simulated::seeded(1).simulate(async {
-        let (network, _, transport) = with_echo(Weather {
+        let (network, _, transport) = with_echo(LinkConditions {
             delay_min_us: 5_000,
             delay_max_us: 5_000,
-            ..Weather::FAIR
+            ..LinkConditions::FAIR
         });
-        let asking = runtime::spawn_on(ONE, async move { ask(&transport, "x").await });
+        let pending = runtime::spawn_on(ONE, async move { call(&transport, "x").await });
         runtime::sleep(Duration::from_millis(1)).await;
         runtime::kill(TWO);
         network.forget(TWO);
         let second = Arc::new(Echo::default());
         network.serve(TWO, Class::Control, second.clone());
-        assert!(asking.await.unwrap().is_err());
+        assert!(pending.await.unwrap().is_err());
         assert_eq!(second.calls.load(SeqCst), 0);
     });
 }
@@ -139,10 +139,10 @@ fn restarted_host_does_not_receive_earlier_requests() {
 #[test]
 fn channel_keeps_order_through_loss_and_delay() {
     Simulated::seeded(1).simulate(async {
-        let (_, _, transport) = with_echo(Weather {
+        let (_, _, transport) = with_echo(LinkConditions {
             loss_permille: 100,
             tail_permille: 300,
-            ..Weather::FAIR
+            ..LinkConditions::FAIR
         });
         let mut channel = loop {
             if let Ok(channel) = transport.open(NodeId(2), Class::Control).await {
@@ -164,12 +164,12 @@ fn channel_keeps_order_through_loss_and_delay() {
 #[test]
 fn channel_survives_a_short_partition_but_not_a_long_one() {
     Simulated::seeded(1).simulate(async {
-        let (network, _, transport) = with_echo(Weather::FAIR);
+        let (network, _, transport) = with_echo(LinkConditions::FAIR);
         let mut channel = transport.open(NodeId(2), Class::Control).await.unwrap();
         network.cut(ONE, TWO);
         channel.sink.send(Bytes::from_static(b"a")).await.unwrap();
         runtime::sleep(Duration::from_millis(300)).await;
-        network.mend(ONE, TWO);
+        network.heal(ONE, TWO);
         assert_eq!(channel.source.next().await.unwrap().unwrap(), "a");
         network.cut(ONE, TWO);
         channel.sink.send(Bytes::from_static(b"b")).await.unwrap();
@@ -182,7 +182,7 @@ fn channel_survives_a_short_partition_but_not_a_long_one() {
 #[test]
 fn crashed_peer_is_detected_by_idle_timeout() {
     Simulated::seeded(1).simulate(async {
-        let (network, _, transport) = with_echo(Weather::FAIR);
+        let (network, _, transport) = with_echo(LinkConditions::FAIR);
         let mut channel = transport.open(NodeId(2), Class::Control).await.unwrap();
         runtime::sleep(Duration::from_millis(10)).await;
         network.forget(TWO);
@@ -194,9 +194,9 @@ fn crashed_peer_is_detected_by_idle_timeout() {
 }
 
 /// Serves wall clock requests like a voter.
-struct Wall;
+struct WallClockService;
 
-impl Service for Wall {
+impl Service for WallClockService {
     fn call(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         Box::pin(async {
             Ok(frame::encode(
@@ -210,20 +210,20 @@ impl Service for Wall {
 #[test]
 fn new_leader_does_not_wait_for_the_clock_of_the_dead_one() {
     Simulated::seeded(1).simulate(async {
-        let network = Network::new(Weather::FAIR);
-        network.serve(TWO, Class::Control, Arc::new(Wall));
+        let network = Network::new(LinkConditions::FAIR);
+        network.serve(TWO, Class::Control, Arc::new(WallClockService));
         let clock = Arc::new(SimulatedClock::new(ONE));
         let clock = Arc::new(ClusterClock::new(clock, Arc::new(Timestamp::default), 0));
-        let walls = ClockSampler::<Simulated>::new(NodeId(1), Arc::new(network.transport(ONE)), clock);
+        let clocks = ClockSampler::<Simulated>::new(NodeId(1), Arc::new(network.transport(ONE)), clock);
         let before = runtime::true_now_ns();
-        let told = walls.median(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
-        assert!(told.abs_diff(true_wall_ms()) < 1_000);
+        let median_ms = clocks.median(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
+        assert!(median_ms.abs_diff(true_wall_ms()) < 1_000);
         assert!(
             runtime::true_now_ns() - before < 100_000_000,
             "a slow query would block writes"
         );
         assert_eq!(
-            walls.median(&[NodeId(1), NodeId(3), NodeId(4)]).await,
+            clocks.median(&[NodeId(1), NodeId(3), NodeId(4)]).await,
             None,
             "one clock of three is not a quorum"
         );

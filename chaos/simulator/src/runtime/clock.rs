@@ -52,9 +52,9 @@ impl HostClock {
     }
 }
 
-fn scale(value: u64, by: u64, per: u64, up: bool) -> u64 {
+fn scale(value: u64, by: u64, per: u64, round_up: bool) -> u64 {
     let product = u128::from(value) * u128::from(by);
-    let scaled = if up {
+    let scaled = if round_up {
         product.div_ceil(u128::from(per))
     } else {
         product / u128::from(per)

@@ -46,7 +46,7 @@ pub(crate) struct TimerKey {
     serial: u64,
 }
 
-enum Due {
+enum TimerAction {
     Wake(Host, Waker),
     Resume(Host),
 }
@@ -62,7 +62,7 @@ pub(crate) struct Simulation {
     polls: Cell<u64>,
     schedule: RefCell<Stream>,
     ready: RefCell<Vec<Arc<Task>>>,
-    timers: RefCell<BTreeMap<TimerKey, Due>>,
+    timers: RefCell<BTreeMap<TimerKey, TimerAction>>,
     hosts: RefCell<BTreeMap<Host, HostState>>,
     trace: RefCell<Trace>,
     panics: RefCell<Vec<Panic>>,
@@ -90,7 +90,7 @@ pub(crate) fn with<T>(body: impl FnOnce(&Simulation) -> T) -> T {
 
 /// The trace and statistics of a finished simulation.
 #[derive(Debug, Clone)]
-pub struct Finished {
+pub struct SimulationSummary {
     /// The event trace.
     pub trace: Trace,
     /// Tasks that panicked, in order.
@@ -176,7 +176,7 @@ impl Simulation {
             at_ns,
             serial: self.next_serial(),
         };
-        self.timers.borrow_mut().insert(key, Due::Wake(host, waker));
+        self.timers.borrow_mut().insert(key, TimerAction::Wake(host, waker));
         key
     }
 
@@ -208,10 +208,10 @@ impl Simulation {
         })
     }
 
-    fn fire(&self, due: Due) {
+    fn fire(&self, due: TimerAction) {
         match due {
-            Due::Wake(_, waker) => waker.wake(),
-            Due::Resume(host) => {
+            TimerAction::Wake(_, waker) => waker.wake(),
+            TimerAction::Resume(host) => {
                 let now_ns = self.now_ns();
                 let resumed = self.with_host(host, |state| {
                     if state.paused_until_ns > now_ns {
@@ -249,7 +249,7 @@ impl Simulation {
                     _ => return true,
                 }
             };
-            if let Due::Wake(host, _) = &due {
+            if let TimerAction::Wake(host, _) = &due {
                 self.note(*host, Kind::Timer, [self.local_now(*host).0, 0, 0]);
             }
             self.fire(due);
@@ -313,9 +313,9 @@ impl Simulation {
 }
 
 /// Tears a simulation down, even if its root future panics. Drops tasks first: their destructors may read virtual time.
-struct Running(Rc<Simulation>);
+struct TeardownGuard(Rc<Simulation>);
 
-impl Drop for Running {
+impl Drop for TeardownGuard {
     fn drop(&mut self) {
         self.0.tear_down();
         CURRENT.with(|current| current.borrow_mut().take());
@@ -329,22 +329,22 @@ impl Drop for Running {
 ///
 /// # Panics
 /// If the future panics, the simulation deadlocks, or this thread is already running a simulation.
-pub(crate) fn run<T>(seed: u64, trace: Trace, root: impl Future<Output = T>) -> (T, Finished) {
+pub(crate) fn run<T>(seed: u64, trace: Trace, root: impl Future<Output = T>) -> (T, SimulationSummary) {
     let sim = Rc::new(Simulation::new(seed, trace));
     CURRENT.with(|current| {
         let mut current = current.borrow_mut();
         assert!(current.is_none(), "this thread is already running a simulation");
         *current = Some(sim.clone());
     });
-    let running = Running(sim.clone());
+    let guard = TeardownGuard(sim.clone());
     let output = sim.drive(root);
     let elapsed = Duration::from_nanos(sim.elapsed_ns());
-    let finished = Finished {
+    let finished = SimulationSummary {
         trace: sim.trace.take(),
         panics: sim.panics.take(),
         elapsed,
         polls: sim.polls.get(),
     };
-    drop(running);
+    drop(guard);
     (output, finished)
 }

@@ -14,15 +14,15 @@ fn passes_openrafts_runtime_suite() {
 }
 
 /// Exercises timers, wakeups, randomness, a pause, a kill and clock drift across five hosts.
-async fn bustle() -> Vec<u64> {
+async fn mixed_scenario() -> Vec<u64> {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let (sender, receiver) = OrderedWatch::channel(0_u64);
     for host in 1..=5 {
         let (seen, mut receiver) = (seen.clone(), receiver.clone());
         spawn_on(Host(host), async move {
-            let mut draws = Simulated::thread_rng();
+            let mut rng = Simulated::thread_rng();
             while receiver.changed().await.is_ok() {
-                sleep(MS * draws.below(3) as u32).await;
+                sleep(MS * rng.below(3) as u32).await;
                 seen.lock().unwrap().push(host * 1_000 + *receiver.borrow_watched());
             }
         });
@@ -46,9 +46,9 @@ async fn bustle() -> Vec<u64> {
 
 #[test]
 fn deterministic_within_a_process() {
-    let (seen, first) = Simulated::seeded(7).simulate(bustle());
-    let (again, second) = Simulated::seeded(7).simulate(bustle());
-    let (_, other) = Simulated::seeded(8).simulate(bustle());
+    let (seen, first) = Simulated::seeded(7).simulate(mixed_scenario());
+    let (again, second) = Simulated::seeded(7).simulate(mixed_scenario());
+    let (_, other) = Simulated::seeded(8).simulate(mixed_scenario());
     assert_eq!(seen, again);
     assert!(first.trace.events() > 1_000);
     assert_eq!((first.trace.hash(), first.polls), (second.trace.hash(), second.polls));
@@ -58,7 +58,7 @@ fn deterministic_within_a_process() {
 #[test]
 fn deterministic_across_processes() {
     const MARK: &str = "trace of seed 7: ";
-    let (_, finished) = Simulated::seeded(7).simulate(bustle());
+    let (_, finished) = Simulated::seeded(7).simulate(mixed_scenario());
     let mine = format!("{MARK}{:016x}", finished.trace.hash());
     println!("{mine}");
     if std::env::var_os("HOLDFAST_CHAOS_CHILD").is_some() {
@@ -135,8 +135,8 @@ fn shorter_pause_does_not_end_a_longer_one() {
 
 #[test]
 fn kill_drops_tasks_and_ignores_spawns_in_destructors() {
-    struct Obstinate(Arc<AtomicU64>);
-    impl Drop for Obstinate {
+    struct SpawnOnDrop(Arc<AtomicU64>);
+    impl Drop for SpawnOnDrop {
         fn drop(&mut self) {
             let count = self.0.clone();
             count.fetch_add(1, SeqCst);
@@ -145,10 +145,10 @@ fn kill_drops_tasks_and_ignores_spawns_in_destructors() {
     }
     Simulated::seeded(1).simulate(async {
         let count = Arc::new(AtomicU64::new(0));
-        let obstinate = Obstinate(count.clone());
+        let guard = SpawnOnDrop(count.clone());
         let task = spawn_on(Host(1), async move {
             sleep(Duration::from_secs(3_600)).await;
-            drop(obstinate);
+            drop(guard);
         });
         let peer = spawn_on(Host(2), async { sleep(MS * 5).await });
         sleep(MS).await;

@@ -23,7 +23,7 @@ use crate::random::Stream;
 
 /// A client's request mix. Each seed uses only a few, so that every pattern is frequent in some seeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Habit {
+pub enum ClientProfile {
     /// All kinds of requests, including operator commands.
     Mixed,
     /// Many short leases of one device.
@@ -41,8 +41,8 @@ pub enum Habit {
     Long,
 }
 
-impl Habit {
-    const DRAWN: [Self; 6] = [
+impl ClientProfile {
+    const RANDOM_CHOICES: [Self; 6] = [
         Self::Mixed,
         Self::Storm,
         Self::Gangs,
@@ -52,7 +52,7 @@ impl Habit {
     ];
 }
 
-/// Concurrent leases of a [`Habit::Long`] client: enough to occupy every node of a small cluster.
+/// Concurrent leases of a [`ClientProfile::Long`] client: enough to occupy every node of a small cluster.
 const LONG_LEASES: usize = 5;
 
 /// The most GPUs in a gang. Fits a large cluster.
@@ -64,7 +64,7 @@ const SECRET: &str = "TOKEN";
 #[derive(Debug)]
 pub struct Client {
     number: u64,
-    habit: Habit,
+    profile: ClientProfile,
     /// Node size, as a multiple of the default.
     scale: u64,
     /// Whether to use secrets and switch the tenant between trusted and sandboxed.
@@ -73,14 +73,14 @@ pub struct Client {
     billing: bool,
     /// Whether to create, update and delete services.
     services: bool,
-    draws: Stream,
+    rng: Stream,
     serial: u64,
     leases: BTreeMap<LeaseId, ()>,
 }
 
 /// The effect of an acknowledged request on the client's set of leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Learnt {
+pub enum LeaseChange {
     /// A lease was created.
     Lease(LeaseId),
     /// A lease was released.
@@ -91,26 +91,26 @@ pub enum Learnt {
 
 impl Client {
     /// Creates client `number`, with requests sized for nodes of `devices_per_node` GPUs.
-    pub fn new(number: u64, devices_per_node: u16, draws: Stream) -> Self {
+    pub fn new(number: u64, devices_per_node: u16, rng: Stream) -> Self {
         let scale = u64::from(devices_per_node / setup::DEVICES_PER_NODE).max(1);
         // Every seed gets an operator with mixed requests and a client with long leases.
-        let habit = match number {
-            1 => Habit::Mixed,
-            2 => Habit::Long,
-            3 if scale > 1 => Habit::Gangs,
-            _ => *draws
+        let profile = match number {
+            1 => ClientProfile::Mixed,
+            2 => ClientProfile::Long,
+            3 if scale > 1 => ClientProfile::Gangs,
+            _ => *rng
                 .child("habit")
-                .pick(&Habit::DRAWN)
+                .pick(&ClientProfile::RANDOM_CHOICES)
                 .expect("the profile list is not empty"),
         };
         Self {
             number,
-            habit,
+            profile,
             scale,
             sandboxes: false,
             billing: false,
             services: false,
-            draws,
+            rng,
             serial: 0,
             leases: BTreeMap::new(),
         }
@@ -142,26 +142,26 @@ impl Client {
 
     /// Samples the think time before the next request.
     pub fn think_ms(&mut self) -> u64 {
-        match self.habit {
-            Habit::Storm => self.draws.between(5, 60),
-            _ => self.draws.between(5, 150),
+        match self.profile {
+            ClientProfile::Storm => self.rng.between(5, 60),
+            _ => self.rng.between(5, 150),
         }
     }
 
     /// Samples a retry backoff in milliseconds and the index of the replica to try next.
     pub fn retry(&mut self, replicas: usize) -> (u64, usize) {
-        let wait_ms = self.draws.between(10, 150);
-        let place = self.draws.below(replicas as u64);
-        (wait_ms, usize::try_from(place).unwrap_or(0))
+        let wait_ms = self.rng.between(10, 150);
+        let index = self.rng.below(replicas as u64);
+        (wait_ms, usize::try_from(index).unwrap_or(0))
     }
 
     /// Generates the next request. `client_ms` is the client's wall-clock time.
     pub fn next(&mut self, client_ms: u64) -> Envelope {
-        let command = match self.billing && self.number == 1 && self.draws.chance(250) {
-            true => super::billing::command(self.draws.below(1_000), client_ms),
-            false if self.billing && self.draws.chance(20) => super::fleet::own_token(self.draws.below(1_000)),
-            false if self.services && self.draws.chance(60) => {
-                let number = self.draws.below(100_000);
+        let command = match self.billing && self.number == 1 && self.rng.chance(250) {
+            true => super::billing::command(self.rng.below(1_000), client_ms),
+            false if self.billing && self.rng.chance(20) => super::tokens::own_token(self.rng.below(1_000)),
+            false if self.services && self.rng.chance(60) => {
+                let number = self.rng.below(100_000);
                 // One program in three soon exits.
                 super::service::command(
                     number,
@@ -170,11 +170,11 @@ impl Client {
             }
             false => self.command(),
         };
-        self.ask(command, client_ms)
+        self.request(command, client_ms)
     }
 
     /// Wraps a command in an envelope with a new request ID.
-    pub fn ask(&mut self, command: Command, client_ms: u64) -> Envelope {
+    pub fn request(&mut self, command: Command, client_ms: u64) -> Envelope {
         self.serial += 1;
         let random = (self.number << 32) | self.serial;
         Envelope {
@@ -197,42 +197,46 @@ impl Client {
     }
 
     /// Records that a command took effect at log index `index`.
-    pub fn acknowledged(&mut self, command: &Command, index: u64) -> Learnt {
+    pub fn acknowledged(&mut self, command: &Command, index: u64) -> LeaseChange {
         match command.split().0 {
             Command::CreateLease(_) | Command::CreateLeaseWith(_) => {
                 let lease = LeaseId::from_index(index);
                 self.leases.insert(lease, ());
-                Learnt::Lease(lease)
+                LeaseChange::Lease(lease)
             }
             Command::ReleaseLease { lease } => {
                 self.leases.remove(lease);
-                Learnt::Released(*lease)
+                LeaseChange::Released(*lease)
             }
-            _ => Learnt::Nothing,
+            _ => LeaseChange::Nothing,
         }
     }
 
     fn command(&mut self) -> Command {
         let own: Vec<LeaseId> = self.leases.keys().copied().collect();
         // Cumulative thresholds, out of 20.
-        let (creates, releases, renews) = match self.habit {
-            Habit::Mixed => (7, 11, 14),
-            Habit::Renewals => (4, 5, 16),
-            Habit::Long if own.len() < LONG_LEASES => (20, 20, 20),
-            Habit::Long => (0, 1, 2),
-            Habit::Storm | Habit::Gangs | Habit::Spot | Habit::Capped => (12, 15, 16),
+        let (creates, releases, renews) = match self.profile {
+            ClientProfile::Mixed => (7, 11, 14),
+            ClientProfile::Renewals => (4, 5, 16),
+            ClientProfile::Long if own.len() < LONG_LEASES => (20, 20, 20),
+            ClientProfile::Long => (0, 1, 2),
+            ClientProfile::Storm | ClientProfile::Gangs | ClientProfile::Spot | ClientProfile::Capped => (12, 15, 16),
         };
-        let drawn = self.draws.below(20);
-        if drawn < creates || own.is_empty() && drawn < renews {
+        let roll = self.rng.below(20);
+        if roll < creates || own.is_empty() && roll < renews {
             return self.create();
         }
-        if drawn < releases {
+        if roll < releases {
             let lease = self.one_of(&own);
             return Command::ReleaseLease { lease };
         }
-        if drawn < renews {
-            let most = if self.habit == Habit::Renewals { 2 } else { 600 };
-            let more = Span::seconds(self.draws.between(1, most));
+        if roll < renews {
+            let most = if self.profile == ClientProfile::Renewals {
+                2
+            } else {
+                600
+            };
+            let more = Span::seconds(self.rng.between(1, most));
             let lease = self.one_of(&own);
             if more.0.is_multiple_of(7) {
                 return Command::MigrateLease { lease, from: None };
@@ -246,10 +250,10 @@ impl Client {
     fn other(&mut self) -> Command {
         // Unique, so that the linearizability checker can match a read to its write.
         let reason = format!("chaos {} {}", self.number, self.serial);
-        let node = NodeId(self.draws.between(1, 3));
-        match self.draws.below(10) {
+        let node = NodeId(self.rng.between(1, 3));
+        match self.rng.below(10) {
             // Releasing a nonexistent lease is rejected, and rejections are deduplicated too.
-            0 => match (self.draws.below(1 << 40), self.leases.keys().next()) {
+            0 => match (self.rng.below(1 << 40), self.leases.keys().next()) {
                 (number, Some(lease)) if self.sandboxes && number.is_multiple_of(2) => Command::ChangeCheckpoints {
                     lease: *lease,
                     change: Box::new(CheckpointChange::Purge),
@@ -259,7 +263,7 @@ impl Client {
                 },
             },
             1 | 2 => {
-                let devices_max = self.draws.between(24, 90) * self.scale;
+                let devices_max = self.rng.between(24, 90) * self.scale;
                 let devices_max = u32::try_from(devices_max).unwrap_or(u32::MAX);
                 let (tenant, quota) = (setup::name(setup::TENANT), Quota { devices_max });
                 let mut fields = Fields::default();
@@ -273,18 +277,18 @@ impl Client {
             }
             3 => Command::DrainNode {
                 node,
-                span: Span(self.draws.between(100, 3_000)),
+                span: Span(self.rng.between(100, 3_000)),
                 reason,
             },
-            5..=7 if self.sandboxes => super::fleet::command(self.draws.below(1_000)),
+            5..=7 if self.sandboxes => super::tokens::command(self.rng.below(1_000)),
             4..=7 => Command::CordonNode {
                 node,
-                cordoned: self.draws.chance(150),
+                cordoned: self.rng.chance(150),
                 reason,
             },
-            _ => match self.draws.below(1_000) {
+            _ => match self.rng.below(1_000) {
                 number if self.sandboxes && number < 600 => set_secret(number),
-                number if number % 4 == 0 => super::fleet::ssh_key(number / 4),
+                number if number % 4 == 0 => super::tokens::ssh_key(number / 4),
                 number => Command::Annotate {
                     subject: setup::name("chaos"),
                     text: format!("{number}"),
@@ -294,58 +298,60 @@ impl Client {
     }
 
     fn one_of(&mut self, leases: &[LeaseId]) -> LeaseId {
-        *self.draws.pick(leases).expect("the client has a lease")
+        *self.rng.pick(leases).expect("the client has a lease")
     }
 
     fn create(&mut self) -> Command {
-        let (plan, devices, work_ms, seconds) = match self.habit {
-            Habit::Storm => (Plan::OnDemand, 1, self.draws.between(20, 400), 30),
-            Habit::Gangs => (
+        let (plan, devices, work_ms, seconds) = match self.profile {
+            ClientProfile::Storm => (Plan::OnDemand, 1, self.rng.between(20, 400), 30),
+            ClientProfile::Gangs => (
                 Plan::Reserved,
-                (self.draws.between(9, 20) * self.scale).min(GANG_MAX),
-                self.draws.between(100, 2_500),
+                (self.rng.between(9, 20) * self.scale).min(GANG_MAX),
+                self.rng.between(100, 2_500),
                 30,
             ),
-            Habit::Spot => (Plan::Spot, self.draws.between(1, 8), self.draws.between(500, 6_000), 60),
+            ClientProfile::Spot => (Plan::Spot, self.rng.between(1, 8), self.rng.between(500, 6_000), 60),
             // Expires before the workload completes, unless it is renewed.
-            Habit::Renewals => (Plan::OnDemand, 1, 20_000, self.draws.between(1, 2)),
-            Habit::Capped => (Plan::OnDemand, self.draws.between(1, 3), 20_000, 60),
+            ClientProfile::Renewals => (Plan::OnDemand, 1, 20_000, self.rng.between(1, 2)),
+            ClientProfile::Capped => (Plan::OnDemand, self.rng.between(1, 3), 20_000, 60),
             // Three GPUs form a gang across three zones.
-            Habit::Long => (Plan::Reserved, if self.draws.chance(300) { 3 } else { 1 }, 120_000, 120),
-            Habit::Mixed => {
+            ClientProfile::Long => (Plan::Reserved, if self.rng.chance(300) { 3 } else { 1 }, 120_000, 120),
+            ClientProfile::Mixed => {
                 // One request in ten may far exceed the cluster's capacity.
-                let most = if self.draws.chance(100) { 5_000 } else { 4 };
+                let most = if self.rng.chance(100) { 5_000 } else { 4 };
                 let plans = [Plan::OnDemand, Plan::Reserved, Plan::Spot];
-                let plan = *self.draws.pick(&plans).expect("there are plans");
+                let plan = *self.rng.pick(&plans).expect("there are plans");
                 (
                     plan,
-                    self.draws.between(1, most),
-                    self.draws.between(20, 3_000),
-                    self.draws.between(1, 30),
+                    self.rng.between(1, most),
+                    self.rng.between(20, 3_000),
+                    self.rng.between(1, 30),
                 )
             }
         };
-        let cap_micros = match self.habit {
-            Habit::Capped => Some(self.draws.between(200, 4_000)),
-            Habit::Long => None,
-            _ => self.draws.chance(200).then_some(20_000),
+        let cap_micros = match self.profile {
+            ClientProfile::Capped => Some(self.rng.between(200, 4_000)),
+            ClientProfile::Long => None,
+            _ => self.rng.chance(200).then_some(20_000),
         };
-        let isolation = match self.draws.below(10) {
+        let isolation = match self.rng.below(10) {
             0 => Isolation::Keep,
             1 | 2 => Isolation::Stop,
             _ => Isolation::Freeze,
         };
-        let code = u64::from(self.draws.chance(120));
-        let saves = self.habit == Habit::Spot || self.draws.chance(200) || (self.habit == Habit::Long && devices > 1);
-        let lease = lease(u32::try_from(devices).unwrap_or(1), work_ms, code, saves);
+        let code = u64::from(self.rng.chance(120));
+        let checkpoints = self.profile == ClientProfile::Spot
+            || self.rng.chance(200)
+            || (self.profile == ClientProfile::Long && devices > 1);
+        let lease = lease(u32::try_from(devices).unwrap_or(1), work_ms, code, checkpoints);
         let mut lease = CreateLease {
             terms: Terms {
                 duration: Span::seconds(seconds),
                 plan,
                 cap_micros,
                 isolation,
-                priority: u8::try_from(self.draws.below(4)).unwrap_or(0),
-                grace: Span::seconds(if self.billing && self.draws.chance(50) { 11 } else { 1 }),
+                priority: u8::try_from(self.rng.below(4)).unwrap_or(0),
+                grace: Span::seconds(if self.billing && self.rng.chance(50) { 11 } else { 1 }),
             },
             ..lease
         };
@@ -353,12 +359,12 @@ impl Client {
             // More than its GPU's share.
             lease.request.cpu_milli_per_device = 12_000;
         }
-        if devices == 1 && self.draws.chance(200) {
-            let milli = u16::try_from(self.draws.between(1, 999)).unwrap_or(500);
+        if devices == 1 && self.rng.chance(200) {
+            let milli = u16::try_from(self.rng.between(1, 999)).unwrap_or(500);
             let conditions = vec![Condition::Share(Box::new(Share { milli }))];
             return Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions }));
         }
-        let mut fields = self.fields(devices, work_ms, saves);
+        let mut fields = self.fields(devices, work_ms, checkpoints);
         if self.sandboxes && devices == 1 && plan == Plan::OnDemand && work_ms % 6 == 5 {
             drop_gpus(&mut lease.request, work_ms);
         }
@@ -375,7 +381,7 @@ impl Client {
     }
 
     /// Derives optional fields without consuming random numbers, so that recorded seeds stay reproducible.
-    fn fields(&self, devices: u64, work_ms: u64, saves: bool) -> Fields {
+    fn fields(&self, devices: u64, work_ms: u64, checkpoints: bool) -> Fields {
         let mut fields = Fields::default();
         fields.nodes = (matches!(devices, 2 | 4) && work_ms.is_multiple_of(3)).then_some(2);
         fields.memory_share = work_ms.is_multiple_of(5).then_some(true);
@@ -383,14 +389,19 @@ impl Client {
         // Most runs are shorter than a gang's default failover delay.
         fields.failover_after_ms = (work_ms % 13 < 6).then_some(work_ms % 13 * 1_600);
         fields.stall_ms = (work_ms % 7 == 1).then_some(5_000);
-        fields.keep_checkpoints = (saves && work_ms % 3 != 1).then_some(Span(work_ms % 2_000));
+        fields.keep_checkpoints = (checkpoints && work_ms % 3 != 1).then_some(Span(work_ms % 2_000));
         fields.job = (self.sandboxes && work_ms % 8 == 3).then(|| {
             Box::new(Job {
                 secrets: vec![SECRET.to_owned()],
                 ..Job::default()
             })
         });
-        fields.resume_from = self.leases.keys().next().copied().filter(|_| saves && work_ms % 7 == 1);
+        fields.resume_from = self
+            .leases
+            .keys()
+            .next()
+            .copied()
+            .filter(|_| checkpoints && work_ms % 7 == 1);
         fields
     }
 }
@@ -417,7 +428,7 @@ fn set_secret(number: u64) -> Command {
 }
 
 /// Builds a lease request whose program runs for `work_ms` and exits with `code`.
-pub fn lease(devices: u32, work_ms: u64, code: u64, saves: bool) -> CreateLease {
+pub fn lease(devices: u32, work_ms: u64, code: u64, checkpoints: bool) -> CreateLease {
     let request = ResourceRequest {
         devices_min: devices,
         devices_max: devices,
@@ -434,13 +445,13 @@ pub fn lease(devices: u32, work_ms: u64, code: u64, saves: bool) -> CreateLease 
         },
     };
     let mut command = vec!["train".to_owned(), work_ms.to_string(), code.to_string()];
-    command.extend(saves.then(|| "saves".to_owned()));
+    command.extend(checkpoints.then(|| "saves".to_owned()));
     let workload = Workload {
         command,
         environment: Vec::new(),
         folder: None,
         image: None,
-        checkpoints: saves,
+        checkpoints,
     };
     CreateLease {
         tenant: setup::name(setup::TENANT),
@@ -458,6 +469,8 @@ pub fn lease(devices: u32, work_ms: u64, code: u64, saves: bool) -> CreateLease 
         workload,
     }
 }
+
+released_names!(workload::client);
 
 #[cfg(test)]
 mod tests {
@@ -500,8 +513,8 @@ mod tests {
         let mut client = client(1);
         let create = Command::CreateLease(Box::new(lease(1, 1, 0, false)));
         let lease = LeaseId::from_index(9);
-        assert_eq!(client.acknowledged(&create, 9), Learnt::Lease(lease));
+        assert_eq!(client.acknowledged(&create, 9), LeaseChange::Lease(lease));
         let released = client.acknowledged(&Command::ReleaseLease { lease }, 10);
-        assert_eq!((released, client.leases.len()), (Learnt::Released(lease), 0));
+        assert_eq!((released, client.leases.len()), (LeaseChange::Released(lease), 0));
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn has_fleet_health() -> bool {
 }
 
 /// Creates a node's simulated GPUs.
-pub fn cards(node: NodeId, devices: u16) -> SimDevices {
+pub fn gpus(node: NodeId, devices: u16) -> SimDevices {
     let spec = format!("{devices}xh100");
     let spec = spec.parse().expect("hard-coded GPU spec is valid");
     SimDevices::new(node, &spec, Script::default())
@@ -119,7 +119,7 @@ pub fn cards(node: NodeId, devices: u16) -> SimDevices {
 /// Returns the inventory of a node with `devices` GPUs.
 pub fn inventory(node: NodeId, devices: u16) -> Inventory {
     Inventory {
-        devices: cards(node, devices).inventory(0),
+        devices: gpus(node, devices).inventory(0),
         cpu_milli: 8_000 * u32::from(devices),
         memory_mib: 64 * 1_024 * u32::from(devices),
         isolation: IsolationLevel::Cgroup,
@@ -130,7 +130,7 @@ pub fn inventory(node: NodeId, devices: u16) -> Inventory {
 
 /// The n-th device of a node, in the order of their ids.
 pub fn device(node: NodeId, number: u8) -> DeviceId {
-    cards(node, DEVICES_PER_NODE).inventory(0)[usize::from(number)].id
+    gpus(node, DEVICES_PER_NODE).inventory(0)[usize::from(number)].id
 }
 
 /// Returns the proof of a node's boot number `boots`. The boot ID survives daemon restarts, but not a power loss.
@@ -145,8 +145,8 @@ pub fn boot(node: NodeId, boots: u32, boot_ms: u64) -> BootProof {
 }
 
 /// Returns the incarnation of a node's daemon after the given number of restarts.
-pub fn incarnation(node: NodeId, life: u32) -> Incarnation {
-    Incarnation((node.0 << 32) | u64::from(life) | (1 << 63))
+pub fn incarnation(node: NodeId, restarts: u32) -> Incarnation {
+    Incarnation((node.0 << 32) | u64::from(restarts) | (1 << 63))
 }
 
 /// Returns the operator's principal.
@@ -258,3 +258,5 @@ pub fn tariff(version: u32) -> Tariff {
         ],
     }
 }
+
+released_names!(workload::setup);

@@ -28,10 +28,10 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Config, SnapshotPolicy};
 
 use super::clock::SimulatedClock;
-use super::judge::{Judge, Witness};
+use super::judge::{Judge, ReplicaReader};
+use super::mutation::{self, MutantLog, MutantMachine};
 use super::observe::{ObservedLog, ObservedMachine};
-use super::planted::{self, PlantedLog, PlantedMachine};
-use crate::check::Seen;
+use crate::check::ReplicaProcess;
 use crate::disk::SimulatedDisk;
 use crate::mutant::Mutant;
 use crate::net::Network;
@@ -55,11 +55,11 @@ fn segment_bytes() -> u32 {
 const SNAPSHOT_EVERY: u64 = 40;
 
 /// A production replica on the simulated runtime.
-pub type SimulatedReplica = Replica<Simulated, ObservedMachine<PlantedMachine<Adapter<Simulated>>>>;
+pub type SimulatedReplica = Replica<Simulated, ObservedMachine<MutantMachine<Adapter<Simulated>>>>;
 
 /// A handle to a running replica.
 #[derive(Clone)]
-pub struct Live {
+pub struct LiveReplica {
     /// The production replica.
     pub replica: Arc<SimulatedReplica>,
     /// Its applied state and events.
@@ -70,7 +70,7 @@ pub struct Live {
     mutant: Option<Mutant>,
 }
 
-impl Live {
+impl LiveReplica {
     /// Returns the applied state.
     pub fn state(&self) -> Arc<State> {
         self.source.state()
@@ -95,14 +95,14 @@ impl Live {
         if self.mutant.is_none() {
             return Ok(events);
         }
-        let decided = |record: &Arc<EventRecord>| planted::decided(record, self.mutant).map(Arc::new);
-        Ok(events.iter().filter_map(decided).collect())
+        let mutate = |record: &Arc<EventRecord>| mutation::mutate_event(record, self.mutant).map(Arc::new);
+        Ok(events.iter().filter_map(mutate).collect())
     }
 }
 
-struct Applied(Arc<dyn CommittedSource>, Option<Mutant>);
+struct AppliedState(Arc<dyn CommittedSource>, Option<Mutant>);
 
-impl Witness for Applied {
+impl ReplicaReader for AppliedState {
     fn state_digest(&self) -> u64 {
         digest(&self.0.state_hash().hash.0)
     }
@@ -111,7 +111,7 @@ impl Witness for Applied {
         let events = self.0.events(after, limit).unwrap_or_default();
         events
             .iter()
-            .filter_map(|record| planted::decided(record, self.1))
+            .filter_map(|record| mutation::mutate_event(record, self.1))
             .collect()
     }
 }
@@ -119,7 +119,7 @@ impl Witness for Applied {
 /// The dependencies of a replica process.
 pub struct Parts {
     /// The replica and its incarnation.
-    pub seen: Seen,
+    pub seen: ReplicaProcess,
     /// Its disk.
     pub disk: SimulatedDisk,
     /// Its clocks.
@@ -136,7 +136,7 @@ pub struct Parts {
 ///
 /// # Errors
 /// If a component fails to start, returns its error message.
-pub async fn start(parts: Parts) -> Result<Live, String> {
+pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
     let Parts {
         seen,
         disk,
@@ -155,16 +155,16 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         ..event_log::Options::default()
     };
     let opened = Adapter::<Simulated>::open(&disk, &StateDirs::in_data(Path::new("/")), options);
-    let (adapter, _) = opened.map_err(|error| text(&error))?;
+    let (adapter, _) = opened.map_err(|error| error_chain(&error))?;
     let (source, snapshots, events) = (adapter.source(), adapter.snapshots(), adapter.event_log());
-    judge.call(seen, Arc::new(Applied(source.clone(), mutant)));
+    judge.register_replica(seen, Arc::new(AppliedState(source.clone(), mutant)));
 
     let router = Arc::new(Router::new());
     let (stamps, levels, members) = (source.clone(), source.clone(), source.clone());
     let (forgotten, diverged) = (judge.clone(), judge.clone());
-    let machine = PlantedMachine::new(adapter, mutant, id, stream("planted"));
-    let planted = PlantedLog::new(log.clone(), mutant, disk.clone()).await;
-    let planted = planted.map_err(|error| text(&error))?;
+    let machine = MutantMachine::new(adapter, mutant, id, stream("planted"));
+    let planted = MutantLog::new(log.clone(), mutant, disk.clone()).await;
+    let planted = planted.map_err(|error| error_chain(&error))?;
     let parts = consensus::Parts {
         me: id,
         config: settings(mutant)?,
@@ -188,20 +188,21 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         hashes: Arc::new(holdfast_consensus::agreement::AppliedHashes(source.clone())),
         on_diverged: Arc::new(move |reason| diverged.violate("agreement", format!("{seen} diverged: {reason}"))),
         on_forgot: Arc::new(move |by| {
-            forgotten.forgot(id, &format!("detected by {by} in {seen}"));
+            forgotten.record_data_loss(id, &format!("detected by {by} in {seen}"));
         }),
     };
-    let RunningReplica { replica, questions, .. } = consensus::start(parts).await.map_err(|error| text(&error))?;
+    let RunningReplica { replica, questions, .. } =
+        consensus::start(parts).await.map_err(|error| error_chain(&error))?;
     super::demote::follow(&replica, source.clone(), mutant);
     if mutant == Some(Mutant::WrongClockTrusted) {
         replica.clock().anchor(u64::MAX);
     }
     for class in [Class::Raft, Class::Snapshot, Class::Events] {
-        let service = router.service(class).map_err(|error| text(&error))?;
+        let service = router.service(class).map_err(|error| error_chain(&error))?;
         network.serve(host, class, service);
     }
     network.serve(host, Class::Control, questions);
-    Ok(Live {
+    Ok(LiveReplica {
         replica,
         source,
         events,
@@ -209,21 +210,22 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
     })
 }
 
-/// Opens the Raft log, with fsync latencies sampled from `draws`.
-fn open_log(host: Host, disk: SimulatedDisk, mut draws: Stream) -> Result<RaftLog<Simulated>, String> {
+/// Opens the Raft log, with fsync latencies sampled from `rng`.
+fn open_log(host: Host, disk: SimulatedDisk, mut rng: Stream) -> Result<RaftLog<Simulated>, String> {
     let options = raft_log::Options {
         segment_bytes: segment_bytes(),
         ..raft_log::Options::default()
     };
-    let opened = OpenedLog::open(Arc::new(disk.clone()), Path::new("/raft"), options).map_err(|error| text(&error))?;
-    let (log, serving) = opened.start_task::<Simulated>(move || disk.sync_time(&mut draws));
+    let opened =
+        OpenedLog::open(Arc::new(disk.clone()), Path::new("/raft"), options).map_err(|error| error_chain(&error))?;
+    let (log, serving) = opened.start_task::<Simulated>(move || disk.sync_time(&mut rng));
     runtime::spawn_on(host, serving);
     Ok(log)
 }
 
 /// Returns the production Raft config, with snapshots frequent enough that lagging followers need one in a short run.
 fn settings(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
-    let product = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| text(&error))?;
+    let product = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| error_chain(&error))?;
     let config = Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
         replication_lag_threshold: 2 * SNAPSHOT_EVERY,
@@ -233,11 +235,11 @@ fn settings(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
         },
         ..(*product).clone()
     };
-    config.validate().map(Arc::new).map_err(|error| text(&error))
+    config.validate().map(Arc::new).map_err(|error| error_chain(&error))
 }
 
 /// Formats an error and its causes on one line.
-fn text(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -247,3 +249,5 @@ fn text(error: &dyn std::error::Error) -> String {
     }
     text
 }
+
+released_names!(world::assembly);

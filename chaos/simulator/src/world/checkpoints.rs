@@ -19,8 +19,8 @@ use holdfast_proto::placement::Exit;
 use holdfast_storage::disk::Disk as _;
 use holdfast_storage::source::ReadState;
 
+use super::checkpoint_files::EXECUTOR;
 use super::cluster::{Cluster, Machine};
-use super::saves::EXECUTOR;
 use super::supervisors::Supervisors;
 use crate::disk::SimulatedDisk;
 use crate::mutant::Mutant;

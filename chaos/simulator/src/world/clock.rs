@@ -40,7 +40,7 @@ impl SimulatedClock {
     }
 
     /// Resets the wall clock to true time.
-    pub fn set_right(&self) {
+    pub fn synchronize(&self) {
         let shown_ms = self.booted_wall_ms + local_ms(self.host);
         let off_ms = i128::from(true_wall_ms()) - i128::from(shown_ms);
         self.stepped_ms.store(i64::try_from(off_ms).unwrap_or(0), SeqCst);
@@ -71,19 +71,21 @@ pub struct SimulatedEntropy(std::sync::Mutex<Stream>);
 
 impl SimulatedEntropy {
     /// Wraps a random stream.
-    pub fn new(draws: Stream) -> Self {
-        Self(std::sync::Mutex::new(draws))
+    pub fn new(rng: Stream) -> Self {
+        Self(std::sync::Mutex::new(rng))
     }
 }
 
 impl Entropy for SimulatedEntropy {
     fn fill(&self, out: &mut [u8]) {
-        let mut draws = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut rng = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         for chunk in out.chunks_mut(8) {
-            chunk.copy_from_slice(&draws.next().to_le_bytes()[..chunk.len()]);
+            chunk.copy_from_slice(&rng.next().to_le_bytes()[..chunk.len()]);
         }
     }
 }
+
+released_names!(world::clock);
 
 #[cfg(test)]
 mod tests {
@@ -104,7 +106,7 @@ mod tests {
                 (clock.boot_ms(), clock.wall_ms()),
                 (boot_ms + 1_000, wall_ms - 3_599_000)
             );
-            clock.set_right();
+            clock.synchronize();
             assert_eq!(clock.wall_ms(), true_wall_ms());
         });
     }

@@ -17,22 +17,22 @@ use holdfast_device::sim::SimDevices;
 use holdfast_proto::id::NodeId;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
-use super::assembly::{self, Live, Parts};
+use super::assembly::{self, LiveReplica, Parts};
 use super::clock::SimulatedClock;
-use super::gates::Gates;
+use super::fencing::FencedStore;
 use super::judge::Judge;
-use super::node::{self, Running};
+use super::node::{self, DaemonHandle};
 use super::supervisors::Supervisors;
-use super::{people, replace};
-use crate::check::{Observation, Seen};
+use super::{clients, replace};
+use crate::check::{Observation, ReplicaProcess};
 use crate::disk::SimulatedDisk;
 use crate::mutant::Mutant;
-use crate::net::{Network, Weather};
+use crate::net::{LinkConditions, Network};
 use crate::runtime::{self, Host, TRUE_RATE_PPM};
 use crate::workload::setup;
 
 /// Delay before restarting a daemon that exited by itself.
-const AGAIN_MS: u64 = 500;
+const RESTART_DELAY_MS: u64 = 500;
 
 /// Share of runs with workspaces and volumes.
 const VOLUMES_PER_1000: u64 = 350;
@@ -55,24 +55,24 @@ pub struct Machine {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum Membership {
     /// Available to replace a lost machine.
     Spare,
     /// Part of the cluster.
     Member,
     /// Permanently lost, along with its disk.
-    Gone,
+    Destroyed,
 }
 
 struct MachineState {
-    part: Part,
+    membership: Membership,
     /// Daemon starts so far. The current incarnation number is one less.
-    lives: u32,
+    starts: u32,
     /// Boots so far. A daemon restart is not a reboot.
     boots: u32,
     up: bool,
-    live: Option<Live>,
-    running: Option<Running>,
+    live: Option<LiveReplica>,
+    running: Option<DaemonHandle>,
     /// Downtime after the armed power loss triggers.
     down_ms: u64,
 }
@@ -83,18 +83,18 @@ impl Machine {
     }
 
     /// The running replica, once it has started.
-    pub fn live(&self) -> Option<Live> {
+    pub fn live(&self) -> Option<LiveReplica> {
         self.state().live.clone()
     }
 
     /// Returns the handle to the node's background tasks, if they are running.
-    pub fn running(&self) -> Option<Running> {
+    pub fn running(&self) -> Option<DaemonHandle> {
         self.state().running.clone()
     }
 
     /// Whether the machine is a cluster member.
     pub fn is_member(&self) -> bool {
-        self.state().part == Part::Member
+        self.state().membership == Membership::Member
     }
 
     /// Cuts the power of a machine whose daemon is already down.
@@ -105,14 +105,14 @@ impl Machine {
     }
 
     /// Returns the daemon's incarnation number (from 0) and the machine's boot number (from 1).
-    pub fn life(&self) -> (u32, u32) {
+    pub fn incarnation_and_boot(&self) -> (u32, u32) {
         let state = self.state();
-        (state.lives.saturating_sub(1), state.boots)
+        (state.starts.saturating_sub(1), state.boots)
     }
 }
 
 /// Starts a node's background tasks whenever its replica starts. The `usize` is the machine's index.
-pub type Duties = Arc<dyn Fn(&Cluster, usize, &Live) -> Option<Running> + Send + Sync>;
+pub type StartHook = Arc<dyn Fn(&Cluster, usize, &LiveReplica) -> Option<DaemonHandle> + Send + Sync>;
 
 /// A shared handle to all simulated machines.
 #[derive(Clone)]
@@ -124,23 +124,23 @@ pub struct Cluster {
     /// Collects observations for the checkers.
     pub judge: Judge,
     /// The fencing check of an external store that workloads upload to.
-    pub gates: Gates,
+    pub gates: FencedStore,
     /// The bug injected into every replica, if any.
     pub mutant: Option<Mutant>,
-    duties: Duties,
+    on_start: StartHook,
     learners: usize,
     quiet: Arc<AtomicBool>,
     closed: Arc<AtomicBool>,
     /// Set while one replica's log may be damaged. No other may be damaged meanwhile.
-    in_doubt: Arc<AtomicBool>,
+    damage_permit_taken: Arc<AtomicBool>,
 }
 
 impl Cluster {
     /// Creates stopped machines with empty disks, which will run the production node tasks. Node IDs start at 1. The
     /// last `spares` machines are not yet members.
     pub fn new(replicas: u8, spares: u8, judge: Judge, mutant: Option<Mutant>) -> Self {
-        let duties = |cluster: &Self, place: usize, live: &Live| Some(node::start(cluster, place, live));
-        Self::with_duties(replicas, spares, judge, mutant, Arc::new(duties))
+        let on_start = |cluster: &Self, index: usize, live: &LiveReplica| Some(node::start(cluster, index, live));
+        Self::with_start_hook(replicas, spares, judge, mutant, Arc::new(on_start))
     }
 
     /// Turns the last `learners` spares into non-voting members.
@@ -150,7 +150,7 @@ impl Cluster {
             .iter()
             .rev()
             .take(self.learners)
-            .for_each(|machine| machine.state().part = Part::Member);
+            .for_each(|machine| machine.state().membership = Membership::Member);
         self
     }
 
@@ -168,15 +168,25 @@ impl Cluster {
     }
 
     /// Like [`Self::new`], but with custom node tasks.
-    pub fn with_duties(replicas: u8, spares: u8, judge: Judge, mutant: Option<Mutant>, duties: Duties) -> Self {
+    pub fn with_start_hook(
+        replicas: u8,
+        spares: u8,
+        judge: Judge,
+        mutant: Option<Mutant>,
+        on_start: StartHook,
+    ) -> Self {
         let (power_lost, alarms) = mpsc::unbounded_channel();
-        let gates = Gates::default();
-        let machine = |place: u8| {
-            let id = NodeId(u64::from(place) + 1);
+        let gates = FencedStore::default();
+        let machine = |index: u8| {
+            let id = NodeId(u64::from(index) + 1);
             let host = Host(id.0);
             let state = MachineState {
-                part: if place < replicas { Part::Member } else { Part::Spare },
-                lives: 0,
+                membership: if index < replicas {
+                    Membership::Member
+                } else {
+                    Membership::Spare
+                },
+                starts: 0,
                 boots: 1,
                 up: false,
                 live: None,
@@ -184,16 +194,16 @@ impl Cluster {
                 down_ms: 0,
             };
             let disk = SimulatedDisk::new(host, power_lost.clone());
-            judge.inspect(id, disk.clone());
+            judge.register_disk(id, disk.clone());
             let supervisors = Supervisors::new(id, host, disk.clone(), judge.clone(), gates.clone());
-            runtime::spawn_on(Host::WORLD, supervisors.clone().keep_time());
+            runtime::spawn_on(Host::WORLD, supervisors.clone().run_timers());
             Machine {
                 id,
                 host,
                 disk,
                 clock: SimulatedClock::new(host),
                 supervisors,
-                cards: setup::cards(id, setup::devices_per_node()),
+                cards: setup::gpus(id, setup::devices_per_node()),
                 state: Mutex::new(state),
             }
         };
@@ -204,18 +214,18 @@ impl Cluster {
             judge,
             gates,
             mutant,
-            duties,
+            on_start,
             learners: 0,
             quiet: Arc::default(),
             closed: Arc::default(),
-            in_doubt: Arc::default(),
+            damage_permit_taken: Arc::default(),
         };
         runtime::spawn_on(Host::WORLD, cluster.clone().watch_power(alarms));
         cluster
     }
 
     /// Stops the nodes' proposals, so that the replicas can converge.
-    pub fn quieten(&self) {
+    pub fn quiesce(&self) {
         self.quiet.store(true, SeqCst);
     }
 
@@ -229,7 +239,7 @@ impl Cluster {
         self.closed.load(SeqCst)
     }
 
-    /// Whether [`Self::quieten`] was called.
+    /// Whether [`Self::quiesce`] was called.
     pub fn is_quiet(&self) -> bool {
         self.quiet.load(SeqCst)
     }
@@ -246,9 +256,9 @@ impl Cluster {
 
     /// Tries to take the single permit to damage a replica's log. It is held until that replica recovers or is
     /// replaced, because Raft cannot survive data loss on a quorum.
-    pub fn may_damage(&self) -> bool {
+    pub fn try_acquire_damage_permit(&self) -> bool {
         // Drains may have left a single voter, or be about to.
-        let is_tolerant = |live: Live| {
+        let is_tolerant = |live: LiveReplica| {
             let state = live.state();
             let staying = state
                 .cluster
@@ -258,22 +268,25 @@ impl Cluster {
             staying.count() >= 3
         };
         let views = self.members().filter_map(Machine::live).map(is_tolerant);
-        (!super::demote::moves_votes(self.mutant) || views.min() == Some(true)) && !self.in_doubt.swap(true, SeqCst)
+        (!super::demote::moves_votes(self.mutant) || views.min() == Some(true))
+            && !self.damage_permit_taken.swap(true, SeqCst)
     }
 
-    /// Releases the permit taken by [`Self::may_damage`].
-    pub fn is_whole(&self) {
-        self.in_doubt.store(false, SeqCst);
+    /// Releases the permit taken by [`Self::try_acquire_damage_permit`].
+    pub fn release_damage_permit(&self) {
+        self.damage_permit_taken.store(false, SeqCst);
     }
 
     /// Whether any machine was permanently lost.
     pub fn has_lost_machines(&self) -> bool {
-        self.machines.iter().any(|machine| machine.state().part == Part::Gone)
+        self.machines
+            .iter()
+            .any(|machine| machine.state().membership == Membership::Destroyed)
     }
 
     /// Returns the index of an unused spare machine.
     pub fn spare(&self) -> Option<usize> {
-        let is_spare = |machine: &Machine| machine.state().part == Part::Spare;
+        let is_spare = |machine: &Machine| machine.state().membership == Membership::Spare;
         self.machines.iter().position(is_spare)
     }
 
@@ -284,40 +297,40 @@ impl Cluster {
         self.machines[gone].lose_power();
         let node = self.machines[gone].id;
         self.judge.observe(&Observation::DiskLost { node });
-        self.machines[gone].state().part = Part::Gone;
-        self.machines[spare].state().part = Part::Member;
+        self.machines[gone].state().membership = Membership::Destroyed;
+        self.machines[spare].state().membership = Membership::Member;
         self.start(spare);
     }
 
     /// Returns the index of the running replica that claims leadership in the highest term.
     pub fn leader(&self) -> Option<usize> {
-        let leading = self.machines.iter().enumerate().filter_map(|(place, machine)| {
+        let leading = self.machines.iter().enumerate().filter_map(|(index, machine)| {
             let leadership = machine.live()?.replica.leadership();
-            leadership.is_self.then_some((leadership.term, machine.id, place))
+            leadership.is_self.then_some((leadership.term, machine.id, index))
         });
-        leading.max().map(|(_, _, place)| place)
+        leading.max().map(|(_, _, index)| index)
     }
 
     /// Starts a machine's daemon, unless it is already up or not a member.
-    pub fn start(&self, place: usize) {
-        let machine = &self.machines[place];
-        let life = {
+    pub fn start(&self, index: usize) {
+        let machine = &self.machines[index];
+        let incarnation = {
             let mut state = machine.state();
-            if state.up || state.part != Part::Member {
+            if state.up || state.membership != Membership::Member {
                 return;
             }
-            (state.up, state.lives) = (true, state.lives + 1);
-            state.lives - 1
+            (state.up, state.starts) = (true, state.starts + 1);
+            state.starts - 1
         };
-        runtime::spawn_on(machine.host, self.clone().live(place, life));
+        runtime::spawn_on(machine.host, self.clone().run_daemon(index, incarnation));
     }
 
     /// Runs a daemon process until it is killed.
-    async fn live(self, place: usize, life: u32) {
-        let machine = &self.machines[place];
-        let seen = Seen {
+    async fn run_daemon(self, index: usize, incarnation: u32) {
+        let machine = &self.machines[index];
+        let seen = ReplicaProcess {
             replica: machine.id,
-            life,
+            life: incarnation,
         };
         let parts = Parts {
             seen,
@@ -327,46 +340,49 @@ impl Cluster {
             judge: self.judge.clone(),
             mutant: self.mutant,
         };
-        machine.disk.begin_life();
+        machine.disk.on_process_start();
         let live = match assembly::start(parts).await {
             Ok(live) => live,
             // Power was lost during startup. `watch_power` restarts the machine.
             Err(_) if machine.disk.is_off() => return,
-            Err(error) if error.contains(LOST_WRITES) || self.judge.expects_forgetting(machine.id) => {
-                return self.judge.forgot(machine.id, &error);
+            Err(error) if error.contains(LOST_WRITES) || self.judge.expects_data_loss(machine.id) => {
+                return self.judge.record_data_loss(machine.id, &error);
             }
-            Err(_) if machine.disk.has_failed() => return self.end(place),
-            Err(error) if machine.disk.has_rotted() && error.contains(GONE_FROM_DISK) => {
-                return replace::after_damage(&self, place);
+            Err(_) if machine.disk.has_failed() => return self.end(index),
+            Err(error) if machine.disk.has_corrupt_snapshot() && error.contains(GONE_FROM_DISK) => {
+                return replace::after_damage(&self, index);
             }
             Err(error) => return self.judge.violate("start", format!("{seen} does not start: {error}")),
         };
         machine.state().live = Some(live.clone());
-        if machine.disk.got_over_it() {
-            self.is_whole();
+        if machine.disk.mark_recovered() {
+            self.release_damage_permit();
         }
-        people::open_door(&self, machine.host, live.clone(), None);
-        let running = (self.duties)(&self, place, &live);
+        clients::serve_api(&self, machine.host, live.clone(), None);
+        let running = (self.on_start)(&self, index, &live);
         machine.state().running = running;
-        let mut known = live.replica.leadership();
+        let mut leadership = live.replica.leadership();
         loop {
-            if known.is_self {
-                self.judge.leads(known.term, machine.id);
+            if leadership.is_self {
+                self.judge.leads(leadership.term, machine.id);
             }
-            known = live.replica.changed(known).await;
+            leadership = live.replica.changed(leadership).await;
         }
     }
 
     /// Simulates a daemon exiting and being restarted by systemd.
-    pub fn end(&self, place: usize) {
+    pub fn end(&self, index: usize) {
         let cluster = self.clone();
         // The caller's task dies with the process, so crash it from outside.
-        runtime::spawn_on(Host::WORLD, async move { cluster.crash(place, false, AGAIN_MS) });
+        runtime::spawn_on(
+            Host::WORLD,
+            async move { cluster.crash(index, false, RESTART_DELAY_MS) },
+        );
     }
 
     /// Kills a machine's daemon and restarts it after `down_ms`. Does nothing if it is already down.
-    pub fn crash(&self, place: usize, loses_power: bool, down_ms: u64) {
-        let machine = &self.machines[place];
+    pub fn crash(&self, index: usize, loses_power: bool, down_ms: u64) {
+        let machine = &self.machines[index];
         {
             let mut state = machine.state();
             if !std::mem::take(&mut state.up) {
@@ -395,40 +411,40 @@ impl Cluster {
         let cluster = self.clone();
         runtime::spawn_on(Host::WORLD, async move {
             runtime::sleep(Duration::from_millis(down_ms)).await;
-            cluster.start(place);
+            cluster.start(index);
         });
     }
 
     /// Restarts a daemon gracefully, as for an upgrade, announcing the downtime first.
-    pub fn restart(&self, place: usize, down_ms: u64) {
-        let (cluster, (life, _)) = (self.clone(), self.machines[place].life());
+    pub fn restart(&self, index: usize, down_ms: u64) {
+        let (cluster, (incarnation, _)) = (self.clone(), self.machines[index].incarnation_and_boot());
         runtime::spawn_on(Host::WORLD, async move {
-            if let Some(running) = cluster.machines[place].running() {
-                running.take_quiet().await;
+            if let Some(running) = cluster.machines[index].running() {
+                running.announce_restart().await;
             }
             // A fault may have restarted it in the meantime.
-            if cluster.machines[place].life().0 == life {
-                cluster.crash(place, false, down_ms);
+            if cluster.machines[index].incarnation_and_boot().0 == incarnation {
+                cluster.crash(index, false, down_ms);
             }
         });
     }
 
     /// Schedules a power loss during a future write or fsync.
-    pub fn arm_power_loss(&self, place: usize, calls: u64, at_sync: bool, down_ms: u64) {
-        let machine = &self.machines[place];
+    pub fn arm_power_loss(&self, index: usize, calls: u64, at_sync: bool, down_ms: u64) {
+        let machine = &self.machines[index];
         machine.state().down_ms = down_ms;
         machine.disk.arm_power_loss(calls, at_sync);
     }
 
     async fn watch_power(self, mut alarms: UnboundedReceiver<Host>) {
         while let Some(host) = alarms.recv().await {
-            if let Some(place) = self.machines.iter().position(|machine| machine.host == host) {
-                let down_ms = self.machines[place].state().down_ms;
-                self.crash(place, true, down_ms);
+            if let Some(index) = self.machines.iter().position(|machine| machine.host == host) {
+                let down_ms = self.machines[index].state().down_ms;
+                self.crash(index, true, down_ms);
                 // A workload's write can trigger the power loss while the daemon is down. `crash` then does nothing,
                 // and a restart is already scheduled.
-                if self.machines[place].disk.is_off() {
-                    self.machines[place].lose_power();
+                if self.machines[index].disk.is_off() {
+                    self.machines[index].lose_power();
                 }
             }
         }
@@ -436,18 +452,20 @@ impl Cluster {
 
     /// Clears all faults and starts every member that is down.
     pub fn heal(&self) {
-        self.network.mend_all();
-        self.network.set_weather(Weather::FAIR);
-        for (place, machine) in self.machines.iter().enumerate() {
+        self.network.heal_all();
+        self.network.set_conditions(LinkConditions::FAIR);
+        for (index, machine) in self.machines.iter().enumerate() {
             machine.disk.set_sync_us_max(None);
             machine.disk.disarm();
-            machine.disk.mend();
-            machine.clock.set_right();
+            machine.disk.clear_faults();
+            machine.clock.synchronize();
             for slot in 0..setup::devices_per_node() {
                 machine.cards.act(machine.clock.boot_ms(), slot.into(), Action::Mend);
             }
             runtime::set_rate(machine.host, TRUE_RATE_PPM);
-            self.start(place);
+            self.start(index);
         }
     }
 }
+
+released_names!(world::cluster);

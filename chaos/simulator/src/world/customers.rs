@@ -19,7 +19,7 @@ use holdfast_proto::version::SELF_SERVICE;
 use holdfast_storage::machine::State;
 
 use super::cluster::Cluster;
-use super::{heal, people};
+use super::{clients, heal};
 use crate::random::Stream;
 use crate::runtime;
 use crate::workload::{client, setup};
@@ -43,7 +43,7 @@ pub(super) async fn run(cluster: Cluster) {
             }
             if let Some(envelope) = next(&state, node, &mut draws) {
                 // The outcome shows in the state.
-                let _ = runtime::timeout(Duration::from_secs(3), people::propose_there(&cluster, &envelope)).await;
+                let _ = runtime::timeout(Duration::from_secs(3), clients::propose_at_origin(&cluster, &envelope)).await;
             }
         }
         runtime::sleep(Duration::from_millis(60)).await;

@@ -10,7 +10,7 @@ use holdfast_storage::CommittedSource;
 
 use super::assembly::SimulatedReplica;
 use super::cluster::Cluster;
-use super::replace::{ask, shows};
+use super::replace::{leader_state_matches, propose_to_leader};
 use crate::mutant::Mutant;
 use crate::runtime;
 use crate::workload::setup;
@@ -40,7 +40,7 @@ pub(super) async fn run(cluster: &Cluster, span_ms: u64) {
     let node = *rng.pick(&voters).expect("a cluster has a voter");
     // Clients uncordon nodes occasionally, which restarts the demotion.
     while runtime::true_now_ns() < end_ns {
-        let command = if shows(cluster, |state| state.drains.contains_key(&node)) {
+        let command = if leader_state_matches(cluster, |state| state.drains.contains_key(&node)) {
             let accept_data_loss = true;
             let setting = Box::new(Setting::Demote { node, accept_data_loss });
             Command::Set { setting }
@@ -48,6 +48,6 @@ pub(super) async fn run(cluster: &Cluster, span_ms: u64) {
             let (span, reason) = (Span(100), String::new());
             Command::DrainNode { node, span, reason }
         };
-        ask(cluster, |member| setup::of_operator(member, command.clone())).await;
+        propose_to_leader(cluster, |member| setup::of_operator(member, command.clone())).await;
     }
 }

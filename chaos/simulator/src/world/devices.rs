@@ -23,7 +23,7 @@ use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
 use tokio::sync::watch;
 
-use super::assembly::Live;
+use super::assembly::LiveReplica;
 use super::cluster::Machine;
 use crate::runtime::{self, Simulated};
 use crate::workload::setup;
@@ -32,17 +32,17 @@ use crate::workload::setup;
 pub(super) fn start(
     machine: &Machine,
     incarnation: Incarnation,
-    live: &Live,
+    live: &LiveReplica,
     propose: &Arc<dyn Propose>,
     has_volumes: bool,
 ) {
     let (me, host) = (machine.id, machine.host);
     let telemetry = SharedTelemetry::new(Arc::new(machine.clock.clone()));
-    let cards = machine.cards.clone();
-    let first = cards.clone().inventory(machine.clock.boot_ms());
+    let gpus = machine.cards.clone();
+    let first = gpus.clone().inventory(machine.clock.boot_ms());
     telemetry.lock().set_inventory(&first);
-    let (found, here) = watch::channel(first);
-    runtime::spawn_on(host, sample(cards, telemetry.clone(), found));
+    let (inventory_sender, inventory_receiver) = watch::channel(first);
+    runtime::spawn_on(host, sample(gpus, telemetry.clone(), inventory_sender));
 
     let source = live.source.clone();
     let applied = Arc::new(move |device| {
@@ -65,13 +65,13 @@ pub(super) fn start(
         state: Arc::new(move || source.state()),
         propose: propose.clone(),
     };
-    runtime::spawn_on(host, task.run::<Simulated>(here, live.source.applied()));
+    runtime::spawn_on(host, task.run::<Simulated>(inventory_receiver, live.source.applied()));
 }
 
 /// Stands in for the production sampling thread.
-async fn sample(mut cards: SimDevices, telemetry: SharedTelemetry, found: watch::Sender<Vec<Device>>) {
+async fn sample(mut gpus: SimDevices, telemetry: SharedTelemetry, inventory_sender: watch::Sender<Vec<Device>>) {
     for round in 1.. {
-        sample_once(&mut cards, &telemetry, &found, round);
+        sample_once(&mut gpus, &telemetry, &inventory_sender, round);
         runtime::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
     }
 }
@@ -79,7 +79,7 @@ async fn sample(mut cards: SimDevices, telemetry: SharedTelemetry, found: watch:
 /// Reports that the node can sandbox. Until that commits, it gets no lease of a sandboxed tenant.
 ///
 /// Every other restart breaks features that no simulated lease needs.
-async fn report_containers(node: NodeId, incarnation: Incarnation, live: Live, propose: Arc<dyn Propose>) {
+async fn report_containers(node: NodeId, incarnation: Incarnation, live: LiveReplica, propose: Arc<dyn Propose>) {
     let state = live.source.state();
     let breaks = state.cluster.level >= version::ACCOUNTING && state.applied.index % 2 == 1;
     drop(state);
@@ -102,7 +102,7 @@ async fn report_containers(node: NodeId, incarnation: Incarnation, live: Live, p
 }
 
 /// Stands in for the active checks of one GPU. Some fail soon after the daemon starts, and every retry passes.
-async fn report_checks(node: NodeId, live: Live, propose: Arc<dyn Propose>) {
+async fn report_checks(node: NodeId, live: LiveReplica, propose: Arc<dyn Propose>) {
     for round in 0_u64.. {
         runtime::sleep(Duration::from_millis(700)).await;
         let state = live.source.state();

@@ -13,7 +13,7 @@ use holdfast_proto::stall::QuietRanks;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
-use super::assembly::Live;
+use super::assembly::LiveReplica;
 use crate::random::Stream;
 use crate::runtime;
 
@@ -48,7 +48,7 @@ fn quiet_ranks(state: &State, node: NodeId) -> Option<QuietRanks> {
     ))
 }
 
-pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut rng: Stream) {
+pub(super) async fn run(node: NodeId, live: LiveReplica, propose: Arc<dyn Propose>, mut rng: Stream) {
     loop {
         runtime::sleep(POLL_INTERVAL).await;
         let state = live.source.state();

@@ -13,13 +13,13 @@ use holdfast_proto::version::UNATTENDED;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::Phase;
 
-use super::assembly::Live;
+use super::assembly::LiveReplica;
 use crate::random::Stream;
 use crate::runtime;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut rng: Stream) {
+pub(super) async fn run(node: NodeId, live: LiveReplica, propose: Arc<dyn Propose>, mut rng: Stream) {
     loop {
         runtime::sleep(POLL_INTERVAL).await;
         let state = live.source.state();

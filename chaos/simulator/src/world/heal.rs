@@ -25,31 +25,31 @@ use holdfast_proto::telemetry::HealthEdge;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Slot};
 
-use super::assembly::Live;
+use super::assembly::LiveReplica;
 use super::cluster::Cluster;
-use super::{people, planted, renter, sweeps, workspaces};
+use super::{clients, mutation, renter, sweeps, workspaces};
 use crate::check::{Observation, books};
 use crate::report::{LEADER_CHANGES_MIN, LOSSY_CRASHES_MIN};
 use crate::runtime::{self, Host};
 use crate::workload::{billing, client, setup};
 
 /// The longest that a run is extended to avoid being void.
-const MAKE_UP_SECS: u64 = 20;
+const EXTENSION_SECS_MAX: u64 = 20;
 /// Timeout for each recovery step, such as ending all leases or converging.
-const HEAL: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Extra time if a machine was destroyed. It may have just announced a restart, which delays declaring it lost.
-const MOURN: Duration = Duration::from_millis(NODE_QUIET_MS_MAX + 10_000);
-const LOOK: Duration = Duration::from_millis(100);
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+const LOST_MACHINE_GRACE: Duration = Duration::from_millis(NODE_QUIET_MS_MAX + 10_000);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of the client that requests the final lease. Each retry uses the next number.
-const VISITOR: u64 = 99;
+const FINAL_CLIENT: u64 = 99;
 /// The run time of the final lease's workload.
-const LAST_WORK_MS: u64 = 50;
+const FINAL_WORKLOAD_MS: u64 = 50;
 
 /// Extends the run until it is no longer void. Waits for more commands and, if `with_faults`, injects any missing lossy
 /// crash or leader change. A plan can fall short, e.g. when a partition prevents the write that triggers a power loss.
-pub(super) async fn make_up(cluster: &Cluster, with_faults: bool) {
-    for _ in 0..MAKE_UP_SECS {
+pub(super) async fn reach_minimums(cluster: &Cluster, with_faults: bool) {
+    for _ in 0..EXTENSION_SECS_MAX {
         let mut counts = cluster.judge.counts();
         if !with_faults {
             // Waiting alone produces neither, so treat both as met.
@@ -58,11 +58,11 @@ pub(super) async fn make_up(cluster: &Cluster, with_faults: bool) {
         if counts.void_reason().is_none() {
             break;
         }
-        if let Some(place) = cluster.leader().filter(|_| with_faults) {
+        if let Some(index) = cluster.leader().filter(|_| with_faults) {
             if counts.lossy_crashes < LOSSY_CRASHES_MIN {
-                cluster.arm_power_loss(place, 0, true, 300);
+                cluster.arm_power_loss(index, 0, true, 300);
             } else if counts.leader_changes < LEADER_CHANGES_MIN {
-                cluster.crash(place, false, 500);
+                cluster.crash(index, false, 500);
             }
         }
         runtime::sleep(Duration::from_secs(1)).await;
@@ -70,29 +70,29 @@ pub(super) async fn make_up(cluster: &Cluster, with_faults: bool) {
     cluster.heal();
 }
 
-/// Polls `so` until it succeeds. On timeout, records a liveness violation and returns false.
-async fn demand(cluster: &Cluster, what: &str, mut so: impl FnMut() -> Result<(), String>) -> bool {
-    let patience = if cluster.has_lost_machines() {
-        HEAL + MOURN
+/// Polls `condition` until it succeeds. On timeout, records a liveness violation and returns false.
+async fn eventually(cluster: &Cluster, what: &str, mut condition: impl FnMut() -> Result<(), String>) -> bool {
+    let timeout = if cluster.has_lost_machines() {
+        RECOVERY_TIMEOUT + LOST_MACHINE_GRACE
     } else {
-        HEAL
+        RECOVERY_TIMEOUT
     };
-    let give_up_ns = runtime::true_now_ns() + u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX);
+    let deadline_ns = runtime::true_now_ns() + u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
     loop {
-        match so() {
+        match condition() {
             Ok(()) => return true,
-            Err(why) if runtime::true_now_ns() > give_up_ns => {
+            Err(why) if runtime::true_now_ns() > deadline_ns => {
                 let text = format!("a healed cluster {what}: {why}");
                 cluster.judge.violate("liveness", text);
                 return false;
             }
-            Err(_) => runtime::sleep(LOOK).await,
+            Err(_) => runtime::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Returns the leader, once it has applied an entry of its own term.
-pub(super) fn leader(cluster: &Cluster) -> Option<(NodeId, Live)> {
+pub(super) fn leader(cluster: &Cluster) -> Option<(NodeId, LiveReplica)> {
     let machine = &cluster.machines[cluster.leader()?];
     let live = machine.live()?;
     live.replica.leadership().own_term_applied.then_some((machine.id, live))
@@ -100,14 +100,14 @@ pub(super) fn leader(cluster: &Cluster) -> Option<(NodeId, Live)> {
 
 /// Checks that all nodes become schedulable, released leases end, and a final lease runs on all GPUs, so none has
 /// leaked.
-pub(super) async fn give_back(cluster: &Cluster) {
+pub(super) async fn check_recovery(cluster: &Cluster) {
     let emptied = Arc::new(AtomicBool::new(false));
     runtime::spawn_on(Host::WORLD, operator(cluster.clone(), emptied.clone()));
     let empty = || {
         let (_, live) = leader(cluster).ok_or("no leader")?;
         let state = live.state();
         let open = state.live_leases().find(|lease| !sweeps::owns(lease));
-        if is_held(&state) {
+        if is_account_restricted(&state) {
             return Err("the tenant's account is still limited".to_owned());
         }
         if let Some(service) = state.services.keys().next().filter(|_| open.is_none()) {
@@ -120,8 +120,8 @@ pub(super) async fn give_back(cluster: &Cluster) {
             return Err("maintenance has not ended".to_owned());
         }
         let mut nodes = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
-        let idle = nodes.find(|node| !node.is_schedulable());
-        let sick = state.devices.values().find(|slot| is_sick(slot));
+        let unschedulable = nodes.find(|node| !node.is_schedulable());
+        let unhealthy = state.devices.values().find(|slot| is_unhealthy(slot));
         let members: BTreeSet<NodeId> = cluster
             .nodes()
             .into_iter()
@@ -131,23 +131,23 @@ pub(super) async fn give_back(cluster: &Cluster) {
         if voters != members {
             return Err(format!("voters are {voters:?}, expected {members:?}"));
         }
-        match (open, idle, sick) {
+        match (open, unschedulable, unhealthy) {
             (None, None, None) => Ok(()),
             (Some(lease), ..) => Err(describe(cluster, lease)),
             (_, Some(node), _) => Err(format!("{} is {:?} and unschedulable", node.spec.label, node.status)),
             (.., Some(slot)) => Err(format!("{} is {:?}", slot.device.id, slot.grade)),
         }
     };
-    let gave_back = demand(cluster, "does not release all resources", empty).await && finish_sweeps(cluster).await;
+    let released = eventually(cluster, "does not release all resources", empty).await && finish_sweeps(cluster).await;
     emptied.store(true, SeqCst);
-    if !gave_back {
+    if !released {
         return;
     }
     renter::rewind(cluster).await;
     let devices = u32::from(setup::devices_per_node()) * u32::try_from(cluster.members().count()).unwrap_or(1);
     // Five large nodes have more devices than one lease may take.
-    let lease = client::lease(devices.min(LEASE_DEVICES_MAX), LAST_WORK_MS, 0, false);
-    let Some(index) = ask_until_taken(cluster, Command::CreateLease(Box::new(lease))).await else {
+    let lease = client::lease(devices.min(LEASE_DEVICES_MAX), FINAL_WORKLOAD_MS, 0, false);
+    let Some(index) = submit_until_accepted(cluster, Command::CreateLease(Box::new(lease))).await else {
         let text = "a healed cluster does not accept a lease request".to_owned();
         return cluster.judge.violate("liveness", text);
     };
@@ -163,7 +163,8 @@ pub(super) async fn give_back(cluster: &Cluster) {
             )),
         }
     };
-    if demand(cluster, "does not run a lease over all its devices", done).await && release_late(cluster, &emptied).await
+    if eventually(cluster, "does not run a lease over all its devices", done).await
+        && release_late(cluster, &emptied).await
     {
         cluster.judge.observe(&Observation::GivenBack);
     }
@@ -177,7 +178,7 @@ async fn release_late(cluster: &Cluster, emptied: &AtomicBool) -> bool {
         open.map_or(Ok(()), |lease| Err(describe(cluster, lease)))
     };
     emptied.store(false, SeqCst);
-    let has_ended = demand(cluster, "does not end a late lease", ended).await;
+    let has_ended = eventually(cluster, "does not end a late lease", ended).await;
     emptied.store(true, SeqCst);
     has_ended
 }
@@ -193,28 +194,28 @@ async fn finish_sweeps(cluster: &Cluster) -> bool {
             false => Err(open.join(", ")),
         }
     };
-    demand(cluster, "does not finish its gated leases", finished).await
+    eventually(cluster, "does not finish its gated leases", finished).await
 }
 
 /// Checks that every working copy is saved, including those on nodes that were declared lost.
 pub(super) async fn save_volumes(cluster: &Cluster) {
     if cluster.has_volumes() && cluster.judge.violations() == 0 {
         let saved = || workspaces::check_saved(cluster, &leader(cluster).ok_or("no leader")?.1.state());
-        demand(cluster, "does not save its volumes", saved).await;
+        eventually(cluster, "does not save its volumes", saved).await;
     }
 }
 
 /// Submits a command until it is accepted, and returns its log index, or `None` on timeout.
 ///
 /// A reconnected node may report a GPU failure late, which leaves too little capacity until the operator clears it.
-async fn ask_until_taken(cluster: &Cluster, command: Command) -> Option<u64> {
-    let give_up_ns = runtime::true_now_ns() + u64::try_from(HEAL.as_nanos()).unwrap_or(u64::MAX);
-    for visitor in VISITOR.. {
-        let taken = people::visitor(cluster.clone(), visitor, command.clone()).await;
-        if taken.is_some() || runtime::true_now_ns() > give_up_ns {
-            return taken;
+async fn submit_until_accepted(cluster: &Cluster, command: Command) -> Option<u64> {
+    let deadline_ns = runtime::true_now_ns() + u64::try_from(RECOVERY_TIMEOUT.as_nanos()).unwrap_or(u64::MAX);
+    for number in FINAL_CLIENT.. {
+        let accepted = clients::submit_once(cluster.clone(), number, command.clone()).await;
+        if accepted.is_some() || runtime::true_now_ns() > deadline_ns {
+            return accepted;
         }
-        runtime::sleep(LOOK).await;
+        runtime::sleep(POLL_INTERVAL).await;
     }
     None
 }
@@ -223,14 +224,18 @@ async fn ask_until_taken(cluster: &Cluster, command: Command) -> Option<u64> {
 /// returning repaired GPUs to service afterwards, since their faults may be reported late too.
 async fn operator(cluster: Cluster, emptied: Arc<AtomicBool>) {
     while !cluster.is_quiet() {
-        runtime::sleep(LOOK).await;
+        runtime::sleep(POLL_INTERVAL).await;
         let Some((node, live)) = leader(&cluster) else { continue };
         let state = live.state();
-        let leases = if emptied.load(SeqCst) { Vec::new() } else { owed(&state) };
-        for command in repaired(&state).chain(raise_storage_quota(&state)).chain(leases) {
+        let leases = if emptied.load(SeqCst) {
+            Vec::new()
+        } else {
+            cleanup_commands(&state)
+        };
+        for command in repair_commands(&state).chain(raise_storage_quota(&state)).chain(leases) {
             let envelope = setup::of_operator(node, command);
             // The next iteration retries if the command had no effect.
-            let _ = runtime::timeout(ANSWER_WAIT, people::propose_there(&cluster, &envelope)).await;
+            let _ = runtime::timeout(REQUEST_TIMEOUT, clients::propose_at_origin(&cluster, &envelope)).await;
         }
     }
 }
@@ -264,28 +269,28 @@ fn check_settled(state: &State) -> Result<(), String> {
     }
 }
 
-fn is_held(state: &State) -> bool {
+fn is_account_restricted(state: &State) -> bool {
     let account = state.books.account(&setup::name(setup::TENANT));
     account.is_limited() || account.status != Status::Active
 }
 
-fn owed(state: &State) -> Vec<Command> {
+fn cleanup_commands(state: &State) -> Vec<Command> {
     let cordoned = state.nodes.values().filter(|node| node.cordoned.is_some());
-    let open = cordoned.map(|node| Command::CordonNode {
+    let uncordon = cordoned.map(|node| Command::CordonNode {
         node: node.spec.node,
         cordoned: false,
         reason: String::new(),
     });
     // A service ends its own instances, and would replace one that was released.
-    let kept = state.services.iter().filter(|(_, service)| !service.status.deleting);
-    let delete = kept.map(|(name, _)| ServiceAction::Delete.on(name.clone()));
+    let services = state.services.iter().filter(|(_, service)| !service.status.deleting);
+    let delete = services.map(|(name, _)| ServiceAction::Delete.on(name.clone()));
     let leases = state
         .live_leases()
         .filter(|lease| lease.requested.kind != LeaseKind::Service && !sweeps::owns(lease));
-    let goes_on = leases.filter(|lease| lease.end_reason().is_none());
-    let release = goes_on.map(|lease| Command::ReleaseLease { lease: lease.id() });
+    let active = leases.filter(|lease| lease.end_reason().is_none());
+    let release = active.map(|lease| Command::ReleaseLease { lease: lease.id() });
     let tenant = setup::name(setup::TENANT);
-    let reopen = is_held(state).then(billing::reopen).into_iter().flatten();
+    let reopen = is_account_restricted(state).then(billing::reopen).into_iter().flatten();
     let bound = state.tenants.get(&tenant).filter(|tenant| tenant.quota != setup::QUOTA);
     let quota = bound.map(|_| Command::SetTenant {
         tenant,
@@ -300,7 +305,7 @@ fn owed(state: &State) -> Vec<Command> {
         .keys()
         .filter(|id| state.claimants(**id).next().is_none());
     stop.into_iter()
-        .chain(open)
+        .chain(uncordon)
         .chain(delete)
         .chain(release)
         .chain(unclaimed.map(|id| Command::CancelReservation { reservation: *id }))
@@ -318,13 +323,13 @@ fn raise_storage_quota(state: &State) -> Option<Command> {
     Some(Command::SetTenant { tenant, quota }.with_fields(fields))
 }
 
-fn repaired(state: &State) -> impl Iterator<Item = Command> {
+fn repair_commands(state: &State) -> impl Iterator<Item = Command> {
     // The kernel check lifts its own hold.
-    let sick = state.devices.values().filter(|slot| {
+    let unhealthy = state.devices.values().filter(|slot| {
         let needs_clearing = |result: &CheckResult| !result.is_kernel() && result.outcome == CheckOutcome::Failed;
         state.passive_grade(slot) != Grade::Healthy || state.checks_of(slot.device.id).any(needs_clearing)
     });
-    sick.map(|slot| Command::GradeDevice {
+    unhealthy.map(|slot| Command::GradeDevice {
         node: slot.node,
         edge: HealthEdge {
             device: slot.device.id,
@@ -335,15 +340,15 @@ fn repaired(state: &State) -> impl Iterator<Item = Command> {
     })
 }
 
-fn is_sick(slot: &Slot) -> bool {
+fn is_unhealthy(slot: &Slot) -> bool {
     slot.grade != Grade::Healthy
 }
 
 /// Checks that all replicas reach the same applied index and have every event, then audits their ledgers.
 pub(super) async fn converge(cluster: &Cluster) {
-    cluster.quieten();
-    let stands = || {
-        let decided = cluster.judge.decided();
+    cluster.quiesce();
+    let caught_up = || {
+        let decided = cluster.judge.applied_index();
         let applied = |machine: &super::cluster::Machine| Some(machine.live()?.state().applied.index);
         let behind = cluster.members().find(|machine| applied(machine) != Some(decided));
         behind.map_or(Ok(()), |machine| {
@@ -354,19 +359,19 @@ pub(super) async fn converge(cluster: &Cluster) {
             ))
         })
     };
-    let whole = || {
+    let has_all_events = || {
         let lacking = cluster.members().find_map(|machine| {
             let floor = machine.live()?.events.floor();
             (floor > Cursor::default()).then(|| format!("{} lacks events up to {floor}", machine.id))
         });
         lacking.map_or(Ok(()), Err)
     };
-    if demand(cluster, "does not converge", stands).await
-        && demand(cluster, "does not have every event on every replica", whole).await
+    if eventually(cluster, "does not converge", caught_up).await
+        && eventually(cluster, "does not have every event on every replica", has_all_events).await
     {
         for live in cluster.members().filter_map(super::cluster::Machine::live) {
             let (state, tenant) = (live.state(), setup::name(renter::RENTER));
-            let balance = planted::balance(&state, &tenant, cluster.mutant);
+            let balance = mutation::balance(&state, &tenant, cluster.mutant);
             if let Err(wrong) = books::audit(&state).and_then(|()| books::check_balance(&state, &tenant, balance)) {
                 cluster.judge.violate("books", wrong);
             }

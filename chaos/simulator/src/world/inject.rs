@@ -9,15 +9,15 @@ use holdfast_storage::disk::memory::Faults;
 use super::cluster::{Cluster, Machine};
 use super::replace;
 use crate::check::Observation;
-use crate::fault::{CardError, DiskError, Fault, Plan, Target, Way};
-use crate::net::Weather;
+use crate::fault::{Direction, DiskError, Fault, GpuError, Plan, Target};
+use crate::net::LinkConditions;
 use crate::runtime::{self, Host, TRUE_RATE_PPM};
 use crate::trace::Kind;
 
 /// A temperature above the limit of every GPU model.
 const HOT_C: i32 = 110;
 /// The slowest clock rate, which effectively stops the clock for the length of a run.
-const STANDING_PPM: u64 = 1;
+const STOPPED_RATE_PPM: u64 = 1;
 
 /// Runs the plan until it ends or an invariant is violated. Faults with a duration may still be active on return.
 pub async fn run(cluster: Cluster, plan: Plan) {
@@ -32,102 +32,106 @@ pub async fn run(cluster: Cluster, plan: Plan) {
         cluster.judge.count(|counts| counts.faults += 1);
         cluster
             .judge
-            .met(step.fault.kind(), &super::situations::situations(&cluster));
-        strike(&cluster, step.fault);
+            .record_coverage(step.fault.kind(), &super::situations::situations(&cluster));
+        inject(&cluster, step.fault);
     }
     let end_ns = began_ns + plan.span_ms * 1_000_000;
     runtime::sleep(Duration::from_nanos(end_ns.saturating_sub(runtime::true_now_ns()))).await;
 }
 
-fn place(cluster: &Cluster, target: Target) -> usize {
+fn resolve(cluster: &Cluster, target: Target) -> usize {
     match target {
         Target::Leader => cluster.leader().unwrap_or(0),
-        Target::Replica(place) => usize::from(place),
+        Target::Replica(index) => usize::from(index),
     }
 }
 
-fn strike(cluster: &Cluster, fault: Fault) {
+fn inject(cluster: &Cluster, fault: Fault) {
     match fault {
-        Fault::Kill { target, down_ms } => cluster.crash(place(cluster, target), false, down_ms),
-        Fault::Restart { target, down_ms } => cluster.restart(place(cluster, target), down_ms),
-        Fault::PowerLoss { target, down_ms } => cluster.crash(place(cluster, target), true, down_ms),
+        Fault::Kill { target, down_ms } => cluster.crash(resolve(cluster, target), false, down_ms),
+        Fault::Restart { target, down_ms } => cluster.restart(resolve(cluster, target), down_ms),
+        Fault::PowerLoss { target, down_ms } => cluster.crash(resolve(cluster, target), true, down_ms),
         Fault::PowerLossInWrite {
             target,
             calls,
             at_sync,
             down_ms,
         } => {
-            cluster.arm_power_loss(place(cluster, target), calls, at_sync, down_ms);
+            cluster.arm_power_loss(resolve(cluster, target), calls, at_sync, down_ms);
         }
         Fault::Pause { target, span_ms } => {
             runtime::pause(
-                cluster.machines[place(cluster, target)].host,
+                cluster.machines[resolve(cluster, target)].host,
                 Duration::from_millis(span_ms),
             );
         }
         Fault::ClockRate { target, rate_ppm } => {
-            runtime::set_rate(cluster.machines[place(cluster, target)].host, rate_ppm);
+            runtime::set_rate(cluster.machines[resolve(cluster, target)].host, rate_ppm);
         }
-        Fault::ClockStep { target, by_ms } => cluster.machines[place(cluster, target)].clock.step(by_ms),
+        Fault::ClockStep { target, by_ms } => cluster.machines[resolve(cluster, target)].clock.step(by_ms),
         Fault::Isolate { target, way, span_ms } => {
-            cut(cluster, links(cluster, place(cluster, target), way), span_ms);
+            partition(cluster, links(cluster, resolve(cluster, target), way), span_ms);
         }
         Fault::Split { target, size, span_ms } => {
-            cut(cluster, between(cluster, place(cluster, target), size), span_ms);
+            partition(
+                cluster,
+                links_across_split(cluster, resolve(cluster, target), size),
+                span_ms,
+            );
         }
         Fault::Clog { target, way, span_ms } => {
             let until_ns = runtime::true_now_ns() + span_ms * 1_000_000;
-            for (from, to) in links(cluster, place(cluster, target), way) {
+            for (from, to) in links(cluster, resolve(cluster, target), way) {
                 cluster.network.clog(from, to, until_ns);
             }
         }
         Fault::CutLink { from, to, span_ms } => {
             let host = |index: u8| cluster.machines[usize::from(index)].host;
-            cut(cluster, vec![(host(from), host(to))], span_ms);
+            partition(cluster, vec![(host(from), host(to))], span_ms);
         }
         Fault::Storm { weather, span_ms } => {
-            cluster.network.set_weather(weather);
+            cluster.network.set_conditions(weather);
             let network = cluster.network.clone();
-            later(span_ms, move || network.set_weather(Weather::FAIR));
+            later(span_ms, move || network.set_conditions(LinkConditions::FAIR));
         }
         Fault::SlowDisk {
             target,
             sync_us_max,
             span_ms,
         } => {
-            let disk = cluster.machines[place(cluster, target)].disk.clone();
+            let disk = cluster.machines[resolve(cluster, target)].disk.clone();
             disk.set_sync_us_max(Some(sync_us_max));
             later(span_ms, move || disk.set_sync_us_max(None));
         }
-        Fault::BrokenDisk { target, error, span_ms } => break_disk(cluster, place(cluster, target), error, span_ms),
-        Fault::RottenSnapshot { target, down_ms } => rot(cluster, place(cluster, target), down_ms),
-        Fault::Burn { target } => replace::burn(cluster, place(cluster, target)),
-        Fault::Suspend { target, span_ms } => suspend(cluster, place(cluster, target), span_ms),
-        Fault::Card { place, slot, error } => break_card(&cluster.machines[usize::from(place)], slot, error),
+        Fault::BrokenDisk { target, error, span_ms } => break_disk(cluster, resolve(cluster, target), error, span_ms),
+        Fault::RottenSnapshot { target, down_ms } => corrupt_snapshot(cluster, resolve(cluster, target), down_ms),
+        Fault::Burn { target } => replace::destroy(cluster, resolve(cluster, target)),
+        Fault::Suspend { target, span_ms } => suspend(cluster, resolve(cluster, target), span_ms),
+        Fault::Card { place, slot, error } => break_gpu(&cluster.machines[usize::from(place)], slot, error),
     }
 }
 
-fn break_card(machine: &Machine, slot: u8, error: CardError) {
+fn break_gpu(machine: &Machine, slot: u8, error: GpuError) {
     let action = match error {
-        CardError::Hot => Action::Temperature(HOT_C),
-        CardError::Hung => Action::Hang,
-        CardError::Lost => Action::Lose,
-        CardError::Memory => Action::EccDouble(1),
+        GpuError::Hot => Action::Temperature(HOT_C),
+        GpuError::Hung => Action::Hang,
+        GpuError::Lost => Action::Lose,
+        GpuError::Memory => Action::EccDouble(1),
     };
     machine.cards.act(machine.clock.boot_ms(), slot.into(), action);
     // Some hot GPUs also lose a link, which makes them suspect at once.
-    if matches!(error, CardError::Hot) && !slot.is_multiple_of(2) {
+    if matches!(error, GpuError::Hot) && !slot.is_multiple_of(2) {
         machine.cards.act(machine.clock.boot_ms(), slot.into(), Action::Xid(74));
     }
     // The driver contains half of the memory errors.
-    if matches!(error, CardError::Memory) && slot.is_multiple_of(2) {
+    if matches!(error, GpuError::Memory) && slot.is_multiple_of(2) {
         let contained = Action::Xid(holdfast_proto::telemetry::XID_CONTAINED);
         machine.cards.act(machine.clock.boot_ms(), slot.into(), contained);
     }
 }
 
-fn break_disk(cluster: &Cluster, place: usize, error: DiskError, span_ms: u64) {
-    let disk = cluster.machines[place].disk.clone();
+fn break_disk(cluster: &Cluster, index: usize, error: DiskError, span_ms: u64) {
+    let disk = cluster.machines[index].disk.clone();
     disk.set_faults(match error {
         DiskError::Sync => Faults {
             fail_syncs: true,
@@ -138,41 +142,41 @@ fn break_disk(cluster: &Cluster, place: usize, error: DiskError, span_ms: u64) {
             ..Faults::default()
         },
     });
-    later(span_ms, move || disk.mend());
+    later(span_ms, move || disk.clear_faults());
 }
 
 /// Powers a machine off and corrupts its newest snapshot. The damage permit is released once it restarts or is
 /// replaced.
-fn rot(cluster: &Cluster, place: usize, down_ms: u64) {
-    cluster.crash(place, true, down_ms);
-    let machine = &cluster.machines[place];
-    if machine.is_member() && cluster.may_damage() && !machine.disk.damage_newest_snapshot() {
-        cluster.is_whole();
+fn corrupt_snapshot(cluster: &Cluster, index: usize, down_ms: u64) {
+    cluster.crash(index, true, down_ms);
+    let machine = &cluster.machines[index];
+    if machine.is_member() && cluster.try_acquire_damage_permit() && !machine.disk.damage_newest_snapshot() {
+        cluster.release_damage_permit();
     }
 }
 
-fn suspend(cluster: &Cluster, place: usize, span_ms: u64) {
-    let machine = &cluster.machines[place];
+fn suspend(cluster: &Cluster, index: usize, span_ms: u64) {
+    let machine = &cluster.machines[index];
     let host = machine.host;
     cluster.judge.observe(&Observation::Suspended { node: machine.id });
-    runtime::set_rate(host, STANDING_PPM);
+    runtime::set_rate(host, STOPPED_RATE_PPM);
     runtime::pause(host, Duration::from_millis(span_ms));
     later(span_ms, move || runtime::set_rate(host, TRUE_RATE_PPM));
 }
 
 /// Returns the links between `size` consecutive machines, starting at `first` and wrapping around, and the rest.
-fn between(cluster: &Cluster, first: usize, size: u8) -> Vec<(Host, Host)> {
+fn links_across_split(cluster: &Cluster, first: usize, size: u8) -> Vec<(Host, Host)> {
     let all = cluster.machines.len();
     let inside = |other: usize| (other + all - first) % all < usize::from(size);
     let pairs = (0..all).flat_map(|from| (0..all).map(move |to| (from, to)));
-    let host = |place: usize| cluster.machines[place].host;
-    let parted = pairs.filter(|(from, to)| inside(*from) != inside(*to));
-    parted.map(|(from, to)| (host(from), host(to))).collect()
+    let host = |index: usize| cluster.machines[index].host;
+    let crossing = pairs.filter(|(from, to)| inside(*from) != inside(*to));
+    crossing.map(|(from, to)| (host(from), host(to))).collect()
 }
 
 /// Returns a machine's links to or from all other machines, according to the direction.
-fn links(cluster: &Cluster, place: usize, way: Way) -> Vec<(Host, Host)> {
-    let host = cluster.machines[place].host;
+fn links(cluster: &Cluster, index: usize, direction: Direction) -> Vec<(Host, Host)> {
+    let host = cluster.machines[index].host;
     let mut links = Vec::new();
     for other in cluster
         .machines
@@ -180,21 +184,21 @@ fn links(cluster: &Cluster, place: usize, way: Way) -> Vec<(Host, Host)> {
         .map(|machine| machine.host)
         .filter(|other| *other != host)
     {
-        if matches!(way, Way::Both | Way::Outward) {
+        if matches!(direction, Direction::Both | Direction::Outward) {
             links.push((host, other));
         }
-        if matches!(way, Way::Both | Way::Inward) {
+        if matches!(direction, Direction::Both | Direction::Inward) {
             links.push((other, host));
         }
     }
     links
 }
 
-fn cut(cluster: &Cluster, links: Vec<(Host, Host)>, span_ms: u64) {
+fn partition(cluster: &Cluster, links: Vec<(Host, Host)>, span_ms: u64) {
     links.iter().for_each(|(from, to)| cluster.network.cut(*from, *to));
     let network = cluster.network.clone();
     later(span_ms, move || {
-        links.iter().for_each(|(from, to)| network.mend(*from, *to))
+        links.iter().for_each(|(from, to)| network.heal(*from, *to))
     });
 }
 

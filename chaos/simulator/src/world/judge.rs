@@ -9,22 +9,22 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_proto::event::{Event, EventRecord, RequestKey};
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};
 
-use super::observe::{Passed, Probe};
-use super::shelves::Shelves;
-use crate::check::registers::{Ended, Register};
+use super::durability::StoreInspector;
+use super::observe::{ObservedEntry, Probe};
+use crate::check::registers::{CallOutcome, Register};
 use crate::check::volumes::Access;
-use crate::check::{Checkers, Decision, Observation, Seen, Violation};
+use crate::check::{Checkers, Decision, Observation, ReplicaProcess, Violation};
 use crate::coverage::{Coverage, Situation};
 use crate::disk::SimulatedDisk;
 use crate::fault::FaultKind;
 use crate::report::Counts;
 #[doc(hidden)]
-pub use crate::report::Decided;
+pub use crate::report::TimedEvent;
 use crate::runtime::{self, Host};
 use crate::trace::{Event as Traced, Kind};
 
 /// Read access to a replica's applied state.
-pub trait Witness: Send + Sync + 'static {
+pub trait ReplicaReader: Send + Sync + 'static {
     /// A digest of the replica's state.
     fn state_digest(&self) -> u64;
 
@@ -33,7 +33,7 @@ pub trait Witness: Send + Sync + 'static {
 }
 
 /// The results of checking a run.
-pub struct Judged {
+pub struct Findings {
     /// Activity counters.
     pub counts: Counts,
     /// Invariant violations.
@@ -47,7 +47,7 @@ pub struct Judged {
     /// The 1-based number of the last trace event before the first violation.
     pub broke_after: Option<u64>,
     /// The state machine's events, if recorded.
-    pub log: Vec<Decided>,
+    pub log: Vec<TimedEvent>,
 }
 
 /// A shared handle to a run's checkers, counters and coverage.
@@ -63,19 +63,19 @@ struct Inner {
     /// Register operations so far, which is also the ID of the next one.
     calls: u64,
     /// The time in nanoseconds and the trace length at which each register operation returned.
-    answers: Vec<(u64, u64)>,
-    witnesses: BTreeMap<Seen, Arc<dyn Witness>>,
-    shelves: Shelves,
+    responses: Vec<(u64, u64)>,
+    readers: BTreeMap<ReplicaProcess, Arc<dyn ReplicaReader>>,
+    stores: StoreInspector,
     /// The highest index that any replica has applied.
-    decided: u64,
+    applied_index: u64,
     leaders: Vec<(u64, NodeId)>,
     /// Replicas with injected data loss, and whether it has been detected.
-    forgetful: BTreeMap<NodeId, bool>,
+    data_losses: BTreeMap<NodeId, bool>,
     at_first_violation: Vec<Traced>,
     broke_after: Option<u64>,
     coverage: Coverage,
     /// `None` unless log events are being recorded.
-    log: Option<Vec<Decided>>,
+    log: Option<Vec<TimedEvent>>,
 }
 
 /// An upper bound on the events of one entry. A gang of 1,000 ranks emits fewer.
@@ -94,13 +94,13 @@ impl Judge {
     }
 
     /// Registers a replica process whose applied state is to be checked.
-    pub fn call(&self, by: Seen, witness: Arc<dyn Witness>) {
-        self.inner().witnesses.insert(by, witness);
+    pub fn register_replica(&self, by: ReplicaProcess, reader: Arc<dyn ReplicaReader>) {
+        self.inner().readers.insert(by, reader);
     }
 
     /// Registers a node's disk for checkpoint durability checks.
-    pub fn inspect(&self, node: NodeId, disk: SimulatedDisk) {
-        self.inner().shelves.add(node, disk);
+    pub fn register_disk(&self, node: NodeId, disk: SimulatedDisk) {
+        self.inner().stores.add(node, disk);
     }
 
     /// Passes an observation to the checkers.
@@ -133,11 +133,11 @@ impl Judge {
     }
 
     /// Records the response to a call. A call that never returns may still take effect.
-    pub fn returned(&self, call: u64, ended: Ended) {
+    pub fn returned(&self, call: u64, ended: CallOutcome) {
         let mut inner = self.inner();
-        inner.counts.reads += u64::from(matches!(ended, Ended::Read(_)));
+        inner.counts.reads += u64::from(matches!(ended, CallOutcome::Read(_)));
         let at_ns = runtime::elapsed_ns();
-        inner.answers.push((at_ns, runtime::events()));
+        inner.responses.push((at_ns, runtime::events()));
         inner.observe(&Observation::Returned { call, at_ns, ended });
     }
 
@@ -149,20 +149,20 @@ impl Judge {
     }
 
     /// Records injected data loss on a replica, which the cluster is expected to detect.
-    pub fn expect_forgetting(&self, replica: NodeId) {
+    pub fn expect_data_loss(&self, replica: NodeId) {
         let mut inner = self.inner();
-        inner.forgetful.insert(replica, false);
+        inner.data_losses.insert(replica, false);
         inner.observe(&Observation::DiskLost { node: replica });
     }
 
     /// Whether data loss was injected on a replica.
-    pub fn expects_forgetting(&self, replica: NodeId) -> bool {
-        self.inner().forgetful.contains_key(&replica)
+    pub fn expects_data_loss(&self, replica: NodeId) -> bool {
+        self.inner().data_losses.contains_key(&replica)
     }
 
     /// Records that a replica lost acknowledged writes. This is a violation unless the loss was injected.
-    pub fn forgot(&self, replica: NodeId, how: &str) {
-        if let Some(found) = self.inner().forgetful.get_mut(&replica) {
+    pub fn record_data_loss(&self, replica: NodeId, how: &str) {
+        if let Some(found) = self.inner().data_losses.get_mut(&replica) {
             *found = true;
             return;
         }
@@ -170,8 +170,8 @@ impl Judge {
     }
 
     /// Whether a replica's injected data loss has been detected.
-    pub fn found_out(&self, replica: NodeId) -> bool {
-        self.inner().forgetful.get(&replica).copied().unwrap_or(false)
+    pub fn detected_data_loss(&self, replica: NodeId) -> bool {
+        self.inner().data_losses.get(&replica).copied().unwrap_or(false)
     }
 
     /// Updates the counters.
@@ -191,8 +191,8 @@ impl Judge {
     }
 
     /// Returns the highest index that any replica has applied.
-    pub fn decided(&self) -> u64 {
-        self.inner().decided
+    pub fn applied_index(&self) -> u64 {
+        self.inner().applied_index
     }
 
     /// Returns the number of violations so far.
@@ -201,7 +201,7 @@ impl Judge {
     }
 
     /// Records the situations in which a fault was injected.
-    pub fn met(&self, fault: FaultKind, situations: &[Situation]) {
+    pub fn record_coverage(&self, fault: FaultKind, situations: &[Situation]) {
         self.inner().coverage.note(fault, situations);
     }
 
@@ -211,7 +211,7 @@ impl Judge {
     }
 
     /// Runs the final checks and returns the results.
-    pub fn finish(&self) -> Judged {
+    pub fn finish(&self) -> Findings {
         let mut inner = self.inner();
         // A run that was aborted by a violation would fail the final checks spuriously.
         if inner.checkers.violations().is_empty() {
@@ -221,7 +221,7 @@ impl Judge {
         inner.keep_events();
         let mut counts = inner.counts;
         counts.observations = inner.checkers.observations();
-        Judged {
+        Findings {
             counts,
             violations: inner.checkers.violations().to_vec(),
             undecided: inner.checkers.undecided(),
@@ -256,31 +256,31 @@ impl Inner {
     }
 
     /// Returns the trace length at the response with the given timestamp.
-    fn event_at(&self, answered_ns: Option<u64>) -> Option<u64> {
-        let mut answers = self.answers.iter();
-        answers
-            .find(|(at_ns, _)| Some(*at_ns) == answered_ns)
+    fn event_at(&self, returned_ns: Option<u64>) -> Option<u64> {
+        let mut responses = self.responses.iter();
+        responses
+            .find(|(at_ns, _)| Some(*at_ns) == returned_ns)
             .map(|(_, events)| *events)
     }
 
-    fn decide(&mut self, witness: &dyn Witness, passed: &Passed) {
-        let index = passed.place.index;
+    fn record_first_apply(&mut self, reader: &dyn ReplicaReader, entry: &ObservedEntry) {
+        let index = entry.place.index;
         let after = Cursor {
-            index: self.decided,
+            index: self.applied_index,
             sub: u32::MAX,
         };
-        let events: Vec<EventRecord> = witness
+        let events: Vec<EventRecord> = reader
             .events_after(after, EVENTS_PER_ENTRY_MAX)
             .into_iter()
             .take_while(|record| record.cursor.index <= index)
             .collect();
-        let envelope = passed.proposal.as_ref().and_then(|proposal| proposal.envelope().ok());
-        let asked = envelope.as_ref().and_then(|envelope| {
+        let envelope = entry.proposal.as_ref().and_then(|proposal| proposal.envelope().ok());
+        let from_envelope = envelope.as_ref().and_then(|envelope| {
             envelope
                 .request
                 .map(|request| RequestKey::new(&envelope.principal, request))
         });
-        let told = events.iter().find_map(|record| record.request);
+        let from_events = events.iter().find_map(|record| record.request);
         let decision = Decision::of(&events);
         for record in &events {
             if let Some((lease, phase)) = phase(record) {
@@ -297,16 +297,16 @@ impl Inner {
         }
         self.counts.commands += u64::from(envelope.is_some());
         self.counts.effects += u64::from(decision == Decision::Effect);
-        self.decided = index;
-        let request = asked.or(told);
-        let shelved = self.shelves.look(&events);
+        self.applied_index = index;
+        let request = from_envelope.or(from_events);
+        let stored = self.stores.inspect(&events);
         self.observe(&Observation::Decided {
             index,
             request,
             decision,
             events: events.into(),
         });
-        shelved.iter().for_each(|shelved| self.observe(shelved));
+        stored.iter().for_each(|stored| self.observe(stored));
     }
 }
 
@@ -323,9 +323,9 @@ fn phase(record: &EventRecord) -> Option<(u64, u64)> {
 }
 
 impl Probe for Judge {
-    fn appended(&self, by: Seen, entries: &[Passed]) {
+    fn appended(&self, by: ReplicaProcess, entries: &[ObservedEntry]) {
         let mut inner = self.inner();
-        for Passed { place, content, .. } in entries {
+        for ObservedEntry { place, content, .. } in entries {
             inner.observe(&Observation::Appended {
                 by,
                 place: *place,
@@ -334,15 +334,15 @@ impl Probe for Judge {
         }
     }
 
-    fn applied(&self, by: Seen, entries: &[Passed]) {
+    fn applied(&self, by: ReplicaProcess, entries: &[ObservedEntry]) {
         let mut inner = self.inner();
-        let Some(witness) = inner.witnesses.get(&by).cloned() else {
+        let Some(reader) = inner.readers.get(&by).cloned() else {
             return;
         };
         let last = entries.len().saturating_sub(1);
-        for (at, passed) in entries.iter().enumerate() {
-            let (place, content) = (passed.place, passed.content);
-            let state = (at == last).then(|| witness.state_digest());
+        for (at, entry) in entries.iter().enumerate() {
+            let (place, content) = (entry.place, entry.content);
+            let state = (at == last).then(|| reader.state_digest());
             runtime::note(
                 Host(by.replica.0),
                 Kind::Apply,
@@ -354,16 +354,18 @@ impl Probe for Judge {
                 content,
                 state,
             });
-            if place.index > inner.decided {
-                inner.decide(&*witness, passed);
+            if place.index > inner.applied_index {
+                inner.record_first_apply(&*reader, entry);
             }
         }
     }
 
-    fn installed(&self, by: Seen) {
+    fn installed(&self, by: ReplicaProcess) {
         let mut inner = self.inner();
         inner.counts.snapshots_installed += 1;
         drop(inner);
         runtime::note(Host(by.replica.0), Kind::Note, [1, u64::from(by.life), 0]);
     }
 }
+
+released_names!(world::judge);

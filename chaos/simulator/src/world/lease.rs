@@ -20,7 +20,7 @@ use holdfast_storage::source::ReadState;
 use openraft::ReadPolicy;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::assembly::{Live, SimulatedReplica};
+use super::assembly::{LiveReplica, SimulatedReplica};
 use super::clock::SimulatedEntropy;
 use super::cluster::Cluster;
 use super::judge::Judge;
@@ -33,40 +33,40 @@ use crate::workload::setup;
 const WAN_WORLDS_PER_1000: u64 = 200;
 const WAN_STARTS_PER_1000: u64 = 350;
 
-pub(super) type Restarts = holdfast_control::restart::Restarts<Planted, Simulated>;
+pub(super) type Restarts = holdfast_control::restart::Restarts<MutantEnvironment, Simulated>;
 
 /// The production node lease driver on the simulated runtime.
-pub type Keeper = thread::LeaseDriver<Planted, Simulated>;
+pub type Keeper = thread::LeaseDriver<MutantEnvironment, Simulated>;
 
 /// The node lease's view of its replica, with an optional injected bug.
-pub struct Planted {
-    product: NodeLeaseHost,
+pub struct MutantEnvironment {
+    inner: NodeLeaseHost,
     /// If set, confirms leadership with a quorum but does not wait to apply an entry of the leader's own term.
-    hasty: Option<Arc<SimulatedReplica>>,
+    unchecked_leader: Option<Arc<SimulatedReplica>>,
 }
 
-impl LeaseHost for Planted {
+impl LeaseHost for MutantEnvironment {
     type View = <NodeLeaseHost as LeaseHost>::View;
 
     fn view(&self) -> Arc<Self::View> {
-        self.product.view()
+        self.inner.view()
     }
 
     fn applied(&self) -> LocalView {
-        self.product.applied()
+        self.inner.applied()
     }
 
     fn leadership(&self) -> Leadership {
-        self.product.leadership()
+        self.inner.leadership()
     }
 
     fn stamp(&self) -> Timestamp {
-        self.product.stamp()
+        self.inner.stamp()
     }
 
     fn confirm(&self) -> BoxFuture<'static, Option<u64>> {
-        let Some(replica) = self.hasty.clone() else {
-            return self.product.confirm();
+        let Some(replica) = self.unchecked_leader.clone() else {
+            return self.inner.confirm();
         };
         Box::pin(async move {
             let round = replica.raft().get_read_linearizer(ReadPolicy::ReadIndex).await;
@@ -75,29 +75,29 @@ impl LeaseHost for Planted {
     }
 
     fn duty(&self, duty: HostAction) {
-        self.product.duty(duty);
+        self.inner.duty(duty);
     }
 }
 
 /// Reports granted renewals to the checkers.
-struct Heard {
+struct ObservedLeaseService {
     inner: Arc<Keeper>,
     judge: Judge,
 }
 
-impl Service for Heard {
+impl Service for ObservedLeaseService {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        let decided = self.judge.decided();
+        let decided = self.judge.applied_index();
         Box::pin(async move {
-            let answer = self.inner.clone().call(from, request).await?;
-            if let Ok(Message::Reply(Reply::Renewed(renewed))) = wire::decode(&answer) {
+            let response = self.inner.clone().call(from, request).await?;
+            if let Ok(Message::Reply(Reply::Renewed(renewed))) = wire::decode(&response) {
                 self.judge.observe(&Observation::Renewed {
                     node: renewed.node,
                     generation: renewed.generation,
                     decided,
                 });
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 }
@@ -105,17 +105,17 @@ impl Service for Heard {
 /// Sets up the two features that extend a node lease: the timing profile and announced restarts.
 pub(super) fn extend(
     cluster: &Cluster,
-    place: usize,
+    index: usize,
     state: &ReadState,
     keeper: &Arc<Keeper>,
     propose: &Arc<dyn Propose>,
 ) -> Arc<Restarts> {
-    let machine = &cluster.machines[place];
-    let (me, (life, _)) = (machine.id, machine.life());
-    let incarnation = setup::incarnation(me, life);
+    let machine = &cluster.machines[index];
+    let (me, (restart_count, _)) = (machine.id, machine.incarnation_and_boot());
+    let incarnation = setup::incarnation(me, restart_count);
     // A mutant's targeted plan relies on the short lease duration.
     if cluster.mutant.is_none() && runtime::stream("distant", &[]).chance(WAN_WORLDS_PER_1000) {
-        let wan = runtime::stream("timing", &[me.0, life.into()]).chance(WAN_STARTS_PER_1000);
+        let wan = runtime::stream("timing", &[me.0, restart_count.into()]).chance(WAN_STARTS_PER_1000);
         let report = report_timing::<Simulated>(me, incarnation, wan, state.clone(), propose.clone());
         runtime::spawn_on(machine.host, report);
     }
@@ -131,39 +131,42 @@ pub(super) fn extend(
 }
 
 /// Starts the node lease client and server.
-pub fn keep(
+pub fn start(
     cluster: &Cluster,
-    place: usize,
-    live: &Live,
+    index: usize,
+    live: &LiveReplica,
     (incarnation, boot): (Incarnation, BootProof),
     state: &ReadState,
 ) -> (Arc<Keeper>, UnboundedReceiver<HostAction>) {
-    let machine = &cluster.machines[place];
-    let (node, host, (life, _)) = (machine.id, machine.host, machine.life());
-    let (product, duties) = NodeLeaseHost::of(node, &live.replica, state.clone());
-    let hasty = (cluster.mutant == Some(Mutant::RenewalBeforeOwnTerm)).then(|| live.replica.clone());
-    let surroundings = Planted { product, hasty };
+    let machine = &cluster.machines[index];
+    let (node, host, (restart_count, _)) = (machine.id, machine.host, machine.incarnation_and_boot());
+    let (inner, actions) = NodeLeaseHost::of(node, &live.replica, state.clone());
+    let unchecked_leader = (cluster.mutant == Some(Mutant::RenewalBeforeOwnTerm)).then(|| live.replica.clone());
+    let environment = MutantEnvironment {
+        inner,
+        unchecked_leader,
+    };
     let last_boot = state().nodes.get(&node).and_then(|node| node.boot);
-    let draws = |name| runtime::stream(name, &[node.0, life.into()]);
+    let rng = |name| runtime::stream(name, &[node.0, restart_count.into()]);
     let keeper = LeaseDriverConfig {
         timing: Timing::METRO,
         asker: LeaseClientConfig {
             node,
             incarnation,
-            nonce_seed: draws("nonces").next(),
+            nonce_seed: rng("nonces").next(),
             rebooted: last_boot.is_some_and(|last| last.boot != boot.boot),
         },
-        surroundings: Arc::new(surroundings),
+        surroundings: Arc::new(environment),
         transport: Arc::new(cluster.network.transport(host)),
         clock: Arc::new(machine.clock.clone()),
-        entropy: Arc::new(SimulatedEntropy::new(draws("entropy"))),
+        entropy: Arc::new(SimulatedEntropy::new(rng("entropy"))),
     };
     let (keeper, task) = Keeper::with_rules(keeper, Mutant::rules(cluster.mutant));
-    let heard = Heard {
+    let service = ObservedLeaseService {
         inner: keeper.clone(),
         judge: cluster.judge.clone(),
     };
-    cluster.network.serve(host, Class::Lease, Arc::new(heard));
+    cluster.network.serve(host, Class::Lease, Arc::new(service));
     runtime::spawn_on(host, live.replica.gather_reports(state.clone()));
     // A weak reference avoids a cycle, since `keeper` holds the replica.
     let gate = Arc::downgrade(&keeper);
@@ -173,5 +176,7 @@ pub fn keep(
     }));
     runtime::spawn_on(host, task);
     runtime::spawn_on(host, watch_leadership(Arc::downgrade(&keeper), live.replica.clone()));
-    (keeper, duties)
+    (keeper, actions)
 }
+
+released_names!(world::lease);

@@ -32,22 +32,22 @@ use holdfast_storage::source::ReadState;
 use holdfast_transfer::runs::RunTransfers;
 use openraft_rt::{AsyncRuntime as _, Select3};
 
-use super::assembly::{Live, SimulatedReplica};
+use super::assembly::{LiveReplica, SimulatedReplica};
 use super::cluster::Cluster;
 use super::lease::{Keeper, Restarts};
 use super::reads::Calls;
 use super::supervisors::Supervisors;
 use super::volumes::Mounter;
-use super::{carriage, checkpoints, devices, lease, people, saves};
+use super::{checkpoint_files, checkpoints, clients, devices, lease, transfer};
 use crate::mutant::Mutant;
 use crate::random::Stream;
 use crate::runtime::{self, Host, Simulated};
 use crate::workload::setup;
 
 /// The maximum interval between executor iterations, as in production.
-const TURN_EVERY: Duration = Duration::from_millis(200);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval while the node has no running or assigned workloads.
-const IDLE_TURN_EVERY: Duration = Duration::from_secs(1);
+const IDLE_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between state hashes in the log. Short, because a run lasts only seconds.
 const HASH_EVERY_MS: u64 = 2_000;
 /// Share of preparations that fail.
@@ -58,23 +58,23 @@ const FAILS_AGAIN_PER_1000: u64 = 600;
 const FAILURES_MAX: u32 = 3;
 
 /// The node's workloads and their frozen time, as of the last executor iteration.
-type Work = Arc<Mutex<Vec<NodeWork>>>;
+type SharedWorkloads = Arc<Mutex<Vec<NodeWork>>>;
 
 /// A handle for shutting a daemon down gracefully.
 #[derive(Clone)]
-pub struct Running {
+pub struct DaemonHandle {
     host: Host,
     /// Weak, so that it is dropped when the daemon is killed.
     restarts: Weak<Restarts>,
     replica: Weak<SimulatedReplica>,
-    work: Work,
+    workloads: SharedWorkloads,
 }
 
-impl Running {
+impl DaemonHandle {
     /// Announces a restart, so that no workload is frozen or migrated, and transfers leadership, as in production.
-    pub async fn take_quiet(&self) {
+    pub async fn announce_restart(&self) {
         if let Some((restarts, replica)) = self.restarts.upgrade().zip(self.replica.upgrade()) {
-            let has_work = !held(&self.work).is_empty();
+            let has_work = !lock(&self.workloads).is_empty();
             let stop = async move {
                 restarts.announce(has_work).await;
                 let state = (restarts.state)();
@@ -88,62 +88,62 @@ impl Running {
     }
 }
 
-fn held(work: &Work) -> MutexGuard<'_, Vec<NodeWork>> {
-    work.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(workloads: &SharedWorkloads) -> MutexGuard<'_, Vec<NodeWork>> {
+    workloads.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Starts a daemon's background tasks. Its replica must already be running.
-pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
-    let machine = &cluster.machines[place];
-    let (node, host, (life, boots)) = (machine.id, machine.host, machine.life());
-    let incarnation = setup::incarnation(node, life);
+pub fn start(cluster: &Cluster, index: usize, live: &LiveReplica) -> DaemonHandle {
+    let machine = &cluster.machines[index];
+    let (node, host, (restart_count, boots)) = (machine.id, machine.host, machine.incarnation_and_boot());
+    let incarnation = setup::incarnation(node, restart_count);
     let boot = setup::boot(node, boots, machine.clock.boot_ms());
     let source = live.source.clone();
     let state: ReadState = Arc::new(move || source.state());
-    let propose: Arc<dyn Propose> = Arc::new(Proposals {
+    let propose: Arc<dyn Propose> = Arc::new(ObservedProposer {
         cluster: cluster.clone(),
         replica: live.replica.clone(),
     });
 
-    let (keeper, duties) = lease::keep(cluster, place, live, (incarnation, boot), &state);
-    let work = Work::default();
-    let restarts = lease::extend(cluster, place, &state, &keeper, &propose);
-    let running = Running {
+    let (keeper, actions) = lease::start(cluster, index, live, (incarnation, boot), &state);
+    let workloads = SharedWorkloads::default();
+    let restarts = lease::extend(cluster, index, &state, &keeper, &propose);
+    let running = DaemonHandle {
         host,
         restarts: Arc::downgrade(&restarts),
         replica: Arc::downgrade(&live.replica),
-        work: work.clone(),
+        workloads: workloads.clone(),
     };
-    let last_heard = node_lease::last_heard(Arc::downgrade(&keeper), state.clone());
+    let last_contact = node_lease::last_heard(Arc::downgrade(&keeper), state.clone());
     let executor = Executor {
         engine: checkpoints::start(cluster, machine, incarnation, state.clone(), propose.clone()),
         node,
         incarnation,
         host,
         cluster: cluster.clone(),
-        place,
+        index,
         live: live.clone(),
         keeper,
         restarts,
         propose: propose.clone(),
-        work: work.clone(),
+        workloads: workloads.clone(),
     };
     let (network, mutant) = (&cluster.network, cluster.mutant);
-    let starts = match carriage::start(machine, network, mutant, state, propose.clone()) {
-        Ok((starts, answers)) => {
-            people::open_door(cluster, host, live.clone(), Some(executor.engine.service(answers)));
+    let starts = match transfer::start(machine, network, mutant, state, propose.clone()) {
+        Ok((starts, service)) => {
+            clients::serve_api(cluster, host, live.clone(), Some(executor.engine.service(service)));
             starts
         }
         Err(error) => {
-            executor.stopped(&error);
+            executor.on_storage_error(&error);
             return running;
         }
     };
     // As in production, start the executor before anything can register this incarnation.
-    match executor.cycle(starts, runtime::stream("prepare", &[node.0, life.into()])) {
+    match executor.cycle(starts, runtime::stream("prepare", &[node.0, restart_count.into()])) {
         Ok(cycle) => drop(runtime::spawn_on(host, executor.run(cycle))),
         Err(error) => {
-            executor.stopped(&error);
+            executor.on_storage_error(&error);
             return running;
         }
     }
@@ -154,30 +154,30 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         boot,
         address: setup::address(node),
         propose: propose.clone(),
-        work: Arc::new(move || held(&work).clone()),
+        work: Arc::new(move || lock(&workloads).clone()),
         superseded: Arc::new(move || judge.violate("node-lease", format!("{node} was wrongly superseded"))),
     };
-    runtime::spawn_on(host, task.run_with::<Simulated>(duties, last_heard));
+    runtime::spawn_on(host, task.run_with::<Simulated>(actions, last_contact));
     devices::start(machine, incarnation, live, &propose, cluster.has_volumes());
-    start_stand_ins(node, (host, life), live, &propose);
+    start_stand_ins(node, (host, restart_count), live, &propose);
     schedule(node, host, live, propose);
     running
 }
 
 /// Starts random stand-ins for the gateway and the fleet health monitor.
-fn start_stand_ins(node: NodeId, (host, life): (Host, u32), live: &Live, propose: &Arc<dyn Propose>) {
+fn start_stand_ins(node: NodeId, (host, restart_count): (Host, u32), live: &LiveReplica, propose: &Arc<dyn Propose>) {
     if setup::has_services() {
-        let draws = runtime::stream("gateway", &[node.0, life.into()]);
-        runtime::spawn_on(host, super::gateway::run(node, live.clone(), propose.clone(), draws));
+        let rng = runtime::stream("gateway", &[node.0, restart_count.into()]);
+        runtime::spawn_on(host, super::gateway::run(node, live.clone(), propose.clone(), rng));
     }
     if setup::has_fleet_health() {
-        let draws = runtime::stream("fleet", &[node.0, life.into()]);
-        runtime::spawn_on(host, super::fleet::run(node, live.clone(), propose.clone(), draws));
+        let rng = runtime::stream("fleet", &[node.0, restart_count.into()]);
+        runtime::spawn_on(host, super::fleet::run(node, live.clone(), propose.clone(), rng));
     }
 }
 
 /// Starts the leader's scheduling loop once the cluster is initialized.
-fn schedule(node: NodeId, host: Host, live: &Live, propose: Arc<dyn Propose>) {
+fn schedule(node: NodeId, host: Host, live: &LiveReplica, propose: Arc<dyn Propose>) {
     let leader = LeaderLoop {
         me: node,
         source: live.source.clone(),
@@ -187,22 +187,22 @@ fn schedule(node: NodeId, host: Host, live: &Live, propose: Arc<dyn Propose>) {
         hash_every_ms: HASH_EVERY_MS,
     };
     let mut applied = live.source.applied();
-    let founded = live.clone();
+    let replica = live.clone();
     runtime::spawn_on(host, async move {
-        while founded.state().cluster.id.is_none() && applied.changed().await.is_some() {}
-        drop((founded, applied));
+        while replica.state().cluster.id.is_none() && applied.changed().await.is_some() {}
+        drop((replica, applied));
         leader.run::<Simulated>().await;
     });
 }
 
 /// Proposes commands for a node's tasks, recording them for the linearizability checker. Drops them once the cluster is
 /// quiesced.
-struct Proposals {
+struct ObservedProposer {
     cluster: Cluster,
     replica: Arc<SimulatedReplica>,
 }
 
-impl Propose for Proposals {
+impl Propose for ObservedProposer {
     fn propose(&self, envelope: Envelope) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
             let ignored = self.cluster.mutant == Some(Mutant::TermIgnored)
@@ -226,32 +226,32 @@ struct Executor {
     incarnation: Incarnation,
     host: Host,
     cluster: Cluster,
-    place: usize,
-    live: Live,
+    index: usize,
+    live: LiveReplica,
     keeper: Arc<Keeper>,
     restarts: Arc<Restarts>,
     propose: Arc<dyn Propose>,
-    work: Work,
+    workloads: SharedWorkloads,
 }
 
 impl Executor {
-    async fn run(self, mut cycle: Reconciler<Supervisors, Around>) {
-        let machine = &self.cluster.machines[self.place];
+    async fn run(self, mut cycle: Reconciler<Supervisors, SimulatedEnvironment>) {
+        let machine = &self.cluster.machines[self.index];
         let supervisors = machine.supervisors.clone();
         let mut arranged = self.live.source.arranged();
         loop {
             let turned = cycle.turn(machine.clock.boot_ms());
-            *held(&self.work) = cycle.core().live_runs();
+            *lock(&self.workloads) = cycle.core().live_runs();
             let wait = match turned {
-                Ok(true) => TURN_EVERY,
-                Ok(false) => IDLE_TURN_EVERY,
-                Err(error) => return self.stopped(&error),
+                Ok(true) => RECONCILE_INTERVAL,
+                Ok(false) => IDLE_RECONCILE_INTERVAL,
+                Err(error) => return self.on_storage_error(&error),
             };
-            let woken = Simulated::select3(arranged.changed(), supervisors.news(), runtime::sleep(wait)).await;
+            let woken = Simulated::select3(arranged.changed(), supervisors.notified(), runtime::sleep(wait)).await;
             if let Select3::First(None) = woken {
                 // The replica has stopped, and the node stops with it.
                 if machine.disk.has_failed() {
-                    self.cluster.end(self.place);
+                    self.cluster.end(self.index);
                 }
                 return;
             }
@@ -261,23 +261,23 @@ impl Executor {
     fn cycle(
         &self,
         starts: RunTransfers<Simulated>,
-        draws: Stream,
-    ) -> Result<Reconciler<Supervisors, Around>, JournalError> {
-        let folder = Path::new(saves::EXECUTOR);
-        let machine = &self.cluster.machines[self.place];
+        rng: Stream,
+    ) -> Result<Reconciler<Supervisors, SimulatedEnvironment>, JournalError> {
+        let directory = Path::new(checkpoint_files::EXECUTOR);
+        let machine = &self.cluster.machines[self.index];
         let (disk, supervisors) = (Arc::new(machine.disk.clone()), machine.supervisors.clone());
-        let outfit = LaunchConfig {
+        let launch_config = LaunchConfig {
             node: self.node,
             group_root: LaunchConfig::group_root_of(self.node),
             path: "/bin".to_owned(),
         };
-        let journal = Journal::open(disk, folder)?;
-        let mut core = Core::new(outfit, self.incarnation, folder, supervisors.clone(), journal)?;
+        let journal = Journal::open(disk, directory)?;
+        let mut core = Core::new(launch_config, self.incarnation, directory, supervisors.clone(), journal)?;
         if self.live.state().cluster.level < RESILIENCE {
             core.cap_deadlines(machine.clock.boot_ms() + NODE_TTL_MS)?;
         }
         let mount = || Mounter::start(machine, self.engine.clone(), self.cluster.mutant);
-        let around = Around {
+        let environment = SimulatedEnvironment {
             mounter: self.cluster.has_volumes().then(mount),
             engine: self.engine.clone(),
             node: self.node,
@@ -285,23 +285,27 @@ impl Executor {
             host: self.host,
             cluster: self.cluster.clone(),
             live: self.live.clone(),
-            place: self.place,
+            index: self.index,
             keeper: self.keeper.clone(),
             restarts: self.restarts.clone(),
             propose: self.propose.clone(),
             starts,
-            draws,
+            rng,
             failures: 0,
         };
-        Ok(Reconciler::new(core, around, Waker::new(move || supervisors.wake())))
+        Ok(Reconciler::new(
+            core,
+            environment,
+            Waker::new(move || supervisors.wake()),
+        ))
     }
 
     /// Handles a journal or store error. The daemon exits on an injected disk fault. On a healthy disk, it is a
     /// violation.
-    fn stopped(&self, error: &dyn std::error::Error) {
-        let machine = &self.cluster.machines[self.place];
+    fn on_storage_error(&self, error: &dyn std::error::Error) {
+        let machine = &self.cluster.machines[self.index];
         if machine.disk.has_failed() {
-            self.cluster.end(self.place);
+            self.cluster.end(self.index);
         } else if !machine.disk.is_off() {
             let text = format!("the executor of {} stopped: {error}", self.node);
             self.cluster.judge.violate("executor", text);
@@ -310,41 +314,41 @@ impl Executor {
 }
 
 /// The executor's interface to the rest of the simulated node.
-struct Around {
+struct SimulatedEnvironment {
     mounter: Option<Mounter>,
     engine: Arc<Engine>,
     node: NodeId,
     incarnation: Incarnation,
     host: Host,
     cluster: Cluster,
-    live: Live,
-    place: usize,
+    live: LiveReplica,
+    index: usize,
     keeper: Arc<Keeper>,
     restarts: Arc<Restarts>,
     propose: Arc<dyn Propose>,
     starts: RunTransfers<Simulated>,
-    draws: Stream,
+    rng: Stream,
     /// Consecutive failed preparations.
     failures: u32,
 }
 
-impl Around {
+impl SimulatedEnvironment {
     /// Injects [`Mutant::StartWithoutAcceptance`] by treating prepared assignments as accepted.
-    fn misread(&self, duties: &mut Assignments) {
+    fn mutate_assignments(&self, assignments: &mut Assignments) {
         if self.cluster.mutant == Some(Mutant::StartWithoutAcceptance) {
-            let prepared = duties
-                .members
-                .values_mut()
-                .filter(|duty| duty.standing == PlacementStatus::Waiting && duty.prepared == Some(self.incarnation));
-            for duty in prepared {
-                duty.attempt.0 += 1;
-                (duty.standing, duty.run) = (PlacementStatus::Current, RankStatus::Accepted(self.incarnation));
+            let prepared = assignments.members.values_mut().filter(|assignment| {
+                assignment.standing == PlacementStatus::Waiting && assignment.prepared == Some(self.incarnation)
+            });
+            for assignment in prepared {
+                assignment.attempt.0 += 1;
+                (assignment.standing, assignment.run) =
+                    (PlacementStatus::Current, RankStatus::Accepted(self.incarnation));
             }
         }
     }
 }
 
-impl WorkerContext for Around {
+impl WorkerContext for SimulatedEnvironment {
     fn authority(&mut self, _: u64) -> RunPermit {
         let mut authority = view::authority(&self.keeper);
         if self.cluster.mutant == Some(Mutant::TermIgnored) {
@@ -355,14 +359,14 @@ impl WorkerContext for Around {
 
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments> {
         let state: Arc<State> = self.live.state();
-        let mut duties = assigned::assignments(&state, self.node, runs);
+        let mut assignments = assigned::assignments(&state, self.node, runs);
         self.engine.follow(&state, runs, &mut self.starts);
         self.mounter.iter().for_each(|mounter| mounter.follow(&state));
-        let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
+        let has_work = |lease| assignments.members.keys().any(|(of, _)| *of == lease);
         self.keeper
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
-        self.misread(&mut duties);
-        Arc::new(duties)
+        self.mutate_assignments(&mut assignments);
+        Arc::new(assignments)
     }
 
     fn applied(&self) -> Option<(NodeId, Arc<State>)> {
@@ -384,7 +388,7 @@ impl WorkerContext for Around {
         {
             return;
         }
-        let command = super::planted::report(command, &self.live.state(), self.cluster.mutant);
+        let command = super::mutation::report(command, &self.live.state(), self.cluster.mutant);
         let (hold, propose, node) = (self.engine.hold(&command), self.propose.clone(), self.node);
         let mounter = self.mounter.clone();
         runtime::spawn_on(self.host, async move {
@@ -400,15 +404,15 @@ impl WorkerContext for Around {
         // Inject no failures during recovery: the final lease needs every GPU, so it cannot be placed elsewhere.
         let may_fail = self.failures < FAILURES_MAX && !self.cluster.is_closed();
         let fails = may_fail
-            && self.draws.chance(if self.failures > 0 {
+            && self.rng.chance(if self.failures > 0 {
                 FAILS_AGAIN_PER_1000
             } else {
                 FAILS_PER_1000
             });
         self.failures = if fails { self.failures + 1 } else { 0 };
-        let took = Duration::from_millis(self.draws.between(1, 60));
+        let took = Duration::from_millis(self.rng.between(1, 60));
         let (engine, gates, mutant) = (self.engine.clone(), self.cluster.gates.clone(), self.cluster.mutant);
-        let (preparing, disk) = (self.starts.preparer(), self.cluster.machines[self.place].disk.clone());
+        let (preparing, disk) = (self.starts.preparer(), self.cluster.machines[self.index].disk.clone());
         let (mounter, source) = (self.mounter.clone(), self.live.source.clone());
         runtime::spawn_on(self.host, async move {
             runtime::sleep(took).await;
@@ -416,7 +420,7 @@ impl WorkerContext for Around {
                 return done.done(Err("the device did not answer".to_owned()));
             }
             if mutant != Some(Mutant::FenceNotShown) {
-                gates.show(order.run.lease, order.fence);
+                gates.advance(order.run.lease, order.fence);
             }
             let mut prepared = engine.prepare(&order, &preparing).await;
             if let Some(mounter) = mounter.filter(|_| prepared.is_ok()) {
@@ -425,9 +429,11 @@ impl WorkerContext for Around {
             }
             if mutant == Some(Mutant::RestoreForgotten) {
                 // There may be nothing to remove.
-                let _ = disk.remove_all(&saves::place_of(order.run));
+                let _ = disk.remove_all(&checkpoint_files::checkpoint_dir(order.run));
             }
             done.done(prepared);
         });
     }
 }
+
+released_names!(world::node);

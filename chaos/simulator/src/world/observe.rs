@@ -14,7 +14,7 @@ use holdfast_storage::types::{Entry, LogId, Payload, Proposal, SnapshotMeta, Sto
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
 
-use crate::check::{Place, Seen};
+use crate::check::{LogPosition, ReplicaProcess};
 use crate::random::Stream as Draws;
 use crate::runtime::Simulated;
 use crate::trace::digest;
@@ -24,19 +24,19 @@ type Snapshot<D> = openraft::type_config::alias::SnapshotOf<Raft, D>;
 
 /// A log entry as reported to a [`Probe`].
 #[derive(Debug, Clone)]
-pub struct Passed {
+pub struct ObservedEntry {
     /// Its log position.
-    pub place: Place,
+    pub place: LogPosition,
     /// A digest of its payload.
     pub content: u64,
     /// Its command, if any.
     pub proposal: Option<Proposal>,
 }
 
-impl Passed {
+impl ObservedEntry {
     fn of(entry: &Entry) -> Self {
         let id = &entry.log_id;
-        let place = Place {
+        let place = LogPosition {
             term: id.leader_id.term,
             leader: NodeId(id.leader_id.node_id),
             index: id.index,
@@ -57,25 +57,25 @@ impl Passed {
 /// An observer of a replica's storage operations.
 pub trait Probe: Send + Sync + 'static {
     /// Called when entries are appended, before they are durable.
-    fn appended(&self, by: Seen, entries: &[Passed]);
+    fn appended(&self, by: ReplicaProcess, entries: &[ObservedEntry]);
 
     /// Called after a batch of entries is applied.
-    fn applied(&self, by: Seen, entries: &[Passed]);
+    fn applied(&self, by: ReplicaProcess, entries: &[ObservedEntry]);
 
     /// Called after a snapshot is installed.
-    fn installed(&self, by: Seen);
+    fn installed(&self, by: ReplicaProcess);
 }
 
 /// A Raft log that reports to a [`Probe`].
 pub struct ObservedLog<L> {
     inner: L,
-    by: Seen,
+    by: ReplicaProcess,
     probe: Arc<dyn Probe>,
 }
 
 impl<L> ObservedLog<L> {
     /// Wraps a log.
-    pub fn new(inner: L, by: Seen, probe: Arc<dyn Probe>) -> Self {
+    pub fn new(inner: L, by: ReplicaProcess, probe: Arc<dyn Probe>) -> Self {
         Self { inner, by, probe }
     }
 }
@@ -109,8 +109,8 @@ impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for ObservedLog<L> {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let seen: Vec<Passed> = entries.iter().map(Passed::of).collect();
-        self.probe.appended(self.by, &seen);
+        let observed: Vec<ObservedEntry> = entries.iter().map(ObservedEntry::of).collect();
+        self.probe.appended(self.by, &observed);
         self.inner.append(entries, callback).await
     }
 
@@ -126,20 +126,15 @@ impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for ObservedLog<L> {
 /// A state machine that reports to a [`Probe`].
 pub struct ObservedMachine<M> {
     inner: M,
-    by: Seen,
+    by: ReplicaProcess,
     probe: Arc<dyn Probe>,
-    draws: Draws,
+    rng: Draws,
 }
 
 impl<M> ObservedMachine<M> {
-    /// Wraps a state machine, with batch sizes sampled from `draws`.
-    pub fn new(inner: M, by: Seen, probe: Arc<dyn Probe>, draws: Draws) -> Self {
-        Self {
-            inner,
-            by,
-            probe,
-            draws,
-        }
+    /// Wraps a state machine, with batch sizes sampled from `rng`.
+    pub fn new(inner: M, by: ReplicaProcess, probe: Arc<dyn Probe>, rng: Draws) -> Self {
+        Self { inner, by, probe, rng }
     }
 }
 
@@ -158,19 +153,19 @@ impl<M: RaftStateMachine<Raft>> RaftStateMachine<Raft> for ObservedMachine<M> {
         let mut entries = pin!(entries.fuse());
         loop {
             // Mostly one by one, so that states are compared at every index; sometimes many, as under load.
-            let most = if self.draws.chance(900) { 1 } else { 64 };
-            let (mut batch, mut seen) = (Vec::new(), Vec::new());
-            while batch.len() < most {
+            let batch_size = if self.rng.chance(900) { 1 } else { 64 };
+            let (mut batch, mut observed) = (Vec::new(), Vec::new());
+            while batch.len() < batch_size {
                 let Some(next) = entries.next().await else { break };
                 let (entry, responder) = next?;
-                seen.push(Passed::of(&entry));
+                observed.push(ObservedEntry::of(&entry));
                 batch.push(Ok((entry, responder)));
             }
             if batch.is_empty() {
                 return Ok(());
             }
             self.inner.apply(stream::iter(batch)).await?;
-            self.probe.applied(self.by, &seen);
+            self.probe.applied(self.by, &observed);
         }
     }
 
@@ -192,3 +187,5 @@ impl<M: RaftStateMachine<Raft>> RaftStateMachine<Raft> for ObservedMachine<M> {
         self.inner.get_current_snapshot().await
     }
 }
+
+released_names!(world::observe);

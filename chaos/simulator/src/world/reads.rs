@@ -9,10 +9,10 @@ use holdfast_proto::command::Command;
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
 use holdfast_storage::machine::State;
 
-use super::assembly::Live;
+use super::assembly::LiveReplica;
 use super::judge::Judge;
-use crate::check::Knowledge;
-use crate::check::registers::{Ended, Register};
+use crate::check::RequestOutcome;
+use crate::check::registers::{CallOutcome, Register};
 use crate::mutant::Mutant;
 use crate::random::Stream;
 use crate::trace::digest;
@@ -68,26 +68,26 @@ pub fn value(state: &State, register: Register) -> u64 {
 }
 
 /// Performs a linearizable read, as the API does by default. Returns `None` if the read barrier fails.
-pub async fn fresh(live: &Live, mutant: Option<Mutant>, register: Register) -> Option<u64> {
-    let sure = match mutant {
+pub async fn linearizable(live: &LiveReplica, mutant: Option<Mutant>, register: Register) -> Option<u64> {
+    let confirmed = match mutant {
         Some(Mutant::StaleRead) => true,
         Some(Mutant::UnconfirmedRead) if live.replica.leadership().is_self => true,
         _ => live.replica.linearize().await.is_ok(),
     };
-    sure.then(|| value(&live.state(), register))
+    confirmed.then(|| value(&live.state(), register))
 }
 
 /// Picks the register to read next: the one last written, or a random one.
-pub fn choose(written: Option<Register>, replicas: u64, draws: &mut Stream) -> Register {
-    if let Some(register) = written.filter(|_| draws.chance(500)) {
+pub fn choose(written: Option<Register>, replicas: u64, rng: &mut Stream) -> Register {
+    if let Some(register) = written.filter(|_| rng.chance(500)) {
         return register;
     }
-    let node = NodeId(draws.between(1, replicas));
-    match draws.below(4) {
+    let node = NodeId(rng.between(1, replicas));
+    match rng.below(4) {
         0 => Register::Quota(0),
         1 => Register::Cordon(node),
         _ => {
-            let number = draws.below(setup::DEVICES_PER_NODE.into());
+            let number = rng.below(setup::DEVICES_PER_NODE.into());
             let device: DeviceId = setup::device(node, u8::try_from(number).unwrap_or(0));
             Register::Device(device)
         }
@@ -114,25 +114,27 @@ impl Calls {
         }
     }
 
-    fn end(&self, ended: Ended) {
+    fn end(&self, ended: CallOutcome) {
         self.calls.iter().for_each(|call| self.judge.returned(*call, ended));
     }
 
     /// Records the outcome that the client saw.
-    pub fn known(&self, knowledge: Knowledge) {
-        match knowledge {
-            Knowledge::Acknowledged(_) => self.end(Ended::Wrote),
-            Knowledge::Refused => self.end(Ended::Nothing),
-            Knowledge::Unknown => {}
+    pub fn known(&self, outcome: RequestOutcome) {
+        match outcome {
+            RequestOutcome::Acknowledged(_) => self.end(CallOutcome::Wrote),
+            RequestOutcome::Refused => self.end(CallOutcome::Nothing),
+            RequestOutcome::Unknown => {}
         }
     }
 
     /// Records the outcome that the proposing replica returned.
     pub fn proposed(&self, outcome: &Outcome) {
         match outcome {
-            Outcome::Applied { .. } => self.end(Ended::Wrote),
-            Outcome::Refused { .. } => self.end(Ended::Nothing),
+            Outcome::Applied { .. } => self.end(CallOutcome::Wrote),
+            Outcome::Refused { .. } => self.end(CallOutcome::Nothing),
             Outcome::Unknown { .. } => {}
         }
     }
 }
+
+released_names!(world::reads);

@@ -20,7 +20,7 @@ use holdfast_storage::machine::state::Run;
 
 use super::clock::true_wall_ms;
 use super::cluster::Cluster;
-use super::{heal, people};
+use super::{clients, heal};
 use crate::check::money::PREPAID;
 use crate::mutant::Mutant;
 use crate::runtime;
@@ -31,9 +31,9 @@ pub(super) const RENTER: &str = "renter";
 const IMPATIENT: &str = "impatient";
 /// The node on which the billing mutants' targeted plans inject faults.
 const NODE: NodeId = NodeId(3);
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Often enough to see a gang between the starts of two ranks.
-const WATCH: Duration = Duration::from_millis(2);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Opens both accounts and makes the commitment, before other tenants take the GPUs.
@@ -74,7 +74,7 @@ pub(super) async fn run(cluster: Cluster) {
                     .then(|| Command::ReleaseLease { lease: gang.id() })
                     .into_iter()
                     .collect();
-                wait = WATCH;
+                wait = START_POLL_INTERVAL;
             }
             for command in commands {
                 propose(&cluster, command).await;
@@ -94,8 +94,8 @@ async fn propose_to_leader(cluster: &Cluster, command: Command) {
     if let Some((node, _)) = heal::leader(cluster) {
         // The outcome shows in the state.
         let _ = runtime::timeout(
-            ANSWER_WAIT,
-            people::propose_there(cluster, &setup::of_operator(node, command)),
+            REQUEST_TIMEOUT,
+            clients::propose_at_origin(cluster, &setup::of_operator(node, command)),
         )
         .await;
     }

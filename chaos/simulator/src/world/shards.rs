@@ -10,10 +10,10 @@ use holdfast_storage::disk::Disk;
 use holdfast_transfer::manifest::{self, MANIFEST_NAME, digest_of, step_name};
 use serde_json::{Value, json};
 
-use super::saves::{self, place_of};
+use super::checkpoint_files::{self, checkpoint_dir};
 
 /// Steps that a rank keeps. Ranks drift apart, and need one in common.
-const KEPT: usize = 3;
+const RETAINED_STEPS: usize = 3;
 
 /// One rank's files, with the manifest last.
 fn files(rank: u32, writers: u32, step: u64) -> Vec<(String, Vec<u8>)> {
@@ -37,7 +37,7 @@ fn files(rank: u32, writers: u32, step: u64) -> Vec<(String, Vec<u8>)> {
 
 pub(super) fn save(disk: &dyn Disk, run: RunKey, rank: u32, ranks: u32, step: u64) -> io::Result<()> {
     let writers = if run.lease.index.is_multiple_of(4) { 1 } else { ranks };
-    let parent = place_of(run);
+    let parent = checkpoint_dir(run);
     let directory = parent.join(step_name(step));
     if rank >= writers || disk.list(&directory).is_ok() {
         return Ok(());
@@ -45,18 +45,18 @@ pub(super) fn save(disk: &dyn Disk, run: RunKey, rank: u32, ranks: u32, step: u6
     let temporary = directory.with_extension("tmp");
     disk.create_dir(&temporary)?;
     for (name, data) in files(rank, writers, step) {
-        saves::write(disk, &temporary.join(name), &data)?;
+        checkpoint_files::write(disk, &temporary.join(name), &data)?;
     }
     disk.rename(&temporary, &directory)?;
     manifest::steps_in(disk, &parent)?
         .into_iter()
-        .skip(KEPT)
+        .skip(RETAINED_STEPS)
         .try_for_each(|(_, old)| disk.remove_all(&old))
 }
 
 /// The newest step in a run's directory, the digest under which it was committed, and the ranks whose shards are wrong or absent.
 pub(super) fn resume(disk: &dyn Disk, run: RunKey) -> Option<(u64, Digest, Vec<u32>)> {
-    let (directory, own) = manifest::newest_verified(disk, &place_of(run)).ok()??;
+    let (directory, own) = manifest::newest_verified(disk, &checkpoint_dir(run)).ok()??;
     let writers = serde_json::from_slice::<Value>(&own.bytes).ok()?["holdfast_ranks"]
         .as_u64()
         .unwrap_or(1) as u32;

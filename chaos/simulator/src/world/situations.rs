@@ -10,15 +10,15 @@ use crate::world::cluster::Cluster;
 
 /// Returns the cluster's current situations, based on the running replica with the highest applied index.
 pub fn situations(cluster: &Cluster) -> Vec<Situation> {
-    let lives: Vec<_> = cluster.machines.iter().filter_map(|machine| machine.live()).collect();
+    let replicas: Vec<_> = cluster.machines.iter().filter_map(|machine| machine.live()).collect();
     let mut found = Vec::new();
-    if !lives.iter().any(|live| live.replica.leadership().own_term_applied) {
+    if !replicas.iter().any(|live| live.replica.leadership().own_term_applied) {
         found.push(Situation::NoLeader);
     }
-    if lives.len() < cluster.members().count() {
+    if replicas.len() < cluster.members().count() {
         found.push(Situation::Down);
     }
-    let newest = lives
+    let newest = replicas
         .iter()
         .map(|live| live.state())
         .max_by_key(|state| state.applied.index);

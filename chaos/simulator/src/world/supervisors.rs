@@ -23,10 +23,10 @@ use openraft_rt::AsyncRuntime as _;
 use tokio::sync::Notify;
 
 use super::clock::true_wall_ms;
-use super::gates::Gates;
+use super::fencing::FencedStore;
 use super::judge::Judge;
 use super::working_copies::WorkingCopies;
-use super::{saves, shards};
+use super::{checkpoint_files, shards};
 use crate::check::Observation;
 use crate::disk::SimulatedDisk;
 use crate::random::Stream;
@@ -34,15 +34,15 @@ use crate::runtime::{self, Host, Simulated};
 use crate::trace::Kind;
 
 /// Execution time between checkpoints.
-const SAVE_EVERY_MS: u64 = 700;
+const CHECKPOINT_INTERVAL_MS: u64 = 700;
 /// How long a hung supervisor is unresponsive.
-const SILENT_MS: u64 = 900;
+const HANG_MS: u64 = 900;
 /// Share of renewals at which the supervisor hangs.
-const SILENT_PER_1000: u64 = 2;
+const HANGS_PER_1000: u64 = 2;
 /// The longest that a workload takes to exit once it handles SIGTERM. This may overrun its grace period.
-const LEAVE_MS_MAX: u64 = 1_500;
+const SHUTDOWN_MS_MAX: u64 = 1_500;
 /// 128 + SIGTERM, as shells report it.
-const LEFT: i32 = 143;
+const SIGTERM_EXIT_CODE: i32 = 143;
 /// A program exits with 0 if this variable is `true`, so that the tasks of one array can differ.
 pub(super) const SUCCEEDS: &str = "SUCCEEDS";
 
@@ -54,7 +54,7 @@ struct Program {
     /// Its exit code.
     code: i32,
     /// Whether it writes checkpoints.
-    saves: bool,
+    checkpoints: bool,
     fence: Fence,
     rank: u32,
     ranks: u32,
@@ -62,51 +62,51 @@ struct Program {
 
 impl Program {
     fn of(run: RunKey, spec: &Spec) -> Self {
-        let word = |at: usize| spec.argv.get(at).map(String::as_str);
-        let told = |name: &str| spec.env.get(name).map(String::as_str).unwrap_or_default();
+        let arg = |at: usize| spec.argv.get(at).map(String::as_str);
+        let env = |name: &str| spec.env.get(name).map(String::as_str).unwrap_or_default();
         Self {
-            work_ms: word(1).and_then(|word| word.parse().ok()).unwrap_or(1_000),
-            code: word(2)
-                .filter(|_| told(SUCCEEDS) != "true")
-                .and_then(|word| word.parse().ok())
+            work_ms: arg(1).and_then(|arg| arg.parse().ok()).unwrap_or(1_000),
+            code: arg(2)
+                .filter(|_| env(SUCCEEDS) != "true")
+                .and_then(|arg| arg.parse().ok())
                 .unwrap_or(0),
-            saves: word(3) == Some("saves"),
+            checkpoints: arg(3) == Some("saves"),
             fence: Fence {
-                token: told("HOLDFAST_FENCING_TOKEN").parse().unwrap_or_default(),
+                token: env("HOLDFAST_FENCING_TOKEN").parse().unwrap_or_default(),
                 epoch: run.epoch,
                 attempt: run.attempt,
             },
-            rank: told("HOLDFAST_RANK").parse().unwrap_or(0),
-            ranks: told("HOLDFAST_WORLD_SIZE").parse().unwrap_or(1),
+            rank: env("HOLDFAST_RANK").parse().unwrap_or(0),
+            ranks: env("HOLDFAST_WORLD_SIZE").parse().unwrap_or(1),
         }
     }
 }
 
 /// One supervised run. All times are on the machine's boot clock.
 struct Run {
-    course: Lifecycle,
+    lifecycle: Lifecycle,
     program: Program,
-    keeps: bool,
+    runs_past_deadline: bool,
     started_ms: u64,
     /// The run time in its exit or progress record, and when that was written.
-    lasted: Option<(RunTime, u64)>,
+    recorded_time: Option<(RunTime, u64)>,
     /// Accumulated execution time, up to `since_ms` if that is set.
     worked_ms: u64,
     /// When it last started or thawed. `None` while it is not executing.
     since_ms: Option<u64>,
     /// When a pending freeze or kill takes effect.
-    still_ms: Option<u64>,
+    halt_at_ms: Option<u64>,
     /// When it will exit in response to SIGTERM.
-    leaves_ms: Option<u64>,
+    exit_at_ms: Option<u64>,
     /// How long it ignores SIGTERM: all but the last second of its grace period.
     lingers_ms: u64,
-    save_ms: Option<u64>,
-    silent_until_ms: Option<u64>,
+    checkpoint_at_ms: Option<u64>,
+    hung_until_ms: Option<u64>,
     code: Option<i32>,
     launch_error: Option<String>,
     exit: Option<Exit>,
     /// Whether the exit has been reported to the daemon.
-    told: bool,
+    exit_reported: bool,
     /// The machine has lost power since its start.
     rebooted: bool,
 }
@@ -121,10 +121,10 @@ impl Run {
             .map(|since| since + self.program.work_ms.saturating_sub(self.worked_ms));
         let own = [
             done,
-            self.still_ms,
-            self.leaves_ms,
-            self.save_ms,
-            self.course.next_wake(),
+            self.halt_at_ms,
+            self.exit_at_ms,
+            self.checkpoint_at_ms,
+            self.lifecycle.next_wake(),
         ];
         own.into_iter().flatten().min()
     }
@@ -137,14 +137,14 @@ impl Run {
     fn observed(&self, now_ms: u64) -> ObservedState {
         match &self.exit {
             Some(exit) => ObservedState::Ended(exit.clone()),
-            None if self.silent_until_ms.is_some_and(|until| now_ms < until) => ObservedState::Silent,
-            None => running(self.course.phase(), self.course.frozen_ms(now_ms)),
+            None if self.hung_until_ms.is_some_and(|until| now_ms < until) => ObservedState::Silent,
+            None => running(self.lifecycle.phase(), self.lifecycle.frozen_ms(now_ms)),
         }
     }
 
     /// Records the exit, if the run has ended.
     fn record(&mut self, run: RunKey, now_ms: u64) {
-        let Phase::Ended { cause } = self.course.phase() else {
+        let Phase::Ended { cause } = self.lifecycle.phase() else {
             return;
         };
         let record = ExitRecord {
@@ -156,18 +156,18 @@ impl Run {
             launch_error: self.launch_error.clone(),
             started_boot_ms: Some(self.started_ms),
             ended_boot_ms: now_ms,
-            frozen_ms: self.course.frozen_ms(now_ms),
+            frozen_ms: self.lifecycle.frozen_ms(now_ms),
             output_lost_bytes: 0,
             boot_id: String::new(),
         };
-        self.lasted = Some((run_time_of(&record), now_ms));
+        self.recorded_time = Some((run_time_of(&record), now_ms));
         self.exit = Some(exit_of(&record));
     }
 }
 
 struct Inner {
     runs: BTreeMap<RunKey, Run>,
-    draws: Stream,
+    rng: Stream,
 }
 
 struct Shared {
@@ -176,12 +176,12 @@ struct Shared {
     disk: SimulatedDisk,
     judge: Judge,
     copies: WorkingCopies,
-    gates: Gates,
+    fenced_store: FencedStore,
     inner: Mutex<Inner>,
     /// Wakes the timer loop when the next deadline may have moved earlier.
-    sooner: Notify,
+    reschedule: Notify,
     /// Wakes the daemon's executor, e.g. after an exit.
-    news: Notify,
+    wakeup: Notify,
 }
 
 /// A shared handle to one machine's supervisors.
@@ -190,10 +190,10 @@ pub struct Supervisors(Arc<Shared>);
 
 impl Supervisors {
     /// Creates the model with no runs.
-    pub fn new(node: NodeId, host: Host, disk: SimulatedDisk, judge: Judge, gates: Gates) -> Self {
+    pub fn new(node: NodeId, host: Host, disk: SimulatedDisk, judge: Judge, fenced_store: FencedStore) -> Self {
         let inner = Inner {
             runs: BTreeMap::new(),
-            draws: runtime::stream("supervisors", &[node.0]),
+            rng: runtime::stream("supervisors", &[node.0]),
         };
         Self(Arc::new(Shared {
             node,
@@ -201,10 +201,10 @@ impl Supervisors {
             disk,
             copies: WorkingCopies::new(node, judge.clone()),
             judge,
-            gates,
+            fenced_store,
             inner: Mutex::new(inner),
-            sooner: Notify::new(),
-            news: Notify::new(),
+            reschedule: Notify::new(),
+            wakeup: Notify::new(),
         }))
     }
 
@@ -217,7 +217,7 @@ impl Supervisors {
     }
 
     /// Drives the runs' timers forever, even while the daemon is paused or down.
-    pub async fn keep_time(self) {
+    pub async fn run_timers(self) {
         loop {
             let next_ms = self.inner().runs.values().filter_map(Run::next_ms).min();
             let due = async {
@@ -226,35 +226,39 @@ impl Supervisors {
                     None => std::future::pending().await,
                 }
             };
-            Simulated::select2(due, self.0.sooner.notified()).await;
+            Simulated::select2(due, self.0.reschedule.notified()).await;
             self.advance();
         }
     }
 
     /// Wakes the daemon's executor.
     pub fn wake(&self) {
-        self.0.news.notify_one();
+        self.0.wakeup.notify_one();
     }
 
     /// Waits for a run to exit or for [`Self::wake`].
-    pub async fn news(&self) {
-        self.0.news.notified().await;
+    pub async fn notified(&self) {
+        self.0.wakeup.notified().await;
     }
 
     /// Describes a lease's runs on this machine, for a failure report.
     pub fn describe(&self, lease: LeaseId) -> String {
         let inner = self.inner();
         let runs = inner.runs.iter().filter(|(key, _)| key.lease == lease);
-        let told = runs.map(|(key, run)| {
-            let knows = if run.told { "exit reported" } else { "no exit reported" };
+        let descriptions = runs.map(|(key, run)| {
+            let reported = if run.exit_reported {
+                "exit reported"
+            } else {
+                "no exit reported"
+            };
             format!(
-                "; {key} on {} is {:?}, {:?}, {knows}",
+                "; {key} on {} is {:?}, {:?}, {reported}",
                 self.0.node,
-                run.course.phase(),
+                run.lifecycle.phase(),
                 run.exit
             )
         });
-        told.collect()
+        descriptions.collect()
     }
 
     /// Whether the run in this directory was started since the last power loss.
@@ -284,9 +288,9 @@ impl Supervisors {
                 self.halt(*key, run, now_ms);
                 let time = RunTime::new(
                     Span(now_ms.saturating_sub(run.started_ms)),
-                    Span(run.course.frozen_ms(now_ms)),
+                    Span(run.lifecycle.frozen_ms(now_ms)),
                 );
-                (run.exit, run.lasted) = (Some(Exit::Vanished), Some((time, now_ms)));
+                (run.exit, run.recorded_time) = (Some(Exit::Vanished), Some((time, now_ms)));
             }
         }
         self.copies().lose_power();
@@ -296,64 +300,64 @@ impl Supervisors {
     fn advance(&self) {
         let now_ms = self.now_ms();
         let mut inner = self.inner();
-        let Inner { runs, draws } = &mut *inner;
+        let Inner { runs, rng } = &mut *inner;
         for (key, run) in runs.iter_mut() {
-            self.catch_up(*key, run, now_ms, draws);
+            self.catch_up(*key, run, now_ms, rng);
         }
     }
 
-    fn catch_up(&self, key: RunKey, run: &mut Run, now_ms: u64, draws: &mut Stream) {
+    fn catch_up(&self, key: RunKey, run: &mut Run, now_ms: u64, rng: &mut Stream) {
         while let Some(at_ms) = run.next_ms().filter(|at| *at <= now_ms) {
-            self.happen(key, run, at_ms, draws);
+            self.fire_timers(key, run, at_ms, rng);
         }
     }
 
     /// Processes one run's timers that are due at `at_ms`.
-    fn happen(&self, key: RunKey, run: &mut Run, at_ms: u64, draws: &mut Stream) {
-        if run.still_ms.take_if(|still| *still <= at_ms).is_some() {
+    fn fire_timers(&self, key: RunKey, run: &mut Run, at_ms: u64, rng: &mut Stream) {
+        if run.halt_at_ms.take_if(|still| *still <= at_ms).is_some() {
             self.halt(key, run, at_ms);
-            if matches!(run.course.phase(), Phase::Frozen { .. }) {
+            if matches!(run.lifecycle.phase(), Phase::Frozen { .. }) {
                 self.0.judge.froze(self.0.node, key);
             }
-            self.empty(key, run, at_ms);
+            self.reap(key, run, at_ms);
         }
         let done = run
             .worked_until(at_ms)
             .is_some_and(|worked| worked >= run.program.work_ms);
-        let leaves = run.leaves_ms.take_if(|leaves| *leaves <= at_ms).is_some();
-        if done || leaves {
-            run.code = Some(if done { run.program.code } else { LEFT });
+        let exits = run.exit_at_ms.take_if(|exits| *exits <= at_ms).is_some();
+        if done || exits {
+            run.code = Some(if done { run.program.code } else { SIGTERM_EXIT_CODE });
             self.halt(key, run, at_ms);
-            match run.course.main_ended(EndCause::Exited, at_ms) {
+            match run.lifecycle.main_ended(EndCause::Exited, at_ms) {
                 // A kill was already pending, and no process is left.
-                None => self.empty(key, run, at_ms),
-                act => self.carry_out(key, run, act, at_ms, draws),
+                None => self.reap(key, run, at_ms),
+                act => self.apply_action(key, run, act, at_ms, rng),
             }
         }
-        if run.save_ms.take_if(|save| *save <= at_ms).is_some() {
+        if run.checkpoint_at_ms.take_if(|save| *save <= at_ms).is_some() {
             self.save(key, run, at_ms);
         }
-        let act = run.course.tick(at_ms);
-        self.carry_out(key, run, act, at_ms, draws);
+        let act = run.lifecycle.tick(at_ms);
+        self.apply_action(key, run, act, at_ms, rng);
     }
 
     /// Uploads to the fenced external store. If that is accepted and the program uses checkpoints, writes one.
     fn save(&self, key: RunKey, run: &mut Run, at_ms: u64) {
         let Some(step) = run.worked_until(at_ms) else { return };
-        run.save_ms = Some(at_ms + SAVE_EVERY_MS);
+        run.checkpoint_at_ms = Some(at_ms + CHECKPOINT_INTERVAL_MS);
         self.copies().write(key);
-        if !self.0.gates.takes(key.lease, run.program.fence) {
+        if !self.0.fenced_store.accepts(key.lease, run.program.fence) {
             return;
         }
         self.0.judge.observe(&Observation::Took { run: key });
-        if run.program.saves {
+        if run.program.checkpoints {
             // The workload survives a disk error and retries at its next checkpoint.
             let _ = shards::save(
                 &self.0.disk,
                 key,
                 run.program.rank,
                 run.program.ranks,
-                step - step % SAVE_EVERY_MS,
+                step - step % CHECKPOINT_INTERVAL_MS,
             );
         }
     }
@@ -374,58 +378,58 @@ impl Supervisors {
         found.map_or(0, |(step, _)| step)
     }
 
-    fn carry_out(&self, key: RunKey, run: &mut Run, act: Option<Action>, at_ms: u64, draws: &mut Stream) {
+    fn apply_action(&self, key: RunKey, run: &mut Run, act: Option<Action>, at_ms: u64, rng: &mut Stream) {
         match act {
             Some(Action::Freeze | Action::Kill) if run.since_ms.is_some() => {
                 // A second request must not delay a pending freeze or kill.
-                let still_ms = at_ms + draws.between(0, STOP_BOUND_MS);
-                run.still_ms = Some(run.still_ms.map_or(still_ms, |before| before.min(still_ms)));
+                let halt_at_ms = at_ms + rng.between(0, STOP_BOUND_MS);
+                run.halt_at_ms = Some(run.halt_at_ms.map_or(halt_at_ms, |before| before.min(halt_at_ms)));
             }
-            Some(Action::Kill) => self.empty(key, run, at_ms),
+            Some(Action::Kill) => self.reap(key, run, at_ms),
             Some(Action::Thaw) => {
-                run.still_ms = None;
-                self.go(key, run, at_ms);
+                run.halt_at_ms = None;
+                self.start_executing(key, run, at_ms);
             }
-            Some(Action::Terminate) => run.leaves_ms = Some(at_ms + run.lingers_ms + draws.between(0, LEAVE_MS_MAX)),
+            Some(Action::Terminate) => run.exit_at_ms = Some(at_ms + run.lingers_ms + rng.between(0, SHUTDOWN_MS_MAX)),
             Some(Action::Freeze) | None => {}
         }
     }
 
     /// Handles a run that has stopped executing. If it was being killed, records the exit and wakes the daemon.
-    fn empty(&self, key: RunKey, run: &mut Run, at_ms: u64) {
-        run.course.emptied();
+    fn reap(&self, key: RunKey, run: &mut Run, at_ms: u64) {
+        run.lifecycle.emptied();
         run.record(key, at_ms);
         if run.exit.is_some() {
-            self.0.news.notify_one();
+            self.0.wakeup.notify_one();
         }
     }
 
-    fn go(&self, key: RunKey, run: &mut Run, at_ms: u64) {
+    fn start_executing(&self, key: RunKey, run: &mut Run, at_ms: u64) {
         if run.since_ms.is_none() {
             run.since_ms = Some(at_ms);
-            run.save_ms = Some(at_ms + SAVE_EVERY_MS);
-            self.tell(key, run, true);
+            run.checkpoint_at_ms = Some(at_ms + CHECKPOINT_INTERVAL_MS);
+            self.report_execution(key, run, true);
         }
     }
 
     fn halt(&self, key: RunKey, run: &mut Run, at_ms: u64) {
         if let Some(worked_ms) = run.worked_until(at_ms) {
             (run.worked_ms, run.since_ms) = (worked_ms, None);
-            (run.save_ms, run.leaves_ms, run.still_ms) = (None, None, None);
+            (run.checkpoint_at_ms, run.exit_at_ms, run.halt_at_ms) = (None, None, None);
             // Only a final snapshot can have this last write.
             self.copies().write(key);
-            self.tell(key, run, false);
+            self.report_execution(key, run, false);
         }
     }
 
-    fn tell(&self, key: RunKey, run: &Run, executes: bool) {
+    fn report_execution(&self, key: RunKey, run: &Run, executes: bool) {
         let start = u64::from(key.epoch.0) << 32 | u64::from(key.attempt.0);
         runtime::note(self.0.host, Kind::Execute, [key.lease.index, start, executes.into()]);
         self.0.judge.observe(&Observation::Executes {
             node: self.0.node,
             run: key,
             executes,
-            keeps: run.keeps,
+            keeps: run.runs_past_deadline,
             at_ms: true_wall_ms(),
         });
     }
@@ -436,7 +440,7 @@ impl Processes for Supervisors {
         let now_ms = self.now_ms();
         let mut inner = self.inner();
         let found = inner.runs.iter_mut().map(|(key, run)| {
-            run.told = run.exit.is_some();
+            run.exit_reported = run.exit.is_some();
             (*key, run.observed(now_ms))
         });
         found.collect()
@@ -446,70 +450,70 @@ impl Processes for Supervisors {
         assert_eq!(spec.validate(), Ok(()), "the executor must produce valid specs");
         let now_ms = self.now_ms();
         let mut inner = self.inner();
-        let Inner { runs, draws } = &mut *inner;
+        let Inner { runs, rng } = &mut *inner;
         let run = runs.entry(key).or_insert_with(|| {
             let mut run = Run {
-                course: Lifecycle::new(spec),
+                lifecycle: Lifecycle::new(spec),
                 program: Program::of(key, spec),
-                keeps: spec.policy == DeadlinePolicy::Keep,
+                runs_past_deadline: spec.policy == DeadlinePolicy::Keep,
                 started_ms: now_ms,
-                lasted: None,
+                recorded_time: None,
                 worked_ms: 0,
                 since_ms: None,
-                still_ms: None,
-                leaves_ms: None,
+                halt_at_ms: None,
+                exit_at_ms: None,
                 lingers_ms: spec.grace_ms.saturating_sub(1_000),
-                save_ms: None,
-                silent_until_ms: None,
+                checkpoint_at_ms: None,
+                hung_until_ms: None,
                 code: None,
                 launch_error: None,
                 exit: None,
-                told: false,
+                exit_reported: false,
                 rebooted: false,
             };
-            if run.course.may_launch(now_ms) {
-                run.course.launched();
+            if run.lifecycle.may_launch(now_ms) {
+                run.lifecycle.launched();
                 self.copies().open(key);
                 run.worked_ms = self.resume(key, run.program.rank);
-                self.go(key, &mut run, now_ms);
+                self.start_executing(key, &mut run, now_ms);
             } else {
                 run.launch_error = Some("the deadline had passed before the program was started".to_owned());
-                let act = run.course.main_ended(EndCause::LaunchFailed, now_ms);
-                self.carry_out(key, &mut run, act, now_ms, draws);
+                let act = run.lifecycle.main_ended(EndCause::LaunchFailed, now_ms);
+                self.apply_action(key, &mut run, act, now_ms, rng);
             }
             run
         });
-        run.told = run.exit.is_some();
+        run.exit_reported = run.exit.is_some();
         let observed = run.observed(now_ms);
         drop(inner);
-        self.0.sooner.notify_one();
+        self.0.reschedule.notify_one();
         observed
     }
 
     fn order(&mut self, key: RunKey, order: RunRequest) -> ObservedState {
         let now_ms = self.now_ms();
         let mut inner = self.inner();
-        let Inner { runs, draws } = &mut *inner;
+        let Inner { runs, rng } = &mut *inner;
         let Some(run) = runs.get_mut(&key) else {
             return ObservedState::Ended(Exit::NotStarted);
         };
         let ends = matches!(order, RunRequest::Stop { .. } | RunRequest::Kill);
-        if run.exit.is_none() && !ends && draws.chance(SILENT_PER_1000) {
-            run.silent_until_ms = Some(now_ms + SILENT_MS);
+        if run.exit.is_none() && !ends && rng.chance(HANGS_PER_1000) {
+            run.hung_until_ms = Some(now_ms + HANG_MS);
         }
         if run.exit.is_none() && (ends || run.observed(now_ms) != ObservedState::Silent) {
             // A deadline takes precedence over a request that arrives at the same instant.
-            self.catch_up(key, run, now_ms, draws);
-            if let Ok(act) = run.course.handle(order, now_ms) {
-                self.carry_out(key, run, act, now_ms, draws);
+            self.catch_up(key, run, now_ms, rng);
+            if let Ok(act) = run.lifecycle.handle(order, now_ms) {
+                self.apply_action(key, run, act, now_ms, rng);
             }
         }
-        run.told = run.exit.is_some();
+        run.exit_reported = run.exit.is_some();
         let observed = run.observed(now_ms);
         drop(inner);
         // A thaw sets a new deadline, well before any timer that was pending during the freeze.
         if ends || matches!(order, RunRequest::Thaw { .. }) {
-            self.0.sooner.notify_one();
+            self.0.reschedule.notify_one();
         }
         observed
     }
@@ -518,9 +522,9 @@ impl Processes for Supervisors {
         let mut inner = self.inner();
         let mut changed = Vec::new();
         for (key, run) in &mut inner.runs {
-            let answers = run.silent_until_ms.take_if(|until| *until <= now_ms).is_some();
-            if answers || (run.exit.is_some() && !run.told) {
-                run.told = run.exit.is_some();
+            let recovered = run.hung_until_ms.take_if(|until| *until <= now_ms).is_some();
+            if recovered || (run.exit.is_some() && !run.exit_reported) {
+                run.exit_reported = run.exit.is_some();
                 changed.push((*key, run.observed(now_ms)));
             }
         }
@@ -556,7 +560,7 @@ impl Processes for Supervisors {
                 Span(frozen_ms),
             )),
             ObservedState::Silent | ObservedState::Ended(_) => run
-                .lasted
+                .recorded_time
                 .map(|(time, ended_ms)| time.exited(Span(now_ms.saturating_sub(ended_ms)))),
         }
     }
@@ -564,6 +568,8 @@ impl Processes for Supervisors {
     fn discard(&mut self, run: RunKey) {
         self.inner().runs.remove(&run);
         // A disk error leaves the directory behind, as in production.
-        let _ = self.0.disk.remove_all(&saves::folder_of(run));
+        let _ = self.0.disk.remove_all(&checkpoint_files::run_dir(run));
     }
 }
+
+released_names!(world::supervisors);

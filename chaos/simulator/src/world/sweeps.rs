@@ -13,8 +13,8 @@ use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
+use super::clients;
 use super::cluster::{Cluster, Machine};
-use super::people;
 use super::supervisors::SUCCEEDS;
 use crate::mutant::Mutant;
 use crate::random::Stream;
@@ -52,7 +52,7 @@ pub(super) async fn run(cluster: Cluster) {
             let origin = *rng.pick(&cluster.nodes()).expect("a cluster has a node");
             let envelope = setup::of_operator(origin, command);
             // The outcome shows in the state.
-            let _ = runtime::timeout(RESPONSE_WAIT, people::propose_there(&cluster, &envelope)).await;
+            let _ = runtime::timeout(RESPONSE_WAIT, clients::propose_at_origin(&cluster, &envelope)).await;
         }
         runtime::sleep(Duration::from_millis(rng.between(10, 120))).await;
     }

@@ -41,11 +41,11 @@ impl Mounter {
         let supervisors = machine.supervisors.clone();
         let volumes = Volumes::start(
             engine,
-            Arc::new(Modelled(supervisors.clone(), mutant)),
+            Arc::new(SimulatedWorkingCopies(supervisors.clone(), mutant)),
             SNAPSHOT_INTERVAL_MS,
         );
         let mounter = Self { volumes, supervisors };
-        let rng = runtime::stream("evictions", &[machine.id.0, machine.life().0.into()]);
+        let rng = runtime::stream("evictions", &[machine.id.0, machine.incarnation_and_boot().0.into()]);
         runtime::spawn_on(machine.host, mounter.clone().evict(rng));
         mounter
     }
@@ -91,7 +91,7 @@ impl Mounter {
     }
 }
 
-struct Modelled(Supervisors, Option<Mutant>);
+struct SimulatedWorkingCopies(Supervisors, Option<Mutant>);
 
 fn id_of(directory: &Path) -> LeaseId {
     let index = directory.file_name().and_then(|name| name.to_str()?.parse().ok());
@@ -113,7 +113,7 @@ async fn version_in(snapshot: Option<Arc<Snapshot>>) -> Result<u64, Error> {
     ))
 }
 
-impl Directories for Modelled {
+impl Directories for SimulatedWorkingCopies {
     fn is_running(&self, run: RunKey) -> bool {
         self.0.is_running(run)
     }

@@ -17,8 +17,8 @@ use holdfast_proto::volume::{Mount, VolumeAction, VolumeKind, VolumeName, Volume
 use holdfast_storage::machine::{State, invariant};
 
 use super::checkpoints::STORES;
+use super::clients;
 use super::cluster::{Cluster, Machine};
-use super::people;
 use crate::random::Stream;
 use crate::runtime;
 use crate::workload::{client, setup};
@@ -58,7 +58,7 @@ async fn operate(cluster: &Cluster, name: VolumeName, mut rng: Stream) {
             let origin = *rng.pick(&cluster.nodes()).expect("a cluster has a node");
             let envelope = setup::of_operator(origin, command);
             requests.push(async move {
-                runtime::timeout(RESPONSE_WAIT, people::propose_there(cluster, &envelope))
+                runtime::timeout(RESPONSE_WAIT, clients::propose_at_origin(cluster, &envelope))
                     .await
                     .is_ok()
             });

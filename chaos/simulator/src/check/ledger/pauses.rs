@@ -14,7 +14,7 @@ use super::{Account, Ledger};
 #[derive(Debug, Default)]
 pub(super) struct Ranks {
     running: BTreeSet<NodeId>,
-    asked: BTreeSet<NodeId>,
+    awaiting_report: BTreeSet<NodeId>,
 }
 
 /// Returns the node whose restart or unreachability ends with an event.
@@ -53,19 +53,19 @@ impl Account {
     fn follow(&mut self, record: &EventRecord, restarting: &BTreeSet<NodeId>, reports: bool, timing: LeaseTiming) {
         let (at_ms, ranks) = (record.at.0, &mut self.ranks);
         let restarts = !ranks.running.is_disjoint(restarting);
-        match (&record.event, &mut self.stretch) {
+        match (&record.event, &mut self.interval) {
             (Event::StartAccepted { .. }, _) => {
                 ranks.running = self.allocations.iter().map(|part| part.node).collect();
-                ranks.asked.clear();
+                ranks.awaiting_report.clear();
             }
             (Event::AllocationExited { epoch, node, .. }, _) if *epoch == self.epoch => {
                 ranks.running.remove(node);
             }
             _ if !reports => {}
-            (Event::SilenceEnded { .. }, _) => ranks.asked.clone_from(&ranks.running),
-            (event, stretch) if back(event).is_some_and(|node| ranks.running.contains(&node)) => {
-                ranks.asked.clone_from(&ranks.running);
-                stretch.iter_mut().for_each(|stretch| stretch.frozen_ms = None);
+            (Event::SilenceEnded { .. }, _) => ranks.awaiting_report.clone_from(&ranks.running),
+            (event, interval) if back(event).is_some_and(|node| ranks.running.contains(&node)) => {
+                ranks.awaiting_report.clone_from(&ranks.running);
+                interval.iter_mut().for_each(|interval| interval.frozen_ms = None);
             }
             (Event::FieldsSet(set), _)
                 if let Some(report) = set
@@ -74,18 +74,18 @@ impl Account {
                     .as_ref()
                     .filter(|report| report.epoch == self.epoch) =>
             {
-                ranks.asked.remove(&report.node);
-                if ranks.asked.is_empty() && !restarts && self.heard && self.stretch.is_some() {
+                ranks.awaiting_report.remove(&report.node);
+                if ranks.awaiting_report.is_empty() && !restarts && self.reachable && self.interval.is_some() {
                     self.resume(at_ms, true);
                 }
             }
-            (Event::FieldsSet(set), Some(stretch)) if let Some(contact) = set.fields.last_heard => {
+            (Event::FieldsSet(set), Some(interval)) if let Some(contact) = set.fields.last_heard => {
                 let is_own = set.node().is_some_and(|node| ranks.running.contains(&node));
-                stretch.unnoticed_ms +=
+                interval.unnoticed_ms +=
                     record.at.since(contact).0.min(SILENCE_MS_MIN.max(timing.ttl_ms())) * u64::from(is_own);
             }
-            (Event::LeaseRepriced { from, .. }, Some(stretch)) if restarts => stretch.silent_ms = Some(from.0),
-            (_, Some(stretch)) if restarts => stretch.silent_ms = stretch.silent_ms.or(Some(at_ms)),
+            (Event::LeaseRepriced { from, .. }, Some(interval)) if restarts => interval.paused_since_ms = Some(from.0),
+            (_, Some(interval)) if restarts => interval.paused_since_ms = interval.paused_since_ms.or(Some(at_ms)),
             _ => {}
         }
     }

@@ -202,22 +202,22 @@ fn unbilled_time_and_charge_after_the_end_are_caught() {
 
 #[test]
 fn unreachable_time_is_billed_only_if_a_single_node_lease_reports_it() {
-    let silence = |proof: Option<Event>, line| {
+    let outage = |report: Option<Event>, line| {
         let mut events = vec![(1_000, activated(61_000)), (2_000, FROZEN)];
-        events.extend(proof.map(|proof| (5_000, proof)));
+        events.extend(report.map(|report| (5_000, report)));
         events.extend([(5_000, THAWED), (6_000, line), (6_000, ENDING)]);
         events
     };
     let (none, some) = (charged(1_000, 6_000, 3_000, 4_000), charged(1_000, 6_000, 500, 9_000));
-    assert_eq!(outcome(None, &[1], silence(None, none.clone())), Ok(()));
-    assert_eq!(outcome(None, &[1], silence(Some(returned(500)), some.clone())), Ok(()));
-    assert!(outcome(None, &[1, 2], silence(Some(returned(500)), some)).is_err());
-    assert_eq!(outcome(None, &[1, 2], silence(Some(returned(500)), none)), Ok(()));
+    assert_eq!(outcome(None, &[1], outage(None, none.clone())), Ok(()));
+    assert_eq!(outcome(None, &[1], outage(Some(returned(500)), some.clone())), Ok(()));
+    assert!(outcome(None, &[1, 2], outage(Some(returned(500)), some)).is_err());
+    assert_eq!(outcome(None, &[1, 2], outage(Some(returned(500)), none)), Ok(()));
 }
 
 #[test]
 fn time_without_a_leader_is_not_billed() {
-    let silence = |line| {
+    let outage = |line| {
         let ended = Event::SilenceEnded {
             since: Timestamp(2_000),
         };
@@ -229,8 +229,8 @@ fn time_without_a_leader_is_not_billed() {
         ];
         outcome(None, &[1], events.to_vec())
     };
-    assert_eq!(silence(charged(1_000, 10_000, 7_000, 4_000)), Ok(()));
-    assert!(silence(charged(1_000, 10_000, 0, 18_000)).is_err());
+    assert_eq!(outage(charged(1_000, 10_000, 7_000, 4_000)), Ok(()));
+    assert!(outage(charged(1_000, 10_000, 0, 18_000)).is_err());
 }
 
 #[test]

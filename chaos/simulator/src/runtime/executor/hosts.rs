@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use super::task::Task;
-use super::{Due, Host, Simulation, TimerKey};
+use super::{Host, Simulation, TimerAction, TimerKey};
 use crate::random::Stream;
 use crate::runtime::clock::{HostClock, Instant, TRUE_RATE_PPM};
 use crate::trace::Kind;
 
 pub(super) struct HostState {
     pub(super) clock: HostClock,
-    pub(super) draws: Stream,
+    pub(super) rng: Stream,
     pub(super) paused_until_ns: u64,
     pub(super) parked: Vec<Arc<Task>>,
     pub(super) tasks: BTreeMap<u64, Arc<Task>>,
@@ -25,16 +25,16 @@ impl Simulation {
     pub(super) fn with_host<T>(&self, host: Host, body: impl FnOnce(&mut HostState) -> T) -> T {
         let mut hosts = self.hosts.borrow_mut();
         let state = hosts.entry(host).or_insert_with(|| {
-            let mut draws = self.root.numbered("host", &[host.0]);
+            let mut rng = self.root.numbered("host", &[host.0]);
             // Random uptimes, from ten minutes to a day, expose code that compares instants of different hosts.
             let booted_ns = if host == Host::WORLD {
                 0
             } else {
-                1_000_000_000 * draws.between(600, 86_400)
+                1_000_000_000 * rng.between(600, 86_400)
             };
             HostState {
                 clock: HostClock::starting_at(booted_ns),
-                draws,
+                rng,
                 paused_until_ns: 0,
                 parked: Vec::new(),
                 tasks: BTreeMap::new(),
@@ -49,7 +49,7 @@ impl Simulation {
     }
 
     pub(crate) fn draw(&self, host: Host) -> u64 {
-        self.with_host(host, |state| state.draws.next())
+        self.with_host(host, |state| state.rng.next())
     }
 
     /// Drops every task of a host, as `kill -9` does; returns how many there were.
@@ -86,7 +86,7 @@ impl Simulation {
             at_ns: until_ns,
             serial: self.next_serial(),
         };
-        self.timers.borrow_mut().insert(key, Due::Resume(host));
+        self.timers.borrow_mut().insert(key, TimerAction::Resume(host));
         self.note(host, Kind::Pause, [until_ns, 0, 0]);
     }
 
@@ -102,10 +102,10 @@ impl Simulation {
         let mut timers = self.timers.borrow_mut();
         let (moved, kept) = std::mem::take(&mut *timers)
             .into_iter()
-            .partition(|(_, due)| matches!(due, Due::Wake(of, _) if *of == host));
+            .partition(|(_, due)| matches!(due, TimerAction::Wake(of, _) if *of == host));
         *timers = kept;
         drop(timers);
-        let moved: BTreeMap<TimerKey, Due> = moved;
+        let moved: BTreeMap<TimerKey, TimerAction> = moved;
         // A sleep that is woken early rearms its timer at the new rate.
         moved.into_values().for_each(|due| self.fire(due));
     }

@@ -12,13 +12,13 @@ use super::{Checker, Observation};
 
 /// The `owed` checker.
 #[derive(Debug, Default)]
-pub struct Owed {
+pub struct LeaseLiveness {
     /// Name of the latest event of each lease that has not ended.
     open: BTreeMap<LeaseId, &'static str>,
-    given_back: bool,
+    all_released: bool,
 }
 
-impl Owed {
+impl LeaseLiveness {
     fn replay(&mut self, record: &EventRecord) {
         let lease = match &record.event {
             Event::LeaseRequested(requested) => requested.lease,
@@ -40,7 +40,7 @@ impl Owed {
     }
 }
 
-impl Checker for Owed {
+impl Checker for LeaseLiveness {
     fn name(&self) -> &'static str {
         "owed"
     }
@@ -48,14 +48,14 @@ impl Checker for Owed {
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Decided { events, .. } => events.iter().for_each(|record| self.replay(record)),
-            Observation::GivenBack => self.given_back = true,
+            Observation::GivenBack => self.all_released = true,
             _ => {}
         }
         Ok(())
     }
 
     fn finish(&mut self) -> Result<(), String> {
-        match self.open.iter().next().filter(|_| self.given_back) {
+        match self.open.iter().next().filter(|_| self.all_released) {
             None => Ok(()),
             Some((lease, last)) => Err(format!(
                 "{} leases never ended; the first is {lease}, whose last event is {last}",
@@ -64,6 +64,8 @@ impl Checker for Owed {
         }
     }
 }
+
+released_names!(check::liveness);
 
 #[cfg(test)]
 mod tests {
@@ -74,8 +76,8 @@ mod tests {
     use super::super::Decision;
     use super::*;
 
-    fn outcome(events: Vec<Event>, given_back: bool) -> Result<(), String> {
-        let mut checker = Owed::default();
+    fn outcome(events: Vec<Event>, all_released: bool) -> Result<(), String> {
+        let mut checker = LeaseLiveness::default();
         let record = |event| EventRecord {
             cursor: Cursor::default(),
             at: Timestamp(0),
@@ -88,7 +90,7 @@ mod tests {
             decision: Decision::Effect,
             events: events.into_iter().map(record).collect(),
         })?;
-        if given_back {
+        if all_released {
             checker.observe(&Observation::GivenBack)?;
         }
         checker.finish()

@@ -18,34 +18,40 @@ const HOLDERS_MIN: usize = 2;
 
 /// A lease's checkpoints according to the log.
 #[derive(Debug, Default)]
-struct Past {
+struct CheckpointHistory {
     epoch: Epoch,
     /// The checkpoint that the current placement resumes from.
-    given: Option<Checkpoint>,
+    restore: Option<Checkpoint>,
     /// Committed checkpoints that were not rolled back, oldest first.
-    saved: Vec<Checkpoint>,
+    committed: Vec<Checkpoint>,
     /// How many of them existed when this placement's last attempt ended.
-    proven: usize,
+    count_at_attempt_end: usize,
     /// The single voter, if it was ever the only reachable node during this placement. A checkpoint may then have one
     /// replica.
-    alone: Option<NodeId>,
+    sole_node: Option<NodeId>,
 }
 
-impl Past {
+impl CheckpointHistory {
     /// Returns the oldest step that a rank may resume from: the newer of its own latest checkpoint and the placement's.
     fn floor(&self, rank: u32) -> Option<u64> {
-        let own = self.saved[..self.proven].iter().filter(|saved| saved.rank == rank);
+        let own = self.committed[..self.count_at_attempt_end]
+            .iter()
+            .filter(|saved| saved.rank == rank);
         let own = own.map(|saved| saved.step).max();
-        own.max(self.given.as_ref().map(|given| given.step))
+        own.max(self.restore.as_ref().map(|given| given.step))
     }
 
-    fn judge(&self, attempt: Attempt, rank: u32, found: Option<(u64, Digest)>) -> Result<(), String> {
+    fn check_resume(&self, attempt: Attempt, rank: u32, found: Option<(u64, Digest)>) -> Result<(), String> {
         let named = |saved: &Checkpoint| (saved.step, saved.manifest);
-        let is_committed =
-            found.is_none_or(|found| self.saved.iter().chain(&self.given).any(|saved| named(saved) == found));
+        let is_committed = found.is_none_or(|found| {
+            self.committed
+                .iter()
+                .chain(&self.restore)
+                .any(|saved| named(saved) == found)
+        });
         let floor = self.floor(rank);
         let step = found.map(|(step, _)| step);
-        match (is_committed, self.given.as_ref().map(named)) {
+        match (is_committed, self.restore.as_ref().map(named)) {
             (false, _) => Err(format!(
                 "resumes from step {step:?}, which was never committed or was rolled back"
             )),
@@ -62,8 +68,8 @@ impl Past {
 
 /// The `saved-states` checker.
 #[derive(Debug, Default)]
-pub struct Saved {
-    leases: BTreeMap<LeaseId, Past>,
+pub struct CheckpointDurability {
+    leases: BTreeMap<LeaseId, CheckpointHistory>,
     lost: BTreeSet<NodeId>,
     reachable: BTreeSet<NodeId>,
     /// Joined nodes whose daemon has not started yet, and so cannot hold a replica.
@@ -71,26 +77,27 @@ pub struct Saved {
     voters: Vec<NodeId>,
 }
 
-impl Saved {
+impl CheckpointDurability {
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
             Event::PlacementCommitted {
                 lease, epoch, restore, ..
             } => {
-                let past = self.leases.entry(*lease).or_default();
+                let history = self.leases.entry(*lease).or_default();
                 let step = restore.as_ref().map(|restore| restore.step);
-                past.saved.retain(|saved| Some(saved.step) <= step);
-                (past.epoch, past.given, past.proven) = (*epoch, restore.clone(), 0);
-                past.alone = None;
+                history.committed.retain(|saved| Some(saved.step) <= step);
+                (history.epoch, history.restore, history.count_at_attempt_end) = (*epoch, restore.clone(), 0);
+                history.sole_node = None;
             }
             Event::AttemptEnded { lease, .. } => {
-                let past = self.leases.entry(*lease).or_default();
-                past.proven = past.saved.len();
+                let history = self.leases.entry(*lease).or_default();
+                history.count_at_attempt_end = history.committed.len();
             }
             Event::CheckpointCommitted { lease, checkpoint, .. } => {
-                let past = self.leases.entry(*lease).or_default();
-                past.saved.push(checkpoint.clone());
-                if checkpoint.holders.len() < HOLDERS_MIN && past.alone.is_none_or(|node| checkpoint.holders != [node])
+                let history = self.leases.entry(*lease).or_default();
+                history.committed.push(checkpoint.clone());
+                if checkpoint.holders.len() < HOLDERS_MIN
+                    && history.sole_node.is_none_or(|node| checkpoint.holders != [node])
                 {
                     let (step, holders) = (checkpoint.step, &checkpoint.holders);
                     return Err(format!(
@@ -108,23 +115,23 @@ impl Saved {
         }
         if self.voters.len() == 1 && self.reachable.iter().eq(&self.voters) {
             let alone = self.reachable.first().copied();
-            self.leases.values_mut().for_each(|past| past.alone = alone);
+            self.leases.values_mut().for_each(|history| history.sole_node = alone);
         }
         Ok(())
     }
 
     fn began(&self, run: RunKey, rank: u32, found: Option<(u64, Digest)>) -> Result<(), String> {
         // The `one-copy` checker covers attempts of a superseded placement.
-        match self.leases.get(&run.lease).filter(|past| past.epoch == run.epoch) {
-            Some(past) => past
-                .judge(run.attempt, rank, found)
+        match self.leases.get(&run.lease).filter(|history| history.epoch == run.epoch) {
+            Some(history) => history
+                .check_resume(run.attempt, rank, found)
                 .map_err(|why| format!("{run} {why}")),
             None => Ok(()),
         }
     }
 }
 
-impl Checker for Saved {
+impl Checker for CheckpointDurability {
     fn name(&self) -> &'static str {
         "saved-states"
     }
@@ -133,8 +140,8 @@ impl Checker for Saved {
         match observation {
             Observation::Decided { events, .. } => {
                 // Replay every event, even after a violation.
-                let judged: Vec<_> = events.iter().map(|record| self.replay(record)).collect();
-                judged.into_iter().collect()
+                let results: Vec<_> = events.iter().map(|record| self.replay(record)).collect();
+                results.into_iter().collect()
             }
             Observation::Shelved {
                 node,
@@ -151,6 +158,8 @@ impl Checker for Saved {
         }
     }
 }
+
+released_names!(check::checkpoints);
 
 #[cfg(test)]
 mod tests;

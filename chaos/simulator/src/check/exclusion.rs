@@ -16,28 +16,28 @@ use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
 use super::{Checker, Observation};
 
 /// Identifies an attempt within a lease. Newer attempts compare greater.
-type Start = (Epoch, Attempt);
+type AttemptKey = (Epoch, Attempt);
 
 /// The `one-copy` checker.
 #[derive(Debug, Default)]
-pub struct Copies {
+pub struct MutualExclusion {
     /// The executing ranks, and whether each may have a duplicate.
-    executing: BTreeMap<LeaseId, BTreeMap<(Start, NodeId), bool>>,
+    executing: BTreeMap<LeaseId, BTreeMap<(AttemptKey, NodeId), bool>>,
     /// The newest attempt that has executed.
-    newest: BTreeMap<LeaseId, Start>,
-    accepted: BTreeMap<LeaseId, Start>,
+    newest: BTreeMap<LeaseId, AttemptKey>,
+    accepted: BTreeMap<LeaseId, AttemptKey>,
     lost: BTreeSet<NodeId>,
     /// Nodes that were suspended with their clocks, whose workloads may have duplicates.
     suspended: BTreeSet<NodeId>,
 }
 
-impl Copies {
-    fn begins(&mut self, node: NodeId, run: RunKey, keeps: bool) -> Result<(), String> {
+impl MutualExclusion {
+    fn check_start(&mut self, node: NodeId, run: RunKey, keeps: bool) -> Result<(), String> {
         let start = (run.epoch, run.attempt);
         let keeps = keeps || self.suspended.contains(&node);
         let others = self.executing.entry(run.lease).or_default();
-        let mut once = others.iter().filter(|(_, keeps)| !**keeps).map(|(member, _)| *member);
-        let other = once.find(|(other, _)| *other != start);
+        let mut exclusive = others.iter().filter(|(_, keeps)| !**keeps).map(|(member, _)| *member);
+        let other = exclusive.find(|(other, _)| *other != start);
         let twice = others.insert((start, node), keeps).is_some();
         let newest = self.newest.entry(run.lease).or_insert(start);
         let before = std::mem::replace(newest, start.max(*newest));
@@ -71,13 +71,13 @@ impl Copies {
 
     fn suspend(&mut self, node: NodeId) {
         self.suspended.insert(node);
-        let members = self.executing.values_mut().flatten();
-        members
+        let ranks = self.executing.values_mut().flatten();
+        ranks
             .filter(|((_, on), _)| *on == node)
             .for_each(|(_, keeps)| *keeps = true);
     }
 
-    fn took(&self, run: RunKey) -> Result<(), String> {
+    fn check_fencing(&self, run: RunKey) -> Result<(), String> {
         let newest = self.newest.get(&run.lease).copied().unwrap_or_default();
         if newest <= (run.epoch, run.attempt) {
             return Ok(());
@@ -89,9 +89,13 @@ impl Copies {
     }
 
     /// Fails if a rank is still executing although `record` implies that it has stopped.
-    fn still(&self, record: &EventRecord, stopped: impl Fn(LeaseId, Start, NodeId) -> bool) -> Result<(), String> {
-        for (lease, members) in &self.executing {
-            let runs = members
+    fn check_stopped(
+        &self,
+        record: &EventRecord,
+        stopped: impl Fn(LeaseId, AttemptKey, NodeId) -> bool,
+    ) -> Result<(), String> {
+        for (lease, ranks) in &self.executing {
+            let runs = ranks
                 .iter()
                 .find(|((start, node), keeps)| !**keeps && stopped(*lease, *start, *node));
             if let Some((((epoch, attempt), node), _)) = runs {
@@ -113,22 +117,22 @@ impl Copies {
             }
             Event::NodeLost { node, .. } => {
                 self.lost.insert(*node);
-                self.still(record, |_, _, on| on == *node)
+                self.check_stopped(record, |_, _, on| on == *node)
             }
             Event::NodeReturned { node, .. } => {
                 self.lost.remove(node);
                 Ok(())
             }
-            Event::AllocationEnded { lease, epoch, node } => self.still(record, |of, (in_epoch, _), on| {
+            Event::AllocationEnded { lease, epoch, node } => self.check_stopped(record, |of, (in_epoch, _), on| {
                 (of, in_epoch, on) == (*lease, *epoch, *node)
             }),
-            Event::LeaseEnded { lease, .. } => self.still(record, |of, _, _| of == *lease),
+            Event::LeaseEnded { lease, .. } => self.check_stopped(record, |of, _, _| of == *lease),
             _ => Ok(()),
         }
     }
 }
 
-impl Checker for Copies {
+impl Checker for MutualExclusion {
     fn name(&self) -> &'static str {
         "one-copy"
     }
@@ -141,10 +145,10 @@ impl Checker for Copies {
                 executes: true,
                 keeps,
                 ..
-            } => self.begins(*node, *run, *keeps),
+            } => self.check_start(*node, *run, *keeps),
             Observation::Executes { node, run, .. } => {
-                if let Some(members) = self.executing.get_mut(&run.lease) {
-                    members.remove(&((run.epoch, run.attempt), *node));
+                if let Some(ranks) = self.executing.get_mut(&run.lease) {
+                    ranks.remove(&((run.epoch, run.attempt), *node));
                 }
                 Ok(())
             }
@@ -152,12 +156,14 @@ impl Checker for Copies {
                 self.suspend(*node);
                 Ok(())
             }
-            Observation::Took { run } => self.took(*run),
+            Observation::Took { run } => self.check_fencing(*run),
             Observation::Decided { events, .. } => events.iter().try_for_each(|record| self.replay(record)),
             _ => Ok(()),
         }
     }
 }
+
+released_names!(check::exclusion);
 
 #[cfg(test)]
 mod tests {
@@ -227,7 +233,7 @@ mod tests {
     }
 
     fn outcome(history: &[Observation]) -> Result<(), String> {
-        let mut checker = Copies::default();
+        let mut checker = MutualExclusion::default();
         history.iter().try_for_each(|observation| checker.observe(observation))
     }
 

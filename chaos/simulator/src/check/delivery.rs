@@ -1,7 +1,7 @@
 //! Checks that many subscribers all receive every event exactly once and in the same order.
 //!
-//! Unlike [`super::stream`], this needs no access to the log: the writer numbers each event. A [`Reading`] stores one
-//! bit per number, so 100 subscribers with a million events each fit in memory, and [`judge`] compares them. Retrying a
+//! Unlike [`super::stream`], this needs no access to the log: the writer numbers each event. A [`DeliveryRecord`] stores one
+//! bit per number, so 100 subscribers with a million events each fit in memory, and [`verify`] compares them. Retrying a
 //! write with an unknown outcome may produce two events with one number. Their cursors differ, so that is not a
 //! duplicate delivery.
 
@@ -9,30 +9,30 @@ use holdfast_proto::id::Cursor;
 
 /// A summary of the events delivered to one subscriber.
 #[derive(Debug, Clone, Default)]
-pub struct Reading {
+pub struct DeliveryRecord {
     last: Cursor,
     events: u64,
     /// Bitmap of the numbers received.
     seen: Vec<u64>,
     /// Order-sensitive hash of all cursors and numbers.
     order: u64,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 /// Maximum ordering violations reported per subscriber. Later ones usually follow from the first.
-const WRONG_MAX: usize = 5;
+const VIOLATIONS_MAX: usize = 5;
 
-impl Reading {
+impl DeliveryRecord {
     /// Records the next event.
     pub fn take(&mut self, at: Cursor, number: u64) {
-        if at <= self.last && self.events > 0 && self.wrong.len() < WRONG_MAX {
-            self.wrong.push(format!("{at} came after {}", self.last));
+        if at <= self.last && self.events > 0 && self.violations.len() < VIOLATIONS_MAX {
+            self.violations.push(format!("{at} came after {}", self.last));
         }
-        let place = usize::try_from(number / 64).unwrap_or(usize::MAX);
-        if place >= self.seen.len() {
-            self.seen.resize(place + 1, 0);
+        let word_index = usize::try_from(number / 64).unwrap_or(usize::MAX);
+        if word_index >= self.seen.len() {
+            self.seen.resize(word_index + 1, 0);
         }
-        self.seen[place] |= 1 << (number % 64);
+        self.seen[word_index] |= 1 << (number % 64);
         for word in [at.index, u64::from(at.sub), number] {
             self.order = (self.order.rotate_left(5) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         }
@@ -48,7 +48,9 @@ impl Reading {
 
     fn first_missing(&self, written: u64) -> Option<u64> {
         let has = |number: u64| {
-            let word = usize::try_from(number / 64).ok().and_then(|place| self.seen.get(place));
+            let word = usize::try_from(number / 64)
+                .ok()
+                .and_then(|word_index| self.seen.get(word_index));
             word.is_some_and(|word| word >> (number % 64) & 1 == 1)
         };
         (0..written).find(|number| !has(*number))
@@ -57,47 +59,49 @@ impl Reading {
 
 /// Returns the violations of all subscribers, given that the numbers `0..written` were written.
 #[must_use]
-pub fn judge(readings: &[Reading], written: u64) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for (subscriber, reading) in readings.iter().enumerate() {
-        wrong.extend(
+pub fn verify(records: &[DeliveryRecord], written: u64) -> Vec<String> {
+    let mut violations = Vec::new();
+    for (subscriber, reading) in records.iter().enumerate() {
+        violations.extend(
             reading
-                .wrong
+                .violations
                 .iter()
                 .map(|what| format!("subscriber {subscriber}: {what}")),
         );
         if let Some(missing) = reading.first_missing(written) {
-            wrong.push(format!("subscriber {subscriber} never received number {missing}"));
+            violations.push(format!("subscriber {subscriber} never received number {missing}"));
         }
-        let first = &readings[0];
+        let first = &records[0];
         if (reading.events, reading.order) != (first.events, first.order) {
-            wrong.push(format!(
+            violations.push(format!(
                 "subscriber {subscriber} ({} events) differs from subscriber 0 ({} events) in content or order",
                 reading.events, first.events
             ));
         }
     }
-    wrong
+    violations
 }
+
+released_names!(check::delivery);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// A stream of (index, number).
-    fn reading(events: &[(u64, u64)]) -> Reading {
-        let mut reading = Reading::default();
+    fn reading(events: &[(u64, u64)]) -> DeliveryRecord {
+        let mut reading = DeliveryRecord::default();
         for (index, number) in events {
             reading.take(Cursor { index: *index, sub: 0 }, *number);
         }
         reading
     }
 
-    const SOUND: [(u64, u64); 5] = [(3, 1), (4, 0), (7, 2), (8, 2), (9, 3)];
+    const VALID: [(u64, u64); 5] = [(3, 1), (4, 0), (7, 2), (8, 2), (9, 3)];
 
     #[test]
     fn identical_complete_streams_pass_despite_a_retried_write() {
-        assert!(judge(&[reading(&SOUND), reading(&SOUND)], 4).is_empty());
+        assert!(verify(&[reading(&VALID), reading(&VALID)], 4).is_empty());
     }
 
     #[test]
@@ -112,13 +116,13 @@ mod tests {
             &[],
         ];
         for events in bad {
-            assert!(!judge(&[reading(&SOUND), reading(events)], 4).is_empty(), "{events:?}");
-            assert!(!judge(&[reading(events), reading(&SOUND)], 4).is_empty(), "{events:?}");
+            assert!(!verify(&[reading(&VALID), reading(events)], 4).is_empty(), "{events:?}");
+            assert!(!verify(&[reading(events), reading(&VALID)], 4).is_empty(), "{events:?}");
         }
     }
 
     #[test]
     fn event_missed_by_all_subscribers_is_caught() {
-        assert!(!judge(&[reading(&SOUND), reading(&SOUND)], 5).is_empty());
+        assert!(!verify(&[reading(&VALID), reading(&VALID)], 5).is_empty());
     }
 }

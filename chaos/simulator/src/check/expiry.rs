@@ -14,13 +14,13 @@ use holdfast_proto::limits::{NODE_TTL_MS, STOP_BOUND_MS};
 use super::{Checker, Observation};
 
 /// Allowed skew between cluster time and true time, including clock steps.
-const CLOCKS_MS: u64 = 2_000;
+const CLOCK_SKEW_MS: u64 = 2_000;
 /// Extra skew allowed after a VM suspension, equal to the longest one. The suspended clock determines cluster time if a
 /// second of the three clocks is also wrong.
-const PAUSED_MS: u64 = 9_000;
+const SUSPEND_SKEW_MS: u64 = 9_000;
 
 #[derive(Debug)]
-struct Term {
+struct Deadline {
     grace_ms: u64,
     /// The latest expiry that the lease ever had, since a node may not know that it was shortened.
     expires_ms: u64,
@@ -28,23 +28,23 @@ struct Term {
 
 /// The `term` checker.
 #[derive(Debug, Default)]
-pub struct Terms {
-    terms: BTreeMap<LeaseId, Term>,
+pub struct LeaseExpiry {
+    deadlines: BTreeMap<LeaseId, Deadline>,
     executing: BTreeMap<(NodeId, RunKey), u64>,
     suspended: BTreeSet<NodeId>,
     /// The longest node lease TTL ever configured.
     ttl_ms: u64,
 }
 
-impl Terms {
+impl LeaseExpiry {
     fn replay(&mut self, record: &EventRecord) {
         let (lease, expires) = match &record.event {
             Event::LeaseRequested(requested) => {
-                let term = Term {
+                let deadline = Deadline {
                     grace_ms: requested.terms.grace.0,
                     expires_ms: u64::MAX,
                 };
-                self.terms.insert(requested.lease, term);
+                self.deadlines.insert(requested.lease, deadline);
                 return;
             }
             Event::LeaseActivated { lease, expires, .. } => (lease, *expires),
@@ -59,30 +59,32 @@ impl Terms {
             }
             _ => return,
         };
-        if let Some(term) = self.terms.get_mut(lease) {
-            let known_ms = Some(term.expires_ms).filter(|ms| *ms < u64::MAX).unwrap_or(0);
-            term.expires_ms = known_ms.max(expires.0);
+        if let Some(deadline) = self.deadlines.get_mut(lease) {
+            let known_ms = Some(deadline.expires_ms).filter(|ms| *ms < u64::MAX).unwrap_or(0);
+            deadline.expires_ms = known_ms.max(expires.0);
         }
     }
 
     fn stopped(&mut self, node: NodeId, run: RunKey, at_ms: u64) -> Result<(), String> {
-        let (Some(began_ms), Some(term)) = (self.executing.remove(&(node, run)), self.terms.get(&run.lease)) else {
+        let (Some(began_ms), Some(deadline)) = (self.executing.remove(&(node, run)), self.deadlines.get(&run.lease))
+        else {
             return Ok(());
         };
-        let least_ms = term.expires_ms.max(began_ms);
-        let clocks_ms = CLOCKS_MS + if self.suspended.is_empty() { 0 } else { PAUSED_MS };
-        let most_ms = least_ms.saturating_add(NODE_TTL_MS.max(self.ttl_ms) + STOP_BOUND_MS + term.grace_ms + clocks_ms);
+        let least_ms = deadline.expires_ms.max(began_ms);
+        let skew_ms = CLOCK_SKEW_MS + if self.suspended.is_empty() { 0 } else { SUSPEND_SKEW_MS };
+        let most_ms =
+            least_ms.saturating_add(NODE_TTL_MS.max(self.ttl_ms) + STOP_BOUND_MS + deadline.grace_ms + skew_ms);
         if at_ms <= most_ms {
             return Ok(());
         }
-        let over_ms = at_ms - term.expires_ms;
+        let over_ms = at_ms - deadline.expires_ms;
         Err(format!(
             "{run} executed on {node} for {over_ms} ms after its lease expired"
         ))
     }
 }
 
-impl Checker for Terms {
+impl Checker for LeaseExpiry {
     fn name(&self) -> &'static str {
         "term"
     }
@@ -109,6 +111,8 @@ impl Checker for Terms {
     }
 }
 
+released_names!(check::expiry);
+
 #[cfg(test)]
 mod tests {
     use holdfast_proto::id::{Attempt, Cursor, Epoch};
@@ -132,12 +136,12 @@ mod tests {
             keeps: false,
             at_ms,
         };
-        let mut checker = Terms::default();
-        let term = Term {
+        let mut checker = LeaseExpiry::default();
+        let deadline = Deadline {
             grace_ms: 0,
             expires_ms: 10_000,
         };
-        checker.terms.insert(lease, term);
+        checker.deadlines.insert(lease, deadline);
         checker.observe(&executes(true, 1_000))?;
         if renewed {
             let event = Event::LeaseRenewed {

@@ -76,7 +76,7 @@ fn began(epoch: u32, attempt: u32, step: Option<u64>) -> Observation {
     }
 }
 
-fn shelved(node: u64, is_whole: bool) -> Observation {
+fn on_disk(node: u64, is_whole: bool) -> Observation {
     Observation::Shelved {
         node: NodeId(node),
         lease: LEASE,
@@ -87,7 +87,7 @@ fn shelved(node: u64, is_whole: bool) -> Observation {
 
 /// Returns the result for the last observation, asserting that all earlier ones pass.
 fn last(history: &[Observation]) -> Result<(), String> {
-    let mut checker = Saved::default();
+    let mut checker = CheckpointDurability::default();
     let (last, before) = history.split_last().expect("a history is not empty");
     for observation in before {
         assert_eq!(checker.observe(observation), Ok(()));
@@ -158,10 +158,10 @@ fn rank_that_resumes_behind_its_gang_is_caught() {
 
 #[test]
 fn incomplete_replica_is_caught_unless_its_disk_was_lost() {
-    assert_eq!(last(&[committed(10, 0), shelved(1, true)]), Ok(()));
-    assert!(last(&[committed(10, 0), shelved(2, false)]).is_err());
+    assert_eq!(last(&[committed(10, 0), on_disk(1, true)]), Ok(()));
+    assert!(last(&[committed(10, 0), on_disk(2, false)]).is_err());
     let lost = Observation::DiskLost { node: NodeId(2) };
-    assert_eq!(last(&[committed(10, 0), lost, shelved(2, false)]), Ok(()));
+    assert_eq!(last(&[committed(10, 0), lost, on_disk(2, false)]), Ok(()));
 }
 
 #[test]

@@ -14,7 +14,7 @@ struct SimulatedTime;
 
 impl FormatTime for SimulatedTime {
     fn format_time(&self, out: &mut Writer<'_>) -> fmt::Result {
-        match runtime::speaking() {
+        match runtime::log_context() {
             Some((host, ns)) => write!(out, "{}.{:06} host {:x}", ns / 1_000_000, ns % 1_000_000, host.0),
             None => write!(out, "outside"),
         }
@@ -25,13 +25,15 @@ impl FormatTime for SimulatedTime {
 ///
 /// # Errors
 /// If the filter is invalid.
-pub fn tell(filter: &str) -> Result<(), ParseError> {
-    let told = tracing_subscriber::fmt()
+pub fn init(filter: &str) -> Result<(), ParseError> {
+    let subscriber = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(filter)?)
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .with_timer(SimulatedTime);
     // Keep the existing subscriber, if there is one.
-    let _ = told.try_init();
+    let _ = subscriber.try_init();
     Ok(())
 }
+
+released_names!(logging);

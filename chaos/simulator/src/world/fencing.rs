@@ -10,22 +10,24 @@ use holdfast_proto::id::{Fence, LeaseId};
 
 /// A shared handle to the highest fence of each lease.
 #[derive(Clone, Default)]
-pub struct Gates(Arc<Mutex<BTreeMap<LeaseId, Fence>>>);
+pub struct FencedStore(Arc<Mutex<BTreeMap<LeaseId, Fence>>>);
 
-impl Gates {
+impl FencedStore {
     /// Publishes a fence, so that older ones are rejected from now on.
-    pub fn show(&self, lease: LeaseId, fence: Fence) {
-        self.takes(lease, fence);
+    pub fn advance(&self, lease: LeaseId, fence: Fence) {
+        self.accepts(lease, fence);
     }
 
     /// Records a write's fence and returns whether the write is accepted.
-    pub fn takes(&self, lease: LeaseId, fence: Fence) -> bool {
-        let mut shown = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let highest = shown.entry(lease).or_default();
+    pub fn accepts(&self, lease: LeaseId, fence: Fence) -> bool {
+        let mut fences = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let highest = fences.entry(lease).or_default();
         *highest = fence.max(*highest);
         *highest == fence
     }
 }
+
+released_names!(world::fencing);
 
 #[cfg(test)]
 mod tests {
@@ -40,12 +42,12 @@ mod tests {
             epoch: Epoch(1),
             attempt: Attempt(attempt),
         };
-        let (gates, lease) = (Gates::default(), LeaseId::from_index(1));
-        assert!(gates.takes(lease, fence(5, 1)));
-        gates.show(lease, fence(5, 2));
-        assert!(!gates.takes(lease, fence(5, 1)) && gates.takes(lease, fence(5, 2)));
-        gates.show(lease, fence(9, 1));
-        assert!(!gates.takes(lease, fence(5, 2)));
-        assert!(gates.takes(LeaseId::from_index(2), fence(1, 1)));
+        let (store, lease) = (FencedStore::default(), LeaseId::from_index(1));
+        assert!(store.accepts(lease, fence(5, 1)));
+        store.advance(lease, fence(5, 2));
+        assert!(!store.accepts(lease, fence(5, 1)) && store.accepts(lease, fence(5, 2)));
+        store.advance(lease, fence(9, 1));
+        assert!(!store.accepts(lease, fence(5, 2)));
+        assert!(store.accepts(LeaseId::from_index(2), fence(1, 1)));
     }
 }

@@ -54,21 +54,21 @@ pub fn start(
 ) -> Result<(RunTransfers<Simulated>, Arc<dyn Service>), StoreError> {
     let (node, host) = (machine.id, machine.host);
     let store = Arc::new(Store::open(Arc::new(machine.disk.clone()), PathBuf::from(STORE))?);
-    let known = Arc::new(Replica::new(node, state, propose));
-    let receiver = Arc::new(Receiver::<Simulated>::new(store.clone(), known.clone()));
+    let replica = Arc::new(Replica::new(node, state, propose));
+    let receiver = Arc::new(Receiver::<Simulated>::new(store.clone(), replica.clone()));
     let transport: Arc<dyn Transport> = match mutant {
-        Some(Mutant::HeldUnsent) => Arc::new(Unsent),
+        Some(Mutant::HeldUnsent) => Arc::new(DiscardingTransport),
         _ => Arc::new(network.transport(host)),
     };
     let clock = Arc::new(machine.clock.clone());
-    let courier = Replicator::<Simulated>::new(node, store, transport, clock, BULK_BYTES_PER_S);
-    runtime::spawn_on(host, RunTransfers::collect_garbage(courier.clone(), known.clone()));
+    let replicator = Replicator::<Simulated>::new(node, store, transport, clock, BULK_BYTES_PER_S);
+    runtime::spawn_on(host, RunTransfers::collect_garbage(replicator.clone(), replica.clone()));
     let spawn = Arc::new(move |task| drop(runtime::spawn_on(host, task)));
-    let answers: Arc<dyn Service> = match mutant {
-        Some(Mutant::DamagedHeld) => Arc::new(Credulous(receiver)),
+    let service: Arc<dyn Service> = match mutant {
+        Some(Mutant::DamagedHeld) => Arc::new(CorruptingReceiver(receiver)),
         _ => receiver,
     };
-    Ok((RunTransfers::new(courier, known, spawn), answers))
+    Ok((RunTransfers::new(replicator, replica, spawn), service))
 }
 
 /// Prepares a run's directory as in production: publishes the new fence, then restores the checkpoint.
@@ -81,20 +81,20 @@ pub async fn prepare(
     order: &PrepareRequest,
     mutant: Option<Mutant>,
 ) -> Result<(), String> {
-    let folder = order.folder.join(CHECKPOINTS_DIR);
-    disk.create_dir(&folder).map_err(|error| error.to_string())?;
-    let prepared = preparing.prepare(order.run.lease, order.fence, &folder).await;
+    let directory = order.folder.join(CHECKPOINTS_DIR);
+    disk.create_dir(&directory).map_err(|error| error.to_string())?;
+    let prepared = preparing.prepare(order.run.lease, order.fence, &directory).await;
     prepared.map_err(|error| error.to_string())?;
     if mutant == Some(Mutant::RestoreForgotten) {
-        disk.remove_all(&folder).map_err(|error| error.to_string())?;
+        disk.remove_all(&directory).map_err(|error| error.to_string())?;
     }
     Ok(())
 }
 
 /// Injected bug: reports a checkpoint as replicated without sending it.
-struct Unsent;
+struct DiscardingTransport;
 
-impl Transport for Unsent {
+impl Transport for DiscardingTransport {
     fn call(&self, _: NodeId, _: Class, request: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
         let reply = match Request::decode(&request) {
             Ok((Request::Fence { fence, .. }, _)) => Reply::Fenced { shown: fence },
@@ -110,9 +110,9 @@ impl Transport for Unsent {
 }
 
 /// Injected bug: corrupts a checkpoint in transit, but reports it as stored.
-struct Credulous(Arc<Receiver<Simulated>>);
+struct CorruptingReceiver(Arc<Receiver<Simulated>>);
 
-impl Service for Credulous {
+impl Service for CorruptingReceiver {
     fn call(self: Arc<Self>, from: NodeId, message: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         Box::pin(async move {
             match Request::decode(&message) {

@@ -33,33 +33,33 @@ type Raft = Types<Simulated>;
 type Snapshot<D> = openraft::type_config::alias::SnapshotOf<Raft, D>;
 
 /// The trigger rate of intermittent mutants.
-const NOW_AND_THEN: u64 = 20;
+const TRIGGERS_PER_1000: u64 = 20;
 /// Extra entries that [`Mutant::PurgeTooFar`] purges.
-const TOO_FAR: u64 = 50;
+const EXTRA_PURGED_ENTRIES: u64 = 50;
 
 /// The file in which [`Mutant::VoteInOwnFile`] stores the vote.
 const VOTE: &str = "/vote";
 
 /// A Raft log with an optional injected bug.
-pub struct PlantedLog<L> {
+pub struct MutantLog<L> {
     inner: L,
     mutant: Option<Mutant>,
     disk: Arc<dyn Disk>,
 }
 
-impl<L: RaftLogStorage<Raft>> PlantedLog<L> {
+impl<L: RaftLogStorage<Raft>> MutantLog<L> {
     /// Wraps a log stored on `disk`.
     ///
     /// # Errors
     /// If the vote file cannot be read or its vote cannot be saved.
     pub async fn new(inner: L, mutant: Option<Mutant>, disk: Arc<dyn Disk>) -> io::Result<Self> {
-        let mut planted = Self { inner, mutant, disk };
-        if planted.has(Mutant::VoteInOwnFile)
-            && let Some(vote) = own_vote(&*planted.disk)?
+        let mut log = Self { inner, mutant, disk };
+        if log.has(Mutant::VoteInOwnFile)
+            && let Some(vote) = read_vote_file(&*log.disk)?
         {
-            planted.inner.save_vote(&vote).await?;
+            log.inner.save_vote(&vote).await?;
         }
-        Ok(planted)
+        Ok(log)
     }
 
     fn has(&self, mutant: Mutant) -> bool {
@@ -67,7 +67,7 @@ impl<L: RaftLogStorage<Raft>> PlantedLog<L> {
     }
 }
 
-fn own_vote(disk: &dyn Disk) -> io::Result<Option<Vote>> {
+fn read_vote_file(disk: &dyn Disk) -> io::Result<Option<Vote>> {
     let file = match disk.open(Path::new(VOTE), Open::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
@@ -82,7 +82,7 @@ fn own_vote(disk: &dyn Disk) -> io::Result<Option<Vote>> {
 }
 
 /// Writes and fsyncs the vote, without waiting for earlier log appends.
-fn keep_own_vote(disk: &dyn Disk, vote: &Vote) -> io::Result<()> {
+fn write_vote_file(disk: &dyn Disk, vote: &Vote) -> io::Result<()> {
     let Vote { leader_id, committed } = vote;
     let bytes = [leader_id.term, leader_id.node_id, (*committed).into()].map(u64::to_le_bytes);
     let file = disk.open(Path::new(VOTE), Open::Ensure)?;
@@ -91,7 +91,7 @@ fn keep_own_vote(disk: &dyn Disk, vote: &Vote) -> io::Result<()> {
     disk.sync_dir(Path::new("/"))
 }
 
-impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for PlantedLog<L> {
+impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for MutantLog<L> {
     type LogReader = L::LogReader;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Raft>> {
@@ -107,7 +107,7 @@ impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for PlantedLog<L> {
             return Ok(());
         }
         if self.has(Mutant::VoteInOwnFile) {
-            return keep_own_vote(&*self.disk, vote);
+            return write_vote_file(&*self.disk, vote);
         }
         self.inner.save_vote(vote).await
     }
@@ -145,49 +145,49 @@ impl<L: RaftLogStorage<Raft>> RaftLogStorage<Raft> for PlantedLog<L> {
 
     async fn purge(&mut self, mut upto: LogId) -> io::Result<()> {
         if self.has(Mutant::PurgeTooFar) {
-            upto.index += TOO_FAR;
+            upto.index += EXTRA_PURGED_ENTRIES;
         }
         self.inner.purge(upto).await
     }
 }
 
 /// A state machine with an optional injected bug.
-pub struct PlantedMachine<M> {
+pub struct MutantMachine<M> {
     inner: M,
     mutant: Option<Mutant>,
     node: NodeId,
-    draws: Draws,
+    rng: Draws,
 }
 
-impl<M> PlantedMachine<M> {
+impl<M> MutantMachine<M> {
     /// Wraps a node's state machine.
-    pub fn new(inner: M, mutant: Option<Mutant>, node: NodeId, draws: Draws) -> Self {
+    pub fn new(inner: M, mutant: Option<Mutant>, node: NodeId, rng: Draws) -> Self {
         Self {
             inner,
             mutant,
             node,
-            draws,
+            rng,
         }
     }
 
-    fn strikes(&mut self, mutant: Mutant) -> bool {
-        self.mutant == Some(mutant) && self.draws.chance(NOW_AND_THEN)
+    fn triggers(&mut self, mutant: Mutant) -> bool {
+        self.mutant == Some(mutant) && self.rng.chance(TRIGGERS_PER_1000)
     }
 
-    fn change(&mut self, entries: &mut [EntryResponder<Raft>]) {
+    fn mutate(&mut self, entries: &mut [EntryResponder<Raft>]) {
         if self.mutant == Some(Mutant::WallClockInApply) {
             let off_ms = self.node.0;
-            entries.iter_mut().for_each(|(entry, _)| late(entry, off_ms));
+            entries.iter_mut().for_each(|(entry, _)| shift_timestamp(entry, off_ms));
         }
         if self.mutant == Some(Mutant::DedupForgotten) {
-            entries.iter_mut().for_each(|(entry, _)| forget(entry));
+            entries.iter_mut().for_each(|(entry, _)| strip_request_id(entry));
         }
         // Skip batches with a waiting proposer. It would get another entry's response, which is a different bug.
         let follows = entries.iter().all(|(_, responder)| responder.is_none());
         if !follows {
             return;
         }
-        if self.strikes(Mutant::ApplySkips)
+        if self.triggers(Mutant::ApplySkips)
             && let Some((entry, _)) = entries.first_mut()
             && let Payload::Normal(_) = entry.payload
         {
@@ -201,7 +201,7 @@ impl<M> PlantedMachine<M> {
     }
 }
 
-fn forget(entry: &mut Entry) {
+fn strip_request_id(entry: &mut Entry) {
     if let Payload::Normal(proposal) = &entry.payload
         && let Ok(mut envelope) = proposal.envelope()
     {
@@ -210,7 +210,7 @@ fn forget(entry: &mut Entry) {
     }
 }
 
-fn late(entry: &mut Entry, by_ms: u64) {
+fn shift_timestamp(entry: &mut Entry, by_ms: u64) {
     if let Payload::Normal(proposal) = &entry.payload
         && let Ok(mut envelope) = proposal.envelope()
     {
@@ -219,7 +219,7 @@ fn late(entry: &mut Entry, by_ms: u64) {
     }
 }
 
-impl<M: RaftStateMachine<Raft>> RaftStateMachine<Raft> for PlantedMachine<M> {
+impl<M: RaftStateMachine<Raft>> RaftStateMachine<Raft> for MutantMachine<M> {
     type SnapshotData = M::SnapshotData;
     type SnapshotBuilder = M::SnapshotBuilder;
 
@@ -236,7 +236,7 @@ impl<M: RaftStateMachine<Raft>> RaftStateMachine<Raft> for PlantedMachine<M> {
         }
         let entries: Vec<io::Result<EntryResponder<Raft>>> = entries.collect().await;
         let mut entries = entries.into_iter().collect::<io::Result<Vec<_>>>()?;
-        self.change(&mut entries);
+        self.mutate(&mut entries);
         self.inner.apply(stream::iter(entries.into_iter().map(Ok))).await
     }
 
@@ -261,7 +261,7 @@ impl<M: RaftStateMachine<Raft>> RaftStateMachine<Raft> for PlantedMachine<M> {
 }
 
 /// Rewrites an event as a buggy state machine would emit it, identically on every replica. `None` drops the event.
-pub fn decided(record: &EventRecord, mutant: Option<Mutant>) -> Option<EventRecord> {
+pub fn mutate_event(record: &EventRecord, mutant: Option<Mutant>) -> Option<EventRecord> {
     let mut record = record.clone();
     match (mutant, &mut record.event) {
         (Some(Mutant::ChargeLost), Event::LeaseCharged(line)) if line.lease.index.is_multiple_of(5) => return None,
@@ -339,9 +339,9 @@ pub(super) fn balance(state: &State, tenant: &TenantId, mutant: Option<Mutant>) 
 }
 
 /// Occasionally drops, duplicates or reorders a subscriber's events, depending on the mutant.
-pub fn events(mut events: Vec<Arc<EventRecord>>, mutant: Option<Mutant>, draws: &mut Draws) -> Vec<Arc<EventRecord>> {
-    let strikes = mutant.is_some() && draws.chance(NOW_AND_THEN);
-    if !strikes || events.len() < 2 {
+pub fn events(mut events: Vec<Arc<EventRecord>>, mutant: Option<Mutant>, rng: &mut Draws) -> Vec<Arc<EventRecord>> {
+    let triggers = mutant.is_some() && rng.chance(TRIGGERS_PER_1000);
+    if !triggers || events.len() < 2 {
         return events;
     }
     match mutant {
@@ -354,3 +354,5 @@ pub fn events(mut events: Vec<Arc<EventRecord>>, mutant: Option<Mutant>, draws: 
     }
     events
 }
+
+released_names!(world::mutation);

@@ -15,7 +15,7 @@ use super::{Checker, Observation};
 #[derive(Debug, Default)]
 pub struct Renewals {
     /// Log index at which each generation was declared unreachable.
-    given_up: BTreeMap<(NodeId, Generation), u64>,
+    unreachable_at: BTreeMap<(NodeId, Generation), u64>,
 }
 
 impl Checker for Renewals {
@@ -28,7 +28,7 @@ impl Checker for Renewals {
             Observation::Decided { index, events, .. } => {
                 for record in events.iter() {
                     if let Event::NodeUnreachable { node, generation } = record.event {
-                        self.given_up.insert((node, generation), *index);
+                        self.unreachable_at.insert((node, generation), *index);
                     }
                 }
             }
@@ -38,7 +38,7 @@ impl Checker for Renewals {
                 decided,
             } => {
                 if let Some(index) = self
-                    .given_up
+                    .unreachable_at
                     .get(&(*node, *generation))
                     .filter(|index| *index <= decided)
                 {

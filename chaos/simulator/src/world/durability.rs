@@ -14,27 +14,27 @@ use holdfast_proto::id::{Digest, LeaseId, NodeId};
 use holdfast_transfer::manifest;
 use holdfast_transfer::store::Store;
 
-use super::carriage::STORE;
 use super::checkpoints::STORES;
+use super::transfer::STORE;
 use crate::check::Observation;
 use crate::disk::SimulatedDisk;
 
 /// Inspects the checkpoint stores on all nodes' disks.
 #[derive(Default)]
-pub struct Shelves {
+pub struct StoreInspector {
     disks: BTreeMap<NodeId, SimulatedDisk>,
     /// The shards of each live lease, as the log last listed them.
     sets: Mutex<BTreeMap<LeaseId, CheckpointSet>>,
 }
 
-impl Shelves {
+impl StoreInspector {
     /// Registers a node's disk.
     pub fn add(&mut self, node: NodeId, disk: SimulatedDisk) {
         self.disks.insert(node, disk);
     }
 
     /// Reports whether each holder has an intact, durable copy of the checkpoints that `events` refer to.
-    pub fn look(&self, events: &[EventRecord]) -> Vec<Observation> {
+    pub fn inspect(&self, events: &[EventRecord]) -> Vec<Observation> {
         let mut sets = self.sets.lock().unwrap_or_else(PoisonError::into_inner);
         for record in events {
             match &record.event {
@@ -43,16 +43,16 @@ impl Shelves {
                 _ => {}
             }
         }
-        let saved = events.iter().filter_map(|record| match &record.event {
+        let checkpoints = events.iter().filter_map(|record| match &record.event {
             Event::CheckpointCommitted { lease, checkpoint, .. } => Some((*lease, checkpoint)),
             Event::PlacementCommitted { lease, restore, .. } => Some((*lease, restore.as_ref()?)),
             _ => None,
         });
-        let mut looked = Vec::new();
-        for (lease, checkpoint) in saved {
+        let mut observations = Vec::new();
+        for (lease, checkpoint) in checkpoints {
             let mut check = |holders: &[NodeId], holds: &dyn Fn(&SimulatedDisk) -> bool| {
                 for (&node, disk) in holders.iter().filter_map(|node| self.disks.get_key_value(node)) {
-                    looked.push(Observation::Shelved {
+                    observations.push(Observation::Shelved {
                         node,
                         lease,
                         step: checkpoint.step,
@@ -77,12 +77,14 @@ impl Shelves {
                 });
             }
         }
-        looked
+        observations
     }
 }
 
 fn holds(disk: &SimulatedDisk, lease: LeaseId, digest: Digest) -> bool {
-    let left = disk.durable_below(&Path::new(STORE).join(lease.to_string()));
-    let found = Store::open(Arc::new(left.clone()), STORE.into()).and_then(|store| store.find(lease, digest));
-    found.is_ok_and(|held| held.is_some_and(|held| manifest::verify(&left, &held.folder).is_ok()))
+    let durable = disk.durable_below(&Path::new(STORE).join(lease.to_string()));
+    let found = Store::open(Arc::new(durable.clone()), STORE.into()).and_then(|store| store.find(lease, digest));
+    found.is_ok_and(|held| held.is_some_and(|held| manifest::verify(&durable, &held.folder).is_ok()))
 }
+
+released_names!(world::durability);

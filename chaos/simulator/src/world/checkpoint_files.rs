@@ -17,16 +17,16 @@ use holdfast_transfer::manifest::{MANIFEST_NAME, Manifest, ManifestFile, digest_
 pub const EXECUTOR: &str = "/executor";
 
 /// Older checkpoints are removed only after a new one is complete.
-const KEPT: usize = 2;
+const RETAINED_CHECKPOINTS: usize = 2;
 
 /// Returns a run's directory.
-pub fn folder_of(run: RunKey) -> PathBuf {
+pub fn run_dir(run: RunKey) -> PathBuf {
     Path::new(EXECUTOR).join(format!("lease-{run}"))
 }
 
 /// Returns a run's checkpoint directory.
-pub fn place_of(run: RunKey) -> PathBuf {
-    folder_of(run).join(CHECKPOINTS_DIR)
+pub fn checkpoint_dir(run: RunKey) -> PathBuf {
+    run_dir(run).join(CHECKPOINTS_DIR)
 }
 
 /// Writes one rank's checkpoint of `step`, atomically and durably.
@@ -34,15 +34,15 @@ pub fn place_of(run: RunKey) -> PathBuf {
 /// # Errors
 /// When the disk fails.
 pub fn save(disk: &dyn Disk, run: RunKey, rank: u32, step: u64) -> io::Result<()> {
-    let place = place_of(run);
-    let (temporary, folder) = (
-        place.join(format!("{}.tmp", step_name(step))),
-        place.join(step_name(step)),
+    let parent = checkpoint_dir(run);
+    let (temporary, directory) = (
+        parent.join(format!("{}.tmp", step_name(step))),
+        parent.join(step_name(step)),
     );
     disk.create_dir(&temporary.join("part"))?;
-    let new = [step.to_be_bytes().repeat(300), u64::from(rank).to_be_bytes().to_vec()].concat();
+    let weights = [step.to_be_bytes().repeat(300), u64::from(rank).to_be_bytes().to_vec()].concat();
     let files = [
-        ("part/weights", new),
+        ("part/weights", weights),
         ("vocabulary", run.lease.index.to_be_bytes().repeat(100)),
     ];
     let mut manifest = Manifest {
@@ -60,9 +60,12 @@ pub fn save(disk: &dyn Disk, run: RunKey, rank: u32, step: u64) -> io::Result<()
     write(disk, &temporary.join(MANIFEST_NAME), &manifest.to_bytes())?;
     disk.sync_dir(&temporary.join("part"))?;
     disk.sync_dir(&temporary)?;
-    disk.rename(&temporary, &folder)?;
-    disk.sync_dir(&place)?;
-    for (_, old) in manifest::steps_in(disk, &place)?.into_iter().skip(KEPT) {
+    disk.rename(&temporary, &directory)?;
+    disk.sync_dir(&parent)?;
+    for (_, old) in manifest::steps_in(disk, &parent)?
+        .into_iter()
+        .skip(RETAINED_CHECKPOINTS)
+    {
         disk.remove_all(&old)?;
     }
     Ok(())
@@ -76,6 +79,8 @@ pub(super) fn write(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<
 
 /// Returns the step and manifest digest of a run's newest valid checkpoint.
 pub fn newest(disk: &dyn Disk, run: RunKey) -> Option<(u64, Digest)> {
-    let found = manifest::newest_verified(disk, &place_of(run)).ok()??;
+    let found = manifest::newest_verified(disk, &checkpoint_dir(run)).ok()??;
     Some((found.1.manifest.step, found.1.digest))
 }
+
+released_names!(world::checkpoint_files);
