@@ -17,13 +17,13 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::check::{Checkers, acknowledged, attempts, stream};
-use crate::real::clients::{Back, Clients, Load};
-use crate::real::command::{sum_up, until_stopped};
-use crate::real::door::{Door, DoorError, Seat, look};
+use crate::real::clients::{Clients, Load, RecoveryTime};
+use crate::real::command::{print_summary, until_stopped};
+use crate::real::connector::{ConnectError, Connector, Endpoint, poll_voters};
 use crate::real::health::{Leader, Voter, expendable_leader};
-use crate::real::judge::judge;
 use crate::real::outcome::{ACKNOWLEDGED_MIN, Outcome};
 use crate::real::profile::Profile;
+use crate::real::verify::verify_history;
 use crate::report::Verdict;
 
 const HELP: &str = "\
@@ -36,12 +36,12 @@ Uses the same operator credentials as `holdfast`. Exit codes: 0 pass, 1 violatio
 not survive the fault, 64 usage error.";
 
 /// Timeout for writes to recover after a kill.
-const BACK_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the initial health check, which retries because one late heartbeat can fail it.
-const SAFE_WITHIN: Duration = Duration::from_secs(3);
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a killed daemon to restart and catch up.
-const WHOLE_WITHIN: Duration = Duration::from_secs(180);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A light load, because the cluster has other users.
 const LOAD: Load = Load {
     writers: 2,
@@ -77,10 +77,10 @@ enum LiveProfile {
     LeaderKill,
 }
 
-enum Ended {
+enum DrillResult {
     /// Nothing was killed, because this was a dry run or the drill was unsafe.
-    Spared(Verdict),
-    Struck(Box<Outcome>),
+    Skipped(Verdict),
+    Completed(Box<Outcome>),
 }
 
 /// Runs the drill and prints its outcome.
@@ -90,97 +90,108 @@ enum Ended {
 pub fn live(args: LiveArgs) -> Result<Verdict, Box<dyn Error>> {
     let LiveProfile::LeaderKill = args.profile;
     let env = |name: &str| std::env::var(name).ok();
-    let door = Door::new(Credentials::find(
+    let connector = Connector::new(Credentials::find(
         &Credentials::path(&env)?,
         &Overrides::from_env(&env),
     )?);
-    Ok(match until_stopped(|stop| drill(&door, &args, stop))? {
-        Some(Ended::Struck(outcome)) => sum_up(&outcome),
-        Some(Ended::Spared(verdict)) => verdict,
+    Ok(match until_stopped(|stop| drill(&connector, &args, stop))? {
+        Some(DrillResult::Completed(outcome)) => print_summary(&outcome),
+        Some(DrillResult::Skipped(verdict)) => verdict,
         None => Verdict::Void,
     })
 }
 
-async fn drill(door: &Door, args: &LiveArgs, stop: watch::Receiver<bool>) -> Result<Ended, DoorError> {
-    let seats = door.seats().await?;
-    if let Some(seat) = seats.first() {
+async fn drill(
+    connector: &Connector,
+    args: &LiveArgs,
+    stop: watch::Receiver<bool>,
+) -> Result<DrillResult, ConnectError> {
+    let endpoints = connector.endpoints().await?;
+    if let Some(endpoint) = endpoints.first() {
         // Fail early without an operator token: listing tokens needs the same role as killing a daemon.
-        seat.client.get::<TokenList>("/v1/tokens").await?;
+        endpoint.client.get::<TokenList>("/v1/tokens").await?;
     }
-    let leader = match safe_within(SAFE_WITHIN, &seats, args.blast_radius, &stop).await {
+    let leader = match wait_until_safe(PREFLIGHT_TIMEOUT, &endpoints, args.blast_radius, &stop).await {
         Ok(leader) => leader,
-        Err(why) => return Ok(spared(&why, args.json)),
+        Err(reason) => return Ok(skip(&reason, args.json)),
     };
     if args.dry_run {
-        announce(&seats, leader, args.json);
-        return Ok(Ended::Spared(Verdict::Pass));
+        print_dry_run(&endpoints, leader, args.json);
+        return Ok(DrillResult::Skipped(Verdict::Pass));
     }
-    let after = seats[leader.place]
+    let after = endpoints[leader.place]
         .client
         .get::<ClusterView>("/v1/cluster")
         .await?
         .body
         .cursor;
-    let clients = Clients::start(door, &seats, after, LOAD)?;
+    let clients = Clients::start(connector, &endpoints, after, LOAD)?;
     let mut checkers = Checkers::of(vec![
         Box::new(acknowledged::Acknowledgements::default()),
         Box::new(stream::Streams::default()),
         Box::new(attempts::Attempts::default()),
     ]);
-    let (mut backs, mut next) = (Vec::new(), Some(leader));
+    let (mut recoveries, mut next) = (Vec::new(), Some(leader));
     while let Some(leader) = next.take() {
-        let label = &seats[leader.place].label;
+        let label = &endpoints[leader.place].label;
         // A timeout is ignored here: too few acknowledged writes make the final verdict void.
-        let notes = usize::try_from(ACKNOWLEDGED_MIN).unwrap_or(usize::MAX) * (backs.len() + 1);
-        clients.acknowledged(notes, BACK_WITHIN).await;
-        match strike(&seats[leader.place], leader.term, &clients).await? {
-            Some(back) => {
+        let notes = usize::try_from(ACKNOWLEDGED_MIN).unwrap_or(usize::MAX) * (recoveries.len() + 1);
+        clients.acknowledged(notes, RECOVERY_TIMEOUT).await;
+        match kill_leader(&endpoints[leader.place], leader.term, &clients).await? {
+            Some(recovery) => {
                 if !args.json {
-                    let seconds = back.first_ns as f64 / 1e9;
+                    let seconds = recovery.first_ns as f64 / 1e9;
                     println!(
                         "{label} was killed in term {}; writes recovered after {seconds:.2} s",
                         leader.term
                     );
                 }
-                backs.push(back);
+                recoveries.push(recovery);
             }
             None => checkers.violate(
                 "heals",
-                format!("writes did not recover within {BACK_WITHIN:?} of killing {label}"),
+                format!("writes did not recover within {RECOVERY_TIMEOUT:?} of killing {label}"),
             ),
         }
         if !args.json {
-            println!("waiting up to {WHOLE_WITHIN:?} for {label} to restart and catch up");
+            println!("waiting up to {REJOIN_TIMEOUT:?} for {label} to restart and catch up");
         }
-        match safe_within(WHOLE_WITHIN, &seats, args.blast_radius, &stop).await {
+        match wait_until_safe(REJOIN_TIMEOUT, &endpoints, args.blast_radius, &stop).await {
             Ok(leader) => {
-                let goes_on = backs.len() as u64 != args.runs && checkers.violations().is_empty() && !*stop.borrow();
-                next = goes_on.then_some(leader);
+                let should_continue =
+                    recoveries.len() as u64 != args.runs && checkers.violations().is_empty() && !*stop.borrow();
+                next = should_continue.then_some(leader);
             }
-            Err(why) => checkers.violate("heals", format!("{label} did not restart or catch up: {why}")),
+            Err(reason) => checkers.violate("heals", format!("{label} did not restart or catch up: {reason}")),
         }
     }
-    let counts = judge(&seats, clients, after, &mut checkers).await;
+    let counts = verify_history(&endpoints, clients, after, &mut checkers).await;
     checkers.finish();
-    let outcome = Outcome::new(Profile::LeaderKill, backs.len() as u64, &backs, counts, &checkers);
-    Ok(Ended::Struck(Box::new(outcome)))
+    let outcome = Outcome::new(
+        Profile::LeaderKill,
+        recoveries.len() as u64,
+        &recoveries,
+        counts,
+        &checkers,
+    );
+    Ok(DrillResult::Completed(Box::new(outcome)))
 }
 
-fn spared(why: &str, json: bool) -> Ended {
-    eprintln!("drill skipped: {why}");
+fn skip(reason: &str, json: bool) -> DrillResult {
+    eprintln!("drill skipped: {reason}");
     if json {
-        println!("{}", json!({ "spared": why }));
+        println!("{}", json!({ "spared": reason }));
     }
-    Ended::Spared(Verdict::Void)
+    DrillResult::Skipped(Verdict::Void)
 }
 
 /// Returns the leader if every voter allows drills and the cluster would survive its loss.
-async fn safe(seats: &[Seat], radius: u8) -> Result<Leader, String> {
-    let voters = look(seats).await;
+async fn check_safe(endpoints: &[Endpoint], radius: u8) -> Result<Leader, String> {
+    let voters = poll_voters(endpoints).await;
     let leader = expendable_leader(&voters, radius.into())?;
     // Any voter may become the next leader, so all of them must allow drills.
-    let refuses = |voter: &&Voter| voter.view.as_ref().is_some_and(|view| !view.drills);
-    match voters.iter().find(refuses) {
+    let forbids_drills = |voter: &&Voter| voter.view.as_ref().is_some_and(|view| !view.drills);
+    match voters.iter().find(forbids_drills) {
         None => Ok(leader),
         Some(voter) => Err(format!(
             "{} does not allow drills: start it with --drills, or set `drills = true` under [node] in its configuration",
@@ -191,45 +202,48 @@ async fn safe(seats: &[Seat], radius: u8) -> Result<Leader, String> {
 
 /// Polls until a kill would be safe, which also shows that the cluster has recovered from the previous one. After a
 /// stop request, it checks only once more.
-async fn safe_within(
-    within: Duration,
-    seats: &[Seat],
+async fn wait_until_safe(
+    timeout: Duration,
+    endpoints: &[Endpoint],
     radius: u8,
     stop: &watch::Receiver<bool>,
 ) -> Result<Leader, String> {
-    let until_ns = OsClock.boot_ns() + u64::try_from(within.as_nanos()).unwrap_or(u64::MAX);
+    let until_ns = OsClock.boot_ns() + u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
     loop {
-        match safe(seats, radius).await {
-            Err(_) if OsClock.boot_ns() < until_ns && !*stop.borrow() => tokio::time::sleep(LOOK_EVERY).await,
-            ended => return ended,
+        match check_safe(endpoints, radius).await {
+            Err(_) if OsClock.boot_ns() < until_ns && !*stop.borrow() => tokio::time::sleep(POLL_INTERVAL).await,
+            result => return result,
         }
     }
 }
 
 /// Announces the kill in the event log, requests it, and waits for writes to recover.
-async fn strike(seat: &Seat, term: u64, clients: &Clients) -> Result<Option<Back>, ClientError> {
+async fn kill_leader(endpoint: &Endpoint, term: u64, clients: &Clients) -> Result<Option<RecoveryTime>, ClientError> {
     let note = NoteOrder {
         subject: "drill".parse().expect("valid name"),
         text: format!(
             "killing the daemon of {}, the leader in term {term}, for a drill",
-            seat.label
+            endpoint.label
         ),
     };
-    seat.client.command::<Applied>(Method::POST, "/v1/notes", &note).await?;
-    let drill = seat
+    endpoint
+        .client
+        .command::<Applied>(Method::POST, "/v1/notes", &note)
+        .await?;
+    let drill = endpoint
         .client
         .query::<Drill>("/v1/drills/leader-kill", &DrillOrder { term })
         .await?
         .body;
-    let struck_ns = OsClock.boot_ns() + drill.in_ms * 1_000_000;
-    Ok(clients.back(struck_ns, BACK_WITHIN).await)
+    let killed_ns = OsClock.boot_ns() + drill.in_ms * 1_000_000;
+    Ok(clients.wait_for_recovery(killed_ns, RECOVERY_TIMEOUT).await)
 }
 
-fn announce(seats: &[Seat], leader: Leader, json: bool) {
-    let label = &seats[leader.place].label;
-    let others = seats
+fn print_dry_run(endpoints: &[Endpoint], leader: Leader, json: bool) {
+    let label = &endpoints[leader.place].label;
+    let others = endpoints
         .iter()
-        .map(|seat| seat.label.as_str())
+        .map(|endpoint| endpoint.label.as_str())
         .filter(|other| other != label);
     let others: Vec<&str> = others.collect();
     if json {

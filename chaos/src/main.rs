@@ -3,7 +3,7 @@
 //! Exit codes: 0 pass, 1 violation, 2 undecided, 3 void (too little happened to prove anything), 64 usage error. The
 //! last line of `run` starts with `trace` and a 16-digit hash, and a failure prints the command that replays it.
 
-mod kept;
+mod case_file;
 
 use std::error::Error;
 use std::fs::File;
@@ -22,7 +22,7 @@ use holdfast_chaos::hunt::{MutantSummary, hunt};
 use holdfast_chaos::live::{self, LiveArgs};
 use holdfast_chaos::mutant::Mutant;
 use holdfast_chaos::real::command::{self, RealArgs};
-use holdfast_chaos::real::work;
+use holdfast_chaos::real::heartbeat;
 use holdfast_chaos::renewals::{self, Outcome};
 use holdfast_chaos::report::{Report, Verdict};
 use holdfast_chaos::sweep::{self, Sweep};
@@ -37,9 +37,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// `EX_USAGE` from sysexits.
 const USAGE: u8 = 64;
 /// Exit code when stdout cannot be written, the same as in `holdfast`.
-const NOBODY_READS: i32 = 74;
+const IO_ERROR: i32 = 74;
 /// Maximum coverage gaps to print, since a short sweep has many. The JSON output is complete.
-const MISSING_TOLD_MAX: usize = 10;
+const GAPS_PRINTED_MAX: usize = 10;
 
 /// Run deterministic cluster simulations with fault injection.
 #[derive(Debug, Parser)]
@@ -223,22 +223,22 @@ impl World {
 
 /// Turns `println!` panics into an exit code. A broken pipe, as under `head`, prints nothing. Other errors, such as a
 /// full disk, are reported.
-fn leave_quietly() {
-    let tell = std::panic::take_hook();
+fn exit_on_stdout_error() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let text = panic.payload_as_str().unwrap_or_default();
         if text.starts_with("failed printing to stdout") {
             if !text.contains("Broken pipe") {
                 eprintln!("error: {text}");
             }
-            std::process::exit(NOBODY_READS);
+            std::process::exit(IO_ERROR);
         }
-        tell(panic);
+        default_hook(panic);
     }));
 }
 
 fn main() -> ExitCode {
-    leave_quietly();
+    exit_on_stdout_error();
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
@@ -249,7 +249,7 @@ fn main() -> ExitCode {
         }
     };
     let told = arguments.log.as_deref().map_or(Ok(()), logging::init);
-    match told.map_err(Into::into).and_then(|()| carry_out(arguments.verb)) {
+    match told.map_err(Into::into).and_then(|()| dispatch(arguments.verb)) {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
             eprint!("error: {error}");
@@ -264,7 +264,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
+fn dispatch(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
     match verb {
         Verb::Run {
             seed,
@@ -273,11 +273,11 @@ fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
             keep,
             world,
         } => run_once(seed, &world, plan, dump.as_deref(), keep.as_deref()),
-        Verb::Replay { file, until, dump } => kept::replay(&file, until, dump.as_deref()),
-        Verb::Report { file, out } => kept::write_report(&file, &out),
+        Verb::Replay { file, until, dump } => case_file::replay(&file, until, dump.as_deref()),
+        Verb::Report { file, out } => case_file::write_report(&file, &out),
         Verb::Shrink { file, out, runs } => {
             let out = out.unwrap_or_else(|| file.with_extension("min.json"));
-            kept::shrink(&file, &out, runs)
+            case_file::shrink(&file, &out, runs)
         }
         Verb::Sweep {
             from,
@@ -291,21 +291,28 @@ fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
         } => {
             prepare(from, count, keep.as_deref())?;
             let until_ms = budget.map(|Span(ms)| OsClock.boot_ms().saturating_add(ms));
-            let stopped = command::told_to_stop()?;
+            let stopped = command::interrupt_flag()?;
             let over = || stopped.load(SeqCst) || until_ms.is_some_and(|until_ms| OsClock.boot_ms() >= until_ms);
             let options = world.options(None, false);
             let traces = traces.as_deref().map(create).transpose()?;
-            let told = |report: &Report| {
-                tell(report, &options, keep.as_deref(), json);
+            let record = |report: &Report| {
+                report_failure(report, &options, keep.as_deref(), json);
                 if let Some(mut file) = traces.as_ref() {
                     // A write error shows up as missing lines.
                     let _ = writeln!(file, "{} {:016x}", report.seed, report.trace);
                 }
             };
             let began_ms = cpu_ms();
-            let mut sweep = sweep::run(from, count, jobs.into(), over, |seed| world::run(seed, &options), told);
+            let mut sweep = sweep::run(
+                from,
+                count,
+                jobs.into(),
+                over,
+                |seed| world::run(seed, &options),
+                record,
+            );
             sweep.spent(cpu_ms() - began_ms);
-            sum_up(&sweep, json);
+            print_summary(&sweep, json);
             Ok(sweep.verdict())
         }
         Verb::Mutants { seeds, only, json } => mutants(seeds, only, json),
@@ -332,7 +339,7 @@ fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
         } => Ok(renewals(seed, nodes, changes, json)),
         Verb::Real(args) => command::real(args),
         Verb::Live(args) => live::live(args),
-        Verb::Beat { folder } => match work::beat(&folder)? {},
+        Verb::Beat { folder } => match heartbeat::beat(&folder)? {},
     }
 }
 
@@ -340,8 +347,8 @@ fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
 fn prepare(from: u64, count: u64, keep: Option<&Path>) -> Result<(), String> {
     from.checked_add(count)
         .ok_or("--from plus --count overflows the seed range")?;
-    let Some(folder) = keep else { return Ok(()) };
-    std::fs::create_dir_all(folder).map_err(|error| format!("create {}: {error}", folder.display()))
+    let Some(dir) = keep else { return Ok(()) };
+    std::fs::create_dir_all(dir).map_err(|error| format!("create {}: {error}", dir.display()))
 }
 
 /// Runs one simulation, with the seed's fault plan or one from a file.
@@ -359,7 +366,7 @@ fn run_once(
         Case::of(&report, &options).write(file)?;
         report.replay = format!("holdfast-chaos replay {}", file.display());
     }
-    kept::finish(&report, dump)
+    case_file::finish(&report, dump)
 }
 
 fn read_plan(file: &Path, replicas: u8) -> Result<Plan, String> {
@@ -378,13 +385,13 @@ fn read_plan(file: &Path, replicas: u8) -> Result<Plan, String> {
 }
 
 /// Prints and saves a sweep's run unless it passed.
-fn tell(report: &Report, options: &Options, keep: Option<&Path>, json: bool) {
+fn report_failure(report: &Report, options: &Options, keep: Option<&Path>, json: bool) {
     if report.verdict() == Verdict::Pass {
         return;
     }
     let mut replay = report.replay.clone();
-    if let Some(folder) = keep {
-        let file = folder.join(format!("seed-{}.json", report.seed));
+    if let Some(dir) = keep {
+        let file = dir.join(format!("seed-{}.json", report.seed));
         match Case::of(report, options).write(&file) {
             Ok(()) => replay = format!("holdfast-chaos replay {}", file.display()),
             Err(error) => eprintln!("error: {error}"),
@@ -402,7 +409,7 @@ fn create(path: &Path) -> Result<File, String> {
     File::create(path).map_err(|error| format!("create {}: {error}", path.display()))
 }
 
-fn sum_up(sweep: &Sweep, json: bool) {
+fn print_summary(sweep: &Sweep, json: bool) {
     if json {
         println!("{}", serde_json::to_string(sweep).expect("plain data serialises"));
         return;
@@ -426,11 +433,11 @@ fn sum_up(sweep: &Sweep, json: bool) {
     println!("{simulated_per_cpu:.1} simulated seconds per CPU second");
     println!("covered {pairs_met} of {pairs} pairs of fault kind and situation; missing:");
     let missing = sweep.coverage.missing();
-    for (fault, situation) in missing.iter().take(MISSING_TOLD_MAX) {
+    for (fault, situation) in missing.iter().take(GAPS_PRINTED_MAX) {
         println!("  {fault:?} while {situation:?}");
     }
-    if missing.len() > MISSING_TOLD_MAX {
-        println!("  and {} more", missing.len() - MISSING_TOLD_MAX);
+    if missing.len() > GAPS_PRINTED_MAX {
+        println!("  and {} more", missing.len() - GAPS_PRINTED_MAX);
     }
 }
 
@@ -446,8 +453,8 @@ fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn
     } else {
         only
     };
-    let asked = all.len();
-    let stopped = command::told_to_stop()?;
+    let requested = all.len();
+    let stopped = command::interrupt_flag()?;
     // Injected bugs make replicas panic. The checkers report that, so suppress the panic messages.
     std::panic::set_hook(Box::new(|_| ()));
     let hunt = |mutant| {
@@ -463,24 +470,27 @@ fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn
         }
         Some(caught)
     };
-    let hunted = MutantSummary::of(all.into_iter().map_while(hunt).collect());
-    if hunted.mutants.len() < asked {
-        eprintln!("interrupted after testing {} of {asked} bugs", hunted.mutants.len());
+    let summary = MutantSummary::of(all.into_iter().map_while(hunt).collect());
+    if summary.mutants.len() < requested {
+        eprintln!(
+            "interrupted after testing {} of {requested} bugs",
+            summary.mutants.len()
+        );
     }
     if json {
-        println!("{}", serde_json::to_string(&hunted).expect("plain data serialises"));
+        println!("{}", serde_json::to_string(&summary).expect("plain data serialises"));
     } else {
-        let MutantSummary { caught, missed, .. } = hunted;
+        let MutantSummary { caught, missed, .. } = summary;
         println!("{caught} caught, {missed} missed");
     }
-    Ok(match hunted {
+    Ok(match summary {
         MutantSummary { missed: 1.., .. } => Verdict::Violation,
         MutantSummary { caught: 0, .. } => Verdict::Void,
         _ => Verdict::Pass,
     })
 }
 
-fn read_streams(options: streams::Options, json: bool) -> Result<Verdict, streams::ProofError> {
+fn read_streams(options: streams::Options, json: bool) -> Result<Verdict, streams::StressError> {
     let outcome = streams::run(options)?;
     if json {
         println!("{}", serde_json::to_string(&outcome).expect("plain data serialises"));

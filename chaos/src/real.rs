@@ -6,14 +6,14 @@
 
 pub mod clients;
 pub mod command;
-pub mod door;
+pub mod connector;
 pub mod health;
-pub mod judge;
+pub mod heartbeat;
 pub mod outcome;
 pub mod profile;
 pub mod rig;
+pub mod verify;
 pub mod volume;
-pub mod work;
 mod zone;
 
 use std::fs;
@@ -28,19 +28,19 @@ use holdfast_proto::lease::Isolation;
 use reqwest::Method;
 use tokio::sync::watch;
 
-use self::clients::{Back, Clients, Load};
-use self::door::{Door, DoorError, Seat, look};
+use self::clients::{Clients, Load, RecoveryTime};
+use self::connector::{ConnectError, Connector, Endpoint, poll_voters};
 use self::health::expendable_leader;
 use self::outcome::Outcome;
-use self::profile::{NODES, Profile, Strike};
+use self::profile::{NODES, NodeFault, Profile};
 use self::rig::{Rig, RigError};
 use crate::check::{Checkers, acknowledged, agreement, attempts, occupancy, registers, stream};
 use crate::fault::Target;
 use crate::random::Stream;
 
 /// Timeout for writes to recover and for the cluster to become healthy. No fault that leaves a quorum takes this long.
-const WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Lease duration, longer than any run.
 const LEASE_MS: u64 = 48 * 3_600_000;
 const LOAD: Load = Load {
@@ -74,7 +74,7 @@ pub enum RealError {
     Rig(#[from] RigError),
     /// The cluster is unreachable, or its credentials are invalid.
     #[error("cannot connect to the test cluster")]
-    Door(#[from] DoorError),
+    Door(#[from] ConnectError),
     /// A request to create or list workloads failed.
     #[error("cannot run workloads on the test cluster")]
     Work(#[from] ClientError),
@@ -90,58 +90,64 @@ pub enum RealError {
 ///
 /// # Errors
 /// [`RealError`] when the test cluster cannot be set up.
-pub async fn run(options: &Options, stop: watch::Receiver<bool>, tell: impl Fn(String)) -> Result<Outcome, RealError> {
+pub async fn run(
+    options: &Options,
+    stop: watch::Receiver<bool>,
+    progress: impl Fn(String),
+) -> Result<Outcome, RealError> {
     let mut rig = Rig::start(&options.program, options.profile.needs_volumes()).await?;
-    let door = rig.door()?;
-    let seats = all_seats(&door).await?;
-    let beats = rig.folder("beats");
-    fs::create_dir(&beats)?;
-    lease(&door, &seats, &options.work, &beats).await?;
-    let mut field = Field {
-        clients: Clients::start(&door, &seats, Cursor::default(), LOAD)?,
+    let connector = rig.connector()?;
+    let endpoints = wait_for_voters(&connector).await?;
+    let heartbeat_dir = rig.path("beats");
+    fs::create_dir(&heartbeat_dir)?;
+    start_workloads(&connector, &endpoints, &options.work, &heartbeat_dir).await?;
+    let mut nemesis = Nemesis {
+        clients: Clients::start(&connector, &endpoints, Cursor::default(), LOAD)?,
         rig: &mut rig,
-        seats: &seats,
+        endpoints: &endpoints,
         stop,
     };
-    field.whole().await.map_err(RealError::Unready)?;
+    nemesis.wait_until_healthy().await.map_err(RealError::Unready)?;
 
     let mut checkers = checkers();
-    let (seed, mut runs, mut backs) = (Stream::seeded(options.seed), 0, Vec::new());
-    while runs < options.runs && !field.is_stopped() {
-        let strike = options.profile.strike(&seed, runs);
-        match field.one(strike).await {
-            Ok(struck) => {
+    let (seed, mut runs, mut recoveries) = (Stream::seeded(options.seed), 0, Vec::new());
+    while runs < options.runs && !nemesis.is_stopped() {
+        let fault = options.profile.fault(&seed, runs);
+        match nemesis.run_fault(fault).await {
+            Ok(result) => {
                 runs += 1;
-                tell(format!("{runs:4}  {}", struck.told));
-                backs.extend(struck.leader.then_some(struck.back));
+                progress(format!("{runs:4}  {}", result.summary));
+                recoveries.extend(result.leader.then_some(result.recovery));
             }
-            Err((checker, why)) => {
-                tell(format!("{:4}  FAILED: {why}", runs + 1));
-                checkers.violate(checker, format!("run {} ({}): {why}", runs + 1, strike.blow));
+            Err((checker, reason)) => {
+                progress(format!("{:4}  FAILED: {reason}", runs + 1));
+                checkers.violate(checker, format!("run {} ({}): {reason}", runs + 1, fault.blow));
                 break;
             }
         }
     }
-    let is_whole = field.whole().await;
-    let counts = judge::judge(&seats, field.clients, Cursor::default(), &mut checkers).await;
-    if is_whole.is_ok() {
-        judge::compare_states(&seats, &mut checkers).await;
+    let health = nemesis.wait_until_healthy().await;
+    let counts = verify::verify_history(&endpoints, nemesis.clients, Cursor::default(), &mut checkers).await;
+    if health.is_ok() {
+        verify::compare_states(&endpoints, &mut checkers).await;
     }
-    rig.ended().into_iter().for_each(|why| checkers.violate("serves", why));
-    let starts = work::runs(&beats)?;
-    let doubles = work::doubles(&starts);
-    doubles
+    rig.ended()
+        .into_iter()
+        .for_each(|reason| checkers.violate("serves", reason));
+    let starts = heartbeat::runs(&heartbeat_dir)?;
+    let overlaps = heartbeat::overlaps(&starts);
+    overlaps
         .iter()
-        .for_each(|double| checkers.violate("one-run", double.clone()));
+        .for_each(|overlap| checkers.violate("one-run", overlap.clone()));
     checkers.finish();
-    if let Some(folder) = options.keep.as_deref().filter(|_| !checkers.violations().is_empty()) {
-        keep_logs(&rig.folder(""), folder)?;
+    if let Some(dir) = options.keep.as_deref().filter(|_| !checkers.violations().is_empty()) {
+        save_logs(&rig.path(""), dir)?;
     }
     Ok(Outcome {
-        double_runs: doubles.len(),
+        double_runs: overlaps.len(),
         seed: Some(options.seed),
         starts: starts.len(),
-        ..Outcome::new(options.profile, runs, &backs, counts, &checkers)
+        ..Outcome::new(options.profile, runs, &recoveries, counts, &checkers)
     })
 }
 
@@ -158,55 +164,60 @@ fn checkers() -> Checkers {
 }
 
 /// Waits until every node is a voter.
-async fn all_seats(door: &Door) -> Result<Vec<Seat>, RealError> {
+async fn wait_for_voters(connector: &Connector) -> Result<Vec<Endpoint>, RealError> {
     let waiting = async {
         loop {
-            let seats = door.seats().await?;
-            if seats.len() == usize::from(NODES) {
-                return Ok::<_, DoorError>(seats);
+            let endpoints = connector.endpoints().await?;
+            if endpoints.len() == usize::from(NODES) {
+                return Ok::<_, ConnectError>(endpoints);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let late = |_| RealError::Unready(format!("not all nodes are voters after {WITHIN:?}"));
-    Ok(tokio::time::timeout(WITHIN, waiting).await.map_err(late)??)
+    let timed_out = |_| RealError::Unready(format!("not all nodes are voters after {TIMEOUT:?}"));
+    Ok(tokio::time::timeout(TIMEOUT, waiting).await.map_err(timed_out)??)
 }
 
 /// Starts two single-GPU workloads: one is frozen when its node is partitioned, the other is stopped.
-async fn lease(door: &Door, seats: &[Seat], work: &Path, beats: &Path) -> Result<(), RealError> {
-    let client = door.client(seats.iter().map(|seat| seat.address.clone()).collect())?;
+async fn start_workloads(
+    connector: &Connector,
+    endpoints: &[Endpoint],
+    work: &Path,
+    heartbeat_dir: &Path,
+) -> Result<(), RealError> {
+    let client = connector.client(endpoints.iter().map(|endpoint| endpoint.address.clone()).collect())?;
     let command = [
         work.display().to_string(),
         "beat".to_owned(),
-        beats.display().to_string(),
+        heartbeat_dir.display().to_string(),
     ];
     for isolation in [Isolation::Freeze, Isolation::Stop] {
-        let order = LeaseOrder {
+        let request = LeaseOrder {
             isolation,
             ..LeaseOrder::new(1, LEASE_MS, command.to_vec())
         };
         client
-            .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+            .command::<LeaseAccepted>(Method::POST, "/v1/leases", &request)
             .await?;
     }
     let waiting = async {
-        while work::runs(beats)?.len() < 2 {
-            tokio::time::sleep(LOOK_EVERY).await;
+        while heartbeat::runs(heartbeat_dir)?.len() < 2 {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
-    let late = |_| RealError::Unready(format!("workloads did not start within {WITHIN:?}"));
-    tokio::time::timeout(WITHIN, waiting).await.map_err(late)?
+    let timed_out = |_| RealError::Unready(format!("workloads did not start within {TIMEOUT:?}"));
+    tokio::time::timeout(TIMEOUT, waiting).await.map_err(timed_out)?
 }
 
 /// Copies the nodes' log files.
-fn keep_logs(from: &Path, to: &Path) -> std::io::Result<()> {
+fn save_logs(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let path = entry?.path();
         if let Some(name) = path
             .file_name()
-            .filter(|_| path.extension().is_some_and(|ending| ending == "log"))
+            .filter(|_| path.extension().is_some_and(|extension| extension == "log"))
         {
             fs::copy(&path, to.join(name))?;
         }
@@ -215,32 +226,32 @@ fn keep_logs(from: &Path, to: &Path) -> std::io::Result<()> {
 }
 
 /// Injects faults into the cluster and measures how its clients recover.
-struct Field<'a> {
+struct Nemesis<'a> {
     rig: &'a mut Rig,
-    seats: &'a [Seat],
+    endpoints: &'a [Endpoint],
     clients: Clients,
     stop: watch::Receiver<bool>,
 }
 
-struct Struck {
+struct FaultResult {
     /// Whether the fault hit the leader.
     leader: bool,
-    back: Back,
+    recovery: RecoveryTime,
     /// The progress line to print.
-    told: String,
+    summary: String,
 }
 
-impl Field<'_> {
+impl Nemesis<'_> {
     fn is_stopped(&self) -> bool {
         *self.stop.borrow()
     }
 
     /// Waits until every node is caught up and ready. Returns the leader's index.
-    async fn whole(&self) -> Result<usize, String> {
-        let mut why = String::new();
+    async fn wait_until_healthy(&self) -> Result<usize, String> {
+        let mut reason = String::new();
         let waiting = async {
             loop {
-                let voters = look(self.seats).await;
+                let voters = poll_voters(self.endpoints).await;
                 let ready = voters
                     .iter()
                     .filter_map(|voter| voter.view.as_ref())
@@ -248,68 +259,81 @@ impl Field<'_> {
                     .min();
                 match expendable_leader(&voters, 1) {
                     Ok(leader) if ready == Some(u32::from(NODES)) => {
-                        return self.rig.place(&voters[leader.place].label);
+                        return self.rig.index_of(&voters[leader.place].label);
                     }
-                    Ok(_) => why = format!("{} of {NODES} nodes are ready", ready.unwrap_or_default()),
-                    Err(missing) => why = missing,
+                    Ok(_) => reason = format!("{} of {NODES} nodes are ready", ready.unwrap_or_default()),
+                    Err(missing) => reason = missing,
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let place = tokio::time::timeout(WITHIN, waiting).await;
-        place.map_err(|_| format!("the cluster is not healthy after {WITHIN:?}: {why}"))
+        let index = tokio::time::timeout(TIMEOUT, waiting).await;
+        index.map_err(|_| format!("the cluster is not healthy after {TIMEOUT:?}: {reason}"))
     }
 
     /// Injects one fault and heals it. An error is a violation: the checker's name and a description.
-    async fn one(&mut self, strike: Strike) -> Result<Struck, (&'static str, String)> {
+    async fn run_fault(&mut self, fault: NodeFault) -> Result<FaultResult, (&'static str, String)> {
         let serves = |error: RigError| {
             let source = std::error::Error::source(&error).map(|source| format!(": {source}"));
             ("serves", format!("{error}{}", source.unwrap_or_default()))
         };
-        let heals = |why| ("heals", why);
-        let leads = self.whole().await.map_err(heals)?;
-        if let Some(why) = self.rig.ended().pop() {
-            return Err(("serves", why));
+        let heals = |reason| ("heals", reason);
+        let leader_index = self.wait_until_healthy().await.map_err(heals)?;
+        if let Some(reason) = self.rig.ended().pop() {
+            return Err(("serves", reason));
         }
-        let victim = match strike.target {
-            Target::Leader => leads,
-            Target::Replica(place) => usize::from(place),
+        let victim = match fault.target {
+            Target::Leader => leader_index,
+            Target::Replica(index) => usize::from(index),
         };
-        let struck_ns = OsClock.boot_ns();
-        self.rig.strike(victim, strike.blow).await.map_err(serves)?;
-        let late = || {
+        let injected_ns = OsClock.boot_ns();
+        self.rig.inject(victim, fault.blow).await.map_err(serves)?;
+        let timed_out = || {
             heals(format!(
-                "writes did not recover within {WITHIN:?} of the fault on {}",
+                "writes did not recover within {TIMEOUT:?} of the fault on {}",
                 self.rig.label(victim)
             ))
         };
-        if strike.blow.downs() {
+        if fault.blow.needs_restart() {
             // The remaining nodes must recover before the victim is restarted.
-            self.clients.back(struck_ns, WITHIN).await.ok_or_else(late)?;
+            self.clients
+                .wait_for_recovery(injected_ns, TIMEOUT)
+                .await
+                .ok_or_else(timed_out)?;
         }
-        let until = Duration::from_millis(strike.span_ms);
-        let passed = Duration::from_nanos(OsClock.boot_ns() - struck_ns);
+        let until = Duration::from_millis(fault.span_ms);
+        let passed = Duration::from_nanos(OsClock.boot_ns() - injected_ns);
         // A stop request cuts a long fault short.
         let _ = tokio::time::timeout(until.saturating_sub(passed), self.stop.wait_for(|stop| *stop)).await;
-        self.rig.mend(victim, strike.blow).await.map_err(serves)?;
-        let late = || {
+        self.rig.heal(victim, fault.blow).await.map_err(serves)?;
+        let timed_out = || {
             heals(format!(
-                "writes did not recover within {WITHIN:?} of healing {}",
+                "writes did not recover within {TIMEOUT:?} of healing {}",
                 self.rig.label(victim)
             ))
         };
-        let back = self.clients.back(struck_ns, WITHIN).await.ok_or_else(late)?;
-        let leader = victim == leads;
+        let recovery = self
+            .clients
+            .wait_for_recovery(injected_ns, TIMEOUT)
+            .await
+            .ok_or_else(timed_out)?;
+        let leader = victim == leader_index;
         let seconds = |ns: u64| ns as f64 / 1e9;
-        let told = format!(
+        let summary = format!(
             "{}{}: {}, {:.1} s; writes recovered after {:.2} s, for all clients after {:.2} s",
             self.rig.label(victim),
             if leader { " (leader)" } else { "" },
-            strike.blow,
-            seconds(OsClock.boot_ns() - struck_ns),
-            seconds(back.first_ns),
-            seconds(back.all_ns)
+            fault.blow,
+            seconds(OsClock.boot_ns() - injected_ns),
+            seconds(recovery.first_ns),
+            seconds(recovery.all_ns)
         );
-        Ok(Struck { leader, back, told })
+        Ok(FaultResult {
+            leader,
+            recovery,
+            summary,
+        })
     }
 }
+
+released_names!(real);

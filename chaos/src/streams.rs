@@ -32,8 +32,8 @@ const BATCH: u64 = 256;
 /// Concurrent writers, each with one batch in flight.
 const WRITERS: u64 = 8;
 /// After this time a batch's outcome is unknown, and it is retried.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(2);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The size of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,9 +73,9 @@ pub struct Outcome {
 /// An error that prevented the run from completing.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct ProofError(pub(crate) String);
+pub struct StressError(pub(crate) String);
 
-impl ProofError {
+impl StressError {
     fn of(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }
@@ -85,19 +85,26 @@ impl ProofError {
 ///
 /// # Errors
 /// When the nodes cannot be started, or no leader is found.
-pub fn run(options: Options) -> Result<Outcome, ProofError> {
+pub fn run(options: Options) -> Result<Outcome, StressError> {
     let began_ms = OsClock.boot_ms();
-    let mut cluster = Cluster::found()?;
-    let crowd = Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let crowd = crowd.map_err(ProofError::of)?;
+    let mut cluster = Cluster::bootstrap()?;
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = runtime.map_err(StressError::of)?;
     let positions: Arc<[AtomicU64]> = (0..options.subscribers).map(|_| AtomicU64::new(0)).collect();
-    let readers: Vec<JoinHandle<reader::Account>> = (0..options.subscribers)
-        .map(|number| crowd.spawn(reader::read(cluster.doors(), number, positions.clone(), options.events)))
+    let readers: Vec<JoinHandle<reader::SubscriberResult>> = (0..options.subscribers)
+        .map(|number| {
+            runtime.spawn(reader::read(
+                cluster.handle(),
+                number,
+                positions.clone(),
+                options.events,
+            ))
+        })
         .collect();
     let written = Arc::new(AtomicU64::new(0));
     let next = Arc::new(AtomicU64::new(0));
     let writers: Vec<JoinHandle<()>> = (0..WRITERS)
-        .map(|_| crowd.spawn(write(cluster.doors(), next.clone(), written.clone(), options.events)))
+        .map(|_| runtime.spawn(write(cluster.handle(), next.clone(), written.clone(), options.events)))
         .collect();
     let (mut leader_changes, mut compactions) = (0, 0);
     // Spread faults evenly: split the events into `all` intervals, and fire in the middle of each.
@@ -114,27 +121,27 @@ pub fn run(options: Options) -> Result<Outcome, ProofError> {
                 true => compactions += 1,
                 false if over => break,
                 // The slowest subscriber has not advanced by a full segment since the last compaction.
-                false => std::thread::sleep(LOOK * 50),
+                false => std::thread::sleep(POLL_INTERVAL * 50),
             }
         } else if over {
             break;
         } else {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
-    finish(&crowd, &cluster, options.events);
-    let mut accounts = Vec::new();
+    finish(&runtime, &cluster, options.events);
+    let mut results = Vec::new();
     for reader in readers {
-        accounts.push(crowd.block_on(reader).map_err(ProofError::of)?);
+        results.push(runtime.block_on(reader).map_err(StressError::of)?);
     }
-    let readings: Vec<DeliveryRecord> = accounts.iter().map(|account| account.reading.clone()).collect();
-    let sum = |of: fn(&reader::Account) -> u64| -> u64 { accounts.iter().map(of).sum() };
+    let records: Vec<DeliveryRecord> = results.iter().map(|result| result.deliveries.clone()).collect();
+    let sum = |of: fn(&reader::SubscriberResult) -> u64| -> u64 { results.iter().map(of).sum() };
     Ok(Outcome {
-        violations: verify(&readings, options.events + 1),
-        events: readings.first().map_or(0, DeliveryRecord::events),
-        deliveries: sum(|account| account.reading.events()),
-        connections: sum(|account| account.connections),
-        sent_elsewhere: sum(|account| account.sent_elsewhere),
+        violations: verify(&records, options.events + 1),
+        events: records.first().map_or(0, DeliveryRecord::events),
+        deliveries: sum(|result| result.deliveries.events()),
+        connections: sum(|result| result.connections),
+        sent_elsewhere: sum(|result| result.redirects),
         leader_changes,
         compactions,
         seconds: OsClock.boot_ms().saturating_sub(began_ms) as f64 / 1e3,
@@ -142,8 +149,8 @@ pub fn run(options: Options) -> Result<Outcome, ProofError> {
 }
 
 /// Writes numbered events in batches until none are left, retrying any that were not confirmed.
-async fn write(doors: node::Doors, next: Arc<AtomicU64>, written: Arc<AtomicU64>, events: u64) {
-    let mut place = 0;
+async fn write(nodes: node::ClusterHandle, next: Arc<AtomicU64>, written: Arc<AtomicU64>, events: u64) {
+    let mut attempt = 0;
     loop {
         let first = next.fetch_add(BATCH, Ordering::SeqCst);
         let mut numbers: Vec<u64> = (first..events.min(first + BATCH)).collect();
@@ -152,26 +159,26 @@ async fn write(doors: node::Doors, next: Arc<AtomicU64>, written: Arc<AtomicU64>
         }
         let all = numbers.len() as u64;
         while !numbers.is_empty() {
-            place += 1;
-            let Some((node, propose)) = doors.leader(place) else {
-                tokio::time::sleep(LOOK).await;
+            attempt += 1;
+            let Some((node, propose)) = nodes.leader(attempt) else {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             };
             let notes: Vec<Envelope> = numbers.iter().map(|number| note(node, *number)).collect();
             let bytes = notes.len() * 256;
             // A killed node never responds.
-            let ends = timeout(ANSWER_WAIT, propose.propose_many(notes, bytes, false)).await;
-            let mut ends = ends.unwrap_or_default().into_iter();
-            numbers.retain(|_| !matches!(ends.next(), Some(Proposed::Applied { .. })));
+            let outcomes = timeout(PROPOSE_TIMEOUT, propose.propose_many(notes, bytes, false)).await;
+            let mut outcomes = outcomes.unwrap_or_default().into_iter();
+            numbers.retain(|_| !matches!(outcomes.next(), Some(Proposed::Applied { .. })));
         }
         written.fetch_add(all, Ordering::SeqCst);
     }
 }
 
 /// Writes the sentinel number at which subscribers stop.
-fn finish(crowd: &Runtime, cluster: &Cluster, events: u64) {
+fn finish(runtime: &Runtime, cluster: &Cluster, events: u64) {
     let (next, written) = (Arc::new(AtomicU64::new(events)), Arc::default());
-    crowd.block_on(write(cluster.doors(), next, written, events + 1));
+    runtime.block_on(write(cluster.handle(), next, written, events + 1));
 }
 
 fn note(node: NodeId, number: u64) -> Envelope {
@@ -189,3 +196,5 @@ fn number(event: &Event) -> Option<u64> {
         _ => None,
     }
 }
+
+released_names!(streams);

@@ -19,7 +19,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::door::{Door, DoorError, Seat};
+use super::connector::{ConnectError, Connector, Endpoint};
 use crate::check::registers::{CallOutcome, Register};
 use crate::check::{Observation, RequestOutcome};
 use crate::trace::digest;
@@ -27,7 +27,7 @@ use crate::trace::digest;
 /// Number of tenant quotas, each of which the linearizability checker treats as a register.
 const QUOTAS: u8 = 4;
 /// Interval between quota reads on each node.
-const READ_EVERY: Duration = Duration::from_millis(100);
+const READ_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before reconnecting a broken event stream.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
@@ -55,7 +55,7 @@ pub struct Ack {
 
 /// Time from a fault until writes were acknowledged again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Back {
+pub struct RecoveryTime {
     /// Until the first writer recovered.
     pub first_ns: u64,
     /// Until the last writer recovered.
@@ -64,14 +64,14 @@ pub struct Back {
 
 /// Computes the recovery time from writes sent after `since_ns`, or `None` while any writer lacks an acknowledgement.
 /// `acks` must be sorted by `acked_ns`.
-pub fn back(acks: &[Ack], writers: usize, since_ns: u64) -> Option<Back> {
+pub fn recovery_time(acks: &[Ack], writers: usize, since_ns: u64) -> Option<RecoveryTime> {
     let from = acks.partition_point(|ack| ack.acked_ns <= since_ns);
     let mut first: Vec<Option<u64>> = vec![None; writers];
     for ack in acks[from..].iter().filter(|ack| ack.sent_ns > since_ns) {
         first[ack.writer].get_or_insert(ack.acked_ns - since_ns);
     }
     let first = first.into_iter().collect::<Option<Vec<u64>>>()?;
-    Some(Back {
+    Some(RecoveryTime {
         first_ns: *first.iter().min()?,
         all_ns: *first.iter().max()?,
     })
@@ -113,7 +113,7 @@ struct Shared {
     /// Each subscriber's cursor.
     positions: watch::Sender<Vec<Cursor>>,
     /// Cleared to stop clients from sending new requests.
-    asking: watch::Sender<bool>,
+    running: watch::Sender<bool>,
     calls: AtomicU64,
 }
 
@@ -121,7 +121,7 @@ struct Shared {
 pub struct Clients {
     shared: Arc<Shared>,
     writers: usize,
-    askers: JoinSet<()>,
+    requesters: JoinSet<()>,
     _subscribers: JoinSet<()>,
 }
 
@@ -130,66 +130,73 @@ impl Clients {
     /// client lane.
     ///
     /// # Errors
-    /// [`DoorError`] when the credentials are invalid.
-    pub fn start(door: &Door, seats: &[Seat], after: Cursor, load: Load) -> Result<Self, DoorError> {
+    /// [`ConnectError`] when the credentials are invalid.
+    pub fn start(
+        connector: &Connector,
+        endpoints: &[Endpoint],
+        after: Cursor,
+        load: Load,
+    ) -> Result<Self, ConnectError> {
         let shared = Arc::new(Shared {
             history: Mutex::default(),
             acked: watch::Sender::new(0),
             positions: watch::Sender::new(vec![after; 2]),
-            asking: watch::Sender::new(true),
+            running: watch::Sender::new(true),
             calls: AtomicU64::new(0),
         });
-        let (mut askers, mut subscribers) = (JoinSet::new(), JoinSet::new());
+        let (mut requesters, mut subscribers) = (JoinSet::new(), JoinSet::new());
         // Rotate the addresses so that clients start at different nodes.
         let addresses = |first: usize| {
-            let from = seats.iter().cycle().skip(first % seats.len().max(1));
-            from.take(seats.len()).map(|seat| seat.address.clone()).collect()
+            let from = endpoints.iter().cycle().skip(first % endpoints.len().max(1));
+            from.take(endpoints.len())
+                .map(|endpoint| endpoint.address.clone())
+                .collect()
         };
         for writer in 0..load.writers {
-            askers.spawn(write_notes(
-                door.client(addresses(writer))?,
+            requesters.spawn(write_notes(
+                connector.client(addresses(writer))?,
                 writer,
                 load.pause,
                 shared.clone(),
             ));
         }
         if load.quotas {
-            askers.spawn(set_quotas(door.client(addresses(0))?, load.pause, shared.clone()));
-            for seat in seats {
+            requesters.spawn(set_quotas(connector.client(addresses(0))?, load.pause, shared.clone()));
+            for endpoint in endpoints {
                 // Pin a reader to each node, to catch a partitioned node that serves stale reads.
-                let client = door.client(vec![seat.address.clone()])?.without_discovery();
-                askers.spawn(read_quotas(client, shared.clone()));
+                let client = connector.client(vec![endpoint.address.clone()])?.without_discovery();
+                requesters.spawn(read_quotas(client, shared.clone()));
             }
         }
-        let readers = [door.client(addresses(1))?, door.lane_client(addresses(2))?];
+        let readers = [connector.client(addresses(1))?, connector.lane_client(addresses(2))?];
         for (subscriber, client) in readers.into_iter().enumerate() {
             subscribers.spawn(subscribe(client, subscriber, after, shared.clone()));
         }
         Ok(Self {
             shared,
             writers: load.writers,
-            askers,
+            requesters,
             _subscribers: subscribers,
         })
     }
 
     /// Waits until every writer has had a note acknowledged that it sent after `since_ns`.
-    pub async fn back(&self, since_ns: u64, within: Duration) -> Option<Back> {
+    pub async fn wait_for_recovery(&self, since_ns: u64, timeout: Duration) -> Option<RecoveryTime> {
         let mut acked = self.shared.acked.subscribe();
         let waiting = async {
             loop {
                 acked.mark_unchanged();
-                if let Some(back) = back(&self.shared.history().acks, self.writers, since_ns) {
-                    return Some(back);
+                if let Some(recovery) = recovery_time(&self.shared.history().acks, self.writers, since_ns) {
+                    return Some(recovery);
                 }
                 acked.changed().await.ok()?;
             }
         };
-        tokio::time::timeout(within, waiting).await.ok().flatten()
+        tokio::time::timeout(timeout, waiting).await.ok().flatten()
     }
 
     /// Waits until `notes` notes are acknowledged, so that a fault has writes to lose. Returns false on timeout.
-    pub async fn acknowledged(&self, notes: usize, within: Duration) -> bool {
+    pub async fn acknowledged(&self, notes: usize, timeout: Duration) -> bool {
         let mut acked = self.shared.acked.subscribe();
         let waiting = async {
             while self.shared.history().acks.len() < notes {
@@ -200,22 +207,22 @@ impl Clients {
             }
             true
         };
-        tokio::time::timeout(within, waiting).await.unwrap_or(false)
+        tokio::time::timeout(timeout, waiting).await.unwrap_or(false)
     }
 
     /// Stops new requests and waits for those in flight.
-    pub async fn hush(&mut self) {
-        self.shared.asking.send_replace(false);
-        while self.askers.join_next().await.is_some() {}
+    pub async fn quiesce(&mut self) {
+        self.shared.running.send_replace(false);
+        while self.requesters.join_next().await.is_some() {}
     }
 
     /// Waits until every subscriber has reached `through`. Returns false on timeout.
-    pub async fn heard(&self, through: Cursor, within: Duration) -> bool {
+    pub async fn wait_for_subscribers(&self, through: Cursor, timeout: Duration) -> bool {
         let mut positions = self.shared.positions.subscribe();
         let waiting = positions.wait_for(|positions| positions.iter().all(|at| *at >= through));
-        tokio::time::timeout(within, waiting)
+        tokio::time::timeout(timeout, waiting)
             .await
-            .is_ok_and(|heard| heard.is_ok())
+            .is_ok_and(|result| result.is_ok())
     }
 
     /// Stops all clients and returns their history.
@@ -231,11 +238,11 @@ impl Shared {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_asking(&self) -> bool {
-        *self.asking.borrow()
+    fn is_running(&self) -> bool {
+        *self.running.borrow()
     }
 
-    fn called(&self, register: Register, write: Option<u64>) -> u64 {
+    fn record_call(&self, register: Register, write: Option<u64>) -> u64 {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         let at_ns = OsClock.boot_ns();
         self.history().observations.push(Observation::Called {
@@ -247,13 +254,13 @@ impl Shared {
         call
     }
 
-    fn returned(&self, call: u64, ended: CallOutcome) {
+    fn record_return(&self, call: u64, ended: CallOutcome) {
         let at_ns = OsClock.boot_ns();
         let returned = Observation::Returned { call, at_ns, ended };
         self.history().observations.push(returned);
     }
 
-    fn answered(&self, request: RequestId, knowledge: RequestOutcome) {
+    fn record_outcome(&self, request: RequestId, knowledge: RequestOutcome) {
         let mut history = self.history();
         let counts = &mut history.counts;
         match knowledge {
@@ -265,7 +272,7 @@ impl Shared {
         history.observations.push(Observation::Answered { request, knowledge });
     }
 
-    fn note(&self, writer: usize, sent_ns: u64) {
+    fn record_ack(&self, writer: usize, sent_ns: u64) {
         let mut history = self.history();
         // Read the clock under the lock to keep `acks` sorted.
         let acked_ns = OsClock.boot_ns();
@@ -278,15 +285,15 @@ impl Shared {
         self.acked.send_modify(|acked| *acked += 1);
     }
 
-    fn received(&self, subscriber: usize, record: &EventRecord) {
+    fn record_event(&self, subscriber: usize, record: &EventRecord) {
         let mut history = self.history();
         history.counts.events += 1;
         history.observations.push(received(subscriber, record));
         drop(history);
-        self.reached(subscriber, record.cursor);
+        self.set_position(subscriber, record.cursor);
     }
 
-    fn reached(&self, subscriber: usize, at: Cursor) {
+    fn set_position(&self, subscriber: usize, at: Cursor) {
         self.positions.send_modify(|positions| positions[subscriber] = at);
     }
 }
@@ -302,12 +309,12 @@ pub fn received(subscriber: usize, record: &EventRecord) -> Observation {
 }
 
 /// Converts a delivered event to its log record. Subscribers do not see a request's principal, so it is always zero.
-pub fn record(told: ReceivedEvent) -> EventRecord {
+pub fn record(event: ReceivedEvent) -> EventRecord {
     EventRecord {
-        cursor: told.id,
-        at: told.at,
-        request: told.request.map(key),
-        event: told.data,
+        cursor: event.id,
+        at: event.at,
+        request: event.request.map(key),
+        event: event.data,
     }
 }
 
@@ -316,30 +323,30 @@ fn key(id: RequestId) -> RequestKey {
 }
 
 /// Sends a command and records its outcome as the client sees it.
-async fn issue(client: &Client, method: Method, path: &str, order: &impl Serialize, shared: &Shared) -> RequestOutcome {
+async fn issue(client: &Client, method: Method, path: &str, body: &impl Serialize, shared: &Shared) -> RequestOutcome {
     let request = client.new_request_id();
-    let knowledge = match client.command_as::<Applied>(request, method, path, order).await {
-        Ok(answer) => RequestOutcome::Acknowledged(answer.body.index),
+    let outcome = match client.command_as::<Applied>(request, method, path, body).await {
+        Ok(response) => RequestOutcome::Acknowledged(response.body.index),
         // Definitely not applied: a node rejected it, or it was never sent.
         Err(ClientError::Refused { .. } | ClientError::Unreachable { .. }) => RequestOutcome::Refused,
         Err(_) => RequestOutcome::Unknown,
     };
-    shared.answered(request, knowledge);
-    knowledge
+    shared.record_outcome(request, outcome);
+    outcome
 }
 
 async fn write_notes(client: Client, writer: usize, pause: Duration, shared: Arc<Shared>) {
     let mut count = 0_u64;
-    while shared.is_asking() {
+    while shared.is_running() {
         count += 1;
-        let order = NoteOrder {
+        let body = NoteOrder {
             subject: "chaos".parse().expect("valid name"),
             text: format!("writer {writer}, note {count}"),
         };
         let sent_ns = OsClock.boot_ns();
-        let knowledge = issue(&client, Method::POST, "/v1/notes", &order, &shared).await;
-        if matches!(knowledge, RequestOutcome::Acknowledged(_)) {
-            shared.note(writer, sent_ns);
+        let outcome = issue(&client, Method::POST, "/v1/notes", &body, &shared).await;
+        if matches!(outcome, RequestOutcome::Acknowledged(_)) {
+            shared.record_ack(writer, sent_ns);
         }
         tokio::time::sleep(pause).await;
     }
@@ -351,19 +358,19 @@ fn tenant(quota: u8) -> String {
 
 async fn set_quotas(client: Client, pause: Duration, shared: Arc<Shared>) {
     let mut value = 0_u32;
-    while shared.is_asking() {
+    while shared.is_running() {
         // Values are unique, so that each read identifies the write that it saw.
         value += 1;
         let quota = (value % u32::from(QUOTAS)) as u8;
-        let call = shared.called(Register::Quota(quota), Some(value.into()));
-        let order = TenantOrder {
+        let call = shared.record_call(Register::Quota(quota), Some(value.into()));
+        let body = TenantOrder {
             trusted: Some(true),
             devices_max: Some(Some(value)),
         };
         let path = format!("/v1/tenants/{}", tenant(quota));
-        match issue(&client, Method::PUT, &path, &order, &shared).await {
-            RequestOutcome::Acknowledged(_) => shared.returned(call, CallOutcome::Wrote),
-            RequestOutcome::Refused => shared.returned(call, CallOutcome::Nothing),
+        match issue(&client, Method::PUT, &path, &body, &shared).await {
+            RequestOutcome::Acknowledged(_) => shared.record_return(call, CallOutcome::Wrote),
+            RequestOutcome::Refused => shared.record_return(call, CallOutcome::Nothing),
             // The call stays open, because the write may still take effect at any time.
             RequestOutcome::Unknown => {}
         }
@@ -372,24 +379,24 @@ async fn set_quotas(client: Client, pause: Duration, shared: Arc<Shared>) {
 }
 
 async fn read_quotas(client: Client, shared: Arc<Shared>) {
-    while shared.is_asking() {
+    while shared.is_running() {
         let calls: Vec<u64> = (0..QUOTAS)
-            .map(|quota| shared.called(Register::Quota(quota), None))
+            .map(|quota| shared.record_call(Register::Quota(quota), None))
             .collect();
-        let answer = client.get::<TenantList>("/v1/tenants").await;
+        let response = client.get::<TenantList>("/v1/tenants").await;
         for (call, quota) in calls.into_iter().zip(0_u8..) {
-            let ended = match &answer {
-                Ok(answer) => {
+            let outcome = match &response {
+                Ok(response) => {
                     let name = tenant(quota);
-                    let found = answer.body.tenants.iter().find(|found| found.tenant.as_str() == name);
+                    let found = response.body.tenants.iter().find(|found| found.tenant.as_str() == name);
                     CallOutcome::Read(found.and_then(|found| found.devices_max).unwrap_or_default().into())
                 }
                 Err(_) => CallOutcome::Nothing,
             };
-            shared.returned(call, ended);
+            shared.record_return(call, outcome);
         }
-        shared.history().counts.reads += u64::from(answer.is_ok());
-        tokio::time::sleep(READ_EVERY).await;
+        shared.history().counts.reads += u64::from(response.is_ok());
+        tokio::time::sleep(READ_INTERVAL).await;
     }
 }
 
@@ -397,14 +404,16 @@ async fn subscribe(client: Client, subscriber: usize, after: Cursor, shared: Arc
     let mut stream = client.events("", Some(after));
     loop {
         match stream.next().await {
-            Ok(Item::Event(told)) => shared.received(subscriber, &record(*told)),
-            Ok(Item::Bookmark(at)) => shared.reached(subscriber, at),
+            Ok(Item::Event(event)) => shared.record_event(subscriber, &record(*event)),
+            Ok(Item::Bookmark(at)) => shared.set_position(subscriber, at),
             Ok(Item::Compacted(at)) => shared.history().gone.push(at),
             // The stream resumes from its last cursor.
             Err(_) => tokio::time::sleep(RETRY_AFTER).await,
         }
     }
 }
+
+released_names!(real::clients);
 
 #[cfg(test)]
 mod tests {
@@ -428,17 +437,17 @@ mod tests {
             ack(1, 120, 950),
             ack(0, 960, 970),
         ];
-        let told = Back {
+        let expected = RecoveryTime {
             first_ns: 800,
             all_ns: 850,
         };
-        assert_eq!(back(&acks, 2, 100), Some(told));
+        assert_eq!(recovery_time(&acks, 2, 100), Some(expected));
     }
 
     #[test]
     fn recovery_requires_every_writer() {
         let acks = [ack(0, 110, 900), ack(1, 95, 105), ack(0, 910, 920)];
-        assert_eq!(back(&acks, 2, 100), None);
-        assert_eq!(back(&[], 1, 100), None);
+        assert_eq!(recovery_time(&acks, 2, 100), None);
+        assert_eq!(recovery_time(&[], 1, 100), None);
     }
 }

@@ -58,9 +58,9 @@ pub fn real(args: RealArgs) -> Result<Verdict, Box<dyn Error>> {
     let program = work.with_file_name("holdfast");
     if !program.exists() {
         let profile = if cfg!(debug_assertions) { "" } else { " --release" };
-        let built = format!("build it first (`cargo build{profile} --bin holdfast`)");
+        let hint = format!("build it first (`cargo build{profile} --bin holdfast`)");
         return Err(format!(
-            "`holdfast` not found next to this binary, at {}: {built}",
+            "`holdfast` not found next to this binary, at {}: {hint}",
             program.display()
         )
         .into());
@@ -74,19 +74,19 @@ pub fn real(args: RealArgs) -> Result<Verdict, Box<dyn Error>> {
         keep: args.keep,
     };
     let json = args.json;
-    let tell = move |line: String| {
+    let progress = move |line: String| {
         if !json {
             println!("{line}");
         }
     };
     let outcome = match (options.profile, args.nodes) {
         (Profile::ZoneLoss, nodes) => {
-            until_stopped(|stop| super::zone::run(&options, nodes.unwrap_or(30), stop, tell))?
+            until_stopped(|stop| super::zone::run(&options, nodes.unwrap_or(30), stop, progress))?
         }
-        (_, None) => until_stopped(|stop| run(&options, stop, tell))?,
+        (_, None) => until_stopped(|stop| run(&options, stop, progress))?,
         (_, Some(_)) => return Err("--nodes applies only to --profile zone-loss".into()),
     };
-    Ok(outcome.map_or(Verdict::Void, |outcome| sum_up(&outcome)))
+    Ok(outcome.map_or(Verdict::Void, |outcome| print_summary(&outcome)))
 }
 
 /// Runs `work` on a new runtime. The first Ctrl-C requests a graceful stop. The second drops the future, which still
@@ -120,24 +120,24 @@ where
 
 /// Returns a flag that the first interrupt sets, so that the caller can finish its current run and report. A second
 /// interrupt exits the process.
-pub fn told_to_stop() -> Result<Arc<AtomicBool>, std::io::Error> {
+pub fn interrupt_flag() -> Result<Arc<AtomicBool>, std::io::Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let told = Arc::new(AtomicBool::new(false));
-    let tell = told.clone();
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let flag = interrupted.clone();
     std::thread::spawn(move || {
         runtime.block_on(async {
             let mut interrupts = Interrupts::listen();
             interrupts.next().await;
-            tell.store(true, SeqCst);
+            flag.store(true, SeqCst);
             eprintln!("stopping after the current run; interrupt again to exit immediately");
             std::process::exit(interrupts.next().await.into());
         });
     });
-    Ok(told)
+    Ok(interrupted)
 }
 
 /// Prints violations and undecided checks to stderr, then the JSON summary to stdout.
-pub(crate) fn sum_up(outcome: &Outcome) -> Verdict {
+pub(crate) fn print_summary(outcome: &Outcome) -> Verdict {
     for violation in &outcome.broken {
         eprintln!("violation: {violation}");
     }
@@ -151,3 +151,5 @@ pub(crate) fn sum_up(outcome: &Outcome) -> Verdict {
     println!("{}", serde_json::to_string(outcome).expect("plain data serialises"));
     verdict
 }
+
+released_names!(real::command);

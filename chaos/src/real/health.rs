@@ -6,9 +6,9 @@ use holdfast_client::wire::cluster::ClusterView;
 use holdfast_proto::id::NodeId;
 
 /// Maximum replication lag, in entries: about one second of the test's writes.
-const BEHIND_MAX: u64 = 200;
+const LAG_MAX: u64 = 200;
 /// Maximum time since a voter's last contact with the leader: a few heartbeats.
-const SILENT_MS_MAX: u64 = 500;
+const HEARTBEAT_AGE_MS_MAX: u64 = 500;
 
 /// A voter and its view of the cluster.
 #[derive(Debug, Clone)]
@@ -32,47 +32,48 @@ pub struct Leader {
 
 /// Returns the leader if the cluster would keep its quorum without it.
 ///
-/// At most `away_max` voters may be down at once, including the leader.
+/// At most `down_max` voters may be down at once, including the leader.
 ///
 /// # Errors
 /// A message that explains why losing the leader is unsafe.
-pub fn expendable_leader(voters: &[Voter], away_max: usize) -> Result<Leader, String> {
+pub fn expendable_leader(voters: &[Voter], down_max: usize) -> Result<Leader, String> {
     let views = || voters.iter().filter_map(|voter| voter.view.as_ref());
     let Some(term) = views().map(|view| view.term).max() else {
         return Err("no voter is reachable".to_owned());
     };
     let newest = views().map(|view| view.applied).max().unwrap_or_default();
     let follows = |view: &ClusterView| {
-        let is_heard = view.leader_heard_ms_ago.is_some_and(|silent| silent <= SILENT_MS_MAX);
-        is_heard && view.term == term && view.applied + BEHIND_MAX >= newest
+        let has_contact = view
+            .leader_heard_ms_ago
+            .is_some_and(|age_ms| age_ms <= HEARTBEAT_AGE_MS_MAX);
+        has_contact && view.term == term && view.applied + LAG_MAX >= newest
     };
-    let is_there = |voter: &Voter| voter.view.as_ref().is_some_and(follows);
-    let leads =
-        |voter: &Voter| is_there(voter) && voter.view.as_ref().is_some_and(|view| view.leader == Some(voter.node));
+    let is_up = |voter: &Voter| voter.view.as_ref().is_some_and(follows);
+    let leads = |voter: &Voter| is_up(voter) && voter.view.as_ref().is_some_and(|view| view.leader == Some(voter.node));
     let Some(place) = voters.iter().position(leads) else {
         return Err(format!("no leader in the latest term, {term}"));
     };
-    let away: Vec<&str> = voters
+    let down: Vec<&str> = voters
         .iter()
-        .filter(|voter| !is_there(voter))
+        .filter(|voter| !is_up(voter))
         .map(|voter| voter.label.as_str())
         .collect();
-    let left = voters.len() - away.len() - 1;
-    let majority = voters.len() / 2 + 1;
-    let missing = match away.is_empty() {
+    let left = voters.len() - down.len() - 1;
+    let quorum = voters.len() / 2 + 1;
+    let missing = match down.is_empty() {
         true => String::new(),
-        false => format!(" (unreachable or lagging: {})", away.join(", ")),
+        false => format!(" (unreachable or lagging: {})", down.join(", ")),
     };
-    if left < majority {
+    if left < quorum {
         return Err(format!(
-            "losing the leader would leave {left} of {} voters, but the quorum is {majority}{missing}",
+            "losing the leader would leave {left} of {} voters, but the quorum is {quorum}{missing}",
             voters.len()
         ));
     }
-    if away.len() + 1 > away_max {
+    if down.len() + 1 > down_max {
         return Err(format!(
-            "{} voters would be down at once, but the limit is {away_max}{missing}",
-            away.len() + 1
+            "{} voters would be down at once, but the limit is {down_max}{missing}",
+            down.len() + 1
         ));
     }
     Ok(Leader { place, term })
@@ -147,9 +148,9 @@ mod tests {
     #[test]
     fn lagging_partitioned_or_stale_voter_is_reported_as_down() {
         let behind: fn(&mut ClusterView) = |view| view.applied = 10;
-        let deaf: fn(&mut ClusterView) = |view| view.leader_heard_ms_ago = Some(5_000);
+        let partitioned: fn(&mut ClusterView) = |view| view.leader_heard_ms_ago = Some(5_000);
         let old: fn(&mut ClusterView) = |view| view.term = 6;
-        for change in [behind, deaf, old] {
+        for change in [behind, partitioned, old] {
             let change = |node, view: &mut ClusterView| {
                 if node == 3 {
                     change(view);

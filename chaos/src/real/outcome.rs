@@ -3,7 +3,7 @@
 use holdfast_tools::bench::percentile;
 use serde::Serialize;
 
-use super::clients::{Back, Counts};
+use super::clients::{Counts, RecoveryTime};
 use super::profile::Profile;
 use crate::check::{Checkers, Violation};
 use crate::report::Verdict;
@@ -72,18 +72,18 @@ pub struct Outcome {
 
 impl Outcome {
     /// Summarizes a run. The checkers must have finished.
-    pub fn new(profile: Profile, runs: u64, backs: &[Back], counts: Counts, checkers: &Checkers) -> Self {
+    pub fn new(profile: Profile, runs: u64, recoveries: &[RecoveryTime], counts: Counts, checkers: &Checkers) -> Self {
         let (broken, open) = (checkers.violations().to_vec(), checkers.undecided());
         Self {
             double_runs: 0,
-            failover_s: Seconds::of(backs.iter().map(|back| back.first_ns)),
+            failover_s: Seconds::of(recoveries.iter().map(|recovery| recovery.first_ns)),
             violations: broken.len(),
             undecided: open.len(),
             profile,
             seed: None,
             runs,
-            leaders: backs.len(),
-            every_client_s: Seconds::of(backs.iter().map(|back| back.all_ns)),
+            leaders: recoveries.len(),
+            every_client_s: Seconds::of(recoveries.iter().map(|recovery| recovery.all_ns)),
             starts: 0,
             counts,
             broken,
@@ -116,11 +116,11 @@ mod tests {
             acknowledged,
             ..Counts::default()
         };
-        let back = Back {
+        let recovery = RecoveryTime {
             first_ns: 740_000_000,
             all_ns: 1_234_000_000,
         };
-        Outcome::new(Profile::LeaderKill, runs, &[back], counts, checkers)
+        Outcome::new(Profile::LeaderKill, runs, &[recovery], counts, checkers)
     }
 
     #[test]

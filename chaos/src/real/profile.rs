@@ -41,7 +41,7 @@ pub enum Profile {
 
 /// A fault that can be injected into a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Blow {
+pub enum FaultKind {
     /// SIGKILL to the daemon.
     KillDaemon,
     /// SIGKILL to all of the node's processes.
@@ -58,10 +58,10 @@ pub enum Blow {
     RefuseWrites,
 }
 
-impl Blow {
+impl FaultKind {
     /// Whether the node stays down until it is restarted.
     #[must_use]
-    pub fn downs(self) -> bool {
+    pub fn needs_restart(self) -> bool {
         matches!(
             self,
             Self::KillDaemon | Self::KillNode | Self::LosePower | Self::RefuseWrites
@@ -69,7 +69,7 @@ impl Blow {
     }
 }
 
-impl fmt::Display for Blow {
+impl fmt::Display for FaultKind {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::KillDaemon => out.write_str("daemon killed"),
@@ -87,11 +87,11 @@ impl fmt::Display for Blow {
 
 /// A fault with its target and duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Strike {
+pub struct NodeFault {
     /// The node to hit.
     pub target: Target,
     /// The kind of fault.
-    pub blow: Blow,
+    pub blow: FaultKind,
     /// Duration. A node that is down also stays down until writes have recovered.
     pub span_ms: u64,
 }
@@ -105,89 +105,91 @@ impl Profile {
 
     /// Generates fault `number` of a seed.
     #[must_use]
-    pub fn strike(self, seed: &Stream, number: u64) -> Strike {
-        let mut draws = seed.numbered("strike", &[number]);
-        let place = u8::try_from(draws.below(u64::from(NODES))).expect("fits in u8");
-        let target = match self == Self::LeaderKill || draws.chance(500) {
+    pub fn fault(self, seed: &Stream, number: u64) -> NodeFault {
+        let mut rng = seed.numbered("strike", &[number]);
+        let index = u8::try_from(rng.below(u64::from(NODES))).expect("fits in u8");
+        let target = match self == Self::LeaderKill || rng.chance(500) {
             true => Target::Leader,
-            false => Target::Replica(place),
+            false => Target::Replica(index),
         };
         let (blow, span_ms) = match self {
-            Self::LeaderKill => (Blow::KillDaemon, 0),
+            Self::LeaderKill => (FaultKind::KillDaemon, 0),
             // Sometimes long enough for the node to be declared lost, so that its workloads migrate.
-            Self::NodeKill | Self::ZoneLoss => (Blow::KillNode, doubling(&mut draws, 1_000, 4)),
+            Self::NodeKill | Self::ZoneLoss => (FaultKind::KillNode, log_uniform(&mut rng, 1_000, 4)),
             Self::Pause => {
                 // Bias towards short pauses, because a long one takes as much time as a hundred short ones.
-                let span_ms = doubling(&mut draws, 100, 10).min(doubling(&mut draws, 100, 10));
-                (Blow::Pause, span_ms.min(PAUSE_MS_MAX))
+                let span_ms = log_uniform(&mut rng, 100, 10).min(log_uniform(&mut rng, 100, 10));
+                (FaultKind::Pause, span_ms.min(PAUSE_MS_MAX))
             }
-            Self::Partition => (Blow::Cut(Direction::Both), doubling(&mut draws, 100, 7)),
+            Self::Partition => (FaultKind::Cut(Direction::Both), log_uniform(&mut rng, 100, 7)),
             Self::OneWay => {
-                let way = if draws.chance(500) {
+                let way = if rng.chance(500) {
                     Direction::Inward
                 } else {
                     Direction::Outward
                 };
-                (Blow::Cut(way), doubling(&mut draws, 100, 7))
+                (FaultKind::Cut(way), log_uniform(&mut rng, 100, 7))
             }
             Self::Loss => {
-                let percent = u8::try_from(draws.between(5, 40)).expect("fits in u8");
-                (Blow::Lose(percent), doubling(&mut draws, 1_000, 4))
+                let percent = u8::try_from(rng.between(5, 40)).expect("fits in u8");
+                (FaultKind::Lose(percent), log_uniform(&mut rng, 1_000, 4))
             }
-            Self::PowerLoss => (Blow::LosePower, draws.below(2_000)),
-            Self::DiskError => (Blow::RefuseWrites, draws.below(2_000)),
+            Self::PowerLoss => (FaultKind::LosePower, rng.below(2_000)),
+            Self::DiskError => (FaultKind::RefuseWrites, rng.below(2_000)),
         };
-        Strike { target, blow, span_ms }
+        NodeFault { target, blow, span_ms }
     }
 }
 
 /// Draws a roughly log-uniform duration between `low_ms` and `low_ms << doublings`.
-fn doubling(draws: &mut Stream, low_ms: u64, doublings: u64) -> u64 {
-    let from = low_ms << draws.below(doublings);
-    draws.between(from, 2 * from)
+fn log_uniform(rng: &mut Stream, low_ms: u64, doublings: u64) -> u64 {
+    let from = low_ms << rng.below(doublings);
+    rng.between(from, 2 * from)
 }
+
+released_names!(real::profile);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn strikes(profile: Profile) -> Vec<Strike> {
+    fn faults(profile: Profile) -> Vec<NodeFault> {
         let seed = Stream::seeded(7);
-        (0..1_000).map(|number| profile.strike(&seed, number)).collect()
+        (0..1_000).map(|number| profile.fault(&seed, number)).collect()
     }
 
     #[test]
     fn fault_depends_only_on_seed_and_number() {
         let seed = Stream::seeded(7);
-        assert_eq!(strikes(Profile::Pause)[900], Profile::Pause.strike(&seed, 900));
-        assert_ne!(strikes(Profile::Pause)[0], Profile::Pause.strike(&Stream::seeded(8), 0));
+        assert_eq!(faults(Profile::Pause)[900], Profile::Pause.fault(&seed, 900));
+        assert_ne!(faults(Profile::Pause)[0], Profile::Pause.fault(&Stream::seeded(8), 0));
     }
 
     #[test]
     fn leader_kill_always_targets_the_leader() {
-        let is_meant = |strike: &Strike| (strike.target, strike.blow) == (Target::Leader, Blow::KillDaemon);
-        assert!(strikes(Profile::LeaderKill).iter().all(is_meant));
+        let kills_leader = |fault: &NodeFault| (fault.target, fault.blow) == (Target::Leader, FaultKind::KillDaemon);
+        assert!(faults(Profile::LeaderKill).iter().all(kills_leader));
     }
 
     #[test]
     fn pauses_are_short_and_long_and_hit_every_node() {
-        let strikes = strikes(Profile::Pause);
+        let strikes = faults(Profile::Pause);
         let count = |low, high| {
-            let within = |strike: &&Strike| (low..=high).contains(&strike.span_ms);
+            let within = |fault: &&NodeFault| (low..=high).contains(&fault.span_ms);
             strikes.iter().filter(within).count()
         };
         assert_eq!(count(100, PAUSE_MS_MAX), strikes.len());
         // A pause of over 5 s gets the node declared lost.
         assert!(count(100, 1_000) > 300 && count(5_000, PAUSE_MS_MAX) > 100);
-        for place in 0..NODES {
-            assert!(strikes.iter().any(|strike| strike.target == Target::Replica(place)));
+        for index in 0..NODES {
+            assert!(strikes.iter().any(|fault| fault.target == Target::Replica(index)));
         }
     }
 
     #[test]
     fn one_way_partitions_block_exactly_one_direction() {
-        let strikes = strikes(Profile::OneWay);
-        let count = |way| strikes.iter().filter(|strike| strike.blow == Blow::Cut(way)).count();
+        let strikes = faults(Profile::OneWay);
+        let count = |way| strikes.iter().filter(|fault| fault.blow == FaultKind::Cut(way)).count();
         assert_eq!(count(Direction::Both), 0);
         assert!(count(Direction::Inward) > 400 && count(Direction::Outward) > 400);
     }

@@ -12,16 +12,16 @@ use holdfast_tools::local::lab::{Cut, Lab, LabError};
 use holdfast_tools::local::{LocalCluster, LocalError, LocalSpec};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::door::Door;
-use super::profile::{Blow, NODES};
+use super::connector::Connector;
+use super::profile::{FaultKind, NODES};
 use super::volume::{Volume, VolumeError};
 use crate::fault::Direction;
 
 /// Space for a node's logs, snapshots and disk reserve. The image is sparse.
 const VOLUME_BYTES: u64 = 2 << 30;
 /// A daemon must exit within this time once its disk fails writes.
-const STOPS_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error in starting the test cluster, or in injecting or healing a fault.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +45,7 @@ pub enum RigError {
         label: String,
     },
     /// A daemon kept running on a failed disk.
-    #[error("{label} did not exit within {STOPS_WITHIN:?} although every disk write fails")]
+    #[error("{label} did not exit within {EXIT_TIMEOUT:?} although every disk write fails")]
     GoesOn {
         /// The node.
         label: String,
@@ -87,67 +87,67 @@ impl Rig {
     ///
     /// # Errors
     /// [`RigError`] when the first node wrote no credentials.
-    pub fn door(&self) -> Result<Door, RigError> {
-        let found = Credentials::find(&self.cluster.credentials(), &Default::default())?;
-        Ok(Door::new(found))
+    pub fn connector(&self) -> Result<Connector, RigError> {
+        let credentials = Credentials::find(&self.cluster.credentials(), &Default::default())?;
+        Ok(Connector::new(credentials))
     }
 
     /// A path in the cluster's temporary directory.
     #[must_use]
-    pub fn folder(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.cluster.path().join(name)
     }
 
     /// The index of the node with this label, or 0 if there is none.
     #[must_use]
-    pub fn place(&self, label: &str) -> usize {
+    pub fn index_of(&self, label: &str) -> usize {
         let found = self.cluster.nodes().iter().position(|node| node.spec.label == label);
         found.unwrap_or_default()
     }
 
     /// The label of a node.
     #[must_use]
-    pub fn label(&self, place: usize) -> &str {
-        &self.cluster.nodes()[place].spec.label
+    pub fn label(&self, index: usize) -> &str {
+        &self.cluster.nodes()[index].spec.label
     }
 
     /// Describes each daemon that has exited unexpectedly.
     pub fn ended(&mut self) -> Vec<String> {
-        let mut told = Vec::new();
-        for place in 0..self.cluster.nodes().len() {
-            if let Some(status) = self.cluster.ended(place) {
-                told.push(format!(
+        let mut exits = Vec::new();
+        for index in 0..self.cluster.nodes().len() {
+            if let Some(status) = self.cluster.ended(index) {
+                exits.push(format!(
                     "the daemon of {} exited unexpectedly: {status}",
-                    self.label(place)
+                    self.label(index)
                 ));
             }
         }
-        told
+        exits
     }
 
     /// Injects a fault into a node.
     ///
     /// # Errors
     /// [`RigError`] when the signal, network change or disk shutdown fails.
-    pub async fn strike(&mut self, place: usize, blow: Blow) -> Result<(), RigError> {
-        match blow {
-            Blow::KillDaemon => self.cluster.kill_daemon(place).await,
-            Blow::KillNode => self.cluster.kill_all(place).await,
-            Blow::Pause => self.signal(place, Signal::STOP)?,
-            Blow::Cut(way) => {
-                let cut = match way {
+    pub async fn inject(&mut self, index: usize, kind: FaultKind) -> Result<(), RigError> {
+        match kind {
+            FaultKind::KillDaemon => self.cluster.kill_daemon(index).await,
+            FaultKind::KillNode => self.cluster.kill_all(index).await,
+            FaultKind::Pause => self.signal(index, Signal::STOP)?,
+            FaultKind::Cut(direction) => {
+                let cut = match direction {
                     Direction::Both => Cut::Both,
                     Direction::Inward => Cut::Inbound,
                     Direction::Outward => Cut::Outbound,
                 };
-                self.lab()?.partition_from_peers(place, cut)?;
+                self.lab()?.partition_from_peers(index, cut)?;
             }
-            Blow::Lose(percent) => self.lab()?.add_packet_loss(place, percent)?,
-            Blow::LosePower => {
-                self.volumes[place].lose_power()?;
-                self.cluster.kill_all(place).await;
+            FaultKind::Lose(percent) => self.lab()?.add_packet_loss(index, percent)?,
+            FaultKind::LosePower => {
+                self.volumes[index].lose_power()?;
+                self.cluster.kill_all(index).await;
             }
-            Blow::RefuseWrites => self.volumes[place].lose_power()?,
+            FaultKind::RefuseWrites => self.volumes[index].lose_power()?,
         }
         Ok(())
     }
@@ -156,31 +156,31 @@ impl Rig {
     ///
     /// # Errors
     /// [`RigError`] when the node does not restart, or kept running on a failed disk.
-    pub async fn mend(&mut self, place: usize, blow: Blow) -> Result<(), RigError> {
-        match blow {
-            Blow::Pause => return self.signal(place, Signal::CONT),
-            Blow::Cut(_) | Blow::Lose(_) => return Ok(self.lab()?.heal(place)?),
-            Blow::KillDaemon | Blow::KillNode => {}
-            Blow::LosePower => self.volumes[place].power_on()?,
-            Blow::RefuseWrites => {
-                self.stopped(place).await?;
+    pub async fn heal(&mut self, index: usize, kind: FaultKind) -> Result<(), RigError> {
+        match kind {
+            FaultKind::Pause => return self.signal(index, Signal::CONT),
+            FaultKind::Cut(_) | FaultKind::Lose(_) => return Ok(self.lab()?.heal(index)?),
+            FaultKind::KillDaemon | FaultKind::KillNode => {}
+            FaultKind::LosePower => self.volumes[index].power_on()?,
+            FaultKind::RefuseWrites => {
+                self.wait_for_exit(index).await?;
                 // Supervisors and workloads have lost their files too.
-                self.cluster.kill_all(place).await;
-                self.volumes[place].power_on()?;
+                self.cluster.kill_all(index).await;
+                self.volumes[index].power_on()?;
             }
         }
-        Ok(self.cluster.restart(place).await?)
+        Ok(self.cluster.restart(index).await?)
     }
 
-    async fn stopped(&mut self, place: usize) -> Result<(), RigError> {
+    async fn wait_for_exit(&mut self, index: usize) -> Result<(), RigError> {
         let waiting = async {
-            while self.cluster.ended(place).is_none() {
-                tokio::time::sleep(LOOK_EVERY).await;
+            while self.cluster.ended(index).is_none() {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let stopped = tokio::time::timeout(STOPS_WITHIN, waiting).await;
+        let stopped = tokio::time::timeout(EXIT_TIMEOUT, waiting).await;
         stopped.map_err(|_| RigError::GoesOn {
-            label: self.label(place).to_owned(),
+            label: self.label(index).to_owned(),
         })
     }
 
@@ -188,11 +188,11 @@ impl Rig {
         self.cluster.lab().ok_or(LabError::NotRoot)
     }
 
-    fn signal(&self, place: usize, signal: Signal) -> Result<(), RigError> {
-        let pid = self.cluster.nodes()[place].pid().and_then(Pid::from_raw);
+    fn signal(&self, index: usize, signal: Signal) -> Result<(), RigError> {
+        let pid = self.cluster.nodes()[index].pid().and_then(Pid::from_raw);
         let sent = pid.is_some_and(|pid| kill_process(pid, signal).is_ok());
         sent.then_some(()).ok_or_else(|| RigError::Gone {
-            label: self.label(place).to_owned(),
+            label: self.label(index).to_owned(),
         })
     }
 }
@@ -203,3 +203,5 @@ impl Drop for Rig {
         self.cluster.end();
     }
 }
+
+released_names!(real::rig);

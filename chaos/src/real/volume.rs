@@ -41,7 +41,7 @@ pub struct Volume {
     scratch: TempDir,
     /// The current image, replaced by a copy after each power loss.
     image: PathBuf,
-    at: PathBuf,
+    mount_point: PathBuf,
     losses: u64,
 }
 
@@ -50,13 +50,13 @@ impl Volume {
     ///
     /// # Errors
     /// [`VolumeError`], after removing the image.
-    pub fn make(at: &Path, bytes: u64) -> Result<Self, VolumeError> {
+    pub fn make(mount_point: &Path, bytes: u64) -> Result<Self, VolumeError> {
         if !rustix::process::geteuid().is_root() {
             return Err(VolumeError::NotRoot);
         }
         let scratch = tempfile::Builder::new().prefix("holdfast-volume-").tempdir();
         let scratch = scratch.map_err(os("create the image directory"))?;
-        fs::create_dir_all(at).map_err(os("create the mount point"))?;
+        fs::create_dir_all(mount_point).map_err(os("create the mount point"))?;
         let image = scratch.path().join("image-0");
         File::create(&image)
             .and_then(|image| image.set_len(bytes))
@@ -65,7 +65,7 @@ impl Volume {
         let volume = Self {
             scratch,
             image,
-            at: at.to_owned(),
+            mount_point: mount_point.to_owned(),
             losses: 0,
         };
         volume.mount()?;
@@ -75,7 +75,7 @@ impl Volume {
     /// The mount point.
     #[must_use]
     pub fn at(&self) -> &Path {
-        &self.at
+        &self.mount_point
     }
 
     /// Cuts the power: unsynced writes never reach the image.
@@ -86,7 +86,7 @@ impl Volume {
         const SHUTDOWN: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(b'X', 125);
         /// The journal is not flushed either.
         const NO_LOG_FLUSH: u32 = 2;
-        let root = File::open(&self.at).map_err(os("open a file system"))?;
+        let root = File::open(&self.mount_point).map_err(os("open a file system"))?;
         // SAFETY: the call reads one u32, as its opcode says.
         let shut = unsafe { rustix::ioctl::ioctl(&root, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(NO_LOG_FLUSH)) };
         shut.map_err(|error| os("shut a file system down (EXT4_IOC_SHUTDOWN)")(error.into()))
@@ -114,11 +114,11 @@ impl Volume {
         run(Command::new("mount")
             .args(["-o", "loop"])
             .arg(&self.image)
-            .arg(&self.at))
+            .arg(&self.mount_point))
     }
 
     fn unmount(&self) -> Result<(), VolumeError> {
-        run(Command::new("umount").arg("-l").arg(&self.at))
+        run(Command::new("umount").arg("-l").arg(&self.mount_point))
     }
 }
 

@@ -18,16 +18,16 @@ use tokio::sync::watch;
 
 use super::outcome::{Outcome, Seconds};
 use super::rig::RigError;
-use super::{LEASE_MS, Options, RealError, keep_logs, work};
+use super::{LEASE_MS, Options, RealError, heartbeat, save_logs};
 use crate::check::Checkers;
 
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
 /// Longer than a node may be unreachable before it is lost.
 const PAUSE: Duration = Duration::from_secs(8);
-const WITHIN: Duration = Duration::from_secs(300);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-struct Fleet {
+struct ZoneNemesis {
     cluster: LocalCluster,
     client: Client,
     beats: PathBuf,
@@ -37,7 +37,7 @@ pub(super) async fn run(
     options: &Options,
     nodes: u16,
     stop: watch::Receiver<bool>,
-    tell: impl Fn(String),
+    progress: impl Fn(String),
 ) -> Result<Outcome, RealError> {
     let cluster = large::start(&options.program, nodes).await.map_err(RigError::from)?;
     let (client, beats) = (
@@ -45,12 +45,15 @@ pub(super) async fn run(
         cluster.path().join("beats"),
     );
     std::fs::create_dir(&beats)?;
-    let (mut fleet, mut checkers, mut took_ns) =
-        (Fleet { cluster, client, beats }, Checkers::of(Vec::new()), Vec::new());
+    let (mut nemesis, mut checkers, mut took_ns) = (
+        ZoneNemesis { cluster, client, beats },
+        Checkers::of(Vec::new()),
+        Vec::new(),
+    );
     while (took_ns.len() as u64) < options.runs && !*stop.borrow() && checkers.violations().is_empty() {
-        let leases = fleet.fill(options).await?;
-        let paused = fleet.pause_leader().await?;
-        let after = fleet.leases().await?;
+        let leases = nemesis.fill(options).await?;
+        let paused = nemesis.pause_leader().await?;
+        let after = nemesis.leases().await?;
         let has_stayed = |lease: &LeaseView| after.iter().any(|now| (now.id, now.epoch) == (lease.id, lease.epoch));
         for moved in leases
             .iter()
@@ -61,8 +64,8 @@ pub(super) async fn run(
                 format!("{} moved while only {paused}, the leader, was paused", moved.id),
             );
         }
-        let (zone, lost, ns) = fleet.lose_zone().await?;
-        tell(format!(
+        let (zone, lost, ns) = nemesis.lose_zone().await?;
+        progress(format!(
             "{:4}  zone {zone}: {lost} leases ran again after {:.2} s",
             took_ns.len() + 1,
             ns as f64 / 1e9
@@ -74,18 +77,18 @@ pub(super) async fn run(
             );
         }
         took_ns.push(ns);
-        fleet.restore(&zone).await?;
+        nemesis.restore(&zone).await?;
     }
-    let starts = work::runs(&fleet.beats)?;
-    let doubles = work::doubles(&starts);
-    doubles
+    let starts = heartbeat::runs(&nemesis.beats)?;
+    let overlaps = heartbeat::overlaps(&starts);
+    overlaps
         .iter()
-        .for_each(|double| checkers.violate("one-run", double.clone()));
-    if let Some(folder) = options.keep.as_deref().filter(|_| !checkers.violations().is_empty()) {
-        keep_logs(fleet.cluster.path(), folder)?;
+        .for_each(|overlap| checkers.violate("one-run", overlap.clone()));
+    if let Some(dir) = options.keep.as_deref().filter(|_| !checkers.violations().is_empty()) {
+        save_logs(nemesis.cluster.path(), dir)?;
     }
     Ok(Outcome {
-        double_runs: doubles.len(),
+        double_runs: overlaps.len(),
         failover_s: Seconds::of(took_ns.iter().copied()),
         starts: starts.len(),
         ..Outcome::new(
@@ -98,7 +101,7 @@ pub(super) async fn run(
     })
 }
 
-impl Fleet {
+impl ZoneNemesis {
     async fn leases(&self) -> Result<Vec<LeaseView>, RealError> {
         Ok(self.client.get::<LeaseList>("/v1/leases?limit=1000").await?.body.leases)
     }
@@ -114,7 +117,7 @@ impl Fleet {
     async fn running(&self, leases: &BTreeSet<String>, after_ns: u64) -> Result<u64, RealError> {
         let waiting = async {
             loop {
-                let runs = work::runs(&self.beats)?;
+                let runs = heartbeat::runs(&self.beats)?;
                 let first = |lease: &String| {
                     runs.iter()
                         .find(|run| run.lease == *lease && run.first_ns > after_ns)
@@ -123,12 +126,12 @@ impl Fleet {
                 if let Some(starts) = leases.iter().map(first).collect::<Option<Vec<_>>>() {
                     return Ok(starts.into_iter().max().unwrap_or(after_ns));
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(WITHIN, waiting)
+        tokio::time::timeout(TIMEOUT, waiting)
             .await
-            .map_err(|_| RealError::Unready(format!("leases did not start within {WITHIN:?}")))?
+            .map_err(|_| RealError::Unready(format!("leases did not start within {TIMEOUT:?}")))?
     }
 
     /// Leases half of the nodes, spread over the zones.
@@ -175,9 +178,9 @@ impl Fleet {
         Ok(leader.spec.label.clone())
     }
 
-    fn places(&self, zone: &str) -> Vec<usize> {
+    fn nodes_in(&self, zone: &str) -> Vec<usize> {
         (0..self.cluster.nodes().len())
-            .filter(|place| self.cluster.nodes()[*place].spec.zone == zone)
+            .filter(|index| self.cluster.nodes()[*index].spec.zone == zone)
             .collect()
     }
 
@@ -189,25 +192,26 @@ impl Fleet {
             .await?
             .into_iter()
             .filter(|lease| lease.members.iter().any(|member| member.zone == zone));
-        let (lost, places): (BTreeSet<_>, _) = (leases.map(|lease| lease.id.to_string()).collect(), self.places(&zone));
-        let struck_ns = OsClock.boot_ns();
+        let (lost, indexes): (BTreeSet<_>, _) =
+            (leases.map(|lease| lease.id.to_string()).collect(), self.nodes_in(&zone));
+        let killed_ns = OsClock.boot_ns();
         // All daemons first, because finding a node's workloads takes a while.
-        for pid in places
+        for pid in indexes
             .iter()
-            .filter_map(|place| Pid::from_raw(self.cluster.nodes()[*place].pid()?))
+            .filter_map(|index| Pid::from_raw(self.cluster.nodes()[*index].pid()?))
         {
             kill_process(pid, Signal::KILL).map_err(std::io::Error::from)?;
         }
-        for place in places {
-            self.cluster.kill_all(place).await;
+        for index in indexes {
+            self.cluster.kill_all(index).await;
         }
-        Ok((zone, lost.len(), self.running(&lost, struck_ns).await? - struck_ns))
+        Ok((zone, lost.len(), self.running(&lost, killed_ns).await? - killed_ns))
     }
 
     /// Brings the zone back and releases every lease.
     async fn restore(&mut self, zone: &str) -> Result<(), RealError> {
-        for place in self.places(zone) {
-            self.cluster.restart(place).await.map_err(RigError::from)?;
+        for index in self.nodes_in(zone) {
+            self.cluster.restart(index).await.map_err(RigError::from)?;
         }
         large::ready(&self.cluster).await.map_err(RigError::from)?;
         let leases = self.leases().await?;
@@ -219,11 +223,11 @@ impl Fleet {
         }
         let emptied = async {
             while !self.leases().await?.is_empty() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
-        tokio::time::timeout(WITHIN, emptied)
+        tokio::time::timeout(TIMEOUT, emptied)
             .await
             .map_err(|_| RealError::Unready("released leases did not end".to_owned()))?
     }

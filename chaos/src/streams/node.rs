@@ -48,7 +48,7 @@ use openraft_rt_tokio::TokioRuntime;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
-use super::ProofError;
+use super::StressError;
 use crate::workload::setup;
 
 /// Frames that a channel buffers before it applies backpressure.
@@ -57,41 +57,41 @@ pub(super) const CHANNEL_FRAMES: usize = 4;
 /// Replicas, all of which vote.
 const NODES: u64 = 3;
 /// Timeout for elections, membership changes, and a killed node's files to be released.
-const PATIENCE_MS: u64 = 60_000;
-const LOOK: Duration = Duration::from_millis(5);
+const TIMEOUT_MS: u64 = 60_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Small, so that a run crosses many segment boundaries and compaction has segments to delete.
 const SEGMENT_BYTES: u32 = 1 << 20;
 
 type RealReplica = Replica<TokioRuntime, Adapter<TokioRuntime>>;
 
 /// A node between its start and its kill.
-struct Life {
+struct RunningNode {
     runtime: Runtime,
-    parts: LifeParts,
+    parts: NodeParts,
 }
 
-struct LifeParts {
+struct NodeParts {
     log: LogThread,
     replica: Arc<RealReplica>,
-    door: Arc<dyn ClientService>,
+    service: Arc<dyn ClientService>,
     events: EventLog,
     source: Arc<dyn CommittedSource>,
 }
 
-type Lives = Arc<Mutex<BTreeMap<NodeId, Life>>>;
+type RunningNodes = Arc<Mutex<BTreeMap<NodeId, RunningNode>>>;
 
-fn held(lives: &Lives) -> MutexGuard<'_, BTreeMap<NodeId, Life>> {
-    lives.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(running: &RunningNodes) -> MutexGuard<'_, BTreeMap<NodeId, RunningNode>> {
+    running.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Gives writers and subscribers access to the running nodes.
 #[derive(Clone)]
-pub(super) struct Doors {
-    lives: Lives,
+pub(super) struct ClusterHandle {
+    running: RunningNodes,
     bearer: BearerToken,
 }
 
-impl Doors {
+impl ClusterHandle {
     /// A subscriber token that can read all events.
     pub(super) fn token(&self) -> String {
         self.bearer.reveal().expose().clone()
@@ -99,17 +99,22 @@ impl Doors {
 
     /// The subscription service of the running node that the random number `draw` selects.
     pub(super) fn any(&self, draw: u64) -> Option<Arc<dyn ClientService>> {
-        let lives = held(&self.lives);
-        let place = usize::try_from(draw % lives.len().max(1) as u64).ok()?;
-        lives.values().nth(place).map(|life| life.parts.door.clone())
+        let running = lock(&self.running);
+        let index = usize::try_from(draw % running.len().max(1) as u64).ok()?;
+        running
+            .values()
+            .nth(index)
+            .map(|instance| instance.parts.service.clone())
     }
 
     /// The leader or, if none is known, another node, which forwards proposals.
     pub(super) fn leader(&self, try_number: usize) -> Option<(NodeId, Arc<dyn Propose>)> {
-        let lives = held(&self.lives);
-        let leads = lives.iter().find(|(_, life)| life.parts.replica.leadership().is_self);
-        let found = leads.or_else(|| lives.iter().nth(try_number % lives.len().max(1)));
-        found.map(|(node, life)| (*node, life.parts.replica.clone() as Arc<dyn Propose>))
+        let running = lock(&self.running);
+        let leads = running
+            .iter()
+            .find(|(_, instance)| instance.parts.replica.leadership().is_self);
+        let found = leads.or_else(|| running.iter().nth(try_number % running.len().max(1)));
+        found.map(|(node, instance)| (*node, instance.parts.replica.clone() as Arc<dyn Propose>))
     }
 }
 
@@ -117,20 +122,20 @@ impl Doors {
 pub(super) struct Cluster {
     scratch: TempDir,
     network: Network,
-    doors: Doors,
+    shared: ClusterHandle,
 }
 
 impl Cluster {
     /// Starts the nodes and waits until all of them are voters.
-    pub(super) fn found() -> Result<Self, ProofError> {
-        let doors = Doors {
-            lives: Lives::default(),
+    pub(super) fn bootstrap() -> Result<Self, StressError> {
+        let shared = ClusterHandle {
+            running: RunningNodes::default(),
             bearer: BearerToken::generate(&OsEntropy),
         };
         let cluster = Self {
-            scratch: tempfile::tempdir().map_err(ProofError::of)?,
+            scratch: tempfile::tempdir().map_err(StressError::of)?,
             network: Network::with_capacity(CHANNEL_FRAMES),
-            doors,
+            shared,
         };
         let nodes: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
         for node in &nodes {
@@ -139,32 +144,32 @@ impl Cluster {
         let first = nodes[0];
         let (handle, replica) = cluster
             .running(first)
-            .ok_or(ProofError("the first node is not running".to_owned()))?;
+            .ok_or(StressError("the first node is not running".to_owned()))?;
         let peer = Peer {
             address: setup::address(first).to_string(),
         };
         let alone = BTreeMap::from([(first.0, peer)]);
         handle
             .block_on(replica.raft().initialize(alone))
-            .map_err(ProofError::of)?;
+            .map_err(StressError::of)?;
         let mut commands = setup::commands(&nodes);
         commands.push(setup::of_operator(first, cluster.token()));
         for envelope in commands {
-            cluster.insist(&handle, &replica, &envelope)?;
+            cluster.propose_with_retry(&handle, &replica, &envelope)?;
         }
-        let vote = |cluster: &Self| cluster.state_of(first).is_some_and(|voters| voters == nodes.len());
-        cluster.wait("three voters", vote)?;
+        let all_vote = |cluster: &Self| cluster.voter_count(first).is_some_and(|voters| voters == nodes.len());
+        cluster.wait("three voters", all_vote)?;
         Ok(cluster)
     }
 
-    pub(super) fn doors(&self) -> Doors {
-        self.doors.clone()
+    pub(super) fn handle(&self) -> ClusterHandle {
+        self.shared.clone()
     }
 
     fn token(&self) -> Command {
         Command::CreateAccessToken(AccessToken {
-            token: self.doors.bearer.id,
-            secret: self.doors.bearer.digest(),
+            token: self.shared.bearer.id,
+            secret: self.shared.bearer.digest(),
             role: Role::Subscriber,
             tenant: None,
             project: None,
@@ -173,74 +178,74 @@ impl Cluster {
         })
     }
 
-    fn insist(
+    fn propose_with_retry(
         &self,
         handle: &tokio::runtime::Handle,
         replica: &Arc<RealReplica>,
         envelope: &Envelope,
-    ) -> Result<(), ProofError> {
-        let give_up = OsClock.boot_ms() + PATIENCE_MS;
-        while OsClock.boot_ms() < give_up {
+    ) -> Result<(), StressError> {
+        let deadline_ms = OsClock.boot_ms() + TIMEOUT_MS;
+        while OsClock.boot_ms() < deadline_ms {
             match handle.block_on(replica.propose(envelope.clone())) {
                 Outcome::Applied { .. } => return Ok(()),
-                Outcome::Refused { rejection, .. } => return Err(ProofError::of(rejection)),
+                Outcome::Refused { rejection, .. } => return Err(StressError::of(rejection)),
                 Outcome::Unknown { .. } => {}
             }
         }
-        Err(ProofError("timed out proposing a command".to_owned()))
+        Err(StressError("timed out proposing a command".to_owned()))
     }
 
     fn running(&self, node: NodeId) -> Option<(tokio::runtime::Handle, Arc<RealReplica>)> {
-        let lives = held(&self.doors.lives);
-        lives
+        let running = lock(&self.shared.running);
+        running
             .get(&node)
-            .map(|life| (life.runtime.handle().clone(), life.parts.replica.clone()))
+            .map(|instance| (instance.runtime.handle().clone(), instance.parts.replica.clone()))
     }
 
-    fn state_of(&self, node: NodeId) -> Option<usize> {
-        let lives = held(&self.doors.lives);
-        lives
+    fn voter_count(&self, node: NodeId) -> Option<usize> {
+        let running = lock(&self.shared.running);
+        running
             .get(&node)
-            .map(|life| life.parts.source.state().cluster.voters.len())
+            .map(|instance| instance.parts.source.state().cluster.voters.len())
     }
 
     fn leader(&self) -> Option<NodeId> {
-        let lives = held(&self.doors.lives);
-        let leading = lives.iter().filter_map(|(node, life)| {
-            let leadership = life.parts.replica.leadership();
+        let running = lock(&self.shared.running);
+        let leading = running.iter().filter_map(|(node, instance)| {
+            let leadership = instance.parts.replica.leadership();
             leadership.own_term_applied.then_some((leadership.term, *node))
         });
         leading.max().map(|(_, node)| node)
     }
 
-    fn wait(&self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), ProofError> {
-        let give_up = OsClock.boot_ms() + PATIENCE_MS;
+    fn wait(&self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), StressError> {
+        let deadline_ms = OsClock.boot_ms() + TIMEOUT_MS;
         while !holds(self) {
-            if OsClock.boot_ms() > give_up {
-                return Err(ProofError(format!("timed out waiting for {what}")));
+            if OsClock.boot_ms() > deadline_ms {
+                return Err(StressError(format!("timed out waiting for {what}")));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Kills the leader, waits for a new one, and restarts the killed node.
-    pub(super) fn change_leader(&mut self) -> Result<(), ProofError> {
+    pub(super) fn change_leader(&mut self) -> Result<(), StressError> {
         self.wait("a leader", |cluster| cluster.leader().is_some())?;
         let Some(killed) = self.leader() else { return Ok(()) };
         self.network.partition(killed);
         self.network.remove(killed);
-        let life = held(&self.doors.lives).remove(&killed);
-        if let Some(Life { runtime, parts }) = life {
+        let instance = lock(&self.shared.running).remove(&killed);
+        if let Some(RunningNode { runtime, parts }) = instance {
             runtime.shutdown_timeout(Duration::from_secs(5));
-            let LifeParts {
+            let NodeParts {
                 log,
                 replica,
-                door,
+                service,
                 events,
                 source,
             } = parts;
-            drop((replica, door, events, source));
+            drop((replica, service, events, source));
             log.join();
         }
         self.wait("another leader", |cluster| cluster.leader().is_some())?;
@@ -249,10 +254,10 @@ impl Cluster {
 
     /// Triggers a snapshot and log compaction on every node, and deletes events before the slowest subscriber's index.
     /// Returns whether every node deleted some events.
-    pub(super) fn compact(&self, slowest: u64) -> Result<bool, ProofError> {
-        let nodes: Vec<_> = held(&self.doors.lives)
+    pub(super) fn compact(&self, slowest: u64) -> Result<bool, StressError> {
+        let nodes: Vec<_> = lock(&self.shared.running)
             .values()
-            .map(|Life { runtime, parts }| {
+            .map(|RunningNode { runtime, parts }| {
                 let (replica, events) = (parts.replica.clone(), parts.events.clone());
                 (runtime.handle().clone(), replica, events, parts.source.clone())
             })
@@ -263,53 +268,53 @@ impl Cluster {
             let _ = handle.block_on(replica.raft().trigger().snapshot());
             let before = events.floor();
             let after = Cursor { index: slowest, sub: 0 };
-            let next = source.events(after, 1).map_err(ProofError::of)?;
+            let next = source.events(after, 1).map_err(StressError::of)?;
             let retention = Retention {
                 bytes_max: u64::MAX,
                 since: next.first().map_or(Timestamp(0), |record| record.at),
             };
-            events.retain(retention).map_err(ProofError::of)?;
+            events.retain(retention).map_err(StressError::of)?;
             all &= events.floor() > before;
         }
         Ok(all)
     }
 
-    fn start(&self, node: NodeId) -> Result<(), ProofError> {
+    fn start(&self, node: NodeId) -> Result<(), StressError> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.map_err(ProofError::of)?;
-        let folder = self.scratch.path().join(node.0.to_string());
-        let give_up = OsClock.boot_ms() + PATIENCE_MS;
+        let runtime = runtime.map_err(StressError::of)?;
+        let dir = self.scratch.path().join(node.0.to_string());
+        let deadline_ms = OsClock.boot_ms() + TIMEOUT_MS;
         let (opened, machine) = loop {
-            match open(&folder) {
+            match open(&dir) {
                 Ok(found) => break found,
                 // A task of the killed node may still hold one of its files.
-                Err(_) if OsClock.boot_ms() < give_up => std::thread::sleep(LOOK),
+                Err(_) if OsClock.boot_ms() < deadline_ms => std::thread::sleep(POLL_INTERVAL),
                 Err(error) => return Err(error),
             }
         };
-        let parts = runtime.block_on(self.live(node, &folder, opened, machine))?;
-        held(&self.doors.lives).insert(node, Life { runtime, parts });
+        let parts = runtime.block_on(self.start_services(node, &dir, opened, machine))?;
+        lock(&self.shared.running).insert(node, RunningNode { runtime, parts });
         Ok(())
     }
 
-    async fn live(
+    async fn start_services(
         &self,
         me: NodeId,
-        folder: &Path,
+        dir: &Path,
         opened: OpenedLog,
         machine: Adapter<TokioRuntime>,
-    ) -> Result<LifeParts, ProofError> {
-        let (log, thread) = opened.start_thread::<TokioRuntime>(None).map_err(ProofError::of)?;
+    ) -> Result<NodeParts, StressError> {
+        let (log, thread) = opened.start_thread::<TokioRuntime>(None).map_err(StressError::of)?;
         let (source, events, snapshots) = (machine.source(), machine.event_log(), machine.snapshots());
         let (router, stamps, members) = (Arc::new(Router::new()), source.clone(), source.clone());
         let RunningReplica { replica, questions, .. } = start(Parts {
             me,
-            config: settings()?,
+            config: raft_config()?,
             kept: Arc::new(RaftStorage {
                 snapshots: snapshots.clone(),
                 log: log.clone(),
             }),
-            promises: PromiseFile::in_data(Arc::new(RealDisk), folder),
+            promises: PromiseFile::in_data(Arc::new(RealDisk), dir),
             log,
             machine,
             events: events.clone(),
@@ -327,23 +332,23 @@ impl Cluster {
             on_forgot: Arc::new(|by| panic!("{by} detected that this disk lost acknowledged writes")),
         })
         .await
-        .map_err(ProofError::of)?;
+        .map_err(StressError::of)?;
         router.register(
             Class::Control,
             Arc::new(KindRouter::default().with(kind::CONTROL_REQUEST, questions)),
         );
         self.network.add(me, router);
         self.network.heal(me);
-        let api = interface(
+        let api = build_api(
             me,
             &replica,
             source.clone(),
-            Index::new(&folder.join("index"), events.clone()),
+            Index::new(&dir.join("index"), events.clone()),
         )?;
-        Ok(LifeParts {
+        Ok(NodeParts {
             log: thread,
             replica,
-            door: Arc::new(LaneService::new(&api)),
+            service: Arc::new(LaneService::new(&api)),
             events,
             source,
         })
@@ -351,40 +356,40 @@ impl Cluster {
 }
 
 /// Opens a node's Raft log and state machine.
-fn open(folder: &Path) -> Result<(OpenedLog, Adapter<TokioRuntime>), ProofError> {
+fn open(dir: &Path) -> Result<(OpenedLog, Adapter<TokioRuntime>), StressError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let options = raft_log::Options {
         segment_bytes: 4 * SEGMENT_BYTES,
         ..raft_log::Options::default()
     };
-    std::fs::create_dir_all(folder).map_err(ProofError::of)?;
-    let opened = OpenedLog::open(disk.clone(), &folder.join("raft"), options).map_err(ProofError::of)?;
+    std::fs::create_dir_all(dir).map_err(StressError::of)?;
+    let opened = OpenedLog::open(disk.clone(), &dir.join("raft"), options).map_err(StressError::of)?;
     let options = event_log::Options {
         segment_bytes: SEGMENT_BYTES,
         ..event_log::Options::default()
     };
-    let machine = Adapter::open(&disk, &StateDirs::in_data(folder), options);
-    Ok((opened, machine.map_err(ProofError::of)?.0))
+    let machine = Adapter::open(&disk, &StateDirs::in_data(dir), options);
+    Ok((opened, machine.map_err(StressError::of)?.0))
 }
 
 /// The production Raft config, with an automatic snapshot every 20,000 entries besides those that the run triggers.
-fn settings() -> Result<Arc<Config>, ProofError> {
-    let product = config(ClusterId([9; 16]), Profile::Metro).map_err(ProofError::of)?;
+fn raft_config() -> Result<Arc<Config>, StressError> {
+    let production = config(ClusterId([9; 16]), Profile::Metro).map_err(StressError::of)?;
     let config = Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(20_000),
-        ..(*product).clone()
+        ..(*production).clone()
     };
-    config.validate().map(Arc::new).map_err(ProofError::of)
+    config.validate().map(Arc::new).map_err(StressError::of)
 }
 
-fn interface(
+fn build_api(
     me: NodeId,
     replica: &Arc<RealReplica>,
     source: Arc<dyn CommittedSource>,
     index: Index,
-) -> Result<Api, ProofError> {
-    let tls = joining_client([0; 32]).map_err(ProofError::of)?;
-    let absent = Arc::new(Absent);
+) -> Result<Api, StressError> {
+    let tls = joining_client([0; 32]).map_err(StressError::of)?;
+    let stub = Arc::new(Stub);
     Ok(Api::new(ApiParts {
         node: me,
         authority: [0; 32],
@@ -392,14 +397,14 @@ fn interface(
         linearize: replica.clone(),
         committed: IndexedSource::start(source, index),
         standing: replica.clone(),
-        footprint: absent.clone(),
-        logs: absent.clone(),
-        admit: absent.clone(),
-        signing: absent.clone(),
-        outlet: absent,
+        footprint: stub.clone(),
+        logs: stub.clone(),
+        admit: stub.clone(),
+        signing: stub.clone(),
+        outlet: stub,
         metrics: Vec::new(),
         kill: None,
-        peers: forward::peers(tls).map_err(ProofError::of)?,
+        peers: forward::peers(tls).map_err(StressError::of)?,
         clock: Arc::new(OsClock),
         entropy: Arc::new(OsEntropy),
         limits: Limits::default(),
@@ -407,33 +412,33 @@ fn interface(
 }
 
 /// Stands in for the API backends that subscribers never use.
-struct Absent;
+struct Stub;
 
-impl Footprint for Absent {
+impl Footprint for Stub {
     fn measure(&self) -> DiskView {
         DiskView::default()
     }
 }
 
-impl Logs for Absent {
+impl Logs for Stub {
     fn read(&self, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, LogError>> {
         Box::pin(std::future::ready(Err(LogError::Absent { lease: request.lease })))
     }
 }
 
-impl Admit for Absent {
+impl Admit for Stub {
     fn admit(&self, _: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, AdmitError>> {
         Box::pin(std::future::ready(Err(AdmitError::NotHere)))
     }
 }
 
-impl Signing for Absent {
+impl Signing for Stub {
     fn secret(&self, _: &Digest) -> Option<SigningSecret> {
         None
     }
 }
 
-impl WebhookSender for Absent {
+impl WebhookSender for Stub {
     fn check(&self, _: &str) -> Result<(), String> {
         Err("webhooks are disabled in this test".to_owned())
     }

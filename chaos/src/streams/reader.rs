@@ -10,7 +10,7 @@ use holdfast_net::router::ClientService;
 use holdfast_proto::frame;
 use holdfast_proto::id::Cursor;
 
-use super::node::{CHANNEL_FRAMES, Doors};
+use super::node::{CHANNEL_FRAMES, ClusterHandle};
 use super::number;
 use crate::check::delivery::DeliveryRecord;
 use crate::random::Stream;
@@ -21,42 +21,47 @@ const FRAMES: std::ops::RangeInclusive<u64> = 20..=400;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The events that one subscriber received, and its connection counts.
-pub(super) struct Account {
-    pub(super) reading: DeliveryRecord,
+pub(super) struct SubscriberResult {
+    pub(super) deliveries: DeliveryRecord,
     pub(super) connections: u64,
-    pub(super) sent_elsewhere: u64,
+    pub(super) redirects: u64,
 }
 
-struct Place {
-    account: Account,
+struct Subscriber {
+    result: SubscriberResult,
     after: Cursor,
     /// Consecutive streams whose node did not have the next events.
-    gone: usize,
-    over: bool,
+    misses: usize,
+    done: bool,
 }
 
 /// Reads until the event numbered `last` arrives, publishing its progress in `positions`.
-pub(super) async fn read(doors: Doors, subscriber: u64, positions: Arc<[AtomicU64]>, last: u64) -> Account {
-    let mut draws = Stream::seeded(subscriber);
-    let account = Account {
-        reading: DeliveryRecord::default(),
+pub(super) async fn read(
+    nodes: ClusterHandle,
+    subscriber: u64,
+    positions: Arc<[AtomicU64]>,
+    last: u64,
+) -> SubscriberResult {
+    let mut rng = Stream::seeded(subscriber);
+    let result = SubscriberResult {
+        deliveries: DeliveryRecord::default(),
         connections: 0,
-        sent_elsewhere: 0,
+        redirects: 0,
     };
-    let mut place = Place {
-        account,
+    let mut state = Subscriber {
+        result,
         after: Cursor::default(),
-        gone: 0,
-        over: false,
+        misses: 0,
+        done: false,
     };
-    while !place.over {
-        match doors.any(draws.next()) {
-            Some(door) => {
-                place
-                    .sit(
-                        door,
-                        &doors.token(),
-                        draws.between(*FRAMES.start(), *FRAMES.end()),
+    while !state.done {
+        match nodes.any(rng.next()) {
+            Some(service) => {
+                state
+                    .read_stream(
+                        service,
+                        &nodes.token(),
+                        rng.between(*FRAMES.start(), *FRAMES.end()),
                         last,
                     )
                     .await
@@ -64,23 +69,23 @@ pub(super) async fn read(doors: Doors, subscriber: u64, positions: Arc<[AtomicU6
             None => tokio::time::sleep(PAUSE).await,
         }
         if let Some(own) = usize::try_from(subscriber).ok().and_then(|own| positions.get(own)) {
-            own.store(place.after.index, Ordering::SeqCst);
+            own.store(state.after.index, Ordering::SeqCst);
         }
     }
-    place.account
+    state.result
 }
 
-impl Place {
+impl Subscriber {
     /// Opens one stream and reads up to `frames` frames.
-    async fn sit(&mut self, door: Arc<dyn ClientService>, token: &str, frames: u64, last: u64) {
+    async fn read_stream(&mut self, service: Arc<dyn ClientService>, token: &str, frames: u64, last: u64) {
         let (mut ours, theirs) = duplex(CHANNEL_FRAMES);
-        tokio::spawn(door.serve(theirs, Arc::new(|| ())));
-        self.account.connections += 1;
-        let ask = Subscribe {
+        tokio::spawn(service.serve(theirs, Arc::new(|| ())));
+        self.result.connections += 1;
+        let request = Subscribe {
             token: token.to_owned(),
             query: format!("type=annotated&after={}", self.after),
         };
-        if ours.sink.send(frame::encode(kind::SUBSCRIBE, &ask)).await.is_err() {
+        if ours.sink.send(frame::encode(kind::SUBSCRIBE, &request)).await.is_err() {
             return;
         }
         for _ in 0..frames {
@@ -92,19 +97,19 @@ impl Place {
                     let mut rest = bytes.slice_ref(payload);
                     while let Ok(Some(record)) = take(&mut rest) {
                         let number = number(&record.event).unwrap_or(last + 1);
-                        self.account.reading.take(record.cursor, number);
-                        (self.after, self.gone) = (record.cursor, 0);
+                        self.result.deliveries.take(record.cursor, number);
+                        (self.after, self.misses) = (record.cursor, 0);
                         if number == last {
-                            self.over = true;
+                            self.done = true;
                             return;
                         }
                     }
                 }
                 Ok((kind::NOTED, payload)) => {
-                    let Ok(noted) = frame::decode_payload::<NoteFrame>(payload) else {
+                    let Ok(notice) = frame::decode_payload::<NoteFrame>(payload) else {
                         return;
                     };
-                    if !self.goes_on(noted) {
+                    if !self.handle_notice(notice) {
                         return;
                     }
                 }
@@ -114,14 +119,14 @@ impl Place {
         }
     }
 
-    fn goes_on(&mut self, NoteFrame { note, next }: NoteFrame) -> bool {
+    fn handle_notice(&mut self, NoteFrame { note, next }: NoteFrame) -> bool {
         match note {
             Note::Bookmark => self.after = self.after.max(next),
             Note::Compacted | Note::Reset => {
-                self.account.sent_elsewhere += 1;
-                self.gone += 1;
+                self.result.redirects += 1;
+                self.misses += 1;
                 // Assume that no node has the events. Skip them, so that the checker reports the gap.
-                if self.gone > 20 {
+                if self.misses > 20 {
                     self.after = self.after.max(next);
                 }
             }

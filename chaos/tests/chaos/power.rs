@@ -29,8 +29,8 @@ const OPTIONS: Options = Options {
 const IMAGE_BYTES: u64 = 96 << 20;
 
 /// Mounts a volume, or reports the test as skipped.
-fn volume(folder: &tempfile::TempDir) -> Option<Volume> {
-    let made = Volume::make(&folder.path().join("at"), IMAGE_BYTES);
+fn volume(scratch: &tempfile::TempDir) -> Option<Volume> {
+    let made = Volume::make(&scratch.path().join("at"), IMAGE_BYTES);
     made.inspect_err(|why| holdfast_base::testing::skip(format!("cannot create a volume: {why}")))
         .ok()
 }
@@ -70,20 +70,20 @@ async fn write(log: &mut Log, mut next: u64, acked: &AtomicU64) {
     }
 }
 
-async fn life(volume: &Volume, dir: &Path, life: u64, acked: &Arc<AtomicU64>) -> u64 {
+async fn recover_and_crash(volume: &Volume, dir: &Path, round: u64, acked: &Arc<AtomicU64>) -> u64 {
     let opened = OpenedLog::open(Arc::new(RealDisk), dir, OPTIONS).unwrap();
     let (mut log, thread) = opened.start_thread::<TokioRuntime>(None).unwrap();
     let state = log.get_log_state().await.unwrap();
     let next = state.last_log_id.map_or(0, |last| last.index + 1);
-    let promised = acked.load(Ordering::SeqCst);
+    let durable = acked.load(Ordering::SeqCst);
     assert!(
-        next >= promised,
-        "round {life}: the log ends before entry {next}, {promised} were acknowledged"
+        next >= durable,
+        "round {round}: the log ends before entry {next}, {durable} were acknowledged"
     );
     let found = log.try_get_log_entries(0..next).await.unwrap();
-    assert_eq!(found, (0..next).map(entry).collect::<Vec<_>>(), "round {life}");
+    assert_eq!(found, (0..next).map(entry).collect::<Vec<_>>(), "round {round}");
     // Vary the crash point, so that it sometimes falls near a segment boundary.
-    let wanted = promised + 300 + life * 611 % 4_000;
+    let wanted = durable + 300 + round * 611 % 4_000;
     let (following, mut writing) = (acked.clone(), log.clone());
     let writer = tokio::spawn(async move { write(&mut writing, next, &following).await });
     while acked.load(Ordering::SeqCst) < wanted {
@@ -98,8 +98,8 @@ async fn life(volume: &Volume, dir: &Path, life: u64, acked: &Arc<AtomicU64>) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn power_loss_keeps_acknowledged_entries() {
-    let folder = tempfile::tempdir().unwrap();
-    let Some(mut volume) = volume(&folder) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let Some(mut volume) = volume(&scratch) else { return };
     let losses: u64 = std::env::var("HOLDFAST_POWER_LOSSES")
         .ok()
         .and_then(|text| text.parse().ok())
@@ -107,7 +107,7 @@ async fn power_loss_keeps_acknowledged_entries() {
     let acked = Arc::new(AtomicU64::new(0));
     for number in 0..losses {
         let dir = volume.at().join("raft");
-        let found = life(&volume, &dir, number, &acked).await;
+        let found = recover_and_crash(&volume, &dir, number, &acked).await;
         volume.power_on().unwrap();
         println!(
             "power loss {number}: {found} entries recovered, {} now acknowledged",
@@ -126,8 +126,8 @@ async fn power_loss_keeps_acknowledged_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_stops_on_a_full_disk_and_reopens_once_space_is_freed() {
-    let folder = tempfile::tempdir().unwrap();
-    let Some(volume) = volume(&folder) else { return };
+    let scratch = tempfile::tempdir().unwrap();
+    let Some(volume) = volume(&scratch) else { return };
     let rounds: u64 = std::env::var("HOLDFAST_FULL_DISKS")
         .ok()
         .and_then(|text| text.parse().ok())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use holdfast_tools::local::{LocalCluster, LocalSpec};
 use serde_json::Value;
 
-const WITHIN: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-chaos");
 
 fn holdfast() -> Option<std::path::PathBuf> {
@@ -45,14 +45,14 @@ fn leader_kill_recovers_and_cleans_up() {
         .unwrap();
     let tag = format!("hf{}n", child.id());
     let output = child.wait_with_output().unwrap();
-    let told = last_line(&output);
+    let summary = last_line(&output);
     assert_eq!(
-        (output.status.code(), &told["violations"]),
+        (output.status.code(), &summary["violations"]),
         (Some(0), &0.into()),
         "{output:?}"
     );
-    assert_eq!((&told["double_runs"], &told["leaders"]), (&0.into(), &1.into()));
-    assert!(told["failover_s"]["p50"].as_f64() > Some(0.0), "{told}");
+    assert_eq!((&summary["double_runs"], &summary["leaders"]), (&0.into(), &1.into()));
+    assert!(summary["failover_s"]["p50"].as_f64() > Some(0.0), "{summary}");
     let namespaces = std::fs::read_dir("/run/netns").unwrap().flatten();
     let left: Vec<_> = namespaces
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
@@ -88,12 +88,12 @@ async fn leader_of_dry_run(cluster: &LocalCluster) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn drill_kills_the_leader_only_when_the_quorum_survives() {
     let Some(program) = holdfast() else { return };
-    tokio::time::timeout(WITHIN, drill(&program)).await.unwrap();
+    tokio::time::timeout(TIMEOUT, drill(&program)).await.unwrap();
 }
 
 async fn drill(program: &Path) {
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("holdfast.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("holdfast.toml");
     std::fs::write(&config, "[node]\ndrills = true\n").unwrap();
     let specs = ["a", "b", "c"].map(|zone| LocalSpec {
         config: Some(config.clone()),
@@ -103,35 +103,35 @@ async fn drill(program: &Path) {
     let leader = leader_of_dry_run(&cluster).await;
     cluster.kill_daemon((leader + 1) % 3).await;
     loop {
-        let refused = live(&cluster, &["--dry-run"]).output().await.unwrap();
-        assert_eq!(refused.status.code(), Some(3), "{refused:?}");
+        let skipped = live(&cluster, &["--dry-run"]).output().await.unwrap();
+        assert_eq!(skipped.status.code(), Some(3), "{skipped:?}");
         // A late heartbeat can produce a different reason, so retry.
-        if String::from_utf8_lossy(&refused.stderr).contains("the quorum is 2") {
-            let told = last_line(&refused)["spared"].clone();
-            assert!(told.as_str().unwrap().contains("the quorum is 2"), "{told}");
+        if String::from_utf8_lossy(&skipped.stderr).contains("the quorum is 2") {
+            let summary = last_line(&skipped)["spared"].clone();
+            assert!(summary.as_str().unwrap().contains("the quorum is 2"), "{summary}");
             break;
         }
     }
     cluster.restart((leader + 1) % 3).await.unwrap();
 
     leader_of_dry_run(&cluster).await;
-    let ended = |cluster: &mut LocalCluster| (0..3).find(|place| cluster.ended(*place).is_some());
+    let ended = |cluster: &mut LocalCluster| (0..3).find(|index| cluster.ended(*index).is_some());
     assert_eq!(ended(&mut cluster), None, "a dry run must not kill a daemon");
     let drill = live(&cluster, &[]).spawn().unwrap();
     let killed = loop {
-        if let Some(place) = ended(&mut cluster) {
-            break place;
+        if let Some(index) = ended(&mut cluster) {
+            break index;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     // As systemd would.
     cluster.restart(killed).await.unwrap();
     let output = drill.wait_with_output().await.unwrap();
-    let told = last_line(&output);
+    let summary = last_line(&output);
     assert_eq!(
-        (output.status.code(), &told["violations"]),
+        (output.status.code(), &summary["violations"]),
         (Some(0), &0.into()),
         "{output:?}"
     );
-    assert_eq!(told["runs"], 1);
+    assert_eq!(summary["runs"], 1);
 }

@@ -14,12 +14,12 @@ use holdfast_proto::node_lease::LeaseTiming;
 /// Seeds whose clusters have no learners: an ordinary one, one that demotes a voter, and one with `timing = "wan"`.
 const PLAIN: u64 = 9;
 const DEMOTES: u64 = 10;
-const DISTANT: u64 = 6;
+const WAN: u64 = 6;
 /// A seed with a gang that outlives the loss of a node.
 const LONG_GANGS: u64 = 14;
 
 /// Runs a plan and asserts that every invariant holds.
-fn holds(span_ms: u64, steps: &[(u64, Fault)]) -> Counts {
+fn run_checked(span_ms: u64, steps: &[(u64, Fault)]) -> Counts {
     run(span_ms, steps, false).counts
 }
 
@@ -52,14 +52,14 @@ fn events(report: &Report) -> impl Iterator<Item = &Event> {
     report.log.iter().map(|(_, record)| &record.event)
 }
 
-fn away(target: Target, way: Direction, span_ms: u64) -> Fault {
+fn partition(target: Target, way: Direction, span_ms: u64) -> Fault {
     Fault::Isolate { target, way, span_ms }
 }
 
 #[test]
 fn rolling_restart_loses_no_node() {
-    let restart = |place| Fault::Restart {
-        target: Target::Replica(place),
+    let restart = |index| Fault::Restart {
+        target: Target::Replica(index),
         down_ms: 1_000,
     };
     let steps = [(1_000, restart(0)), (5_000, restart(1)), (9_000, restart(2))];
@@ -81,8 +81,8 @@ fn restart_of_a_quorum_freezes_nothing() {
 #[test]
 fn gang_continues_after_an_interruption_that_loses_its_node() {
     // Whether a gang on a given node lasts that long depends on the random leases.
-    let continued = (0..3).any(|place| {
-        let blip = away(Target::Replica(place), Direction::Both, 7_000);
+    let continued = (0..3).any(|index| {
+        let blip = partition(Target::Replica(index), Direction::Both, 7_000);
         let report = run_seed(LONG_GANGS, 10_000, &[(1_500, blip)], true);
         let mut gangs = BTreeSet::new();
         events(&report).any(|event| match event {
@@ -112,9 +112,9 @@ fn voters_shrink_to_one_and_grow_again() {
 #[test]
 fn wan_node_lease_outlasts_a_longer_partition() {
     let report = run_seed(
-        DISTANT,
+        WAN,
         10_000,
-        &[(2_000, away(Target::Leader, Direction::Both, 6_500))],
+        &[(2_000, partition(Target::Leader, Direction::Both, 6_500))],
         true,
     );
     let is_long =
@@ -127,8 +127,11 @@ fn wan_node_lease_outlasts_a_longer_partition() {
 #[test]
 fn partitioned_node_is_lost_and_its_workloads_migrate() {
     // Whether a workload on a given node lasts until its freeze depends on the random leases.
-    let froze = (0..3).any(|place| {
-        let counts = holds(12_000, &[(1_500, away(Target::Replica(place), Direction::Both, 9_000))]);
+    let froze = (0..3).any(|index| {
+        let counts = run_checked(
+            12_000,
+            &[(1_500, partition(Target::Replica(index), Direction::Both, 9_000))],
+        );
         assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
         counts.freezes > 0
     });
@@ -143,17 +146,17 @@ fn heavy_packet_loss_does_not_duplicate_workloads() {
         ..LinkConditions::FAIR
     };
     let span_ms = 9_000;
-    let counts = holds(14_000, &[(1_500, Fault::Storm { weather, span_ms })]);
+    let counts = run_checked(14_000, &[(1_500, Fault::Storm { weather, span_ms })]);
     assert_eq!(counts.faults, 1, "{counts:?}");
 }
 
 #[test]
 fn workload_of_a_lost_node_resumes_from_a_checkpoint_in_another_zone() {
-    let burnt = Fault::PowerLoss {
+    let power_loss = Fault::PowerLoss {
         target: Target::Replica(2),
         down_ms: 9_000,
     };
-    let counts = holds(12_000, &[(3_000, burnt)]);
+    let counts = run_checked(12_000, &[(3_000, power_loss)]);
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
     assert!(counts.saved > 0 && counts.resumed > 0, "{counts:?}");
 }
@@ -164,19 +167,19 @@ fn node_recovers_from_power_loss_while_only_workloads_write() {
         target: Target::Replica(2),
         down_ms: 3_000,
     };
-    let dark = Fault::PowerLossInWrite {
+    let power_loss = Fault::PowerLossInWrite {
         target: Target::Replica(2),
         calls: 0,
         at_sync: true,
         down_ms: 500,
     };
-    holds(9_000, &[(4_000, killed), (4_100, dark)]);
+    run_checked(9_000, &[(4_000, killed), (4_100, power_loss)]);
 }
 
 #[test]
 fn node_that_returns_during_migration_causes_no_double_run() {
     // The node is declared lost within five seconds, and returns before its leases run elsewhere.
-    let counts = holds(9_000, &[(1_500, away(Target::Replica(2), Direction::Both, 5_050))]);
+    let counts = run_checked(9_000, &[(1_500, partition(Target::Replica(2), Direction::Both, 5_050))]);
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
 }
 
@@ -187,34 +190,34 @@ fn late_renewal_is_not_timed_from_its_arrival() {
         way: Direction::Inward,
         span_ms: 1_900,
     };
-    let counts = holds(
+    let counts = run_checked(
         10_000,
         &[
             (1_400, clog),
-            (1_500, away(Target::Replica(2), Direction::Outward, 7_500)),
+            (1_500, partition(Target::Replica(2), Direction::Outward, 7_500)),
         ],
     );
     assert!(counts.losses > 0, "{counts:?}");
 }
 
 /// Runs the fault plan that exposes a mutant against the unmodified code.
-fn trap_holds(mutant: Mutant) {
+fn run_mutant_plan(mutant: Mutant) {
     let plan = mutant.targeted_plan().expect("the mutant has a targeted plan");
     let steps: Vec<(u64, Fault)> = plan.steps.iter().map(|step| (step.at_ms, step.fault)).collect();
-    let counts = holds(plan.span_ms, &steps);
+    let counts = run_checked(plan.span_ms, &steps);
     assert!(counts.leader_changes > 0 && counts.crashes > 0, "{counts:?}");
 }
 
 /// Safe because votes and entries are written in order to the same file.
 #[test]
 fn candidate_does_not_acknowledge_unsynced_entries() {
-    trap_holds(Mutant::VoteInOwnFile);
+    run_mutant_plan(Mutant::VoteInOwnFile);
 }
 
 /// Until then, it may not know that the node was declared lost.
 #[test]
 fn new_leader_grants_no_renewal_before_applying_an_entry_of_its_term() {
-    trap_holds(Mutant::RenewalBeforeOwnTerm);
+    run_mutant_plan(Mutant::RenewalBeforeOwnTerm);
 }
 
 #[test]
@@ -223,58 +226,66 @@ fn new_leader_restarts_node_timeouts() {
         target: Target::Leader,
         down_ms: 400,
     };
-    let steps = [(1_500, away(Target::Replica(2), Direction::Both, 9_000)), (4_500, kill)];
-    let counts = holds(12_000, &steps);
+    let steps = [
+        (1_500, partition(Target::Replica(2), Direction::Both, 9_000)),
+        (4_500, kill),
+    ];
+    let counts = run_checked(12_000, &steps);
     assert!(counts.leader_changes > 0 && counts.losses > 0, "{counts:?}");
 }
 
 #[test]
 fn node_that_returns_in_time_is_not_lost() {
-    let counts = holds(8_000, &[(1_500, away(Target::Replica(1), Direction::Both, 3_500))]);
+    let counts = run_checked(8_000, &[(1_500, partition(Target::Replica(1), Direction::Both, 3_500))]);
     assert_eq!((counts.faults, counts.losses), (1, 0), "{counts:?}");
 }
 
 #[test]
 fn leader_with_an_outbound_partition_grants_no_renewal() {
-    let counts = holds(12_000, &[(1_500, away(Target::Leader, Direction::Outward, 9_000))]);
+    let counts = run_checked(12_000, &[(1_500, partition(Target::Leader, Direction::Outward, 9_000))]);
     assert!(counts.leader_changes > 0, "{counts:?}");
 }
 
 #[test]
 fn leaders_that_flap_lose_nothing() {
     let steps: Vec<(u64, Fault)> = (0..6)
-        .map(|turn| (1_000 + 1_500 * turn, away(Target::Leader, Direction::Both, 900)))
+        .map(|turn| (1_000 + 1_500 * turn, partition(Target::Leader, Direction::Both, 900)))
         .collect();
-    let counts = holds(11_000, &steps);
+    let counts = run_checked(11_000, &steps);
     assert!(counts.leader_changes > 2, "{counts:?}");
 }
 
 #[test]
 fn exit_while_the_daemon_is_down_is_reported_after_restart() {
-    let kill = |place| Fault::Kill {
-        target: Target::Replica(place),
+    let kill = |index| Fault::Kill {
+        target: Target::Replica(index),
         down_ms: 1_300,
     };
     let steps = [(1_000, kill(1)), (3_500, kill(2)), (6_000, kill(1)), (8_500, kill(2))];
-    let counts = holds(10_000, &steps);
+    let counts = run_checked(10_000, &steps);
     assert!(counts.crashes >= 4, "{counts:?}");
 }
 
 #[test]
 fn events_skipped_by_snapshots_are_backfilled_on_every_replica() {
     // Each partition lasts until the other replicas have compacted the missing entries.
-    let turns = (0..3).map(|place: u8| {
-        let at_ms = 1_000 + 16_000 * u64::from(place);
-        (at_ms, away(Target::Replica(place), Direction::Both, 12_000))
+    let turns = (0..3).map(|index: u8| {
+        let at_ms = 1_000 + 16_000 * u64::from(index);
+        (at_ms, partition(Target::Replica(index), Direction::Both, 12_000))
     });
-    let counts = holds(50_000, &turns.collect::<Vec<_>>());
+    let counts = run_checked(50_000, &turns.collect::<Vec<_>>());
     assert!(counts.snapshots_installed >= 3, "{counts:?}");
 }
 
 #[test]
 fn flapping_follower_does_not_depose_the_leader() {
-    let turns = (0..8).map(|turn| (1_000 + 3_000 * turn, away(Target::Replica(2), Direction::Both, 1_400)));
-    let counts = holds(26_000, &turns.collect::<Vec<_>>());
+    let turns = (0..8).map(|turn| {
+        (
+            1_000 + 3_000 * turn,
+            partition(Target::Replica(2), Direction::Both, 1_400),
+        )
+    });
+    let counts = run_checked(26_000, &turns.collect::<Vec<_>>());
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
 
@@ -282,16 +293,16 @@ fn flapping_follower_does_not_depose_the_leader() {
 #[test]
 fn leaderless_period_loses_no_node() {
     // This seed restarts a learner at 1.3 s. If partitioned during startup, it would renew too late afterwards.
-    let alone = (0..3).map(|place| (2_500, away(Target::Replica(place), Direction::Both, 30_000)));
-    let counts = holds(40_000, &alone.collect::<Vec<_>>());
+    let alone = (0..3).map(|index| (2_500, partition(Target::Replica(index), Direction::Both, 30_000)));
+    let counts = run_checked(40_000, &alone.collect::<Vec<_>>());
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
 
 /// Neither reads nor leases depend on the wall clock.
 #[test]
 fn wall_clocks_that_jump_by_an_hour_change_nothing() {
-    let step = |place, by_ms| Fault::ClockStep {
-        target: Target::Replica(place),
+    let step = |index, by_ms| Fault::ClockStep {
+        target: Target::Replica(index),
         by_ms,
     };
     let steps = [
@@ -299,7 +310,7 @@ fn wall_clocks_that_jump_by_an_hour_change_nothing() {
         (3_000, step(1, 3_600_000)),
         (5_000, step(0, 7_200_000)),
     ];
-    let counts = holds(8_000, &steps);
+    let counts = run_checked(8_000, &steps);
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
 
@@ -322,8 +333,13 @@ fn restart_with_fast_clocks_does_not_jump_cluster_time() {
 
 #[test]
 fn repeated_short_partitions_lose_no_node() {
-    let turns = (0..8).map(|turn| (1_000 + 6_000 * turn, away(Target::Replica(1), Direction::Both, 2_800)));
-    let counts = holds(50_000, &turns.collect::<Vec<_>>());
+    let turns = (0..8).map(|turn| {
+        (
+            1_000 + 6_000 * turn,
+            partition(Target::Replica(1), Direction::Both, 2_800),
+        )
+    });
+    let counts = run_checked(50_000, &turns.collect::<Vec<_>>());
     assert!(counts.freezes > 0, "{counts:?}");
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
@@ -335,7 +351,7 @@ fn paused_leader_resumes_safely_after_being_deposed() {
         target: Target::Leader,
         span_ms: 12_000,
     };
-    let counts = holds(16_000, &[(1_500, pause)]);
+    let counts = run_checked(16_000, &[(1_500, pause)]);
     assert!(counts.leader_changes > 0 && counts.losses > 0, "{counts:?}");
 }
 
@@ -345,7 +361,7 @@ fn destroyed_node_is_replaced_under_load_and_its_workloads_resume() {
     let burn = Fault::Burn {
         target: Target::Replica(2),
     };
-    let counts = holds(15_000, &[(1_500, burn)]);
+    let counts = run_checked(15_000, &[(1_500, burn)]);
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
     assert_eq!(counts.leader_changes, 0, "{counts:?}");
 }
@@ -358,15 +374,15 @@ fn suspended_node_cannot_commit_stale_checkpoints() {
         target: Target::Replica(2),
         span_ms: 9_000,
     };
-    let counts = holds(16_000, &[(1_500, suspend)]);
+    let counts = run_checked(16_000, &[(1_500, suspend)]);
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
 }
 
 #[test]
 fn workload_migrates_off_a_failed_gpu_but_stays_on_a_hot_one() {
-    let out_of_the_pool = |error| {
-        let cards = (0..3).flat_map(|place| (0..8).map(move |slot| Fault::Card { place, slot, error }));
-        let steps: Vec<_> = cards.map(|card| (2_500, card)).collect();
+    let inject = |error| {
+        let faults = (0..3).flat_map(|place| (0..8).map(move |slot| Fault::Card { place, slot, error }));
+        let steps: Vec<_> = faults.map(|fault| (2_500, fault)).collect();
         let report = run(20_000, &steps, true);
         let graded = |(_, record): &TimedEvent| match &record.event {
             Event::DeviceGraded { edge, .. } => Some(edge.grade),
@@ -376,10 +392,10 @@ fn workload_migrates_off_a_failed_gpu_but_stays_on_a_hot_one() {
         let moved = |(_, record): &TimedEvent| matches!(&record.event, Event::LeaseMigrating { reason, .. } if reason.starts_with("device "));
         (grades, report.log.iter().any(moved))
     };
-    let (grades, moved) = out_of_the_pool(GpuError::Memory);
+    let (grades, moved) = inject(GpuError::Memory);
     assert!(grades.contains(&Grade::Quarantined) && moved, "{grades:?}");
-    let (grades, moved) = out_of_the_pool(GpuError::Lost);
+    let (grades, moved) = inject(GpuError::Lost);
     assert!(grades.contains(&Grade::Missing) && moved, "{grades:?}");
-    let (grades, moved) = out_of_the_pool(GpuError::Hot);
+    let (grades, moved) = inject(GpuError::Hot);
     assert!(grades.contains(&Grade::Suspect) && !moved, "{grades:?}");
 }

@@ -20,7 +20,7 @@ fn seeds() -> u64 {
     seeds.unwrap_or_else(|| panic!("HOLDFAST_SEEDS must be a number of at least 5, not {text:?}"))
 }
 
-fn passes(report: &Report) {
+fn assert_passes(report: &Report) {
     let why = || format!("{}\n{report}", report.failure());
     assert_eq!(
         report.verdict(),
@@ -31,12 +31,12 @@ fn passes(report: &Report) {
     );
 }
 
-fn fifth(part: u64) {
+fn run_shard(part: u64) {
     let (options, seeds) = (Options::default(), seeds());
     for seed in (1..=seeds).filter(|seed| seed % 5 == part) {
         let report = world::run(seed, &options);
         println!("{report}");
-        passes(&report);
+        assert_passes(&report);
         // A repeat checks determinism. `chaos/nightly.sh` compares many more, across processes.
         if seed > seeds.div_ceil(10) {
             continue;
@@ -52,27 +52,27 @@ fn fifth(part: u64) {
 
 #[test]
 fn seeds_pass_deterministically_shard_0() {
-    fifth(0);
+    run_shard(0);
 }
 
 #[test]
 fn seeds_pass_deterministically_shard_1() {
-    fifth(1);
+    run_shard(1);
 }
 
 #[test]
 fn seeds_pass_deterministically_shard_2() {
-    fifth(2);
+    run_shard(2);
 }
 
 #[test]
 fn seeds_pass_deterministically_shard_3() {
-    fifth(3);
+    run_shard(3);
 }
 
 #[test]
 fn seeds_pass_deterministically_shard_4() {
-    fifth(4);
+    run_shard(4);
 }
 
 /// Replays failures found by sweeps. Each file is named after its seed:
@@ -90,8 +90,8 @@ fn seeds_pass_deterministically_shard_4() {
 /// - 62000059: an exit waited for a dropped rank's checkpoint.
 #[test]
 fn regression_cases_pass() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found");
-    let files = std::fs::read_dir(&folder).expect("open tests/found");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found");
+    let files = std::fs::read_dir(&dir).expect("open tests/found");
     for file in files {
         let file = file.expect("list tests/found").path();
         let report = Case::read(&file).expect("read the case").run(false);
@@ -101,7 +101,7 @@ fn regression_cases_pass() {
 }
 
 /// A sample of each kind of bug that the first seeds catch. `holdfast-chaos mutants` tests all of them.
-const PLANTED: [Mutant; 12] = [
+const MUTANTS: [Mutant; 12] = [
     Mutant::RenewalBeforeOwnTerm,
     Mutant::DeadlineFromReceipt,
     Mutant::StartWithoutAcceptance,
@@ -118,9 +118,9 @@ const PLANTED: [Mutant; 12] = [
 
 #[test]
 fn mutants_are_caught_within_a_few_seeds() {
-    let hunted = PLANTED.iter().filter_map(|planted| hunt(*planted, 6, &|| false));
-    let unseen: Vec<_> = hunted.filter(|caught| caught.seeds.is_none()).collect();
-    assert_eq!(unseen, []);
+    let results = MUTANTS.iter().filter_map(|mutant| hunt(*mutant, 6, &|| false));
+    let missed: Vec<_> = results.filter(|caught| caught.seeds.is_none()).collect();
+    assert_eq!(missed, []);
 }
 
 #[test]

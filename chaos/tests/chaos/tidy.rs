@@ -23,15 +23,15 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-fn sources(folder: &str) -> Vec<Source> {
+fn sources(dir: &str) -> Vec<Source> {
     let mut found = Vec::new();
-    let mut folders = vec![root().join(folder)];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).unwrap() {
+    let mut dirs = vec![root().join(dir)];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
-            } else if path.extension().is_some_and(|ending| ending == "rs") {
+                dirs.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let text = fs::read_to_string(&path).unwrap();
                 let path = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
                 found.push(Source { path, text });
@@ -39,15 +39,13 @@ fn sources(folder: &str) -> Vec<Source> {
         }
     }
     found.sort_by(|a, b| a.path.cmp(&b.path));
-    assert!(!found.is_empty(), "no sources in {folder}");
+    assert!(!found.is_empty(), "no sources in {dir}");
     found
 }
 
-/// The files under `src` of every crate in or below `folder`.
-fn crate_sources(folder: &str) -> impl Iterator<Item = Source> {
-    sources(folder)
-        .into_iter()
-        .filter(|source| source.path.contains("/src/"))
+/// The files under `src` of every crate in or below `dir`.
+fn crate_sources(dir: &str) -> impl Iterator<Item = Source> {
+    sources(dir).into_iter().filter(|source| source.path.contains("/src/"))
 }
 
 /// The production code of a file: everything before its test module.
@@ -66,8 +64,8 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
         .filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
-fn ban(folder: &str, words: &[&str], except: &[&str], why: &str, wrong: &mut Vec<String>) {
-    for source in crate_sources(folder) {
+fn ban(dir: &str, words: &[&str], except: &[&str], why: &str, violations: &mut Vec<String>) {
+    for source in crate_sources(dir) {
         if except.iter().any(|allowed| source.path.starts_with(allowed)) {
             continue;
         }
@@ -75,15 +73,15 @@ fn ban(folder: &str, words: &[&str], except: &[&str], why: &str, wrong: &mut Vec
             for word in words {
                 // `RT::Instant` is the clock of the runtime that the caller chose.
                 if line.contains(word) && !line.contains("RT::Instant") {
-                    wrong.push(format!("{}:{at}: `{word}`: {why}", source.path));
+                    violations.push(format!("{}:{at}: `{word}`: {why}", source.path));
                 }
             }
         }
     }
 }
 
-fn assert_clean(wrong: &[String]) {
-    assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+fn assert_clean(violations: &[String]) {
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 /// The names that follow `prefix`, as in `crate::a::b` or `crate::{a, b}`. Hidden re-exports of released paths do not count.
@@ -181,7 +179,7 @@ fn jobs_do_not_depend_on_the_http_api_nor_the_scheduler_on_nvml() {
 
 #[test]
 fn state_machine_is_pure() {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let words = [
         "std::time",
         "SystemTime",
@@ -201,7 +199,7 @@ fn state_machine_is_pure() {
         "std::env",
     ];
     let why = "the state machine must be a pure function of the log";
-    ban("storage/src/machine", &words, &[], why, &mut wrong);
+    ban("storage/src/machine", &words, &[], why, &mut violations);
     let proto = [
         "std::time",
         "SystemTime",
@@ -212,34 +210,40 @@ fn state_machine_is_pure() {
         "std::env",
         "tokio",
     ];
-    ban("proto/src", &proto, &[], "proto must not use IO or clocks", &mut wrong);
-    assert_clean(&wrong);
+    ban(
+        "proto/src",
+        &proto,
+        &[],
+        "proto must not use IO or clocks",
+        &mut violations,
+    );
+    assert_clean(&violations);
 }
 
 #[test]
 fn clocks_and_randomness_are_injected() {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let why = "read it through node/base/src/env.rs";
     ban(
         "node",
         &["SystemTime::now", "Instant::now", "getrandom::"],
         &["node/base/src/env.rs"],
         why,
-        &mut wrong,
+        &mut violations,
     );
     ban(
         "storage/src",
         &["SystemTime::now", "Instant::now", "getrandom::"],
         &[],
         why,
-        &mut wrong,
+        &mut violations,
     );
-    assert_clean(&wrong);
+    assert_clean(&violations);
 }
 
 #[test]
 fn third_party_crates_stay_behind_their_adapters() {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let openraft = [
         "storage/src/types.rs",
         "storage/src/raft_log",
@@ -252,37 +256,37 @@ fn third_party_crates_stay_behind_their_adapters() {
         &["openraft::"],
         &openraft,
         "openraft stays behind the adapter",
-        &mut wrong,
+        &mut violations,
     );
     ban(
         "storage/src",
         &["sled::"],
         &["storage/src/index"],
         "sled holds only what can be rebuilt",
-        &mut wrong,
+        &mut violations,
     );
     ban(
         "node",
         &["openraft::"],
         &["node/consensus", "node/control", "node/src/boot"],
         "openraft stays behind consensus",
-        &mut wrong,
+        &mut violations,
     );
     ban(
         "node",
         &["quinn::"],
         &["node/net", "node/transfer"],
         "quinn stays behind the transport",
-        &mut wrong,
+        &mut violations,
     );
-    assert_clean(&wrong);
+    assert_clean(&violations);
 }
 
 #[test]
 fn no_unfinished_code_or_vague_file_names() {
-    let mut wrong = Vec::new();
-    for folder in ["proto", "storage", "node", "chaos"] {
-        for source in sources(folder) {
+    let mut violations = Vec::new();
+    for dir in ["proto", "storage", "node", "chaos"] {
+        for source in sources(dir) {
             if source.path.ends_with("tidy.rs") {
                 continue;
             }
@@ -291,51 +295,51 @@ fn no_unfinished_code_or_vague_file_names() {
                     // A missing data set is the only reason to ignore a test.
                     let is_needs_data = word == "#[ignore" && source.path == "chaos/macros/src/lib.rs";
                     if line.contains(word) && !is_needs_data {
-                        wrong.push(format!("{}:{}: `{word}`", source.path, at + 1));
+                        violations.push(format!("{}:{}: `{word}`", source.path, at + 1));
                     }
                 }
             }
             let name = source.path.rsplit('/').next().unwrap_or_default();
             for vague in ["manager", "handler", "helper", "util", "common", "misc"] {
                 if name.contains(vague) {
-                    wrong.push(format!("{}: `{vague}` is too vague for a file name", source.path));
+                    violations.push(format!("{}: `{vague}` is too vague for a file name", source.path));
                 }
             }
             if name == "mod.rs" {
-                wrong.push(format!("{}: use foo.rs beside foo/", source.path));
+                violations.push(format!("{}: use foo.rs beside foo/", source.path));
             }
         }
     }
-    assert_clean(&wrong);
+    assert_clean(&violations);
 }
 
 #[test]
 fn every_production_file_has_a_module_comment() {
-    let mut wrong = Vec::new();
-    for folder in ["proto/src", "storage/src", "node", "chaos/src", "chaos/simulator/src"] {
-        for source in crate_sources(folder) {
+    let mut violations = Vec::new();
+    for dir in ["proto/src", "storage/src", "node", "chaos/src", "chaos/simulator/src"] {
+        for source in crate_sources(dir) {
             if !source.is_test() && !source.text.starts_with("//!") {
-                wrong.push(format!("{}: opens without //!", source.path));
+                violations.push(format!("{}: opens without //!", source.path));
             }
         }
     }
-    assert_clean(&wrong);
+    assert_clean(&violations);
 }
 
 #[test]
 fn files_stay_within_the_line_limit() {
     const LINES_MAX: usize = 600;
-    let mut wrong = Vec::new();
-    for folder in ["storage/src", "node", "chaos/src", "chaos/simulator/src"] {
-        for source in crate_sources(folder) {
+    let mut violations = Vec::new();
+    for dir in ["storage/src", "node", "chaos/src", "chaos/simulator/src"] {
+        for source in crate_sources(dir) {
             let lines = shipped(&source).lines().count();
             if lines > LINES_MAX && !source.is_test() {
-                wrong.push(format!(
+                violations.push(format!(
                     "{}: {lines} lines, {LINES_MAX} at most without its tests",
                     source.path
                 ));
             }
         }
     }
-    assert_clean(&wrong);
+    assert_clean(&violations);
 }

@@ -61,7 +61,7 @@ pub(crate) fn replay(file: &Path, until: Option<u64>, dump: Option<&Path>) -> Re
 
 /// Replays a case and writes a report in the format that the extension of `out` selects.
 pub(crate) fn write_report(file: &Path, out: &Path) -> Result<Verdict, Box<dyn Error>> {
-    let render: fn(&Report) -> String = match out.extension().and_then(|ending| ending.to_str()) {
+    let render: fn(&Report) -> String = match out.extension().and_then(|extension| extension.to_str()) {
         Some("html") => page::html,
         Some("md") => page::markdown,
         Some("json") => |report| serde_json::to_string_pretty(report).expect("plain data serialises"),
@@ -78,22 +78,22 @@ pub(crate) fn write_report(file: &Path, out: &Path) -> Result<Verdict, Box<dyn E
 /// Minimizes a failing case in at most `runs` runs, and writes the smallest one that still fails.
 pub(crate) fn shrink(file: &Path, out: &Path, runs: u64) -> Result<Verdict, Box<dyn Error>> {
     let case = Case::read(file)?;
-    let mut said = case.plan.steps.len();
-    let mut again = |case: &Case| {
+    let mut fewest_faults = case.plan.steps.len();
+    let mut run_case = |case: &Case| {
         let ran = case.rerun();
-        if ran.checker.is_some() && ran.plan.steps.len() < said {
-            said = ran.plan.steps.len();
-            eprintln!("still fails with {said} faults");
+        if ran.checker.is_some() && ran.plan.steps.len() < fewest_faults {
+            fewest_faults = ran.plan.steps.len();
+            eprintln!("still fails with {fewest_faults} faults");
         }
         ran
     };
-    let stopped = command::told_to_stop()?;
-    let may_go_on = |ran| ran < runs && !stopped.load(SeqCst);
-    let Some(shrunk) = shrink::shrink(&case, &may_go_on, &mut again) else {
+    let stopped = command::interrupt_flag()?;
+    let should_continue = |ran| ran < runs && !stopped.load(SeqCst);
+    let Some(shrunk) = shrink::shrink(&case, &should_continue, &mut run_case) else {
         return Err(format!("{} passes here, so there is nothing to shrink", file.display()).into());
     };
     shrunk.case.write(out)?;
-    let what = |case: &Case| {
+    let describe = |case: &Case| {
         let Plan {
             replicas,
             span_ms,
@@ -102,8 +102,8 @@ pub(crate) fn shrink(file: &Path, out: &Path, runs: u64) -> Result<Verdict, Box<
         let (faults, clients) = (steps.len(), case.clients);
         format!("{faults} faults, {clients} clients, {span_ms} ms, {replicas} replicas")
     };
-    println!("from {}", what(&case));
-    println!("to   {} after {} runs", what(&shrunk.case), shrunk.runs);
+    println!("from {}", describe(&case));
+    println!("to   {} after {} runs", describe(&shrunk.case), shrunk.runs);
     if shrunk.cut_short {
         println!("interrupted or out of runs; a higher --runs may find a smaller case");
     }

@@ -15,20 +15,25 @@ use holdfast_proto::version::LATEST;
 use holdfast_storage::backup;
 
 use super::clients::{Clients, Counts, History, received, record};
-use super::door::Seat;
+use super::connector::Endpoint;
 use crate::check::{Checkers, Decision, LogPosition, Observation, ReplicaProcess};
 use crate::trace::digest;
 
 /// Timeout for a healthy node to catch up or to serve its log.
-const WITHIN: Duration = Duration::from_secs(60);
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// First subscriber ID for voters, above those of the real subscribers.
-const VOTERS_FROM: usize = 100;
+const FIRST_VOTER_ID: usize = 100;
 
 /// Stops the clients, checks their history after the cursor `after`, and returns their totals.
-pub async fn judge(seats: &[Seat], mut clients: Clients, after: Cursor, checkers: &mut Checkers) -> Counts {
-    clients.hush().await;
-    let through = match newest(seats).await {
+pub async fn verify_history(
+    endpoints: &[Endpoint],
+    mut clients: Clients,
+    after: Cursor,
+    checkers: &mut Checkers,
+) -> Counts {
+    clients.quiesce().await;
+    let through = match newest(endpoints).await {
         Ok(through) => through,
         Err(error) => {
             checkers.violate(
@@ -38,29 +43,32 @@ pub async fn judge(seats: &[Seat], mut clients: Clients, after: Cursor, checkers
             return clients.end().counts;
         }
     };
-    if !clients.heard(through, WITHIN).await {
+    if !clients.wait_for_subscribers(through, TIMEOUT).await {
         checkers.violate(
             "streams",
-            format!("a subscriber did not reach {through} within {WITHIN:?}"),
+            format!("a subscriber did not reach {through} within {TIMEOUT:?}"),
         );
     }
     let history = clients.end();
     let counts = history.counts;
-    let mut known = false;
-    for (place, seat) in seats.iter().enumerate() {
-        match log_of(seat, after, through).await {
-            Ok(records) if !known => {
-                known = true;
+    let mut has_reference = false;
+    for (index, endpoint) in endpoints.iter().enumerate() {
+        match log_of(endpoint, after, through).await {
+            Ok(records) if !has_reference => {
+                has_reference = true;
                 decisions(&records).iter().for_each(|decided| checkers.observe(decided));
             }
             Ok(records) => {
-                let told = records.iter().map(|record| received(VOTERS_FROM + place, record));
-                told.for_each(|observation| checkers.observe(&observation));
+                let observations = records.iter().map(|record| received(FIRST_VOTER_ID + index, record));
+                observations.for_each(|observation| checkers.observe(&observation));
             }
-            Err(why) => checkers.violate("serves", format!("cannot read the events of {}: {why}", seat.label)),
+            Err(reason) => checkers.violate(
+                "serves",
+                format!("cannot read the events of {}: {reason}", endpoint.label),
+            ),
         }
     }
-    if known {
+    if has_reference {
         replay(&history, through, checkers);
     }
     counts
@@ -74,51 +82,51 @@ fn replay(history: &History, through: Cursor, checkers: &mut Checkers) {
             format!("a subscriber lost events up to {gone} to compaction"),
         );
     }
-    let later = |observation: &&Observation| match observation {
+    let in_range = |observation: &&Observation| match observation {
         Observation::Received { cursor, .. } => *cursor <= through,
         _ => true,
     };
     history
         .observations
         .iter()
-        .filter(later)
+        .filter(in_range)
         .for_each(|observation| checkers.observe(observation));
 }
 
 /// Returns the cursor of the newest event, using a linearizable read.
-async fn newest(seats: &[Seat]) -> Result<Cursor, String> {
-    let asking = async {
+async fn newest(endpoints: &[Endpoint]) -> Result<Cursor, String> {
+    let polling = async {
         let mut last = "no voter is known".to_owned();
-        for seat in seats.iter().cycle() {
-            match seat.client.get::<ClusterView>("/v1/cluster").await {
-                Ok(answer) => return Ok(answer.body.cursor),
+        for endpoint in endpoints.iter().cycle() {
+            match endpoint.client.get::<ClusterView>("/v1/cluster").await {
+                Ok(response) => return Ok(response.body.cursor),
                 Err(error) => last = error.to_string(),
             }
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(last)
     };
-    let late = |_| format!("timed out after {WITHIN:?}");
-    tokio::time::timeout(WITHIN, asking).await.map_err(late)?
+    let timed_out = |_| format!("timed out after {TIMEOUT:?}");
+    tokio::time::timeout(TIMEOUT, polling).await.map_err(timed_out)?
 }
 
 /// Reads one node's events in `(after, through]`, waiting for it to catch up.
-async fn log_of(seat: &Seat, after: Cursor, through: Cursor) -> Result<Vec<EventRecord>, String> {
+async fn log_of(endpoint: &Endpoint, after: Cursor, through: Cursor) -> Result<Vec<EventRecord>, String> {
     let reading = async {
         let (mut records, mut next) = (Vec::new(), after);
         while next < through {
             let path = format!("/v1/events?after={next}&limit=1000&version={LATEST}");
-            let page = seat.client.get::<EventPage>(&path).await?.body;
+            let page = endpoint.client.get::<EventPage>(&path).await?.body;
             next = page.next;
             records.extend(page.events.into_iter().map(|event| record(event.into())));
             if page.end && next < through {
-                tokio::time::sleep(AGAIN_AFTER).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         records.retain(|record: &EventRecord| record.cursor <= through);
         Ok::<_, ClientError>(records)
     };
-    let read = tokio::time::timeout(WITHIN, reading).await;
+    let read = tokio::time::timeout(TIMEOUT, reading).await;
     read.map_err(|_| format!("timed out before reaching {through}"))?
         .map_err(|error| error.to_string())
 }
@@ -136,33 +144,33 @@ fn decisions(records: &[EventRecord]) -> Vec<Observation> {
 }
 
 /// Compares the voters' state hashes, retrying until all are taken at the same applied index.
-pub async fn compare_states(seats: &[Seat], checkers: &mut Checkers) {
+pub async fn compare_states(endpoints: &[Endpoint], checkers: &mut Checkers) {
     let hashing = async {
         loop {
             let mut hashes = Vec::new();
-            for seat in seats {
-                hashes.push(hash_of(seat).await?);
+            for endpoint in endpoints {
+                hashes.push(hash_of(endpoint).await?);
             }
             if hashes.iter().all(|(index, _)| *index == hashes[0].0) {
                 return Ok::<_, String>(hashes);
             }
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let hashes = match tokio::time::timeout(WITHIN, hashing).await {
+    let hashes = match tokio::time::timeout(TIMEOUT, hashing).await {
         Ok(Ok(hashes)) => hashes,
-        Ok(Err(why)) => return checkers.violate("serves", why),
-        Err(_) => return checkers.violate("serves", format!("applied indexes did not converge within {WITHIN:?}")),
+        Ok(Err(reason)) => return checkers.violate("serves", reason),
+        Err(_) => return checkers.violate("serves", format!("applied indexes did not converge within {TIMEOUT:?}")),
     };
-    for (seat, (index, hash)) in seats.iter().zip(hashes) {
+    for (endpoint, (index, hash)) in endpoints.iter().zip(hashes) {
         let place = LogPosition {
             term: 0,
-            leader: seats[0].node,
+            leader: endpoints[0].node,
             index,
         };
         checkers.observe(&Observation::Applied {
             by: ReplicaProcess {
-                replica: seat.node,
+                replica: endpoint.node,
                 life: 0,
             },
             place,
@@ -173,18 +181,25 @@ pub async fn compare_states(seats: &[Seat], checkers: &mut Checkers) {
 }
 
 /// Returns a voter's applied index and state hash, from a verified backup of its local state.
-async fn hash_of(seat: &Seat) -> Result<(u64, u64), String> {
-    let told = |why: String| format!("cannot read the state of {}: {why}", seat.label);
+async fn hash_of(endpoint: &Endpoint) -> Result<(u64, u64), String> {
+    let describe = |reason: String| format!("cannot read the state of {}: {reason}", endpoint.label);
     let mut bytes = Vec::new();
     let take = |piece: &[u8]| {
         bytes.extend_from_slice(piece);
         Ok(())
     };
-    let fetched = seat.client.fetch("/v1/cluster/backup?consistency=stale", take).await;
-    fetched.map_err(|error| told(error.to_string()))?;
-    let header = backup::read(&bytes).map_err(|error| told(error.to_string()))?.header;
+    let fetched = endpoint
+        .client
+        .fetch("/v1/cluster/backup?consistency=stale", take)
+        .await;
+    fetched.map_err(|error| describe(error.to_string()))?;
+    let header = backup::read(&bytes)
+        .map_err(|error| describe(error.to_string()))?
+        .header;
     Ok((header.index, digest(&header.state_hash.0)))
 }
+
+released_names!(real::verify);
 
 #[cfg(test)]
 mod tests {
@@ -227,18 +242,18 @@ mod tests {
         ]
     }
 
-    fn judged(told: &[(u64, RequestOutcome)], heard: &[EventRecord]) -> usize {
+    fn count_violations(outcomes: &[(u64, RequestOutcome)], delivered: &[EventRecord]) -> usize {
         let mut checkers = Checkers::default();
         decisions(&log()).iter().for_each(|decided| checkers.observe(decided));
-        let answered = |(of, knowledge): &(u64, RequestOutcome)| Observation::Answered {
+        let observe = |(of, knowledge): &(u64, RequestOutcome)| Observation::Answered {
             request: request(*of),
             knowledge: *knowledge,
         };
         let mut history = History::default();
-        history.observations.extend(told.iter().map(answered));
+        history.observations.extend(outcomes.iter().map(observe));
         history
             .observations
-            .extend(heard.iter().map(|record| received(0, record)));
+            .extend(delivered.iter().map(|record| received(0, record)));
         replay(&history, Cursor { index: 5, sub: 1 }, &mut checkers);
         checkers.finish();
         checkers.violations().len()
@@ -246,26 +261,26 @@ mod tests {
 
     #[test]
     fn history_that_matches_the_log_passes() {
-        let told = [
+        let outcomes = [
             (1, RequestOutcome::Acknowledged(1)),
             (5, RequestOutcome::Refused),
             (6, RequestOutcome::Unknown),
         ];
         // Events after the final cursor are ignored.
         let later = event(9, 0, None, Event::MachineLevelRaised { level: 9 });
-        assert_eq!(judged(&told, &[log(), vec![later]].concat()), 0);
+        assert_eq!(count_violations(&outcomes, &[log(), vec![later]].concat()), 0);
     }
 
     #[test]
     fn outcome_that_contradicts_the_log_is_caught() {
-        assert_eq!(judged(&[(7, RequestOutcome::Acknowledged(3))], &log()), 1);
-        assert_eq!(judged(&[(1, RequestOutcome::Refused)], &log()), 1);
+        assert_eq!(count_violations(&[(7, RequestOutcome::Acknowledged(3))], &log()), 1);
+        assert_eq!(count_violations(&[(1, RequestOutcome::Refused)], &log()), 1);
     }
 
     #[test]
     fn missed_event_is_caught() {
-        let mut heard = log();
-        heard.remove(1);
-        assert_eq!(judged(&[], &heard), 1);
+        let mut delivered = log();
+        delivered.remove(1);
+        assert_eq!(count_violations(&[], &delivered), 1);
     }
 }

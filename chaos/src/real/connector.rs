@@ -13,11 +13,11 @@ use holdfast_proto::id::NodeId;
 
 use super::health::Voter;
 
-const LOOK_WITHIN: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An error in connecting to a cluster.
 #[derive(Debug, thiserror::Error)]
-pub enum DoorError {
+pub enum ConnectError {
     /// The credentials are invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
@@ -28,12 +28,12 @@ pub enum DoorError {
 
 /// Creates clients for one cluster.
 #[derive(Debug, Clone)]
-pub struct Door {
+pub struct Connector {
     credentials: Credentials,
 }
 
 /// A voter's API endpoint.
-pub struct Seat {
+pub struct Endpoint {
     /// The node.
     pub node: NodeId,
     /// Its label.
@@ -44,7 +44,7 @@ pub struct Seat {
     pub client: Client,
 }
 
-impl Door {
+impl Connector {
     /// Uses the cluster and token in `credentials`.
     #[must_use]
     pub fn new(credentials: Credentials) -> Self {
@@ -54,8 +54,8 @@ impl Door {
     /// Creates a client that tries `addresses` first and fails over to other nodes.
     ///
     /// # Errors
-    /// [`DoorError`] when the credentials are invalid.
-    pub fn client(&self, addresses: Vec<String>) -> Result<Client, DoorError> {
+    /// [`ConnectError`] when the credentials are invalid.
+    pub fn client(&self, addresses: Vec<String>) -> Result<Client, ConnectError> {
         let tls = self.credentials.tls()?;
         let bearer = self.credentials.bearer.as_ref();
         Ok(Client::new(
@@ -70,8 +70,8 @@ impl Door {
     /// Like [`Self::client`], but reads events over the QUIC client lane.
     ///
     /// # Errors
-    /// As for [`Door::client`].
-    pub fn lane_client(&self, addresses: Vec<String>) -> Result<Client, DoorError> {
+    /// As for [`Connector::client`].
+    pub fn lane_client(&self, addresses: Vec<String>) -> Result<Client, ConnectError> {
         let client = self.client(addresses)?;
         let bearer = self.credentials.bearer.as_ref();
         let lane = bearer.and_then(|bearer| EventLane::new(&self.credentials, bearer).ok());
@@ -84,32 +84,34 @@ impl Door {
     /// Returns the voters' endpoints, ordered by label.
     ///
     /// # Errors
-    /// [`DoorError`] when the nodes cannot be listed.
-    pub async fn seats(&self) -> Result<Vec<Seat>, DoorError> {
+    /// [`ConnectError`] when the nodes cannot be listed.
+    pub async fn endpoints(&self) -> Result<Vec<Endpoint>, ConnectError> {
         let client = self.client(self.credentials.addresses.clone())?;
         let nodes = client.get::<NodeList>("/v1/nodes").await?.body.nodes;
-        let seat = |node: holdfast_client::wire::node::NodeView| {
-            Ok(Seat {
+        let endpoint = |node: holdfast_client::wire::node::NodeView| {
+            Ok(Endpoint {
                 node: node.id,
                 label: node.label.to_string(),
                 client: self.client(vec![node.address.clone()])?.without_discovery(),
                 address: node.address,
             })
         };
-        nodes.into_iter().filter(|node| node.voter).map(seat).collect()
+        nodes.into_iter().filter(|node| node.voter).map(endpoint).collect()
     }
 }
 
 /// Fetches every voter's local view of the cluster concurrently.
-pub async fn look(seats: &[Seat]) -> Vec<Voter> {
-    let asked = seats.iter().map(|seat| async {
-        let asking = seat.client.get("/v1/cluster?consistency=stale");
-        let answer = tokio::time::timeout(LOOK_WITHIN, asking).await;
+pub async fn poll_voters(endpoints: &[Endpoint]) -> Vec<Voter> {
+    let polls = endpoints.iter().map(|endpoint| async {
+        let request = endpoint.client.get("/v1/cluster?consistency=stale");
+        let response = tokio::time::timeout(STATUS_TIMEOUT, request).await;
         Voter {
-            node: seat.node,
-            label: seat.label.clone(),
-            view: answer.ok().and_then(Result::ok).map(|answer| answer.body),
+            node: endpoint.node,
+            label: endpoint.label.clone(),
+            view: response.ok().and_then(Result::ok).map(|response| response.body),
         }
     });
-    join_all(asked).await
+    join_all(polls).await
 }
+
+released_names!(real::connector);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use holdfast_base::env::OsClock;
 
 /// Far shorter than the time between losing a node and restarting its workload.
-const BEAT: Duration = Duration::from_millis(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// One start of a lease's workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,14 +32,14 @@ pub struct Run {
 ///
 /// # Errors
 /// When the directory cannot be written.
-pub fn beat(folder: &Path) -> io::Result<Infallible> {
-    let word = |name| std::env::var(name).unwrap_or_default();
+pub fn beat(dir: &Path) -> io::Result<Infallible> {
+    let env = |name| std::env::var(name).unwrap_or_default();
     let first_ns = OsClock.boot_ns();
-    let start = format!("{}-{}", word("HOLDFAST_EPOCH"), word("HOLDFAST_ATTEMPT"));
-    let file = File::create_new(folder.join(format!("{}.{start}.{first_ns}", word("HOLDFAST_LEASE"))))?;
+    let start = format!("{}-{}", env("HOLDFAST_EPOCH"), env("HOLDFAST_ATTEMPT"));
+    let file = File::create_new(dir.join(format!("{}.{start}.{first_ns}", env("HOLDFAST_LEASE"))))?;
     loop {
         file.write_all_at(&OsClock.boot_ns().to_le_bytes(), 0)?;
-        std::thread::sleep(BEAT);
+        std::thread::sleep(HEARTBEAT_INTERVAL);
     }
 }
 
@@ -47,9 +47,9 @@ pub fn beat(folder: &Path) -> io::Result<Infallible> {
 ///
 /// # Errors
 /// When the directory cannot be read.
-pub fn runs(folder: &Path) -> io::Result<Vec<Run>> {
+pub fn runs(dir: &Path) -> io::Result<Vec<Run>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let mut words = name.splitn(3, '.').map(str::to_owned);
@@ -72,17 +72,17 @@ pub fn runs(folder: &Path) -> io::Result<Vec<Run>> {
 }
 
 /// Describes each run that started before an earlier run of the same lease had ended.
-pub fn doubles(runs: &[Run]) -> Vec<String> {
+pub fn overlaps(runs: &[Run]) -> Vec<String> {
     let mut sorted: Vec<&Run> = runs.iter().collect();
     sorted.sort_unstable();
-    let mut doubles = Vec::new();
+    let mut overlaps = Vec::new();
     // The current lease's run with the latest heartbeat so far.
     let mut latest: Option<&Run> = None;
     for run in sorted {
         match latest.filter(|latest| latest.lease == run.lease) {
             Some(other) if other.last_ns >= run.first_ns => {
                 let both_ms = (other.last_ns.min(run.last_ns) - run.first_ns) / 1_000_000;
-                doubles.push(format!(
+                overlaps.push(format!(
                     "{}: start {} and start {} both ran for {both_ms} ms",
                     run.lease, other.start, run.start
                 ));
@@ -93,8 +93,10 @@ pub fn doubles(runs: &[Run]) -> Vec<String> {
             _ => latest = Some(run),
         }
     }
-    doubles
+    overlaps
 }
+
+released_names!(real::heartbeat);
 
 #[cfg(test)]
 mod tests {
@@ -116,7 +118,7 @@ mod tests {
             run("lease-1", "2-1", 11, 20),
             run("lease-2", "1-1", 5, 15),
         ];
-        assert_eq!(doubles(&runs), Vec::<String>::new());
+        assert_eq!(overlaps(&runs), Vec::<String>::new());
     }
 
     #[test]
@@ -125,8 +127,8 @@ mod tests {
             run("lease-1", "1-1", 0, 30_000_000),
             run("lease-1", "2-1", 10_000_000, 90_000_000),
         ];
-        let told = doubles(&frozen_and_thawed);
-        assert_eq!(told, ["lease-1: start 1-1 and start 2-1 both ran for 20 ms"]);
+        let messages = overlaps(&frozen_and_thawed);
+        assert_eq!(messages, ["lease-1: start 1-1 and start 2-1 both ran for 20 ms"]);
     }
 
     #[test]
@@ -136,18 +138,15 @@ mod tests {
             run("lease-1", "2-1", 10, 20),
             run("lease-1", "3-1", 50, 60),
         ];
-        assert_eq!(doubles(&runs).len(), 2);
+        assert_eq!(overlaps(&runs).len(), 2);
     }
 
     #[test]
     fn reads_heartbeat_files_and_skips_empty_ones() {
-        let folder = tempfile::tempdir().expect("create a temporary directory");
-        let write = |name: &str, bytes: &[u8]| fs::write(folder.path().join(name), bytes).expect("write the file");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let write = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).expect("write the file");
         write("lease-7.2-1.5", &9_u64.to_le_bytes());
         write("lease-7.3-1.6", b"");
-        assert_eq!(
-            runs(folder.path()).expect("read the runs"),
-            [run("lease-7", "2-1", 5, 9)]
-        );
+        assert_eq!(runs(dir.path()).expect("read the runs"), [run("lease-7", "2-1", 5, 9)]);
     }
 }
