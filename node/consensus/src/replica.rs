@@ -3,6 +3,8 @@
 //! Retries rely on commands being idempotent, by request ID or by content. An outcome that is still uncertain at the
 //! timeout is reported as unknown.
 
+mod read_index;
+
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -19,15 +21,16 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::source::ReadState;
 use holdfast_storage::types::{Reply, Types};
 use openraft::storage::RaftStateMachine;
-use openraft::{AsyncRuntime, Instant as _, Raft, ReadPolicy};
+use openraft::{AsyncRuntime, Instant as _, Raft};
 use openraft_rt::mpsc::{Mpsc, MpscSender};
 use openraft_rt::oneshot::Oneshot;
 use openraft_rt::watch::WatchReceiver;
 
+use self::read_index::confirm_once;
 use crate::clock::ClusterClock;
 use crate::clock_skew::ClockSampler;
 use crate::gather::Gatherer;
-use crate::leadership::{ConfirmedLeadership, Lead, LeaderContact, Leadership, leading};
+use crate::leadership::{ConfirmedLeadership, Lead, LeaderContact, Leadership};
 use crate::proposer::{GroupResults, PendingGroup, Proposer, QUEUE, STOPPED, SubmitResult, Trims};
 use crate::quorum::Heartbeats;
 use crate::rounds::Rounds;
@@ -427,55 +430,6 @@ where
         }
         None
     }
-}
-
-/// Runs one quorum round to confirm that this replica is still the leader.
-async fn confirm_once<RT, SM>(
-    raft: Raft<Types<RT>, SM>,
-    heartbeats: Arc<Heartbeats<RT>>,
-) -> Result<ConfirmedLeadership, ReadError>
-where
-    RT: AsyncRuntime,
-    SM: RaftStateMachine<Types<RT>>,
-{
-    let failed = |error: &dyn std::fmt::Display| ReadError {
-        reason: error.to_string(),
-    };
-    let begun = RT::Instant::now();
-    // Read the metrics once: a term that began between two reads would have no entry applied yet.
-    let led = {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow_watched();
-        heartbeats
-            .learners
-            .set(metrics.membership_config.membership().learner_ids());
-        leading(&metrics).filter(|_| Leadership::of(&metrics).own_term_applied)
-    };
-    let Some(leader) = led else {
-        return Err(failed(
-            &"this replica is not the leader, or has not applied an entry of its term yet",
-        ));
-    };
-    let round = async {
-        // openraft sends the heartbeats and supplies the read index.
-        let round = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
-        let index = round.map_err(|error| failed(&error))?.read_log_id().index();
-        let voters = raft.metrics().borrow_watched().membership_config.clone();
-        let voters = voters.membership().get_joint_config();
-        match heartbeats.confirm(leader, begun, voters).await {
-            true => Ok(index),
-            false => Err(failed(&"leader changed")),
-        }
-    };
-    let index = RT::timeout(ATTEMPT_TIMEOUT, round).await;
-    let index = index.map_err(|_| failed(&"timed out waiting for a quorum"))??;
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    if leading(&metrics) != led {
-        return Err(failed(&"leader changed"));
-    }
-    let leadership = Leadership::of(&metrics);
-    Ok(ConfirmedLeadership { index, leadership })
 }
 
 /// Whether the rejection of a retry proves that no earlier attempt took effect. That needs a request ID that the
