@@ -19,6 +19,8 @@ Ref = tuple[str, int]
 INTERNAL = "serve sibling crates and may change"
 # Its modules are hidden, but hold released paths.
 COMPAT = "node/src/compat"
+# A hidden method with this documentation forwards to a renamed one, and is still promised.
+FORWARDER = "Released name of "
 # A type with a trait of these crates mirrors JSON, configuration or flags.
 MIRRORS = ("serde::", "serde_core::", "clap_builder::")
 PROTOCOL_MODULES = ("holdfast_proto::", "holdfast_client::wire::")
@@ -26,6 +28,7 @@ UNSTABLE_TRAITS = {"core::Freeze", "core::StructuralPartialEq", "core::TrivialCl
 # The lints that `breaks` replaces.
 REPLACED_LINTS = re.compile(
     r"(module|struct|enum|union|trait|function|pub_module_level_const|pub_static)_(missing|now_doc_hidden)"
+    r"|inherent_method_now_doc_hidden"
     r"|constructible_struct_adds_(private_)?field"
     r"|enum_(variant_added|struct_variant_field_added|discriminants_undefined_non_unit_variant)"
 )
@@ -37,7 +40,7 @@ def variant(tagged: Json) -> tuple[str, Json]:
 
 
 def is_hidden(item: Json) -> bool:
-    return {"other": "#[doc(hidden)]"} in item["attrs"]
+    return {"other": "#[doc(hidden)]"} in item["attrs"] and not (item["docs"] or "").startswith(FORWARDER)
 
 
 def is_public(item: Json) -> bool:

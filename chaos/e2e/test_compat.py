@@ -114,6 +114,8 @@ VIEW = "pub struct View { pub status: String }"
         ("PORT: u16", "PORT: u32", "PORT: changed"),
         ("From<u8> for Limits { fn from(_: u8)", "From<i8> for Limits { fn from(_: i8)", "From<u8>"),
         ("pub const PORT", "#[doc(hidden)] pub const PORT", "PORT: removed or hidden"),
+        ("pub fn halve", "#[doc(hidden)] pub fn halve", "Limits::halve(): removed or hidden"),
+        ("pub fn halve", '#[doc = "Released name of `half`."] #[doc(hidden)] pub fn halve', None),
         ("lease as rent, ", "", "holdfast_node::api::rent: removed"),
         ("rent, *};", "rent, *}; pub mod lease {}", "holdfast_node::api::lease::create(): removed"),
         ("rent, *};", "rent, *}; pub mod lease { pub fn create() {} }", "holdfast_node::api::lease::create(): changed"),
