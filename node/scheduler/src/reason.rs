@@ -357,15 +357,34 @@ fn why_on_fit_nodes(view: &ClusterView, demand: &Demand<'_>) -> Reason {
     Reason::Fabric(largest.map(|fabric| Box::new(obstacle(&fabric, demand))))
 }
 
+/// Explains why `eligible`, the narrowed view of `whole`, has no GPU of a requested model.
+fn no_candidates(whole: &ClusterView, eligible: &ClusterView, demand: &Demand<'_>) -> Reason {
+    let matches = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
+    let present = if whole
+        .nodes
+        .iter()
+        .any(|(id, node)| demand.unfit.contains_key(id) && matches(node))
+    {
+        // The caller reports why those nodes are unfit.
+        eligible.models()
+    } else if whole.nodes.values().any(matches) {
+        let models = list(&demand.models);
+        return Reason::everywhere(format!("no GPU of model {models} satisfies the constraints"));
+    } else {
+        whole.models()
+    };
+    Reason::NoModel {
+        asked: demand.models.clone(),
+        present,
+    }
+}
+
 fn obstacle(view: &ClusterView, demand: &Demand<'_>) -> Reason {
-    let view = &*narrowed(view, demand);
+    let (whole, view) = (view, &*narrowed(view, demand));
     let asked = demand.request.devices_min;
     let accepted = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
     if !view.nodes.values().any(accepted) {
-        return Reason::NoModel {
-            asked: demand.models.clone(),
-            present: view.models(),
-        };
+        return no_candidates(whole, view, demand);
     }
     let most = max_fit_ever(view, demand);
     if most < asked {

@@ -563,7 +563,11 @@ fn device_memory_and_island_constraints_are_enforced() {
             ),
             (
                 "1 any vram=90000",
-                "no node has model a100, h100; available models: none",
+                "no GPU of model a100, h100 satisfies the constraints",
+            ),
+            (
+                "1 h200 vram=90000",
+                "no node has model h200; available models: a100, h100",
             ),
         ],
     );
