@@ -96,6 +96,10 @@ impl Dial for TestDialer {
                 tokio::spawn(serve(self.world.clone(), theirs, cut.is_ok()));
                 Ok(ours)
             }
+            "crashing" => {
+                tokio::spawn(close_after_one_batch(theirs));
+                Ok(ours)
+            }
             "follower" => {
                 tokio::spawn(redirect_to_leader(theirs));
                 Ok(ours)
@@ -121,6 +125,19 @@ async fn serve(world: Arc<World>, theirs: Channel, cut: bool) {
         }
     }
     serving.abort();
+}
+
+/// Accepts any token, reads one frame of commands and closes without a response.
+async fn close_after_one_batch(mut theirs: Channel) {
+    let _hello = theirs.source.next().await;
+    let welcome = HelloResponse::Welcome {
+        node: NodeId(9),
+        leader: None,
+        nodes: Vec::new(),
+    };
+    let welcome = frame::encode(kind::HELLO_RESPONSE, &welcome);
+    theirs.sink.send(welcome).await.unwrap();
+    let _commands = theirs.source.next().await;
 }
 
 async fn redirect_to_leader(mut theirs: Channel) {
@@ -207,6 +224,17 @@ async fn command_is_retried_after_a_disconnect_and_applied_once() {
     let outcome = lane.issue(note("once")).await.unwrap();
     assert_eq!(outcome.index, before + 1, "the first try took effect");
     assert_eq!(setup.dials.load(Ordering::SeqCst), 2);
+}
+
+#[tokio::test]
+async fn sent_command_is_unknown_if_the_reconnect_is_rejected() {
+    let setup = Setup::new(Limits::default()).await;
+    let unknown_token = BearerToken::generate(&OsEntropy);
+    let lane = setup.lane(&unknown_token, &["crashing", "leader"], 0, TIMEOUT);
+    match lane.issue(note("x")).await {
+        Err(LaneError::Unknown { reason, .. }) => assert!(reason.contains("reconnect rejected"), "{reason}"),
+        other => panic!("{other:?}"),
+    }
 }
 
 #[tokio::test]

@@ -201,8 +201,16 @@ impl<D: Dial> Driver<D> {
             Ok(Ok(HelloResponse::Refused(refused))) => {
                 // Every other node would reject this token too.
                 for (_, waiting) in std::mem::take(&mut lock(&self.in_flight).waiting) {
-                    let refused = Box::new(refused.clone());
-                    let _ = waiting.reply.send(Err(LaneError::Refused { refused }));
+                    let error = match &waiting.unknown_reason {
+                        Some(reason) => LaneError::Unknown {
+                            request: waiting.message.request,
+                            reason: format!("{reason}; reconnect rejected: {}", refused.detail),
+                        },
+                        None => LaneError::Refused {
+                            refused: Box::new(refused.clone()),
+                        },
+                    };
+                    let _ = waiting.reply.send(Err(error));
                 }
                 Err(refused.detail)
             }
