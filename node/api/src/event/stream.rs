@@ -127,8 +127,8 @@ enum Stop {
     Reset(Cursor),
     /// The token that opened the stream was revoked, or has expired.
     TokenEnded,
-    /// The log cannot be read.
-    Broken,
+    /// The log cannot be read, for this reason.
+    Broken(String),
 }
 
 impl Stop {
@@ -136,7 +136,7 @@ impl Stop {
         match error {
             HistoryError::Compacted { through } => Self::Compacted(through),
             HistoryError::Reset { through } => Self::Reset(through),
-            HistoryError::Failed { .. } => Self::Broken,
+            HistoryError::Failed { reason } => Self::Broken(reason),
         }
     }
 }
@@ -202,7 +202,11 @@ impl Feed {
             Err(stop) => stop,
         };
         let (note, next) = match stop {
-            Stop::Closed | Stop::Broken => return,
+            Stop::Closed => return,
+            Stop::Broken(error) => {
+                tracing::warn!(%error, after = %self.after, "cannot read the event log; closing a stream");
+                return;
+            }
             Stop::TooSlow => (Note::TooSlow, self.after),
             Stop::TokenEnded => (Note::TokenEnded, self.after),
             Stop::Compacted(through) => (Note::Compacted, through),
@@ -330,12 +334,12 @@ impl Feed {
     /// Like `send_matching`, for undecoded events.
     async fn send_raw(&mut self, events: &[RawEvent], permit: Option<OwnedSemaphorePermit>) -> Result<bool, Stop> {
         let Some(wanted) = self.filter.matching_tags() else {
-            return Err(Stop::Broken);
+            return Err(Stop::Broken("the filter needs decoded events".to_owned()));
         };
         let batch = catch_up::filter_batch(events, wanted, self.filter.caller(), |event| {
             self.filter.is_too_new(event)
         })
-        .map_err(|_| Stop::Broken)?;
+        .map_err(|error| Stop::Broken(error.to_string()))?;
         let any = batch.chunk.is_some();
         if let Some(bytes) = batch.chunk {
             self.send(StreamChunk { bytes, _permit: permit }).await?;
