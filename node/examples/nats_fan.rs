@@ -169,7 +169,7 @@ struct Connection {
     writer: OwnedWriteHalf,
     inbox: String,
     /// A partial line left by a cancelled read.
-    line: String,
+    line: Vec<u8>,
     /// Reply subject and payload length of the message being read into `text`.
     head: Option<(String, usize)>,
     text: Vec<u8>,
@@ -190,7 +190,7 @@ impl Connection {
             reader: BufReader::with_capacity(256 << 10, reader),
             writer,
             inbox,
-            line: String::new(),
+            line: Vec::new(),
             head: None,
             text: Vec::new(),
         };
@@ -244,10 +244,11 @@ impl Connection {
                 self.head = None;
                 return Ok(Message { reply, text });
             }
-            if self.reader.read_line(&mut self.line).await? == 0 {
+            // Unlike `read_line`, `read_until` keeps partial input when cancelled.
+            if self.reader.read_until(b'\n', &mut self.line).await? == 0 {
                 return Err("the server closed the connection".into());
             }
-            let line = std::mem::take(&mut self.line);
+            let line = String::from_utf8(std::mem::take(&mut self.line))?;
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["MSG", _, _, reply, length] => self.head = Some((reply.to_owned(), length.parse()?)),
                 ["MSG", _, _, length] => self.head = Some((String::new(), length.parse()?)),
