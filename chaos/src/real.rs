@@ -78,7 +78,7 @@ pub enum RealError {
     /// A request to create or list workloads failed.
     #[error("cannot run workloads on the test cluster")]
     Work(#[from] ClientError),
-    /// The cluster did not become healthy in time.
+    /// The cluster did not become healthy in time, or a daemon could not be signalled.
     #[error("test cluster is not ready: {0}")]
     Unready(String),
     /// An IO error, usually on the workloads' heartbeat directory.

@@ -171,9 +171,9 @@ impl ZoneNemesis {
         let pid = leader.pid().and_then(Pid::from_raw).ok_or_else(|| RigError::Gone {
             label: leader.spec.label.clone(),
         })?;
-        kill_process(pid, Signal::STOP).map_err(std::io::Error::from)?;
+        send_signal(pid, Signal::STOP)?;
         tokio::time::sleep(PAUSE).await;
-        kill_process(pid, Signal::CONT).map_err(std::io::Error::from)?;
+        send_signal(pid, Signal::CONT)?;
         large::ready(&self.cluster).await.map_err(RigError::from)?;
         Ok(leader.spec.label.clone())
     }
@@ -200,7 +200,7 @@ impl ZoneNemesis {
             .iter()
             .filter_map(|index| Pid::from_raw(self.cluster.nodes()[*index].pid()?))
         {
-            kill_process(pid, Signal::KILL).map_err(std::io::Error::from)?;
+            send_signal(pid, Signal::KILL)?;
         }
         for index in indexes {
             self.cluster.kill_all(index).await;
@@ -231,4 +231,9 @@ impl ZoneNemesis {
             .await
             .map_err(|_| RealError::Unready("released leases did not end".to_owned()))?
     }
+}
+
+fn send_signal(pid: Pid, signal: Signal) -> Result<(), RealError> {
+    let raw = pid.as_raw_nonzero();
+    kill_process(pid, signal).map_err(|error| RealError::Unready(format!("cannot signal daemon {raw}: {error}")))
 }
