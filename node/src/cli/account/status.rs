@@ -16,7 +16,9 @@ pub enum AccountCommand {
     Suspend(Tenant),
     /// Let a suspended or closed tenant run workloads again.
     Resume(Tenant),
-    /// Close a tenant that has no leases or reservations: revoke its tokens and delete its checkpoints and outputs.
+    /// Close a tenant that has no leases or reservations, and delete its data.
+    ///
+    /// Revokes its tokens and deletes its services, checkpoints, outputs, workspaces, volumes and saved images.
     Close {
         #[command(flatten)]
         tenant: Tenant,
@@ -62,7 +64,8 @@ pub(in crate::cli) async fn change(
 
 fn confirm_close(tenant: &Tenant, console: &mut Console<'_>) -> Result<(), CliError> {
     let effect = format!(
-        "closing tenant {} revokes its tokens and deletes its checkpoints and outputs for good",
+        "closing tenant {} revokes its tokens and permanently deletes its services, checkpoints, outputs, workspaces, \
+         volumes and saved images",
         tenant.name()
     );
     if console.json || !console.is_terminal {
