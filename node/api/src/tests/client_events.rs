@@ -18,6 +18,7 @@ use holdfast_client::wire::event::CloudEvent;
 use holdfast_client::wire::lane::{HelloResponse, kind as lane_kind};
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
 use holdfast_net::Channel;
+use holdfast_net::memory::duplex;
 use holdfast_net::router::ClientService;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
@@ -32,7 +33,7 @@ use crate::Limits;
 use crate::backend::CommittedState;
 use crate::lane::LaneService;
 use crate::testing::{World, name};
-use crate::tests::client_lane::{pair, pair_of};
+use crate::tests::client_lane::pair;
 
 fn note(world: &World, text: &str) {
     world.operate(Command::Annotate {
@@ -347,7 +348,7 @@ async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
     for at in 0..NOTES {
         note(&world, &format!("note {at}"));
     }
-    let (mut ours, theirs) = pair_of(1);
+    let (mut ours, theirs) = duplex(1);
     let serving = tokio::spawn(healthy_server(&world)(theirs));
     let request = Subscribe {
         token: world.operator.reveal().expose().clone(),

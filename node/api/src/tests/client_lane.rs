@@ -7,19 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{OsClock, OsEntropy};
 use holdfast_client::lane::*;
 use holdfast_client::wire::lane::{HelloResponse, kind};
+use holdfast_net::Channel;
+use holdfast_net::memory::duplex;
 use holdfast_net::router::ClientService;
-use holdfast_net::{Channel, FrameSink, FrameSource, NetError};
 use holdfast_proto::command::Command;
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::tenant::Role;
-use tokio::sync::mpsc;
 
 use crate::Limits;
 use crate::lane::LaneService;
@@ -27,53 +26,9 @@ use crate::testing::World;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One direction of an in-memory channel.
-struct Ends(mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>);
-
-struct MemorySink(Option<mpsc::Sender<Bytes>>);
-
-impl FrameSink for MemorySink {
-    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Result<(), NetError>> {
-        Box::pin(async move {
-            let sent = self.0.as_ref().unwrap().send(frame).await;
-            sent.map_err(|_| connection_lost())
-        })
-    }
-
-    fn finish(&mut self) -> BoxFuture<'_, Result<(), NetError>> {
-        self.0 = None;
-        Box::pin(std::future::ready(Ok(())))
-    }
-}
-
-struct MemorySource(mpsc::Receiver<Bytes>);
-
-impl FrameSource for MemorySource {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, NetError>> {
-        Box::pin(async move { Ok(self.0.recv().await) })
-    }
-}
-
-fn connection_lost() -> NetError {
-    NetError::Lost {
-        node: NodeId(0),
-        why: "cut".to_owned(),
-    }
-}
-
 /// Returns both ends of an in-memory channel that buffers 64 frames each way.
 pub(crate) fn pair() -> (Channel, Channel) {
-    pair_of(64)
-}
-
-/// As [`pair`], with a capacity of `frames`.
-pub(crate) fn pair_of(frames: usize) -> (Channel, Channel) {
-    let [Ends(a_in, a_out), Ends(b_in, b_out)] = [(), ()].map(|()| mpsc::channel(frames)).map(|(i, o)| Ends(i, o));
-    let channel = |into, from| Channel {
-        sink: Box::new(MemorySink(Some(into))),
-        source: Box::new(MemorySource(from)),
-    };
-    (channel(a_in, b_out), channel(b_in, a_out))
+    duplex(64)
 }
 
 /// Connects the address `leader` to the test cluster, and `follower` to a stub that redirects there. The first `cuts`
