@@ -82,7 +82,7 @@ pub enum ManifestError {
         source: io::Error,
     },
     /// The manifest exceeds [`MANIFEST_BYTES_MAX`], or the sum of its file sizes overflows.
-    #[error("the manifest is larger than {MANIFEST_BYTES_MAX} bytes")]
+    #[error("the manifest is larger than {MANIFEST_BYTES_MAX} bytes, or the sum of its file sizes overflows")]
     TooLarge,
     /// The manifest is not JSON of the expected form.
     #[error("the manifest is not well-formed")]
