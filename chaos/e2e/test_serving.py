@@ -129,7 +129,7 @@ def test_an_instance_that_never_turns_healthy_costs_three_start_timeouts(service
     assert failed.returncode == 66 and "was not healthy within 3s" in failed.stderr, failed.stderr
     shown = service.connect().has(0)
     response = service.http.get(service.urls[0])
-    assert code(response) == (503, "service_not_running") and "given up" in response.text
+    assert code(response) == (503, "service_not_running") and "halted" in response.text
     assert (shown["status"], shown["micros_per_hour"]) == ("failed", 0)
     ended = service.cluster.json("leases", "--ended", "--name", service.name)["leases"]
     assert len(ended) == 3 and shown["cost_micros"] == sum(lease["charged_micros"] for lease in ended) > 0

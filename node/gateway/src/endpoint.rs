@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use holdfast_base::env::OsClock;
+use holdfast_client::history::wording;
 use holdfast_proto::id::{LeaseId, NodeId, TokenId};
 use holdfast_proto::service::{Access, LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket};
 use holdfast_proto::time::Timestamp;
@@ -347,7 +348,7 @@ impl Ticket {
                 false if service.settings.instances_max == 0 => "it is scaled to no instances",
                 false => service.status.problem.as_deref().unwrap_or_default(),
             };
-            return Err(Error::NotRunning(cause.to_owned()));
+            return Err(Error::NotRunning(wording::reason(cause)));
         }
         if let Some(obstacle) = &live.obstacle {
             return Err(Error::NotRunning(obstacle.clone()));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_client::history::wording;
 use holdfast_proto::device::Grade;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::fields::Entity;
@@ -53,7 +54,7 @@ impl Describer {
             }
             Event::LeaseMigrating { reason, .. } => {
                 // The details may quote a tenant's files, and support bundles keep these lines.
-                let reason = without_details(reason);
+                let reason = wording::reason(without_details(reason));
                 match self.planned == entry {
                     true => (false, format!("{id} is moving: {reason}")),
                     false => (true, format!("{id} is waiting for failover: {reason}")),
