@@ -66,13 +66,16 @@ pub(crate) fn simulate(api: &Api, caller: &Caller, state: &State, command: Comma
         .apply_without_response(state.applied.index + 1, &envelope)
         .outcome
         .err();
-    rejected.map_or(Ok(machine), |rejection| Err(Failure::rejected(rejection, None)))
+    let currency = state.currency(state.cluster.tariff);
+    rejected.map_or(Ok(machine), |rejection| {
+        Err(Failure::rejected_in(currency, rejection, None))
+    })
 }
 
 async fn propose(api: &Api, request: RequestId, envelope: Envelope) -> Result<AppliedCommand, Failure> {
     let parts = api.parts();
     match tokio::time::timeout(parts.limits.propose_timeout, parts.propose.propose(envelope)).await {
-        Ok(outcome) => into_result(request, outcome),
+        Ok(outcome) => into_result(api, request, outcome),
         Err(_) => Err(Failure::unknown(request, TIMEOUT_REASON)),
     }
 }
@@ -137,7 +140,7 @@ pub async fn issue_many(
     let outcomes = tokio::time::timeout(parts.limits.propose_timeout, proposing).await;
     let mut outcomes = outcomes.unwrap_or_default().into_iter();
     let mut next_result = |request| match outcomes.next() {
-        Some(outcome) => into_result(request, outcome).map(|done| retain_visible_events(api, caller, done)),
+        Some(outcome) => into_result(api, request, outcome).map(|done| retain_visible_events(api, caller, done)),
         None => Err(Failure::unknown(request, TIMEOUT_REASON)),
     };
     results
@@ -194,10 +197,14 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
     Ok(envelope)
 }
 
-fn into_result(request: RequestId, outcome: Outcome) -> Result<AppliedCommand, Failure> {
+fn into_result(api: &Api, request: RequestId, outcome: Outcome) -> Result<AppliedCommand, Failure> {
     match outcome {
         Outcome::Applied { index, events } => Ok(AppliedCommand { request, index, events }),
-        Outcome::Refused { rejection, index } => Err(Failure::rejected(rejection, Some(index))),
+        Outcome::Refused { rejection, index } => {
+            let state = api.parts().committed.state();
+            let currency = state.currency(state.cluster.tariff);
+            Err(Failure::rejected_in(currency, rejection, Some(index)))
+        }
         Outcome::Unknown { reason } => Err(Failure::unknown(request, &reason)),
     }
 }

@@ -56,12 +56,17 @@ impl Failure {
     /// Wraps a state machine rejection. `index` is its log index, or `None` if the API rejected the request before
     /// proposing it.
     pub fn rejected(rejection: Rejection, index: Option<u64>) -> Self {
+        Self::rejected_in("", rejection, index)
+    }
+
+    /// Like [`Self::rejected`], with amounts in `currency`.
+    pub(crate) fn rejected_in(currency: &str, rejection: Rejection, index: Option<u64>) -> Self {
         let code = match &rejection {
             Rejection::Customer { problem } => problem.code(),
             Rejection::Gate { problem } => problem.code(),
             other => other.code(),
         };
-        let mut failure = Self::new(status_of(&rejection), code, wording::rejection(&rejection, ""));
+        let mut failure = Self::new(status_of(&rejection), code, wording::rejection(&rejection, currency));
         if matches!(
             rejection,
             Rejection::RequestTooOld { .. } | Rejection::RequestFromFuture { .. }
@@ -279,6 +284,18 @@ mod tests {
         assert_eq!(json["index"], 9);
         assert_eq!(json["rejection"]["lease"], "lease-4");
         assert!(json["detail"].as_str().unwrap().contains("holdfast leases"));
+    }
+
+    #[test]
+    fn spending_limit_is_shown_in_its_currency() {
+        let rejection = Rejection::SpendQuotaExceeded {
+            tenant: "ada".parse().unwrap(),
+            asked_micros: 300_000_000,
+            left_micros: 0,
+        };
+        let failure = Failure::rejected_in("JPY", rejection, None);
+        let detail = &failure.problem().detail;
+        assert!(detail.starts_with("300 JPY per hour requested, 0 JPY left"), "{detail}");
     }
 
     #[test]

@@ -173,7 +173,7 @@ async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
         ),
         (
             ["--per-hour", "0.50"],
-            "per hour requested, 0.50 left in the spending limit of tenant default",
+            "per hour requested, 0.50 USD left in the spending limit of tenant default",
         ),
     ] {
         let set = |limit: [&'static str; 2]| [["tenant", "limit", "default"].as_slice(), &limit].concat();
