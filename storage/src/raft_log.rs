@@ -389,12 +389,21 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let cached = entries.clone();
+        let has_membership = entries
+            .iter()
+            .any(|entry| matches!(entry.payload, openraft::EntryPayload::Membership(_)));
         let operation = Operation::Append {
             entries,
             done: callback,
         };
         let change = |index: &mut Index, job| cached.into_iter().for_each(|entry| index.append(entry, job));
-        self.queue(change, operation).map(drop)
+        self.queue(change, operation)?;
+        // Replication starts when this returns. If only demoted voters kept the entry that demotes them, no election
+        // could succeed: they no longer campaign, and reject the shorter logs of those who still need their votes.
+        if has_membership {
+            self.queue_and_wait(|_| {}, |done| Operation::Barrier { done }).await?;
+        }
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {

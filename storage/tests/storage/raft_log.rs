@@ -75,6 +75,20 @@ async fn all(log: &mut RaftLog<Runtime>) -> Vec<Entry> {
 }
 
 #[tokio::test]
+async fn a_membership_entry_is_durable_before_it_can_be_replicated() {
+    let opened = OpenedLog::open(Arc::new(MemoryDisk::new(1)), dir(), OPTIONS).unwrap();
+    let (mut log, writer) = opened.start_task::<Runtime>(|| Duration::from_millis(1));
+    tokio::spawn(writer);
+    let mut membership = entry(1, 1);
+    membership.payload = Payload::Membership(openraft::Membership::default());
+    for (entry, is_durable) in [(entry(1, 0), false), (membership, true)] {
+        let (done, flushed) = Types::<Runtime>::oneshot();
+        log.append([entry], IOFlushed::signal(done)).await.unwrap();
+        assert_eq!(futures_util::FutureExt::now_or_never(flushed).is_some(), is_durable);
+    }
+}
+
+#[tokio::test]
 async fn all_operations_survive_a_restart() {
     let disk = MemoryDisk::new(1);
     let (mut log, thread) = open(disk.clone());
