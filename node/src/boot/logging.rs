@@ -72,7 +72,7 @@ fn with_moved_targets(filter: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')
         .map(|directive| directive.split_at(directive.find('=').unwrap_or(directive.len())))
-        .filter(|(target, _)| target.starts_with("holdfast_node") || target.starts_with("holdfast_job"))
+        .filter(|(target, _)| target.starts_with("holdfast_"))
         .filter(|(target, _)| !target.contains('['))
         .collect();
     // Of two directives for one target the later wins, so the more specific and the user's own come last.
@@ -102,6 +102,8 @@ mod tests {
             ("info", "holdfast_net::quic", false),
             ("holdfast_job=debug", "holdfast_node::backup", true),
             ("holdfast_job::bucket=debug", "holdfast_node::backup", false),
+            ("holdfast_transfer::starts", "holdfast_transfer::runs", true),
+            ("holdfast_tools::fleet", "holdfast_tools::modelled_hosts::driver", true),
             (nested, "holdfast_net::quic", false),
             (nested, "holdfast_control::scheduler", true),
             ("holdfast_node::net::quic=debug", "holdfast_net::quic::serve", true),
