@@ -265,7 +265,7 @@ pub enum AdmitError {
         reason: String,
     },
     /// The state machine rejected the request.
-    #[error("{rejection}")]
+    #[error("{}", holdfast_client::history::wording::rejection(rejection, ""))]
     Refused {
         /// The reason.
         rejection: Rejection,
