@@ -26,7 +26,7 @@ use self::series::{BackupFile, Series};
 
 /// Wait after a failure, unless the interval is shorter.
 const RETRY: Duration = Duration::from_secs(60);
-/// The most that a follower lets a backup be overdue, unless half the interval is less. The leader does not wait.
+/// Maximum delay before a follower takes an overdue backup, capped at half the interval. The leader does not wait.
 const STANDBY_MAX: Duration = Duration::from_secs(120);
 /// How often a starting node checks for a leader.
 const LEADER_POLL: Duration = Duration::from_millis(250);

@@ -226,7 +226,7 @@ pub enum Command {
     /// Serve a model or another HTTP server behind the gateway, with autoscaling.
     #[command(subcommand, alias = "services")]
     Service(ServiceCommand),
-    /// Find the cheapest GPUs that a model fits on, or judge given ones.
+    /// Find the cheapest GPUs that a model fits on, or evaluate given ones.
     ///
     /// Needs no cluster; with one, uses its GPUs and prices.
     Fit(Box<fit::FitArgs>),

@@ -191,7 +191,7 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
 /// Encodes a backup in memory, for tests and small clusters.
 ///
 /// # Errors
-/// [`BackupError::NoCluster`] when there is nothing to back up.
+/// [`BackupError::NoCluster`] if the cluster is not initialized, or [`BackupError::Incomplete`] as for [`write()`].
 pub fn encode(state: &State, made_by: &str) -> Result<Bytes, BackupError> {
     let mut out = Vec::new();
     write(state, made_by, |piece| {

@@ -21,7 +21,7 @@ where
             .store(since_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Like [`Self::heard_ms_ago`], but ignores heartbeats from a stalled leader.
+    /// Like [`Self::last_contact_ms_ago`], but ignores heartbeats from a stalled leader.
     #[doc(hidden)]
     pub fn quorum_ms_ago(&self) -> Option<u64> {
         let since_ms = self.stalled_since_ms.load(Ordering::Relaxed);

@@ -310,7 +310,7 @@ impl<P: Processes> Core<P> {
 
     /// Records launch results and other changes in process state.
     fn take_changes(&mut self, changes: &[(RunKey, ObservedState)]) -> Result<(), JournalError> {
-        // One sync for all: the journal skips these entries when `ended` repeats them.
+        // One sync for all: the journal skips these entries when `record_exit` repeats them.
         let end = |(run, observed): &(RunKey, ObservedState)| exit_entry(*run, &actual_of(observed, false));
         self.journal
             .append(&changes.iter().filter_map(end).collect::<Vec<_>>())?;

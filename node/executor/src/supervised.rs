@@ -84,7 +84,7 @@ pub struct SupervisedProcesses {
     /// keeps its GPUs from then until its results are saved.
     unwatched_ms: BTreeMap<RunKey, u64>,
     next_retry_ms: u64,
-    /// A run with a step here is neither in `held` nor in `unresolved`.
+    /// A run with a step here is neither in `links` nor in `unresolved`.
     background: Background<Outcome>,
     /// The deadline of each launch in progress.
     launching: BTreeMap<RunKey, u64>,

@@ -45,7 +45,7 @@ fn version(text: &str) -> Option<[u32; 3]> {
     Some([numbers.next()?, numbers.next()?, numbers.next()?])
 }
 
-/// Judges an image by its reference. `None` if nothing is known against it.
+/// Checks an image by its reference. Returns `None` if it has no known problem.
 pub fn too_old(reference: &str, config: &Value, nodes: u32) -> Option<TooOld> {
     let own = version(reference.split_once("vllm/vllm-openai:v")?.1)?;
     let later = || RELEASES.iter().filter(|(release, ..)| own <= *release);

@@ -65,7 +65,7 @@ pub fn new_lease(
     new_lease_with_fields(state, tenant, (request, conditions, Fields::NONE), precedence, length)
 }
 
-/// As [`order`], honouring optional fields.
+/// As [`new_lease`], honouring optional fields.
 #[must_use]
 pub fn new_lease_with_fields(
     state: &State,

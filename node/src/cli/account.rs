@@ -37,7 +37,7 @@ impl Tenant {
         format!("/v1/tenants/{}/{resource}", segment(self.name()))
     }
 
-    /// Sets one of its settings, or removes it without an `order`.
+    /// Sets a tenant setting, or deletes it if `order` is `None`.
     async fn set(&self, resource: &str, order: Option<impl Serialize>, client: &Client) -> Result<Applied, CliError> {
         let method = if order.is_some() { Method::PUT } else { Method::DELETE };
         Ok(client.command(method, &self.path(resource), &order).await?.body)

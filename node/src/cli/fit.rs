@@ -112,7 +112,7 @@ pub struct FitArgs {
     /// What is done with the model.
     #[arg(long, alias = "mode", value_enum, ignore_case = true, default_value = "inference")]
     task: Task,
-    /// Judge these GPUs, such as 8xh200; for a model outside the catalog, append its memory: 2xrtx5070ti-16gb.
+    /// Evaluate these GPUs, such as 8xh200; for a model outside the catalog, append its memory: 2xrtx5070ti-16gb.
     #[arg(long)]
     gpus: Option<Devices>,
     /// Optimizer of full fine-tuning [default: adamw].

@@ -101,7 +101,7 @@ pub(super) fn decorate(mut parser: Command) -> Command {
     parser.mut_subcommand("help", |help| help.arg(all))
 }
 
-/// Makes the documented tree print `help --all`. clap has no headings for subcommands, so its list is replaced.
+/// Formats `command`'s help for `help --all`. clap has no headings for subcommands, so its list is replaced.
 pub(super) fn full(command: Command) -> Command {
     let mut list = String::new();
     for (heading, names) in GROUPS {

@@ -1,4 +1,4 @@
-//! `holdfast invoice`, `usage` and `sla`. The node renders each format, so the API returns the same bytes.
+//! `holdfast invoice show`, `usage` and `sla`. The node renders each format, so the API returns the same bytes.
 
 use std::io::Write;
 

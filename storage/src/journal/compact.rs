@@ -11,7 +11,7 @@ use super::segment::{self, HEADER_BYTES, SEAL_BYTES};
 use super::{Journal, Reader, RecordRef, Summary, lock_files, record};
 use crate::disk::{Disk, DiskFile, Open};
 
-/// A compacted segment counts as at least this fraction of a whole one, so that a limit on bytes also bounds open files.
+/// A compacted segment counts as at least `1 / SHRINK_MAX` of a full one, so that a limit on bytes also bounds open files.
 const SHRINK_MAX: u32 = 16;
 
 /// A compaction, which runs outside the owner's lock. The owner must not remove the segment meanwhile.
@@ -29,7 +29,7 @@ pub(crate) struct CompactedSegment {
 }
 
 impl Journal {
-    /// Returns the compaction of the oldest sealed segment that has had none.
+    /// Prepares a compaction of the oldest uncompacted sealed segment.
     pub(crate) fn next_compaction(&self) -> Option<Compaction> {
         let mut closed = self.sealed.values();
         Some(Compaction {
@@ -40,7 +40,7 @@ impl Journal {
         })
     }
 
-    /// Reads from the shorter segment from now on, and returns the old file. Positions in that are void.
+    /// Switches reads to the compacted segment and returns the old file, whose record positions are now invalid.
     pub(crate) fn adopt(&mut self, CompactedSegment { file, summary }: CompactedSegment) -> Option<Arc<dyn DiskFile>> {
         let replaced = self.sealed.insert(summary.segment, summary);
         assert!(replaced.is_some(), "segment {} was removed", summary.segment);
@@ -75,7 +75,7 @@ impl Compaction {
                 records += 1;
             }
             if is_last || piece.len() >= CHUNK_BYTES {
-                // In pieces, because the syncs of the Raft log wait behind these.
+                // Sync in chunks: one large fsync would delay the Raft log's.
                 written = file.write_at(&piece, offset.into()).and_then(|()| file.sync_data());
                 offset += piece.len() as u32;
                 piece.clear();

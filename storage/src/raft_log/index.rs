@@ -1,6 +1,6 @@
 //! The Raft log's in-memory index: each entry's position on disk, and a cache of recent entries (the tail).
 //!
-//! The handle updates `last`, `purged` and `tail` when it queues an operation. The writer updates `first` and `places`
+//! The handle updates `last`, `purged` and `tail` when it queues an operation. The writer updates `first` and `positions`
 //! in the same order when it writes the operation. An entry is evicted from the tail only after it is written, so it is
 //! always readable from memory or disk.
 
@@ -25,7 +25,7 @@ pub(super) struct Index {
     tail: VecDeque<CachedEntry>,
     tail_bytes: usize,
     tail_bytes_max: usize,
-    /// Index of the first entry in `places`.
+    /// Index of the first entry in `positions`.
     first: u64,
     positions: VecDeque<Position>,
     /// Jobs up to this one are in the file.

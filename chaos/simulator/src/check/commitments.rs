@@ -19,7 +19,7 @@ use super::{Checker, Observation};
 struct Term {
     reservation: Reservation,
     claimants: BTreeSet<LeaseId>,
-    /// The claimant that is not ending.
+    /// The lease that currently claims the reservation; cleared when it starts ending.
     holder: Option<LeaseId>,
     /// The node that has failed to launch the holder, while the holder is queued.
     failed_on: Option<NodeId>,

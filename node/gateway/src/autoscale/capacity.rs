@@ -36,7 +36,7 @@ const GOAL_RISE_MAX: f64 = 1.5;
 const IDLE_INERTIA: f64 = 4.0;
 /// Enough responses to contain a typical one.
 const BATCH_RESPONSES: u32 = 32;
-/// Saturation is judged over at least this long, and this many responses unless they take over a minute.
+/// Saturation is measured over at least this long, and this many responses unless they take over a minute.
 const WINDOW_MS_MIN: f64 = 3_000.0;
 const WINDOW_RESPONSES_MIN: u32 = 8;
 /// Whole responses vary in length, so it also takes this multiple of the idle latency.

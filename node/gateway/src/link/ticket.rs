@@ -1,4 +1,4 @@
-//! Tickets, and the cookies that they become. No node stores either.
+//! Sign-in tickets and the session cookies they are exchanged for. No node stores either.
 //!
 //! A ticket is `TOKEN_ID.ISSUED.SIGNATURE`, signed for one host by the cluster CA. A worker has the whole state but not that key,
 //! so it can check tickets and cannot make them. A cookie is its ticket and a MAC under the token's digest, so an old ticket in a
@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 
 /// The path prefix of a ticket URL.
 pub const PATH: &str = "/.holdfast/sign-in/";
-/// Enough to copy a link from a terminal.
+/// Ticket lifetime: long enough to copy a link from a terminal.
 pub const LIFE_MS: u64 = 5 * 60_000;
 pub(super) const COOKIE_LIFE_MS: u64 = 7 * 86_400_000;
 
@@ -53,7 +53,7 @@ pub(super) fn redeem(
     Some(seal(ticket, key(token)?))
 }
 
-/// Returns the token for which a cookie stands.
+/// Verifies a cookie and returns its token ID.
 pub(super) fn holder(
     ca_cert: &CertificateDer<'_>,
     label: &str,
