@@ -17,7 +17,8 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 
 use self::placeholder::Placeholder;
 
-/// Most entries in one node's checkpoint directory, and most bytes of their paths: a listing must fit in one message.
+/// Limits on the entry count and total path length of one node's checkpoint directory: a listing must fit in one
+/// message.
 const ENTRIES_MAX: usize = 200_000;
 const PATH_BYTES_MAX: usize = 32 << 20;
 /// Checkpoints leave 5 % of the disk free for the Raft log, up to this much.
@@ -189,7 +190,7 @@ pub(crate) fn as_placeholder(root: &Path, file: Option<&File>) -> Option<Placeho
     Placeholder::of(root.parent()?, &file?.metadata().ok()?)
 }
 
-/// The workload may delete anything while it is being listed.
+/// Maps `NotFound` to `None`, because the workload may delete an entry during a listing.
 pub(crate) fn unless_deleted<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -197,7 +198,8 @@ pub(crate) fn unless_deleted<T>(result: io::Result<T>) -> io::Result<Option<T>> 
     }
 }
 
-/// Lends a path to a directory below `root` that was reached through no symlink, and that the workload cannot swap for one.
+/// Opens a directory below `root` without following symlinks, and calls `work` with its `/proc/self/fd` path, which the
+/// workload cannot swap for a symlink.
 fn within<T>(root: &Path, directory: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;
@@ -219,7 +221,8 @@ pub(crate) fn open_beneath(root: &Path, path: &str) -> io::Result<File> {
     Ok(rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)?.into())
 }
 
-/// Other attributes belong to the host or, like file capabilities, grant privileges.
+/// Whether a file's owner may set this extended attribute. Others belong to the host or, like file capabilities, grant
+/// privileges.
 pub(crate) fn is_owners_attribute(name: &str) -> bool {
     name.starts_with("user.") || name.starts_with("system.posix_acl_")
 }
@@ -241,7 +244,8 @@ fn read_attributes(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
     names.filter(|name| is_owners_attribute(name)).map(read).collect()
 }
 
-/// Whether a held file still has the listed content. Its stamp changes when it is merely unlinked.
+/// Whether an open file still has the listed content. Ignores the stamp, which changes even when the file is only
+/// unlinked.
 pub(crate) fn is_intact(file: &File, listed: &Stat) -> bool {
     let now = file.metadata().map(|found| describe(String::new(), &found));
     now.is_ok_and(|now| (now.bytes, now.modified_ns) == (listed.bytes, listed.modified_ns))

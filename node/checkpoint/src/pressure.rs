@@ -2,12 +2,13 @@
 
 use crate::context::Context;
 
-/// With less room, replicas move. It is below the headroom that admits them, so that they do not move back and forth.
+/// Below this percentage of free space, replicas move to other nodes. It is lower than the headroom needed to accept a
+/// replica, which prevents flapping.
 const MOVE_PERCENT: u64 = 15;
-/// With less room, they are released without waiting for a copy. Caches are evicted earlier.
+/// Below this percentage of free space, replicas are released without waiting for a copy. Caches are evicted first.
 const RELEASE_PERCENT: u64 = 10;
 const RELEASE_BYTES_MAX: u64 = 16 << 30;
-/// Stores below 1 % of the disk, and below this size, are not why it is full.
+/// Stores smaller than both this and 1 % of the disk are not considered the cause of a full disk.
 const NEGLIGIBLE_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,9 +14,9 @@ use holdfast_proto::id::NodeId;
 
 use crate::lock;
 
-/// Most data in one read, over either path.
+/// Maximum size of one read, over RDMA or QUIC.
 pub(crate) const READ_BYTES: u64 = 2 << 20;
-/// Links that a holder keeps for all receivers together. Each pins one buffer.
+/// Maximum links that a sender keeps, across all receivers. Each pins one buffer.
 const LINKS_MAX: usize = 32;
 const LINK_IDLE_MS: u64 = 30_000;
 
@@ -25,7 +25,7 @@ const LINK_IDLE_MS: u64 = 30_000;
 pub struct Address {
     gid: [u8; 16],
     lid: u16,
-    /// As `ibv_mtu` counts.
+    /// An `ibv_mtu` enum value.
     mtu: u32,
     pub(crate) queue_pair: u32,
     buffer: u64,

@@ -27,7 +27,7 @@ pub enum Origin {
     Own,
 }
 
-/// Stamps by path.
+/// The change stamp of each restored or committed file, by path.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) restored: BTreeMap<String, (u64, Origin)>,

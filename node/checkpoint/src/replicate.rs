@@ -25,7 +25,8 @@ use crate::wire::{Request, Round};
 
 /// Nodes tried for one replica before the failure is reported.
 const TARGETS_MAX: usize = 12;
-/// The best targets are always tried. The others take turns, so that retries find any node with room.
+/// This many of the best targets are always tried. The rest are rotated, so that retries eventually find any node with
+/// space.
 const TARGETS_FIXED: usize = 4;
 
 /// Nodes that could take a replica, best first. Empty only if there are no others at all.
@@ -122,7 +123,7 @@ pub(crate) async fn receive_rest(
         root: shard.root,
     });
     if round.is_none() && !shard.holders.contains(&context.node) {
-        // Otherwise a replica that was shed would come straight back.
+        // Otherwise a replica that was moved off this disk under pressure would come straight back.
         let bytes = shard.bytes;
         if context.blocking(move |context| Pressure::after(context, bytes)).await > Pressure::None {
             return Err(Error::Full(bytes, 0));
@@ -140,7 +141,7 @@ pub(crate) async fn receive_rest(
     fetcher.finish(result.unwrap_or(Err(Error::Fenced)).map(drop))
 }
 
-/// Makes this node a holder of a bundle until the log names it, or the hold expires.
+/// Fetches a bundle and keeps it until the Raft log references it or the hold expires.
 pub(crate) async fn hold(context: &Arc<Context>, lease: LeaseId, tenant: &TenantId, shard: &Shard) -> Result<()> {
     let fetcher = Fetcher::new(context, lease, tenant, "replicate").await?;
     let pulled = pull(&fetcher, shard, None).await;
@@ -226,7 +227,7 @@ pub(crate) fn pull_pack<'a>(
                 None => break Ok(()),
             }
         };
-        // After a failure too: the next try needs only the rest.
+        // Seal even after a failure, so that a retry fetches only the remainder.
         runtime.blocking(move || writer.seal()).await.and(result)
     })
 }

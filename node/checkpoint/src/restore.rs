@@ -31,7 +31,7 @@ use crate::tree::MergedFile;
 /// Tries, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
 const TRIES: u32 = 15;
 
-/// Restores the lease's newest checkpoint. The log keeps that the same for all ranks until they have started.
+/// Restores the lease's newest checkpoint. The state machine keeps that checkpoint fixed until all ranks have started.
 pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence, run: &Path) -> Result<()> {
     let rank = |state: &State| {
         let placement = state
@@ -87,7 +87,7 @@ pub(crate) async fn write(
         context.blocking(move |context| context.check_room(&store, &directory, bytes).is_ok())
     };
     let has_older = layout.rows.values().any(|(_, row)| row.superseded);
-    // Half of the room is left for the steps to come. Each older shard stays with one rank at least, which saves it again.
+    // Leave half of the free space for future steps. At least one rank keeps each older shard, and saves it again.
     if has_older && !has_room(2 * shortcuts.room_needed(&layout, &fetcher.store)).await {
         layout.omit_superseded(|shard, row| shard % ranks == rank || !row.is_file());
     }
@@ -178,7 +178,7 @@ fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: O
     for (_, row) in layout.rows.values().rev() {
         row.apply(directory).map_err(Error::at(row.path.as_ref()))?;
     }
-    // A container whose user is another takes everything over.
+    // Record the owner on the root: a container that runs as a different user takes ownership of the whole tree.
     let owner = layout.owner.filter(|_| rustix::process::geteuid().is_root());
     owner
         .map_or(Ok(()), |uid| platform.set_owner(directory, uid))
@@ -200,7 +200,7 @@ fn origins(layout: &Layout, own: u32, ranks: u32) -> BTreeMap<String, Origin> {
     rows.chain(files).map(origin).collect()
 }
 
-/// Records all that a run starts with. What no shard has supplied is the same on every rank: an upload, or an input.
+/// Records the files that a run starts with. Those from no shard (uploads and inputs) are the same on every rank.
 pub(crate) fn record(
     context: &Context,
     run: &Path,

@@ -1,4 +1,4 @@
-//! Lists one member's checkpoint directory, and tracks how long each file has been closed and unchanged.
+//! Lists one rank's checkpoint directory, and tracks how long each file has been closed and unchanged.
 
 mod cadence;
 pub(crate) mod format;
@@ -18,13 +18,13 @@ use crate::record::{Origin, Record};
 
 /// Far longer than a tick of file timestamps, so that any later write changes the stamp.
 const STABLE_MS: u64 = 100;
-/// How long a plain file must rest.
+/// How long a plain file must stay closed and unchanged to count as settled.
 pub(crate) const SETTLED_MS: u64 = 3_000;
-/// A small file that has not rested for this long reports progress, and must not hold checkpoints back.
+/// A small file that has not settled for this long is treated as a progress file, and must not delay checkpoints.
 const RESTLESS_MS: u64 = 10_000;
 /// Scans pause during a transfer. After a longer gap than this, a write in progress at the end may have gone unseen.
 const WATCHED_MS: u64 = 2_000;
-/// The same for a file of any size that stays open and idle, such as a database, or stays truncated.
+/// Like [`RESTLESS_MS`], for a file of any size that stays open and idle, such as a database, or stays truncated.
 const STUCK_MS: u64 = 60_000;
 /// A job may delete its only checkpoint this long before it writes the next.
 const DELETED_STATE_MS: u64 = 600_000;
@@ -48,13 +48,13 @@ pub enum Age {
 /// Whether a file is in the newest checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Saved {
-    /// No.
+    /// Not in the checkpoint.
     Never,
     /// With older content.
     Outdated,
-    /// As it is.
+    /// With its current content.
     Current,
-    /// In a plan: whether it is or not, a later step replaces it.
+    /// Used only in plans: a later step replaces the file, whether or not it was saved.
     Superseded,
 }
 
@@ -63,7 +63,7 @@ pub enum Saved {
 pub struct Entry {
     pub(crate) stat: Stat,
     pub(crate) age: Age,
-    /// Whether it is whole, if its format shows that.
+    /// Whether the file is complete; `None` if its format does not show that.
     pub(crate) whole: Option<bool>,
     /// The checkpoint that its content names, or the target of a symlink.
     pub(crate) refers_to: Option<String>,
@@ -92,7 +92,7 @@ struct TrackedFile {
     largest: u64,
     inode: Option<u64>,
     access: Option<Access>,
-    /// How long it must rest, if it is saved too often for the usual time.
+    /// A shorter settle time, for a file that is saved too often to reach [`SETTLED_MS`].
     rest_ms: Option<u64>,
     writer: Option<Writer>,
 }
@@ -121,7 +121,7 @@ impl TrackedFile {
         }
     }
 
-    /// Learns from a change how often it is saved.
+    /// Adapts the file's settle time to the interval between its rewrites.
     fn rewritten(&mut self, stat: &Stat, inode: Option<u64>, now_ms: u64) {
         let replaced = std::mem::replace(&mut self.inode, inode) != inode;
         // One save may reopen a file to append to it, or to update an array in place.
@@ -155,7 +155,8 @@ impl TrackedFile {
         names::is_text(path) || (self.largest < SMALL_BYTES && !names::is_weights(path))
     }
 
-    /// Such a file is never finished, so it is copied as it is, as a disk would keep it through a crash.
+    /// Whether the job keeps the file open and updates it, like a database. Such a file is never finished, so it is
+    /// copied as it is, as if after a crash.
     fn is_in_use(&self, now_ms: u64) -> bool {
         let Entry { stat, age, saved, .. } = &self.entry;
         let for_ms = if self.is_minor() { RESTLESS_MS } else { STUCK_MS };
@@ -193,7 +194,8 @@ impl TrackedFile {
         }
     }
 
-    /// Death closes a file too. One that may have been cut short never settles, unless its format shows that it is whole.
+    /// The file's age after the workload has exited. Killing a process also closes its files, so a possibly truncated
+    /// file never settles unless its format shows that it is complete.
     fn final_age(&mut self, end: End, changed: bool, watched: bool, now_ms: u64) -> Age {
         let has_died = self
             .writer
@@ -247,7 +249,7 @@ impl TrackedFile {
     }
 }
 
-/// An entry without a path, which speaks of the directory as a whole.
+/// A synthetic entry with an empty path, which describes the whole directory.
 fn notice(kind: Kind) -> Entry {
     let stat = Stat {
         path: String::new(),
@@ -296,7 +298,7 @@ impl Scanner {
     ) -> io::Result<Listing> {
         let found = self.view.list(disk, platform, root)?;
         let mut before = std::mem::take(&mut self.tracked);
-        // Beside weights, a small file that keeps changing reports progress. Alone, it is the job's state.
+        // Next to weights, a small file that keeps changing is a progress file. Without weights, it is the job's state.
         let has_state = before.values().any(|file| !file.is_minor() && !file.entry.incidental);
         // A scan can fall between the renames of two files.
         let is_alone = before.values().filter(|file| file.rest_ms == Some(0)).count() <= 1;
@@ -356,7 +358,8 @@ impl Scanner {
         Ok(Listing { entries, end })
     }
 
-    /// One entry for what a restore leaves out: the older steps, or the mode bits of the file that it refers to.
+    /// A synthetic entry that reports what a restore omits: the older steps, or the set-ID bits of the file in
+    /// `refers_to`.
     fn omission(&self) -> Option<Entry> {
         let refers_to = match self.record.lacks_older {
             true => None,
@@ -368,7 +371,7 @@ impl Scanner {
         })
     }
 
-    /// One entry that stands for all that the last checkpoint has and the directory lacks.
+    /// A synthetic entry that stands for all files deleted since the last checkpoint.
     fn deletion(&mut self, now_ms: u64, end: Option<End>) -> Option<Entry> {
         let recorded = self.record.committed.keys().chain(self.record.restored.keys());
         let mut gone = recorded.filter(|path| self.whole_tree && !self.tracked.contains_key(*path));

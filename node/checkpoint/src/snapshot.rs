@@ -21,13 +21,13 @@ use crate::replicate;
 use crate::store::{Pin, batches, chunk_of, total};
 use crate::tree::{self, CHUNK_BYTES_MAX, File};
 
-/// Most entries of a snapshot, and most bytes of their rows. A save holds them all in memory.
+/// Limits on a snapshot's entry count and total row size. A save holds all rows in memory.
 pub const ROWS_MAX: usize = 4_000_000;
 /// See [`ROWS_MAX`].
 pub const ROW_BYTES_MAX: u64 = 1 << 30;
-/// Most components of a path. A scan keeps each open.
+/// Maximum path depth. A scan keeps one directory open per level.
 pub const DEPTH_MAX: usize = 256;
-/// A longer list counts towards the snapshot's size, so that names and attributes are no free storage.
+/// Row data beyond this counts towards the snapshot's size, so that names and attributes cannot serve as free storage.
 const FREE_ROW_BYTES: u64 = 16 << 20;
 const ROWS: &str = "rows/";
 const DATA: &str = "data";
@@ -69,7 +69,7 @@ pub enum Content {
 }
 
 impl Row {
-    /// An entry of root's, without a time or attributes.
+    /// Creates a root-owned entry without a timestamp or attributes.
     pub fn new(path: impl Into<Vec<u8>>, content: Content, mode: u32) -> Self {
         Self {
             path: path.into(),
@@ -141,7 +141,8 @@ pub fn validate(rows: &[Row]) -> Result<()> {
     Ok(())
 }
 
-/// Cuts a list into segments of about 256 rows and encodes them. The cuts depend on paths alone, so most survive a change.
+/// Splits a list into segments of about 256 rows and encodes them. Boundaries depend only on paths, so a change leaves
+/// most segments intact.
 pub fn encode(rows: &[Row]) -> impl Iterator<Item = Result<Vec<u8>>> {
     rows.split_inclusive(|row| chunk_of(&row.path).digest.0[0] == 0)
         .map(|segment| {
@@ -170,7 +171,7 @@ pub fn read_batches<T>(items: impl IntoIterator<Item = T>, bytes: impl Fn(&T) ->
     batches(items, READ_BYTES, bytes)
 }
 
-/// A snapshot in the local store, which keeps it for as long as this lives.
+/// A snapshot in the local store, pinned until this value is dropped.
 pub struct Written {
     /// Its root and size. Equal chunks count once.
     pub shard: Shard,
@@ -280,7 +281,7 @@ impl Engine {
         replicate::hold(&self.context, volume, tenant, shard).await
     }
 
-    /// Returns how much of a new snapshot its parent has too.
+    /// Returns the number of bytes that a new snapshot shares with its parent.
     pub async fn shared_bytes(&self, volume: LeaseId, tenant: &TenantId, new: &Written, parent: &Shard) -> Result<u64> {
         let fetcher = Fetcher::new(&self.context, volume, tenant, "replicate")
             .await?

@@ -29,7 +29,7 @@ pub(crate) struct Pack {
     pub(crate) fresh_bytes: u64,
 }
 
-/// Unbounded, because a slow link must not prolong the time in which a write voids the capture.
+/// Unbounded, because a slow link must not widen the window in which a write invalidates the capture.
 pub(crate) type Sender = mpsc::UnboundedSender<Pack>;
 
 /// The sending side. Dropping it stops the transfer.
@@ -86,7 +86,7 @@ pub(crate) struct Arrival {
 #[derive(Default)]
 pub(crate) struct Arrivals {
     all: Mutex<BTreeMap<(LeaseId, NodeId), Arrival>>,
-    /// The first packs arrive together.
+    /// Serializes [`Self::open`], because the first packs arrive concurrently.
     opening: tokio::sync::Mutex<()>,
 }
 

@@ -51,7 +51,7 @@ pub(crate) fn verify(chunks: &[Chunk], mut data: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Cuts a sequence into runs of at most `limit` bytes. Tiny items count as 1 KiB, which bounds a run's length.
+/// Splits a sequence into batches of at most `limit` bytes. Tiny items count as 1 KiB, which bounds a batch's length.
 pub(crate) fn batches<T>(items: impl IntoIterator<Item = T>, limit: u64, bytes: impl Fn(&T) -> u32) -> Vec<Vec<T>> {
     let (mut all, mut filled) = (Vec::<Vec<T>>::new(), 0);
     for item in items {
@@ -117,7 +117,8 @@ fn pack_id(name: &str) -> Option<u32> {
 impl Store {
     pub(crate) fn open(disk: Arc<dyn Disk>, directory: PathBuf) -> Result<Arc<Self>> {
         disk.create_dir(&directory).map_err(Error::at(&directory))?;
-        // Up to the data directory. The last daemon may also have died between a rename and its fsync.
+        // Fsync every level up to the data directory. The previous daemon may also have died between a rename and its
+        // fsync.
         for level in directory
             .ancestors()
             .take(4)

@@ -29,9 +29,10 @@ use crate::snapshot::{Snapshot, Written};
 pub const VOLUMES_DIR: &str = "volumes";
 /// Longest wait for a final snapshot, during which the lease keeps its GPUs. The save continues afterwards.
 const EXIT_WAIT_MS: u64 = 30 * 60_000;
-/// The same for a lease that is being stopped, whose GPUs another may be waiting for. It covers a host's shutdown.
+/// Replaces [`EXIT_WAIT_MS`] for a lease that is being stopped, since another lease may need its GPUs. Long enough for
+/// a host shutdown.
 const STOP_WAIT_MS: u64 = 90_000;
-/// Captures and restores that run at once, on the node and for one tenant. Each holds its list in memory.
+/// Maximum concurrent captures and restores, per node and per tenant. Each holds its file list in memory.
 const TURNS: usize = 24;
 const TENANT_TURNS: usize = 4;
 const EXIT_POLL_MS: u64 = 20;
@@ -113,7 +114,8 @@ fn run_of(copy: WorkingCopy) -> RunKey {
     }
 }
 
-/// A preparation can outlive its placement, and must not touch what a later one uses.
+/// Whether `run` is the next attempt of its lease's current placement. A preparation can outlive its placement, and
+/// must not touch a later one's files.
 fn is_next(state: &State, run: RunKey) -> bool {
     let placement = state
         .leases
@@ -175,7 +177,7 @@ impl Volumes {
         (own.acquire_owned().await, self.turns.acquire().await)
     }
 
-    /// Has a volume's saver look at the log, and starts one if this node has something to save.
+    /// Wakes or starts the volume's save task, if this node has unsaved changes.
     fn wake(self: &Arc<Self>, volume: VolumeRef<'_>) {
         if volume.unsaved_on(self.engine.context.node).is_none() {
             return;

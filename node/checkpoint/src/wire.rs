@@ -18,7 +18,7 @@ const REPLY: u16 = frame::kind::NODE + 0x63;
 /// Precedes each request. The older protocol on the same connection begins with a length, which is never this large.
 pub(crate) const PREFIX: &[u8] = b"holdfast-chunks1";
 
-/// One try of a coordinator at a checkpoint. Later ones compare greater, across daemon restarts too.
+/// One checkpoint attempt by the coordinator. Later rounds compare greater, even across daemon restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Round {
     /// The coordinator's applied log index.
@@ -46,7 +46,7 @@ pub enum Request {
         shard: Shard,
         round: Option<(Fence, Round)>,
     },
-    /// For this node's member of an attempt.
+    /// A request for this node's rank in the given attempt.
     Member(LeaseId, Fence, MemberRequest),
     /// List the transfers to this node.
     Transfers,
@@ -65,9 +65,9 @@ pub enum Request {
 pub struct Staging {
     pub(crate) lease: LeaseId,
     pub(crate) tenant: TenantId,
-    /// When the sender began. Another value discards what has arrived before.
+    /// When the sender began. A different value makes the receiver discard the data staged so far.
     pub(crate) began_ms: u64,
-    /// The most data that is known to follow.
+    /// An upper bound on the bytes to come, as far as the sender knows.
     pub(crate) bytes: u64,
 }
 

@@ -19,7 +19,7 @@ use crate::credentials::Credentials;
 
 /// Longest text that is searched for an invitation.
 const TEXT_BYTES_MAX: usize = 8_192;
-/// As many as a client remembers.
+/// Matches the number of addresses that a client remembers.
 const ADDRESSES_MAX: usize = 16;
 /// Time to connect to a node, and for each step of the TLS handshake.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -28,11 +28,12 @@ use tokio::sync::{mpsc, oneshot};
 use self::demand::{Demand, Gang};
 use crate::proposer::{PendingGroup, QUEUE, STOPPED, SubmitResult};
 
-/// How long the first report of a batch waits for the others. The longest is below the timeout of a forwarded command.
+/// How long a batch waits for more reports: a base plus a time per rank. The cap is below the timeout of a forwarded
+/// command.
 const WINDOW_BASE: Duration = Duration::from_millis(250);
 const WINDOW_EACH: Duration = Duration::from_millis(25);
 const WINDOW_MAX: Duration = Duration::from_secs(3);
-/// How often open batches are compared with the state, in which other entries may complete them.
+/// How often open batches are checked against the applied state, since other log entries may complete them.
 const REVIEW_EVERY: Duration = Duration::from_millis(20);
 /// Approximate size of one encoded report.
 const REPORT_BYTES: usize = 128;

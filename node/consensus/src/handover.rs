@@ -46,7 +46,7 @@ where
         assert!(is_first, "the key is wired once, while the node boots");
     }
 
-    /// Fetches that key from the first of `voters` that has it.
+    /// Fetches the CA key from before a restore, from the first of `voters` that has it.
     #[doc(hidden)]
     pub async fn fetch_previous_key(&self, voters: Vec<NodeId>) -> Option<Secret<String>> {
         for voter in voters {
@@ -70,6 +70,7 @@ where
         let able = voters.filter(|node| *node != self.me && successors.contains(node) && is_caught_up(*node, &metrics));
         // openraft cannot cancel a transfer: if it fails, nothing commits until an election timeout. So only a fresh response counts.
         let mut probes = FuturesUnordered::from_iter(able.map(|node| async move {
+            // `Wall` requests the peer's wall clock, and serves here as a ping.
             let response = self
                 .call_with_timeout(RESPONSE_WITHIN, node, &ControlRequest::Wall)
                 .await;

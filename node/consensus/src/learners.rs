@@ -12,15 +12,17 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{AsyncRuntime, Instant as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Each learner adds this to the time between two appends to one of them.
+/// The minimum interval between appends to a learner is this times the number of learners.
 const APPEND_GAP_EACH: Duration = Duration::from_millis(2);
 const APPEND_GAP_MAX: Duration = Duration::from_millis(250);
-/// The first entry after a pause waits this fraction of the gap, for its commit and for entries that it causes.
+/// The first entry after a pause waits for the append interval divided by this, so that it is batched with its commit
+/// and any follow-up entries.
 const LINGER_DIVISOR: u32 = 16;
-/// The same for heartbeats. After two seconds without one, a learner reports that it has no leader.
+/// Like [`APPEND_GAP_EACH`], for heartbeats. After two seconds without one, a learner reports that it has no leader.
 const HEARTBEAT_GAP_EACH: Duration = Duration::from_millis(20);
 const HEARTBEAT_GAP_MAX: Duration = Duration::from_millis(900);
-/// From this many learners on, their responses to heartbeats reach openraft together, this long after the round began.
+/// With at least this many learners, heartbeat responses are passed to openraft together, [`ALIGNED_AFTER`] the round
+/// began.
 const ALIGNED_FROM: usize = 16;
 const ALIGNED_AFTER: Duration = Duration::from_millis(20);
 /// A learner that is sent this many entries at once is catching up, and is not held back.

@@ -77,7 +77,7 @@ impl Proxy {
     /// When the listener fails.
     pub async fn serve(self) -> io::Result<()> {
         let router = Router::new().fallback(respond).layer(from_fn(harden));
-        // Without it, a terminal's echo can wait for an acknowledgement.
+        // Without TCP_NODELAY, a terminal's echo can wait for an ACK.
         let listener = self.listener.tap_io(|stream| drop(stream.set_nodelay(true)));
         axum::serve(listener, router.with_state(self.shared)).await
     }
@@ -141,7 +141,7 @@ fn relay(response: reqwest::Response, browser: OnUpgrade, session: Session) -> R
         .bytes_stream()
         .map_err(io::Error::other)
         .take_until(ended.clone());
-    // An error, so that a download that was cut does not look complete.
+    // End with an error, so that an interrupted download does not look complete.
     let cut = stream::once(async move { ended.now_or_never() })
         .filter_map(async |ended| ended.map(|()| Err(io::Error::other("signed out"))));
     (status, headers, Body::from_stream(data.chain(cut))).into_response()

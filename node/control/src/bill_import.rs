@@ -15,10 +15,12 @@ use openraft::AsyncRuntime;
 
 const EVENTS_PER_READ: usize = 4_096;
 
-/// Events that a snapshot stepped over may still be fetched from other nodes. They are awaited this often, a second each time.
+/// Events skipped by a snapshot install may still be backfilled from other nodes. Wait up to this many times, one
+/// second each.
 const BACKFILL_WAITS: u32 = 120;
 
-/// Runs until the import is complete or a batch is not applied; the leader then starts again where the ledger says.
+/// Runs until the import is complete or a batch is not applied. The leader then resumes from the position recorded in
+/// the ledger.
 pub(crate) async fn run<RT: AsyncRuntime>(me: NodeId, source: Arc<dyn CommittedSource>, propose: Arc<dyn Propose>) {
     let (mut importer, mut after, mut waits) = (Importer::default(), Cursor::default(), 0);
     while source.state().books.is_importing() {

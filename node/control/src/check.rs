@@ -37,7 +37,7 @@ use crate::context::Shared;
 const TICK: Duration = Duration::from_millis(250);
 /// Longest wait for a check to stop. The driver takes seconds to free a large context.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Passes before launches are recorded at most this often, so that short jobs do not fill the log.
+/// A passed pre-launch check is recorded at most this often, so that short jobs do not fill the log.
 const PASS_RECORDED_EVERY: Span = Span::seconds(60);
 
 type Finished = (Check, Vec<DeviceId>, Option<Verdict>);
@@ -53,7 +53,7 @@ pub struct Checks {
     /// The GPUs on which a check's process may exist.
     busy: watch::Sender<BTreeSet<DeviceId>>,
     orphans_killed: Arc<OnceCell<()>>,
-    /// Runs before a launch or during maintenance, until the schedule takes them.
+    /// Results of pre-launch and maintenance checks that the schedule has not consumed yet.
     unscheduled: watch::Sender<Vec<Finished>>,
 }
 
@@ -72,7 +72,8 @@ impl Checks {
         }
     }
 
-    /// Starts checking the devices that are `found`. Returns the inventory to report, once its GPUs are checked or held.
+    /// Starts checking the devices in `found`. Returns the inventory to report, once each GPU is checked or withheld
+    /// from scheduling.
     pub async fn start(self, found: watch::Receiver<Vec<Device>>) -> watch::Receiver<Vec<Device>> {
         let (offer, mut offered) = watch::channel(Vec::new());
         let has_kernel = self.checks.iter().any(Check::is_kernel);
@@ -159,7 +160,7 @@ impl Checks {
 
     async fn run(self, mut found: watch::Receiver<Vec<Device>>, offer: watch::Sender<Vec<Device>>) {
         let (node, incarnation) = (self.shared.me, Some(self.shared.incarnation));
-        // Until then, the applied state may lack leases that are running.
+        // Until this daemon has registered, the applied state may lack running leases.
         self.until(|state| {
             state
                 .nodes
@@ -275,7 +276,8 @@ impl Checks {
                 .filter(|_| !check.is_kernel())
                 .for_each(|gpus| gpus.exempt(&devices, on))
         };
-        // Mark the GPUs before reading the state: either this sees a new lease, or its launch sees the mark.
+        // Mark the GPUs busy before reading the state: either this check sees a new lease, or the lease's launch sees
+        // the mark.
         self.busy.send_modify(|busy| busy.extend(&devices));
         let (mut verdict, mut child) = (None, None);
         if !yields(&(self.shared.state)()) {

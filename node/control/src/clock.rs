@@ -20,7 +20,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Time between two warnings about the same difference.
 const WARN_EVERY_MS: u64 = 600_000;
 
-/// Loads and maintains the anchor at `path`. A node that `founds` a cluster, also from a backup, takes its wall clock as right.
+/// Loads and maintains the anchor at `path`. `founds` means that this node bootstraps the cluster, possibly from a
+/// backup, and so trusts its own wall clock.
 pub fn start(replica: &Arc<NodeReplica>, path: PathBuf, founds: bool) {
     let (clock, boot) = (replica.clock(), boot_id());
     let by_wall = founds.then(|| clock.wall_ms().saturating_sub(clock.boot_ms()));

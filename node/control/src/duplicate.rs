@@ -41,7 +41,7 @@ pub async fn check(
     let registered = book.addresses(me, Lane::Main);
     let (prober, mut places) = (quic.clone(), registered.clone());
     let checking = tokio::spawn(async move {
-        // The registered address counts again: it may have been unreachable for as long as the members were.
+        // Probe the registered address again: it may have been unreachable for as long as the members were.
         places.extend(known_at(me, &state, &prober, &book, &admission).await);
         let verdict = prober.rule_out_duplicate(&places).await;
         match verdict {

@@ -10,6 +10,7 @@ use crate::context::Shared;
 
 /// Wakes the executor on each entry that may affect it, and stops the node if the executor fails.
 pub fn watch_executor(parts: &Shared, worker: &Arc<Worker>) {
+    // `arranged` is the watch for log entries that may affect the executor.
     let (waker, mut arranged) = (worker.waker(), parts.source.arranged());
     let (worker, stopper) = (Arc::downgrade(worker), parts.stopper.clone());
     tokio::spawn(async move {

@@ -22,7 +22,7 @@ use crate::context::Shared;
 const CHECK_INTERVAL_MS: u64 = 5_000;
 /// A score that has moved less than this is not worth a log entry.
 const SCORE_STEP: u8 = 10;
-/// Utilization, in percent, up to which a GPU is idle, and from which it is compared with its peers.
+/// Utilization thresholds in percent: a GPU is idle up to `IDLE_MAX`, and is compared with its peers from `BUSY_MIN`.
 const IDLE_MAX: u32 = 2;
 const BUSY_MIN: u32 = 90;
 

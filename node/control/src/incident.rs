@@ -1,6 +1,7 @@
 //! Writes elections, node losses, failovers, freezes and quarantines to the daemon's log.
 //!
-//! [`events`] words what the cluster has committed. [`contact`] covers what a node without a quorum can only see for itself.
+//! [`events`] describes committed events. [`contact`] covers local observations, which are all that a node without a
+//! quorum has.
 
 mod contact;
 mod events;
@@ -27,11 +28,11 @@ use crate::context::{NodeLeaseDriver, Shared};
 const BATCH: usize = 1_024;
 /// A leader counts as reachable for this long after its last message.
 const LEADER_TIMEOUT_MS: u64 = 2_000;
-/// How often a node without a renewal checks for one. With one, it sleeps until that would expire.
+/// Poll interval while the node lease is not valid. While it is valid, the task sleeps until its expiry.
 const RECHECK_MS: u64 = 250;
 /// An event that is applied later than this, as after a partition, is logged with its own time.
 const LATE_MS: u64 = 5_000;
-/// How long a stop waits for an announcement that only the log needs.
+/// How long shutdown waits to commit its announcement, which only affects logging.
 const ANNOUNCE_WITHIN: Duration = Duration::from_millis(500);
 /// Nodes or leases named in one line.
 const NAMED_MAX: usize = 8;

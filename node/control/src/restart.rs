@@ -1,7 +1,8 @@
 //! Keeps workloads running through a planned restart of their own daemon, or of the voters that renew the node lease.
 //!
-//! A node takes a quiet period through the log, and only then extends its supervisors' deadlines. Afterwards it shortens the
-//! deadlines, and only then ends the quiet period. So leaders always wait for at least as long as a workload may run.
+//! A node first commits a quiet period (announced downtime) to the Raft log, and only then extends its supervisors'
+//! deadlines. Afterwards it shortens the deadlines, and only then ends the quiet period. A leader therefore always
+//! waits at least as long as a workload may run.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -56,7 +57,8 @@ pub struct Restarts<S, RT> {
 }
 
 impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
-    /// Announces this daemon's stop. If the quorum stops with it, waits until the other nodes have taken their quiet times.
+    /// Announces this daemon's stop. If that stops the quorum, waits until the other nodes have committed their quiet
+    /// periods.
     pub async fn announce(&self, has_work: bool) {
         self.progress().is_stopping = true;
         let own = async {
@@ -74,7 +76,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
         if !votes(&(self.state)()) || !self.commit(stopping.into()).await {
             return;
         }
-        // Idle nodes take no quiet time, but must learn of the stop too, or they would report a lost quorum.
+        // Idle nodes need no quiet period, but must learn of the stop too, or they would report a lost quorum.
         let mut settled = ((self.state)().nodes.len() == 1).then(Vec::new);
         loop {
             let state = (self.state)();
@@ -86,7 +88,8 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
                 if !state.is_quorum_stopping() || settled.as_ref() == Some(&quiet) {
                     return;
                 }
-                // The end of an earlier restart's quiet time may be in flight, so only one that lasts counts.
+                // A proposal to end an earlier restart's quiet period may be in flight, so require the periods to stay
+                // unchanged for `SETTLE`.
                 if quiet.iter().all(|until| *until >= fresh) {
                     settled = Some(quiet);
                     RT::sleep(SETTLE).await;
@@ -96,10 +99,10 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
         }
     }
 
-    /// Follows the voters' restarts, and ends a quiet time that is no longer needed.
+    /// Starts a quiet period when the voters restart, and ends one that is no longer needed.
     ///
-    /// Only the executor's thread may call it, between turns and under a renewal: then no longer deadline is on its way to a
-    /// supervisor.
+    /// Call only from the executor's thread, between iterations and with a valid node lease. That guarantees that no
+    /// later deadline is in flight to a supervisor.
     pub fn follow(self: &Arc<Self>, shorten: &mut dyn FnMut(u64) -> bool) {
         let (mut progress, state) = (self.progress(), (self.state)());
         let is_free = !progress.is_stopping && !progress.is_proposing && state.cluster.level >= RESILIENCE;

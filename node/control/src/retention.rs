@@ -16,7 +16,7 @@ pub async fn run(events: EventLog, state: ReadState, days: u32, mib: u64) {
     run_with_telemetry(events, state, (days, mib), (None, None)).await;
 }
 
-/// The same, with lower limits for telemetry.
+/// Like [`run`], with lower limits for telemetry.
 #[doc(hidden)]
 pub async fn run_with_telemetry(
     events: EventLog,
@@ -48,7 +48,7 @@ async fn expire(events: EventLog, retention: Retention) {
     }
 }
 
-/// Compacts one segment, so that a shutdown waits for no more. Returns whether one was due.
+/// Compacts at most one segment, which bounds the delay of a shutdown. Returns whether one was due.
 async fn expire_telemetry(events: EventLog, retention: Retention, log_bytes_max: u64) -> bool {
     let expired = spawn_blocking(move || events.expire_telemetry(retention, log_bytes_max)).await;
     if let Ok(Err(error)) = &expired {

@@ -11,7 +11,7 @@ use holdfast_executor::priority::Demotion;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
 
-/// The end of the output that is kept.
+/// Size of the output tail that is kept.
 const OUTPUT_BYTES_MAX: i64 = 64 << 10;
 
 /// Runs `$1` and writes its exit code to `$0`. If a shutdown has killed it, this shell dies likewise.

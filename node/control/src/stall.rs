@@ -26,7 +26,8 @@ use self::window::{GAP_MS, Gpu, Sign, Window};
 use crate::context::Shared;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Walks of a quiet rank's files within one timeout. Over more than a minute, small writes could add up to a save.
+/// How many times per stall timeout the files of a rank without progress are scanned. Scans are at most a minute apart,
+/// or small writes could add up and look like a save.
 const WALKS: u64 = 20;
 const WALK_EVERY_MS_MAX: u64 = 60_000;
 /// A walk is followed by a pause of this many times its duration, so that one large tree cannot occupy the daemon.

@@ -6,14 +6,14 @@ use holdfast_proto::device::Grade;
 const DRIVER: &str = holdfast_proto::telemetry::DRIVER_FAULT;
 const IN_USE: &str = "in use outside a lease: ";
 
-/// Each ends as soon as it is no longer observed, except `Reset`, which an operator clears.
+/// A reason not to schedule a GPU. Each clears once it is no longer observed, except `Reset`, which an operator clears.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
     /// Running workloads continue, but new ones may fail.
     Driver(String),
     /// A foreign process or leftover memory.
     InUse(String),
-    /// The GPU cannot be trusted until this is done.
+    /// The GPU cannot be trusted until the named recovery action is performed.
     Reset(&'static str),
     /// The driver no longer lists it.
     Absent,

@@ -25,9 +25,9 @@ use crate::telemetry::SAMPLE_PERIOD_MS;
 use crate::telemetry::task::SharedTelemetry;
 use crate::{DeviceEvent, DeviceFault, DeviceSample};
 
-/// Silence after which a GPU is hung. It is checked at every request, so a hang is noticed within about 4 s.
+/// A GPU that does not respond for this long is hung. Checked at every request, so a hang is detected within about 4 s.
 const DEADLINE_MS: u64 = 3500;
-/// Silence of the whole probe after which it is replaced.
+/// A probe process that sends nothing for this long is replaced.
 const REPLACE_AFTER_MS: u64 = 120_000;
 const BACKOFF_MS_MAX: u64 = 30_000;
 /// A probe that is stuck in the kernel cannot be killed. No more than this many exist at once.
@@ -42,7 +42,7 @@ enum Input {
     Exempt(DeviceId, bool),
 }
 
-/// What the monitor is connected to. It stops when `inventory` has no receiver left.
+/// The monitor's inputs and outputs. The monitor stops when `inventory` has no receiver left.
 pub struct Wiring {
     pub node: NodeId,
     /// The node's data directory, canonical.
@@ -194,7 +194,8 @@ impl Monitor {
             if now_ms >= tick_at_ms {
                 (tick_at_ms, refresh) = (now_ms + SAMPLE_PERIOD_MS, true);
                 self.supervise(now_ms, &state);
-                // Silence is detected here, per GPU, and not by telemetry.
+                // The monitor detects unresponsive GPUs itself. This empty observation keeps telemetry from doing so
+                // too.
                 self.wiring.telemetry.lock().observe(now_ms, Vec::new(), &[]);
             }
             if let Some(probe) = self.probe.as_mut().filter(|_| refresh) {
@@ -289,13 +290,13 @@ impl Monitor {
         let Wiring {
             node, data, telemetry, ..
         } = &self.wiring;
-        let judge = |id, usage: &Usage| {
+        let find_foreign_use = |id, usage: &Usage| {
             foreign_use(usage, is_leased(state, *node, id), |pid| {
                 owner_of(pid, data, &self.wiring.allowed_programs)
             })
         };
-        let judge = |id, usage: &Usage| judge(id, usage).filter(|_| !self.exempt.contains(&id));
-        self.tracker.receive(now_ms, message, judge);
+        let find_foreign_use = |id, usage: &Usage| find_foreign_use(id, usage).filter(|_| !self.exempt.contains(&id));
+        self.tracker.receive(now_ms, message, find_foreign_use);
         if found {
             // Its samples and Xids count from now on, even while another GPU holds up the inventory.
             self.tracker

@@ -9,19 +9,20 @@ use holdfast_proto::fleet::HORIZON;
 
 const HOUR_MS: f64 = 3_600_000.0;
 const BUCKET_MS: [u64; 4] = [5_000, 60_000, 600_000, 7_200_000];
-/// From this scale on, a level counts even if it does not rise, and so do signals that follow the load.
+/// Index of the first slow time scale in `BUCKET_MS`. Only slow scales warn about flat levels and load-dependent
+/// signals.
 const SLOW_SCALE: usize = 2;
 const BUCKETS: usize = 12;
 const BUCKETS_MIN: usize = 9;
-/// Kendall's tau from which a rise is a trend. Noise reaches it in about one of 10,000 full windows.
+/// Minimum Kendall's tau for a rise to count as a trend. Noise reaches it in about one of 10,000 full windows.
 const TREND_MIN: f64 = 0.75;
-/// A level is evidence from this fraction of the way to its limit.
+/// A level is reported as evidence once it is this fraction of the way from normal to the limit.
 const NOTABLE: f64 = 0.25;
 /// Scores from here on are warnings.
 const WARNING_SCORE: f64 = 70.0;
 const EVIDENCE_SCORE_MAX: f64 = 60.0;
 
-/// What is watched.
+/// A monitored health metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     /// A counter of corrected ECC errors.
@@ -136,7 +137,7 @@ pub struct Finding {
     pub score: u8,
     /// The limit is crossed, or will be within the horizon.
     pub warns: bool,
-    /// In words.
+    /// A human-readable description.
     pub text: String,
 }
 
@@ -145,7 +146,7 @@ pub struct Finding {
 pub struct History(BTreeMap<Signal, Series>);
 
 impl History {
-    /// Takes a reading. One that is unknown is simply not passed.
+    /// Records a reading. Callers skip unknown readings.
     pub fn add(&mut self, now_ms: u64, signal: Signal, reading: f64) {
         let (series, (.., normal, limit)) = (self.0.entry(signal).or_default(), signal.describe());
         let (value, weight) = match series.last.replace((now_ms, reading)) {
@@ -162,11 +163,11 @@ impl History {
         }
     }
 
-    /// Returns each signal's gravest finding, gravest first.
+    /// Returns each signal's most severe finding, highest score first.
     pub fn findings(&self, now_ms: u64) -> Vec<Finding> {
         let of_signal = |(signal, series): (&Signal, &Series)| {
             let findings = (0..BUCKET_MS.len())
-                .filter_map(|scale| judge(*signal, scale, series.scales[scale].fit(now_ms / BUCKET_MS[scale])?));
+                .filter_map(|scale| score_trend(*signal, scale, series.scales[scale].fit(now_ms / BUCKET_MS[scale])?));
             findings.max_by_key(|finding| finding.score)
         };
         let mut all: Vec<Finding> = self.0.iter().filter_map(of_signal).collect();
@@ -175,7 +176,7 @@ impl History {
     }
 }
 
-fn judge(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64)) -> Option<Finding> {
+fn score_trend(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64)) -> Option<Finding> {
     let ((name, unit, normal, limit), bucket_hours) = (signal.describe(), BUCKET_MS[scale] as f64 / HOUR_MS);
     let reading = format!("{name}: {:.0} {unit}", normal + level * (limit - normal));
     // Minutes past the limit may be a burst or a change of load: evidence, but no reason to move a lease.

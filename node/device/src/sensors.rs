@@ -1,4 +1,4 @@
-//! Reads a machine's coolant temperature, optical power and link errors. What is missing or implausible is unknown.
+//! Reads a machine's coolant temperature, optical power and link errors. Missing or implausible readings are `None`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Completes a checkpoint to the whole directory: older steps, symlinks and directories.
+//! Extends a checkpoint plan to the rest of the directory: older steps, symlinks and directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +14,9 @@ use crate::scan::{Age, Entry, Saved};
 pub(crate) enum Older {
     #[default]
     Kept,
-    /// The job deletes them faster than they are copied, so those that are gone void nothing.
+    /// The job deletes older steps faster than they are copied, so a missing one does not fail the capture.
     IfPresent,
-    /// They do not fit, and must not keep the newest step unprotected.
+    /// Older steps do not fit, and are skipped so that the newest step can still be stored.
     Omitted,
 }
 
@@ -34,7 +34,7 @@ pub(super) fn leads_to(link: &Item<'_>, step: &GroupStatus<'_>) -> bool {
     }
 }
 
-/// The directories above an entry, each with its trailing slash. A directory is among its own.
+/// The directories above an entry, each with its trailing slash. For a directory, this includes the entry itself.
 fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(end, _)| &path[..=end])
 }
@@ -50,10 +50,10 @@ pub(super) struct Remainder<'a, 'b> {
 }
 
 impl Remainder<'_, '_> {
-    /// Adds to a plan's files. Returns whether what it has added or left out differs from the last checkpoint.
+    /// Adds the remaining entries to a plan. Returns whether any are new or deleted since the last checkpoint.
     pub(super) fn add_to(&self, files: &mut Files) -> bool {
         let is_deleted = |item: &Item<'_>| item.stat.kind == Kind::Deleted && item.age == Age::Settled;
-        // In this order: a directory is kept for what is kept in it.
+        // Order matters: whether a directory is included depends on the entries already added.
         let added = [
             self.add_older(files),
             self.add_temporary(files),
@@ -79,7 +79,7 @@ impl Remainder<'_, '_> {
             let is_wanted = self.older != Older::Omitted && (self.automatic || step.problem.is_none());
             step.superseded && !selected.contains(&step.key) && is_wanted && !is_deleted
         });
-        // After the workload's end, a file that is merely stable may have been cut short.
+        // After the workload has exited, a file that is only `Stable` may be truncated.
         let rested = if self.gang.ended { Age::Settled } else { Age::Stable };
         let mut is_new = false;
         for GroupStatus { group, problem, .. } in older {
@@ -99,7 +99,8 @@ impl Remainder<'_, '_> {
         is_new
     }
 
-    /// A file with a name such as `data.part` is no unfinished save once the job has gone on to finish another.
+    /// Adds files with temporary names, such as `data.part`. Once the job has finished a later file, they no longer
+    /// count as saves in progress.
     fn add_temporary(&self, files: &mut Files) -> bool {
         let finished_ns = files
             .values()
@@ -150,7 +151,7 @@ impl Remainder<'_, '_> {
             .iter()
             .filter(|item| item.stat.kind == Kind::Directory)
             .collect();
-        // One rank owns each, and preferably one that has a shard anyway.
+        // Assign each directory to one rank, preferably one that already has a shard.
         listed.sort_by_key(|item| (item.path(), !files.contains_key(&item.rank)));
         listed.dedup_by_key(|item| item.path());
         let mut is_new = false;

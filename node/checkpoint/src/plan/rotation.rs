@@ -1,6 +1,7 @@
-//! Holds a plan back while a job replaces its oldest step with a new one.
+//! Delays a checkpoint plan while a job replaces its oldest step with a new one.
 //!
-//! A deletion shows at once, but the new step must rest first. A plan in between would have neither.
+//! A deletion is visible at once, but the new step must settle first. A plan made in between would contain neither
+//! step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,20 +10,20 @@ use super::group::Key;
 use super::problem::Problem;
 use crate::scan::SETTLED_MS;
 
-/// A job that is still rotating after this many plans and this long saves all the time, and is no longer waited for.
+/// Stop waiting after `PLANS_MAX` plans and `WAIT_MS`: a job that is still rotating by then saves continuously.
 const PLANS_MAX: u32 = 5;
 const WAIT_MS: u64 = SETTLED_MS + 1_000;
 
 #[derive(Default)]
 pub(super) struct Rotation {
-    /// The series from whose steps the job has deleted.
+    /// The series in which the job has deleted files of a step.
     series: BTreeSet<String>,
-    /// How many plans have fallen into this rotation, and since when.
+    /// The number of plans made during this rotation, and the time of the first.
     held: Option<(u32, u64)>,
 }
 
 impl Rotation {
-    /// Takes the groups' summaries in two successive scans.
+    /// Detects deletions by comparing each group's file count in two successive scans.
     pub(super) fn learn(&mut self, before: &BTreeMap<Key, (usize, u64)>, now: &BTreeMap<Key, (usize, u64)>) {
         for (key, (files, _)) in before {
             if key.step.is_some() && now.get(key).map_or(0, |(left, _)| *left) < *files {

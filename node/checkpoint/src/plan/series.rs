@@ -1,4 +1,5 @@
-//! Decides whether a group is complete, by comparing it with earlier steps of its series.
+//! Decides whether a group (the files of one save) is complete, by comparing it with earlier steps of its series, such
+//! as `checkpoint-N`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +23,7 @@ pub(super) struct Gang {
     pub(super) ended: bool,
     /// Every rank has ended with exit code 0.
     pub(super) clean: bool,
-    /// [`super::undecided`] rules on the saves that are held back.
+    /// Whether [`super::undecided`] reviews the saves that look incomplete.
     pub(super) reviewed: bool,
     pub(super) now_ms: u64,
 }
@@ -33,9 +34,9 @@ pub(super) struct Series {
     writers: BTreeSet<u32>,
     /// Ranks that have declared any of its steps.
     declarers: BTreeSet<u32>,
-    /// The weight files, without digits, that all its committed steps have.
+    /// The weight files present in every committed step, with digits removed from their paths.
     usual: Option<BTreeSet<String>>,
-    /// Whether all its committed saves in place wrote the optimizer after the model.
+    /// Whether every committed in-place save wrote the optimizer after the model.
     optimizer_last: Option<bool>,
     write_order: WriteOrder,
     /// Since when steps have lacked a usual file.
@@ -89,7 +90,8 @@ impl Series {
         );
     }
 
-    /// A job may pause, or be stopped, between saving its model and saving its optimizer.
+    /// Checks that a save has the files that earlier ones had. A job may pause, or be stopped, between saving its model
+    /// and its optimizer.
     fn check_usual(&mut self, key: &Key, group: &Group<'_>, gang: Gang) -> Result<(), String> {
         let absent = self
             .usual
@@ -209,7 +211,7 @@ impl Series {
     }
 }
 
-/// Returns each optimizer that this attempt wrote beside a model, and whether it was written after that.
+/// Returns each optimizer file that this attempt wrote beside a model, and whether it was written after the model.
 fn optimizers<'a, 'b>(group: &'a Group<'b>) -> impl Iterator<Item = (&'a Item<'b>, bool)> {
     let written = move |prefix: &'static str| {
         group.files.iter().filter(move |file| {

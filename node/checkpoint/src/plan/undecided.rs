@@ -1,7 +1,8 @@
-//! Overrides the completion heuristics, which can be wrong about a job, once they have held closed files back for a minute.
+//! Overrides the completion heuristics, which can be wrong, once they have blocked a save's closed files for a minute.
 //!
-//! Such a save is either finished in an unknown way, or torn by a hung process. It is accepted if it displaces no complete save, or
-//! if the job has saved that way twice. Otherwise it is stored where a restarted job does not resume from it.
+//! Such an undecided save is either complete in an unrecognized format, or left partial by a hung process. It is
+//! accepted if it replaces no complete save, or if the job has saved that way twice. Otherwise it is set aside: stored
+//! where a restarted job will not resume from it.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +17,12 @@ const UNDECIDED_MS: u64 = 60_000;
 /// A longer gap between scans counts as this long, because the job may have been frozen in it.
 const GAP_MS_MAX: u64 = 10_000;
 
+/// The decision about a save that the completion heuristics have blocked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ruling {
-    /// It counts as complete.
+    /// Treat the save as complete.
     Accepted,
-    /// It is stored, and restored under [`names::INCOMPLETE`].
+    /// Store the save, but restore it under [`names::INCOMPLETE`].
     SetAside,
 }
 
@@ -36,9 +38,9 @@ enum Status {
 #[derive(Default)]
 struct Save {
     status: Status,
-    /// Its file count when it was last complete or accepted. Until then, the highest.
+    /// The file count when the save was last complete or accepted; before that, the highest count seen.
     files: usize,
-    /// Its summary while it is undecided and at rest, and since when.
+    /// The group's summary while it is undecided and unchanged, and when that summary was first seen.
     resting: Option<((usize, u64), u64)>,
     /// The summary with which it was accepted.
     accepted: Option<(usize, u64)>,
@@ -88,7 +90,8 @@ fn overwrites(group: &Group<'_>) -> bool {
     state(group).any(|file| file.saved == Saved::Outdated)
 }
 
-/// A temporary name or a declaration is the job's own word on a save, and is never overruled.
+/// Whether a save's files have all settled. False if the job itself signals the save's status, with a temporary name or
+/// a declaration: those are never overridden.
 fn is_at_rest(key: &Key, group: &Group<'_>) -> bool {
     let is_closed =
         |file: &Item<'_>| file.age == Age::Settled && !declares(file) && !file.path().contains(ORBAX_TEMPORARY);
@@ -109,7 +112,8 @@ pub(super) fn last_save_ns(judged: &[GroupStatus<'_>]) -> Option<u64> {
         .max()
 }
 
-/// Whether the job left a group alone for this long and then saved a step, so that no save into the group is in progress.
+/// Whether the job saved a step more than `by_ms` after it last wrote to this group, which shows that no save into the
+/// group is in progress.
 pub(super) fn is_overtaken(group: &Group<'_>, last_save_ns: Option<u64>, by_ms: u64) -> bool {
     let is_earlier = |file: &Item<'_>| Some(file.stat.modified_ns.saturating_add(by_ms * 1_000_000)) < last_save_ns;
     group
@@ -118,7 +122,7 @@ pub(super) fn is_overtaken(group: &Group<'_>, last_save_ns: Option<u64>, by_ms: 
         .all(|file| file.age == Age::Settled && is_earlier(file))
 }
 
-/// Only a directory of which nothing is committed, and whose name the log can hold.
+/// A save can be set aside only if it is a directory with no committed files, and the Raft log can store its name.
 fn can_set_aside(key: &Key, group: &Group<'_>) -> bool {
     key.directory.as_ref().is_some_and(|directory| {
         let is_inside = |file: &Item<'_>| file.saved == Saved::Never && file.path().starts_with(directory);
@@ -131,13 +135,14 @@ pub(super) struct UndecidedSaves {
     saves: BTreeMap<Key, Save>,
     /// By series, since when it has had only undecided saves.
     stalled_ms: BTreeMap<String, u64>,
-    /// The clock of all times here. It runs only while the job is watched.
+    /// The clock for this module's timeouts. It advances only while the job is being scanned.
     watched_ms: u64,
     scanned_ms: u64,
 }
 
 impl UndecidedSaves {
-    /// Takes the groups by series, newest step first. Without room for older steps, nothing is set aside.
+    /// Decides which undecided saves to accept or set aside. The groups must be sorted by series, newest step first.
+    /// Without disk space for older steps, nothing is set aside.
     pub(super) fn review(&mut self, judged: &mut [GroupStatus<'_>], gang: Gang, has_room: bool) {
         self.watched_ms += gang.now_ms.saturating_sub(self.scanned_ms).min(GAP_MS_MAX);
         self.scanned_ms = gang.now_ms;
@@ -205,7 +210,7 @@ impl UndecidedSaves {
 
     fn rule(&mut self, save: &mut Save, key: &Key, group: &Group<'_>, gang: Gang) -> Option<Ruling> {
         let (now_ms, summary, files) = (self.watched_ms, group.summary(), group.files.len());
-        // A restarted daemon knows only that it is committed.
+        // A restarted daemon has no history of the save, and knows only that it is committed.
         if save.accepted == Some(summary) || (save.status == Status::Pending && !group.is_new()) {
             return Some(Ruling::Accepted);
         }

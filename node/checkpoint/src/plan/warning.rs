@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-/// How long files may stay unprotected, and how long if they are still being written.
+/// How long files may stay unprotected before a warning: `IDLE_MS` if idle, `WRITING_MS` if still being written.
 const IDLE_MS: u64 = 10_000;
 const WRITING_MS: u64 = 600_000;
-/// The most that a gap between scans counts towards `IDLE_MS`. Files settle only while they are watched, and may need 3 s on
-/// either side of a daemon restart.
+/// Caps how much one gap between scans adds to the idle time. Files settle only while being scanned, and may need 3 s
+/// both before and after a daemon restart.
 const GAP_MS_MAX: u64 = 2_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ struct Pending {
 }
 
 impl Warnings {
-    /// Takes all present problems, and returns the warning to show: one about a step before any other.
+    /// Records the current problems and returns the warning to show. Warnings about a step take priority.
     pub(super) fn update(&mut self, problems: BTreeMap<String, (Patience, Warning)>, now_ms: u64) -> Warning {
         self.0.retain(|subject, _| problems.contains_key(subject));
         for (subject, (patience, warning)) in problems {

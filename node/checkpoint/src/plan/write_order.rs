@@ -1,4 +1,5 @@
-//! Learns which file ends a save in place, such as `critic.pt` after `actor.pt`. No name or marker says so.
+//! Learns which file an in-place save writes last, such as `critic.pt` after `actor.pt`, when no name or marker shows
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,64 +13,67 @@ type Place = (u32, String);
 /// Saves in a row that must end with the same file.
 const STREAK_MIN: u32 = 3;
 
-/// The committed saves of one place. Files are named without digits, because processes write their shards in any order.
+/// The write pattern of the committed saves in one [`Place`]. Digits are removed from file names, because processes
+/// write their shards in any order.
 #[derive(Default)]
-struct Habit {
+struct WritePattern {
     /// When the newest save ended.
     saved_ns: u64,
-    /// The file that ended the latest saves, and their number.
+    /// The file written last in each of the latest `streak` saves.
     last: String,
     streak: u32,
-    /// The files that all of those wrote.
+    /// The files written by every save in the streak.
     regular: BTreeSet<String>,
 }
 
 #[derive(Default)]
-pub(super) struct WriteOrder(BTreeMap<Place, Habit>);
+pub(super) struct WriteOrder(BTreeMap<Place, WritePattern>);
 
 impl WriteOrder {
-    /// Takes a committed group, any number of times.
+    /// Learns from a committed group. Idempotent.
     pub(super) fn learn(&mut self, group: &Group<'_>) {
         for (place, mut files) in newest(group) {
-            let habit = self.0.entry(place).or_default();
-            files.retain(|_, file| file.stat.modified_ns > habit.saved_ns);
+            let pattern = self.0.entry(place).or_default();
+            files.retain(|_, file| file.stat.modified_ns > pattern.saved_ns);
             let Some((last, end)) = files.iter().max_by_key(|(_, file)| file.stat.modified_ns) else {
                 continue;
             };
-            habit.saved_ns = end.stat.modified_ns;
+            pattern.saved_ns = end.stat.modified_ns;
             let is_tie = files
                 .values()
-                .filter(|file| file.stat.modified_ns == habit.saved_ns)
+                .filter(|file| file.stat.modified_ns == pattern.saved_ns)
                 .count()
                 > 1;
-            if habit.streak >= STREAK_MIN && files.keys().all(|name| !habit.regular.contains(name)) && files.len() == 1
+            if pattern.streak >= STREAK_MIN
+                && files.keys().all(|name| !pattern.regular.contains(name))
+                && files.len() == 1
             {
                 // An occasional file says nothing about the others.
                 continue;
             }
             if files
-                .get(&habit.last)
-                .is_some_and(|file| file.stat.modified_ns == habit.saved_ns)
+                .get(&pattern.last)
+                .is_some_and(|file| file.stat.modified_ns == pattern.saved_ns)
             {
-                habit.regular.retain(|name| files.contains_key(name));
+                pattern.regular.retain(|name| files.contains_key(name));
             } else {
-                (habit.last, habit.streak) = (last.clone(), 0);
-                habit.regular = files.keys().cloned().collect();
+                (pattern.last, pattern.streak) = (last.clone(), 0);
+                pattern.regular = files.keys().cloned().collect();
             }
-            // A file that was saved alone has ended nothing, and the next save starts afresh.
-            if habit.regular.len() < 2 {
-                habit.last.clear();
+            // A single file reveals no order, so the next save starts a new streak.
+            if pattern.regular.len() < 2 {
+                pattern.last.clear();
             }
-            habit.streak += u32::from(!is_tie);
+            pattern.streak += u32::from(!is_tie);
         }
     }
 
-    /// Returns the path that has yet to end the save in progress.
+    /// Returns the file that is usually written last, if the save in progress has not rewritten it yet.
     pub(super) fn awaited<'a>(&self, group: &Group<'a>) -> Option<&'a str> {
         newest(group).into_iter().find_map(|(place, files)| {
-            let habit = self.0.get(&place).filter(|habit| habit.streak >= STREAK_MIN)?;
-            let last = files.get(&habit.last)?;
-            let mut regular = habit.regular.iter().filter_map(|name| files.get(name));
+            let pattern = self.0.get(&place).filter(|pattern| pattern.streak >= STREAK_MIN)?;
+            let last = files.get(&pattern.last)?;
+            let mut regular = pattern.regular.iter().filter_map(|name| files.get(name));
             regular
                 .any(|file| file.stat.modified_ns > last.stat.modified_ns)
                 .then(|| last.path())
@@ -77,7 +81,8 @@ impl WriteOrder {
     }
 }
 
-/// A best model is left out: it is part of every save only while the score improves.
+/// Returns the newest weight file for each place and name. Skips best-model files, which are saved only while the score
+/// improves.
 fn newest<'a>(group: &Group<'a>) -> BTreeMap<Place, BTreeMap<String, Item<'a>>> {
     let mut files = group.files.clone();
     files.retain(|file| {

@@ -41,7 +41,8 @@ struct Link {
     peer: Address,
 }
 
-/// RoCE v2 over IPv4 is routable and the usual set-up. InfiniBand's only GID ties and wins.
+/// Sort key for GIDs, best first. RoCE v2 over IPv4 is routable and the usual setup. An InfiniBand port has only one
+/// GID.
 fn preference(entry: &GidEntry) -> impl Ord + use<> {
     let ipv4 = Ipv6Addr::from(entry.gid()).to_ipv4_mapped().is_some();
     (

@@ -1,4 +1,4 @@
-//! Takes over the large files of a lease's last run on this node, so that a survivor of a gang writes nothing again.
+//! Reuses the large files of a lease's previous run on this node, so that a surviving rank need not rewrite them.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,7 +30,7 @@ pub(super) fn last_run(context: &Context, lease: LeaseId) -> Option<PathBuf> {
         .filter(|run| run.join(EXIT_FILE).exists())
 }
 
-/// Returns the stamp of that run's file, if it has exactly the checkpoint's content.
+/// Returns the change stamp of a file in `run`, if its content matches the checkpoint exactly.
 pub(super) async fn verify(context: &Context, run: &Path, wanted: &tree::File) -> Option<u64> {
     let (directory, path) = (run.join(CHECKPOINTS_DIR), wanted.path.clone());
     let open = move || open_beneath(&directory, &path).and_then(|file| Ok((file.metadata()?, Arc::new(file))));

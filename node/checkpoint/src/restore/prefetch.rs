@@ -50,7 +50,7 @@ async fn run(context: &Arc<Context>, id: LeaseId, rank: u32) {
         stands_by(state) || placed.is_some_and(|lease| lease.nodes().any(|node| node == context.node))
     };
     let mut pin = None;
-    // From the placement on, the restore fetches what is still missing.
+    // Once the lease is placed, the restore fetches whatever is still missing.
     if let Some(Err(error)) = context.during(stands_by, fetch(context, id, rank, &mut pin)).await {
         tracing::info!(lease = %id, error = chain(&error), "cannot prefetch for a failover");
     }

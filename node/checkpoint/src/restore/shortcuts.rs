@@ -18,7 +18,7 @@ use crate::tree::MergedFile;
 
 enum Shortcut {
     Defer,
-    /// With the run that has it, and its stamp there.
+    /// Reuse the file. Holds the previous run's directory and the file's change stamp there.
     Keep(PathBuf, u64),
 }
 
@@ -75,7 +75,7 @@ impl Shortcuts {
         self.0.contains_key(&merged.file.path)
     }
 
-    /// The size of the other files.
+    /// The total size of the files without a shortcut.
     pub(super) fn bytes_to_write(&self, layout: &Layout) -> u64 {
         layout
             .files
@@ -85,7 +85,7 @@ impl Shortcuts {
             .sum()
     }
 
-    /// The same, with the rank's deferred files that its store must still fetch to keep them.
+    /// [`Self::bytes_to_write`], plus this rank's deferred files that its store must still fetch and keep.
     pub(super) fn room_needed(&self, layout: &Layout, store: &Store) -> u64 {
         let own = layout
             .files
@@ -97,7 +97,7 @@ impl Shortcuts {
         self.bytes_to_write(layout) + absent.map(|chunks| total(chunks)).sum::<u64>()
     }
 
-    /// Applies them to a run's empty files. One that cannot be kept is left to be written. Blocks.
+    /// Applies the shortcuts to a run's empty files. A file that cannot be reused falls back to a normal write. Blocks.
     pub(super) fn take(&mut self, layout: &Layout, run: &Path) -> io::Result<()> {
         for MergedFile { file, .. } in &layout.files {
             let target = run.join(CHECKPOINTS_DIR).join(&file.path);

@@ -1,20 +1,20 @@
-//! How long a file must rest when the job saves too often for the usual wait.
+//! Shortens the settle time (how long a file must stay unchanged) when the job saves too often for the default.
 //!
-//! A save that is repeated shows where the last one ended. If every file waits for half of the interval, all have done so only in the
-//! longest pause, which falls between two saves.
+//! Repeated saves reveal the save interval. If each file must stay unchanged for half of it, all files are settled
+//! together only during the longest pause, which falls between two saves.
 
 use std::collections::BTreeMap;
 
 use super::{SETTLED_MS, STABLE_MS};
 use crate::names;
 
-/// A longer interval leaves time to notice the usual rest.
+/// With a longer save interval, the default settle time works.
 const INTERVAL_MS_MAX: u64 = SETTLED_MS + 1_000;
 /// A file that is replaced this often is new in nearly every scan.
 const EVERY_SCAN_MS: u64 = 500;
 const STEPS_KEPT: usize = 64;
 
-/// Returns the rest for a file that was rewritten, or `replaced` by a rename, after this long.
+/// Returns the settle time for a file that was rewritten, or `replaced` by a rename, after `interval_ms`.
 pub(super) fn of_file(interval_ms: u64, replaced: bool) -> Option<u64> {
     match interval_ms {
         ..EVERY_SCAN_MS if replaced => Some(0),
@@ -45,7 +45,8 @@ impl Steps {
         }
     }
 
-    /// Returns the rest for a file of a step that soon followed another, and has as many files.
+    /// Returns a short settle time if the file's step closely followed the previous step and has at least as many
+    /// files.
     pub(super) fn rest_ms(&self, path: &str) -> Option<u64> {
         let step = step_of(path)?;
         let ((began_ms, files), (_, (earlier_ms, usual))) = (self.0.get(&step)?, self.0.range(..step).next_back()?);

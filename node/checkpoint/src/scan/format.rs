@@ -11,7 +11,7 @@ use crate::names;
 use crate::platform::Stat;
 use crate::record::read_part;
 
-/// Most JSON parsed from one file.
+/// Maximum size of the JSON parsed from one file.
 const JSON_BYTES_MAX: u64 = 64 << 20;
 /// Enough for the central directory, and the pickle, of 15,000 tensors.
 const ZIP_TAIL_BYTES: u64 = 1 << 20;

@@ -11,7 +11,7 @@ use super::format;
 use crate::names;
 use crate::platform::{Kind, Platform, Stat, as_placeholder};
 
-/// A directory that never stops changing must be protected too.
+/// Limits relisting, so that a directory that never stops changing is still checkpointed.
 const REPEATS_MAX: usize = 3;
 
 /// An entry, with its target if it is a symlink or a pointer file.
@@ -29,7 +29,7 @@ fn is_reference(stat: &Stat) -> bool {
     stat.kind == Kind::Link || (stat.kind == Kind::File && names::is_pointer(names::split(&stat.path).1))
 }
 
-/// Covers the names, and the versions of references. Other files show a change by their age.
+/// Hashes the paths, and the stamps of symlinks and pointer files. Changes to other files show in their age instead.
 fn shape(listed: &[Stat]) -> u64 {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let hash = |stat: &Stat| hasher.hash_one((&stat.path, is_reference(stat).then_some(stat.stamp)));
@@ -37,7 +37,8 @@ fn shape(listed: &[Stat]) -> u64 {
 }
 
 impl View {
-    /// Lists until two listings agree. If none do, references are older than the rest, so that they lead to no unlisted step.
+    /// Lists until two listings agree. If none do, symlinks and pointer files keep their targets from before the last
+    /// listing, so that they never point to an unlisted step.
     pub(super) fn list(&mut self, disk: &dyn Disk, platform: &dyn Platform, root: &Path) -> io::Result<Vec<Found>> {
         let target = |stat: &Stat| match stat.kind {
             Kind::Link => platform.read_link(root, &stat.path),

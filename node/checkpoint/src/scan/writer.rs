@@ -17,7 +17,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Takes one scan. `change` compares the size with the last scan's, if the file has changed.
+    /// Updates the state from one scan. If the file has changed, `change` compares its size with the previous scan's.
     pub(super) fn observe(
         last: Option<Self>,
         open: bool,
@@ -49,12 +49,13 @@ impl Writer {
         !self.is_last_save && self.closed.is_some_and(|(_, stopping)| stopping)
     }
 
-    /// Whether it may have been closed by the death of a workload whose end is noticed now.
+    /// Whether the file may have been closed by the death of the workload, whose exit was detected at `now_ms`.
     pub(super) fn has_died(self, is_killed: bool, now_ms: u64) -> bool {
         self.is_stopped() || (is_killed && self.closed.is_some_and(|(closed_ms, _)| now_ms < closed_ms + DEATH_MS))
     }
 
-    /// Whether the job has worked in it for this long, as in a database or a mapped array. A save truncates its file and only appends.
+    /// Whether the job has kept the file open for updates for `for_ms`, like a database or a mapped array. A save, by
+    /// contrast, truncates its file and only appends.
     pub(super) fn is_in_use(self, existed: bool, for_ms: u64, now_ms: u64) -> bool {
         let until_ms = self.closed.map_or(now_ms, |(closed_ms, _)| closed_ms);
         until_ms >= self.opened_ms + for_ms && !self.has_shrunk && (existed || self.is_updated)

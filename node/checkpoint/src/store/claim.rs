@@ -55,7 +55,8 @@ impl Claim {
         let (since, applied) = (self.round.since, state.applied.index);
         let fence = state.leases.get(&self.lease).and_then(|lease| lease.checkpoint_fence());
         let committed = state.checkpoints_of(self.lease).map_or(0, |set| set.committed);
-        // A round begins only after the last one is decided. One more is kept, so that a retry finds the chunks that arrived.
+        // A round begins only after the previous one is decided. Keep one extra claim, so that a retry finds the chunks
+        // already received.
         let same = all
             .iter()
             .filter(|other| (other.lease, other.rank) == (self.lease, self.rank));

@@ -52,7 +52,7 @@ impl Source {
 }
 
 impl Store {
-    /// Sends from a source for as long as the caller keeps it.
+    /// Registers a source to send chunks from, until the caller drops it.
     pub(crate) fn offer(&self, source: &Arc<Source>) {
         let mut sources = lock(&self.sources);
         sources.retain(|source| source.strong_count() > 0);

@@ -53,7 +53,7 @@ impl Volumes {
             let is_final = is_over && !context.runtime.blocking(move || directories.is_running(run)).await;
             let request = Some(volume.status.requested_index).filter(|index| *index > volume.status.saved_index);
             let cause = (is_final || request.is_some()).then_some((copy, request.filter(|_| !is_final)));
-            // Each end and each request is served at once, but only the first time.
+            // A new exit or snapshot request triggers an immediate save; retries back off.
             if cause.is_some() && std::mem::replace(&mut last_cause, cause) != cause {
                 (failures, due_ms) = (0, 0);
             }

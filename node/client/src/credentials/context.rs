@@ -19,7 +19,7 @@ const NAME_BYTES_MAX: usize = 63;
 /// Checks a context's name, which becomes a file name.
 ///
 /// # Errors
-/// When it is not one.
+/// When the name is invalid.
 pub fn parse_name(name: &str) -> Result<String, String> {
     let is_valid = name.len() <= NAME_BYTES_MAX
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -92,7 +92,7 @@ impl Contexts {
     /// Makes a context the current one.
     ///
     /// # Errors
-    /// When that cannot be written.
+    /// When the `context` file cannot be written.
     pub fn select(&self, name: &str) -> Result<(), CredentialsError> {
         let (path, draft) = (self.0.join("context"), format!("context.{}", std::process::id()));
         let draft = self.0.join(draft);

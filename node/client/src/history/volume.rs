@@ -4,7 +4,7 @@ use holdfast_proto::event::Event;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::volume::{PERIODIC, VolumeName};
 
-/// Whether an event only says that a running writer's files were saved, which lists for people leave out.
+/// Whether an event only records a periodic save of a volume in use. Human-readable lists omit these.
 #[doc(hidden)]
 pub fn is_periodic_save(event: &Event) -> bool {
     let Event::FieldsSet(set) = event else { return false };

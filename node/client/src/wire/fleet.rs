@@ -38,7 +38,7 @@ pub struct FleetHealth {
     pub policy: HealthPolicy,
 }
 
-/// GPU hours by what became of them.
+/// GPU hours by use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct GpuHours {
     /// A lease ran kernels.

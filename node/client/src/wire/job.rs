@@ -53,13 +53,13 @@ pub struct SecretList {
     pub owned: Vec<SecretView>,
 }
 
-/// Whose a secret is.
+/// A secret's ownership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct SecretView {
     /// Its name.
     pub name: String,
-    /// It is a member's, and stands beside others of its name.
+    /// It belongs to one member, and may share its name with other secrets.
     pub personal: bool,
     /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,7 +123,7 @@ pub enum Control {
     Put(String),
     /// The terminal has a new size.
     Resize(Size),
-    /// It is over, with this exit code.
+    /// The command or transfer ended with this exit code.
     Exit(u8),
     /// It has failed.
     Error(String),

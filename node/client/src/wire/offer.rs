@@ -25,7 +25,7 @@ pub struct GpuOffer {
     /// Its lowest CUDA compute capability, times ten; 0 when unknown.
     #[serde(default)]
     pub compute_capability: u16,
-    /// The most that one node has.
+    /// The largest number of these GPUs on one node.
     #[serde(default)]
     pub node_gpus: u32,
     /// All of them are simulated, so they run no GPU kernels.

@@ -22,7 +22,7 @@ pub struct StorageView {
     /// The snapshots of its workspaces, volumes and saved images.
     #[serde(default)]
     pub volume_bytes: u64,
-    /// Each of those.
+    /// Usage by workspace, volume and saved image.
     #[serde(default)]
     pub volumes: Vec<super::workspace::VolumeStorage>,
     /// The 1,000 largest of the leases that have files, largest first.

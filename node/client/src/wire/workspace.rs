@@ -13,7 +13,7 @@ use super::link::LinkView;
 pub const DURATION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 /// Problem code of a request that waits for a snapshot. Repeat it with the same request ID.
 pub const SNAPSHOT_PENDING: &str = "snapshot-pending";
-/// How long the client repeats it.
+/// How long the client retries after [`SNAPSHOT_PENDING`].
 pub(crate) const SNAPSHOT_TIMEOUT: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Members that describe the GPUs. A start that has `devices` replaces them all.
@@ -83,7 +83,7 @@ impl WorkspaceStart {
         Self(merged)
     }
 
-    /// Returns the defaults after a start. One without GPUs leaves the GPUs as they were.
+    /// Returns the defaults for the next start. A start without GPUs keeps the previous GPU settings.
     #[must_use]
     pub fn after(&self, start: &Self) -> Self {
         let mut lasting = start.clone();
@@ -220,7 +220,7 @@ pub struct VolumeView {
     pub saved_ms: u64,
     /// The node that may have newer files.
     pub dirty_on: Option<String>,
-    /// Why those cannot be saved now.
+    /// Why the files on `dirty_on` cannot be saved now.
     pub unsaved: Option<String>,
     /// Present if it went back to its last snapshot because a node was lost.
     pub rollback: Option<RollbackView>,

@@ -13,7 +13,7 @@ use holdfast_storage::machine::state::{Lease, Member, Placement, Run};
 pub(super) enum Demand {
     /// The lease advances only once every rank has sent this kind of report.
     Awaited,
-    /// It would change nothing: its node has yet to apply the entry that carried it.
+    /// The report is already applied, but its sender has not applied that entry yet.
     Duplicate,
     /// It must be decided now.
     Urgent,

@@ -58,7 +58,8 @@ impl Departures {
         (next != *voters).then_some(next)
     }
 
-    /// Grows a single voter to two successors and a drained node. The two are a quorum, so that node need not yield again.
+    /// Grows a single voter to three: two successors and a drained node. The successors form a quorum, so the drained
+    /// node need not be demoted again.
     fn with_reserve(&self, voters: &BTreeSet<NodeId>, responsive: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let reserve = *self.reserves.intersection(responsive).next()?;
         let pair = &self.successors;

@@ -16,7 +16,7 @@ use rustls::ClientConfig;
 
 /// How often a node that keeps a request waiting is probed, and how long a probe may take.
 const PROBE_EVERY: Duration = Duration::from_secs(2);
-/// Most nodes that are remembered.
+/// Maximum number of node addresses to remember.
 const ADDRESSES_MAX: usize = 16;
 
 /// The nodes of a cluster, and the token to use there.

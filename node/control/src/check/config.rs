@@ -83,7 +83,7 @@ impl Check {
         self.command.is_none()
     }
 
-    /// Hashes the settings in which a mistake makes sound GPUs fail.
+    /// Hashes the settings that, if wrong, make healthy GPUs fail. A failed check reruns when the hash changes.
     pub(super) fn revision(&self) -> u32 {
         let text = |command| format!("{} {} {command}", self.timeout.as_millis(), self.per_gpu);
         self.command

@@ -15,7 +15,8 @@ use super::schedule::had_cuda;
 const RETRY: Duration = Duration::from_secs(2);
 
 impl Checks {
-    /// Runs the kernel check, and the commands that follow maintenance. `limit` is the node's time for its whole turn.
+    /// Runs the kernel check and the commands with the `maintenance` trigger. `limit` is the timeout of the node's
+    /// whole maintenance step.
     pub(crate) async fn after_maintenance(&self, limit: Duration) -> Result<(), String> {
         self.kill_orphans().await;
         let state = (self.shared.state)();
@@ -59,7 +60,7 @@ impl Checks {
         process::run(check, env, uncordoned).await.0
     }
 
-    /// The fabric manager may still be starting.
+    /// Retries the kernel check, because the fabric manager may still be starting.
     async fn retry_kernel(
         &self,
         kernel: &Check,

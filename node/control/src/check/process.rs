@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::config::Check;
 
-/// The end of the output that is kept.
+/// Size of the output tail that is kept.
 const OUTPUT_BYTES_MAX: usize = 60 << 10;
 /// Between SIGTERM and SIGKILL. `dcgmi` must cancel its diagnostic, which runs in DCGM's own daemon.
 const GRACE: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ pub(super) struct Verdict {
     pub(super) output: String,
 }
 
-/// Runs a check until it exits, times out or is preempted, which gives no verdict.
+/// Runs a check until it exits, times out or is preempted. A preempted check has no verdict.
 ///
 /// Also returns the child, which may outlive SIGKILL if it is stuck in the driver.
 pub(super) async fn run(
@@ -50,9 +50,9 @@ pub(super) async fn run(
 ) -> (Option<Verdict>, Option<Child>) {
     let (mut child, pipe) = match spawn(check, env) {
         Ok(spawned) => spawned,
-        Err(error) => return (Some(judge(check, Err(error), &[])), None),
+        Err(error) => return (Some(interpret_exit(check, Err(error), &[])), None),
     };
-    // `wait` would close it.
+    // `wait` would close stdin, which triggers the watchdog.
     let _stdin = child.stdin.take();
     let group = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     let signal = |signal| group.map(|group| kill_process_group(group, signal));
@@ -74,7 +74,7 @@ pub(super) async fn run(
         signal(Signal::KILL);
         status
     };
-    (status.map(|status| judge(check, status, &output)), Some(child))
+    (status.map(|status| interpret_exit(check, status, &output)), Some(child))
 }
 
 /// Kills the processes whose [`TAG`] starts with `prefix`, until none is left.
@@ -96,7 +96,7 @@ pub(super) async fn kill_tagged(prefix: String) {
             .filter_map(&kill)
             .count()
     };
-    // Bounded, because a tenant can set the variable too. What survives on a GPU makes it dirty.
+    // Bounded, because a tenant can set the variable too. A process that survives on a GPU gets that GPU marked dirty.
     for _ in 0..SWEEPS_MAX {
         if tokio::task::spawn_blocking(sweep.clone()).await.unwrap_or(0) == 0 {
             return;
@@ -130,7 +130,7 @@ async fn read_tail(mut pipe: pipe::Receiver, output: &mut Vec<u8>) {
 }
 
 /// `status` is `Ok(None)` after a timeout.
-fn judge(check: &Check, status: io::Result<Option<ExitStatus>>, output: &[u8]) -> Verdict {
+fn interpret_exit(check: &Check, status: io::Result<Option<ExitStatus>>, output: &[u8]) -> Verdict {
     let output = String::from_utf8_lossy(output).into_owned();
     let (code, ending) = match status {
         Ok(Some(status)) => {

@@ -214,7 +214,7 @@ impl Schedule {
         }
     }
 
-    /// Makes the kernel check pending where it is slow, and where the driver is closed and may be replaced.
+    /// Marks the kernel check pending on GPUs where it is slow, or whose driver is closed and may be replaced.
     fn hold_unverified(&mut self, at: &Snapshot<'_>) {
         let Some(name) = self.kernel().map(|kernel| kernel.name.clone()) else {
             return;
@@ -241,7 +241,7 @@ impl Schedule {
         }
     }
 
-    /// Whether an idle GPU still needs its kernel check, and has no hold that says so.
+    /// Whether an idle GPU still needs its kernel check, and has no pending or failed result to keep leases off it.
     pub(super) fn is_unverified(&self, state: &State, device: DeviceId) -> bool {
         let key = self.kernel().map(|kernel| (kernel.name.clone(), device));
         key.is_some_and(|key| {

@@ -17,7 +17,8 @@ use super::{Line, label, list};
 pub(super) struct Describer {
     /// The log index and lease of the last requested migration, which must not be logged as a failover.
     planned: Option<(u64, LeaseId)>,
-    /// Nodes that are down as planned. The state forgets that when their next daemon registers, which may precede the loss.
+    /// Nodes in planned downtime. Tracked here because the state clears that status when the next daemon registers,
+    /// which may precede `NodeLost`.
     stopped: BTreeSet<NodeId>,
 }
 
@@ -29,6 +30,7 @@ impl Describer {
                 let line = self.of_lease(state, lease, record)?;
                 (state.leases_on(me).contains(&lease), line)
             }
+            // `SilenceEnded`: a quorum outage has ended.
             None if let Event::SilenceEnded { since } = record.event => {
                 let text = format!("the quorum is back after {} without a commit", record.at.since(since));
                 (false, (false, text))
@@ -118,6 +120,7 @@ fn of_node(state: &State, event: &Event, stopped: &mut BTreeSet<NodeId>) -> Opti
             (Entity::Node(node), Some(_)) => (*node, false, "has announced a stop or restart".to_owned()),
             _ => return None,
         },
+        // `edge` is the GPU's transition to a new health grade.
         Event::DeviceGraded { node, edge } => {
             let grade = format!("{:?}", edge.grade).to_lowercase();
             // A GPU is often dirty for a moment after a healthy job.

@@ -90,7 +90,7 @@ impl Window {
         }
         let (lowest, highest) = self.power_mw.entry(gpu.id).or_insert((power_mw, power_mw));
         (*lowest, *highest) = (power_mw.min(*lowest), power_mw.max(*highest));
-        // Power also drifts with temperature, so a change proves no progress.
+        // Power also drifts with temperature, so a change does not prove progress.
         match *highest - *lowest > gpu.limit_mw / 100 * FLAT_POWER_RANGE {
             true => Sign::Unknown,
             false => Sign::Quiet,

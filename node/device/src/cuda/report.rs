@@ -1,4 +1,4 @@
-//! What `holdfast gpu-check` prints.
+//! The output format of `holdfast gpu-check`.
 
 use holdfast_proto::id::DeviceId;
 use serde::{Deserialize, Serialize};

@@ -24,7 +24,7 @@ const EVENT_WAIT_MS: u32 = 1000;
 const EXIT_GRACE: Duration = Duration::from_secs(2);
 /// NVLinks take one driver call each, so they are read less often than the rest.
 const LINKS_PERIOD_MS: u64 = 5000;
-/// What NVML reports for an Xid that it cannot name.
+/// NVML's code for an unknown Xid.
 const UNKNOWN_XID: u32 = 999;
 
 /// The newest request; `None` once the daemon has closed the pipe.

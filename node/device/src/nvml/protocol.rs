@@ -101,7 +101,7 @@ pub struct Links {
     pub down: u32,
 }
 
-/// What can be leased: a whole GPU, or one MIG instance.
+/// A leasable device: a whole GPU, or one MIG instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unit {
     pub(crate) id: DeviceId,
@@ -122,7 +122,7 @@ pub(crate) struct Status {
     pub(crate) fabric: Option<Fabric>,
     pub(crate) links: Links,
     pub(crate) uvm: Option<Result<(), String>>,
-    /// What is wrong with its `/dev/nvidiaN`.
+    /// Any problem with the GPU's device node, `/dev/nvidiaN`.
     pub(crate) node_problem: Option<String>,
     pub(crate) samples: Vec<(DeviceId, Sample)>,
     pub(crate) usage: Vec<(DeviceId, Usage)>,

@@ -23,7 +23,7 @@ const FIRST_ATTEMPT: Duration = Duration::from_secs(2);
 pub(super) fn state() -> Option<Result<(), String>> {
     Path::new(CONTROL).exists().then(|| {
         let node = fs::metadata(DEVICE).ok().map(|node| major(node.rdev()));
-        judge(node, &fs::read_to_string("/proc/devices").unwrap_or_default())
+        check_major(node, &fs::read_to_string("/proc/devices").unwrap_or_default())
     })
 }
 
@@ -38,7 +38,7 @@ pub(super) fn gpu_node_problem(minor: u32) -> Option<String> {
 }
 
 /// Compares the device node's major number with `/proc/devices`, if that shows the driver at all.
-fn judge(node: Option<u32>, devices: &str) -> Result<(), String> {
+fn check_major(node: Option<u32>, devices: &str) -> Result<(), String> {
     match (node, registered_major(devices)) {
         (_, None) if devices.contains("nvidia") => Err("the nvidia-uvm module is not loaded".to_owned()),
         (None, _) => Err(format!("{DEVICE} is missing")),
@@ -117,7 +117,7 @@ mod tests {
                 Some("the nvidia-uvm module is not loaded"),
             ),
         ] {
-            assert_eq!(judge(node, devices).err().as_deref(), problem);
+            assert_eq!(check_major(node, devices).err().as_deref(), problem);
         }
     }
 }

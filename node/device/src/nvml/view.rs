@@ -14,7 +14,7 @@ use crate::condition::Condition;
 #[derive(Debug, Clone, Default)]
 pub struct View {
     pub driver: Driver,
-    /// What is wrong with the driver or with individual GPUs.
+    /// Any problem with the driver or with individual GPUs.
     pub problem: Option<String>,
     /// Whole GPUs and MIG instances, without lost ones.
     pub devices: BTreeMap<DeviceId, DiscoveredGpu>,

@@ -28,8 +28,8 @@ use super::hierarchy::{DAEMON_LEAF, HELPERS_LEAF, Hierarchies, SUPERVISORS_LEAF}
 use super::reserve;
 use crate::procfs;
 
-/// What systemd sends to every process of the scope to stop it. Programs ignore it by default, so the supervisor learns
-/// of a shutdown before its workload exits, and cannot mistake that exit for the job's result.
+/// The signal that systemd sends to every process to stop the scope. Programs ignore it by default, so the supervisor
+/// learns of a shutdown before its workload exits, and cannot mistake that exit for the job's result.
 pub(crate) const STOP_SIGNAL: Signal = Signal::SIGURG;
 
 /// Names the cgroup that a new supervisor moves into.

@@ -1,9 +1,9 @@
-//! What a download from several ranks could not include.
+//! Reports the files that a download from several ranks could not include.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Most paths that a report names.
+/// Maximum number of paths listed in a report.
 const NAMED_MAX: usize = 100;
 
 /// Follows the end of a tar archive as JSON, because it is known only once the response has begun.
@@ -16,7 +16,7 @@ pub struct CopyReport {
     pub differing_count: usize,
     /// For each rank whose files are missing, a sentence that names it and the cause.
     pub missing: Vec<String>,
-    /// Rank 0 is among those, or a rank whose files may still exist.
+    /// The missing ranks include rank 0, or a rank whose files may still exist.
     pub incomplete: bool,
 }
 
