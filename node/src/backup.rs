@@ -43,7 +43,8 @@ pub struct Source {
     pub standing: Arc<dyn ConsensusStatus>,
 }
 
-/// Takes backups until it is dropped, and publishes their status in `report`. Returns at once if there is no destination.
+/// Takes backups until the future is dropped, and publishes their status in `report`. Returns at once if there is no
+/// destination.
 pub async fn run(config: Config, source: Source, report: Arc<Backups>) {
     let Some(destination) = config.destination.clone() else {
         return;
@@ -99,7 +100,7 @@ impl Schedule {
     }
 
     fn back_up_if_due(&mut self) -> io::Result<Duration> {
-        // Without a quorum the state may be old, and copies of it must not push good backups out.
+        // Without a quorum the state may be stale, and stale backups must not cause good ones to be pruned.
         let current = Handle::current().block_on(self.source.linearize.linearize());
         let state = (self.source.state)();
         let cluster = state

@@ -1,4 +1,4 @@
-//! Moves the length of node leases towards the configured one.
+//! Moves the node lease duration towards its configured value.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::node_lease::{LeaseTiming, NodeLeaseAction, WAN_TTL_MS};
@@ -25,7 +25,8 @@ impl LeaseTimer {
         if timing != self.seen.0 {
             self.seen = (timing, now_ms);
         }
-        // The log chooses the next timing, so this waits even if that would now be the long one again.
+        // The state machine chooses the next timing when it applies the command, so wait even if the configuration now
+        // asks for long leases again.
         let waits = matches!(timing, LeaseTiming::Shortening(_)) && now_ms < self.seen.1 + SHORTEN_MS;
         (!waits && state.next_lease_timing().is_some()).then(|| NodeLeaseAction::LeaveTiming(timing).into())
     }

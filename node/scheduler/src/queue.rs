@@ -1,14 +1,16 @@
-//! Orders only as much of the queue as a reader needs.
+//! Sorts only as much of the queue as the caller needs.
 
 use std::sync::Arc;
 
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-/// Each try starts over, so the failed ones together cost little more than the last.
+/// Growth factor of the prefix. Each attempt starts over, so geometric growth keeps the total cost close to that of the
+/// last attempt.
 const GROWTH: usize = 8;
 
-/// Returns a head of the queue that `suffices`, or all of it. The first try has `count` leases.
+/// Returns a prefix of the queue for which `suffices` is true, or else the whole queue. The first attempt takes `count`
+/// leases.
 pub fn head(state: &State, mut count: usize, suffices: impl Fn(&[&Arc<Lease>]) -> bool) -> Vec<&Arc<Lease>> {
     loop {
         let head = state.queue(state.applied.stamp, count.max(1));
@@ -16,7 +18,7 @@ pub fn head(state: &State, mut count: usize, suffices: impl Fn(&[&Arc<Lease>]) -
             return head;
         }
         count = count.max(1).saturating_mul(GROWTH);
-        // A try at a large part of the queue would cost almost as much as all of it.
+        // Sorting a large prefix costs almost as much as sorting the whole queue.
         if count > state.index.waiting.len() / GROWTH {
             count = usize::MAX;
         }

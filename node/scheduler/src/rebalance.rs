@@ -17,7 +17,8 @@ use crate::plan::spread::Peers;
 use crate::reserve::BackfillHold;
 use crate::{calendar, request};
 
-/// Time between two rounds, and the services in one: each costs a plan over all nodes.
+/// Interval between rounds. A round checks at most `SERVICES_MAX` services, because each needs a placement search over
+/// all nodes.
 const ROUND_MS: u64 = 5_000;
 const SERVICES_MAX: usize = 16;
 /// How long a node must have been back, so that a flapping zone attracts no instance.
@@ -34,9 +35,10 @@ pub(crate) struct Rebalancer {
 #[derive(Debug, Default)]
 struct Attempts {
     next_ms: u64,
-    /// The sum of the squares of its instances per zone before the last move, and the moves since that changed.
+    /// The sum of the squared per-zone instance counts before the last move.
     skew: usize,
-    fruitless: u32,
+    /// Grows with each move that leaves `skew` unchanged.
+    backoff_exponent: u32,
 }
 
 impl Rebalancer {
@@ -58,18 +60,18 @@ impl Rebalancer {
         due.sort_by_key(|(name, _)| next_ms(*name));
         let mut view = due.first().map(|_| calendar::unreserved(state, stamp))?;
         holds.for_each(|hold| drop(view.grant(hold.lease, WHOLE, &hold.allocations)));
-        // One move in a round, because two could count on the same GPUs.
+        // Make at most one move per round, because two moves could rely on the same free GPUs.
         due.into_iter().take(SERVICES_MAX).find_map(|(name, service)| {
             let attempts = self.services.entry(name.clone()).or_default();
             attempts.next_ms = now_ms;
             let (lease, skew) = misplaced(state, &view, service, stamp)?;
             let is_same = std::mem::replace(&mut attempts.skew, skew) == skew;
-            attempts.fruitless = if is_same {
-                BACKOFF_DOUBLINGS_MAX.min(attempts.fruitless + 2)
+            attempts.backoff_exponent = if is_same {
+                BACKOFF_DOUBLINGS_MAX.min(attempts.backoff_exponent + 2)
             } else {
                 0
             };
-            attempts.next_ms += ROUND_MS << attempts.fruitless;
+            attempts.next_ms += ROUND_MS << attempts.backoff_exponent;
             Some(ServiceAction::Rebalance(lease).on(name.clone()))
         })
     }

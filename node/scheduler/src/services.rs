@@ -11,7 +11,7 @@ use holdfast_storage::machine::state::{Lease, queue_class};
 
 use crate::REPROPOSE_MS;
 
-/// Whether the replacement of an ended instance will be ahead of a waiting lease.
+/// Whether the replacement of an ended instance will be queued ahead of a waiting lease.
 pub(crate) fn goes_before(state: &State, ended: &Lease, waiting: &Lease) -> bool {
     let class = |lease: &Lease| {
         queue_class(
@@ -23,7 +23,7 @@ pub(crate) fn goes_before(state: &State, ended: &Lease, waiting: &Lease) -> bool
     class(ended) < class(waiting)
 }
 
-/// The step for which each service's last proposal was made, and when.
+/// Each service's last proposed step, and the time of that proposal.
 #[derive(Debug, Default)]
 pub(crate) struct Services(BTreeMap<ServiceName, (Step, u64)>);
 

@@ -1,4 +1,5 @@
-//! The backups of one era of one cluster at a destination. No other file there is read or deleted. All calls block.
+//! The backups of one cluster era at a destination; a restore starts a new era. No other file there is read or deleted.
+//! All calls block.
 
 use std::io;
 
@@ -13,7 +14,7 @@ use super::store::Store;
 
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 
-/// A backup, as its name describes it. Ordered by log index, which clock skew cannot affect.
+/// A backup, as described by its file name. Ordered by log index, which clock skew cannot affect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BackupFile {
     index: u64,
@@ -81,13 +82,13 @@ impl Series {
         drop(bytes);
         written.map_err(|error| failed(format!("cannot write {name}"), &error))?;
         self.verify(taken).inspect_err(|_| {
-            // If it stays, the next verification rejects it again.
+            // If the deletion fails, the next verification rejects the file again.
             let _ = self.store.delete(&name);
         })?;
         Ok(taken)
     }
 
-    /// Deletes the backups before `verified`, except so many that `keep` remain with it.
+    /// Deletes the oldest backups before `verified`, leaving `keep` backups including `verified`.
     pub(super) fn prune(&self, verified: BackupFile, keep: usize) -> io::Result<()> {
         let older = self.list()?.into_iter().filter(|taken| *taken < verified);
         older.skip(keep - 1).try_for_each(|old| {

@@ -17,9 +17,9 @@ use super::config::{Config, Destination};
 pub(super) trait Store {
     fn names(&self) -> io::Result<Vec<String>>;
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
-    /// The file appears whole and durable, or not at all.
+    /// Writes a file atomically and durably.
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
-    /// Succeeds if another node deleted it first.
+    /// Also succeeds if another node has already deleted the file.
     fn delete(&self, name: &str) -> io::Result<()>;
 }
 
@@ -39,7 +39,8 @@ pub(super) fn open(destination: &Destination, config: &Config, me: NodeId) -> io
     }
 }
 
-/// The S3 settings under their usual names. Credentials that the configuration lacks come from the daemon's environment.
+/// Returns the S3 settings as `AWS_*` variables. Credentials missing from the configuration come from the daemon's
+/// environment.
 fn variables(config: &Config) -> io::Result<BTreeMap<String, String>> {
     let credential = |name, configured: &Option<String>| (name, configured.clone().or(std::env::var(name).ok()));
     let id = credential("AWS_ACCESS_KEY_ID", &config.access_key_id);
@@ -47,7 +48,8 @@ fn variables(config: &Config) -> io::Result<BTreeMap<String, String>> {
     if id.1.is_none() || secret.1.is_none() {
         return Err(io::Error::other("set access_key_id and secret_access_key in [backup]"));
     }
-    // The environment's other settings belong to its keys, and must not redirect the configured ones.
+    // The environment's endpoint, region and session token belong to its own credentials, and must not redirect
+    // requests that use configured ones.
     let inherited = |name: &str| {
         std::env::var(name)
             .ok()
@@ -84,7 +86,8 @@ impl Store for Directory {
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        // One name for each node, so that crashes leave at most one such file and nodes can share the directory.
+        // Each node has one temporary name, so nodes can share the directory and crashes leave at most one such file
+        // per node.
         let temporary = format!(".holdfast-{}.unfinished", self.me);
         self.delete(&temporary)?;
         let path = self.path.join(&temporary);

@@ -27,7 +27,7 @@ use openraft_rt_tokio::TokioRuntime;
 
 use super::bootstrap::NodeSetup;
 
-/// The protocol from before cluster version 10 has no backoff, so it keeps a cap.
+/// Bandwidth limit for the transfer protocol used before cluster version 10, which has no backoff.
 const OLDER_BYTES_PER_S: u64 = 1 << 30;
 
 /// The directory of the tenants' chunk stores.

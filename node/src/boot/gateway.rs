@@ -99,14 +99,16 @@ fn listen(setup: &NodeSetup, gateway: &Gateway, tls: ServerConfig) -> io::Result
     Ok(config.url.clone().unwrap_or_else(|| format!("https://{address}")))
 }
 
-/// Binds the configured port or a free one. `record` holds both numbers, and an earlier ephemeral port stays open beside the configured one.
+/// Binds the configured port, or else an ephemeral one. The file `record` stores both port numbers across restarts.
+///
+/// If the configured port is available again, also returns a listener on the previous ephemeral port.
 fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<(TcpListener, Option<TcpListener>)> {
     let (recorded, prefix) = (
         std::fs::read_to_string(record).unwrap_or_default(),
         format!("{wanted} "),
     );
-    let drawn: Option<u16> = recorded.strip_prefix(&prefix).and_then(|port| port.trim().parse().ok());
-    let former = drawn.and_then(|port| TcpListener::bind((ip, port)).ok());
+    let recorded_port: Option<u16> = recorded.strip_prefix(&prefix).and_then(|port| port.trim().parse().ok());
+    let former = recorded_port.and_then(|port| TcpListener::bind((ip, port)).ok());
     if wanted != 0
         && let Ok(listener) = TcpListener::bind((ip, wanted))
     {
@@ -114,7 +116,7 @@ fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<(TcpListener, Opti
     }
     let listener = former.map_or_else(|| TcpListener::bind((ip, 0)), Ok)?;
     let used = listener.local_addr()?.port();
-    if drawn != Some(used)
+    if recorded_port != Some(used)
         && let Err(error) = write_durably(record, format!("{prefix}{used}\n").as_bytes(), 0o644)
     {
         tracing::warn!(%error, "cannot record the gateway's port; a restart may change it");

@@ -25,7 +25,7 @@ pub(super) fn load(config: &HttpsConfig) -> Result<Option<Arc<CustomCertificate>
     })
 }
 
-/// Builds the server's TLS configuration, and starts following the files of `custom`.
+/// Builds the server's TLS configuration, and starts watching the files of `custom` for changes.
 pub(super) fn start(
     identity: &Identity,
     custom: Option<&Arc<CustomCertificate>>,

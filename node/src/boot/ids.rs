@@ -15,7 +15,7 @@ const EPOCH_MS: u64 = 1_735_689_600_000;
 const INDEXES_PER_MS: u64 = 100;
 /// Minimum index gap if the clock is wrong: a day at that rate.
 const BLIND_STEP: u64 = 86_400_000 * INDEXES_PER_MS;
-/// Half of what JSON numbers hold exactly; only a broken clock gets there.
+/// Half of the largest integer that a JSON number holds exactly; only a broken clock reaches this limit.
 const INDEX_MAX: u64 = 1 << 52;
 
 /// Returns the index after which the new log starts, given the old log's last known index.
@@ -24,7 +24,8 @@ fn restart_index(last: u64, wall_ms: u64) -> u64 {
     if last < by_clock && by_clock < INDEX_MAX {
         return by_clock;
     }
-    // This clock is wrong, or that of an earlier restore was. It still ticks, which separates repeated restores.
+    // The clock is wrong now, or was wrong at an earlier restore. Even a wrong clock advances, so repeated restores
+    // still get different indexes.
     last + BLIND_STEP + wall_ms.wrapping_mul(INDEXES_PER_MS) % BLIND_STEP
 }
 

@@ -11,20 +11,20 @@ use holdfast_executor::supervisor::record::Namespace;
 use holdfast_executor::{enter, isolation};
 use holdfast_proto::node::IsolationLevel;
 
-/// Protects the daemon and the supervisors that it found, and records for `doctor` what is in force.
+/// Protects the daemon and running supervisors from resource pressure, and records the active protections for `doctor`.
 fn protect(data: &Path, found: &Isolation) {
     for run in fs::read_dir(data.join("executor")).into_iter().flatten().flatten() {
-        // Most runs have ended.
+        // Failures are expected, because most runs have already ended.
         let _ = enter::protect_supervisor(&run.path());
     }
     let file = data.join(crate::doctor::protection::FILE);
     let previous = serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
     let in_force = protection::establish(found.cpu, found.memory, previous);
-    // On a full disk, `doctor` reports none.
+    // If the disk is full and the write fails, `doctor` reports no protections.
     let _ = fs::write(file, serde_json::json!(in_force).to_string());
 }
 
-/// Fills in the host report and returns the level for the inventory.
+/// Fills in the host report and returns the isolation level for the node's inventory.
 pub(super) fn probe(shared: &Shared, data: &Path) -> IsolationLevel {
     let root = LaunchConfig::group_root_of(shared.me);
     let found = std::env::current_exe().and_then(|program| isolation::report(&program, &root));

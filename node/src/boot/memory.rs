@@ -10,15 +10,15 @@ const RELEASE_EVERY_MS: u64 = 5_000;
 /// second would keep ten of them alive.
 const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(500);
 
-/// Has a runtime's threads release their memory when they are idle.
+/// Configures a runtime's threads to release their memory when idle.
 pub(super) fn release_when_idle(runtime: &mut tokio::runtime::Builder) {
     runtime.on_thread_park(release).thread_keep_alive(BLOCKING_KEEP_ALIVE);
 }
 
-/// Releases the calling thread's empty pages, if that is due.
+/// Releases the calling thread's empty pages, at most once per `RELEASE_EVERY_MS`.
 ///
-/// mimalloc does so only after 10,000 slow-path allocations on the same thread. A mostly idle thread would keep the buffers
-/// of each burst that another thread has freed.
+/// By itself, mimalloc releases them only after 10,000 slow-path allocations on the same thread. A mostly idle thread
+/// would therefore retain the buffers that it allocated in a burst and that another thread freed.
 fn release() {
     thread_local!(static DUE_MS: Cell<u64> = const { Cell::new(0) });
     let now_ms = OsClock.boot_ms();

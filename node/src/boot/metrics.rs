@@ -14,12 +14,13 @@ use holdfast_control::context::NodeLeaseDriver;
 use holdfast_net::tls::custom::CustomCertificate;
 use rustix::fs::{StatVfs, statvfs};
 
-/// Runs the lease driver's task and reads the deadline after each of its steps, which sees every renewal without a timer.
-pub(super) async fn observe_renewals(task: impl Future<Output = ()>, keeper: Weak<NodeLeaseDriver>, timings: Timings) {
+/// Runs the lease driver's task and reads the deadline after each poll, so that every renewal is observed without a
+/// timer.
+pub(super) async fn observe_renewals(task: impl Future<Output = ()>, driver: Weak<NodeLeaseDriver>, timings: Timings) {
     let (mut task, mut last) = (pin!(task), None);
     poll_fn(|context| {
         let polled = task.as_mut().poll(context);
-        let deadline = keeper.upgrade().and_then(|keeper| keeper.deadline_ms());
+        let deadline = driver.upgrade().and_then(|driver| driver.deadline_ms());
         if std::mem::replace(&mut last, deadline) != deadline {
             timings.set_deadline(deadline);
         }

@@ -1,6 +1,6 @@
 //! Raises the priority of the threads that heartbeats and node renewals depend on.
 //!
-//! It needs `CAP_SYS_NICE` or a suitable `RLIMIT_NICE`. Without either, they keep the daemon's priority.
+//! Requires `CAP_SYS_NICE` or a suitable `RLIMIT_NICE`. Otherwise the threads keep the daemon's priority.
 
 use holdfast_control::context::Shared;
 use holdfast_executor::priority::{scheduling_policy, set_scheduling_policy};
@@ -9,7 +9,8 @@ use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
 use tokio::runtime::Handle;
 
-/// How far below the daemon's nice value a thread runs, on a learner and on a voter. No quorum waits for a learner's log.
+/// The amount subtracted from the daemon's nice value, as `[on a learner, on a voter]`. A learner needs less, because
+/// no quorum waits for its log.
 type Boost = [i32; 2];
 const RAFT: Boost = [0, 15];
 const RENEWALS: Boost = [5, 15];
@@ -17,11 +18,11 @@ const RENEWALS: Boost = [5, 15];
 const CONNECTIONS: Boost = [0, 10];
 const LOG_THREAD: &str = "holdfast-log";
 
-/// Keeps the priorities in step with this node's vote. Each of the runtimes has one thread.
+/// Updates the priorities whenever this node becomes a voter or a learner. Each runtime has one worker thread.
 pub(super) async fn follow(shared: &Shared, raft: &Handle, lease: &Handle, learners: &Handle) {
     let mut threads = Vec::from_iter(find_thread(LOG_THREAD).map(|thread| (thread, RAFT)));
     for (runtime, boost) in [(raft, RAFT), (lease, RENEWALS), (learners, CONNECTIONS)] {
-        // Not by name, which a runtime's blocking threads share.
+        // Ask the thread for its ID: a lookup by name could match one of the runtime's blocking threads.
         threads.extend(runtime.spawn(async move { (gettid(), boost) }).await.ok());
     }
     threads.retain(|(thread, _)| stop_inheritance(*thread));
@@ -52,8 +53,8 @@ fn find_thread(name: &str) -> Option<Pid> {
     Pid::from_raw(task.file_name().to_str()?.parse().ok()?)
 }
 
-/// Makes the threads and processes that this thread starts lose a negative nice value. Fails under any scheduling policy but the
-/// default, which would be the operator's choice.
+/// Prevents child threads and processes from inheriting the thread's negative nice value. Returns false under a
+/// non-default scheduling policy, which the operator must have chosen.
 fn stop_inheritance(thread: Pid) -> bool {
     let thread = thread.as_raw_nonzero().get();
     scheduling_policy(thread) == Some(libc::SCHED_OTHER)

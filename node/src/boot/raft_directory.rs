@@ -25,7 +25,7 @@ use crate::config::Config;
 const LOG: &str = "raft";
 const MOVING: &str = "raft.moving";
 const PREFIX: &str = "holdfast-raft-";
-/// Beside a linked log: the path of its data directory.
+/// A file in an external log directory that holds the path of the owning data directory.
 const OWNER: &str = "owner";
 
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,8 @@ pub(super) fn open(data: &Path) -> Result<(DataDir, NodeFile), DaemonError> {
     }
 }
 
-/// Locks a linked log. A copy of the data directory has the same link, but another lock file.
+/// Locks an external log. The data directory's lock is not enough: a copy of that directory has the same symlink but
+/// its own lock file.
 pub(super) fn claim(data: &Path) -> Result<Option<File>, DaemonError> {
     let Some(log) = external(data) else { return Ok(None) };
     let failed = |error| rejected(Error::Open(log.clone(), error));
@@ -156,9 +157,10 @@ fn destination(config: &Config) -> Result<Option<PathBuf>, Error> {
     }
 }
 
-/// The innermost mount point that `fstab` lists at or above `directory`, if nothing is mounted from there down.
+/// Returns the innermost `fstab` mount point at or above `directory`, unless something is mounted there or between
+/// there and `directory`.
 fn unmounted(directory: &Path, fstab: &[u8], mounts: &[u8]) -> Option<PathBuf> {
-    // Only its own ancestors are resolved: an unrelated mount point may hang.
+    // Resolve only the directory's ancestors: an unrelated mount point may hang.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let real = resolve(directory);
     let innermost = |table: &[u8]| {
@@ -197,7 +199,7 @@ fn stage(data: &Path, directory: &Path, node: NodeId) -> io::Result<()> {
     }
     if directory != data {
         copy = directory.join(format!("{PREFIX}{node}-{:016x}", OsEntropy.random_u64()));
-        // The link first, so that the next start finds a partial copy.
+        // Create the symlink first, so that the next start can find and delete a partial copy.
         symlink(&copy, data.join(MOVING))?;
         sync(data)?;
     }
@@ -219,7 +221,7 @@ fn exchange(data: &Path) -> io::Result<()> {
 /// Deletes a partial copy, or the log's former files. A dangling link stays until the next move: its disk may be mounted later.
 fn discard(data: &Path) {
     let moving = data.join(MOVING);
-    // A killed process may not have synced its exchange.
+    // Fsync first: the previous process may have been killed before its rename was durable.
     if moving.exists()
         && let Err(error) = sync(data).and_then(|()| delete(&moving))
     {
@@ -243,7 +245,7 @@ fn delete(moving: &Path) -> io::Result<()> {
             directory.parent().map_or(Ok(()), sync)?;
         }
     }
-    // It does not follow a link.
+    // If `moving` is a symlink, this removes only the link.
     fs::remove_dir_all(moving)
 }
 

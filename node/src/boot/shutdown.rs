@@ -1,4 +1,5 @@
-//! Moves leases with checkpoints or volumes off a host that is shutting down, while the daemon can still replicate what they save last.
+//! Migrates leases with checkpoints or volumes off a host that is shutting down, while the daemon can still replicate
+//! their final writes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 /// systemd kills the daemon after the unit's `TimeoutStopSec`, 90 s.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(70);
-/// For systemd's response, and for each proposal.
+/// Timeout for systemd's response, and for each proposal.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(50);
 

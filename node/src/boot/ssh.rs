@@ -53,7 +53,7 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, api: 
 
 fn listen(setup: &NodeSetup) -> io::Result<(u16, tokio::net::TcpListener)> {
     let own = &setup.sockets.listen;
-    // Nodes that share a machine differ in their lease port, which is UDP. Its number gives each a stable TCP port.
+    // Nodes that share a machine have distinct UDP lease ports. Reusing that number gives each a stable TCP port.
     let default = if own.main_port == MAIN_PORT {
         SSH_PORT
     } else {

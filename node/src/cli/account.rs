@@ -75,7 +75,7 @@ impl TenantAmount {
     }
 }
 
-/// Parses an amount into micro-units of `currency`, or else of the tariff's.
+/// Parses an amount into micro-units of `currency`, which defaults to the tariff's currency.
 async fn parse_amount(text: &str, currency: Option<&str>, client: &Client) -> Result<u64, CliError> {
     let invalid = |why| CliError::Usage(format!("invalid amount `{text}`: {why}"));
     let money: Money = text.parse().map_err(invalid)?;

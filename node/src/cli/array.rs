@@ -19,10 +19,10 @@ use super::page::grouped;
 
 /// Poll interval while waiting for a lease or task.
 pub(super) const POLL: Duration = Duration::from_millis(250);
-/// Tasks that a message names; the others are counted.
+/// Maximum tasks named in a message; the rest are only counted.
 pub(super) const NAMED_MAX: usize = 10;
 
-/// Returns a lease's view, unless it is unknown. Its files can outlast it.
+/// Returns a lease's view, or `None` if the cluster has no record of the lease. Its files may still exist.
 pub(super) async fn lookup(lease: LeaseId, client: &Client) -> Result<Option<LeaseView>, CliError> {
     match client.get(&format!("/v1/leases/{lease}")).await {
         Err(error)
@@ -59,7 +59,7 @@ async fn page(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, 
     Ok(client.get(&format!("/v1/leases/{array}/tasks?{query}")).await?.body)
 }
 
-/// As [`page`], but empty if the records were deleted. The array's counts outlast them.
+/// Like [`page`], but returns an empty list if the task records were deleted. The array keeps its counts after that.
 async fn sample(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, CliError> {
     match page(array, query, client).await {
         Err(error) if error.error_code() == "array-unknown" => Ok(TaskList::default()),
@@ -79,7 +79,8 @@ pub(super) fn is_unstarted(task: &TaskView) -> bool {
     task.lease.is_none() && task.status == TaskStatus::Waiting
 }
 
-/// Returns the lease that has a task's logs and files. If a rerun ended before its turn, that is an earlier one.
+/// Returns the lease that has a task's logs and files. If a rerun ended before starting the task, this is the lease of
+/// an earlier run.
 pub(super) fn last_lease(task: &TaskView) -> Option<LeaseId> {
     task.lease
         .or(task.earlier.last().copied().filter(|_| !is_unstarted(task)))

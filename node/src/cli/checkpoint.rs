@@ -165,7 +165,7 @@ pub(super) async fn delete(args: DeleteArgs, client: &Client, console: &mut Cons
     })
 }
 
-/// The files appear only once all of them have arrived.
+/// Downloads a checkpoint. The files appear only once all of them have arrived.
 pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.of.lease.find(client).await?;
     let directory = args.directory.unwrap_or_else(|| lease.to_string().into());
@@ -254,7 +254,7 @@ async fn unpack(
         .await
         .unwrap_or_else(|error| Err(error.into()))
         .map_err(CliError::Io);
-    // Either failure causes the other; report the first.
+    // A failure of either the download or the unpacking fails the other; report the root cause.
     if local_failure {
         unpacked.and_then(|report| fetched.map(|()| report))
     } else {

@@ -40,7 +40,7 @@ struct Row {
     addresses: Vec<String>,
     /// Token ID.
     token: Option<String>,
-    /// Why its file cannot be used.
+    /// Why the context's credentials file cannot be used.
     error: Option<String>,
 }
 
@@ -54,7 +54,8 @@ pub(super) fn flag() -> Arg {
         .help("Use this context instead of the current one")
 }
 
-/// Runs `command` in the context that the flag names. Variables meant for another cluster do not override it.
+/// Runs `command` in the context named by `--context`, ignoring environment variables that may point to another
+/// cluster.
 pub(super) fn within<T>(
     name: Option<&str>,
     console: &mut Console<'_>,
@@ -100,7 +101,7 @@ pub(super) fn context(command: ContextCommand, console: &mut Console<'_>) -> Res
     }
 }
 
-/// Names the variables that keep the next commands from using this context's credentials.
+/// Warns about environment variables that would override this context's credentials in later commands.
 pub(super) fn warn_of_overrides(name: &str, console: &mut Console<'_>) {
     for variable in [VARIABLE, "HOLDFAST_ADDRESS", "HOLDFAST_TOKEN", "HOLDFAST_CA"] {
         if (console.env)(variable).is_some_and(|value| !value.is_empty() && value != name) {

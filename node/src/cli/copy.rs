@@ -45,9 +45,9 @@ Examples:
 
 /// Progress is shown at every 64 MiB.
 const PROGRESS_SHIFT: u32 = 26;
-/// Most differing paths that a message names; `--json` has more.
+/// Maximum differing paths named in a message; `--json` lists more.
 const NAMED_MAX: usize = 10;
-/// More than the longest report after an archive.
+/// Upper bound on the size of the report that follows an archive.
 const TRAILER_BYTES_MAX: u64 = 32 << 20;
 
 /// Arguments of `holdfast cp`.
@@ -74,12 +74,12 @@ pub struct CopyArgs {
 /// The side of a copy that is in the cluster.
 enum Remote {
     Lease(LeaseId),
-    /// With its number of tasks.
+    /// An array and its number of tasks.
     Array((LeaseId, u32)),
     Stored(Box<StoredVolume>),
 }
 
-/// As for scp, a colon after a slash is part of a local name.
+/// Splits `NAME:PATH`, or returns `None` for a local path. As in scp, a colon after a slash is part of a local name.
 fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
     let Some((name, path)) = text.split_once(':').filter(|(name, _)| !name.contains('/')) else {
         return Ok(None);
@@ -242,14 +242,14 @@ pub(super) fn name_differing(report: &CopyReport, taken: &str, console: &mut Con
     }
 }
 
-/// Reads what follows a tar archive.
+/// Reads the copy report that follows a tar archive.
 pub(super) fn read_report(rest: impl Read) -> io::Result<Option<CopyReport>> {
     let mut trailer = Vec::new();
     rest.take(TRAILER_BYTES_MAX).read_to_end(&mut trailer)?;
     Ok(CopyReport::from_trailer(&trailer))
 }
 
-/// A cluster below version 19 does not merge the files of a gang.
+/// Warns that only rank 0 was copied: below cluster version 19, the files of a gang are not merged.
 async fn name_other_ranks(lease: LeaseId, client: &Client, console: &mut Console<'_>) {
     let found = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await;
     let nodes = found.ok().map_or(0, |found| found.body.members.len());
@@ -346,7 +346,7 @@ async fn unpack(
         .await
         .unwrap_or_else(|error| Err(error.into()))
         .map_err(CliError::at(target));
-    // Either failure causes the other; report the first.
+    // A failure of either the download or the unpacking fails the other; report the root cause.
     if local_failure {
         unpacked.and_then(|report| fetched.map(|()| report))
     } else {
@@ -358,7 +358,7 @@ async fn unpack(
 struct Source {
     parent: Dir,
     name: PathBuf,
-    /// Its name in the archive.
+    /// The top-level name in the archive.
     top: PathBuf,
     destination: String,
 }
@@ -404,7 +404,7 @@ async fn upload(
     first_error(packing, relay(connection, input, async |_| Ok(true)).await).await
 }
 
-/// Either failure of an upload causes the other.
+/// Returns the root cause of a failed upload. A failure of either packing or sending fails the other.
 async fn first_error(packing: JoinHandle<io::Result<()>>, sent: Result<u8, CliError>) -> Result<(), CliError> {
     match packing.await.unwrap_or_else(|error| Err(error.into())) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Io(error)),

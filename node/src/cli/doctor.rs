@@ -142,7 +142,7 @@ async fn run(args: DoctorArgs, console: &mut Console<'_>) -> Result<Vec<Check>, 
     Ok(checks)
 }
 
-/// A first signal lets the test release its leases. A second one does not wait for that.
+/// Runs the GPU test. The first signal lets the test release its leases; a second returns without waiting.
 async fn test_gpus(test: &gpu::Test<'_>, console: &mut Console<'_>) -> Result<Vec<Check>, CliError> {
     let mut interrupts = Interrupts::listen();
     let client = console.client().map_err(|error| error.message());

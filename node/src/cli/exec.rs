@@ -74,7 +74,8 @@ pub(super) fn has_input() -> bool {
     })
 }
 
-/// Sends what `from` has, and then the end of input, from a thread: a blocking read cannot be cancelled.
+/// Forwards `from` as stdin frames, followed by EOF. Uses a dedicated thread, because a blocking read cannot be
+/// cancelled.
 pub(super) fn pump(mut from: impl Read + Send + 'static, to: mpsc::Sender<Frame>) {
     std::thread::spawn(move || {
         let mut buffer = vec![0; READ_BYTES];
@@ -127,7 +128,7 @@ pub(super) async fn relay(
     tokio::select! { never = send => never, ended = receive => ended }
 }
 
-/// Connects as soon as the lease runs, and passes on why it does not yet.
+/// Connects as soon as the lease runs. Until then, reports the wait reason to `waiting`.
 pub(super) async fn connect(
     client: &Client,
     lease: LeaseId,
@@ -158,7 +159,7 @@ pub(super) async fn connect(
     }
 }
 
-/// Forwards standard input to a lease. False if the workload may have seen only part of it.
+/// Forwards standard input to a lease. Returns false if the workload's input may have been truncated.
 pub(super) async fn forward_stdin(lease: LeaseId, client: &Client) -> bool {
     let connection = match connect(client, lease, 0, Control::Stdin, |_| {}).await {
         Ok(connection) => connection,
@@ -167,7 +168,7 @@ pub(super) async fn forward_stdin(lease: LeaseId, client: &Client) -> bool {
     let (to, input) = mpsc::channel(4);
     let Ok(stdin) = raw_stdin() else { return false };
     pump(stdin, to);
-    // Typed input has no end that could be missed.
+    // Terminal input has no fixed end, so it never counts as truncated.
     relay(connection, input, async |_| Ok(true)).await.is_ok() || io::stdin().is_terminal()
 }
 
@@ -241,7 +242,7 @@ pub(super) async fn exec(args: ExecArgs, client: &Client, console: &mut Console<
     }
 }
 
-/// Runs a session's command and then releases its lease. `None` if the lease ended before it could start.
+/// Runs a session's command and then releases its lease. `None` if the lease ended before the command could start.
 pub(super) async fn session(
     lease: LeaseId,
     command: Vec<String>,

@@ -13,7 +13,7 @@ use super::model::{self, Model};
 use super::render;
 use super::terminal::Console;
 
-/// Above the largest loads or plan that the planner takes.
+/// Larger than any loads file or plan that the planner accepts.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
 /// Subcommands of `holdfast experts`.
@@ -121,7 +121,7 @@ impl PlanArgs {
         }
         let gpus = gpus.unwrap_or(before.gpus.saturating_sub(self.lost.len())).max(1);
         let per_gpu = before.physical_to_logical_map.first().map_or(0, Vec::len) / before.gpus;
-        // Its nodes and groups hold only while it has the same GPUs.
+        // The previous plan's node and group counts apply only if the GPU count is unchanged.
         let topology = topology(gpus, per_gpu * gpus, Some(&before).filter(|before| before.gpus == gpus));
         before
             .adapt(loads, topology, &self.lost, self.goal.unwrap_or(0.95))

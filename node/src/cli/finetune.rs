@@ -139,7 +139,7 @@ impl FinetuneArgs {
         Ok(())
     }
 
-    /// Chooses the GPUs, and gives the lease the recipe.
+    /// Chooses the GPUs and applies the recipe to the lease.
     async fn plan(
         &mut self,
         found: &Model,
@@ -182,7 +182,7 @@ impl FinetuneArgs {
             Weights::Volume(location, _) => Some(location.to_string()),
             _ => None,
         };
-        // Spreading works whatever the size.
+        // If the model's size is unknown, spread it over the GPUs, which works for any size.
         let spreads = !is_whole(choice.case) || (found.architecture.basis == Basis::Unknown && can_spread(&choice));
         let settings = [
             ("MODEL", Some(name)),

@@ -18,7 +18,7 @@ use super::show::money;
 use super::terminal::Console;
 use super::{render, resource};
 
-/// Configurations that are listed.
+/// Maximum number of configurations listed.
 const SHOWN: usize = 5;
 const RANKS: std::ops::RangeInclusive<i64> = 1..=1_024;
 
@@ -160,7 +160,7 @@ struct Report {
     model_context: Option<u32>,
     #[serde(flatten)]
     workload: Workload,
-    /// That of the first configuration.
+    /// The verdict of the first configuration.
     verdict: Verdict,
     source: &'static str,
     currency: String,

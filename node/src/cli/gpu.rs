@@ -16,7 +16,7 @@ use super::error::CliError;
 use super::terminal::Console;
 
 const POLL: Duration = Duration::from_millis(500);
-/// A little more than the kernel check's default timeout.
+/// Enough polls to slightly exceed the kernel check's default timeout.
 const POLLS_MAX: usize = 300;
 
 /// Arguments of `holdfast gpu clear`.

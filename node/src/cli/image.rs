@@ -130,7 +130,7 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
 
 async fn show(catalog: &ImageList, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let saved = match client.get::<SavedImageList>("/v1/saved-images").await {
-        // A node of an earlier release.
+        // Nodes of earlier releases lack this endpoint.
         Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => Vec::new(),
         listed => listed?.body.images,
     };

@@ -1,4 +1,4 @@
-//! The error of a command that a signal ended.
+//! The error for a command interrupted by a signal.
 
 #[doc(hidden)]
 pub use holdfast_base::interrupt::Interrupts;

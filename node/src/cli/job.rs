@@ -82,7 +82,7 @@ pub struct JobArgs {
     pub(super) workspace: Option<Name>,
 }
 
-/// An input as it was written.
+/// A parsed `--input` argument.
 #[derive(Debug, Clone)]
 enum InputArg {
     Bucket(Input),
@@ -93,7 +93,7 @@ enum InputArg {
     },
 }
 
-/// An output as it was written.
+/// A parsed `--output` argument.
 #[derive(Debug, Clone)]
 pub(super) struct OutputArg {
     pub(super) output: Output,
@@ -117,7 +117,7 @@ fn path(text: &str) -> Result<String, String> {
 }
 
 fn input(text: &str) -> Result<Input, String> {
-    // The last colon, because a key may contain some.
+    // Split at the last colon, because an object key may contain colons.
     let (source, target) = text
         .rsplit_once(':')
         .filter(|(source, _)| source.contains("://"))
@@ -165,7 +165,7 @@ fn output_arg(text: &str) -> Result<OutputArg, String> {
     let rest = text
         .strip_prefix("/workspace")
         .filter(|rest| rest.is_empty() || rest.starts_with(['/', ':']));
-    // All of it is `.` there.
+    // `/workspace` itself becomes the relative path `.`.
     let whole = rest
         .map(|rest| rest.trim_start_matches('/'))
         .filter(|rest| rest.is_empty() || rest.starts_with(':'));
@@ -212,7 +212,7 @@ pub(super) fn read_variables(files: &[PathBuf], console: &Console<'_>) -> Result
     Ok(files.iter().map(read).collect::<Result<Vec<_>, _>>()?.concat())
 }
 
-/// The parser's own error would repeat a value that was pasted here by mistake.
+/// Validates secret names outside clap, whose error would echo a secret value passed by mistake.
 pub(super) fn check_secrets(names: &[String]) -> Result<(), CliError> {
     if !names.iter().all(|name| is_variable_name(name)) {
         return Err(CliError::Usage(
@@ -249,7 +249,7 @@ impl JobArgs {
         self.volume.iter().find(covers).map(|volume| volume.source.as_str())
     }
 
-    /// The array, how the image is run, the timeouts, and the email at the end.
+    /// Builds the options for the array, the image's entrypoint, the timeouts and the completion email.
     pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
         let has_image = self.image.is_some() || self.workspace.is_some();
         if !has_image && (self.args || self.entrypoint.is_some()) {
@@ -266,7 +266,8 @@ impl JobArgs {
         options.failover_after_ms = self.failover_after.map(|wait| wait.0);
         (options.entrypoint, options.image_args) = (self.entrypoint.clone(), self.args.then_some(true));
         let has_program = command.first().is_some_and(|program| !program.starts_with('-'));
-        // Otherwise the working directory is /workspace, and a cluster of an earlier release can take the lease.
+        // Only an entrypoint can run outside /workspace. Omit the option otherwise, so that clusters of earlier
+        // releases accept the lease.
         if has_image && (!has_program || self.args || self.entrypoint.is_some()) {
             let named = self.output.iter().filter(|output| output.in_workspace);
             let paths: Vec<_> = named.map(|named| named.output.path.clone()).collect();

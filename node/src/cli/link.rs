@@ -1,4 +1,4 @@
-//! The flags that give a lease links, and the lines that show them.
+//! Flags that expose a lease's HTTP ports as links, and the output that lists those links.
 
 use clap::{Args, value_parser};
 use holdfast_client::wire::link::{LinkList, LinkTicket, LinkView};

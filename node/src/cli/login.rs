@@ -79,7 +79,7 @@ pub(super) fn login(args: &LoginArgs, named: Option<&str>, console: &mut Console
             credentials.bearer = Some(device_flow(&client, args.tenant.as_ref(), console).await?);
         }
         let session = session(&credentials, console).await??;
-        // An invitation's token has its own tenant, and an older node ignores the choice.
+        // The tenant can differ: an invitation's token is bound to its own tenant, and older nodes ignore `--tenant`.
         if let Some(tenant) = args.tenant.as_ref().filter(|_| args.tenant != session.tenant) {
             return Err(CliError::Usage(format!(
                 "the token is not for tenant {tenant}; nothing was saved"
@@ -201,7 +201,7 @@ fn connect(credentials: &Credentials, console: &Console<'_>) -> Result<Client, C
     Ok(client.with_timeout(RETRY_TIMEOUT))
 }
 
-/// Fetches the token's session. The inner error is the request's.
+/// Fetches the token's session. The outer error comes from client setup, the inner one from the request.
 async fn session(credentials: &Credentials, console: &Console<'_>) -> Result<Result<Session, ClientError>, CliError> {
     let response = connect(credentials, console)?.get("/v1/session").await;
     Ok(response.map(|response| response.body))
@@ -212,7 +212,8 @@ fn is_irreplaceable(session: &Session) -> bool {
     session.role == "operator" && !session.sso
 }
 
-/// An unknown token does not count: a node without a quorum may just not know it yet.
+/// Whether the token is expired or revoked. An unknown token does not count: a node without a quorum may not have
+/// replicated it yet.
 fn is_token_invalid(error: &ClientError) -> bool {
     let code = error.problem().map(|problem| problem.code.as_str());
     matches!(code, Some("token-expired" | "token-revoked"))
@@ -247,7 +248,7 @@ async fn device_flow(
     console: &mut Console<'_>,
 ) -> Result<BearerToken, CliError> {
     let started: DeviceSignIn = client.query("/v1/sign-in/device", &json!({})).await?.body;
-    // Also with --json: nothing happens until a person has read it.
+    // Print the prompt even with --json: sign-in cannot proceed until the user follows it.
     let prompt = format!(
         "To sign in, open {} and confirm the code {}",
         started.url, started.user_code

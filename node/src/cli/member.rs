@@ -248,7 +248,7 @@ async fn set(change: Change, client: &Client, console: &mut Console<'_>) -> Resu
     if change.order() == MemberOrder::default() {
         return Err(CliError::Usage("specify --role, --gpus or --budget".to_owned()));
     }
-    // The request would invite a misspelt or removed user.
+    // Check membership first: the PUT is an upsert, and would invite a misspelled or removed user.
     let (list, name) = (change.user.of.members(client).await?, &change.user.name);
     let order = change.order();
     let only_lifts =

@@ -34,7 +34,7 @@ pub(super) const OFFLINE: &str = "HF_HUB_OFFLINE";
 pub(super) enum Weights {
     Hub(String),
     Directory(PathBuf),
-    /// With the names and sizes of its weight files.
+    /// A location in a volume, with the names and sizes of the weight files.
     Volume(Box<Location>, Vec<(String, u64)>),
     /// Only a config was given.
     Absent,
@@ -68,7 +68,8 @@ pub(super) fn tokens(text: &str) -> Result<u32, String> {
         .ok_or_else(|| "expected 1 to 16M tokens, such as 8192 or 128K".to_owned())
 }
 
-/// Where a model is sized, `--context` with a number is `--context-length`, not the global flag that selects a cluster.
+/// In commands that size a model, rewrites `--context NUMBER` to `--context-length`, so that it is not parsed as the
+/// global flag that selects a cluster.
 pub(super) fn respell_context(arguments: &mut [OsString]) {
     let words: Vec<String> = arguments
         .iter()
@@ -122,13 +123,13 @@ pub(super) fn read_json(path: &Path, limit: u64) -> Result<Value, CliError> {
 }
 
 impl Model {
-    /// Finds a model whose architecture is modelled.
+    /// Finds a model, and fails unless its architecture can be sized exactly.
     pub(super) async fn find(name: &str, console: &Console<'_>) -> Result<Self, CliError> {
         let mut found = Self::find_any(name, "main", Scope::default(), console).await?;
         found.problem.take().map_or(Ok(found), |why| Err(CliError::Usage(why)))
     }
 
-    /// Fails if the model has no size, unless the user has named the GPUs to run it on.
+    /// Fails if the model's size is unknown, unless the user has specified the GPUs.
     pub(super) fn require_size(&self, has_gpus: bool, console: &mut Console<'_>) -> Result<(), CliError> {
         match self
             .problem
@@ -186,7 +187,8 @@ impl Model {
         })
     }
 
-    /// Returns what a workload calls the model, and the files that it needs uploaded. Mounts its volume.
+    /// Returns the name or path by which the workload loads the model, and the files to upload. Adds the model's
+    /// volume, if any, to `lease`.
     pub(super) fn for_workload(&self, lease: &mut LeaseArgs) -> Result<(String, Files), CliError> {
         let (name, mut files) = match &self.weights {
             Weights::Hub(name) => (name.clone(), Vec::new()),
@@ -305,7 +307,8 @@ fn is_offline(lease: &LeaseArgs) -> bool {
         .is_some_and(|(_, value)| value != "0")
 }
 
-/// Returns the variables by which a workload gets a hub model: its mirror, and the commit that `revision` has now.
+/// Returns the environment variables for downloading a hub model: the mirror, and the commit that `revision` currently
+/// resolves to.
 pub(super) async fn pin(
     weights: &Weights,
     revision: &str,
@@ -337,7 +340,7 @@ fn mirror(console: &Console<'_>) -> Option<(&'static str, String)> {
     ))
 }
 
-/// A model's own files are at the top of its directory; checkpoints and other formats are below.
+/// Lists only the top-level files of a model's directory; subdirectories hold checkpoints and other formats.
 fn files_of(directory: &Path, target: &str) -> Result<Files, CliError> {
     let mut files = vec![(directory.to_owned(), target.into())];
     for entry in directory.read_dir().map_err(CliError::at(directory))? {

@@ -72,7 +72,7 @@ pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<
         return Err(CliError::NotTaken(format!("{} is not running", args.lease)));
     }
     let port = args.port(&link::list(client, lease).await?)?;
-    // Requested in any case, so that a token without the right fails here and not in the browser.
+    // Always request a ticket, so that an unauthorized token fails here rather than in the browser.
     let ticket = match link::ticket(client, lease, port).await {
         Err(error)
             if error

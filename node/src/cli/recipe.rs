@@ -36,7 +36,7 @@ pub enum RecipeCommand {
     },
 }
 
-/// The files of a recipe, or the one with this name; the job file is last.
+/// Returns a recipe's files, with the job file last, or the single file called `name`.
 fn files(name: &str) -> Result<Vec<(&'static str, &'static str)>, CliError> {
     let wanted = name.to_lowercase().replace('-', "_");
     let named = FILES
@@ -86,7 +86,7 @@ pub(super) fn recipe(command: Option<RecipeCommand>, console: &mut Console<'_>) 
     }
 }
 
-/// Returns the paths that it has written.
+/// Writes a recipe's files into `directory` and returns their paths.
 pub(super) fn copy(name: &str, directory: &Path) -> Result<Vec<PathBuf>, CliError> {
     let files = files(name)?;
     if let Some(taken) = files
@@ -108,7 +108,8 @@ pub(super) fn copy(name: &str, directory: &Path) -> Result<Vec<PathBuf>, CliErro
     files.into_iter().map(write).collect()
 }
 
-/// Gives a lease a recipe's command, and its other options where the user has set none. The user's variables win over `settings`.
+/// Applies a recipe's command to a lease, and uses the recipe's other options as defaults. The user's variables
+/// override `settings`.
 pub(super) fn apply(
     name: &str,
     settings: Vec<(&str, String)>,

@@ -60,7 +60,7 @@ pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Co
     Ok(failure.unwrap_or(code::DONE))
 }
 
-/// Each further request would wait for the same timeout.
+/// An unreachable cluster aborts the whole command, because each further request would hit the same timeout.
 fn is_unreachable(error: &CliError) -> bool {
     matches!(error, CliError::Client(ClientError::Unreachable { .. }))
 }

@@ -57,7 +57,7 @@ pub struct RerunArgs {
     quiet: bool,
 }
 
-/// A type of its own, so that the command gets no `--task`.
+/// A newtype, because commands with a plain `LeaseRef` argument get a `--task` flag.
 #[derive(Debug, Clone)]
 struct ArrayName(LeaseRef);
 

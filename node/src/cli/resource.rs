@@ -38,7 +38,7 @@ pub(super) async fn offers(tenant: Option<&Name>, client: &Client) -> Result<Off
         .body)
 }
 
-/// With `--fp64`, ranks an order's models at the cluster's prices.
+/// With `--fp64`, ranks the requested models using the cluster's prices.
 pub(super) async fn rank_by_fp64(order: &mut LeaseOrder, fp64: Option<u32>, client: &Client) -> Result<(), CliError> {
     if fp64.is_some() {
         let (list, is_spot) = (offers(order.tenant.as_ref(), client).await?, order.plan == Plan::Spot);
@@ -69,7 +69,8 @@ pub(super) fn warn_absent<'a>(models: impl IntoIterator<Item = &'a Name>, presen
     }
 }
 
-/// The typed models whose absence the cluster would not report: preferences, and alternatives.
+/// Preferred and alternative GPU models from the command line. The cluster would not report that they are absent, so
+/// the CLI warns.
 pub(super) struct Optional(pub(super) Vec<Name>);
 
 impl Optional {

@@ -81,7 +81,7 @@ impl Owner {
         ))
     }
 
-    /// Returns the services that use a secret. It is for a warning, so a failure returns none.
+    /// Returns the services that use a secret. The result only feeds a warning, so errors yield an empty list.
     async fn services_with(&self, secret: &str, client: &Client) -> Vec<Name> {
         let list = client.get::<ServiceList>("/v1/services").await;
         let mut services = list.map(|list| list.body.services).unwrap_or_default();
@@ -101,7 +101,7 @@ impl Owner {
     }
 }
 
-/// Reads one line without echo from a terminal, or everything from a pipe, less its last line end.
+/// Reads one line without echo from a terminal, or all of a pipe, and strips the trailing newline.
 pub(super) fn read_value(name: &str, console: &mut Console<'_>) -> Result<String, CliError> {
     let (mut bytes, limit) = (Vec::new(), 2 * SECRET_BYTES_MAX as u64 + 8);
     let read = match termios::tcgetattr(io::stdin()).ok().filter(|_| console.is_terminal) {
@@ -125,7 +125,7 @@ pub(super) fn read_value(name: &str, console: &mut Console<'_>) -> Result<String
     }
 }
 
-/// One name on each line, followed by the secrets that are members' or shared.
+/// Formats one name per line, followed by a table of personal and shared secrets.
 fn describe(list: &SecretList) -> String {
     let views = list.owned.iter().filter(|view| view.personal || view.shared);
     let rows = Vec::from_iter(views.map(|view| {

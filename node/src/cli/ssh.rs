@@ -34,7 +34,7 @@ impl SshCommand {
     }
 
     pub(super) async fn run(self, console: &mut Console<'_>) -> Result<u8, CliError> {
-        // An editor starts this without the shell's variables, so it must not need credentials.
+        // Editors start the proxy without the shell's environment, so it must work without credentials.
         if let Self::Config(args) = &self
             && !args.proxy.is_empty()
         {

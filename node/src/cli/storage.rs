@@ -146,7 +146,7 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
 #[derive(Default, Serialize)]
 struct DeleteSummary {
     leases: Vec<LeaseId>,
-    /// For `scratch`, `cache`, `images` and `uploads`, where some are left.
+    /// The nodes that still hold files, by category: `scratch`, `cache`, `images` or `uploads`.
     nodes: std::collections::BTreeMap<&'static str, StorageDeleted>,
 }
 

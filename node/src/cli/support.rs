@@ -17,7 +17,7 @@ use super::terminal::Console;
 
 const ENDPOINT: &str = "/v1/cluster/support-bundle";
 
-/// Downloads a bundle and prints what it lacks. The file gets its name only once it is complete.
+/// Downloads a bundle and lists any missing parts. The file is renamed into place only once complete.
 pub(super) async fn bundle(file: Option<PathBuf>, console: &mut Console<'_>) -> Result<(), CliError> {
     let now = jiff::Timestamp::from_millisecond(console.clock.wall_ms() as i64).unwrap_or_default();
     let name = format!("{ROOT}-{}.tar.gz", now.strftime("%Y%m%dT%H%M%S%.3fZ"));

@@ -65,9 +65,9 @@ pub struct ApplyArgs {
 #[derive(Debug, Serialize)]
 struct Outcome {
     changes: Vec<Change>,
-    /// When they apply; unset for now.
+    /// When the changes take effect; `None` means immediately.
     effective_ms: Option<u64>,
-    /// The date of the scheduled tariff that they displace.
+    /// The effective date of the scheduled tariff that the changes replace.
     drops_scheduled_ms: Option<u64>,
     /// Whether anything was written.
     applied: bool,

@@ -204,7 +204,7 @@ fn cluster_rates(args: &TcoArgs, model: &Name, console: &mut Console<'_>) -> Res
             return Err(error.into());
         }
     };
-    // A plain reservation lasts a month at most, so it is no plan for years.
+    // A plain reservation lasts at most a month, so it is excluded from a comparison over years.
     let lasting = |cost: &&PlanCost| cost.plan != Plan::Reserved || cost.months.is_some();
     let plans = comparison.plans.iter().filter(lasting);
     Ok(Some(Rates {

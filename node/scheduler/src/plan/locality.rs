@@ -21,15 +21,15 @@ use crate::plan::{allocations, is_eligible};
 
 /// Where a lease's data is.
 struct Locality<'a> {
-    /// Its last placement, by rank.
+    /// The lease's last placement, by rank.
     previous: &'a [Member],
-    /// The nodes that have prefetched for it, by rank.
+    /// The nodes that have prefetched the lease's data, by rank.
     standby: &'a [NodeId],
-    /// The checkpoint that it would resume from.
+    /// The shards of the checkpoint that the lease would resume from.
     shards: &'a [Shard],
-    /// How much of its images, inputs, models and volumes each node has.
+    /// Bytes of the lease's images, inputs, models and volumes on each node.
     downloads: BTreeMap<NodeId, u64>,
-    /// The node on which a volume that it writes needs no restore.
+    /// The node with an up-to-date working copy of a writable volume, which therefore needs no restore.
     working_copy: Option<NodeId>,
 }
 
@@ -86,7 +86,8 @@ impl<'a> Locality<'a> {
         }
     }
 
-    /// Gives each rank the first of `offers` with the best affinity. Uses at most `zones` zones, or at least that many to spread.
+    /// Assigns each rank the first of `offers` with the best affinity. `zones` is the maximum zone count when packing,
+    /// and the minimum when spreading.
     fn assign(
         &self,
         mut offers: Vec<&Offer<'_>>,
@@ -99,6 +100,7 @@ impl<'a> Locality<'a> {
             for (rank, &size) in (0..).zip(sizes) {
                 let allows = |zone: &ZoneId| match spread {
                     Spread::Pack => used.contains(zone) || used.len() < zones,
+                    // Reuse a zone only if the remaining ranks can still reach the required zone count.
                     Spread::Zones => !used.contains(zone) || used.len() + sizes.len() - shares.len() > zones,
                 };
                 let suits = |offer: &&Offer<'_>| {
@@ -148,7 +150,7 @@ impl<'a> Locality<'a> {
     }
 }
 
-/// Rates nodes by how much they have of the data of a lease with one rank; higher is better.
+/// Scores nodes by how much of a single-rank lease's data they hold; higher is better.
 pub(crate) fn closeness<'a>(demand: &Demand<'a>) -> impl Fn(NodeId) -> Option<(bool, bool, u64)> + use<'a> {
     let locality = Locality::of(demand);
     move |node| {

@@ -1,6 +1,6 @@
 //! Spreads a service's instances at each placement: evenly over zones, and over at least two nodes.
 //!
-//! Beyond that they are packed, because one lasting instance on every node would leave no node for a gang.
+//! Beyond that, instances are packed: a long-running instance on every node would leave no whole node for a gang.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,8 @@ use crate::plan::find_safest;
 
 /// Where the other instances of a lease's service are, including placements in flight.
 pub(crate) struct Peers<'a> {
-    /// Instances that stay, and instances that are being replaced, which only break ties. Empty if the tenant chooses the zones.
+    /// Per zone, the counts of current instances and of instances being replaced. The second count only breaks ties.
+    /// Empty if the tenant chooses the zones.
     zones: BTreeMap<&'a ZoneId, (usize, usize)>,
     nodes: BTreeSet<NodeId>,
 }
@@ -53,14 +54,15 @@ impl<'a> Peers<'a> {
         self.zones.get(&node.zone).copied().unwrap_or_default()
     }
 
-    /// The peers in a node's zone, and whether the node has all of them. Less is better.
+    /// Returns the peer counts in a node's zone, and whether all current peers run on that node. Lower is better.
     pub(crate) fn crowding(&self, view: &ClusterView, node: NodeId) -> ((usize, usize), bool) {
         let zone = view.nodes.get(&node).map(|node| self.in_zone(node));
         (zone.unwrap_or_default(), self.nodes.iter().eq([&node]))
     }
 }
 
-/// Returns the least crowded placement that is as large and as safe as `plan`.
+/// Returns the least crowded placement that has at least as many GPUs as `plan`, and uses at-risk GPUs only if `plan`
+/// does.
 pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: Vec<Allocation>) -> Vec<Allocation> {
     let Some(peers) = Peers::of(view, demand) else {
         return plan;
@@ -79,7 +81,7 @@ pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: Vec<Allocat
         .range(..crowd)
         .find_map(|count| among(demand, &|_, node| peers.in_zone(node) == *count));
     let other_node = || {
-        // Only another zone is worth a more expensive model.
+        // Keep the GPU model: only a different zone justifies a more expensive one.
         let mut same = has_all.then(|| demand.clone())?;
         let devices = || node.devices.iter().filter(|device| first.devices.contains(&device.id));
         same.models

@@ -1,6 +1,7 @@
 //! Keeps a bounded, redacted copy of the daemon's log for support bundles, across restarts.
 //!
-//! Bundles read it from memory, and a thread of its own writes the files, so a full or stalled disk blocks neither.
+//! Bundles read the copy from memory and a dedicated thread writes the files, so a full or stalled disk blocks neither
+//! bundles nor logging.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -20,13 +21,13 @@ use super::redact;
 
 /// Size of each ring, and the size at which its file is rotated.
 const BYTES_MAX: usize = 256 << 10;
-/// Lines that wait for the disk; further ones stay in memory only.
+/// Maximum lines queued for the disk; further lines stay in memory only.
 const QUEUE: usize = 256;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static HISTORY: OnceLock<History> = OnceLock::new();
 
-/// Has two rings, so that lines that tenants cause cannot push out those about the cluster.
+/// Uses two ring buffers, so that lines caused by tenants cannot evict lines about the cluster.
 struct History {
     cluster: Ring,
     other: Ring,
@@ -116,7 +117,7 @@ pub(in crate::boot) fn start(directory: &Path) {
     record(true, concat!("INFO daemon started version=", env!("CARGO_PKG_VERSION")));
 }
 
-/// Records the daemon's end, and waits briefly for the files.
+/// Records the daemon's exit, and waits briefly for pending writes.
 pub(in crate::boot) fn finish(error: Option<&str>) {
     match error {
         Some(error) => record(true, &format!("ERROR daemon failed: {}", redact::placeholder(error))),

@@ -13,7 +13,7 @@ use tracing::field::{Field, Visit};
 const REDACTED: &str = "[redacted]";
 const LINE_CHARS_MAX: usize = 2_000;
 
-/// The modules whose lines are kept whole, by parent. Their submodules are not implied.
+/// The modules whose lines are not redacted, grouped by parent module. Submodules must be listed separately.
 const CLUSTER_MODULES: &[(&str, &str)] = &[
     (
         "holdfast_consensus",
@@ -32,7 +32,7 @@ const CLUSTER_MODULES: &[(&str, &str)] = &[
     ("holdfast_storage::raft_log", "writer"),
 ];
 
-/// This module's lines have the form `what: why`, and a reason may quote a workload's error.
+/// The module that logs incidents as `summary: reason`. A reason may quote a workload's error.
 const INCIDENTS: &str = "holdfast_control::incident";
 /// The incidents whose reasons name only nodes and lease IDs.
 const WHOLE_INCIDENTS: &[&str] = &[

@@ -1,4 +1,4 @@
-//! Drops openraft's records once the daemon stops it: it logs each message that still arrives as an error.
+//! Mutes openraft during shutdown, when it logs every late message as an error.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -135,7 +135,7 @@ fn lasts(ms: Option<u64>) -> String {
     ms.map(render::duration).unwrap_or_default()
 }
 
-/// The balance, followed by any in earlier currencies.
+/// Formats the balance, followed by any balances in previous currencies.
 pub(super) fn balances(account: &AccountView) -> String {
     let all = std::iter::once((&account.currency, &account.balance_micros)).chain(&account.other_balances_micros);
     let amounts: Vec<_> = all

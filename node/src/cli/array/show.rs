@@ -50,7 +50,7 @@ pub(in crate::cli) async fn array(
     })
 }
 
-/// Shows a task's record, after its lease if that is known.
+/// Shows a task's lease, if still known, followed by the task's record.
 pub(in crate::cli) async fn task(
     array: LeaseId,
     task: &TaskView,
@@ -153,7 +153,7 @@ async fn stop_cause(array: &LeaseView, task: &TaskView, client: &Client) -> Opti
     let shown = client.get::<LeaseWithNotice>(&format!("/v1/leases/{lease}")).await;
     match shown.ok().and_then(|shown| shown.body.notice) {
         Some(notice) => Some(notice.cause.to_string()),
-        // A forgotten lease has no notice.
+        // The notice is unavailable once the lease's record has been deleted.
         None => array
             .cap_micros
             .is_none()

@@ -42,7 +42,7 @@ pub(in crate::cli) async fn request(
     dependencies(options, client, console).await;
 }
 
-/// Whether Hydra or a shell would make several values of it.
+/// Whether Hydra or a shell would expand `value` into several values.
 fn is_sweep_expression(value: &str) -> bool {
     let function = value.strip_suffix(')').and_then(|call| call.split_once('('));
     let mut bounds = value.trim_matches(['{', '}']).split("..");
@@ -50,7 +50,7 @@ fn is_sweep_expression(value: &str) -> bool {
         || (value.contains("..") && bounds.all(|bound| bound.parse::<f64>().is_ok()))
 }
 
-/// Names the first dependency that has already ruled the lease out.
+/// Warns about the first dependency whose failure already prevents the lease from starting.
 async fn dependencies(options: &LeaseOptions, client: &Client, console: &mut Console<'_>) {
     let after = options.after.as_deref().unwrap_or_default();
     let may_fail = |id: &LeaseId| options.after_any.iter().flatten().any(|any| any == id);

@@ -17,7 +17,7 @@ use holdfast_proto::placement::{Allocation, Exit};
 use crate::cli::event::Labels;
 use crate::cli::{render, resource};
 
-/// Nodes that a status line names; the others are counted.
+/// Maximum nodes named in a status line; the rest are only counted.
 const NODES_NAMED_MAX: usize = 4;
 
 pub(super) struct Status {
@@ -31,10 +31,11 @@ pub(super) struct Status {
     launched: bool,
     /// A stop notice is in force.
     warned: bool,
+    /// The lease was cancelled before it could be queued, for example because a dependency failed.
     failed_at_gate: bool,
-    /// The lease is frozen, and has a failover wait.
+    /// The lease is frozen and has a failover delay, so it may still resume in place.
     may_resume: bool,
-    /// The line that announces its failover, kept until that happens.
+    /// The line that announces the failover, held back until the failover happens.
     failover: Option<String>,
     /// Causes of failure, kept for the next status line so that they follow the output.
     failures: Vec<String>,
@@ -97,7 +98,8 @@ impl Status {
         }
     }
 
-    /// A lease that waits for a lost node is logged as migrating before it is known whether it will.
+    /// Holds back the rescheduling line: a lease waiting for a lost node is logged as migrating, but may still resume
+    /// in place.
     fn delay_failover(&mut self, event: &Event, line: Option<String>) -> Option<String> {
         match event {
             Event::LeaseFrozen { .. } => {

@@ -34,7 +34,7 @@ pub(super) struct StoredVolume {
     pub(super) view: VolumeView,
 }
 
-/// Sends what is written to it, and counts the bytes.
+/// A writer that sends its data as frames and counts the bytes.
 struct Frames(mpsc::Sender<Frame>, Arc<AtomicU64>);
 
 impl Frames {
@@ -58,7 +58,8 @@ impl Write for Frames {
     }
 }
 
-/// Returns the bytes to send, and those to store: without holes and further hard links.
+/// Returns the bytes to send and the bytes to store. The second excludes sparse holes and counts hard-linked files
+/// once.
 fn measure(source: &Source) -> io::Result<(u64, u64)> {
     let (mut sent, mut stored, mut linked) = (0, 0, BTreeSet::new());
     source.parent.walk(&source.name, &source.top, &mut |_, file| {
@@ -85,7 +86,8 @@ impl StoredVolume {
         Ok(None)
     }
 
-    /// Fails for a path that a workspace's volume hides while it runs. Returns a warning for each volume below the path.
+    /// Fails if a mounted volume hides `path` while the workspace runs. Returns a warning for each volume mounted below
+    /// `path`.
     fn check_mounts(&self, path: &Path) -> Result<Vec<String>, CliError> {
         let path = normal(&Path::new("/workspace").join(path.strip_prefix("~").unwrap_or(path)));
         let mut warnings = Vec::new();
@@ -162,7 +164,7 @@ impl StoredVolume {
         let packing = tokio::task::spawn_blocking(move || {
             frames.send(Frame::Control(Control::Put(source.destination.clone())))?;
             let packed = source.pack(BufWriter::with_capacity(FRAME_BYTES, &mut frames));
-            // An archive that was cut between two files looks complete, so the node commits only after this message.
+            // An archive truncated between two files looks complete, so the node commits only after this message.
             let confirmed = frames.send(Frame::Control(Control::Exit(packed.is_err().into())));
             packed.and(confirmed)
         });

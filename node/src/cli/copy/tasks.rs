@@ -18,9 +18,9 @@ use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
 use crate::cli::terminal::Console;
 
-/// Below a tenant's limit on downloads, so that its other copies still get a turn.
+/// Concurrent downloads. Below the per-tenant limit, so that the tenant's other copies are not starved.
 const PARALLEL_MAX: usize = 4;
-/// More than the headers of a tar entry with the longest name and link.
+/// Upper bound on the header size of a tar entry with the longest name and link target.
 const HEAD_BYTES: u64 = 16 << 10;
 
 /// Copies the available files, and then fails if any task's files are missing.

@@ -12,11 +12,11 @@ use serde_json::Value;
 
 use crate::cli::page;
 
-/// A drain or a removal does not wait longer for the list.
+/// Maximum time that a drain or node removal waits for the list.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 const NAMED_MAX: usize = 50;
 
-/// Names the leases, and says so if the list is incomplete. `None` if there are none.
+/// Formats the leases with logs on `node`, noting if the list is incomplete. `None` if there are none.
 pub(in crate::cli) async fn leases_on(client: &Client, node: NodeId, now_ms: u64) -> Option<String> {
     let mut found = Vec::new();
     let searched = tokio::time::timeout(SEARCH_TIMEOUT, search(client, node, now_ms, &mut found)).await;

@@ -81,7 +81,8 @@ impl JobArgs {
         self.sweep.after.len() + self.sweep.after_any.len() + inputs.count()
     }
 
-    /// Adds the dependencies to `options`. An operator sees every tenant's leases, so names are looked up in the one that pays.
+    /// Adds the dependencies to `options`. An operator sees every tenant's leases, so names are resolved within the
+    /// paying tenant.
     pub(in crate::cli) async fn resolve(
         &self,
         tenant: Option<&Name>,
@@ -122,7 +123,7 @@ impl JobArgs {
     }
 }
 
-/// Returns the named tenant, or else the one that the caller's leases go to.
+/// Returns the named tenant, or else the caller's default tenant.
 pub(in crate::cli) async fn paying_tenant(named: Option<&Name>, client: &Client) -> Result<Option<Name>, CliError> {
     if named.is_some() {
         return Ok(named.cloned());
@@ -131,7 +132,7 @@ pub(in crate::cli) async fn paying_tenant(named: Option<&Name>, client: &Client)
     Ok(session.tenant.or("default".parse().ok()))
 }
 
-/// Returns the text of a rejection by a quota.
+/// Returns the detail text if `error` is a quota rejection.
 fn quota_detail(error: &mut CliError) -> Option<&mut String> {
     let CliError::Client(ClientError::Refused { problem }) = error else {
         return None;
@@ -145,7 +146,7 @@ fn quota_detail(error: &mut CliError) -> Option<&mut String> {
     codes.contains(&problem.code.as_str()).then_some(&mut problem.detail)
 }
 
-/// Mentions `--wait-for-quota` in a rejection that it may avoid.
+/// Adds a hint about `--wait-for-quota` to a quota rejection.
 pub(in crate::cli) fn suggest_waiting(mut error: CliError) -> CliError {
     if let Some(detail) = quota_detail(&mut error) {
         detail.push_str("; --wait-for-quota queues a lease that fits the quota by itself");
@@ -153,7 +154,8 @@ pub(in crate::cli) fn suggest_waiting(mut error: CliError) -> CliError {
     error
 }
 
-/// Replaces the advice to release leases: a gated request is compared with the whole quota.
+/// Replaces the advice to release leases: a request that waits for quota is rejected only if it exceeds the entire
+/// quota.
 pub(in crate::cli) fn suggest_less(mut error: CliError) -> CliError {
     if let Some(detail) = quota_detail(&mut error) {
         detail.truncate(detail.find(';').unwrap_or(detail.len()));

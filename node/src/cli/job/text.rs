@@ -37,7 +37,7 @@ pub(in crate::cli) fn scalar(value: &Value<'_>) -> Result<String, String> {
     }
 }
 
-/// Parses `NAME=VALUE` lines as Docker and dotenv files have them. Nothing is expanded, and no error repeats a value.
+/// Parses `NAME=VALUE` lines in Docker or dotenv format. Nothing is expanded, and errors never include a value.
 pub(super) fn variables(text: &str, shell: &dyn Fn(&str) -> Option<String>) -> Result<Vec<(String, String)>, String> {
     let (mut found, mut rest) = (Vec::new(), text.trim_start());
     while !rest.is_empty() {

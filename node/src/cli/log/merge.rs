@@ -4,14 +4,14 @@
 
 use std::collections::VecDeque;
 
-/// Output that is held back before an open line is broken regardless.
+/// Maximum buffered output. Above this, an unfinished line is terminated so that other ranks can print.
 const HELD_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Merge {
     /// The rank whose line has no newline yet.
     open: Option<u32>,
-    /// The open line shows its prefix: no carriage return has followed that.
+    /// Whether the open line's prefix is intact, with no carriage return after it.
     prefixed: bool,
     /// Output by rank, longest waiting first.
     held: VecDeque<(u32, Vec<u8>)>,
@@ -62,7 +62,7 @@ impl Merge {
     fn write(&mut self, rank: u32, bytes: &[u8], out: &mut Vec<u8>) {
         let prefix = format!("[{rank}] ");
         for part in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
-            // A progress bar overwrites its prefix, so that is repeated; but not between CR and LF.
+            // A progress bar overwrites the prefix, so repeat it after each CR, except within CRLF.
             if self.open.is_none() || !(self.prefixed || matches!(part, b"\r" | b"\n")) {
                 out.extend_from_slice(prefix.as_bytes());
             }

@@ -13,7 +13,8 @@ use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
 use crate::cli::terminal::Console;
 
-/// Tasks that are followed at once, within the 128 streams of a connection. Others are read in full as these end.
+/// Maximum tasks followed at once, within a connection's limit of 128 streams. The remaining tasks are read in full as
+/// streams free up.
 const FOLLOWED_MAX: usize = 100;
 
 /// A task's index, and its next line.

@@ -11,7 +11,7 @@ use crate::cli::error::CliError;
 use crate::cli::lease::LeaseArgs;
 use crate::cli::shape::ShapeArgs;
 
-/// Short, so that a preview is rejected for its shape alone.
+/// Lease duration in previews. Kept short, so that only the requested resources can cause a rejection.
 const PREVIEW_MS: u64 = 60_000;
 
 pub(in crate::cli) fn from_offers(list: OfferList) -> Market {
@@ -38,7 +38,7 @@ fn shaped(choice: &Choice<'_>, mut shape: ShapeArgs) -> ShapeArgs {
     shape
 }
 
-/// Returns the first choice that the lease's other constraints allow. If they allow none, the error is that of the first.
+/// Returns the first choice that the lease's other constraints allow. If none is allowed, returns the first rejection.
 pub(in crate::cli) async fn first_allowed<'a>(
     choices: Vec<Choice<'a>>,
     lease: &LeaseArgs,
@@ -58,7 +58,7 @@ pub(in crate::cli) async fn first_allowed<'a>(
     rejection.map_or(Ok(None), Err)
 }
 
-/// Makes a lease request `choice`, unless it cannot fit. Returns a line for the user.
+/// Sets the lease's GPUs to `choice`, and fails if the model does not fit. Returns a summary line for the user.
 pub(in crate::cli) fn apply(choice: &Choice<'_>, lease: &mut LeaseArgs) -> Result<String, CliError> {
     let estimate = choice.case.estimate();
     let (needed, usable) = (estimate.memory.total() / GIB, estimate.usable_bytes as f64 / GIB);

@@ -11,7 +11,8 @@ use crate::cli::error::CliError;
 use crate::cli::lease::LeaseArgs;
 use crate::cli::terminal::Console;
 
-/// Gives the workload the tenant's token if the hub wants one for the model, and fails if there is none.
+/// Passes the tenant's `HF_TOKEN` secret to the workload if the model is gated or private. Fails if that secret is
+/// missing.
 pub(in crate::cli) async fn token(
     model: &Model,
     lease: &mut LeaseArgs,
@@ -71,7 +72,8 @@ async fn references(image: &str, choice: &Choice<'_>, client: &Client) -> Result
     Ok(resolved.map(|variant| variant.reference.clone()).collect())
 }
 
-/// Fails if the libraries that `finetune` installs lack the model, and warns if the lease may bring others.
+/// Fails if the libraries that `finetune` installs do not support the model. Only warns if the lease may provide its
+/// own libraries.
 pub(in crate::cli) async fn trainer(
     model: &Model,
     choice: &Choice<'_>,
@@ -114,14 +116,14 @@ pub(in crate::cli) async fn engine(
         return Ok(());
     };
     let references = references(image, choice, client).await?;
-    let judge = |reference: &String| too_old(reference, &model.config, lease.shape.nodes.unwrap_or(1));
+    let version_problem = |reference: &String| too_old(reference, &model.config, lease.shape.nodes.unwrap_or(1));
     let Some((reference, why)) = references
         .iter()
-        .find_map(|reference| Some((reference, judge(reference)?)))
+        .find_map(|reference| Some((reference, version_problem(reference)?)))
     else {
         return Ok(());
     };
-    // vLLM can run an architecture that it lacks through transformers.
+    // vLLM can fall back to transformers for an architecture that it does not implement.
     let has_fallback = lease.command.iter().any(|flag| flag.starts_with("--model-impl"));
     let is_fatal = |why| why == TooOld::Nodes || (why == TooOld::Architecture && !has_fallback);
     let line = format!(
@@ -129,7 +131,7 @@ pub(in crate::cli) async fn engine(
     );
     if references
         .iter()
-        .all(|reference| judge(reference).is_some_and(is_fatal))
+        .all(|reference| version_problem(reference).is_some_and(is_fatal))
     {
         return Err(CliError::Usage(line));
     }

@@ -23,7 +23,7 @@ const MOUNT_POINT: &str = "/model-volume";
 /// The names that engines load, best first. Each is one file, or has shards that `NAME.index.json` lists.
 const WEIGHTS: [&str; 3] = ["model.safetensors", "pytorch_model.bin", "consolidated.safetensors"];
 const LFS_POINTER: &[u8] = b"version https://git-lfs";
-/// More than the tar headers before a file's content.
+/// Upper bound on the size of the tar headers before a file's content.
 const HEADER_BYTES: usize = 4_096;
 
 /// The tenant and the mounts in which to look for a model's volume.
@@ -84,7 +84,7 @@ impl Location {
         })
     }
 
-    /// Adds its volume to a workload's, and returns the path that the workload sees.
+    /// Adds the model's volume to `mounts`, and returns the model's path inside the workload.
     pub(super) fn mount(&self, mounts: &mut Vec<Volume>) -> String {
         match mounts.iter_mut().rfind(|mount| mount.source == self.mount.source) {
             Some(mount) => mount.writable = self.mount.writable,
@@ -113,7 +113,7 @@ impl Location {
         limit: usize,
         client: &Client,
     ) -> Result<Option<(u64, Vec<u8>)>, CliError> {
-        // The last slash follows a symlink, which every file in a Hugging Face cache is.
+        // The trailing slash makes the node follow a symlink; every file in a Hugging Face cache is a symlink.
         let query = format!("path={}", segment(&format!("/{}/{file}/", self.path.display())));
         let (url, mut bytes) = (self.target().query(VolumeKind::Volume, "/files", &query), Vec::new());
         let enough = HEADER_BYTES + limit;
@@ -148,7 +148,7 @@ impl Location {
             .transpose()
     }
 
-    /// Returns the config. A running writer first takes a snapshot, as it does for a mount.
+    /// Returns the model's config. If a workload is writing to the volume, takes a snapshot first, as mounting would.
     pub(super) async fn config(&self, client: &Client) -> Result<Value, CliError> {
         if self.target().view(VolumeKind::Volume, client).await?.dirty_on.is_some() {
             let url = self.target().path(VolumeKind::Volume, "/snapshots");

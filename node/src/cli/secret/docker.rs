@@ -59,7 +59,7 @@ fn query_helper(program: &str, host: &str) -> io::Result<Value> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    // A helper that exits without reading is judged by its output.
+    // Ignore write errors: a helper may exit without reading, and its exit status and output decide the result.
     let _ = child.stdin.take().map(|mut stdin| stdin.write_all(host.as_bytes()));
     let output = child.wait_with_output()?;
     if !output.status.success() {

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use crate::cli::error::CliError;
 use crate::cli::render;
 
-/// The members of an order that a flag sets even when its value is the default.
-const MEMBERS: [(&str, &[&str]); 9] = [
+/// For each flag, the `LeaseOrder` fields that it sets even when given its default value.
+const FIELDS_BY_FLAG: [(&str, &[&str]); 9] = [
     ("nodes", &["nodes", "single_node"]),
     ("devices", &["devices", "devices_max", "share_milli", "models"]),
     ("plan", &["plan", "spot_ceiling_micros"]),
@@ -72,7 +72,7 @@ fn is_same(path: &str, other: &str) -> bool {
     parts(path) == parts(other)
 }
 
-/// Returns `before` with the entries of `named`, which replace those that they match.
+/// Merges `named` into `before`, replacing the entries that match.
 fn merge<T: Clone + PartialEq>(before: &[T], named: &[T], matches: impl Fn(&T, &T) -> bool) -> Vec<T> {
     let kept = before
         .iter()
@@ -82,7 +82,8 @@ fn merge<T: Clone + PartialEq>(before: &[T], named: &[T], matches: impl Fn(&T, &
         .collect()
 }
 
-/// Returns `before` with what the flags have set: the members that differ from their defaults, and those in [`MEMBERS`].
+/// Applies `flags` on top of `before`: the fields that differ from their defaults, and those that [`FIELDS_BY_FLAG`] lists for
+/// a `given` flag.
 pub(super) fn overlay(
     before: &LeaseOrder,
     flags: &LeaseOrder,
@@ -123,7 +124,7 @@ pub(super) fn overlay(
         Ok(Value::Object(members)) => members,
         _ => Default::default(),
     });
-    for member in MEMBERS
+    for member in FIELDS_BY_FLAG
         .iter()
         .filter(|(id, _)| given.contains(*id))
         .flat_map(|(_, members)| *members)
@@ -180,7 +181,7 @@ pub(super) fn difference(before: &ServiceView, after: &ServiceView) -> Vec<Strin
             .filter(|name| old.get(*name) != new.get(*name)),
     );
     let line = |name: &String| {
-        // Variables may hold credentials, and this goes into the logs of CI systems.
+        // Hide variable values: they may hold credentials, and this output ends up in CI logs.
         let is_opaque = name.starts_with("environment.") || is_upload(name);
         let duration = name.strip_suffix("_ms").filter(|name| !is_opaque && *name != "until");
         let text = |value: Option<&Value>| match (value, duration.and(value).and_then(Value::as_u64)) {

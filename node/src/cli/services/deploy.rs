@@ -30,7 +30,7 @@ use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
 /// Flags of `lease create` that make no sense for an instance.
-const UNFIT: [(&str, &str); 17] = [
+const UNSUPPORTED_FLAGS: [(&str, &str); 17] = [
     ("array", "--array"),
     ("matrix", "--matrix"),
     ("after", "--after"),
@@ -92,7 +92,7 @@ impl Args for InstanceArgs {
             "isolation" => arg.default_value("keep"),
             "detach" => arg.help("Return at once, also on a terminal"),
             "command" => arg.help("Program and arguments; it must serve HTTP on $PORT"),
-            id if UNFIT.iter().any(|(unfit, _)| id == *unfit) => arg.hide(true),
+            id if UNSUPPORTED_FLAGS.iter().any(|(unfit, _)| id == *unfit) => arg.hide(true),
             _ => arg,
         })
     }
@@ -249,7 +249,7 @@ impl DeployArgs {
 
     fn settings(&self, mut settings: ServiceSettings, console: &Console<'_>) -> Result<ServiceSettings, CliError> {
         let InstanceArgs { lease, given } = &self.instance;
-        if let Some((_, flag)) = UNFIT.iter().find(|(id, _)| given.contains(*id)) {
+        if let Some((_, flag)) = UNSUPPORTED_FLAGS.iter().find(|(id, _)| given.contains(*id)) {
             return Err(CliError::Usage(format!("{flag} does not apply to a service")));
         }
         if lease.job.is_gated() {
@@ -293,7 +293,8 @@ impl DeployArgs {
         Ok(settings)
     }
 
-    /// With `defaults`, also sets the options that no flag names, if the cluster knows them.
+    /// Builds the request options. With `defaults`, also fills in unspecified options if the cluster version supports
+    /// them.
     async fn options(&self, defaults: bool, client: &Client) -> Result<ServiceRequestOptions, CliError> {
         let mut options = ServiceRequestOptions::default();
         let origins = self
@@ -330,8 +331,9 @@ impl DeployArgs {
         }
     }
 
-    /// Builds the instances' order on top of `before`, has its price confirmed, and uploads its files.
-    /// Also returns the job as the flags alone describe it.
+    /// Builds the instances' lease request on top of `before`, asks the user to confirm the price, and uploads the
+    /// files.
+    /// Also returns the job as described by the flags alone.
     async fn order(
         self,
         before: Option<&LeaseOrder>,
@@ -445,7 +447,8 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
         args.health(HealthCheck::default()),
     );
     let options = args.options(true, client).await?;
-    // An image that is the whole server needs no files, and they could hide its own.
+    // With `--port` and no command, the image is a self-contained server. An upload is not needed and could hide the
+    // image's files.
     let uploads = args.instance.given.contains("command") || !args.instance.given.contains("port");
     let (instance, _) = args
         .order(None, (uploads, settings.instances_max), client, console)

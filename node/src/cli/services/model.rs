@@ -91,14 +91,14 @@ fn lora_flags(name: &str, rank: u32, files: &model::Files) -> Vec<String> {
     flags
 }
 
-/// Gives the lease its GPUs and its engine. Words of its command become further flags of vLLM.
+/// Sets the lease's GPUs and inference engine. Arguments after `--` become additional vLLM flags.
 pub(super) async fn prepare(
     wanted: ModelRequest<'_>,
     lease: &mut LeaseArgs,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Engine, CliError> {
-    // It decides whether the model is pinned and downloaded.
+    // Carry over `HF_HUB_OFFLINE`, which decides whether the model is pinned and downloaded.
     let offline = wanted
         .kept
         .and_then(|order| order.environment.get_key_value(model::OFFLINE));

@@ -27,7 +27,7 @@ pub struct OpenArgs {
 
 pub(super) async fn open(args: &OpenArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let is_local = |code: &str| matches!(code, "service-private" | "link-domain-unset");
-    // Requested in any case, so that a token without the right fails here and not in the browser.
+    // Always request a ticket, so that an unauthorized token fails here rather than in the browser.
     let ticket: LinkTicket = match client.command(Method::POST, &args.target.path("/ticket"), &()).await {
         Ok(ticket) if args.local_port.is_none() => ticket.body,
         Err(error) if !error.problem().is_some_and(|problem| is_local(&problem.code)) => return Err(error.into()),

@@ -18,7 +18,7 @@ const DAYS: [&str; 7] = [
 ];
 const EVERY_DAY: u8 = 0x7f;
 
-/// The fewest and the most instances.
+/// The minimum and maximum number of instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Instances(u32, u32);
 

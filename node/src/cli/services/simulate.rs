@@ -64,7 +64,7 @@ struct Row {
 struct Report {
     requests: usize,
     duration_ms: u64,
-    /// Unset if the autoscaler goes by concurrency.
+    /// `None` if the autoscaler scales on concurrency.
     latency_goal_ms: Option<u64>,
     warnings: Vec<String>,
     policies: Vec<Row>,

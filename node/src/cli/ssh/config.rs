@@ -141,7 +141,8 @@ fn quoted(path: &Path) -> Result<String, CliError> {
     ))
 }
 
-/// The variables keep the entry on this cluster when another context becomes current.
+/// Builds the `ProxyCommand`. Its environment variables pin the entry to this cluster even if the current context
+/// changes.
 fn proxy_command(addresses: &[String], console: &Console<'_>) -> Result<String, CliError> {
     let directory = absolute(&console.credentials_path()?.with_file_name(""))?;
     let context = Contexts::locate(console.env)?.selected(console.env)?;
@@ -164,7 +165,7 @@ fn proxy_command(addresses: &[String], console: &Console<'_>) -> Result<String, 
 
 pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let mut view: SshView = client.get("/v1/ssh").await?.body;
-    // What a node sends must not become a directive or a shell command on this machine.
+    // Validate the node's response, so that it cannot inject an SSH directive or a shell command on this machine.
     view.addresses
         .retain(|address| Config::split_address(address).is_some());
     let host_key = view.host_key.and_then(|key| key.parse::<Key>().ok());
@@ -211,7 +212,7 @@ pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Conso
         .join("\n  ")
     });
     let config = entries.collect::<Vec<_>>().join("\n\n");
-    // The file that it is appended to may lack its last line end.
+    // Start with a newline: the output may be appended to a file that does not end in one.
     console.show(&serde_json::json!({ "config": config }), |_, _| format!("\n{config}"))
 }
 

@@ -18,7 +18,7 @@ use crate::cli::job::text;
 use crate::cli::render;
 use crate::cli::terminal::Console;
 
-/// As for a file.
+/// Size limit for stdin, the same as for a file.
 const INPUT_BYTES_MAX: u64 = 1 << 20;
 
 /// Subcommands of `holdfast ssh-key`.

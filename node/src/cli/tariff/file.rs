@@ -1,4 +1,4 @@
-//! The tariff file: reading it onto the tariff in force, printing it, and the difference between two.
+//! Tariff files: merging one into the current tariff, printing, and diffing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -61,7 +61,7 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Whether it counts when a month closes, rather than when a lease is requested.
+    /// Whether the setting takes effect when a month closes, rather than when a lease is requested.
     pub(super) fn is_about_invoices(&self) -> bool {
         let keys = [
             "invoice.",
@@ -89,8 +89,8 @@ impl fmt::Display for Change {
 /// A value in a file: its path of keys, its text, and its byte offset.
 type Leaf = (Vec<String>, String, usize);
 
-/// Returns the terms that a file makes of `old`, and its effective date. With `replace`, it starts from the default settings,
-/// without prices or commitments.
+/// Applies a tariff file to `old`, and returns the resulting terms and the file's effective date. With `replace`,
+/// starts from the default settings, without prices or commitments.
 pub(super) fn read(
     source: &str,
     old: &Terms,
@@ -188,7 +188,7 @@ fn set_share(shares: &mut BTreeMap<TenantId, u32>, tenant: &str, text: &str) -> 
     Ok(tenant)
 }
 
-/// Sets or removes the credit below an availability, and returns that.
+/// Sets or removes the SLA credit for availability under `below`, and returns that threshold as a percentage.
 fn set_tier(tiers: &mut Vec<SlaTier>, below: &str, text: &str) -> Result<String, String> {
     let below_ppm = share(below, 1..=WHOLE_PPM).map_err(|_| "expected an availability such as \"99.5%\" as the key")?;
     tiers.retain(|tier| tier.below_ppm != below_ppm);
@@ -228,7 +228,8 @@ impl Terms {
         self.prices.keys().map(|(model, _)| model)
     }
 
-    /// Rejects a file that would relabel the old amounts, contradict its SLA objective or leave nothing for rent.
+    /// Rejects a file that would reinterpret old amounts in a new currency, contradict its SLA objective or remove
+    /// every price.
     pub(super) fn check_against(&self, old: &Self, replace: bool) -> Result<(), String> {
         if self.currency != old.currency && !replace {
             return Err(format!(
@@ -253,7 +254,7 @@ impl Terms {
         }
     }
 
-    /// Sets one value, and returns the keys that it stands for, in their usual spelling.
+    /// Sets one value, and returns the canonical names of the affected keys.
     fn set(&mut self, path: &[String], text: &str, known: &[Name]) -> Result<Vec<String>, String> {
         let (normal, policy) = (path.iter().map(|key| normal(key)).collect::<Vec<_>>(), &mut self.policy);
         let key = match normal.iter().map(String::as_str).collect::<Vec<_>>()[..] {

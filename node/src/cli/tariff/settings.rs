@@ -24,7 +24,7 @@ const PRICE_MICROS_MAX: u64 = 1_000_000_000_000;
 const HOUR: Span = Span::seconds(3_600);
 const DAY: Span = Span::seconds(86_400);
 
-/// A member of the policy, with its kind.
+/// A mutable reference to a policy field, tagged with its kind of value.
 pub(super) enum Setting<'a> {
     Price(&'a mut u64),
     CpuPrice(&'a mut Option<u64>),
@@ -48,7 +48,7 @@ pub(super) enum Setting<'a> {
     Retention(&'a mut Option<Span>),
 }
 
-/// Returns the table, key and member of each setting, in the order of the file.
+/// Returns the table, key and policy field of each setting, in file order.
 #[rustfmt::skip]
 pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 32] {
     use Setting::*;
@@ -201,7 +201,7 @@ fn retention(text: &str) -> Result<Option<Span>, String> {
     if is_unlimited(text) || text.replace(' ', "").eq_ignore_ascii_case("forever") {
         return Ok(None);
     }
-    // The API accepts less, but here "3m" may have been meant as months.
+    // Require at least a day, although the API accepts less: "3m" may have been meant as months.
     span(text, DAY..=*KEEP_UNPAID.end())
         .map(Some)
         .map_err(|error| format!("{error}; for example \"30d\" or \"forever\""))
@@ -211,7 +211,7 @@ fn is_unlimited(text: &str) -> bool {
     is_none(text) || text.trim().eq_ignore_ascii_case("unlimited")
 }
 
-/// Looks up a time zone in any letter case; no name is UTC.
+/// Looks up a time zone, ignoring case. An empty name means UTC.
 pub(super) fn zone(name: &str) -> Result<TimeZone, String> {
     match name.trim().replace(' ', "_") {
         name if name.is_empty() => Ok(TimeZone::UTC),
