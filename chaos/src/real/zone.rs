@@ -22,7 +22,7 @@ use super::{LEASE_MS, Options, RealError, heartbeat, save_logs};
 use crate::check::Checkers;
 
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
-/// Longer than a node may be unreachable before it is lost.
+/// Exceeds the timeout after which an unreachable node is declared lost.
 const PAUSE: Duration = Duration::from_secs(8);
 const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -195,7 +195,7 @@ impl ZoneNemesis {
         let (lost, indexes): (BTreeSet<_>, _) =
             (leases.map(|lease| lease.id.to_string()).collect(), self.nodes_in(&zone));
         let killed_ns = OsClock.boot_ns();
-        // All daemons first, because finding a node's workloads takes a while.
+        // Kill all daemons first, because finding a node's workloads is slow.
         for pid in indexes
             .iter()
             .filter_map(|index| Pid::from_raw(self.cluster.nodes()[*index].pid()?))

@@ -94,7 +94,8 @@ pub(crate) async fn remove_limit(target: Target) -> Result<Response, Failure> {
     target.change(AccountChange::CreditLimit(None)).await
 }
 
-/// Selects the budget. A misspelled parameter must not select the whole tenant's.
+/// Selects a budget. Unknown parameters are rejected, so that a misspelled `project` cannot select the tenant-wide
+/// budget.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BudgetQuery {
@@ -275,7 +276,7 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
         Scope::Budget | Scope::Member(_) => (SpendLimitKind::Budget, None),
         Scope::Project(project) => (SpendLimitKind::Budget, Some(project.clone())),
     };
-    // A stop can leave a remainder that is shown as zero.
+    // Stopping workloads for lack of funds can leave a remainder that rounds to zero. Report it as exhausted.
     let is_empty = gauge.scope == Scope::Funds
         && gauge.micros_per_hour == 0
         && round(gauge.left_micros, state.currency(state.cluster.tariff)) <= 0;

@@ -27,7 +27,7 @@ use crate::read::fresh;
 
 /// Divisor for the share of the node's requests and streams that tenants cannot use.
 const RESERVED_PART: usize = 8;
-/// Uploads, and downloads, that one tenant may run at once: half of what a node runs.
+/// Per-tenant limit on concurrent uploads, and separately on downloads: half of the node's limit.
 const TRANSFERS_MAX: usize = crate::DOWNLOADS_MAX / 2;
 /// A tenant may send this many seconds' worth of requests at once.
 const BURST_SECONDS: u64 = 10;
@@ -80,7 +80,7 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// How many requests it admits.
+    /// Returns the number of requests that the slot admits.
     pub(crate) fn count(&self) -> usize {
         self.node.num_permits()
     }
@@ -159,7 +159,7 @@ fn reserve(party: &Party, capacity: usize) -> usize {
     }
 }
 
-/// Its code is `busy`, which every client already retries.
+/// Builds a 429 response with the code `busy`, which every client already retries.
 fn over_limit(party: &Party, limit: &str) -> Failure {
     let who = match party {
         Party::Tenant(tenant) => format!("tenant {tenant}"),

@@ -22,7 +22,7 @@ pub(crate) fn enclosing<'a>(state: &'a State, caller: &Caller, id: LeaseId) -> O
     state.enclosing_array(id).filter(is_visible)
 }
 
-/// Returns the array of which a lease is a run. One that the caller may not see looks like one that does not exist.
+/// Returns the array of which a lease is a run. An array that the caller may not see is reported as nonexistent.
 pub(crate) fn find<'a>(state: &'a State, caller: &Caller, id: LeaseId) -> Result<&'a Array, Failure> {
     let array = state.array(id).and_then(|_| enclosing(state, caller, id));
     array.ok_or_else(|| Failure::rejected(GateProblem::NoArray(id).into(), None))

@@ -215,7 +215,8 @@ impl<'a> Search<'a> {
         Ok(shown.into_iter().map(entry).collect())
     }
 
-    /// A forward reader learns a lease's tenant from its request, which a backward reader meets last.
+    /// Looks up the tenants of archived leases. A forward scan learns them from `LeaseRequested`, but a backward scan
+    /// reaches that event last.
     async fn look_up_tenants(&mut self, events: &[Arc<EventRecord>]) -> Result<(), HistoryError> {
         for record in events {
             if let Some(lease) = record.event.lease()
@@ -268,6 +269,7 @@ fn is_named(actor: &Actor, name: &str) -> bool {
 /// Orders a request's events by how well they describe it: charges and optional fields usually accompany another event.
 fn rank(event: &Event) -> u8 {
     match event {
+        // The end of a quorum outage (`SilenceEnded`) or of a month is incidental to the request.
         Event::SilenceEnded { .. } | Event::MonthClosed { .. } => 3,
         Event::FieldsSet(_) | Event::LeaseCharged(_) | Event::ReservationCharged(_) | Event::SpendAlerted(_) => 2,
         Event::LedgerPosted(_) | Event::NodeCordoned { .. } => 1,

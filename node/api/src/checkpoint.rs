@@ -34,7 +34,8 @@ use crate::problem::Failure;
 use crate::read::Reading;
 use crate::{Api, archive};
 
-/// How long a daemon restart may hold up checkpoints without a warning: as long as files may stay unprotected.
+/// How long a daemon restart may delay checkpoints before a warning. Equals the time for which files may stay
+/// unprotected.
 const RESTART_WARNING_MS: u64 = 10_000;
 
 fn visible<'a>(state: &'a Machine, caller: &Caller, lease: LeaseId) -> Option<&'a CheckpointSet> {
@@ -76,7 +77,8 @@ fn is_stalled(quiet_until: Timestamp, saved: Option<Timestamp>, now: Timestamp) 
     saved <= Some(announced) && now.0 >= announced.0 + RESTART_WARNING_MS
 }
 
-/// Derived from the state, because the daemon that is down may be the coordinator's.
+/// Warns if a daemon restart is delaying checkpoints. Derived from replicated state, because the checkpoint
+/// coordinator's own daemon may be the one that is down.
 fn restart_warning(state: &Machine, lease: &Lease, saved: Option<Timestamp>, now: Timestamp) -> Option<String> {
     if lease.status != LeaseStatus::Active || !lease.requested.workload.checkpoints {
         return None;
@@ -89,7 +91,8 @@ fn restart_warning(state: &Machine, lease: &Lease, saved: Option<Timestamp>, now
     })
 }
 
-/// `None` if there is nothing to say, or if the lease's checkpoints predate cluster version 10 and so have no time.
+/// Describes the work that a failover would lose. Returns `None` if there is nothing to report, or if the lease's
+/// checkpoints predate cluster version 10 and so have no timestamp.
 pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option<FailoverView> {
     let (set, fields) = (state.checkpoints_of(lease.id()), state.lease_fields(lease.id()));
     let newest = set.and_then(|set| state.restorable(set).ok().flatten());
@@ -224,7 +227,7 @@ pub(crate) async fn download(
     Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 
-/// A misspelt parameter must not delete everything.
+/// Rejects unknown parameters, so that a misspelled `id` cannot delete every checkpoint.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct DeleteQuery {

@@ -57,7 +57,7 @@ pub(crate) async fn set_time(
         let detail = format!("the voters' clocks show {wall}, but yours shows {own}; correct the wrong one first");
         return Err(Failure::new(StatusCode::CONFLICT, "clocks-disagree", detail));
     }
-    // Without request ids, which are dated by the very clock that cluster time disagrees with.
+    // Propose without request IDs: their timestamps come from the wall clock, which disagrees with cluster time.
     if wall.since(time).0 > SKEW_MS_MAX {
         check_no_restart(&state, time)?;
         issue_idempotent(&api, &caller, request, Command::SetTime { time: wall }).await?;
@@ -70,11 +70,12 @@ pub(crate) async fn set_time(
             let detail = format!("cluster time would go back from {time} to {wall}; take a backup, then pass --rewind");
             return Err(Failure::new(StatusCode::CONFLICT, "rewind-required", detail));
         }
-        // Replicas recognize a rewind by a stamp below their last one, and an idle log's may be a minute old.
+        // Replicas detect a rewind by a timestamp below their last entry's. In an idle log that entry may be a minute
+        // old, so append a fresh one first.
         issue_idempotent(&api, &caller, request, note(format!("rewinding to {wall}"))).await?;
         issue_idempotent(&api, &caller, request, rewind(&api, state, wall).await?).await?;
     }
-    // A later time applies from the next entry, which ends the gap in the log.
+    // A forward jump takes effect at the next log entry, so append one to end the gap in the log.
     let note = note(format!(
         "{} confirmed the time {wall} at cluster time {time}",
         caller.token

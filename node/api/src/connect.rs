@@ -28,7 +28,7 @@ use crate::{Api, revocation};
 const PING_EVERY: Duration = Duration::from_secs(2);
 /// Largest message from a client.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Messages that wait in each direction.
+/// Channel capacity in each direction, in messages.
 const QUEUED: usize = 4;
 
 #[derive(Debug, Deserialize)]
@@ -135,7 +135,7 @@ pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::
             };
             let mut client = TokioIo::new(client);
             tokio::select! {
-                // Each end sees a broken connection for itself.
+                // Ignore errors: each end detects a broken connection itself.
                 _ = tokio::io::copy_bidirectional(&mut client, &mut peer) => {}
                 () = revoked => {}
             }

@@ -106,7 +106,7 @@ struct Download {
 type Outputs = (TenantId, Shard);
 
 impl Download {
-    /// The ranks of the last attempt. If that is unknown, those up to the highest that has outputs.
+    /// Returns the ranks of the last attempt or, if they are unknown, all ranks up to the highest that has outputs.
     fn ranks(&self, caller: &Caller, state: &Machine) -> Vec<u32> {
         let lease = caller.lease(state, &self.lease.to_string()).ok();
         let set = state
@@ -149,7 +149,7 @@ impl Download {
         };
         match (from_node.await, self.outputs(caller, state, rank)) {
             (Err(failure), Some(outputs)) => match saved::archive(self, state, outputs).await {
-                // While the lease is known, its node's error says more.
+                // While the lease is still in the state, its node's error is more informative.
                 Err(JobError::NotFound(_)) if state.leases.contains_key(&self.lease) => Err(failure),
                 archive => Ok(archive?),
             },

@@ -21,16 +21,17 @@ use crate::node::find;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 
-/// Failures in a row that count as evidence, and what each adds to the score. Tenants can cause them, so they never amount to a warning.
+/// The number of consecutive lease failures that counts against a GPU, and the risk score per failure. Tenants can
+/// cause failures, so these never trigger a warning.
 const FAILURES_MIN: u8 = 3;
 const FAILURE_SCORE: u8 = 10;
 const FAILURES_SCORE_MAX: u8 = 50;
 
-/// For each GPU, how many of the leases that ended on it last have failed.
+/// Counts each GPU's consecutive failed leases, up to the most recently ended one.
 fn failures_in_a_row(state: &Machine) -> BTreeMap<DeviceId, u8> {
     let mut counts: BTreeMap<DeviceId, u8> = BTreeMap::new();
     for lease in state.ended.values().filter_map(|lease| state.leases.get(lease)) {
-        // One bug fails every task of an array.
+        // Skip failed array tasks: one bug in the workload fails all of them.
         if state.task_id(lease.id()).is_some() && lease.exit_code != Some(0) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! Checks the options that gate a lease: an array, dependencies, and a wait for quota.
+//! Validates the options that hold a lease out of the queue (gate it): an array, dependencies, and waiting for quota.
 
 use axum::http::StatusCode;
 use holdfast_client::wire::options::{LeaseOptions, Options};
@@ -93,7 +93,8 @@ pub(crate) async fn resolve(
         let has_files = state.checkpoints_of(lease).is_some_and(|set| is_visible(&set.tenant));
         let is_in = |ids: &Option<Vec<LeaseId>>| ids.iter().flatten().any(|id| *id == lease);
         let ended = api.parts().committed.ended_lease(lease).await?;
-        // Its files can outlive the record of how it ended. The state machine then accepts it as ended, but not as succeeded.
+        // A dependency's files can outlive the record of how it ended. The state machine then treats the dependency as
+        // ended, but not as succeeded.
         if has_files && ended.is_none() && !is_in(&fields.after) {
             continue;
         }

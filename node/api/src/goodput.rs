@@ -12,7 +12,7 @@ use self::timeline::Timeline;
 use crate::Api;
 use crate::read::Reading;
 
-/// Time that one request may spend on a long history. The next request continues there.
+/// Time that one request may spend reading a long history. The next request resumes where it stopped.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 const PAGE_EVENTS: usize = 500;
 const CACHED_MAX: usize = 1_024;

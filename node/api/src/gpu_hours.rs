@@ -66,7 +66,7 @@ pub(crate) async fn utilization(
     Ok(reading.respond(&report(&api, &reading, since_ms, READ_WITHIN).await))
 }
 
-/// Only the leader has these series, so that not every node reads its log.
+/// Writes the utilization metrics. Only the leader exports them, so that other nodes need not scan their logs.
 pub(crate) async fn write_metrics(api: &Api, reading: &Reading, out: &mut Exposition) {
     let day = report(api, reading, reading.now.0.saturating_sub(24 * HOUR_MS), SCRAPE_WITHIN).await;
     out.family(

@@ -232,7 +232,8 @@ async fn resolve(api: &Api, tenant: &TenantId, user: Option<String>, image: &Ima
     })
 }
 
-/// Keeps a lease to the nodes whose driver suits its image, and during an outage of the registry to those that have the image.
+/// Restricts a lease to nodes whose driver supports its image and, during a registry outage, to nodes that have the
+/// image cached.
 async fn steer(
     api: &Api,
     tenant: &TenantId,

@@ -77,7 +77,7 @@ pub(crate) fn admit(
     Ok(fields)
 }
 
-/// As [`admit`], with a template that was added a moment ago.
+/// Like [`admit`], but uses a linearizable read if templates are requested, so that a newly added one is found.
 pub(crate) async fn of_request(
     api: &Api,
     tenant: &TenantId,
@@ -93,7 +93,7 @@ pub(crate) async fn of_request(
 
 /// Gives a new workspace the templates of its catalog image, unless it names its own or has a command.
 pub(crate) fn workspace_defaults(state: &Machine, order: &LeaseOrder, options: &mut LeaseOptions) {
-    // A command of its own may be the same program, on the same port.
+    // The workspace's command may start the same program as the template, on the same port.
     if !order.command.is_empty() || options.entrypoint.is_some() || options.image_args == Some(true) {
         return;
     }
@@ -124,7 +124,8 @@ fn views(api: &Api, owner: &Owner<'_>, ports: &[Port]) -> Vec<LinkView> {
     ports.iter().map(view).collect()
 }
 
-/// The links of a workspace's lease, or while it is stopped those of a start with these options.
+/// Returns the links of a workspace's lease. For a stopped workspace, returns those that starting it with `options`
+/// would create.
 pub(crate) fn of_workspace(
     api: &Api,
     state: &Machine,
@@ -272,7 +273,7 @@ async fn respond(
     Ok(reading.respond(&ticket))
 }
 
-/// Keeps the API and the console off the hosts of links, whose cookies they would share with a tenant's pages.
+/// Rejects API and console requests on link host names, where they would share cookies with a tenant's pages.
 pub(crate) async fn reject_link_hosts(
     State(api): State<Api>,
     request: Request,

@@ -2,7 +2,7 @@
 //!
 //! A cursor holds the sort key of the last item returned, so items that are added or removed between two requests shift no others.
 //! Leases and the queue can be long, and build only the requested page. Every other endpoint returns its whole list, which
-//! [`layer`] filters and cuts as [`table`] describes.
+//! [`layer`] filters and pages as [`table`] describes.
 
 pub(crate) mod layer;
 pub(crate) mod table;

@@ -38,7 +38,7 @@ pub(crate) fn command(action: CustomerAction) -> Command {
     Command::Set { setting }
 }
 
-/// Returns a typed name as it is stored. A new email address is stored in lowercase.
+/// Returns the stored form of a user name as entered. A new email address is stored in lowercase.
 fn user_name(api: &Api, tenant: &TenantId, typed: &str) -> String {
     let state = api.parts().committed.state();
     match typed.trim() {

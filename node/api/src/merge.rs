@@ -16,7 +16,7 @@ struct Choice {
 #[derive(Default)]
 pub(crate) struct Merge {
     chosen: BTreeMap<String, Choice>,
-    /// An estimate of its memory.
+    /// Estimated memory use of `chosen`.
     pub(crate) bytes: usize,
 }
 
@@ -45,13 +45,13 @@ impl Merge {
         }
     }
 
-    /// Returns the entries to take from each rank, and the paths that differ.
+    /// Returns the rank that supplies the whole result, if the requested path is a single file that the rank wrote.
     pub(crate) fn decided_by(&self) -> Option<u32> {
         let top = self.chosen.get("")?;
         (!top.is_directory && top.version.provenance == Provenance::Written).then_some(top.rank)
     }
 
-    /// Returns the members to take from each rank, and the paths that differ.
+    /// Returns the path hashes of the entries to take from each rank, and the paths that differ between ranks.
     pub(crate) fn finish(self) -> (BTreeMap<u32, BTreeSet<u64>>, BTreeSet<String>) {
         let (mut members, mut differing) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeSet::new());
         for (path, choice) in &self.chosen {

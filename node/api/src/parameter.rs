@@ -159,7 +159,7 @@ impl Kind {
         parsed.map_err(|cause| Failure::bad_request(format!("invalid {part} `{name}`: {cause}")))
     }
 
-    /// Splits a filter's value into those of which one must match.
+    /// Splits a filter's value into alternatives, any of which may match.
     pub(crate) fn alternatives<'a>(&self, text: &'a str) -> impl Iterator<Item = &'a str> {
         let is_list = matches!(self, Self::AnyOf(_));
         text.split(move |c| is_list && c == ',')

@@ -40,7 +40,7 @@ fn off(detail: &str) -> Failure {
     Failure::new(StatusCode::CONFLICT, "payments-off", detail)
 }
 
-/// The cause can name files and keys, so only the log gets it.
+/// Logs the cause and returns a generic error, because the cause can name files and keys.
 fn unavailable(cause: &str) -> Failure {
     tracing::warn!(?cause, "online payments are unavailable");
     let detail = "online payment is unavailable; try again later, or ask the operator to check the node's log";

@@ -27,9 +27,9 @@ pub const KIND: u16 = frame::kind::NODE + 0xb0;
 
 /// Minimum interval between queries to a node, equal to its sampling interval.
 const REFRESH_MS: u64 = 1_000;
-/// An older response is not used.
+/// Maximum age at which a cached response is still used.
 const RESPONSE_AGE_MS_MAX: u64 = 5_000;
-/// How long viewers wait for a node. A later response serves the next viewer.
+/// How long an API request waits for a node. A late response is cached for the next request.
 const WAIT_MS: u64 = 500;
 /// Time after which a node counts as unreachable; enough for a handshake between continents.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ struct Request {
 /// The request for the free bytes on a node's disk.
 const FREE_DISK: &str = "free-disk";
 
-/// A node's free bytes, and the configured limit on one workload's.
+/// A node's free disk space and its configured scratch limit per workload, in bytes.
 pub(crate) type FreeDisk = (u64, Option<u64>);
 
 fn own_free_disk(api: &Api) -> FreeDisk {
@@ -102,7 +102,7 @@ impl CheckLog {
     }
 
     async fn read(&self, api: &Api) -> Option<Bytes> {
-        // A name has no slash.
+        // A `Name` contains no slash, so the path stays inside the log directory.
         let path = api
             .peers
             .check_logs
@@ -125,7 +125,7 @@ pub(crate) struct Report {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GpuReport {
     pub(crate) gpu: DeviceId,
-    /// The leases that hold it according to its own node; the requesting replica may lag.
+    /// The leases that hold the GPU according to its own node; the requesting replica may lag.
     pub(crate) leases: Vec<LeaseId>,
     /// Oldest first, each with its age in milliseconds, which needs no agreement between clocks.
     pub(crate) samples: Vec<(u64, Figures)>,
@@ -142,11 +142,11 @@ pub(crate) struct Reply {
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// On the boot clock.
+    /// When the last query started, on the boot clock.
     requested_ms: Option<u64>,
     is_pending: bool,
     has_failed: bool,
-    /// With the boot time of its arrival.
+    /// The last reply, with its arrival time on the boot clock.
     reply: Option<(u64, Reply)>,
 }
 

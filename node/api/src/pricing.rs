@@ -75,7 +75,8 @@ fn visible(policy: &Policy, caller: &Caller) -> Policy {
     policy
 }
 
-/// Adds the settings in force that a request does not name and that its client may not know, and the time zone's offsets.
+/// Completes a requested policy. Omitted optional settings keep their current values, because the client may not know
+/// them. Also resolves the time zone's offsets.
 fn complete(policy: &Policy, named: &Value, reading: &Reading) -> Result<Policy, Failure> {
     let (current, mut members) = (reading.state.current_policy(), json!(policy));
     for (name, value) in current.optional_members() {
@@ -114,7 +115,8 @@ pub(crate) async fn set(
         return Ok(issue(&api, &caller, request, action.into()).await?.applied());
     }
     let mut state = Machine::clone(&reading.state);
-    // The last entry of an idle cluster is old, and a date since then is backdated too.
+    // Validate against the current time. An idle cluster's last entry is old, so a past date could otherwise pass as a
+    // future one.
     state.applied.stamp = reading.now;
     dry_run(&api, &caller, &state, action.into())?;
     let index = state.applied.index;

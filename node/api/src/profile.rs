@@ -29,7 +29,7 @@ pub(crate) async fn show(caller: Caller, reading: Reading) -> Response {
         .and_then(|person| state.contact_of(person))
         .cloned()
         .unwrap_or_default();
-    // A token that the person created may be in other hands.
+    // List tenants only for a sign-in session: a token that the person created may have been given to someone else.
     let present = person.filter(|_| state.parent_of(caller.token).is_none());
     reading.respond(&Profile {
         tenants: present.map_or_else(Vec::new, |person| tenants(state, person, contact.email.as_deref())),
@@ -59,7 +59,8 @@ fn tenants(state: &Machine, person: &str, email: Option<&str>) -> Vec<ProfileTen
     let mut own = Vec::from_iter(
         seats(state).filter(|seat| (is_own(seat.user) || has_address(seat.user)) && seat.is_open(state)),
     );
-    // Only one rule applies to a person at a time.
+    // Only one identity provider mapping rule applies to a person at a time, so keep the membership of the latest
+    // sign-in.
     let latest = own
         .iter()
         .filter(|seat| seat.member.is_mapped)

@@ -31,10 +31,11 @@ pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
     request: Request,
 ) -> Result<Response, Failure> {
     let parts = api.parts();
-    // The node may just have become a voter. Without a leader, the proposal reports that.
+    // Catch up first, because the node may just have become a voter. If there is no leader, the proposal below reports
+    // the error.
     let _ = timeout(parts.limits.read_timeout, parts.linearize.linearize()).await;
     let state = parts.committed.state();
-    // A retry cannot look up the name of the node that it has removed.
+    // Return a retry's stored outcome, because the removed node's name no longer resolves.
     if let Some(recorded) = state.requests.get(&RequestName::of(&caller.principal(), id)) {
         let (index, events) = (recorded.index, Vec::new());
         return match recorded.refused.as_deref().cloned() {
@@ -80,7 +81,7 @@ async fn demote(
         if votes() {
             let setting = Box::new(Setting::Demote { node, accept_data_loss });
             let command = Command::Set { setting };
-            // This keeps a waiting client's retries out of the log.
+            // The dry run keeps a waiting client's rejected retries out of the log.
             dry_run(api, caller, &state(), command.clone())?;
             issue_idempotent(api, caller, id, command).await?;
         }

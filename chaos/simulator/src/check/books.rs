@@ -1,7 +1,7 @@
 //! Checks that ledger postings sum to zero, and that no time is billed twice or left out.
 //!
-//! [`super::ledger`] verifies each charge against the events. This reads the stored journal back, segments included, and
-//! compares it with those charges.
+//! [`super::ledger`] verifies each charge against the events. This module reads the stored journal back, including its
+//! segments, and compares it with those charges.
 
 use std::collections::{BTreeMap, BTreeSet};
 

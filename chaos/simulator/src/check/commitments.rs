@@ -19,11 +19,12 @@ use super::{Checker, Observation};
 struct Term {
     reservation: Reservation,
     claimants: BTreeSet<LeaseId>,
-    /// The lease that currently claims the reservation; cleared when it starts ending.
+    /// The lease that currently claims the reservation. Cleared by that lease's `LeaseEnding` event.
     holder: Option<LeaseId>,
     /// The node that has failed to launch the holder, while the holder is queued.
     failed_on: Option<NodeId>,
-    /// Bounds on billable time: how long a lease could have started on the GPU, and how long one could have run.
+    /// Bounds on billable time. The lower counts time in which a new lease could have started on the GPU; the upper,
+    /// time in which an existing lease could have kept running.
     least_ms: u64,
     most_ms: u64,
 }
@@ -49,6 +50,7 @@ fn mark<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
 
 impl Term {
     fn check_charge(&self, charge: &ReservationCharge, at_ms: u64) -> Result<(), String> {
+        // `had` is the time for which the reserved GPU was available to the tenant.
         let (id, had_ms) = (charge.reservation, charge.had.0);
         if !(self.least_ms..=self.most_ms).contains(&had_ms) {
             return Err(format!(
@@ -57,6 +59,7 @@ impl Term {
             ));
         }
         let owed_ms = had_ms + self.reservation.window.until.0.saturating_sub(at_ms);
+        // Convert the hourly rate to an amount, rounded to the nearest micro-unit.
         let owed = (u128::from(owed_ms) * u128::from(self.reservation.micros_per_hour) + 1_800_000) / 3_600_000;
         match u128::from(charge.amount_micros) == owed {
             true => Ok(()),
@@ -88,6 +91,7 @@ impl Commitments {
 
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
+            // A quorum outage lasted from `since` until this event, and is not billable.
             Event::SilenceEnded { since } => self.count(since.0),
             _ => self.count(record.at.0),
         }
@@ -136,6 +140,7 @@ impl Commitments {
                 claimed.for_each(|term| term.most_ms += line.until.since(line.from).0);
             }
             Event::FieldsSet(set) if let Some(last_contact) = set.fields.last_heard => {
+                // The node may have failed at any time since its last contact, so the detection delay may be free.
                 let unnoticed_ms = record
                     .at
                     .since(last_contact)
@@ -162,6 +167,7 @@ impl Commitments {
             Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => {
                 mark(&mut self.unreachable, *node, true)
             }
+            // `NodeQuieted` announces a daemon restart.
             Event::NodeQuieted { node, .. } => mark(&mut self.restarting, *node, true),
             Event::NodeRegistered { node, .. } => mark(&mut self.restarting, *node, false),
             _ if let Some(node) = event.reconnected() => mark(&mut self.restarting, node, false),
@@ -171,6 +177,7 @@ impl Commitments {
                 self.restarting.remove(node);
             }
             Event::NodeCordoned { node, cordoned, .. } => mark(&mut self.cordoned, *node, *cordoned),
+            // `edge` is a change in one GPU's health grade.
             Event::DeviceGraded { edge, .. } => mark(&mut self.unhealthy, edge.device, edge.grade != Grade::Healthy),
             _ => {}
         }

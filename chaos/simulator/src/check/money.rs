@@ -1,6 +1,7 @@
 //! Checks that a tenant pays for the time that its processes ran, and that a prepaid tenant is never overdrawn.
 //!
-//! [`super::ledger`] verifies charges against events. This compares them with actual execution, in true time.
+//! [`super::ledger`] verifies charges against events. This checker compares them with actual execution, measured on the
+//! simulator's global clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +48,7 @@ struct Run {
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
     partitioned: bool,
-    /// Its rate is zero, as on reserved GPUs, so its grace period produces no charge.
+    /// The attempt's rate is zero, as on reserved GPUs, so its grace period produces no charge.
     is_unpriced: bool,
     /// The attempt's currently unreachable nodes.
     unreachable: BTreeSet<NodeId>,
@@ -55,7 +56,8 @@ struct Run {
 }
 
 impl Run {
-    /// Returns how long the other ranks executed after one froze for good. They were blocked on it, as in any freeze.
+    /// Returns how long the other ranks executed after one rank froze and never thawed. They were blocked on that rank,
+    /// as during any freeze.
     fn last_wait_ms(&self) -> u64 {
         let last_ms = self.ranks.values().map(|rank| rank.changed_ms).max().unwrap_or(0);
         let frozen = self.ranks.values().filter(|rank| rank.is_frozen);
@@ -73,7 +75,7 @@ pub(crate) struct Money {
     leases: BTreeMap<LeaseId, LeaseRequested>,
     nodes: BTreeMap<LeaseId, Vec<NodeId>>,
     runs: BTreeMap<RunKey, Run>,
-    /// Tenants whose limits may have cut a charge short.
+    /// Tenants whose spending limits may have truncated a charge.
     limited: BTreeSet<TenantId>,
     /// Nodes whose measurements are wrong or gone.
     unreliable: BTreeSet<NodeId>,
@@ -203,6 +205,7 @@ impl Money {
 
     fn replay_node(&mut self, event: &Event) {
         match event {
+            // An announced daemon restart counts as a fault only for a gang that is still starting.
             Event::NodeQuieted { node, .. } => self.fail(*node, |run| run.is_starting_gang()),
             Event::NodeReturned { node, .. } => {
                 for run in self.runs.values_mut() {
@@ -254,7 +257,7 @@ impl Money {
             .map(|rank| rank.changed_ms - rank.started_ms - rank.ran_ms)
             .sum();
         let waited_ms = if run.ranks.len() > 1 { frozen_ms } else { 0 };
-        // A run that is stopped first never reports its start.
+        // A run that is stopped before it reports its start never sends that report.
         let unreported_ms = run
             .started_ms
             .or(run.stopped_ms)
@@ -316,6 +319,7 @@ impl Checker for Money {
                 (rank.changed_ms, rank.is_frozen) = (*at_ms, false);
             }
             Observation::Suspended { node } | Observation::DiskLost { node } => drop(self.unreliable.insert(*node)),
+            // All leases have been released, so the bills are final.
             Observation::GivenBack => {
                 let measured = self
                     .runs

@@ -39,7 +39,7 @@ struct Lease {
 struct Run {
     array: LeaseId,
     spec: ArraySpec,
-    /// By index. A task that was released early has no lease.
+    /// Each task's lease, by task index. A task that was released early has no lease.
     tasks: BTreeMap<u32, Option<LeaseId>>,
     result: Option<ArrayProgress>,
 }

@@ -36,11 +36,11 @@ pub enum Access {
 #[derive(Debug, Default)]
 struct Volume {
     status: VolumeStatus,
-    /// The version of every snapshot that it has ever had.
+    /// The version of every snapshot that the volume has ever had, by snapshot ID.
     snapshots: BTreeMap<u64, u64>,
     /// The version that the next writer must find.
     latest: u64,
-    /// The writes that each unsaved working copy has, with the last log index before each.
+    /// The writes to each node's unsaved working copy, as (version, last log index before the write).
     journals: BTreeMap<NodeId, Vec<(u64, u64)>>,
     /// Nodes whose working copy a power loss has destroyed.
     destroyed: BTreeSet<NodeId>,
@@ -84,7 +84,7 @@ impl Volume {
                 ));
             }
         }
-        // Only a fork or a restore is as recent as its own log entry.
+        // Only a fork or a restore sets `saved_index` to the index of the current log entry.
         if status.saved_index == index {
             self.latest = head;
             return Ok(());
@@ -93,6 +93,7 @@ impl Volume {
             .dirty
             .and_then(|copy| self.journals.get(&copy.node))
             .map_or(&[][..], Vec::as_slice);
+        // The snapshot must include every write made before `saved_index`.
         let claimed = journal.iter().rposition(|(_, after)| *after < status.saved_index);
         let saved = journal.iter().position(|(version, _)| *version == head);
         if saved < claimed || (saved.is_none() && head != old_head) {

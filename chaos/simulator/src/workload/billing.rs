@@ -23,7 +23,7 @@ pub(super) fn command(number: u64, client_ms: u64) -> Command {
             movement,
             micros: 1 + number * 50,
             currency: "USD".to_owned(),
-            // Few enough that some repeat.
+            // Use few distinct references, so that some transactions are duplicates.
             reference: format!("payment-{}", number % 31),
             note: String::new(),
         })

@@ -8,7 +8,7 @@ use holdfast_proto::service::{HealthCheck, InstanceTemplate, ServiceAction, Serv
 
 use super::setup;
 
-/// Far from the ids of access tokens.
+/// First service key ID, high enough not to collide with access token IDs.
 const KEYS_FROM: u64 = 1 << 55;
 
 /// Maps a random number to a command.

@@ -63,7 +63,8 @@ pub(super) fn start(
     })
 }
 
-/// Simulated workloads write a file in no time and never rewrite it, so none is open and its size is its stamp.
+/// Simulated workloads write each file instantly and never rewrite it, so no file is ever open and its size suffices to
+/// detect a change.
 struct Files(SimulatedDisk, Supervisors, NodeId);
 
 impl Platform for Files {

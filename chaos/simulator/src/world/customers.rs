@@ -26,9 +26,9 @@ use crate::workload::{client, setup};
 
 const TENANT: &str = "customer";
 const USERS: [&str; 2] = ["a", "b"];
-/// Each member's limit.
+/// Each member's GPU limit.
 const DEVICES_MAX: u32 = 2;
-/// Far from the IDs of other tokens.
+/// First token ID, high enough not to collide with other tokens.
 const TOKENS_FROM: u64 = 1 << 55;
 /// The amount of every payment and reversal.
 const MICROS: u64 = 100_000;
@@ -42,7 +42,7 @@ pub(super) async fn run(cluster: Cluster) {
                 return cluster.judge.violate("customers", problem);
             }
             if let Some(envelope) = next(&state, node, &mut draws) {
-                // The outcome shows in the state.
+                // Ignore the result: the next iteration reads the state again.
                 let _ = runtime::timeout(Duration::from_secs(3), clients::propose_at_origin(&cluster, &envelope)).await;
             }
         }
@@ -50,7 +50,7 @@ pub(super) async fn run(cluster: Cluster) {
     }
 }
 
-/// The ledger has each reported amount once, and members keep to their limit.
+/// Checks that the ledger records each reported amount exactly once, and that no member exceeds their GPU limit.
 fn check(state: &State) -> Result<(), String> {
     let tenant = setup::name(TENANT);
     let kept = state.payments().filter(|(_, payment)| {
@@ -124,7 +124,7 @@ fn next(state: &State, node: NodeId, draws: &mut Stream) -> Option<Envelope> {
     Some(setup::of_node(node, action.into()))
 }
 
-/// Signs a member in, or has it act on a lease that may be its colleague's.
+/// Returns a command that signs a member in, or in which the member acts on a lease, possibly a colleague's.
 fn as_member(state: &State, node: NodeId, user: String, draws: &mut Stream) -> Option<Envelope> {
     let (tenant, role) = (setup::name(TENANT), Role::Member);
     let Some((&token, _)) = state

@@ -92,7 +92,7 @@ async fn propose(cluster: &Cluster, command: Command) {
 
 async fn propose_to_leader(cluster: &Cluster, command: Command) {
     if let Some((node, _)) = heal::leader(cluster) {
-        // The outcome shows in the state.
+        // Ignore the result: callers read the state again.
         let _ = runtime::timeout(
             REQUEST_TIMEOUT,
             clients::propose_at_origin(cluster, &setup::of_operator(node, command)),

@@ -27,7 +27,8 @@ fn files(rank: u32, writers: u32, step: u64) -> Vec<(String, Vec<u8>)> {
         .map(|(name, data)| json!({ "name": name, "bytes": data.len(), "blake3": digest_of(data) }))
         .collect();
     let mut manifest = json!({ "step": step, "files": listed });
-    // These ranks share no barrier, so one may be late by more than the engine waits for a first step.
+    // These ranks share no barrier, so one may lag by more than the engine waits for the first checkpoint's shards.
+    // Declare the rank count instead.
     if writers > 1 {
         manifest["holdfast_ranks"] = writers.into();
     }

@@ -25,14 +25,14 @@ const TENANT: &str = "sweeper";
 /// The label of every array.
 pub(super) const ARRAY: &str = "sweep";
 const WORLDS_PER_1000: u64 = 300;
-/// These bound the backlog, which a healed cluster must finish by itself.
+/// Limits on the backlog, which the cluster must finish unaided once the faults end.
 const GATED_MAX: usize = 4;
 const TASKS_MAX: u64 = 6;
 /// This client is slow to simulate, so it stops early in long runs.
 const ACTIVE_NS: u64 = 12_000_000_000;
 const RESPONSE_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether this run has the tenant.
+/// Whether this simulation run includes the tenant.
 pub(super) fn is_drawn(cluster: &Cluster) -> bool {
     let drawn = || runtime::stream("with-task", &[]).chance(WORLDS_PER_1000);
     cluster.mutant.map_or_else(drawn, Mutant::needs_sweeps)
@@ -42,7 +42,7 @@ pub(super) fn owns(lease: &Lease) -> bool {
     lease.requested.tenant.as_str() == TENANT
 }
 
-/// Acts on the state of any replica, however stale.
+/// Submits commands based on a random replica's state, which may be stale.
 pub(super) async fn run(cluster: Cluster) {
     let mut rng = runtime::stream("sweeper", &[]);
     let end_ns = runtime::true_now_ns() + ACTIVE_NS;
@@ -51,7 +51,7 @@ pub(super) async fn run(cluster: Cluster) {
         if let Some(command) = live.and_then(|live| choose(&live.state(), &mut rng)) {
             let origin = *rng.pick(&cluster.nodes()).expect("a cluster has a node");
             let envelope = setup::of_operator(origin, command);
-            // The outcome shows in the state.
+            // Ignore the result: the next iteration reads the state again.
             let _ = runtime::timeout(RESPONSE_WAIT, clients::propose_at_origin(&cluster, &envelope)).await;
         }
         runtime::sleep(Duration::from_millis(rng.between(10, 120))).await;
@@ -114,7 +114,7 @@ fn array(rng: &mut Stream) -> ArraySpec {
 
 fn request(fields: Fields, rng: &mut Stream) -> Command {
     let devices = if rng.chance(200) { 2 } else { 1 };
-    // A few run out of time.
+    // A few workloads outlast their one-second lease.
     let work_ms = if rng.chance(50) { 1_200 } else { rng.between(20, 400) };
     let mut lease = client::lease(devices, work_ms, rng.chance(300).into(), false);
     (lease.tenant, lease.terms.duration) = (setup::name(TENANT), Span::seconds(1));

@@ -80,7 +80,7 @@ impl Mounter {
         Ok(())
     }
 
-    /// Holds the report of an exit back until the final snapshots are committed.
+    /// Delays an exit report until the final snapshots are committed.
     pub(super) async fn hold(&self, report: &Command) {
         if let Command::ReportExited {
             lease, epoch, attempt, ..

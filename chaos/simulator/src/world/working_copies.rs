@@ -11,7 +11,7 @@ use crate::check::volumes::Access;
 
 pub(super) struct Directory {
     pub(super) version: u64,
-    /// The version that survives a power loss. Nothing does before the first capture.
+    /// The version that survives a power loss; `None` until the first snapshot is captured.
     pub(super) durable: Option<u64>,
 }
 

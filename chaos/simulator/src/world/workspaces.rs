@@ -63,7 +63,7 @@ async fn operate(cluster: &Cluster, name: VolumeName, mut rng: Stream) {
                     .is_ok()
             });
         }
-        // The outcomes show in the state.
+        // Ignore the results: the next iteration reads the state again.
         join_all(requests).await;
         runtime::sleep(Duration::from_millis(rng.between(20, 300))).await;
     }
@@ -125,7 +125,7 @@ fn start(name: &VolumeName, writable: bool, rng: &mut Stream) -> Command {
     lease.terms.plan = Plan::OnDemand;
     match rng.below(10) {
         0 => lease.terms.plan = Plan::Spot,
-        // These start however busy the GPUs are.
+        // CPU-only leases start even when every GPU is busy.
         1..5 => {
             (
                 lease.request.devices_min,

@@ -10,7 +10,8 @@ use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::State as Machine;
 
-/// Whether a notice is why a lease was ended at `at`. Its tenant or its own cost cap may have come first.
+/// Whether this notice caused the lease to end at `at`. The tenant may have released the lease, or the lease may have
+/// reached its own cost cap, before the notice took effect.
 fn is_cause(notice: &Notice, reason: EndReason, at: Timestamp) -> bool {
     match (notice.cause, reason) {
         (Some(Cause::Funds | Cause::Budget | Cause::Storage), EndReason::Capped)

@@ -1,4 +1,4 @@
-//! The bill of an array: the sums of its tasks' bills, which have the lines.
+//! An array's bill: the total of its tasks' bills. Line items appear only on the tasks' bills.
 
 use std::collections::BTreeMap;
 use std::io;

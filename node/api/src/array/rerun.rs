@@ -109,7 +109,7 @@ fn locate(state: &Machine, array: &Array, shard: &mut Shard) -> Result<(), Failu
 
 /// The request for an array's next run.
 struct Run {
-    /// In the array's project.
+    /// The caller, with its project set to the array's.
     caller: Caller,
     lease: CreateLease,
     conditions: Vec<Condition>,
@@ -156,7 +156,7 @@ impl Run {
         let mut conditions = array.template.conditions.clone();
         conditions.retain(|condition| match condition {
             Condition::StartBy(_) => false,
-            // Without its reservation, it is quoted on demand.
+            // If the reservation no longer exists, drop the claim and use on-demand prices.
             Condition::Claim(claim) => state.reservations.contains_key(&claim.reservation),
             _ => true,
         });
@@ -190,7 +190,7 @@ impl Run {
         explain_constraints(state, &self.lease.request, &self.conditions, failure)
     }
 
-    /// Returns an order with everything that a task's price depends on.
+    /// Returns a lease request with every field that affects a task's price.
     fn order(&self) -> LeaseOrder {
         let CreateLease {
             tenant, request, terms, ..
@@ -266,7 +266,7 @@ fn remaining(state: &Machine, array: &Array) -> Result<u32, GateProblem> {
     }
 }
 
-/// Returns the latest run's fields without what held only at the time of its request.
+/// Returns the latest run's fields, minus the values that were valid only when that run was requested.
 fn next_fields(state: &Machine, array: &Array) -> Fields {
     let mut fields = array.template.fields.clone();
     (fields.rerun, fields.image_nodes) = (Some(array.id), None);
@@ -291,7 +291,7 @@ fn next_fields(state: &Machine, array: &Array) -> Fields {
         fields.after_any.iter_mut().for_each(|ids| ids.retain(is_read));
         fields.after = None;
     }
-    // The source may have newer checkpoints by now, or none.
+    // Resume from the array's own checkpoints: the original source lease may have newer ones by now, or none.
     if state
         .checkpoints_of(array.run())
         .is_some_and(|set| !set.list.is_empty())

@@ -119,7 +119,7 @@ fn parse((id, index): (String, String)) -> Result<TaskId, Failure> {
     Ok(TaskId::new(id.parse()?, index.parse().map_err(invalid)?))
 }
 
-/// Agrees with the counts of `State::array_progress`.
+/// Returns a task's status, consistent with the counts of `State::array_progress`.
 fn status(state: &Machine, array: &Array, index: u32) -> TaskStatus {
     let Some(task) = state.task(array, index) else {
         return match state

@@ -37,7 +37,8 @@ pub(super) fn accrued_micros(state: &State, array: &Array, now: Timestamp) -> u6
     lines.map(|line| line.amount_micros).fold(0, u64::saturating_add)
 }
 
-/// Adds the totals of its tasks to the view of an array's run. Without the record, they are those at the run's end.
+/// Adds the task totals to the view of an array's run. If the array's record is gone, uses the totals stored when the
+/// run ended.
 pub(crate) fn with_totals(state: &State, fields: &Fields, now: Timestamp, mut view: LeaseView) -> LeaseView {
     if let Some(array) = state.array(view.id).filter(|array| array.run() == view.id) {
         set(
@@ -69,7 +70,8 @@ fn set(view: &mut LeaseView, spec: &ArraySpec, runs: Vec<LeaseId>, progress: Arr
     view.array = Some(Box::new(array));
 }
 
-/// Rebuilds an ended run or task whose events have expired. The record has only one time: the end of the array.
+/// Rebuilds an ended run or task whose events have expired. The array's end time stands in for every timestamp, because
+/// its record stores no other.
 pub(crate) fn recorded(state: &State, array: &Array, id: LeaseId) -> Option<Lease> {
     let (mut requested, mut meter) = (array.template.requested.clone(), Meter::default());
     let (reason, exit_code) = match state.task_id(id) {

@@ -35,7 +35,8 @@ impl Cookie {
         format!("__Host-holdfast-{kind}-{:08x}", u32::from_be_bytes([a, b, c, d]))
     }
 
-    /// Finds its value. HTTP/2 may split cookies over several headers, and other applications' cookies need not be ASCII.
+    /// Returns the cookie's value. HTTP/2 may split cookies over several headers, and other applications' cookies need
+    /// not be ASCII.
     pub(crate) fn get<'a>(self, api: &Api, headers: &'a HeaderMap) -> Option<&'a [u8]> {
         let prefix = self.name(api) + "=";
         let lines = headers.get_all(COOKIE).into_iter();
@@ -49,7 +50,7 @@ impl Cookie {
     pub(crate) fn set(self, api: &Api, value: &str, age_s: Option<u64>) -> String {
         let same_site = match self {
             Self::Session => "Strict",
-            // It must come back with the provider's cross-site redirect.
+            // The browser must send this cookie with the identity provider's cross-site redirect.
             Self::SignIn => "Lax",
         };
         let age = age_s.map(|age| format!("; Max-Age={age}")).unwrap_or_default();
@@ -97,7 +98,7 @@ fn check_origin(request: &Request) -> Result<(), Failure> {
     let own = authority(request).map(|authority| format!("https://{authority}"));
     let is_own_origin = match headers.get(ORIGIN) {
         Some(origin) => own.is_some_and(|own| origin.as_bytes().eq_ignore_ascii_case(own.as_bytes())),
-        // Browsers omit it from navigations and same-origin reads.
+        // Browsers omit `Origin` from navigations and same-origin reads.
         None => !writes && !headers.contains_key(UPGRADE),
     };
     let site = headers.get("sec-fetch-site");

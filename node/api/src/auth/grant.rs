@@ -77,7 +77,7 @@ pub(crate) async fn exchange(
     lease: LeaseId,
 ) -> Option<HeaderValue> {
     let (me, state) = (api.parts().node, api.parts().committed.state());
-    // Nodes of earlier releases know no grants.
+    // Nodes of earlier releases do not support grants.
     if state.cluster.level < version::TENANCY {
         return Some(authorization.clone());
     }
@@ -111,7 +111,8 @@ async fn issue(api: &Api, authorization: &HeaderValue, node: NodeId, lease: Leas
     issue_for(api, authenticate(api, &bearer).await.ok()?.token, node, lease).await
 }
 
-/// As [`exchange`], for a caller that this node has authenticated by an SSH key. The other node rejects it from a worker.
+/// Like [`exchange`], for a caller that this node has authenticated by an SSH key. The lease's node rejects the request
+/// if it comes from a worker.
 pub(crate) async fn vouch(api: &Api, token: TokenId, node: NodeId, lease: LeaseId) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{SCHEME}{}", issue_for(api, token, node, lease).await?)).ok()
 }

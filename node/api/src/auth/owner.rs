@@ -1,4 +1,4 @@
-//! What a caller may use within a tenant.
+//! Authorization within a tenant, based on resource ownership and sharing.
 
 use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::fields::Entity;
@@ -23,17 +23,17 @@ impl Caller {
         }
     }
 
-    /// Whether it may see what all of a tenant's users have in common, such as the quota, prices and balance.
+    /// Whether the caller may see tenant-wide data, such as the quota, prices and balance.
     pub(crate) fn sees_common(&self, tenant: &TenantId) -> bool {
         self.sees_all() || self.tenant.as_ref() == Some(tenant)
     }
 
-    /// Whether it has an owner's rights over something of its tenant. Only members are limited.
+    /// Whether the caller has `owner`'s rights within the tenant. Only the member role is restricted.
     pub(crate) fn acts_for(&self, state: &State, owner: Option<&str>) -> bool {
         !self.is_member() || (owner.is_some() && owner == state.user_of(self.token))
     }
 
-    /// Whether it may use an entity that is known to be its tenant's.
+    /// Whether the caller may use an entity that is already known to belong to the caller's tenant.
     pub(crate) fn is_admitted(&self, state: &State, entity: &Entity) -> bool {
         !self.is_member()
             || state
@@ -41,7 +41,7 @@ impl Caller {
                 .is_some_and(|user| state.ownership(entity).admits(user))
     }
 
-    /// The lease may have left the state, or be a volume's ID.
+    /// Whether the caller may see a lease. Also accepts the ID of an archived lease or of a volume.
     pub(crate) fn sees_lease(&self, state: &State, tenant: &TenantId, lease: LeaseId) -> bool {
         self.sees_common(tenant) && self.is_admitted(state, &Entity::Lease(lease))
     }

@@ -1,4 +1,4 @@
-//! Which of its tenant's events a member sees. Present ownership decides, so sharing includes a resource's history.
+//! Filters a tenant's events for one member. Current ownership decides, so sharing a resource also shares its history.
 
 use std::sync::Arc;
 

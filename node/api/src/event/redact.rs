@@ -1,7 +1,7 @@
 //! Hides the values of a lease's environment and matrix variables from readers other than its tenant and operators.
 //!
-//! It happens on the way out, so it covers events of any age. Read-only and subscriber tokens count as other readers even when
-//! they are bound to the tenant, and so does every webhook.
+//! Events are redacted when read, so those of any age are covered. Read-only and subscriber tokens get redacted values
+//! even when they are bound to the tenant, and so does every webhook.
 
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::workspace::WorkspaceStart;

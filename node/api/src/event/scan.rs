@@ -14,9 +14,9 @@ const BATCH_EVENTS: usize = 512;
 
 /// Consecutive events.
 pub(crate) struct Batch {
-    /// Those with a wanted tag.
+    /// The events whose tag matches the filter.
     pub(crate) wanted: Vec<Arc<EventRecord>>,
-    /// The last one, whether wanted or not.
+    /// The last event scanned, whether or not it matches.
     pub(crate) last: Arc<EventRecord>,
 }
 

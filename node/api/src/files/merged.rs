@@ -1,4 +1,5 @@
-//! One archive of all ranks' files. Each rank lists what it has, and then sends only the entries that it wins.
+//! Merges all ranks' files into one archive. Each rank lists its files, then sends only those that the merge selects
+//! from it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,9 +33,9 @@ enum Source {
 /// The files that one rank can supply.
 struct Offer {
     rank: u32,
-    /// `None` if it has nothing at the path.
+    /// `None` if the rank has nothing at the requested path.
     listing: Option<(Source, Archive)>,
-    /// Any newer version wins over those of the listing.
+    /// The attempt that wrote these files. Files from a newer attempt take precedence.
     age: Age,
     /// Why the listing may be incomplete.
     failure: Option<Failure>,
@@ -126,7 +127,8 @@ pub(super) async fn archive(
         .boxed())
 }
 
-/// `weigh` returns the provenance with which an entry competes, or `None` to leave it out.
+/// Adds a rank's listing to the merge. `weigh` returns the provenance that decides an entry's precedence, or `None` to
+/// skip the entry.
 pub(super) async fn add_listing(
     merge: &mut Merge,
     rank: u32,

@@ -21,7 +21,7 @@ use crate::merge::{Merge, Provenance, Selection};
 pub(super) enum Age {
     Current,
     Earlier(Reverse<(Epoch, Attempt)>),
-    /// They were saved below cluster version 19.
+    /// The files were saved before cluster version 19, so their attempt is not recorded.
     Unknown,
 }
 
@@ -70,7 +70,7 @@ pub(super) fn surplus_warnings(state: &State, lease: LeaseId, ranks: usize) -> V
         .collect()
 }
 
-/// Returns a rank's outputs with the restored files that it had too, but that other ranks have saved.
+/// Archives a rank's outputs, plus the restored files that it also held but that only other ranks saved.
 pub(super) async fn archive(download: &Download, state: &State, (tenant, own): Outputs) -> Result<Archive, JobError> {
     let (lease, rank) = (download.lease, own.rank);
     let age = Age::of(state, lease, rank);

@@ -1,4 +1,5 @@
-//! Divides the time that one lease held GPUs into phases. Stalls and lost work are known only later, so they relabel the past. Pure.
+//! Divides the time that one lease held GPUs into phases. Stalls and lost work are detected afterwards, so past
+//! segments can be relabelled. Performs no IO.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,7 +28,7 @@ pub(crate) enum Phase {
     Startup,
 }
 
-/// Lasts until the next one begins.
+/// A period in one phase, which lasts until the next segment begins.
 #[derive(Clone)]
 struct Segment {
     from_ms: u64,
@@ -54,15 +55,15 @@ pub(crate) struct Timeline {
 struct Attempt {
     runs: bool,
     is_stalled: bool,
-    /// A node of it is unreachable or has crashed.
+    /// One of the attempt's nodes is unreachable or has crashed.
     has_fault: bool,
     frozen_ms: BTreeMap<NodeId, u64>,
-    /// Times that the meter left out although it ran, such as daemon restarts.
+    /// Periods in which the workload ran while metering was paused, such as daemon restarts.
     reported: Vec<Range<u64>>,
 }
 
 impl Timeline {
-    /// Begins with a lease whose events up to the entry `floor` have expired.
+    /// Starts a timeline from the state of a lease whose events up to log index `floor` have expired.
     pub(crate) fn resume(lease: &Lease, milli: u16, floor: u64) -> Self {
         let mut timeline = Self {
             is_job: lease.requested.kind == LeaseKind::Job,
@@ -171,7 +172,8 @@ impl Timeline {
         }
     }
 
-    /// A fault is noticed late, after a power cut even hours late. It began where the billed time of its interval runs out.
+    /// Backdates a fault, which is detected late (after a power loss, possibly by hours). The fault is taken to begin
+    /// where the run time reaches the interval's billed time.
     fn backdate(&mut self, line: &ChargeLine, at_ms: u64) {
         let reported = self.attempt.reported.iter().filter(|span| span.start >= line.from.0);
         let reported_ms: u64 = reported.map(|span| span.end.saturating_sub(span.start)).sum();
@@ -197,7 +199,7 @@ impl Timeline {
             attempt if attempt.is_stalled => Phase::Stall,
             _ => Phase::Productive,
         };
-        // After a rewind of cluster time.
+        // Drop segments that a rewind of cluster time has left in the future.
         while self.segments.pop_if(|last| last.from_ms > from_ms).is_some() {}
         if self
             .segments

@@ -38,7 +38,7 @@ enum Use {
     Busy,
     /// In kWh, not GPU hours.
     Energy,
-    /// A second division of the time that leases held, in GPU milliseconds.
+    /// Leased time broken down again, by goodput phase. In GPU milliseconds.
     Held(Phase),
 }
 
@@ -59,7 +59,7 @@ struct Lease {
 
 #[derive(Default)]
 struct Node {
-    /// Each with its model, and whether it is healthy.
+    /// Each GPU's model, and whether the GPU is healthy.
     gpus: BTreeMap<DeviceId, (Name, bool)>,
     is_down: bool,
     is_cordoned: bool,
@@ -87,7 +87,8 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Events up to `floor` have expired. Of what they described, only the nodes and leases that still exist are known.
+    /// Seeds a tally from the state, because events up to `floor` have expired. Only nodes and leases that still exist
+    /// can be recovered.
     pub(super) fn beginning_after(floor: Cursor, state: &State) -> Self {
         let mut tally = Self::default();
         for node in state.present_nodes().filter(|_| floor.index > 0) {
@@ -149,6 +150,7 @@ impl Tally {
             }
             Event::NodeCordoned { node, cordoned, .. } => self.on_node(*node, |node| node.is_cordoned = *cordoned),
             Event::NodeRemoved { node } => self.on_node(*node, |node| node.gpus.clear()),
+            // `edge` is a change in one GPU's health grade.
             Event::DeviceGraded { node, edge } => self.on_node(*node, |node| {
                 node.gpus
                     .entry(edge.device)
@@ -229,7 +231,7 @@ impl Tally {
         found
     }
 
-    /// Books the time up to `until_ms`, if more than `grain_ms` has passed.
+    /// Adds the time up to `until_ms` to the hourly totals, if more than `grain_ms` has passed.
     pub(super) fn advance(&mut self, until_ms: u64, grain_ms: u64) {
         let booked_ms = *self.booked_ms.get_or_insert(until_ms);
         if until_ms <= booked_ms.saturating_add(grain_ms) {
@@ -292,7 +294,7 @@ impl Tally {
         self.change(requested.lease, |lease| lease.waits = Some(lease.models.clone()));
     }
 
-    /// A gated lease does not wait for GPUs.
+    /// Excludes a gated lease (one not yet admitted to the queue) from the demand for GPUs.
     fn gate(&mut self, set: &FieldsSet) {
         let is_admitted = set.fields.gate == Some(GateChange::Admitted);
         if let Some(id) = set.lease().filter(|_| is_admitted || set.fields.is_gated()) {
@@ -340,7 +342,7 @@ impl Tally {
             }
         }
         let after = nodes_of(lease);
-        // A large gang ends one node at a time.
+        // A large gang releases one node at a time. If nothing else changed, recount only the released nodes.
         let has_only_left = lease.state == state && lease.holds.len() + before.difference(&after).count() == held;
         for node in before
             .union(&after)
@@ -462,7 +464,7 @@ type Sums = BTreeMap<Use, f64>;
 
 fn row(name: &str, sums: &Sums) -> UtilizationRow {
     let of = |how| sums.get(&how).copied().unwrap_or(0.0).max(0.0);
-    // A reading at the start of the period reaches back before it.
+    // The period's first reading also covers time before the period, so clamp the measured time.
     let measured = of(Use::Measured).min(of(Use::Running));
     let busy = of(Use::Busy).min(measured);
     let hours = GpuHours {

@@ -80,7 +80,8 @@ fn is_mismatch(why: &Unfit) -> bool {
 }
 
 impl Request<'_> {
-    /// How many devices it could have of these nodes; without GPUs, 1 if it accepts any of them.
+    /// Returns the most devices that the request could get on these nodes. For a CPU-only request, returns 1 if any
+    /// node is eligible.
     fn most_on(&self, nodes: &[NodeId]) -> u32 {
         if self.resources.is_cpu_only() {
             let (zones, labels) = (&self.resources.zones, condition::labels(self.conditions));
@@ -94,7 +95,7 @@ impl Request<'_> {
         self.state.most_on(nodes, self.resources, self.conditions)
     }
 
-    /// Nodes that have devices for it, with the reason if they cannot run the job.
+    /// Returns the nodes whose devices match the request, each with the reason, if any, why it cannot run the job.
     pub(super) fn candidates(&self, job: &Job) -> Vec<(NodeId, Option<Unfit>)> {
         let needs = HostNeeds {
             tenant: self.tenant,
@@ -110,8 +111,8 @@ impl Request<'_> {
         nodes.map(|node| (node, self.state.unfit(node, needs))).collect()
     }
 
-    /// Whether it fits without the nodes that `excludes` names, or fits nowhere, which is left to the state machine to
-    /// reject.
+    /// Whether the request fits without the nodes that `excludes` matches. Also true if it would not fit even with
+    /// them, because the state machine rejects that case.
     fn fits(&self, job: &Job, excludes: fn(&Unfit) -> bool) -> bool {
         let candidates = self.candidates(job);
         let all: Vec<_> = candidates.iter().map(|(node, _)| *node).collect();

@@ -5,13 +5,13 @@
 use holdfast_proto::host::HostReport;
 use holdfast_proto::image::parse_version;
 
-/// Set to a true value in the workload's environment, it turns the requirement off, as under Docker.
+/// Environment variable with which a workload disables the requirement, as under Docker.
 pub(super) const DISABLE_VARIABLE: &str = "NVIDIA_DISABLE_REQUIRE";
 
 /// Returns the CUDA versions to require of a driver, times ten and best first.
 ///
-/// After the stated version come those of the hosts whose driver the image names. It has the libraries for forward compatibility
-/// with these, which do not work on GeForce GPUs.
+/// The image's stated version comes first, then the older versions of hosts whose driver the image lists. The image has
+/// forward-compatibility libraries for those drivers, but the libraries do not work on GeForce GPUs.
 pub(super) fn versions<'a>(requirement: &str, hosts: impl Iterator<Item = &'a HostReport>) -> Vec<u16> {
     let bounds = |name: &'static str| {
         let constraints = requirement.split([' ', ',']);

@@ -21,8 +21,8 @@ const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
 /// Time after which a datagram counts as lost.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 
-/// Probes the machine if its token is good. The log rejects any other token, and nobody without one can make a node contact an
-/// address.
+/// Probes the machine only if its join token is valid, so that nobody without one can make a node contact an address.
+/// The state machine rejects invalid tokens later.
 pub(super) async fn check(api: &Api, order: &JoinRequest) -> Result<(), Failure> {
     let Ok(Command::AdmitNode { token, secret, spec }) = order.command() else {
         return Ok(());

@@ -36,7 +36,7 @@ type Key = (Vec<Part>, usize);
 /// The requested page.
 struct Selection {
     list: &'static List,
-    /// Each with its values in canonical form, comma-separated.
+    /// Each filter with its comma-separated values in canonical form.
     filters: Vec<(&'static Filter, String)>,
     after: Option<Key>,
     limit: Option<usize>,

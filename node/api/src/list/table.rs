@@ -17,7 +17,7 @@ pub(crate) struct List {
     pub(crate) member: &'static str,
     /// Empty if the endpoint filters and pages by itself.
     pub(crate) order: &'static [Sort],
-    /// The page size without `limit`. Such a list also has the maximum [`PAGE_MAX`]; any other is complete.
+    /// The default page size. If set, pages are capped at [`PAGE_MAX`]; otherwise the default is the whole list.
     pub(crate) limit: Option<usize>,
     pub(crate) filters: Vec<Filter>,
 }

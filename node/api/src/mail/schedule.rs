@@ -75,7 +75,7 @@ impl Schedule {
     pub(super) fn attempted(&mut self, id: &MailId, fault: Option<Fault>, age_ms: u64, now_ms: u64) -> bool {
         self.last_tenant = Some(id.tenant.clone());
         let earlier = self.deferred.remove(id);
-        // Only a message that got through since the last attempt shows that the settings are not to blame.
+        // Rule out a configuration error only if another message was accepted since this one last failed.
         let others_pass = earlier
             .as_ref()
             .is_some_and(|earlier| self.accepted_ms > earlier.failed_ms);

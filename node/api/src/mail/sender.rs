@@ -33,7 +33,7 @@ pub(super) async fn run(api: Api, config: Config) {
     }
 }
 
-/// Returns whether the log has every delivery.
+/// Commits finished deliveries to the log. Returns whether none is left to record.
 async fn record(api: &Api, schedule: &mut Schedule) -> bool {
     if !schedule.done.is_empty() {
         let (parts, done) = (

@@ -1,4 +1,5 @@
-//! One blocking SMTP session. It issues the commands itself, because the meaning of a rejection depends on which one got it.
+//! One blocking SMTP session. Commands are issued individually, because the meaning of a rejection depends on which
+//! command was rejected.
 
 use std::error::Error as _;
 use std::fmt::Display;
@@ -20,13 +21,13 @@ const BAD_RECIPIENT: [&str; 6] = ["5.1.1", "5.1.2", "5.1.3", "5.1.6", "5.1.10", 
 /// The cause of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The server or the settings, so any message would fail.
+    /// A server or configuration error, with which any message would fail.
     Server,
-    /// Perhaps only this message, and only for now.
+    /// A failure that may be temporary and specific to this message.
     Message,
     /// A permanent rejection of `RCPT` that does not blame the address. Servers also deny relaying and senders there.
     Unclear,
-    /// The address, permanently.
+    /// A permanent rejection of the recipient's address.
     Recipient,
 }
 

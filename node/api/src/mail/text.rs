@@ -99,7 +99,7 @@ impl<'a> Writer<'a> {
     fn low_balance(&self, tenant: &TenantId, at: Timestamp, micros: i64, per_hour: u64, currency: &str) -> Content {
         let (time, left, rate) = (self.time(at), amount(micros, currency), amount(per_hour, currency));
         let lasts_ms = (i128::from(micros.max(0)) * 3_600_000).checked_div(per_hour.into());
-        // A forecast beyond 49 days would say nothing.
+        // Omit forecasts beyond 49 days (`u32::MAX` ms), which are not useful.
         let forecast = lasts_ms.and_then(|ms| u32::try_from(ms).ok()).map(|ms| {
             let end = self.time(Timestamp(at.0 + u64::from(ms)));
             say!(

@@ -31,7 +31,7 @@ pub struct Resolved<T>(pub T);
 
 /// A request that names models.
 pub trait NamesModels {
-    /// Replaces each with the cluster's name for it.
+    /// Replaces each model name with the name that the cluster uses.
     fn resolve(&mut self, state: &Machine);
 }
 
@@ -120,7 +120,8 @@ impl NamesModels for PricingOrder {
 }
 
 impl NamesModels for Tariff {
-    /// Clients send back the tariff that they read. Its entries keep their names, and yield to a new one under an alias.
+    /// Clients send back the tariff that they read, so existing entries keep their names. A new entry under an alias
+    /// replaces the existing one for that model and plan.
     fn resolve(&mut self, state: &Machine) {
         let prices = &mut self.prices;
         if prices.len() > PRICES_MAX {

@@ -16,7 +16,7 @@ use crate::problem::Failure;
 use crate::voter::{is_voter, relay};
 use crate::{Api, body, read};
 
-/// With its prefixes, it must fit the ledger's reference.
+/// Longest provider reference. With its prefixes, it must fit the ledger's reference field.
 const REFERENCE_BYTES_MAX: usize = 80;
 
 /// Credits a payment that a provider reports with a Standard Webhooks signature. Repeating it changes nothing.
@@ -68,7 +68,7 @@ fn validate(id: &str, callback: PaymentCallback) -> Result<ReportedPayment, Fail
         amount_micros,
         currency,
     } = callback;
-    // Otherwise one report would count twice where two providers share a secret.
+    // The signed body must name the provider, or one report could count twice when two providers share a secret.
     let fault = if !provider.eq_ignore_ascii_case(id) {
         format!("`provider` must be {id}")
     } else if !(1..=REFERENCE_BYTES_MAX).contains(&reference.len())

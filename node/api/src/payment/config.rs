@@ -18,7 +18,7 @@ use crate::problem::Failure;
 /// The default limits in minor units, which suit yen as well as dollars.
 const MINOR_UNITS_MIN: u64 = 500;
 const MINOR_UNITS_MAX: u64 = 1_000_000;
-/// With a provider's own reference, it must fit the ledger's.
+/// Longest provider ID. Together with the provider's payment reference, it must fit the ledger's reference field.
 const ID_BYTES_MAX: usize = 24;
 pub(super) const PLACEHOLDERS: [&str; 6] = [
     "{tenant}",

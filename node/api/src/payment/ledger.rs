@@ -44,7 +44,8 @@ pub(super) fn receipt<'a>(state: &'a State, reference: &str) -> Option<&'a Recei
     find(state, reference)?.receipt.as_ref()
 }
 
-/// The references under which a payment may be kept: its own, then those for when that is taken. No provider's has a space.
+/// Returns the keys (slots) under which a payment may be stored: its reference, then `REFERENCE 2`, `REFERENCE 3` and
+/// so on if that is taken. Provider references contain no spaces, so they cannot collide with these.
 fn slots(reference: &str) -> impl Iterator<Item = String> {
     let numbered = (2..=UNCREDITED_MAX + 2).map(move |number| format!("{reference} {number}"));
     std::iter::once(reference.to_owned()).chain(numbered)
@@ -59,7 +60,7 @@ pub(super) fn resolve(state: &State, reference: &str) -> String {
 }
 
 impl ReportedPayment {
-    /// Names its record as uncredited money.
+    /// Returns the name of this payment's uncredited record: `CAUSE:TENANT`.
     fn name(&self, cause: &str) -> String {
         let mut name = format!("{cause}:{}", self.tenant.escape_debug());
         name.truncate(name.floor_char_boundary(REFERENCE_BYTES_MAX));
@@ -70,7 +71,8 @@ impl ReportedPayment {
         self.tenant.parse().ok().as_ref() == Some(&receipt.tenant)
     }
 
-    /// Whether it is the payment that was rejected under a reference. The provider may have corrected its currency since.
+    /// Whether this payment is the rejected one stored under `slot`. Ignores the currency, which the provider may have
+    /// corrected since.
     fn is_kept_as(&self, state: &State, slot: &str) -> bool {
         let mut kept = find(state, &format!("{UNCREDITED}:{slot}"))
             .into_iter()
@@ -89,7 +91,7 @@ impl ReportedPayment {
             .unwrap_or_else(|| self.reference.clone())
     }
 
-    /// Whether it is in the ledger as reported, or was rejected and has since been credited by an operator.
+    /// Whether this payment is in the ledger as reported, or was rejected and has since been credited by an operator.
     fn is_credited(&self, state: &State) -> bool {
         let is_same =
             |known: &Receipt| self.is_for(known) && (known.micros, &known.currency) == (self.micros, &self.currency);
@@ -163,7 +165,8 @@ pub(super) async fn credit(api: &Api, received: &ReportedPayment, checked: Resul
         if received.is_credited(&state) {
             return Ok(());
         }
-        // An operator has credited this tenant another amount for it, such as one without fees. Refunds need the provider's.
+        // An operator may have credited this payment manually with a different amount, such as net of fees. Store the
+        // provider's amount too, because refunds need it.
         let manual =
             find(&state, reference).filter(|known| known.is_manual && state.rejected_payment(reference).is_none());
         if manual
@@ -196,6 +199,7 @@ async fn keep_uncredited(api: &Api, reference: &str, received: &ReportedPayment,
         return Ok(());
     }
     let reference = received.name(cause);
+    // An uncredited payment is stored as a reversal without a receipt, under the `UNCREDITED` prefix.
     let reversal = Reversal {
         micros: received.micros,
         currency: received.currency.clone(),

@@ -10,7 +10,7 @@ use super::unavailable;
 use crate::problem::Failure;
 
 pub(super) const SECRET_PREFIX: &str = "whsec_";
-/// The default of both schemes' libraries. Each retry has a new signature.
+/// Allowed timestamp skew: the default in both schemes' libraries. Each retry has a new signature.
 const TOLERANCE_S: u64 = 300;
 /// The shortest key that Standard Webhooks allows.
 const KEY_BYTES_MIN: usize = 24;

@@ -1,4 +1,4 @@
-//! Stripe Checkout: creates sessions, and recognises this cluster's among those of the account.
+//! Stripe Checkout: creates sessions, and recognizes which of the Stripe account's sessions belong to this cluster.
 
 mod client;
 pub(crate) mod webhook;

@@ -173,7 +173,7 @@ pub(crate) async fn create(
     }
     check_amount(order.amount_micros, currency, &settings.limits(currency)?)?;
     let person = state.person_of(caller.token).filter(|_| !caller.sees_all());
-    // Clients choose request ids, so the token keeps one from reaching another's session.
+    // Clients choose request IDs, so hash the token too. Otherwise one client could obtain another's session.
     let identity = serde_json::json!([caller.token, id.to_string(), tenant, order]);
     let top_up = TopUp {
         tenant,

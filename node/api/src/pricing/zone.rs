@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 /// How many years a table covers. Every change of the tariff renews it.
 const YEARS: u32 = 30;
 
-/// Returns a zone's usual spelling and its offsets from the start of last year; neither for UTC.
+/// Returns a zone's canonical name and its offsets from the start of last year. Both are empty for UTC.
 pub(super) fn resolve(name: &str, now: Timestamp) -> Result<(Option<String>, Vec<UtcOffset>), Rejection> {
     if name.is_empty() || name.eq_ignore_ascii_case("UTC") {
         return Ok(Default::default());

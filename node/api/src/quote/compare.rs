@@ -177,7 +177,8 @@ impl Usage<'_> {
         Some(times.and_then(|times| self.cost(model, (plan, None), (now, highest), times)))
     }
 
-    /// Returns the lengths of the commitments that cover the usage, after `None` if a plain reservation has its own price.
+    /// Returns the lengths, in months, of the commitments that cover the usage. Includes `None` if a reservation
+    /// without a commitment has its own price.
     fn terms(&self, model: &ModelName) -> BTreeSet<Option<u32>> {
         let (state, duration_ms) = (self.state, self.order.duration_ms);
         let needed = u32::try_from(duration_ms.div_ceil(STANDARD_MONTH.0)).unwrap_or(u32::MAX);

@@ -16,7 +16,8 @@ use crate::order::resources;
 /// Returns a tenant's terms for a lease with this duration and grace period; `None` below the cluster version that has fees.
 pub(crate) fn fees(state: &Machine, tenant: &TenantId, duration: Span, grace: Span) -> Option<Fees> {
     let policy = state.current_policy();
-    // The free part of a stop never exceeds the billed time. Below the minimum charge, that makes no difference.
+    // The free part of the grace period never exceeds the billed time. Below the minimum charge, that makes no
+    // difference.
     let free = if state.cluster.level >= ACCOUNTING && duration.0.saturating_add(grace.0) > policy.minimum.0 {
         FREE_GRACE.min(duration)
     } else {
@@ -34,14 +35,15 @@ pub(crate) fn fees(state: &Machine, tenant: &TenantId, duration: Span, grace: Sp
     })
 }
 
-/// Returns the highest price of one GPU that a lease can meet: a floating spot price rises up to the on-demand one.
+/// Returns the highest price that a lease can be charged for one GPU. A floating spot price can rise to the on-demand
+/// price.
 fn highest_price(state: &Machine, model: &ModelName, plan: Plan) -> Option<u64> {
     let price = |plan| state.price(state.cluster.tariff, model, plan);
     let floats = plan == Plan::Spot && state.current_policy().spot_floating;
     price(Plan::OnDemand).filter(|_| floats).or_else(|| price(plan))
 }
 
-/// Returns the current and the highest price of one GPU, or of the whole of an order without GPUs.
+/// Returns the current and the highest price of one GPU, or of the whole request if it is CPU-only.
 pub(super) fn unit_prices(state: &Machine, order: &LeaseOrder, model: &ModelName, plan: Plan) -> Option<(u64, u64)> {
     let tariff = state.cluster.tariff;
     if order.devices == 0 {

@@ -18,7 +18,8 @@ use crate::auth::Caller;
 use crate::problem::Failure;
 use crate::read::{Reading, off_runtime};
 
-/// Returns what the caller may see of what it names. A token that is bound to a project sees only that project.
+/// Narrows the requested scope to the tenant and project that the caller may see. A token that is bound to a project
+/// sees only that project.
 fn scope(caller: &Caller, state: &State, named: Scope) -> Result<Scope, Failure> {
     if caller.sees_all() {
         return match named.tenant {

@@ -43,13 +43,13 @@ pub(super) struct Source {
     numbers: BTreeMap<Month, String>,
 }
 
-/// Returns the month that starts at a moment in some time zone.
+/// Returns the month that starts at `start_ms` in the billing time zone. Adding a day covers any UTC offset.
 fn month_from(start_ms: u64) -> Month {
     Month::of(Timestamp(start_ms.saturating_add(86_400_000)))
 }
 
 impl Source {
-    /// Blocks on the disk.
+    /// Reads the invoice's data from the ledger. Blocks on the disk.
     pub(super) fn read(ledger: &Ledger<'_>, request: &InvoiceRequest) -> Result<Self, Failure> {
         let (tenant, month, books) = (&request.tenant, ledger.begun(request.period)?, &ledger.state.books);
         let scope = Scope {
@@ -201,7 +201,8 @@ impl Source {
         lines.collect()
     }
 
-    /// Returns the lines that take the others' rounded amounts to the subtotal. Their exact amount is zero.
+    /// Returns the rounding and included-tax lines, which reconcile the other lines' rounded amounts with the subtotal.
+    /// Their exact amount is zero.
     fn closing_lines(&self, sums: Sums) -> impl Iterator<Item = InvoiceLine> {
         let amounts = [
             (Kind::Rounding, sums.rounding_micros),
@@ -232,7 +233,8 @@ fn tax_of(band: &Band, currency: &str) -> InvoiceTax {
     }
 }
 
-/// Returns the head of a month that recorded none: today's settings for the open month, and nothing for any other.
+/// Returns the invoice header for a month without a stored one: the current settings for the open month, and blanks for
+/// any other.
 fn unclosed_head(ledger: &Ledger<'_>, tenant: &TenantId, month: Month) -> InvoiceHead {
     let (policy, is_open) = (ledger.state.current_policy(), month == ledger.month);
     let setting = |text: &str| if is_open { text.to_owned() } else { String::new() };
@@ -282,7 +284,7 @@ fn payment(entry: &Entry) -> InvoicePayment {
 /// Divides a line's rate among its GPUs.
 fn gpu_hours(entries: &[&Entry]) -> InvoiceGpuHours {
     let most = entries.iter().map(|entry| entry.item.gpu_milli).fold(0, u32::max);
-    // Entries at one rate differ in size only where that is free, or after a move to another model.
+    // Entries at the same rate differ in GPU count only if the rate is zero, or after a move to another model.
     let milli = |entry: &Entry| {
         if entry.unit_micros == 0 {
             entry.item.gpu_milli
@@ -304,7 +306,7 @@ fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
     let (first, item, all) = (entries[0], &entries[0].item, || entries.iter().copied());
     let models: BTreeSet<_> = all().flat_map(|entry| &entry.item.models).collect();
     let volume = item.volume().map(|volume| volume.kind);
-    // A refund keeps its tax rate in its quantity and rate.
+    // A refund stores its tax rate in `quantity` and `unit_micros`, so do not show them as usage.
     let metered = |value| if first.kind == Kind::Refund { 0 } else { value };
     InvoiceLine {
         kind: first.kind,

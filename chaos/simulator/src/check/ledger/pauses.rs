@@ -18,7 +18,7 @@ pub(super) struct Ranks {
 }
 
 /// Returns the node whose restart or unreachability ends with an event.
-fn back(event: &Event) -> Option<NodeId> {
+fn recovered_node(event: &Event) -> Option<NodeId> {
     match event {
         Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => Some(*node),
         _ => event.reconnected(),
@@ -28,8 +28,9 @@ fn back(event: &Event) -> Option<NodeId> {
 impl Ledger {
     pub(super) fn pause(&mut self, record: &EventRecord) {
         match &record.event {
+            // `NodeQuieted` announces a daemon restart.
             Event::NodeQuieted { node, .. } => drop(self.restarting.insert(*node)),
-            event if let Some(node) = back(event) => drop(self.restarting.remove(&node)),
+            event if let Some(node) = recovered_node(event) => drop(self.restarting.remove(&node)),
             Event::FieldsSet(set) if let Some(timing) = set.fields.lease_timing => self.timing = timing,
             Event::AccountSet { tenant, account } => {
                 self.credit_limits
@@ -62,8 +63,9 @@ impl Account {
                 ranks.running.remove(node);
             }
             _ if !reports => {}
+            // After a gap in the log, such as a loss of quorum, every rank must report its run time.
             (Event::SilenceEnded { .. }, _) => ranks.awaiting_report.clone_from(&ranks.running),
-            (event, interval) if back(event).is_some_and(|node| ranks.running.contains(&node)) => {
+            (event, interval) if recovered_node(event).is_some_and(|node| ranks.running.contains(&node)) => {
                 ranks.awaiting_report.clone_from(&ranks.running);
                 interval.iter_mut().for_each(|interval| interval.frozen_ms = None);
             }

@@ -48,7 +48,7 @@ impl Kind {
 /// Classifies archived leases, latest end first. Once an array's record is gone, only events mark its tasks.
 #[derive(Default)]
 pub(super) struct Classifier {
-    /// By tenant and name, an array and one of its tasks. It saves reading the events of the others.
+    /// An array's ID and one known task, by tenant and array name. Avoids reading the events of sibling tasks.
     arrays: BTreeMap<(TenantId, String), (LeaseId, EndedLease)>,
 }
 

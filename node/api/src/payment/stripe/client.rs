@@ -18,7 +18,7 @@ use crate::payment::config::{Stripe, is_secure, read_secrets};
 use crate::payment::{invalid_amount, unavailable};
 use crate::problem::Failure;
 
-/// Requests do not follow the account's default version. The tests' library has the types of this one.
+/// Pinned API version, which overrides the account's default. The library used in tests has this version's types.
 const VERSION: &str = "2026-12-16.endive";
 const API_BASE: &str = "https://api.stripe.com";
 /// Leaves time to commit within the API's own timeout.

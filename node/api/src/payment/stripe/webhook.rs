@@ -101,7 +101,8 @@ async fn reverse(api: &Api, client: &Client<'_>, object: &Value, is_dispute: boo
         return Ok(false);
     };
     let (reference, state) = (format!("{ID}:{intent}"), api.parts().committed.state());
-    // A reversal lacks the session's metadata. Its payment is another shop's, or must be reported first to name the tenant.
+    // A reversal lacks the session's metadata, so fetch the session. The payment either belongs to another shop on the
+    // same Stripe account, or must be recorded first to identify the tenant.
     let known = ledger::find(&state, &reference);
     if known.is_none_or(|known| known.is_manual) {
         let session = client.session_of(intent).await?;

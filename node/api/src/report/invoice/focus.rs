@@ -222,7 +222,8 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
         rows.push([&account[..], &charge.cells(), &resource(line), &priced, &own].concat());
     }
     for (description, band) in text::taxes(invoice, style) {
-        // FOCUS derives each cost of a tax from the same cost of the taxed charges. Only a single added rate has those.
+        // FOCUS derives a tax row's contracted and list costs from those of the taxed charges. Those totals apply only
+        // when there is one tax rate, added on top of prices.
         let tax = |cost: i128| match invoice.taxes.is_empty() {
             true => (cost / i128::from(WHOLE_PPM)).saturating_mul(band.ppm.into()),
             false => i128::from(band.tax_micros) * i128::from(NANO),

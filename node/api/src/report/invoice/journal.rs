@@ -30,7 +30,7 @@ pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[En
     }
     let books: BTreeSet<Book> = entries.iter().flat_map(Entry::postings).map(|(book, _)| book).collect();
     text.extend(books.iter().map(|book| format!("account {}\n", account(book))));
-    // What is posted at the month's end belongs to its last day.
+    // Entries posted at the month's end are dated on its last day.
     let date = |entry: &Entry| entry.until.0.clamp(style.start_ms, style.end_ms - 1);
     let mut entries: Vec<&Entry> = entries.iter().collect();
     entries.sort_by_key(|entry| date(entry));

@@ -42,7 +42,7 @@ const CHINESE: &[(&str, &str)] = &[
 
 /// How one month's invoices are written.
 pub(in crate::report) struct Style {
-    /// As it was when the month closed; the default for months that closed before these settings existed.
+    /// The policy in force when the month closed; the default for months that closed before these settings existed.
     pub(in crate::report) policy: Policy,
     pub(super) start_ms: u64,
     pub(super) end_ms: u64,
@@ -93,7 +93,8 @@ impl Style {
         }
     }
 
-    /// Returns what is due of a closed invoice while the tenant owes `debt_micros` for it and for earlier ones.
+    /// Returns a closed invoice's due date and amount due. `debt_micros` is the tenant's debt for this and earlier
+    /// invoices.
     pub(in crate::report) fn due(&self, gross_micros: i64, debt_micros: i64) -> Option<InvoiceDue> {
         let days = self.policy.due_days.filter(|_| gross_micros > 0)?;
         Some(InvoiceDue {

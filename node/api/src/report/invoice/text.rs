@@ -158,7 +158,7 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
             Kind::Payment
         };
         let what = match payment.reference.as_str() {
-            // All money has a reference.
+            // Only trial credit has no reference.
             "" => style.say(title(Kind::TrialCredit)).to_owned(),
             reference => reversal(reference, &payment.note, style)
                 .unwrap_or_else(|| annotated(style.say(title(kind)), reference, &payment.note)),
@@ -225,7 +225,7 @@ pub(super) fn paid_mark(invoice: &Invoice, style: &Style) -> Option<&'static str
     (invoice.due.as_ref()?.amount_micros == 0).then(|| style.say("Paid"))
 }
 
-/// Returns what a reader must know beyond the figures.
+/// Returns the invoice's footnotes.
 pub(super) fn notes(invoice: &Invoice, style: &Style) -> Vec<String> {
     let draft = |at| style.fill("This draft is as of {} and can still change.", &[&style.moment(at)]);
     let mut notes = Vec::from_iter(invoice.as_of_ms.map(draft));
