@@ -59,7 +59,7 @@ pub fn is_running(run_dir: &Path) -> bool {
 /// Gives a run's supervisor and guard this daemon's OOM score. An earlier release may have started them.
 pub fn protect_supervisor(run_dir: &Path) -> io::Result<()> {
     let run = running(run_dir)?;
-    // Such a guard would pass the score on to a workload that it has yet to start.
+    // An earlier release's guard would pass the score on to its workload, so skip the guard until that has started.
     let guard = (!run.group.pids().is_empty()).then_some(run.guard_pid);
     guard
         .into_iter()
@@ -105,7 +105,7 @@ pub fn stdin(run_dir: &Path) -> io::Result<File> {
     pipe.ok_or_else(|| io::Error::other("the workload's standard input is closed or taken"))
 }
 
-/// Returns the path at which the host sees a path of a running workload's guard.
+/// Translates a path in the guard's mount namespace to one that the host can open.
 pub fn host_path(run_dir: &Path, path: &Path) -> io::Result<PathBuf> {
     Ok(format!("/proc/{}/root{}", running(run_dir)?.guard_pid, path.display()).into())
 }
@@ -135,7 +135,7 @@ fn connect_socket(run_dir: &Path, port: u16) -> io::Result<Socket> {
         .filter(|file| file.metadata().is_ok_and(|found| found.file_type().is_socket()));
     let handle = handle.ok_or(io::ErrorKind::ConnectionRefused)?;
     let stream = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // It also limits the wait for a full backlog.
+    // The write timeout also bounds `connect` when the backlog is full.
     stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
     stream.connect(&SockAddr::unix(format!("/proc/self/fd/{}", handle.as_raw_fd()))?)?;
     stream.set_write_timeout(None).map(|()| stream)
@@ -149,7 +149,7 @@ pub fn connect(run_dir: &Path, port: u16) -> io::Result<TcpStream> {
         return connect_socket(run_dir, port).map(TcpStream::from);
     }
     let network = network_of(run_dir, &record::read(run_dir, SETUP_FILE)?.unwrap_or_default())?;
-    // A thread of its own, because it stays in the namespace.
+    // Use a new thread, because `setns` leaves the calling thread in the namespace.
     let connecting = std::thread::spawn(move || {
         network
             .map(|network| setns(network, CloneFlags::CLONE_NEWNET))
@@ -186,7 +186,8 @@ pub fn listen(run_dir: &Path, port: u16) -> io::Result<std::net::TcpListener> {
 /// Connects only to ports on which the workload itself listens. On the host's network, anyone could have taken one.
 #[derive(Debug, Default)]
 pub struct OwnPorts {
-    /// The sockets with which runs hold their ports; none on a private network. Finding them reads every socket of the machine.
+    /// The listening sockets of each run and port; empty on a private network. Cached, because finding them scans every
+    /// socket on the host.
     verified: Mutex<BTreeMap<(PathBuf, u16), Vec<procfs::Listener>>>,
 }
 
@@ -282,7 +283,7 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
     if is_container {
         container::share_streams()?;
     }
-    // runc could not join it from inside a user namespace.
+    // runc could not join the network namespace from inside a user namespace.
     if let Some(network) = network_of(run_dir, &setup)? {
         setns(network, CloneFlags::CLONE_NEWNET)?;
     }
@@ -320,7 +321,7 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
     }
 }
 
-/// Returns this process's pid as its children will see it.
+/// Joins the guard's namespaces. Returns this process's pid as its children will see it.
 fn join_namespaces(run_dir: &Path, run: &Identity) -> io::Result<Pid> {
     let kinds = match run.namespace {
         Namespace::None => return Ok(nix::unistd::getpid()),

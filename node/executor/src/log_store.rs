@@ -1,7 +1,8 @@
 //! Locates a run's logs, including after its lease has left the state.
 //!
-//! The executor then renames the run's directory into [`RETIRED_DIR`] and forgets it too. Housekeeping strips it down to its logs
-//! and moves it to `logs/ERA-N`, a bucket of neighbouring lease IDs, so that neither a read nor a sweep lists all logs.
+//! When the state drops a lease, the executor moves the run's directory into [`RETIRED_DIR`]. Housekeeping deletes
+//! everything but the logs and moves it to `logs/ERA-N`, a bucket of neighbouring lease IDs, so that neither a read nor
+//! a sweep lists all logs.
 
 pub mod copies;
 
@@ -20,7 +21,7 @@ use crate::assignment::{RUN_DIR_PREFIX, RunKey};
 use crate::supervisor::record::{self, SPEC_FILE};
 use crate::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
 
-/// Beside the runs: those of forgotten leases, until their logs are stored.
+/// Holds the run directories of leases that have left the state, until their logs are stored.
 pub const RETIRED_DIR: &str = "retired";
 const LOGS_DIR: &str = "logs";
 /// Lease IDs are Raft indexes and a run takes several entries, so a bucket holds about a thousand runs at most.
@@ -54,7 +55,7 @@ fn bucket(root: &Path, era: Era, lease: LeaseId) -> PathBuf {
     root.join(format!("{LOGS_DIR}/{}-{}", era.0, lease.index / IDS_PER_BUCKET))
 }
 
-/// The era in which a run was placed. In another era, its lease's ID may be somebody else's.
+/// The era (cluster generation) in which a run was placed. Another era may reuse its lease ID.
 fn era_of(directory: &Path) -> Option<Era> {
     #[derive(Deserialize)]
     struct Spec {
@@ -65,13 +66,14 @@ fn era_of(directory: &Path) -> Option<Era> {
     token.split_once('.')?.0.parse().ok().map(Era)
 }
 
-/// Returns the directories of a placement's attempts, oldest first. They may move at any time once the lease is forgotten.
+/// Returns the directories of a placement's attempts, oldest first. They may move at any time once the lease has left
+/// the state.
 pub fn attempts(root: &Path, era: Era, lease: LeaseId, epoch: Epoch) -> Vec<PathBuf> {
     let key = |name: &str| {
         let run: RunKey = name.strip_prefix(RUN_DIR_PREFIX)?.parse().ok()?;
         ((run.lease, run.epoch) == (lease, epoch)).then_some(run)
     };
-    // In the order in which a directory moves, so that none is missed.
+    // Search in the order in which directories move, so that a concurrent move hides none.
     let mut found = list(root, key);
     let retired = list(&root.join(RETIRED_DIR), key).into_iter();
     found.extend(retired.filter(|(_, path)| era_of(path) == Some(era)));
@@ -85,7 +87,8 @@ pub fn is_log(path: &Path) -> bool {
     name.starts_with("out.") || name.starts_with("times.") || [STDOUT_DIR, STDERR_DIR].contains(&&*name)
 }
 
-/// Stores the logs of a retired run whose lease `ended` then. Its other files are deleted, and trees are passed to `discard`.
+/// Stores the logs of a retired run, with retention starting at `ended`. Deletes its other files, and passes non-empty
+/// directories to `discard`.
 pub fn store(root: &Path, run: RunKey, ended: Timestamp, discard: impl Fn(&Path)) -> io::Result<()> {
     let name = format!("{RUN_DIR_PREFIX}{run}");
     let retired = root.join(RETIRED_DIR).join(&name);

@@ -47,8 +47,8 @@ impl Notices {
         }
     }
 
-    /// Call it before the executor acts on the same state, so that the file precedes SIGTERM. A failed write is retried at the
-    /// next call and delays no stop.
+    /// Updates the notice files. Call it before the executor acts on the same state, so that the file precedes SIGTERM.
+    /// A failed write is retried at the next call and never delays a stop.
     pub fn follow(&mut self, state: &State, runs: &[RunKey]) {
         let before = std::mem::take(&mut self.published);
         for run in runs {

@@ -1,4 +1,5 @@
-//! The OOM score and locked code of the daemon and its supervisors, and the demotion of the children that must not inherit it.
+//! Protects the daemon and its supervisors from memory pressure, with a low OOM score and locked code pages. Other
+//! children are demoted so that they do not inherit the protection.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -41,7 +42,7 @@ pub fn protect_daemon() -> io::Result<()> {
 /// Keeps the code that this process has run in memory. `memory.min` does not: a file's pages are charged to the cgroup
 /// that first touched them, such as the package manager's. Children do not inherit the locks.
 pub(crate) fn lock_code() {
-    // An ordinary user's small allowance is better spent on RDMA.
+    // An unprivileged user's small `RLIMIT_MEMLOCK` is better spent on RDMA.
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -73,7 +74,8 @@ pub fn demote_child(child: &Child) {
     reset_priority(child.id().cast_signed());
 }
 
-/// Takes the daemon's OOM score and priorities from a process. Prepared before a fork, so that applying it allocates nothing.
+/// Resets the OOM score and priorities that a process inherits from the daemon. Prepared before a fork, so that
+/// applying it allocates nothing.
 #[derive(Debug)]
 pub struct Demotion {
     score: String,
@@ -106,7 +108,7 @@ impl Demotion {
         Self { cgroup, ..self }
     }
 
-    /// Applies it to the process that `command` starts.
+    /// Demotes the process that `command` starts.
     pub fn before_exec(self, command: &mut Command) {
         // SAFETY: `apply` only makes system calls.
         unsafe {
@@ -117,7 +119,8 @@ impl Demotion {
         }
     }
 
-    /// Call it before dropping privileges: only a privileged write also raises the floor to which a process may return.
+    /// Demotes this process. Call it before dropping privileges: only a privileged write also stops the process from
+    /// lowering its OOM score again.
     pub(crate) fn apply(&self) {
         // It fails only where /proc is not writable, and there the daemon's score was not lowered either.
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
@@ -136,7 +139,7 @@ pub fn scheduling_policy(thread: i32) -> Option<i32> {
     i32::try_from(policy).ok().filter(|policy| *policy >= 0)
 }
 
-/// Sets a policy that is not real-time, likewise, and returns whether it succeeded.
+/// Sets a thread's non-real-time scheduling policy by raw system call. Returns whether it succeeded.
 pub fn set_scheduling_policy(thread: i32, policy: i32) -> bool {
     let priority = 0_i32;
     // SAFETY: the kernel's `sched_param` is one integer, which it only reads.

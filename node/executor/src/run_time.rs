@@ -17,7 +17,7 @@ use crate::processes::Processes;
 
 /// Time between two passes over the cluster's attempts.
 const SCAN_MS: u64 = 150;
-/// A report that the state does not show is repeated after this long.
+/// A report is resent if it has not been applied after this long.
 const RETRY_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
@@ -27,7 +27,8 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the reports that the state requests. It must be current, because a missing run is reported as vanished.
+    /// Returns the reports that `state` requests. The state must be current, because a missing run is reported as
+    /// vanished.
     pub(crate) fn requested<P: Processes>(
         &mut self,
         core: &mut Core<P>,

@@ -14,14 +14,14 @@ use crate::core::RunPermit;
 
 /// Time between two estimates, each a pass over the cluster's running leases.
 const ESTIMATE_MS: u64 = 1_000;
-/// On a node that can be reached, the log's own stop must come first.
+/// Slack that lets a connected node receive the committed stop before its local estimate expires.
 const MARGIN_MS: u64 = 3_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Runways {
     next_ms: u64,
     until_ms: BTreeMap<LeaseId, u64>,
-    /// Estimated expiries of leases that have just started and are in no renewal yet.
+    /// Estimated expiries of leases that started too recently to be listed in a node lease renewal.
     provisional_ms: BTreeMap<LeaseId, u64>,
 }
 
@@ -59,7 +59,8 @@ impl Runways {
             };
             self.until_ms = state.leases_on(node).into_iter().filter_map(estimate).collect();
         }
-        // Deadlines stay long for a moment after the meters have resumed.
+        // A daemon restart extends the node's deadlines (`quiet_of`), and they stay extended briefly after billing
+        // resumes.
         let is_extended = |lease: &Lease| lease.status == LeaseStatus::Active && state.quiet_of(node).is_some();
         for (id, until_ms) in &self.until_ms {
             let lease = state.leases.get(id);
@@ -75,7 +76,7 @@ fn has_started(lease: &Lease) -> bool {
     matches!(lease.status, LeaseStatus::Starting | LeaseStatus::Active)
 }
 
-/// Returns the most that a lease can run, without relying on its meter.
+/// Returns an upper bound on a lease's remaining run time, without relying on its meter.
 fn time_left(state: &State, lease: &Lease) -> Span {
     let rate = lease
         .placement
@@ -96,7 +97,7 @@ fn runway(state: &State, lease: &Lease) -> Option<Span> {
     cap.into_iter().chain(state.funded_runway(lease)).min()
 }
 
-/// Any other workload is frozen when its node is partitioned, and spends nothing.
+/// Whether a workload keeps running while its node is unreachable. Others are frozen, and spend nothing.
 fn may_run_unobserved(lease: &Lease) -> bool {
     lease.requested.terms.isolation == Isolation::Keep || (lease.status == LeaseStatus::Active && !lease.meter.runs())
 }

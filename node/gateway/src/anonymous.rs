@@ -8,7 +8,8 @@ use holdfast_proto::id::TenantId;
 use crate::error::Error;
 use crate::lock;
 
-/// Returns how far a request may fill an instance or a queue. The last quarter is reserved, unless that is the only slot.
+/// Returns the concurrency or queue limit for a request. Anonymous requests cannot use the last 25 %, unless there is
+/// only one slot.
 pub(crate) fn limit(full: u32, is_anonymous: bool) -> u32 {
     if is_anonymous && full > 1 {
         full - full.div_ceil(4)
@@ -28,16 +29,18 @@ struct Counts {
     by_tenant: BTreeMap<TenantId, usize>,
 }
 
-/// One of them, from its head to the end of its response or WebSocket.
+/// Counts one anonymous request, from its headers to the end of its response or WebSocket.
 pub(crate) struct Permit(Arc<Quota>, TenantId);
 
 impl Quota {
-    /// Allows half of what one address gets, because a load balancer's address also carries the key holders.
+    /// Sets the limit to half of the per-address connection limit, because key holders share a load balancer's address
+    /// with anonymous clients.
     pub(crate) fn set_connections(&self, connections_max: usize) {
         lock(&self.0).limit = connections_max / 4;
     }
 
-    /// A tenant gets no more than remains free, so that several flooded tenants still leave room for another.
+    /// Admits a request if its tenant holds fewer slots than remain free, so that several flooded tenants still leave
+    /// room for another.
     pub(crate) fn admit(self: &Arc<Self>, tenant: &TenantId) -> Result<Permit, Error> {
         let counts = &mut *lock(&self.0);
         let own = counts.by_tenant.entry(tenant.clone()).or_default();

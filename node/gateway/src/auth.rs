@@ -55,11 +55,11 @@ impl Caller {
     }
 }
 
-/// As whom a request was admitted.
+/// The identity under which a request was admitted.
 pub(crate) enum Principal {
     /// It carries this key or token.
     Key(TokenId),
-    /// This token has signed its browser in.
+    /// A browser session that was signed in with this token.
     Browser(TokenId),
     Anonymous {
         _permit: Permit,

@@ -4,7 +4,7 @@
 //! only queueing. So the count is also bounded by how much faster work arrives than the ready instances finish it. That needs no
 //! model of the engine. The highest count is then held for the scale-down delay, because a cold start costs minutes.
 //!
-//! With a latency goal, `capacity` chooses the count, and that rule only keeps instances below their concurrency limit.
+//! With a latency goal, `capacity` chooses the count, and the concurrency rule only keeps instances below their limit.
 
 mod capacity;
 mod report;
@@ -27,9 +27,10 @@ pub const PERIOD_MS: u64 = 500;
 const CONCURRENCY_WINDOW_MS: u64 = 2_000;
 /// Arriving and finished work are compared over this long.
 const RATE_WINDOW_MS: u64 = 10_000;
-/// Concurrency that lasts this long is no burst: clients that wait for each response never outpace the instances.
+/// Concurrency that lasts this long is not a burst. It reveals closed-loop clients, which wait for each response and so
+/// never outpace the instances.
 const SUSTAINED_WINDOW_MS: u64 = 60_000;
-/// Work may arrive this much faster than it is finished and still count as coming from such clients.
+/// The highest ratio of arriving to finished work that still counts as closed-loop traffic.
 const PACE_TOLERANCE: f64 = 1.1;
 /// The share of their throughput that instances are sized to use.
 const TARGET_UTILIZATION: f64 = 0.7;
@@ -72,7 +73,7 @@ pub struct Fleet {
 pub struct Autoscaler {
     /// Oldest first, each with the number of ready instances.
     samples: VecDeque<(u64, Load, u32)>,
-    /// A sliding maximum: needs with their times, in descending order.
+    /// A sliding-window maximum: timestamps and required instance counts, in descending order of count.
     peaks: VecDeque<(u64, u32)>,
     /// The desired number as last seen and when it changed, and the last decision.
     seen: Option<(u32, u64)>,
@@ -84,7 +85,8 @@ pub struct Autoscaler {
 }
 
 impl Autoscaler {
-    /// Takes one period's latencies, before [`Self::decide`]. Without a goal, that goes by concurrency alone.
+    /// Records one period's latencies. Call it before [`Self::decide`], which uses only concurrency if there is no
+    /// goal.
     pub(crate) fn observe(&mut self, now_ms: u64, goal_ms: Option<u64>, fleet: Fleet, report: &Report) {
         let Some(goal_ms) = goal_ms else {
             (self.estimators, self.untimed) = (None, 0.0);
@@ -208,7 +210,7 @@ impl Autoscaler {
             .iter()
             .map(|(_, load, _)| load.concurrency)
             .fold(f64::INFINITY, f64::min);
-        // Otherwise it is the backlog of a cold start, and the rate says how many instances will clear it.
+        // If arrivals outpace the instances, the concurrency is a cold start's backlog, which `by_rate` sizes for.
         let keeps_pace = mean(SUSTAINED_WINDOW_MS, |load, _| {
             load.arrived - PACE_TOLERANCE * load.served
         }) <= 0.0;

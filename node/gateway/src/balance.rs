@@ -9,7 +9,7 @@ pub(crate) const REQUEST_WORK: u64 = 256;
 pub(crate) const BYTES_PER_TOKEN: u64 = 4;
 /// The prefixes by which a prompt is recognised, in bytes.
 const PREFIX_BYTES: [usize; 8] = [512, 1 << 10, 2 << 10, 4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
-/// Prefixes that one service remembers; a newer one overwrites an older one.
+/// Size of each service's prefix hash table. On a collision, the newer prefix wins.
 const SLOTS: usize = 4_096;
 
 /// The hashes of a body's prefixes, shortest first.

@@ -37,7 +37,7 @@ pub struct Parts {
     pub source: Arc<dyn CommittedSource>,
     /// Identifies the Raft leader.
     pub lead: Arc<dyn Lead>,
-    /// Catches up, for a key or a service that is too new to be known here.
+    /// Waits for this replica to catch up, when a key or service is too new to be known here.
     pub linearize: Arc<dyn Linearize>,
     /// Puts reports into the log.
     pub propose: Arc<dyn Propose>,
@@ -63,9 +63,9 @@ pub(crate) struct Context {
     pub(crate) loads: Mutex<BTreeMap<NodeId, LoadReport>>,
     /// The cluster CA, which signs link tickets.
     pub(crate) ca: OnceLock<CertificateDer<'static>>,
-    /// The connections left to each tenant's public links, and to its private ones.
+    /// Connection limits per tenant, separately for public and private links.
     pub(crate) link_slots: TenantSlots,
-    /// The same for the connections that are being opened.
+    /// Limits on concurrent connection attempts, keyed like `link_slots`.
     pub(crate) link_dials: TenantSlots,
     routes: RwLock<Arc<Routes>>,
     /// Keeps an older state from overwriting the routes of a newer one.
@@ -102,7 +102,7 @@ impl Context {
         }
     }
 
-    /// Returns whether the log has decided the action, either way.
+    /// Proposes an action. Returns whether its outcome is known: applied or rejected.
     pub(crate) async fn propose(&self, service: &ServiceName, action: ServiceAction) -> bool {
         let proposing = self
             .parts

@@ -35,7 +35,7 @@ pub(crate) struct Target {
 struct Outstanding {
     requests: u32,
     work: u64,
-    /// It could not be reached, and is avoided until then.
+    /// After a connection failure, the instance is avoided until this time.
     down_until_us: u64,
 }
 
@@ -45,7 +45,7 @@ pub(crate) enum Pick {
     /// Instances are ready, but all at their limit.
     Busy,
     /// None is ready or reachable.
-    Nobody,
+    Unavailable,
 }
 
 /// Requests and their latency.
@@ -86,7 +86,7 @@ pub(crate) struct Live {
     /// Since the last rollup.
     pub(crate) usage: HashMap<TokenId, RequestCounts>,
     pub(crate) latency: [u64; LATENCY_BOUNDS_MS.len() + 1],
-    /// A rollup whose fate is unknown, and the last serial.
+    /// A proposed rollup whose outcome is unknown.
     pub(crate) unconfirmed: Option<Rollup>,
     pub(crate) serial: u64,
     /// Since this process started.
@@ -94,7 +94,7 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    /// Returns what is cancelled when a principal loses its access.
+    /// Returns a token that is cancelled when the principal loses access.
     fn revocation(&mut self, principal: &Principal) -> CancellationToken {
         let of_key = principal
             .id()
@@ -312,7 +312,7 @@ impl Ticket {
             _ => live.balancer.choose(&candidates, prefixes),
         };
         let Some(target) = live.targets.iter().find(|target| Some(target.lease) == chosen) else {
-            return if is_reachable { Pick::Busy } else { Pick::Nobody };
+            return if is_reachable { Pick::Busy } else { Pick::Unavailable };
         };
         let (load, work) = (
             live.outstanding.entry(target.lease).or_default(),
@@ -383,7 +383,7 @@ impl Ticket {
         }
     }
 
-    /// The first byte of the response is there, so the instance has processed the prompt.
+    /// Records the first byte of the response, which shows that the instance has processed the prompt.
     pub(crate) fn respond(&mut self) {
         if std::mem::replace(&mut self.has_responded, true) {
             return;

@@ -100,7 +100,8 @@ pub(crate) fn prepare_request(head: &mut Parts, client: &HeaderValue, body_bytes
     head.version = Version::HTTP_11;
 }
 
-/// Turns an instance's response into one for the client. It cannot sign a browser in to the console.
+/// Turns an instance's response into one for the client. Drops console cookies, so that an app cannot sign a browser in
+/// to the console.
 pub(crate) fn prepare_response(headers: &mut HeaderMap) {
     remove_hop_by_hop(headers);
     if !headers.contains_key(SET_COOKIE) {

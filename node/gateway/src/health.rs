@@ -14,7 +14,7 @@ use hyper::header::{HOST, USER_AGENT};
 use crate::context::Context;
 use crate::upstream::Local;
 
-/// Time between two checks until one passes, and between two looks at a draining instance.
+/// Polling interval until a health check passes, and while an instance drains.
 const QUICK: Duration = Duration::from_millis(250);
 /// Time between two checks of a healthy instance.
 const STEADY_MS: u64 = 2_000;
@@ -73,7 +73,7 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
     }
 }
 
-/// Returns the instance's phase, health path and last reported health; `None` once this start is no longer routed.
+/// Returns the instance's phase, health path and last reported health; `None` once this run has left the routing table.
 fn instance_status(context: &Context, local: &Arc<Local>) -> Option<(Phase, Option<String>, Option<InstanceHealth>)> {
     context
         .routes()
@@ -89,7 +89,7 @@ fn instance_status(context: &Context, local: &Arc<Local>) -> Option<(Phase, Opti
 
 /// Evaluates the recent requests of an instance on probation. Returns only new findings.
 fn probation(context: &Context, local: &Local) -> Option<Finding> {
-    let finding = crate::lock(&local.outcomes).judge(OsClock.boot_ms())?;
+    let finding = crate::lock(&local.outcomes).evaluate(OsClock.boot_ms())?;
     let state = context.parts.source.state();
     let service = state
         .services

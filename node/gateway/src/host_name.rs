@@ -1,7 +1,7 @@
 //! The host names of links, `PORT-NAME-INDEX-CHECK.DOMAIN`, and of services, `NAME-HASH.DOMAIN`.
 //!
-//! The log index of the lease, or of its workspace, makes the label unique, even against a deleted workspace of the same name. The
-//! name is only for people. The check prevents enumeration of links.
+//! `INDEX`, the log index of the lease or its workspace, makes the label unique, even against a deleted workspace of
+//! the same name. `NAME` is only for readability. `CHECK` is a hash that prevents enumeration of links.
 
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::service::ServiceName;
@@ -27,7 +27,7 @@ pub struct Domain {
 }
 
 impl Domain {
-    /// Returns the configured one.
+    /// Returns the configured link domain, if any.
     #[must_use]
     pub fn of(config: &Config) -> Option<Self> {
         let text = config.link_domain.as_deref()?;
@@ -77,7 +77,7 @@ pub struct Owner<'a> {
 }
 
 impl<'a> Owner<'a> {
-    /// Returns that of a workspace's links.
+    /// Returns the owner of a workspace's links.
     #[must_use]
     pub fn of_workspace(state: &'a State, workspace: VolumeRef<'a>) -> Self {
         Self {
@@ -89,7 +89,7 @@ impl<'a> Owner<'a> {
         }
     }
 
-    /// Returns that of a lease's links.
+    /// Returns the owner of a lease's links: its workspace, if it has one.
     #[must_use]
     pub fn of_lease(state: &'a State, lease: &'a Lease) -> Self {
         let own = Self {
@@ -118,7 +118,7 @@ impl<'a> Owner<'a> {
         (owner.label(port) == label).then_some((owner, port))
     }
 
-    /// Returns the first label of a port's host name. People keep these, so the result must never change.
+    /// Returns the first label of a port's host name. Users save these URLs, so the result must never change.
     #[must_use]
     pub fn label(&self, port: u16) -> String {
         let Self {
@@ -129,7 +129,7 @@ impl<'a> Owner<'a> {
     }
 }
 
-/// Returns the first label of a service's host name. People keep these, so the result must never change.
+/// Returns the first label of a service's host name. Users save these URLs, so the result must never change.
 #[must_use]
 pub fn service_label(service: &ServiceName, created: Timestamp) -> String {
     let ServiceName { tenant, name } = service;

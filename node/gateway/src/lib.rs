@@ -102,8 +102,9 @@ impl Gateway {
     }
 }
 
-/// Keeps the routes equal to the state, and watches each instance that starts on this node.
+/// Keeps the routes in sync with the applied state, and health-checks each instance that starts on this node.
 async fn follow(context: Arc<Context>) {
+    // `arranged` wakes on applied entries that may affect workloads.
     let mut arranged = context.parts.source.arranged();
     loop {
         context.refresh();

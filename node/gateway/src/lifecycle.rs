@@ -41,7 +41,8 @@ impl Lifecycle {
         (!self.is_stopping()).then(|| self.requests.open())
     }
 
-    /// `None` once the stop has begun, so that the other gateway tries another instance. A service's last ones serve until the end.
+    /// Admits another gateway's request. Returns `None` during shutdown, so that the sender tries another instance,
+    /// unless the service has none elsewhere (`is_last`) and the listener is still open.
     pub(crate) fn admit_relayed(&self, is_last: impl FnOnce() -> bool) -> Option<Open> {
         // Counted first, so that `stop` cannot miss an admitted request.
         let open = self.relayed.open();

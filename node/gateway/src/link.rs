@@ -37,9 +37,11 @@ use crate::{lock, tunnel};
 
 /// Browsers accept a cookie with this prefix only from the host itself, so no sibling can plant one.
 pub(crate) const COOKIE: &str = "__Host-holdfast-link";
-/// Open requests and WebSockets of one tenant on one node. Public links have as many again, so visitors cannot lock it out.
+/// Maximum open requests and WebSockets per tenant and node. Public links are counted separately, so that anonymous
+/// visitors cannot lock the tenant out.
 const CONNECTIONS_MAX: usize = 512;
-/// Of those, how many may be connecting. Each blocks a thread for seconds if the program's backlog is full.
+/// Maximum concurrent connection attempts per tenant. Each blocks a thread for seconds if the workload's backlog is
+/// full.
 const DIALS_MAX: usize = 8;
 /// How long a rejected request waits for this replica to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +55,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 struct Visit {
     /// The first label of the host name.
     label: String,
-    /// The token for which the cookie stands.
+    /// The access token that the cookie represents.
     token: Option<TokenId>,
     cookie: Option<String>,
 }
@@ -76,7 +78,7 @@ impl Target {
     }
 }
 
-/// Returns the token for which a host's cookie stands.
+/// Verifies a host's session cookie and returns its access token's ID.
 pub(crate) fn signed_in(context: &Context, label: &str, cookie: &str) -> Option<TokenId> {
     let key = |token| Some(valid_token(&context.parts.source.state(), token)?.secret);
     ticket::holder(context.ca.get()?, label, cookie, OsClock.wall_ms(), key)
@@ -144,7 +146,7 @@ pub(crate) async fn sign_in(context: &Context, label: &str, ticket: &str) -> Res
     page::home(cookie.map(|value| format!("{COOKIE}={value}; Secure; Max-Age={age_s}")))
 }
 
-/// Looks again after catching up, so that a new lease or token works on every node at once.
+/// Retries a failed lookup after this replica catches up, so that a new lease or token works on every node at once.
 async fn caught_up<T>(context: &Context, mut look: impl FnMut() -> Result<T, Page>) -> Result<T, Page> {
     if let Ok(found) = look() {
         return Ok(found);
@@ -153,7 +155,8 @@ async fn caught_up<T>(context: &Context, mut look: impl FnMut() -> Result<T, Pag
     look()
 }
 
-/// With `vouched`, a node that may vote has checked the cookie.
+/// Authorizes a request and takes a connection slot. `vouched` means that a voter-eligible node has already verified
+/// the cookie.
 async fn admit(context: &Context, visit: &mut Visit, vouched: bool) -> Result<(Target, OwnedSemaphorePermit), Page> {
     let look = || {
         if !vouched {
@@ -215,7 +218,8 @@ async fn dial(context: &Context, target: &Target) -> Result<TcpStream, Page> {
 
 /// Asks the lease's node for a connection to the port. `None` if that node does not respond.
 async fn relay(context: &Context, mut visit: Visit, node: NodeId) -> Option<Result<Channel, Page>> {
-    // That node could keep the cookie and use it after a move, so it gets one only as a worker's proof.
+    // The lease's node could keep the cookie and replay it after a migration. Only a worker, whose own check is not
+    // trusted, sends it.
     visit
         .cookie
         .take_if(|_| context.parts.source.state().may_vote(context.parts.node));
@@ -242,7 +246,8 @@ pub(crate) async fn accept(context: &Arc<Context>, from: NodeId, first: &[u8], m
     Some(())
 }
 
-/// Copies bytes for as long as the visit would be admitted again. So a revocation or a move ends streams and WebSockets alike.
+/// Copies bytes while the caller stays authorized and the target is unchanged, so that a revocation or migration ends
+/// streams and WebSockets.
 async fn carry(
     context: Arc<Context>,
     visit: Visit,

@@ -41,13 +41,14 @@ pub(crate) async fn commit(context: &Context) {
     futures_util::future::join_all(commits).await;
 }
 
-/// A rollup whose fate is unknown is repeated as it was, and the log counts it once.
+/// Returns the rollup to propose. One with an unknown outcome is resent unchanged; the state machine deduplicates by
+/// serial.
 fn next_rollup(context: &Context, endpoint: &Endpoint) -> Option<Rollup> {
     let node = context.parts.node;
     let committed = endpoint.service().traffic.serials.get(&node).copied().unwrap_or(0);
     let mut live = lock(&endpoint.live);
     if live.unconfirmed.is_none() && !live.usage.is_empty() {
-        // The clock keeps it rising after a restart with a replica that is behind.
+        // The wall clock keeps serials increasing after a restart with a lagging replica.
         live.serial = OsClock.wall_ms().max(live.serial.max(committed) + 1);
         let usage = live
             .usage

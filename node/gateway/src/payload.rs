@@ -144,7 +144,7 @@ impl SpoolFile {
             let is_anonymous = self.account.1;
             let alike = by_tenant.iter().filter(|(account, _)| account.1 == is_anonymous);
             let alike: u64 = alike.map(|(_, bytes)| bytes).sum();
-            // Anonymous requests share a quarter of the space, by the same rule.
+            // Anonymous requests share 25 % of the spool, of which one tenant again gets at most half.
             let share = self.spool.bytes_max / if is_anonymous { 4 } else { 1 };
             let own = by_tenant.entry(self.account.clone()).or_default();
             if all + more > self.spool.bytes_max || alike + more > share || *own + more > share / 2 {

@@ -65,7 +65,7 @@ pub(crate) struct Outcomes {
     failed: u32,
     /// Requests that got 503 or were abandoned. They are not among `requests`.
     unserved: u32,
-    /// Whether a request that writes, and one that reads, has ever succeeded.
+    /// Whether any request has ever succeeded, for unsafe methods (index 0) and safe methods (index 1).
     has_served: [bool; 2],
 }
 
@@ -91,8 +91,8 @@ impl Outcomes {
         window
     }
 
-    /// Closes the window, if it is complete.
-    pub(crate) fn judge(&mut self, now_ms: u64) -> Option<Finding> {
+    /// Closes the window if it is complete, and returns whether the instance is serving or failing.
+    pub(crate) fn evaluate(&mut self, now_ms: u64) -> Option<Finding> {
         let since_ms = (self.requests + self.unserved > 0).then(|| *self.since_ms.get_or_insert(now_ms))?;
         if now_ms >= since_ms + STUCK_MS_MIN && self.unserved >= WINDOW_REQUESTS_MIN {
             let Self {
@@ -138,7 +138,7 @@ mod tests {
             };
             (0..9).for_each(|_| outcomes.count(Some(StatusCode::SERVICE_UNAVAILABLE)));
             assert_eq!(
-                [0, WINDOW_MS_MIN, STUCK_MS_MIN].map(|now_ms| outcomes.judge(now_ms)),
+                [0, WINDOW_MS_MIN, STUCK_MS_MIN].map(|now_ms| outcomes.evaluate(now_ms)),
                 [None, None, finding]
             );
         }
@@ -155,7 +155,10 @@ mod tests {
             statuses
                 .iter()
                 .for_each(|status| outcomes.count(StatusCode::from_u16(*status).ok()));
-            assert_eq!([0, WINDOW_MS_MIN].map(|now_ms| outcomes.judge(now_ms)), [None, finding]);
+            assert_eq!(
+                [0, WINDOW_MS_MIN].map(|now_ms| outcomes.evaluate(now_ms)),
+                [None, finding]
+            );
         }
     }
 }

@@ -37,9 +37,10 @@ use crate::{headers, relay, response};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an instance that could not be reached is avoided. The log reports a dead node in about that time.
 const AVOID_US: u64 = 2_000_000;
-/// A waiting request looks again this often, for what changes without notice: deadlines, and other gateways' requests.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Instances that an idempotent request may fail on; it could be the cause.
+/// Polling interval of a queued request, for changes that send no notification: deadlines, and other gateways'
+/// requests.
+const POLL_EVERY: Duration = Duration::from_millis(250);
+/// An idempotent request is abandoned after failing on this many instances, because it may be what crashes them.
 const FAILURES_MAX: u32 = 2;
 
 pub(crate) async fn serve(context: &Context, client: &HeaderValue, request: Request<Upload>) -> Response<Body> {
@@ -168,7 +169,7 @@ async fn authenticate(context: &Context, headers: &HeaderMap) -> Result<Caller, 
     find(context, |routes| identify(context, routes, &bearer)).await
 }
 
-/// Admits a caller to the service `TENANT/NAME`. At a public one, a key that does not work counts as none.
+/// Admits a caller to the service `TENANT/NAME`. A public service treats a caller with an invalid key as anonymous.
 fn admit(
     context: &Context,
     routes: &Routes,
@@ -217,7 +218,7 @@ fn by_name(context: &Context, routes: &Routes, caller: &Caller, name: &str) -> R
     match &caller.scope {
         _ if caller.may_call(&context.parts.source.state(), &endpoint.name) => Ok(endpoint.clone()),
         Scope::Service(own) if own.tenant == endpoint.name.tenant => Err(Error::Forbidden),
-        // Another tenant's service looks like none, and so does a colleague's private one.
+        // Report "not found" for another tenant's service or another member's private one, to hide its existence.
         _ => Err(Error::Service),
     }
 }
@@ -245,7 +246,7 @@ async fn dispatch(
 ) -> Result<(Response<Incoming>, Option<Slot>), Error> {
     let (mut busy, mut failures, mut has_waited) = (Vec::new(), 0, false);
     loop {
-        // Created before the look, so that no change after it is missed.
+        // Subscribe before picking, so that no later change is missed.
         let changed = pin!(endpoint.changed.notified());
         match ticket.pick(&payload.prefixes, &busy) {
             Pick::Target(target) => {
@@ -265,9 +266,9 @@ async fn dispatch(
             }
             // A request that has waited for a cold start stays queued.
             Pick::Busy if !has_waited => return Err(Error::Overloaded),
-            Pick::Busy | Pick::Nobody => {
+            Pick::Busy | Pick::Unavailable => {
                 ticket.wait()?;
-                drop(tokio::time::timeout(LOOK_EVERY, changed).await);
+                drop(tokio::time::timeout(POLL_EVERY, changed).await);
                 has_waited = true;
                 busy.clear();
             }

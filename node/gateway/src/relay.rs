@@ -1,7 +1,7 @@
 //! Requests to an instance on another node, over the cluster's mutually authenticated QUIC connections.
 //!
-//! Each request has a channel of its own. The instance's node first admits it, and only then gets it as HTTP/1.1. That costs a
-//! round trip, and proves for a node that has just died that the request was never sent.
+//! Each request has its own channel. The instance's node admits the request before it is sent as HTTP/1.1. This costs a
+//! round trip, but if that node has just died, the request is known to be unsent and safe to retry.
 
 use std::io;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Service for Responder {
     }
 }
 
-/// Whether an instance's service has none ready on another node.
+/// Whether the instance's service has no ready instance on another node.
 fn is_last(context: &Context, lease: LeaseId) -> bool {
     let state = context.parts.source.state();
     let found = state.leases.get(&lease).and_then(|lease| state.as_instance(lease));

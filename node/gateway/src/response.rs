@@ -18,7 +18,8 @@ use crate::headers;
 use crate::tokens::TokenScanner;
 use crate::upstream::{Body, Slot};
 
-/// `slot` is set on the instance's node, and `ticket` on the client's.
+/// Streams an instance's response to the client. `slot` is set on the instance's node, and `ticket` on the client's
+/// gateway.
 pub(crate) fn pass_on(
     mut response: Response<Incoming>,
     upgrade: Option<OnUpgrade>,
@@ -43,7 +44,7 @@ pub(crate) fn pass_on(
     let kind = response.headers().get(CONTENT_TYPE).filter(|_| ticket.is_some());
     let scanner = kind.and_then(|kind| TokenScanner::of(kind.as_bytes()));
     response.map(|inner| {
-        Passing {
+        ProxiedBody {
             inner,
             slot,
             ticket,
@@ -74,7 +75,7 @@ async fn splice(client: OnUpgrade, instance: OnUpgrade, _slot: Option<Slot>, mut
         .await;
 }
 
-struct Passing {
+struct ProxiedBody {
     inner: Incoming,
     slot: Option<Slot>,
     ticket: Option<Ticket>,
@@ -85,7 +86,7 @@ struct Passing {
     is_event_stream: bool,
 }
 
-impl hyper::body::Body for Passing {
+impl hyper::body::Body for ProxiedBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -95,7 +96,8 @@ impl hyper::body::Body for Passing {
         this.has_ended = matches!(polled, Poll::Ready(None));
         if let Some(ticket) = &mut this.ticket {
             match &polled {
-                // A slow client of a fast instance may never have to wait.
+                // Check for revocation here too: with a slow client and a fast instance, the body may never be
+                // `Pending`.
                 Poll::Ready(Some(Ok(_))) if !this.inner.is_end_stream() && ticket.revoked.is_cancelled() => {
                     return Poll::Ready(Some(Err(io::ErrorKind::PermissionDenied.into())));
                 }
@@ -129,7 +131,7 @@ impl hyper::body::Body for Passing {
     }
 }
 
-impl Drop for Passing {
+impl Drop for ProxiedBody {
     fn drop(&mut self) {
         let is_whole = self.has_ended || hyper::body::Body::is_end_stream(&self.inner);
         if let Some(slot) = &mut self.slot {

@@ -28,7 +28,8 @@ pub(crate) struct Routes {
     pub(crate) locals: HashMap<LeaseId, Arc<Local>>,
 }
 
-/// Says what a service without a running instance lacks to start one, as after a restore. Requests would wait in vain.
+/// Returns why a service without a running instance cannot start one, as after a restore, so that requests fail instead
+/// of queueing.
 fn obstacle(state: &State, service: &Service) -> Option<String> {
     if service.desired == 0 || state.instances(service).any(|member| member.running().is_some()) {
         return None;
@@ -123,13 +124,13 @@ impl Routes {
 
     /// Returns a tenant's services.
     pub(crate) fn of_tenant(&self, tenant: &str) -> impl Iterator<Item = &Arc<Endpoint>> {
-        // `0` follows `/`.
+        // `0` follows `/` in ASCII, so this is a prefix scan.
         self.endpoints
             .range(format!("{tenant}/")..format!("{tenant}0"))
             .map(|(_, endpoint)| endpoint)
     }
 
-    /// Returns the service that a request's `model` selects. A name goes before an alias.
+    /// Returns the service that a request's `model` selects. A name takes precedence over an alias.
     pub(crate) fn by_model(
         &self,
         tenant: &str,

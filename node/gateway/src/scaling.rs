@@ -18,11 +18,12 @@ use crate::context::Context;
 use crate::lock;
 
 const PERIOD: Duration = Duration::from_millis(PERIOD_MS);
-/// A gateway reports only while it has load, so an older report means none.
+/// Older reports count as zero load, because idle gateways stop reporting.
 const REPORT_AGE_MS_MAX: u64 = 3 * PERIOD_MS;
 
 pub(crate) async fn run(context: Arc<Context>) {
     let (mut autoscalers, mut was_loaded) = (BTreeMap::new(), false);
+    // `arranged` wakes on applied entries that may affect workloads.
     let mut arranged = context.parts.source.arranged();
     loop {
         let is_unused = context.routes().endpoints.is_empty() && context.parts.source.state().services.is_empty();
@@ -60,7 +61,8 @@ fn end_revoked(context: &Context) {
     let routes = context.routes();
     for endpoint in routes.endpoints.values() {
         lock(&endpoint.live).callers.retain(|key, revoked| {
-            // Read under the lock: these are at least as new as whatever admitted a request before.
+            // Read the routes and state under the lock, so that they are at least as new as those that admitted any
+            // listed caller.
             let is_valid = context.routes().keys.contains_key(key)
                 || may_use_service(&context.parts.source.state(), *key, &endpoint.name);
             if !is_valid {

@@ -21,7 +21,7 @@ use crate::headers;
 type Stream = tokio_rustls::server::TlsStream<Lingering>;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a request's head, and so for an idle connection: above the 60 s after which load balancers close theirs.
+/// Timeout for request headers, and thus for idle connections. It exceeds the 60 s idle timeout of load balancers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
 /// A client that has vanished, or has stopped reading, frees its instance after this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,13 +37,13 @@ pub(crate) async fn run(
     connections_max: usize,
 ) {
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let (acceptor, places) = (TlsAcceptor::from(Arc::new(tls)), ConnectionLimit::new(connections_max));
+    let (acceptor, permits) = (TlsAcceptor::from(Arc::new(tls)), ConnectionLimit::new(connections_max));
     while let Some(accepted) = context.lifecycle.closing.run_until_cancelled(listener.accept()).await {
         let Ok((stream, from)) = accepted else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let (Some(place), Some(address)) = (places.take(from.ip()), headers::client_address(from.ip())) else {
+        let (Some(permit), Some(address)) = (permits.take(from.ip()), headers::client_address(from.ip())) else {
             continue;
         };
         let socket = SockRef::from(&stream);
@@ -56,7 +56,7 @@ pub(crate) async fn run(
             address,
             requests: Arc::default(),
         });
-        let (places, open) = (places.clone(), context.lifecycle.connections.open());
+        let (permits, open) = (permits.clone(), context.lifecycle.connections.open());
         let handshake = acceptor.accept(Lingering::Open(stream));
         tokio::spawn(async move {
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await else {
@@ -64,15 +64,15 @@ pub(crate) async fn run(
             };
             client.requests.touch();
             match stream.get_ref().1.alpn_protocol() {
-                Some(b"h2") => Box::pin(http2::serve(stream, &client, || places.take(from.ip()))).await,
+                Some(b"h2") => Box::pin(http2::serve(stream, &client, || permits.take(from.ip()))).await,
                 _ => http1::serve(stream, &client).await,
             }
-            drop((place, open));
+            drop((permit, open));
         });
     }
 }
 
-/// Drives a connection whose graceful shutdown has begun. That waits for the client, which may never react.
+/// Drives a connection's graceful shutdown, with a timeout because the client may never react.
 async fn finish(connection: impl Future, client: &Client) {
     client.requests.touch();
     tokio::select! {

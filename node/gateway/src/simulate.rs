@@ -61,7 +61,7 @@ pub enum Policy {
     Fixed(u32),
 }
 
-/// How a policy did.
+/// The results of a simulated policy.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Outcome {
     /// The share of requests that met the objective, in per cent.
@@ -103,7 +103,7 @@ struct Tally {
 }
 
 impl Instance {
-    /// As the gateway counts it.
+    /// Outstanding work, as the gateway's balancer counts it.
     fn work(&self) -> u64 {
         let work = |running: &Running| {
             REQUEST_WORK
@@ -221,7 +221,7 @@ impl World<'_> {
         }
     }
 
-    /// The newest instances go first.
+    /// Scales to `to` instances, draining the newest first.
     fn resize(&mut self, to: u32, ready_us: u64) {
         let live = self.instances.iter_mut().filter(|instance| !instance.is_draining);
         live.skip(to as usize).for_each(|instance| instance.is_draining = true);

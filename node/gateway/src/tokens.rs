@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use holdfast_proto::service::RequestCounts;
 use memchr::memmem::Finder;
 
-/// Enough of the end of one chunk to complete a member that the next one continues.
+/// Bytes kept from the end of a chunk, enough to parse a JSON field that spans two chunks.
 const OVERLAP_BYTES: usize = 64;
 
 /// Inside a JSON string the quote would be escaped, so generated text cannot pass for a count.
@@ -73,7 +73,8 @@ impl TokenScanner {
         }
     }
 
-    /// A stream that reported nothing counts one token for each event, and `prompt` for its input.
+    /// Writes the token counts. For a stream that reported none, estimates one output token per event and `prompt`
+    /// input tokens.
     pub(crate) fn finish(&self, prompt: u64, counts: &mut RequestCounts) {
         let input = self.prompt.or(self.input[0].map(|_| self.input.iter().flatten().sum()));
         (counts.input_tokens, counts.output_tokens, counts.estimated) = match (input, self.output, self.events) {

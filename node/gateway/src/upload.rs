@@ -25,7 +25,8 @@ impl Upload {
         }
     }
 
-    /// Dropping an unread HTTP/2 body resets its stream, and some clients, such as curl 7, then discard the response.
+    /// Wraps a body that is drained for up to `LINGER` when dropped. Dropping an unread HTTP/2 body resets its stream,
+    /// and some clients, such as curl 7, then discard the response.
     pub(crate) fn lingering(body: Incoming) -> Self {
         Self {
             body: Some(body),

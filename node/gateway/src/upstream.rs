@@ -19,14 +19,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::probation::{Outcomes, Pending};
 use crate::{anonymous, lock};
 
-/// Servers close idle connections after 2 s at the earliest, and a `POST` that crosses such a close cannot be repeated.
+/// Servers close idle connections after 2 s at the earliest, and a `POST` that races with the close cannot be retried.
 pub(crate) const IDLE_MS_MAX: u64 = 1_000;
 /// Bounds each connection's buffers, and so the size of a request's or response's head.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 /// Connects to a port of a workload on this node, inside its network namespace if it has one. Blocks.
 pub type Connect = Arc<dyn Fn(LeaseId, Fence, u16) -> io::Result<TcpStream> + Send + Sync>;
-/// The same for one instance.
+/// A [`Connect`] bound to one instance.
 pub(crate) type Dial = Arc<dyn Fn() -> io::Result<TcpStream> + Send + Sync>;
 pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
 

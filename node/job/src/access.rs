@@ -27,7 +27,7 @@ use crate::context::Parts;
 use crate::tree::Kind;
 use crate::{failed, files, lock};
 
-/// Commands beside one workload. Each needs processes outside its cgroup.
+/// Maximum concurrent exec sessions per workload. Each needs processes outside the workload's cgroup.
 const COMMANDS_MAX: usize = 64;
 const READ_BYTES: usize = 64 << 10;
 /// After a command has exited, output is read until it pauses this long: a background process may keep the pipe open.
@@ -143,7 +143,7 @@ async fn feed(mut input: Receiver<Frame>, mut to: impl AsyncWrite + Unpin, termi
     }
 }
 
-/// Sends what `from` has until it ends, or until it pauses after `exited` is set.
+/// Forwards `from` until EOF, or until it pauses after `exited` is set.
 async fn drain(
     mut from: impl AsyncRead + Unpin,
     output: &Sender<Frame>,
@@ -181,7 +181,7 @@ fn resize(terminal: &OwnedFd, Size { rows, columns }: Size) -> io::Result<()> {
     )?)
 }
 
-/// Returns the two ends of a new terminal.
+/// Returns the master and slave of a new pseudoterminal.
 fn open_terminal(size: Size) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = rustix::pty::openpt(flags)?;
@@ -286,7 +286,7 @@ fn put(parts: &Parts, run: RunKey, path: &str, mut input: Receiver<Frame>) -> io
         Err(_) if path.ends_with('/') => (root.create(&rest)?, None),
         Err(_) => (root, Some(&rest)),
     };
-    // Its outputs and volumes are saved when it ends, and would lack what arrives later.
+    // Outputs and volumes are saved when the workload ends, and would miss files that arrive later.
     let check_running = || match enter::is_running(&parts.directory(run)) {
         true => Ok(()),
         false => Err(io::Error::other(format!(

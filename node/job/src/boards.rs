@@ -15,7 +15,7 @@ pub struct Commands {
     pub model: Name,
     /// Loads `$HOLDFAST_BITSTREAM`.
     pub program: Option<String>,
-    /// Removes what a lease has left.
+    /// Clears the state that a lease has left on the device.
     pub reset: String,
     /// A command that takes longer has failed.
     #[serde(default = "timeout_seconds")]

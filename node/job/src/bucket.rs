@@ -130,7 +130,7 @@ impl Bucket {
     pub fn open_with(runtime: Handle, egress: Arc<EgressPolicy>, url: &str, variables: &Values) -> io::Result<Self> {
         let (mut variables, mut virtual_host) = (variables.clone(), false);
         let mut bucket = Self::at(runtime, egress, url, &variables, virtual_host)?;
-        // At most one correction of each.
+        // At most one correction each for the region and the addressing style.
         for _ in 0..2 {
             let Err(error) = bucket.ping() else { break };
             let observed = std::mem::take(&mut *lock(&bucket.endpoint.observations));
@@ -228,7 +228,7 @@ impl Bucket {
             .map_err(text)
     }
 
-    /// Sends a request without a body that the S3 client lacks, and returns the body of the response.
+    /// Sends a bodyless request for an operation that the S3 client lacks, and returns the response body.
     fn call(&self, method: Method, url: Url, headers: HeaderMap) -> io::Result<String> {
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.method_mut() = method;
@@ -284,7 +284,7 @@ impl Bucket {
         self.list_at(&self.key)
     }
 
-    /// The same for any prefix.
+    /// The names of the objects directly below `prefix`.
     pub(crate) fn list_at(&self, prefix: &Key) -> io::Result<Vec<String>> {
         let objects = self.wait(self.store.list_with_delimiter(Some(prefix)))?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());

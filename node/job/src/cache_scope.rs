@@ -1,5 +1,5 @@
-//! Which of a tenant's leases share cached files. A cache holds private models, tokens and code that later workloads run, so it must
-//! not lead from one member to another.
+//! Decides which of a tenant's leases share cached files. A cache holds private models, tokens and code that later
+//! workloads run, so members' caches must be isolated from each other.
 
 use std::path::Path;
 

@@ -153,7 +153,7 @@ impl Node {
 
 /// A node's specs.
 pub(crate) struct Specs {
-    /// The one that wins comes first.
+    /// Highest precedence first.
     parsed: Vec<Spec>,
     unreadable: Option<String>,
 }
@@ -190,7 +190,7 @@ impl Specs {
         Self { parsed, unreadable }
     }
 
-    /// Why one of them is not applied, given the error from verifying the GPUs. Having no spec for GPUs is no fault.
+    /// Returns why a spec is not applied, given the error from verifying the GPUs. Having no GPU spec is not an error.
     pub(crate) fn ignored(&self, error: Option<&io::Error>) -> Option<String> {
         let has_gpus = self.parsed.iter().any(|spec| spec.kind == "nvidia.com/gpu");
         let stale = error.filter(|error| has_gpus || error.kind() != io::ErrorKind::NotFound);

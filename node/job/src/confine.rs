@@ -1,7 +1,7 @@
 //! Confines a program that reads a tenant's archive, image or registry to one directory.
 //!
 //! The program gets mount, PID and IPC namespaces, and a root that holds only that directory and the host's programs, read-only.
-//! Whatever it makes of its input, it can change nothing else. The directory is then as untrusted as the input.
+//! Even if its input exploits it, it can change nothing else. The directory is then as untrusted as the input.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -47,7 +47,7 @@ pub(crate) enum Role {
     Download,
     /// Create files of any owner, mode and type.
     Unpack,
-    /// The same, on what looks like a file system without extended attributes.
+    /// Like `Unpack`, but setting extended attributes fails as unsupported.
     UnpackWithoutAttributes,
 }
 
@@ -167,7 +167,7 @@ fn cover(path: &Path) -> io::Result<()> {
     )?)
 }
 
-/// Adds restrictions to a mount. It keeps those that it has, which a user namespace may not lift.
+/// Adds restrictions to a mount, preserving existing ones, which a user namespace may not lift.
 fn restrict(path: &Path, mut flags: MsFlags) -> io::Result<()> {
     let present = statvfs(path)?.flags();
     for (known, flag) in [
@@ -205,7 +205,7 @@ fn link_targets(directory: &Path, depth: u32) -> Vec<PathBuf> {
     targets.collect()
 }
 
-/// Leaves only the current directory, [`PROGRAMS`], `program` and the `extra` paths.
+/// Pivots to a root that contains only the current directory, [`PROGRAMS`], `program` and the `extra` paths.
 fn change_root(program: &Path, extra: &[PathBuf], data: &Path) -> io::Result<()> {
     // The new root is built over the directory, which `.` still names.
     let root = std::env::current_dir()?;
@@ -239,7 +239,8 @@ fn drop_privileges(role: Role, is_root: bool) -> io::Result<()> {
     let kept = role.capabilities();
     let (current, maximum) = (Some(MEMORY_BYTES_MAX), Some(MEMORY_BYTES_MAX));
     setrlimit(Resource::Data, Rlimit { current, maximum })?;
-    // Root's uid counts on the host's abstract sockets. Unpacking has no network, and creates directories as root.
+    // Services on the host's abstract sockets may trust uid 0. Unpacking keeps it: it has no network, and creates
+    // directories as root.
     if is_root && matches!(role, Role::Convert | Role::Download) {
         let (uid, gid) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
         thread::set_keep_capabilities(true)?;

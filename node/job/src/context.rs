@@ -65,7 +65,7 @@ impl Default for Config {
 pub struct Parts {
     /// This node.
     pub node: NodeId,
-    /// This start of its daemon.
+    /// Identifies this run of the daemon.
     pub incarnation: Incarnation,
     /// Its configuration.
     pub config: Config,
@@ -75,7 +75,7 @@ pub struct Parts {
     pub state: Arc<dyn Fn() -> Arc<State> + Send + Sync>,
     /// Whether the node lease is valid, and the state at least as new as its last renewal.
     pub permitted: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The log.
+    /// Proposes commands to the Raft log.
     pub propose: Arc<dyn Propose>,
     /// The other nodes.
     pub transport: Arc<dyn Transport>,
@@ -83,7 +83,7 @@ pub struct Parts {
     pub engine: Arc<Engine>,
     /// Keeps the working copies of volumes. [`crate::Jobs::start`] sets it.
     pub working_copies: OnceLock<Arc<Volumes>>,
-    /// Where tenants' URLs may lead.
+    /// The egress policy for tenants' URLs.
     pub egress: Arc<EgressPolicy>,
     /// The clocks.
     pub clock: Arc<dyn Clock>,
@@ -116,7 +116,7 @@ pub(crate) struct Host<'a> {
 pub(crate) const TRIAL_TIMEOUT_MS: u64 = 30_000;
 /// Unpacked images, beside the runs.
 pub(crate) const IMAGES_DIR: &str = "images";
-/// In an image's directory: an empty file for each tenant that it counts for.
+/// In an image's directory: an empty file for each tenant whose storage usage includes the image.
 pub(crate) const TENANTS_DIR: &str = "tenants";
 /// In an image's directory: the one tenant that may use it, if its layers may have passed through a worker.
 pub(crate) const OWNER_FILE: &str = "owner";
@@ -126,7 +126,7 @@ pub(crate) const CACHES_DIR: &str = "caches";
 pub(crate) const DOWNLOADS_DIR: &str = "downloads";
 /// In a run: symlinks to the image and the cache that it uses, which protect them from eviction.
 pub(crate) const USED_LINKS: [&str; 2] = ["image", "cache"];
-/// In a run: the same for the directories of its volumes.
+/// In a run: symlinks that protect its volumes' directories from eviction.
 pub(crate) const MOUNTS_DIR: &str = "mounts";
 /// In a run: its `/tmp`.
 pub(crate) const TMP_DIR: &str = "tmp";
@@ -219,7 +219,7 @@ impl Parts {
         });
     }
 
-    /// Proposes a setting that may be lost. Blocks.
+    /// Proposes a setting, best effort. Blocks.
     pub(crate) fn set(&self, setting: Setting) {
         let setting = Box::new(setting);
         let outcome = self
@@ -229,7 +229,7 @@ impl Parts {
     }
 }
 
-/// Makes text fit for the log.
+/// Replaces control characters and truncates text for a Raft log entry.
 pub(crate) fn printable(text: &str) -> String {
     let mut text = text.trim().replace(char::is_control, " ");
     text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));

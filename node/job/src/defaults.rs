@@ -51,9 +51,9 @@ pub(crate) fn write(state: &State, order: &PrepareRequest) -> io::Result<()> {
     }
 }
 
-/// The directory in the daemon's library path from which the kernel check loads CUDA, unless the linker finds it unaided.
+/// The directory in the daemon's `LD_LIBRARY_PATH` from which the GPU kernel check loads CUDA.
 ///
-/// Its other libraries would take precedence over those that a job brings.
+/// `None` if the linker finds CUDA anyway, because the directory's other libraries would shadow a job's own.
 fn driver_directory() -> Option<String> {
     const LIBCUDA: &str = "libcuda.so.1";
     let found = env::split_paths(&env::var_os("LD_LIBRARY_PATH")?).find(|path| path.join(LIBCUDA).exists())?;

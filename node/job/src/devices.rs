@@ -1,6 +1,7 @@
-//! Decides how this node's devices enter a container, and keeps the node's own CDI spec current.
+//! Decides how this node's devices are exposed to containers, and keeps the node's own CDI spec current.
 //!
-//! The operator's specs are used while they match the host, since they may be customized. The probe and each launch verify alike.
+//! The operator's specs are preferred while they match the host, since they may be customized. The probe and each
+//! launch run the same checks.
 
 mod rdma;
 
@@ -62,7 +63,7 @@ pub(crate) fn explain(operators: io::Error, own: io::Error, failure: Option<&str
 struct Layout {
     driver: Option<String>,
     gpus: Vec<DeviceId>,
-    /// Of the toolkit, and of the linker's cache, which changes when a driver package adds a library.
+    /// File stamps of the toolkit and of the linker cache, which changes when a driver package adds a library.
     stamps: [Option<tool::Stamp>; 2],
 }
 
@@ -76,7 +77,7 @@ struct Generation {
     problem: Option<String>,
 }
 
-/// Its calls block.
+/// Resolves devices to container edits. All methods block.
 pub(crate) struct Devices {
     host: watch::Receiver<HostReport>,
     generation: Mutex<Generation>,
@@ -177,7 +178,7 @@ impl Devices {
         (self.edits(parts, host, &specs, &all), rdma::edits(host, &specs))
     }
 
-    /// Returns the edits for a launch. An error is the node's.
+    /// Returns the container edits for a launch. An error counts against the node.
     pub(crate) fn of_run(&self, parts: &Parts, devices: &[DeviceId], has_rdma: bool) -> io::Result<Edits> {
         if devices.is_empty() {
             return Ok(Edits::default());

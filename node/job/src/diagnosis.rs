@@ -1,4 +1,4 @@
-//! The facts about containers for `holdfast doctor`, which runs outside the daemon and changes nothing of the node's.
+//! Container checks for `holdfast doctor`, which runs outside the daemon and does not modify the node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ const STATUS_FILE: &str = "containers.json";
 pub struct Status {
     /// The node has started a container with its GPUs, so tenants may depend on that.
     pub has_worked: bool,
-    /// The same for an image, which needs the hooks too.
+    /// The node has also started an image with its GPUs, which needs the CDI hooks.
     pub has_run_images: bool,
     /// Why it cannot run sandboxes or images.
     pub problem: Option<String>,

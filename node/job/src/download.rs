@@ -38,14 +38,14 @@ const HOLDERS_MAX: usize = 8;
 /// How often a downloader checks whether another node has finished.
 const LOOK_EVERY_MS: u64 = 3_000;
 
-/// Takes the bytes that have come from the origin so far, and fails once the download must stop.
+/// A progress callback. Takes the bytes downloaded from the origin so far, and fails once the download must stop.
 pub(crate) type Watch<'a> = dyn Fn(u64) -> io::Result<()> + 'a;
 
 /// An origin, and the place where a run needs its files. All calls block.
 pub(crate) trait Source {
     const IS_IMAGE: bool = false;
 
-    /// Puts the files in place from the origin. Lists them, unless they are not of the expected version.
+    /// Downloads the files from the origin and lists them. `None` if they are not the expected version.
     fn download(&self, watch: &Watch<'_>) -> io::Result<Option<Vec<Entry>>>;
 
     /// The size of the files, or 0 if it is not known beforehand.
@@ -58,7 +58,7 @@ pub(crate) trait Source {
         false
     }
 
-    /// Fails unless this much more may be put in place.
+    /// Fails unless this many more bytes may be written.
     fn admit(&self, _bytes: u64) -> io::Result<()> {
         Ok(())
     }
@@ -70,7 +70,7 @@ pub(crate) trait Source {
     fn open(&self, entry: &Entry) -> io::Result<impl Read>;
 }
 
-/// An entry that is the same on every node, so that all copies of a download have one root.
+/// Builds an entry with a fixed mode and mtime, so that every node's copy of a download has the same root digest.
 pub(crate) fn entry(path: impl Into<std::path::PathBuf>, kind: Kind) -> Entry {
     Entry {
         path: path.into(),
@@ -84,7 +84,8 @@ pub(crate) fn bytes_of(entry: &Entry) -> u64 {
     if let Kind::File(bytes) = entry.kind { bytes } else { 0 }
 }
 
-/// Puts a source's files in place. `name` is as the lease has it, and `version` must change with the content. Blocks.
+/// Fetches a source's files. `name` is the source as the lease spells it, and `version` must change with the content.
+/// Blocks.
 pub(crate) fn obtain<S: Source>(
     preparation: &Preparation<'_>,
     name: &str,
@@ -128,7 +129,8 @@ pub(crate) fn obtain<S: Source>(
         has_waited = true;
     };
     let cached = download_cache::find(parts, &download.key);
-    // Runs that read the local copy, or have waited for one in vain, do not take turns.
+    // Release the node's claim on this download. Runs that read the local copy, or have already waited once, proceed in
+    // parallel.
     if cached.is_some() || !is_first {
         download.progress = Arc::default();
     }
@@ -197,7 +199,8 @@ impl<S: Source> Download<'_, S> {
         None
     }
 
-    /// A copy cannot be checked against its origin, so a worker supplies only the tenants whose leases it could change anyway.
+    /// Whether to accept a node's copy, which cannot be verified against the origin. A worker is trusted only for
+    /// tenants whose leases it runs, and could tamper with anyway.
     fn trusts(&self, node: NodeId) -> bool {
         let state = (self.parts.state)();
         let own = state
@@ -309,7 +312,7 @@ impl<S: Source> Download<'_, S> {
                     .read_bundle(self.preparation.run.lease, &self.key.tenant, shard.clone());
                 match self.copy(parts.runtime.block_on(bundle))? {
                     None => {
-                        // One that was lost may come back with an intact copy.
+                        // Exclude only live holders: a lost node may return with an intact copy.
                         let present = shard.holders.into_iter().filter(|node| self.is_alive(*node));
                         self.bad_holders.borrow_mut().extend(present);
                     }
@@ -335,7 +338,7 @@ impl<S: Source> Download<'_, S> {
         }
     }
 
-    /// Unpacks a bundle and lists it. `None` if another copy may do better.
+    /// Unpacks a bundle and lists it. `None` if the caller should try another copy.
     fn copy(&self, bundle: Result<Reader, holdfast_checkpoint::Error>) -> io::Result<Option<Vec<Entry>>> {
         let Ok(mut bundle) = bundle else { return Ok(None) };
         let entries = bundle.entries.iter().map(entry_of).collect();

@@ -78,7 +78,7 @@ impl CachedDownload {
     }
 
     pub(crate) fn delete(&self) {
-        // The record goes first. What a failure leaves is deleted under disk pressure or at the next start.
+        // Delete the record first. Leftovers from a failure are deleted under disk pressure or at the next start.
         let _ = fs::remove_file(self.directory.join(RECORD_FILE));
         let _ = fs::remove_dir_all(&self.directory);
     }
@@ -117,7 +117,7 @@ pub(crate) fn delete(parts: &Parts, is_chosen: impl Fn(&Key) -> bool) {
         .for_each(|copy| copy.delete());
 }
 
-/// Deletes a tenant's images, or with its cache its inputs and models.
+/// Deletes a tenant's cached images if `kind` is `Images`, and otherwise its cached inputs and models.
 pub(crate) fn delete_files(parts: &Parts, tenant: &TenantId, kind: NodeFiles) {
     delete(parts, |key| {
         key.tenant == *tenant && key.is_image == (kind == NodeFiles::Images)
@@ -147,7 +147,7 @@ pub(crate) fn insert(parts: &Parts, key: &Key, fill: impl FnOnce(Writer) -> io::
     Ok(())
 }
 
-/// Makes the caller this node's one run that works on a download, for as long as it holds the returned counter of bytes.
+/// Claims a download on this node until the returned byte counter is dropped. `None` if another run holds the claim.
 pub(crate) fn begin(parts: &Parts, key: &Key) -> Option<Arc<AtomicU64>> {
     let (mut active, progress) = (lock(&ACTIVE), Arc::default());
     active.retain(|_, progress| progress.strong_count() > 0);
@@ -196,7 +196,7 @@ fn load(parts: &Parts, directory: PathBuf) -> Option<CachedDownload> {
 fn tidy(parts: &Parts) {
     let (state, mut all, mut counts) = ((parts.state)(), copies(parts), BTreeMap::new());
     all.sort_by_cached_key(|copy| std::cmp::Reverse(copy.used_ms()));
-    // Every tenant's newest comes before any tenant's second, so that one cannot crowd out the others.
+    // Rank copies round-robin by tenant, newest first, so that one tenant cannot crowd out the others.
     let rank = |copy: Arc<CachedDownload>| {
         let count = counts
             .entry(copy.record.key.tenant.clone())

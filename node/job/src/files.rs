@@ -35,13 +35,13 @@ pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
     parts.runs_on_disk().into_iter().rfind(launched).ok_or_else(absent)
 }
 
-/// A directory of the node whose own path the workload cannot change, and a path below it, which it can.
+/// A trusted host directory, and a relative path below it whose components the workload controls.
 type Place = (PathBuf, PathBuf);
 
 /// Which files of an image's overlay a view has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layers {
-    /// The image's too, while the workload runs.
+    /// The image and the writable layer, while the workload runs.
     All,
     /// Only what the workload was given or has written.
     Written,
@@ -94,7 +94,7 @@ fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -
     let path = |value: &serde_json::Value| PathBuf::from(value.as_str().unwrap_or_default());
     let mounts = container.config["mounts"].as_array().into_iter().flatten();
     let upper = directory.join(LAYER_DIR).join(UPPER_DIR);
-    // A release without writable layers made none. A layer that was deleted is reported when it is opened.
+    // Runs from earlier releases have no writable layer. A deleted layer is reported when it is opened.
     let image = (upper.exists() || (container.image.is_some() && !directory.join(WORK_DIR).exists()))
         .then(|| ("/".into(), Some(whole(overlay(ROOT_MOUNT, upper)))));
     let mounts = mounts.map(|mount| (path(&mount["destination"]), on_node(path(&mount["source"]))));
@@ -166,8 +166,8 @@ impl View {
         normal(&self.cwd.join(path.strip_prefix("~/").unwrap_or(path)))
     }
 
-    /// Returns a path without symlinks, the workload's or else the image's. Each target is a path of the workload's again, so none
-    /// leads to the host. `None` for a loop, or for a place that cannot be copied.
+    /// Resolves symlinks, looking in the workload's files and then the image. Targets are interpreted in the workload's
+    /// view, so none escapes to the host. `None` for a loop, or for a location that cannot be copied.
     fn resolve(&self, run: RunKey, path: &Path) -> Option<PathBuf> {
         let target_of = |link: &Path| {
             let written = self.locate(run, link).ok().filter(|(root, rest)| root.has(rest));
@@ -224,7 +224,8 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
     view.locate(run, &view.absolute(path))
 }
 
-/// Returns a function that locates a path of an ended run if nothing is there, and it is in scratch space that a restart empties.
+/// Returns a function that maps an ended run's path to the host, but only if the path does not exist and is in scratch
+/// space that a restart empties.
 pub(crate) fn vacancies(parts: &Parts, run: RunKey) -> io::Result<impl Fn(&Path) -> Option<(Dir, PathBuf)> + use<>> {
     let (mut view, directory) = (view(parts, run, Layers::Written)?, parts.directory(run));
     for (_, place) in &mut view.roots {
@@ -251,7 +252,7 @@ pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<
             .and_then(|(root, rest)| root.walk(&rest, "".as_ref(), stop));
         !walked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
-    // A symlink that leads nowhere is saved as such.
+    // A dangling symlink is saved as a symlink.
     let found = |path: PathBuf| view.resolve(run, &path).filter(exists).or(Some(path).filter(exists));
     let mut places: Vec<_> = [own]
         .into_iter()
@@ -267,7 +268,7 @@ pub(crate) fn left_in_image(parts: &Parts, run: RunKey, path: &str) -> Option<Pa
     let (view, mut found) = (view(parts, run, Layers::Written).ok()?, None);
     let top = view.absolute(path);
     let is_written = |path: &Path| view.locate(run, path).is_ok_and(|(root, rest)| root.has(&rest));
-    // The first one ends the walk. So does a path that the image lacks.
+    // The walk ends with an error at the first match, or if the image lacks the path.
     let _ = view.image.as_ref()?.walk(
         top.strip_prefix("/").ok()?,
         top.strip_prefix("/").ok()?,

@@ -23,10 +23,10 @@ use crate::{failed, lock, tool};
 
 /// In the data directory: the markers, and the bitstream that is being loaded.
 const DIRECTORY: &str = "devices";
-/// Several times the largest FPGA's.
+/// Several times the bitstream size of the largest FPGA.
 const BITSTREAM_BYTES_MAX: u64 = 1 << 30;
 const SWEEP_EVERY: Duration = Duration::from_millis(500);
-/// How long the previous run's processes may take to go.
+/// How long the previous run's processes may take to exit.
 const PREVIOUS_RUN_MS_MAX: u64 = 60_000;
 
 impl Board {
@@ -60,13 +60,15 @@ impl Board {
         }
     }
 
-    /// A failure quarantines the device. Its marker stays, so the reset is repeated once an operator has cleared it.
+    /// Resets the device, or quarantines it on failure. The marker then stays, so the reset is retried once an operator
+    /// clears the quarantine.
     fn reset(&self, parts: &Parts) -> io::Result<()> {
         let Err(error) = self.run(parts, &self.commands.reset, None) else {
             return fs::remove_file(self.file(parts, "used"));
         };
         let reason = printable(&format!("reset failed: {error}"));
         tracing::warn!(device = %self.id, reason, "quarantining");
+        // A `HealthEdge` is a change in a device's health grade.
         let edges = vec![HealthEdge {
             device: self.id,
             grade: Grade::Quarantined,
@@ -86,7 +88,7 @@ impl Board {
     }
 }
 
-/// Resets a run's devices if they are not clean, and marks them as used. An error is the node's. Blocks.
+/// Resets a run's devices if they are not clean, and marks them as used. An error counts against the node. Blocks.
 pub(crate) fn claim(parts: &Parts, run: RunKey, devices: &[DeviceId]) -> io::Result<()> {
     for board in devices.iter().filter_map(|id| parts.boards.0.get(id)) {
         let (_busy, deadline_ms) = (lock(&board.busy), parts.clock.boot_ms() + PREVIOUS_RUN_MS_MAX);
@@ -108,7 +110,8 @@ pub(crate) fn claim(parts: &Parts, run: RunKey, devices: &[DeviceId]) -> io::Res
     Ok(())
 }
 
-/// Loads a bitstream from a run's working directory into each of its devices. An error is the tenant's. Blocks.
+/// Loads a bitstream from a run's working directory into each of its devices. An error is attributed to the tenant.
+/// Blocks.
 pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &str) -> io::Result<()> {
     let work = Dir::open(&parts.directory(run).join(WORK_DIR), None)?;
     for id in devices {
@@ -135,7 +138,7 @@ pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &s
     Ok(())
 }
 
-/// Resets devices whose run is over. Ends with the node.
+/// Resets devices whose run has ended. Loops until the node shuts down.
 pub(crate) fn sweep(parts: &Weak<Parts>) {
     while let Some(parts) = parts.upgrade().filter(|parts| !parts.boards.0.is_empty()) {
         for board in parts.boards.0.values() {

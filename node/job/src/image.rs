@@ -75,7 +75,7 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, image: &Image, secrets: &V
     let source = source_of(tenant, image);
     let directory = parts.image_directory(&parts.private_image(tenant, &source).unwrap_or(source));
     pull_once(preparation, image, secrets, &directory)?;
-    // Not with its parents, which would bring an evicted image back as an empty one.
+    // Not `create_dir_all`, which would recreate an evicted image as an empty directory.
     let _ = fs::create_dir(directory.join(TENANTS_DIR));
     fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")
 }
@@ -100,7 +100,7 @@ fn claim(preparation: &Preparation<'_>, image: &Image, secrets: &Values, source:
 /// Pulls an image unless it is cached, or another pull brings it.
 fn pull_once(preparation: &Preparation<'_>, image: &Image, secrets: &Values, directory: &Path) -> io::Result<()> {
     let tenant = preparation.tenant;
-    // Before the claim on the image, so that a tenant's wait for its turn holds up no other tenant.
+    // Take a pull slot before locking the image, so that a tenant waiting for a slot blocks no other tenant.
     let waiting = || {
         preparation.progress(|| format!("Waiting for other pulls before {}", image.name));
         preparation.check(0)
@@ -227,7 +227,7 @@ fn archive_format(archive: impl Read) -> io::Result<&'static str> {
 /// The kinds of extended attributes in an image.
 #[derive(Default)]
 struct Attributes {
-    /// Only the host's administrator may set them, and only the host's kernel acts on them.
+    /// Privileged attributes, which only the host's root may set and only its kernel uses.
     for_host: bool,
     /// Users' attributes and ACLs.
     for_workload: bool,
@@ -247,7 +247,8 @@ impl Attributes {
         }
     }
 
-    /// A confined umoci fails on the host's kind, and can leave out only all attributes or none.
+    /// Chooses how to unpack. A confined umoci fails on privileged attributes, and can skip only all attributes or
+    /// none.
     fn role(&self) -> io::Result<Role> {
         match (self.for_host, self.for_workload) {
             (false, _) => Ok(Role::Unpack),

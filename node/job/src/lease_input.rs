@@ -84,9 +84,9 @@ fn name(input: &LeaseInput) -> String {
     format!("input {}:{}", input.lease, input.path)
 }
 
-/// Returns the error that moves or ends the lease.
+/// Classifies an error: a node fault requeues the lease, and any other error ends it.
 fn blame(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -> io::Error {
-    // Whatever a retry can change has been retried.
+    // Transient errors have already been retried.
     preparation.is_final.set(true);
     let state = (preparation.parts.state)();
     let lease = state.leases.get(&preparation.run.lease);
@@ -98,7 +98,7 @@ fn blame(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -
     }
 }
 
-/// Whether another node, or a later try, may do better.
+/// Whether to requeue the lease, because another node or a later attempt may succeed.
 fn moves(kind: ErrorKind, has_run: bool) -> bool {
     match kind {
         ErrorKind::Other | ErrorKind::QuotaExceeded => false,

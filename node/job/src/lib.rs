@@ -1,4 +1,4 @@
-//! Everything that a workload needs around its command: code, an image, a sandbox, secrets, data and a way in.
+//! Provides a workload's code, image, sandbox, secrets, data and remote access.
 //!
 //! Before the executor launches a run, `prepare` unpacks its upload, pulls its `image`, downloads from its `bucket`, fetches its
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads

@@ -62,7 +62,7 @@ fn is_due(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> bool {
         .is_some_and(|at| *ready[at] == parts.node)
 }
 
-/// Ends with the node.
+/// Starts the copies that are due, until the node shuts down.
 pub(crate) async fn run(parts: Weak<Parts>) {
     let mut running = BTreeMap::<LeaseId, (TenantId, JoinHandle<History>)>::new();
     let mut idle = BTreeMap::<LeaseId, History>::new();

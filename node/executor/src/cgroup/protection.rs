@@ -1,8 +1,9 @@
-//! Favours the daemon's cgroup over its workloads, and reads back what is in force.
+//! Prioritizes the daemon's cgroup over its workloads, and reads back which settings took effect.
 //!
-//! Weights act among siblings, and the daemon and its workloads part at the top of the tree. So the workloads' slice gets a low
-//! weight; a high one on the service would do nothing on cgroup v2, and would pass to the workloads on v1. The daemon sets all
-//! of it at run time, because the sizes depend on the host, and an installed unit may be older than the program.
+//! Weights apply among siblings, and the daemon's and the workloads' cgroups diverge at the top of the tree. So the
+//! workloads' slice gets a low weight; a high one on the service would do nothing on cgroup v2, and workloads would
+//! inherit it on v1. The daemon applies the settings at run time, because the sizes depend on the host, and an
+//! installed unit may be older than the binary.
 
 use std::io;
 use std::path::Path;
@@ -18,7 +19,7 @@ use super::reserve::{
 use super::spec::GroupChoice;
 
 const DEFAULT_WEIGHT: u64 = 100;
-/// Supervisors are in the slice too, and a workload must run to be frozen, so it is not lower.
+/// Not lower, because supervisors are in the slice too, and a workload must be scheduled before it can freeze.
 const SLICE_CPU_WEIGHT: u64 = 25;
 const SLICE_IO_WEIGHT: u64 = 10;
 
@@ -26,15 +27,16 @@ const SLICE_IO_WEIGHT: u64 = 10;
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Protection {
-    /// The daemon outweighs all workloads together.
+    /// The daemon has a higher CPU weight than all workloads together.
     pub cpu_weight: bool,
-    /// Likewise, on disks that honour weights.
+    /// The daemon has a higher I/O weight, on disks that honour weights.
     pub io_weight: bool,
-    /// The sum of workloads is limited to less than the host has.
+    /// The workloads' total memory is limited to less than the host has.
     pub memory_limit: bool,
     /// The daemon's pages are exempt from reclaim.
     pub memory_min: bool,
-    /// The `MemoryMax` that this daemon chose for the slice, which the next one must not take for the operator's.
+    /// The `MemoryMax` that this daemon chose for the slice, so that the next daemon does not mistake it for an
+    /// operator's setting.
     pub slice_bytes: u64,
 }
 
@@ -43,7 +45,10 @@ pub fn offer_memory(bytes: u64) {
     OFFERED.get_or_init(|| bytes);
 }
 
-/// Call it after the isolation probe, which obtains the cgroups and finds whether leases have `cpu` and `memory` limits. Blocks.
+/// Applies the protections and returns those in force. Blocks.
+///
+/// Call it after the isolation probe, which obtains the cgroups and finds whether leases have `cpu` and `memory`
+/// limits.
 pub fn establish(cpu: bool, memory: bool, previous: Protection) -> Protection {
     let hierarchies = Hierarchies::read();
     let Some((mount, own)) = hierarchies.unified() else {
@@ -102,7 +107,7 @@ fn configure_units(mount: &Path, own: &Path, limit: u64, previous: u64) -> io::R
     let limits = [
         ("CPUWeight", SLICE_CPU_WEIGHT),
         ("IOWeight", SLICE_IO_WEIGHT),
-        // On the slice, it also covers the scopes of earlier daemons.
+        // A limit on the slice also covers the scopes of earlier daemons.
         ("MemoryMax", limit),
         ("MemoryMin", supervisor_bytes(total)),
     ];
@@ -121,7 +126,7 @@ fn configure_units(mount: &Path, own: &Path, limit: u64, previous: u64) -> io::R
 fn set_defaults(unit: &str, properties: &[(&str, u64)]) -> io::Result<()> {
     let names = properties.iter().map(|(name, _)| format!("--property={name}"));
     let shown = systemctl(&["show", unit], &Vec::from_iter(names))?;
-    // It fails for a unit without files.
+    // `systemctl cat` fails for a unit without files.
     let files = systemctl(&["cat", unit], &[]).unwrap_or_default();
     let unset = properties
         .iter()
@@ -133,7 +138,8 @@ fn set_defaults(unit: &str, properties: &[(&str, u64)]) -> io::Result<()> {
     Ok(())
 }
 
-/// `systemctl show` prints an explicit `infinity` or 0 like the default. An empty assignment restores the default.
+/// Whether the unit files set a property, since `systemctl show` prints an explicit `infinity` or 0 like the default.
+/// An empty assignment restores the default.
 fn is_assigned(files: &str, name: &str) -> bool {
     let mut settings = files.lines().filter_map(|line| line.split_once('='));
     settings

@@ -7,9 +7,11 @@ use std::{fs, io};
 use super::hierarchy::{HELPERS_LEAF, SUPERVISORS_LEAF, Version};
 use super::{CgroupDir, read};
 
-/// Half of the eighth that a node keeps from the scheduler by default, so that leases within their limits never meet it.
+/// The daemon reserves 1/16 of the memory. By default a node withholds 1/8 from the scheduler, so leases within their
+/// own limits never reach the combined limit.
 const RESERVED_PART: u64 = 16;
-/// The kernel, the system's services and the daemon need this much on any host. With less, it thrashes before the limit is met.
+/// The kernel, system services and the daemon need this much on any host. With less, the host thrashes before the limit
+/// is reached.
 const RESERVED_BYTES_MIN: u64 = 512 << 20;
 const RESERVED_BYTES_MAX: u64 = 4 << 30;
 /// Ten times the default, and the most that BFQ accepts.
@@ -34,13 +36,13 @@ pub(super) fn host_bytes() -> u64 {
     nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |host| host.ram_total())
 }
 
-/// The daemon's part of `total` bytes.
+/// The memory reserved for the daemon, out of `total` bytes.
 pub(super) fn daemon_bytes(total: u64) -> u64 {
     let wanted = (total / RESERVED_PART).clamp(RESERVED_BYTES_MIN, RESERVED_BYTES_MAX);
     wanted.min(total / 4)
 }
 
-/// The supervisors' part, where they have a cgroup of their own.
+/// The memory reserved for supervisors, if they have their own cgroup.
 pub(super) fn supervisor_bytes(total: u64) -> u64 {
     daemon_bytes(total) / 4
 }
@@ -67,7 +69,7 @@ pub(super) fn limit_sum(lease: &CgroupDir, offered: u64) -> io::Result<()> {
     let root = lease.dir.parent().ok_or(io::ErrorKind::NotFound)?;
     let base = root.parent().ok_or(io::ErrorKind::NotFound)?;
     let total = available_bytes(base, lease.version);
-    // In a scope, the slice's limit has already taken the daemon's part off.
+    // In a systemd scope, the slice's limit already excludes the daemon's reserve.
     let reserved = match base.join(SUPERVISORS_LEAF).exists() {
         true => supervisor_bytes(total),
         false => daemon_bytes(total),

@@ -1,16 +1,17 @@
 //! Starts runs without waiting for them.
 //!
-//! A run is [`ActualState::Silent`] until its launch has a result: it may execute, so it is neither reported nor replaced.
+//! A run is [`ActualState::Silent`] (state unknown) until its launch has a result. It may already be executing, so it
+//! is neither reported nor replaced.
 
 use super::{
     ActualState, Assignments, Core, Deadlines, Entry, JournalError, Processes, RunKey, RunPermit, Step, assignment_of,
 };
 
-/// Launches that one turn begins. They share one sync of the journal.
+/// Maximum launches per reconciliation pass. They share one fsync of the journal.
 pub(super) const LAUNCHES_PER_TURN: usize = 8;
-/// Launches that may compete for the CPU with each other and with the daemon.
+/// Maximum concurrent launches, which compete for the CPU with each other and with the daemon.
 pub(super) const LAUNCHES_MAX: usize = 16;
-/// A launch that takes longer is waiting for something else, and no longer counts toward that limit.
+/// A slower launch is not CPU-bound, and no longer counts toward `LAUNCHES_MAX`.
 pub(super) const SLOW_LAUNCH_MS: u64 = 500;
 
 /// A launch in progress.
@@ -33,7 +34,7 @@ impl<P: Processes> Core<P> {
         self.recent_launches(now_ms) >= LAUNCHES_PER_TURN
     }
 
-    /// How many launches this turn may begin.
+    /// How many launches this reconciliation pass may begin.
     pub(super) fn launch_slots(&self, now_ms: u64) -> usize {
         let free = LAUNCHES_MAX.saturating_sub(self.recent_launches(now_ms));
         if self.is_draining {

@@ -54,7 +54,7 @@ pub fn attempts(root: &Path, era: Era, origin: NodeId, lease: LeaseId, epoch: Ep
 
 /// Lists every readable log on node `me`, including copies, with its directory.
 pub fn all(root: &Path, era: Era, me: NodeId, now: Timestamp) -> Vec<(Log, PathBuf)> {
-    // In the order in which a directory moves, so that none is missed.
+    // Search in the order in which directories move, so that a concurrent move hides none.
     let mut recent = runs_in(root);
     let retired = runs_in(&root.join(RETIRED_DIR)).into_iter();
     recent.extend(retired.filter(|(_, path)| era_of(path) == Some(era)));

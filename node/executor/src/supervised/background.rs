@@ -11,7 +11,8 @@ use crate::assignment::RunKey;
 /// At most one step per run, each with a result of type `T`.
 #[derive(Debug)]
 pub(super) struct Background<T> {
-    /// Receives a byte after each step. Without it nobody would collect a result in time, so steps run on the caller's thread.
+    /// Wakes the worker with a byte after each step. If `None`, results would not be collected promptly, so steps run
+    /// on the caller's thread.
     pub wake: Option<Arc<UnixStream>>,
     pending: BTreeSet<RunKey>,
     results: Arc<Mutex<Vec<(RunKey, T)>>>,

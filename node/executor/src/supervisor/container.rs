@@ -29,11 +29,11 @@ const LOG_FILE: &str = "runc.log";
 /// Exists if the workload's files left no room for the container.
 const FULL_FILE: &str = "full";
 
-/// Prepares the bundle and becomes runc. Returns only on failure.
+/// Prepares the bundle and execs runc. Returns only on failure.
 pub(super) fn launch(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) -> io::Error {
     if let Err(error) = prepare(container, spec, run_dir, group) {
         if error.kind() == io::ErrorKind::QuotaExceeded {
-            // Without it, the node is blamed.
+            // Without this marker, the failure counts against the node.
             let _ = fs::write(FULL_FILE, "");
         }
         return error;
@@ -66,7 +66,7 @@ fn prepare(container: &Container, spec: &Spec, run_dir: &Path, group: &Group) ->
     fs::write("config.json", config.to_string())
 }
 
-/// Lets every user of the container open `/dev/stdout` and its kind, which are the host's pipes.
+/// Lets every container user reopen the standard streams, such as `/dev/stdout`, whose pipes the host owns.
 pub(crate) fn share_streams() -> io::Result<()> {
     for stream in [io::stdin().as_fd(), io::stdout().as_fd(), io::stderr().as_fd()] {
         if SFlag::from_bits_truncate(fstat(stream)?.st_mode) & SFlag::S_IFMT == SFlag::S_IFIFO {
@@ -102,7 +102,8 @@ pub(super) fn outcome(run_dir: &Path) -> Result<Pid, i32> {
     })
 }
 
-/// runc quotes the output of a failed hook, which may have missed a program of its own.
+/// Whether runc's log reports a failed hook. It quotes the hook's output, where "not found" does not refer to the
+/// workload's program.
 fn is_about_hook(log: &str) -> bool {
     log.contains(" hook #")
 }

@@ -21,7 +21,7 @@ pub const MARKER_FILE: &str = "pausable";
 pub const PAUSE_MS_MAX: u64 = 5_000;
 const SOCKET_FILE: &str = "pause.sock";
 
-/// A socket's path holds at most 107 bytes.
+/// Returns the socket's path via `/proc/self/fd`, because a socket path is limited to 107 bytes.
 fn short_path(directory: &File) -> String {
     format!("/proc/self/fd/{}/{SOCKET_FILE}", directory.as_raw_fd())
 }
@@ -55,7 +55,7 @@ impl Pause {
         Ok(Self(stream))
     }
 
-    /// Whether the workload has been paused ever since.
+    /// Whether the workload has stayed paused since [`Self::begin`].
     pub fn is_held(&self) -> bool {
         is_open(&self.0)
     }
@@ -112,7 +112,7 @@ impl PauseServer {
                 .and_then(|()| stream.write_all(b"1"))
                 .is_ok()
         {
-            // The client waits for it to take hold.
+            // Do not block: the client waits for the freeze to complete.
             let _ = group.freeze(0);
             self.held = Some((stream, boot_ms() + PAUSE_MS_MAX));
         }

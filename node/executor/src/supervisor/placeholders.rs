@@ -1,4 +1,4 @@
-//! Holds a process that opens a placeholder, a restored file whose data is still on another node, until the daemon has filled it.
+//! Blocks opens of a placeholder (a restored file whose data is still on another node) until the daemon has filled it.
 //!
 //! fanotify reports each open. The supervisor listens, because it outlives the daemon: without a listener the kernel would allow the
 //! open, and the workload would read zeros. The two talk through the files of [`Paths`].
@@ -18,9 +18,10 @@ use crate::procfs;
 
 /// In a run's directory, out of a sandbox's reach.
 pub const DIR: &str = "placeholders";
-/// In that directory: an empty file for each inode on which a process waits. The daemon removes it when it is done or has failed.
+/// In [`DIR`]: an empty file for each inode that a process is waiting for. The daemon removes the file after the fetch
+/// succeeds or fails.
 pub const REQUESTS_DIR: &str = "requests";
-/// In that directory: the process whose opens pass.
+/// In [`DIR`]: identifies the daemon, whose opens are never blocked.
 const DAEMON_FILE: &str = "daemon";
 const POLL_MS: u64 = 10;
 
@@ -28,9 +29,9 @@ const POLL_MS: u64 = 10;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Paths {
-    /// A hard link, which reaches it wherever the workload moves it.
+    /// A hard link to the placeholder, which stays valid if the workload renames the file.
     pub link: PathBuf,
-    /// Exists until it is filled.
+    /// Exists until the placeholder is filled.
     pub description: PathBuf,
     /// See [`REQUESTS_DIR`].
     pub request: PathBuf,
@@ -39,7 +40,7 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Names them.
+    /// Returns the paths for an inode in a run's directory.
     pub fn new(run: &Path, inode: u64) -> Self {
         let link = run.join(DIR).join(inode.to_string());
         Self {
@@ -69,10 +70,10 @@ fn identify(pid: i32) -> Option<(i32, u64)> {
     Some((pid, procfs::stat(pid)?.start_ticks))
 }
 
-/// Lets this process open a run's placeholders as they are.
+/// Lets this process open a run's placeholders without waiting for their data.
 ///
 /// # Errors
-/// When that cannot be recorded.
+/// When the exemption cannot be written.
 pub fn exempt_self(run: &Path) -> io::Result<()> {
     record::write_atomic(&run.join(DIR), DAEMON_FILE, &identify(std::process::id().cast_signed()))
 }
@@ -94,14 +95,14 @@ fn listen(files: impl IntoIterator<Item = PathBuf>) -> nix::Result<Fanotify> {
     Ok(group)
 }
 
-/// Whether opens can be held here, which needs root and a kernel with permission events.
+/// Whether this host can block opens, which needs root and fanotify permission events.
 pub fn is_supported(run: &Path) -> bool {
     listen([run.to_owned()]).is_ok()
 }
 
 pub(super) struct Gate {
     run: PathBuf,
-    /// The guard inherits it, so that the supervisor's death releases no open.
+    /// The fanotify group. The guard inherits it, so that opens stay blocked if the supervisor dies.
     group: Option<Fanotify>,
     waiting: BTreeMap<u64, Vec<FanotifyEvent>>,
 }
@@ -130,7 +131,7 @@ impl Gate {
     pub(super) fn serve(&mut self, mut report: impl FnMut(&str)) {
         let Some(group) = &self.group else { return };
         let is_filled = |paths: &Paths| matches!(paths.description.try_exists(), Ok(false));
-        // One batch for each turn, so that a flood of opens delays no deadline.
+        // One batch per call, so that a flood of opens cannot delay a deadline.
         for event in group.read_events().unwrap_or_default() {
             let daemon = record::read(&self.run.join(DIR), DAEMON_FILE).ok().flatten();
             match event.fd().and_then(|fd| rustix::fs::fstat(fd).ok()) {
@@ -166,7 +167,7 @@ impl Gate {
 }
 
 impl Drop for Gate {
-    /// Closing the group would allow the opens of processes outside the workload.
+    /// Denies pending opens. Closing the group would allow those of processes outside the workload.
     fn drop(&mut self) {
         if let Some(group) = &self.group {
             self.waiting

@@ -53,7 +53,7 @@ impl Recorder {
             && let (Some(file), Ok(text)) = (&self.file, serde_json::to_string(&progress))
         {
             self.next_ms = Some(progress.seen_ms + INTERVAL_MS);
-            // On a full disk, the bill rests on what the log observed.
+            // If the disk is full, billing falls back to the times in the Raft log.
             let _ = file.write_all_at(format!("{text:RECORD_BYTES$}").as_bytes(), 0);
         }
     }

@@ -25,7 +25,7 @@ pub const NOTICE_FILE: &str = "notice";
 /// Exists if the container did not start.
 #[doc(hidden)]
 pub const NOT_STARTED_FILE: &str = "not-started";
-/// Exists too if a hook failed.
+/// Exists, along with [`NOT_STARTED_FILE`], if an OCI hook failed.
 #[doc(hidden)]
 pub const HOOK_FAILED_FILE: &str = "hook-failed";
 /// A symlink to the standard input pipe. The client that opens it removes it, and ends the input by closing the pipe.
@@ -42,7 +42,7 @@ pub const BUNDLE_DIR: &str = "bundle";
 pub const STAGE: &str = "/run/holdfast-container";
 /// The container's root, in [`STAGE`].
 pub const ROOT_MOUNT: &str = "rootfs";
-/// The working directory over the image's own, in [`STAGE`].
+/// The overlay of the run's working directory on the image's `/workspace`, in [`STAGE`].
 pub const WORKSPACE_MOUNT: &str = "workspace";
 /// Where a plain process sees its workspace, if [`WORKSPACE_VARIABLE`] says so.
 #[doc(hidden)]
@@ -50,9 +50,9 @@ pub const WORKSPACE_PATH: &str = "/run/holdfast-workspace";
 /// See [`WORKSPACE_PATH`].
 #[doc(hidden)]
 pub const WORKSPACE_VARIABLE: &str = "HOLDFAST_WORKSPACE_DIR";
-/// What the workload has written over its image, in [`LAYER_DIR`].
+/// The overlay's upper directory, which holds the workload's writes, in [`LAYER_DIR`].
 pub const UPPER_DIR: &str = "upper";
-/// Stands in a spec for the empty command of a lease that runs its image's.
+/// Placeholder `argv` for a lease that runs its image's default command.
 pub(crate) const NO_COMMAND: &str = "the image's command";
 /// Cloud metadata services, which hand out the node's credentials: link-local, Azure's and Alibaba's.
 pub const METADATA_NETWORKS: [(Ipv4Addr, u32); 3] = [
@@ -75,7 +75,7 @@ pub const PROCESS_NETWORK_FILE: &str = "network.json";
 /// The container's name in runc's state directory, which is in the bundle too.
 pub(crate) const CONTAINER_NAME: &str = "workload";
 
-/// A run's preparation.
+/// The settings that the daemon prepares for a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Setup {
@@ -91,7 +91,7 @@ pub struct Setup {
     pub split_output: bool,
     /// Its container.
     pub container: Option<Container>,
-    /// Words that go before the command.
+    /// Arguments prepended to the command.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub wrapper: Vec<String>,
 }
@@ -103,7 +103,7 @@ pub enum Stdin {
     /// It is empty.
     #[default]
     Null,
-    /// It never ends, so that a shell waits.
+    /// It stays open without data, so that a shell waits.
     Held,
     /// A client writes it.
     Client,
@@ -123,15 +123,15 @@ pub struct Container {
     pub config: serde_json::Value,
 }
 
-/// What the guard does before it starts runc. It is a member of the OCI configuration, so that an earlier release still reads the
-/// setup of a running workload.
+/// Setup that the guard performs before it starts runc. Stored inside the OCI configuration, so that an earlier release
+/// can still parse the [`Setup`] of a running workload.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Extras {
     /// A sandbox's user namespace.
     pub ids: Option<IdMap>,
-    /// The image is mounted with those ids. Otherwise it has them on disk.
+    /// The image gets `ids` through an idmapped mount. Otherwise its files have those owners on disk.
     pub idmapped: bool,
     /// The image has files in `/workspace`.
     pub has_workspace: bool,
@@ -141,9 +141,9 @@ pub struct Extras {
     pub stop_signal: Option<i32>,
     /// Rules for the host's firewall.
     pub filter: Option<Filter>,
-    /// Programs to run on the host's network once the container's exists.
+    /// Programs to run in the host's network namespace once the container's namespace exists.
     pub host_steps: Vec<Step>,
-    /// Programs to run on the container's network after those.
+    /// Programs to run in the container's network namespace, after `host_steps`.
     pub steps: Vec<Step>,
     /// Its network namespace only separates ports: the host's loopback and metadata services stay reachable.
     pub trusted_network: bool,
@@ -155,20 +155,20 @@ pub struct Extras {
 pub struct ProcessNetwork {
     /// The slirp4netns program.
     pub slirp: PathBuf,
-    /// Only the members about the network apply.
+    /// Only its network fields apply.
     pub extras: Extras,
     /// Its host name.
     pub hostname: String,
-    /// The names and contents of the files that cover the host's in `/etc`.
+    /// The names and contents of the files to mount over the host's in `/etc`.
     pub etc: Vec<(String, String)>,
 }
 
-/// The host's uids, and equal gids, of a sandbox's users.
+/// Maps a sandbox's uids to the host's. Gids use the same mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdMap {
-    /// That of root.
+    /// The host uid of the sandbox's root.
     pub root: u32,
-    /// The others are counted from this one. Without it, root is the only user.
+    /// Any other uid `n` maps to `base + n`. If `None`, root is the only user.
     pub base: Option<u32>,
 }
 
@@ -212,10 +212,10 @@ pub struct Step {
 }
 
 impl Container {
-    /// The member of [`Self::config`] that holds the [`Extras`].
+    /// The key in [`Self::config`] that holds the [`Extras`].
     pub const EXTRAS: &str = "holdfast";
 
-    /// Returns them. A container of an earlier release has none.
+    /// Returns the [`Extras`], or the defaults for a container that an earlier release started.
     pub fn extras(&self) -> io::Result<Extras> {
         Ok(Option::deserialize(&self.config[Self::EXTRAS])?.unwrap_or_default())
     }

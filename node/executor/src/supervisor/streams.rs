@@ -30,7 +30,7 @@ pub(super) struct Streams {
     merged: OutputWriter,
     /// Keeps standard input open.
     stdin: Option<File>,
-    /// The link that a client takes, and when to stop waiting for that.
+    /// The symlink through which a client claims standard input, and the deadline for doing so.
     offer: Option<(PathBuf, u64)>,
 }
 
@@ -109,7 +109,7 @@ impl Streams {
             .offer
             .take_if(|(link, until_ms)| now_ms >= *until_ms || !link.is_symlink())
         {
-            // A client has removed it already.
+            // Fails if a client has already removed the link.
             let _ = fs::remove_file(link);
             self.stdin = None;
         }

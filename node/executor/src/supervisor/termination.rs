@@ -21,7 +21,7 @@ const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", "ksh93", "busybox"];
 /// Pid and start time.
 type ProcessId = (i32, u64);
 
-/// What decides when a process and its children are signalled.
+/// Properties of a process that determine when it and its children are signalled.
 #[derive(Debug, Clone, Copy, Default)]
 struct Traits {
     /// It catches its signal, or blocks it to wait for it.
@@ -65,7 +65,7 @@ pub(super) struct Termination {
     halfway_ms: u64,
     /// The processes that existed when the stop began. Later ones are cleanup commands, signalled only as orphans.
     original: BTreeMap<ProcessId, Traits>,
-    /// The signals of the processes that get another than SIGTERM.
+    /// Stop signals that replace SIGTERM, by pid.
     signals: BTreeMap<i32, Signal>,
     signalled: BTreeSet<ProcessId>,
     /// When `advance` is next due.

@@ -17,7 +17,7 @@ const REPLAY_PERIOD_MS: u64 = 5_000;
 const LATE_SHARE: f64 = 0.015;
 /// Rising traffic gets at most this factor of headroom, for its growth during a cold start.
 const TREND_MAX: f64 = 1.08;
-/// Hysteresis: a smaller size than the current one must stay below this share.
+/// Hysteresis: scaling down requires the share of late periods to stay below this.
 const LATE_SHARE_TO_SHRINK: f64 = 0.002;
 /// The share of the goal that a replay allows for queueing. The rest is for the prompt, and for uneven balancing.
 const QUEUE_SHARE: f64 = 0.1;
@@ -32,20 +32,20 @@ const ROOM_SHARE: f64 = 0.8;
 const IDLE_FACTOR: f64 = 2.0;
 /// A capacity is valid until the goal has risen by this factor.
 const GOAL_RISE_MAX: f64 = 1.5;
-/// The weight of the idle latency against a new sample of the same length.
+/// The weight of the current idle latency estimate, relative to a new sample of the same duration.
 const IDLE_INERTIA: f64 = 4.0;
-/// Enough responses to contain a typical one.
+/// Responses per batch when bounding the idle latency: enough to include a typical one.
 const BATCH_RESPONSES: u32 = 32;
 /// Saturation is measured over at least this long, and this many responses unless they take over a minute.
 const WINDOW_MS_MIN: f64 = 3_000.0;
 const WINDOW_RESPONSES_MIN: u32 = 8;
-/// Whole responses vary in length, so it also takes this multiple of the idle latency.
+/// Non-streaming responses vary in duration, so the window is also at least this multiple of the idle latency.
 const WINDOW_IDLE_TIMES: f64 = 6.0;
 /// Instances are saturated if more than this share of their responses are 429.
 const THROTTLED_SHARE: f64 = 0.05;
 /// Throughput is compared over this many periods before and after new instances, to see whether they help against 429.
 const TRIAL_PERIODS: usize = 60;
-/// A share of 429 that new instances did not help against is ignored, until its odds have risen by this factor.
+/// If scaling up did not reduce 429s, they are ignored until their odds have risen by this factor.
 const THROTTLED_RISE_MAX: f64 = 2.0;
 /// Capacity is a moving average over this many periods of saturation.
 const AVERAGED_PERIODS: f64 = 60.0;
@@ -62,7 +62,7 @@ struct Sample {
     timing: Timing,
 }
 
-/// One saturated instance.
+/// The measured capacity of one saturated instance.
 #[derive(Debug, Clone, Copy, Default)]
 struct Capacity {
     /// Work per second.
@@ -83,13 +83,13 @@ pub(super) struct Estimator {
     samples: VecDeque<Sample>,
     /// The time to the first byte without queueing.
     idle_ms: Option<f64>,
-    /// How many samples of it were taken, and when the last one was.
+    /// The number of idle latency samples, and the time of the last.
     idle_samples: (u64, u64),
     /// Whether `idle_ms` is known to exclude queueing.
     is_confirmed: bool,
     /// Since when an unconfirmed latency has exceeded the user's goal, and on how many instances.
     doubt: Option<(u64, u32)>,
-    /// The share of 429 that is put down to the application's own rate limit.
+    /// The share of 429 responses attributed to the application's own rate limit.
     rate_limited: Option<f64>,
     ignores_throttling: bool,
     batch: Latencies,
@@ -97,11 +97,11 @@ pub(super) struct Estimator {
     goal_ms: f64,
     /// When the instances were last saturated.
     saturated_ms: Option<u64>,
-    /// When a queue last stood, and on how many instances. It overrules a replay.
+    /// When a standing queue was last seen, and the instance count then. Overrides a lower result from a replay.
     too_few: Option<(u64, u32)>,
     /// The time and the result of the last replay.
     latest: Option<(u64, u32)>,
-    /// The size that a backlog needs.
+    /// The instance count needed to clear a backlog.
     surge: u32,
     /// Results of replays with their times, in descending order.
     peaks: VecDeque<(u64, u32)>,
@@ -168,7 +168,8 @@ impl Estimator {
         }
     }
 
-    /// Whether recent responses were queued before an instance was added. It may have room, so throughput understates capacity.
+    /// Whether recent responses were queued before an instance was added. The new instance may be underused, so
+    /// throughput understates capacity.
     fn has_older_backlog(&self, now_ms: u64, ready: u32) -> bool {
         let recent = self.samples.iter().rev();
         let smaller = recent.clone().find(|sample| (1..ready).contains(&sample.ready));
@@ -191,7 +192,7 @@ impl Estimator {
             .idle_ms
             .filter(|ms| *ms > 0.0 && self.had_idle_instance(now_ms, *ms as u64))
         {
-            // A stream says nothing about the duration of whole responses.
+            // A stream's latency says nothing about that of non-streaming responses.
             if self.doubt.is_some() && timing.streams.idle_ms.is_none() {
                 self.idle_ms = None;
             }
@@ -245,7 +246,8 @@ impl Estimator {
         self.ignores_throttling = growth.is_some() || self.rate_limited.is_some_and(is_usual);
     }
 
-    /// A gateway sees only its own requests. This checks that an instance was unused by all of them, or new.
+    /// Whether an instance was new, or idle across all gateways, when a request began. Each gateway sees only its own
+    /// requests.
     fn had_idle_instance(&self, now_ms: u64, latency_ms: u64) -> bool {
         // In a burst, the first requests of several gateways queue behind each other.
         let is_busy = self
@@ -268,7 +270,8 @@ impl Estimator {
             || !before(latency_ms).is_sorted_by_key(|sample| sample.ready)
     }
 
-    /// Measures an instance, if requests have been queueing for `span_ms`, with a mean latency above a share of the goal.
+    /// Measures per-instance capacity, if requests have been queueing for `span_ms` with a mean latency above `share`
+    /// of the goal, or are being throttled.
     fn saturation(&self, span_ms: f64, share: f64) -> Option<Capacity> {
         let ready = self.samples.back()?.ready;
         let (mut sum, mut open, mut periods) = (Timing::default(), 0.0, 0.0);
@@ -341,7 +344,7 @@ impl Estimator {
             }
             self.too_few.take_if(|(at_ms, _)| *at_ms + delay_ms <= now_ms);
             let need = need.max(standing).max(self.too_few.map_or(0, |(_, size)| size + 1));
-            // The latency may be a queue that is older than this leader. A new instance shows the idle latency.
+            // The latency may come from a queue that predates this leader. Adding an instance reveals the idle latency.
             let need = need.max(self.doubt.map_or(0, |(at_ms, size)| {
                 fleet
                     .desired
@@ -354,7 +357,7 @@ impl Estimator {
             let most = open.ceil() as u32;
             let need = need.min(most);
             self.latest = Some((now_ms, need));
-            // An overload's first measurements are rough, so nothing is held until a replay after it.
+            // An overload's first measurements are noisy, so record no peak until a replay after recovery.
             let (surge, need) = if is_recovering {
                 (
                     self.need_of_backlog(fleet.ready)
@@ -367,7 +370,7 @@ impl Estimator {
                 (0, need)
             };
             self.surge = surge.min(most);
-            // The replay covers the first part of the delay, and this holds its result for the rest.
+            // The replay covers at most `HISTORY_MS` of the scale-down delay. `peaks` keeps its result for the rest.
             self.peaks
                 .retain(|(at_ms, peak)| *peak > need && now_ms + HISTORY_MS < at_ms + delay_ms);
             self.peaks.push_back((now_ms, need));
@@ -409,7 +412,8 @@ impl Estimator {
         )
     }
 
-    /// Clients that wait for each response never outpace the instances, so a replay cannot see their queue.
+    /// Returns the instances needed to clear a standing queue. Closed-loop clients never outpace the instances, so a
+    /// replay cannot see their queue.
     fn need_of_standing_queue(&self, now_ms: u64, delay_ms: u64, ready: u32) -> u32 {
         let span_ms = WINDOW_MS_MIN.max(SUSTAINED_WINDOW_MS.min(delay_ms) as f64);
         let open = self.samples.back().map_or(0.0, |sample| sample.load.concurrency);

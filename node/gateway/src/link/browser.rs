@@ -1,4 +1,5 @@
-//! Keeps links apart in a browser, to which all of them are one site, and keeps Holdfast's credentials from workloads.
+//! Isolates links from each other in browsers, which treat them all as same-site, and hides Holdfast's credentials from
+//! workloads.
 
 use hyper::header::{COOKIE, EXPECT, HOST, HeaderValue, ORIGIN, SET_COOKIE};
 use hyper::{HeaderMap, Method, Request, Uri};
@@ -26,7 +27,7 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     pairs.find_map(|pair| std::str::from_utf8(pair).ok()?.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Cookies ignore ports, so on loopback this includes that of `holdfast console`.
+/// Whether a cookie is Holdfast's. Cookies ignore ports, so on loopback this includes the cookie of `holdfast console`.
 fn is_ours(pair: &[u8]) -> bool {
     pair.strip_prefix(b"__Host-").unwrap_or(pair).starts_with(b"holdfast-")
 }
@@ -86,7 +87,7 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, public: bool) {
     let confined: Vec<_> = confined.map(|line| (SET_COOKIE, line)).collect();
     headers.remove(SET_COOKIE);
     headers.extend(confined);
-    // It would delete the cookies of every host in the domain.
+    // This header would delete the cookies of every host in the domain.
     headers.remove("clear-site-data");
     if !public {
         // Siblings share the browser's cache, where `check_origin` does not see their requests.

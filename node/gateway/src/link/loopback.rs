@@ -22,7 +22,8 @@ use crate::lock;
 use crate::upload::Upload;
 use crate::upstream::{BUFFER_BYTES, Body, IDLE_MS_MAX, handshake};
 
-/// A browser connection's last connection to the workload, and when it responded. A new one takes several round trips.
+/// The upstream connection kept for reuse by one browser connection, with the time of its last response. A new one
+/// takes several round trips.
 type Idle = Mutex<Option<(u64, SendRequest<Body>)>>;
 
 /// Serves browsers that connect to a port of 127.0.0.1.

@@ -44,7 +44,7 @@ pub(crate) async fn serve(
         return finish(allowed.map(|()| own(response)), origin);
     }
     let (principal, origin) = match (admit(context, &endpoint, &head.headers).await, allowed) {
-        // CORS never applies to what a cookie has admitted.
+        // Never grant CORS access to a request that a cookie authenticated.
         (Ok(principal @ Principal::Browser(_)), _) => match cookie_use {
             Ok(()) => (principal, None),
             Err(page) => return page.response(),

@@ -79,7 +79,7 @@ fn model_in(uri: &Uri) -> Option<String> {
     Some(percent_decode_str(&encoded).decode_utf8_lossy().into_owned())
 }
 
-/// Cuts a path after the ID of a stored object.
+/// Truncates a path after the ID of a stored object.
 fn object(path: &str) -> Option<&str> {
     let rest = COLLECTIONS
         .iter()

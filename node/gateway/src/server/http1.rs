@@ -15,7 +15,7 @@ use super::{HEAD_TIMEOUT, Stream, finish};
 use crate::upload::Upload;
 use crate::upstream::BUFFER_BYTES;
 
-/// A busy client sends its next request within this time. Closing sooner would cross that request.
+/// A busy client sends its next request within this time. Closing sooner would race with that request.
 const REUSE_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(stream: Stream, client: &Client) {

@@ -26,18 +26,18 @@ use crate::upstream::BUFFER_BYTES;
 const STREAMS_MAX: u32 = 256;
 /// Bounds a connection's unread request bodies.
 const WINDOW_BYTES: u32 = 1 << 20;
-/// Only a part of that, so that a workload which does not read an upload blocks no other.
+/// Smaller than the connection window, so that one unread upload does not block the other streams.
 const STREAM_WINDOW_BYTES: u32 = WINDOW_BYTES / 4;
 
-pub(super) async fn serve(stream: Stream, client: &Arc<Client>, another_place: impl Fn() -> Option<ConnectionPermit>) {
+pub(super) async fn serve(stream: Stream, client: &Arc<Client>, extra_permit: impl Fn() -> Option<ConnectionPermit>) {
     let server_name = stream.get_ref().1.server_name();
     let is_wildcard = server_name.is_some_and(|name| is_in_link_domain(client, name));
-    // The connection's place covers one request. Each further one counts as a connection.
+    // The connection's permit covers one request. Each further concurrent request counts as a connection.
     let first = Arc::new(Semaphore::new(1));
     let service = service_fn(|request| {
         let permit = match first.clone().try_acquire_owned() {
             Ok(first) => Some(Arc::new(Either::Left(first))),
-            Err(_) => another_place().map(|place| Arc::new(Either::Right(place))),
+            Err(_) => extra_permit().map(|permit| Arc::new(Either::Right(permit))),
         };
         let client = client.clone();
         async move {

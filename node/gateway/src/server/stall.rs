@@ -53,7 +53,7 @@ async fn stalled() {
     }
 }
 
-/// A stream's share of the connection limit: the use of its connection's place, or one of its own.
+/// A stream's share of the connection limit: either its connection's permit or an extra one.
 pub(super) type Permit = Arc<Either<OwnedSemaphorePermit, ConnectionPermit>>;
 
 /// A response body that reports its progress to the [`Executor`].

@@ -25,15 +25,15 @@ const LOGIN: &str = include_str!("login.sh");
 const BACKLOG_MAX: usize = 32;
 /// How often an idle listener checks that its workload runs.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Pause while its backlog is full.
+/// A listener's polling interval while its backlog is full.
 const BACKOFF: Duration = Duration::from_millis(20);
 
 type Backlog = Mutex<Vec<TcpStream>>;
 /// The remote forwards, by run and port.
 pub(super) type Listeners = Mutex<BTreeMap<(RunKey, u16), Weak<Backlog>>>;
 
-/// Returns the words that start `holdfast` in a workload, and whether it may use every port of its loopback interface. A sandbox on
-/// the host's network may not, and the firewall that enforces this does not apply to the daemon.
+/// Returns the command that starts `holdfast` inside a workload, and whether the workload may use every loopback port.
+/// A sandbox on the host's network may not, and the firewall that enforces this does not apply to the daemon.
 pub(super) fn inspect(parts: &Parts, run: RunKey) -> io::Result<(Vec<String>, bool)> {
     let directory = parts.directory(run);
     Ok(

@@ -28,7 +28,7 @@ const THROTTLED_FOR: Duration = Duration::from_secs(1);
 /// Details of responses that the S3 client does not expose.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
-    /// Of the last request, so only meaningful while requests are serial.
+    /// The status of the last response. Only meaningful while requests are serial.
     pub(super) status: Option<u16>,
     pub(super) region: Option<String>,
     pub(super) needs_virtual_host: bool,

@@ -22,7 +22,7 @@ const DOWNLOADS_AT_ONCE: usize = 8;
 const OBJECTS_MAX: usize = 1_000_000;
 /// Longest file name on Linux.
 const NAME_BYTES_MAX: usize = 255;
-/// The progress that a finished object counts for, so that a download of many small ones is not judged slow.
+/// Progress credited for each finished object, so that a download of many small objects does not count as slow.
 const REQUEST_BYTES: u64 = 256 << 10;
 
 fn parents(key: &str) -> impl Iterator<Item = String> {
@@ -49,7 +49,7 @@ struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    /// `None` if a change could go unnoticed, or a bundle cannot list so many files.
+    /// The listing's cache version. `None` if an object has no ETag, or there are too many files for a bundle.
     fn version(&self) -> Option<String> {
         let mut hasher = blake3::Hasher::new();
         for object in &self.objects {

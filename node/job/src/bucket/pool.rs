@@ -7,14 +7,14 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use crate::lock;
 
-/// Each holds at most one part in memory.
+/// Upload threads. Each holds at most one part in memory.
 const WORKERS: usize = 8;
-/// So many failures in a row are the bucket's fault and not the files'.
+/// This many consecutive failures indicate a problem with the bucket, so no more uploads start.
 const FAILURES_MAX: usize = 32;
 
 type Task<'a> = Box<dyn FnOnce() -> io::Result<()> + Send + 'a>;
 
-/// Takes uploads. One that fails does not stop the others.
+/// A thread pool for uploads. One failure does not stop the others.
 pub(crate) struct Pool<'a, 'b> {
     tasks: SyncSender<Task<'a>>,
     failures: &'b Failures,

@@ -119,12 +119,12 @@ impl Bucket {
         matches!(lock(&self.endpoint.observations).status, Some(400 | 412 | 501))
     }
 
-    /// A bucket lock of R2 responds with 409.
+    /// Whether the last request was denied. R2 responds with 409 for a bucket lock.
     fn was_denied(&self) -> bool {
         matches!(lock(&self.endpoint.observations).status, Some(403 | 409))
     }
 
-    /// Finds out how to write, by creating, overwriting and deleting a small object.
+    /// Detects the server's dialect by creating, overwriting and deleting a small object.
     pub(crate) fn dialect(&self) -> io::Result<Dialect> {
         let random = generate::<[u8; 8]>(&SystemRandom::new()).map_err(|_| io::Error::other("no random numbers"))?;
         let name = format!("{PROBE}{}", hex::encode(random.expose()));
@@ -240,8 +240,9 @@ impl Writer<'_> {
 
     /// Writes an object unless `permit` fails, or someone else writes it first. Returns its version.
     ///
-    /// The object's version is read before `permit` is called, and a conditional write depends on that version. So if `permit` proves
-    /// that no newer attempt has started, this cannot overwrite what one writes, however long it stalls in between.
+    /// The object's version is read before `permit` is called, and the write is conditional on that version. So if
+    /// `permit` proves that no newer attempt has started, this write cannot overwrite a newer attempt's data, however
+    /// long it stalls.
     pub(crate) fn put(
         &self,
         key: &Key,
@@ -252,7 +253,7 @@ impl Writer<'_> {
         self.complete(self.begin(key, None, permit)?, content, bytes, permit)
     }
 
-    /// The first half of [`Self::put`]. With an `author` for the object's metadata, it also reads the last one.
+    /// The first half of [`Self::put`]. Given an `author` for the object's metadata, it also reads the previous author.
     pub(crate) fn begin<'a>(
         &self,
         key: &'a Key,
@@ -376,7 +377,7 @@ impl Writer<'_> {
     }
 }
 
-/// Outlasts a short outage, which would otherwise cost all the earlier parts.
+/// Uploads a part with retries, so that a short outage does not waste the earlier parts.
 async fn put_part(store: AmazonS3, key: Key, id: MultipartId, index: usize, part: PutPayload) -> io::Result<PartId> {
     let mut tries = 0;
     loop {

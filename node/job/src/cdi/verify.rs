@@ -83,7 +83,8 @@ fn check_files(edits: &Edits) -> io::Result<()> {
     Ok(())
 }
 
-/// An upgrade may leave the old libraries behind. NVML's has the kernel module's version, whereas libcuda may be newer.
+/// Checks that the spec is for the loaded driver, since an upgrade may leave old libraries behind. NVML's version
+/// equals the kernel module's, whereas libcuda may be newer.
 fn check_version(edits: &Edits, driver: &str) -> io::Result<()> {
     let names = edits
         .mounts
@@ -137,7 +138,8 @@ fn check_gpu(edits: &mut Edits, gpu: &GpuDetails, driver: Option<&str>) -> io::R
 }
 
 impl Specs {
-    /// Returns the edits of a GPU or MIG instance, with the host's device numbers. They open that device and no other.
+    /// Returns the container edits for a GPU or MIG instance, with the host's device numbers. They grant access to that
+    /// device only.
     pub(crate) fn gpu(&self, gpu: &GpuDetails, driver: Option<&str>) -> io::Result<Edits> {
         let mut edits = Edits::default();
         if !self.add(&gpu.uuid(), &mut edits) {
@@ -150,7 +152,8 @@ impl Specs {
         Ok(edits)
     }
 
-    /// Returns the edits of an adapter, or of a simulated or declared device, if a spec has it. They open none of `gpus`.
+    /// Returns the container edits for an adapter, or a simulated or declared device, if a spec lists it. They grant
+    /// access to none of `gpus`.
     pub(crate) fn device(&self, name: &str, gpus: &[GpuDetails]) -> io::Result<Option<Edits>> {
         let mut edits = Edits::default();
         if !self.add(name, &mut edits) {

@@ -11,7 +11,7 @@ use crate::tree::Dir;
 /// In a run, beside its working directory.
 const HOOK_DIR: &str = "python";
 
-/// Returns the `PYTHONPATH` that the run needs for this, if any.
+/// Installs the import hook, and returns the `PYTHONPATH` that it needs, if any.
 pub(super) fn link_packages(run: &Path) -> io::Result<Option<String>> {
     let base = env::var_os("PYTHONUSERBASE").map(PathBuf::from);
     let Some(lib) = base

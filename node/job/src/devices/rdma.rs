@@ -9,7 +9,8 @@ use crate::cdi::{Edits, Specs};
 
 const NODES: &str = "/dev/infiniband";
 
-/// Looks in the class, because a software adapter has no parent device, and one PCI function can have several adapters.
+/// Finds an adapter's uverbs device. Searches the sysfs class, because a software adapter has no parent device, and one
+/// PCI function can have several adapters.
 fn verbs_node(adapter: &str) -> Option<PathBuf> {
     let mut entries = fs::read_dir("/sys/class/infiniband_verbs").ok()?.flatten();
     let own = entries

@@ -19,7 +19,7 @@ use crate::tree::{Entry, Kind};
 
 /// Larger files are not read only to compare them.
 const COMPARED_BYTES_MAX: u64 = 64 << 10;
-// Such a file then has the same digest on a node and in a bundle.
+// A compared file fits in one chunk, so it has the same digest on a node and in a bundle.
 const _: () = assert!(COMPARED_BYTES_MAX <= CHUNK_BYTES as u64);
 
 /// The state in which a rank started. By default, everything counts as written.

@@ -35,7 +35,7 @@ impl Source for Layout<'_> {
             }
             (self.check)().and_then(|()| self.staging.check_rate())
         });
-        // umoci must see neither the credentials nor the rest of an abandoned download.
+        // umoci must see neither the credentials nor the leftovers of an abandoned download.
         let mut spent = scratch::children(work);
         spent.retain(|path| copied.is_err() || !path.ends_with(LAYOUT_DIR));
         scratch::delete(&spent);

@@ -37,12 +37,12 @@ pub(super) fn ensure(preparation: &Preparation<'_>, image: &Path, ids: IdMap) ->
     }
 }
 
-/// Nothing else has the tree open, so a path that was no symlink stays none.
+/// Maps a tree's owners to the sandbox's host ids. Nothing else uses the tree, so there are no symlink races.
 fn shift(root: &Path, ids: IdMap) -> io::Result<()> {
     let mut paths = vec![root.to_owned()];
     while let Some(path) = paths.pop() {
         let found = path.symlink_metadata()?;
-        // An id beyond the range, and that of a hard link that has been shifted, stays.
+        // Ids outside the mapping stay unchanged, including those of hard links that were already shifted.
         lchown(&path, ids.on_host(found.uid()), ids.on_host(found.gid()))?;
         if found.is_dir() {
             fs::read_dir(&path)?.try_for_each(|child| child.map(|child| paths.push(child.path())))?;

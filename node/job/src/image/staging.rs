@@ -12,15 +12,15 @@ use crate::tree::Dir;
 
 /// More than any manifest or image configuration.
 const JSON_BYTES_MAX: u64 = 8 << 20;
-/// The directory is measured again after this part of the limit at the earliest.
+/// Falling free space triggers a new measurement only after at least `1 / STEPS` of the limit.
 const STEPS: u64 = 32;
-/// And after this long at the latest, because deletions elsewhere on the disk hide its growth.
+/// Maximum time between measurements, because deletions elsewhere on the disk hide the directory's growth.
 const MEASURE_EVERY_MS: u64 = 10_000;
 
-/// A download that brings less than this much in this time has stalled, and gives up its turn.
+/// Bytes and milliseconds: a slower download has stalled, and gives up its pull slot.
 const STALL: (u64, u64) = (1 << 20, 120_000);
 
-/// It is discarded when this is dropped.
+/// The temporary directory of one pull, discarded on drop.
 pub(super) struct Staging<'a> {
     preparation: &'a Preparation<'a>,
     root: PathBuf,

@@ -15,7 +15,7 @@ pub(super) struct InputSelection {
     /// The path with its symlinks resolved.
     pub(super) top: PathBuf,
     pub(super) is_file: bool,
-    /// The paths of which a rank's version is dropped.
+    /// Paths at which ranks conflict, so that one rank's version is dropped.
     pub(super) differing: BTreeSet<PathBuf>,
     /// The symlinks whose targets are not part of the input.
     pub(super) dangling: Vec<PathBuf>,
@@ -28,7 +28,7 @@ fn is_directory(entry: &FileEntry) -> bool {
     entry.path.ends_with('/')
 }
 
-/// Leaves each rank the entries below `path` that it supplies.
+/// Reduces each rank's entries to those below `path` that it supplies.
 ///
 /// As in `cp`, the latest attempt wins, then a written file over a restored or given one, then the lowest rank.
 pub(super) fn select(mut ranks: Vec<(Writer, &mut Vec<FileEntry>)>, path: &str) -> InputSelection {

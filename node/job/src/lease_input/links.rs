@@ -9,7 +9,7 @@ use holdfast_executor::supervisor::record::WORK_DIR;
 use crate::oci::WORKSPACE;
 use crate::tree::normal;
 
-/// Spells a target below a plain process's working directory as a container would.
+/// Rewrites a symlink target in a plain process's working directory to the equivalent path under `/workspace`.
 pub(super) fn portable(target: String) -> String {
     let path = Path::new(&target);
     let in_run = path.ancestors().filter(|above| above.has_root()).find_map(|above| {

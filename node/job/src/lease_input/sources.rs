@@ -74,14 +74,15 @@ impl Source {
 pub(super) struct Sources {
     pub(super) readable: Vec<Source>,
     pub(super) unsuccessful: Vec<String>,
-    /// Those whose outcome is forgotten, and may have been a failure.
+    /// Sources whose outcome has left the state, and may have been a failure.
     pub(super) unknown: Vec<String>,
     /// Those that are left out because they never ran, or because a rank's outputs are missing.
     pub(super) omitted: Vec<String>,
 }
 
 impl Sources {
-    /// Fails if required outputs are missing. The reader's gate has already checked the outcomes.
+    /// Finds the sources, and fails if required outputs are missing. Their outcomes were checked as dependencies before
+    /// `reader` started.
     pub(super) fn of(state: &State, reader: LeaseId, lease: LeaseId) -> io::Result<Self> {
         let (mut sources, mut missing) = (Self::default(), Vec::new());
         for source in sources.list(state, reader, lease) {
@@ -132,7 +133,7 @@ impl Sources {
     }
 }
 
-/// Whether a lease, or its array, runs however `source` has ended.
+/// Whether `reader`, or its array, runs regardless of the outcome of `source`.
 fn runs_after_any(state: &State, reader: LeaseId, source: LeaseId) -> bool {
     let fields = state
         .enclosing_array(reader)

@@ -57,7 +57,7 @@ pub(super) struct Owner {
     pub(super) volume: u64,
 }
 
-/// The greatest is the newest.
+/// A manifest's object name. Names sort from oldest to newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ManifestName {
     /// One more than that of the newest manifest when the copy began.
@@ -106,10 +106,11 @@ impl ManifestName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(super) struct PackName {
-    /// That of the manifest for which it was written. So a later copy never reuses a name that is being deleted.
+    /// The generation of the manifest that the pack was written for, so that a later copy never reuses a name that is
+    /// being deleted.
     pub(super) generation: u64,
     chunks: u32,
-    /// Of its table.
+    /// The digest of the pack's table.
     digest: u128,
 }
 
@@ -197,11 +198,11 @@ pub(super) struct Manifest {
     pub(super) image: Option<Image>,
     /// The defaults of a workspace's next start.
     pub(super) request: String,
-    /// The chunks of each segment of the snapshot's list.
+    /// The chunks of each segment of the snapshot's file list.
     pub(super) rows: Vec<Vec<Chunk>>,
-    /// The chunks of the list of an uploaded image, as a bundle has it.
+    /// The chunks of an uploaded image's file list, in bundle format.
     pub(super) archive: Vec<Chunk>,
-    /// Between them, they have those chunks and all that the lists name.
+    /// The packs that hold both file lists and every chunk that they reference.
     pub(super) packs: Vec<PackName>,
 }
 

@@ -7,7 +7,7 @@ use holdfast_proto::checkpoint::Chunk;
 use super::format::{ManifestName, PACK_BYTES_MAX, packed_bytes};
 use super::remote::Tables;
 
-/// Only the last pack of a series is smaller.
+/// Minimum pack size, except for the last pack of a series.
 const SMALL_BYTES: u64 = 4 << 20;
 /// More small packs than this are merged.
 const SMALL_PACKS_MAX: usize = 64;
@@ -32,8 +32,9 @@ pub(super) fn reuse(tables: &mut Tables, wanted: &mut BTreeSet<Chunk>) {
     });
 }
 
-/// Groups chunks into packs. The cuts depend on content, so a retry finds most packs uploaded even if files have changed.
-pub(super) fn cut(chunks: impl IntoIterator<Item = Chunk>) -> Vec<Vec<Chunk>> {
+/// Groups chunks into packs. Boundaries are content-defined, so a retry finds most packs uploaded even if files have
+/// changed.
+pub(super) fn group_into_packs(chunks: impl IntoIterator<Item = Chunk>) -> Vec<Vec<Chunk>> {
     let (mut packs, mut pack, mut bytes) = (Vec::new(), Vec::new(), 0);
     for chunk in chunks {
         let (size, draw) = (
@@ -51,10 +52,10 @@ pub(super) fn cut(chunks: impl IntoIterator<Item = Chunk>) -> Vec<Vec<Chunk>> {
     packs
 }
 
-/// Splits sorted manifests into those that stay and those that go, once one of `generation` is complete.
+/// Splits sorted manifests into those to keep and those to delete, once a manifest of `generation` is complete.
 ///
-/// Any copy in progress that can still become the newest builds on the generation before, or on a later one. The last copy of each
-/// earlier owner is not this volume's to delete.
+/// Keeps the previous generation and later ones, on which a concurrent copy that can still become the newest may build.
+/// Also keeps each earlier owner's last copy, which this volume must not delete.
 pub(super) fn retain(names: &[ManifestName], generation: u64) -> (Vec<ManifestName>, Vec<ManifestName>) {
     let last: BTreeMap<_, _> = names.iter().map(|name| (name.owner, name)).collect();
     names
@@ -83,7 +84,7 @@ mod tests {
             reuse(&mut tables, &mut wanted);
             uploaded += wanted.len();
             tables.extend(
-                cut(wanted)
+                group_into_packs(wanted)
                     .into_iter()
                     .map(|pack| (PackName::of(generation.into(), &pack).0, pack)),
             );

@@ -68,7 +68,8 @@ pub(crate) fn check(parts: &Parts, name: &VolumeName, user: Option<&str>, url: &
     remote.0.dialect().map(drop)
 }
 
-/// The packs of a manifest. A volume's own damaged one has none, so that the next copy repairs the mirror.
+/// Returns a manifest's packs. A damaged manifest of this volume counts as empty, so that the next copy repairs the
+/// mirror.
 fn packs_of(remote: &Remote, name: ManifestName, owner: Owner) -> io::Result<Vec<PackName>> {
     match remote.manifest(name) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData && name.owner == owner => Ok(Vec::new()),
@@ -133,7 +134,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Reduces `tables` to the packs that are reused, and returns the new ones. Lists get their own, which a restore reads first.
+    /// Reduces `tables` to the reused packs, and returns the new ones. File lists get separate packs, which a restore
+    /// reads first.
     fn plan(&self, tables: &mut Tables) -> io::Result<Vec<Vec<Chunk>>> {
         let lists = self
             .manifest
@@ -160,8 +162,8 @@ impl<'a> Source<'a> {
                 .fetch_snapshot(self.volume.id(), &self.volume.name.tenant, &shard);
             self.parts.runtime.block_on(fetched).map_err(into_io)?;
         }
-        let mut packs = plan::cut(lists.filter(|chunk| wanted.remove(chunk)));
-        packs.extend(plan::cut(data.filter(|chunk| wanted.remove(chunk))));
+        let mut packs = plan::group_into_packs(lists.filter(|chunk| wanted.remove(chunk)));
+        packs.extend(plan::group_into_packs(data.filter(|chunk| wanted.remove(chunk))));
         Ok(packs)
     }
 
@@ -172,7 +174,7 @@ impl<'a> Source<'a> {
         packs: Vec<(&PackName, &Vec<Chunk>)>,
         permit: Permit<'_>,
     ) -> io::Result<()> {
-        // A long upload outlasts its snapshot.
+        // Pin the chunks, because the snapshot may be deleted during a long upload.
         let pin = self
             .parts
             .engine
@@ -217,7 +219,7 @@ fn permit(parts: &Parts, id: LeaseId, url: &str) -> io::Result<()> {
         .ok_or_else(|| io::Error::other("the copy was interrupted"))
 }
 
-/// `tables` caches what the last copy has read and written.
+/// Copies the volume's current snapshot to `url`. `tables` caches pack tables between copies.
 pub(super) fn run(
     parts: &Parts,
     state: &State,
@@ -288,7 +290,7 @@ pub(super) fn run(
     Ok(())
 }
 
-/// `names` must have been listed after `own` was written.
+/// Garbage-collects old manifests and unreferenced packs. `names` must have been listed after `own` was written.
 fn collect(
     remote: &Remote,
     names: &[ManifestName],

@@ -28,7 +28,7 @@ use crate::supervisor::setup::{Extras, IdMap, LAYER_DIR, ROOT_MOUNT, STAGE, UPPE
 fn user_namespace(ids: IdMap) -> io::Result<File> {
     let (mut entered, notify) = io::pipe()?;
     let ForkSide::Parent(child) = process::fork_self()? else {
-        // The parent's write fails if this did.
+        // If this fails, the parent's write of `uid_map` reports it.
         let _ = unshare(CloneFlags::CLONE_NEWUSER);
         drop(notify);
         loop {
@@ -141,7 +141,8 @@ pub(super) fn root(image: Option<&Path>, run_dir: &Path, extras: &Extras) -> io:
     Ok(())
 }
 
-/// Opens what a bind mounts. No symlink in the working directory is followed: the tenant can copy one there at any time.
+/// Opens the source of a bind mount. Follows no symlink in the working directory: the tenant can copy one there at any
+/// time.
 fn open_source(source: &Path, run_dir: &Path) -> io::Result<OwnedFd> {
     let (work, flags, mode) = (
         run_dir.join(WORK_DIR),
@@ -163,7 +164,7 @@ fn staged(name: &str, destination: &Value) -> Value {
     json!({ "destination": destination, "type": "bind", "source": format!("{STAGE}/{name}"), "options": ["rbind"] })
 }
 
-/// Mounts in the bundle what a sandbox's configuration names, and leaves runc plain binds of that.
+/// Creates a sandbox's mounts and devices inside the bundle, and rewrites `config` so that runc only bind-mounts them.
 ///
 /// In the user namespace, runc can neither enter the data directory, nor make device nodes, nor mount `/proc` and `/sys` of
 /// namespaces that the host owns. The kernel also locks the restrictions that are set here.

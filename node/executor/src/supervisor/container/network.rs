@@ -19,7 +19,7 @@ use nix::sys::signal::SigSet;
 
 use crate::supervisor::setup::{Extras, Filter, METADATA_NETWORKS, NETWORK_FILE, SUBNET, Step};
 
-/// How long nft may take to load a filter.
+/// Maximum number of polls while nft loads a filter.
 const FILTER_TRIES: u32 = 1_000;
 const FILTER_POLL: Duration = Duration::from_millis(5);
 

@@ -35,7 +35,7 @@ fn create(plan: &ProcessNetwork, run_dir: &Path) -> io::Result<()> {
     network::enter(Some(&plan.slirp), &plan.extras)?;
     for (name, text) in &plan.etc {
         fs::write(name, text)?;
-        // Covers a symlink itself: systemd-resolved replaces its target, which would detach a mount there.
+        // Mount over the symlink, not its target: systemd-resolved replaces the target, which would detach the mount.
         let covered = OpenOptions::new()
             .read(true)
             .custom_flags(libc::O_PATH | libc::O_NOFOLLOW)
