@@ -1,6 +1,6 @@
 //! Derives a GPU's health from the results of active checks.
 //!
-//! A check that has failed puts a hold on the GPU: whenever it would be healthy, it is suspect with the hold as its reason.
+//! A failed check puts a hold on the GPU: an otherwise healthy GPU is graded suspect, with the hold as the reason.
 
 use holdfast_proto::check::{CheckOutcome, CheckResult};
 use holdfast_proto::device::Grade;
@@ -51,7 +51,7 @@ impl State {
         (kernel.outcome == CheckOutcome::Pending).then(|| format!("kernel check pending: {}", kernel.detail))
     }
 
-    /// Returns the grade that a GPU would have without its hold. This is the one that its node's monitor reconciles.
+    /// Returns a GPU's grade ignoring check holds. The node's health monitor reconciles against this grade.
     #[must_use]
     pub fn passive_grade(&self, slot: &Slot) -> Grade {
         let is_hold = slot.grade == Grade::Suspect && self.check_hold(slot.device.id).as_ref() == Some(&slot.reason);

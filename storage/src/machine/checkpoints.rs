@@ -47,7 +47,7 @@ impl State {
     /// Returns the newest checkpoint whose shards are all on reachable nodes.
     ///
     /// # Errors
-    /// The nodes to wait for, when there is none now but their return would complete one.
+    /// The nodes to wait for, if no checkpoint is complete now but one would be once they return.
     pub fn restorable<'a>(&self, set: &'a CheckpointSet) -> Result<Option<&'a ShardedCheckpoint>, Vec<NodeId>> {
         let ready = |node| self.status_of(node) == NodeStatus::Ready;
         let present = |node| self.status_of(node) != NodeStatus::Removed;
@@ -84,8 +84,8 @@ pub(super) fn update(lease: LeaseId, set: CheckpointSet) -> FieldsSet {
 impl Lease {
     /// Returns the attempt that may commit checkpoints.
     ///
-    /// One that is being stopped still may. One that will restart in place may not: some ranks are already restoring, and all
-    /// must get the same checkpoint.
+    /// An attempt that is being stopped may still commit. An attempt that will restart in place may not: some ranks are
+    /// already restoring, and all must get the same checkpoint.
     #[must_use]
     pub fn checkpoint_fence(&self) -> Option<Fence> {
         let placement = self.placement.as_ref().filter(|_| !self.status.is_ended())?;

@@ -16,7 +16,8 @@ use super::state::{Node, State};
 impl State {
     /// Returns a current reservation with room for a lease of this duration and grace period.
     ///
-    /// One with all its GPUs available comes first. Of those that outlast the lease, the first to end is taken; failing that, the last to end.
+    /// Prefers reservations whose GPUs are all available. Among those, picks the first to end that outlasts the lease,
+    /// or else the last to end.
     #[doc(hidden)]
     #[must_use]
     pub fn reservation_for(
@@ -41,7 +42,8 @@ impl State {
         best.map(|one| one.made.reservation)
     }
 
-    /// Returns the state without any claims. A gated lease that finds no room chooses its reservation there, and waits.
+    /// Returns a copy of the state in which no lease claims a reservation. If all reservations are full, a gated lease
+    /// chooses one from this copy and waits for it.
     #[doc(hidden)]
     #[must_use]
     pub fn without_claims(&self) -> Self {
@@ -56,7 +58,8 @@ impl State {
 fn has_room(state: &State, reserved: &ReservationRecord, request: &ResourceRequest, conditions: &[Condition]) -> bool {
     let allocations = &reserved.made.allocations;
     let nodes: Vec<_> = allocations.iter().map(|part| part.node).collect();
-    // A node that is silent for a moment is better waited for than paid as overage. So is any, if no other could run the lease.
+    // Waiting for a briefly unreachable node is better than paying overage. Lost and cordoned nodes count too if no
+    // node outside the reservation could run the lease.
     let is_up = |node: &Arc<Node>| node.status != NodeStatus::Lost && node.cordoned.is_none();
     let has_others = LazyCell::new(|| {
         let others = state
@@ -80,7 +83,7 @@ fn has_room(state: &State, reserved: &ReservationRecord, request: &ResourceReque
         allocations.iter().map(|part| u64::from(part.cpu_milli)).sum(),
         allocations.iter().map(|part| u64::from(part.memory_mib)).sum(),
     ];
-    // A lease that is ending frees its GPUs within its grace period, which is better waited for than paid as overage.
+    // A lease that is ending frees its GPUs within its grace period. Waiting for that is better than paying overage.
     let staying = state
         .claimants(reserved.made.reservation)
         .filter(|lease| state.gate(lease).is_none());

@@ -18,11 +18,11 @@ use holdfast_proto::reservation::Window;
 use super::state::{Node, State};
 use super::view::FreeResources;
 
-/// The pool is one part in this many. That much memory fits into the reserve that a node keeps from tenants by default.
+/// The pool is `1 / POOL_PARTS` of a node. That much memory fits into the node's default system reserve.
 const POOL_PARTS: u32 = 8;
 /// A small node's pool still holds two leases of the default size, but is never more than half of the node.
 const POOL_MIN: (u32, u32) = (2_000, 4_096);
-/// The least CPU and memory in which a container starts. A limit of zero would be no limit.
+/// Minimum CPU (millicores) and memory (MiB) for a container to start. A limit of zero would mean unlimited.
 const REQUEST_MIN: (u32, u32) = (100, 64);
 
 fn out_of_range(field: &str, given: &str, allowed: &str) -> Rejection {
@@ -54,7 +54,7 @@ fn gpu_option(request: &ResourceRequest, conditions: &[Condition], fields: &Fiel
 }
 
 impl FreeResources {
-    /// Whether it is enough for a request without GPUs.
+    /// Whether these resources are enough for a CPU-only request.
     #[doc(hidden)]
     #[must_use]
     pub fn holds(self, request: &ResourceRequest) -> bool {
@@ -76,7 +76,7 @@ impl State {
     fn cpu_pool(&self, node: &Node, tenant: &TenantId) -> Option<FreeResources> {
         let (id, whole) = (node.spec.node, FreeResources::capacity_of(node));
         let mut unenforced = self.host_of(id).into_iter().flat_map(|host| &host.unenforced_limits);
-        // Operators keep GPUs out of control-plane nodes in order to keep strangers away from the cluster's keys.
+        // Operators run control-plane nodes without GPUs to keep untrusted tenants away from the cluster's keys.
         let needs_trust =
             (node.devices.is_empty() && self.may_vote(id)) || unenforced.any(|name| name == "cpu" || name == "memory");
         if node.spec.role == NodeRole::Witness || (needs_trust && self.sandbox_uid(tenant).is_some()) {
@@ -101,8 +101,8 @@ impl State {
         self.sandbox_uid(tenant).map_or(pool, |_| pool.min(half))
     }
 
-    /// Whether a request may write a volume over the storage quota, in order to delete files: one without GPUs, or any if the
-    /// tenant cannot have such a lease.
+    /// Whether a request may write a volume while over the storage quota, in order to delete files. CPU-only requests
+    /// may; so may any request if the tenant cannot get a CPU-only lease.
     pub(super) fn may_clean_up(&self, tenant: &TenantId, request: &ResourceRequest) -> bool {
         let has_room = |pool: FreeResources| pool.cpu_milli >= REQUEST_MIN.0 && pool.memory_mib >= REQUEST_MIN.1;
         let mut pools = self.present_nodes().filter_map(|node| self.cpu_pool(node, tenant));

@@ -43,7 +43,8 @@ impl State {
         self.fields_of(&Entity::Person(person.to_owned())).contact.as_deref()
     }
 
-    /// An invitation alone gives no address, or any tenant could send email to any person.
+    /// Returns an active member's contact. Invited users are excluded, or any tenant could email anyone by inviting
+    /// them.
     pub(super) fn address_of(&self, tenant: &TenantId, user: &str) -> Option<&Contact> {
         let is_active = self.membership(tenant, user)?.status == MembershipStatus::Active;
         self.contact_of(user).filter(|_| is_active)
@@ -92,7 +93,8 @@ impl State {
         )
     }
 
-    /// Whether a tenant signed up and has neither paid nor been granted credit. It can then add little to the state.
+    /// Whether a self-service tenant has neither paid nor been granted credit. Such tenants have lower limits on
+    /// members and tokens, to bound the state's size.
     pub(super) fn is_on_trial(&self, tenant: &TenantId) -> bool {
         self.deposits_of(tenant, self.currency(self.cluster.tariff))
             .is_some_and(|micros| micros <= 0)

@@ -15,8 +15,9 @@ use holdfast_proto::version::RESILIENCE;
 
 use super::state::{Lease, State};
 
-/// How long after an interruption a failure is blamed on it. A node holds an exit back while it queries the other ranks.
-const BLAME: Span = Span::seconds(30);
+/// Window after an interruption in which a failure is attributed to it. A node delays an exit report while it queries
+/// the other ranks.
+const ATTRIBUTION_WINDOW: Span = Span::seconds(30);
 
 #[doc(hidden)]
 impl State {
@@ -70,10 +71,11 @@ impl State {
             && self.failover_after(lease) > Span(0)
             && matches!(outage.cause, OutageCause::Unreachable(_) | OutageCause::NoQuorum)
             && outage.from >= tab.accepted
-            && outage.until.is_none_or(|until| at.since(until) <= BLAME)
+            && outage.until.is_none_or(|until| at.since(until) <= ATTRIBUTION_WINDOW)
     }
 
-    /// Whether such a failure also waives the unmetered time. A workload that ran through the interruption pays for it.
+    /// Whether a failure attributed to an interruption also waives the unmetered time. A workload that ran through the
+    /// interruption pays for that time.
     pub(super) fn interruption_is_free(&self, key: (LeaseId, Epoch), exit: &Exit, at: Timestamp) -> bool {
         let ran_through = self.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
         !ran_through && self.blames_interruption(key, exit, at)

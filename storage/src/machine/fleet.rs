@@ -18,7 +18,8 @@ use super::state::{Lease, Run, Slot};
 
 /// A collective on a broken link fails at its timeout: ten minutes in PyTorch, and thirty in Transformers and DeepSpeed.
 const FAULT_TO_CRASH_MAX: Span = Span::seconds(35 * 60);
-/// A fault without an Xid ends by itself, so a program that causes it would be rerun for ever.
+/// Maximum number of migrations for faults without an Xid. Such faults clear by themselves, so a program that causes
+/// them would otherwise be rerun forever.
 const GPU_MOVES_MAX: u32 = 3;
 
 impl State {
@@ -32,7 +33,7 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Returns a node's findings.
+    /// Returns a node's latest health report.
     #[must_use]
     pub fn health_of(&self, node: NodeId) -> Option<&NodeHealth> {
         self.fields_of(&Entity::Node(node)).health.as_deref()
@@ -120,7 +121,7 @@ impl State {
         self.stalled_since(lease).is_some() && self.lease_fields(lease.id()).stall_ms.is_some()
     }
 
-    /// Returns a lease's GPUs that have become suspect under it.
+    /// Returns the GPUs of a lease's placement that are graded suspect.
     pub(super) fn suspect_gpus(&self, lease: &Lease) -> impl Iterator<Item = &Slot> {
         let members = lease.placement.iter().flat_map(|placement| &placement.members);
         let devices = members.flat_map(|member| &member.allocation.devices);
@@ -198,7 +199,7 @@ impl State {
                         .then_some(Err("it did not finish in time")),
                 }
             };
-        // A failure is noticed before another node is begun.
+        // Handle failures before starting to drain another node.
         let all = run
             .steps
             .iter()

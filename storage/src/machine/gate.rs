@@ -1,4 +1,4 @@
-//! Gated leases: what they wait for, and their next step.
+//! Gated leases, which are held out of the scheduling queue until their preconditions are met, and their next step.
 //!
 //! The leader proposes the steps that are due. The state machine recomputes each step before it applies it.
 #![doc(hidden)]
@@ -50,7 +50,7 @@ pub(super) struct Gates {
     pub tasks: Map<(LeaseId, u32, LeaseId), Task>,
     /// The array of each run and task, and a task's index.
     pub members: Map<LeaseId, (LeaseId, Option<u32>)>,
-    /// A lease or array, and a live lease that reads its files.
+    /// Pairs of a source lease or array and a live lease that reads its files.
     pub readers: Map<(LeaseId, LeaseId), ()>,
     /// The tasks among the state's ended leases. They have a limit of their own, so that an array evicts no other lease.
     pub ended: Map<Cursor, LeaseId>,
@@ -88,9 +88,9 @@ pub enum Wait {
     Dependency,
     /// Another lease writes this volume, or its last changes are not saved yet.
     Volume(Name),
-    /// It could not be placed, and would only take quota from others.
+    /// The tenant's account blocks placement, so queuing the lease would only take quota from others.
     Account(Cause),
-    /// Likewise, because its reservation has not begun.
+    /// The lease's reservation has not begun, so queuing it would only take quota from others.
     Reservation,
     /// The tenant's GPU quota.
     Quota,
@@ -100,7 +100,7 @@ pub enum Wait {
     Owner,
     /// The array's live tasks may use the rest of its cap.
     Cap,
-    /// The array has as many live tasks as it may or needs.
+    /// The array has reached its limit of running or queued tasks, or has none left to start.
     Tasks,
 }
 
@@ -124,7 +124,7 @@ impl State {
         from.map_while(move |((of, id), gate)| (of == tenant).then_some((*id, gate)))
     }
 
-    /// Returns the lease whose end a dependency stands for, its name, and how it has ended. An array stands for its latest run.
+    /// Resolves a dependency to its lease, name and end reason. An array resolves to its latest run.
     #[must_use]
     pub fn outcome_of(&self, id: LeaseId) -> Option<(LeaseId, Option<&Name>, Option<EndReason>)> {
         if let Some(array) = self.array(id) {
@@ -143,7 +143,8 @@ impl State {
         ))
     }
 
-    /// Returns a gated lease's next step, if `planned` tasks that the state does not show have been added to it and to `room`.
+    /// Returns a gated lease's next step. `planned` counts its tasks that are not in the state yet; `room` must already
+    /// include them.
     #[must_use]
     pub fn gate_step(&self, lease: &Lease, room: &Room<'_>, planned: u32) -> Option<Step> {
         let gate = self.gate(lease).filter(|_| lease.end_reason().is_none())?;
@@ -172,7 +173,8 @@ impl State {
         Some(wait.map_or(step, Step::Wait))
     }
 
-    /// Funds are checked in the current currency, and a task is taxed by the current rules.
+    /// Whether the currency, or for an array the inclusion of tax, has changed since the request. Funds are checked in
+    /// the current currency, and tasks are taxed under the current policy.
     fn is_repriced(&self, lease: &Lease) -> bool {
         let [then, now] = [lease.requested.tariff, self.cluster.tariff];
         self.currency(then) != self.currency(now)
@@ -220,7 +222,7 @@ impl State {
         if queued + planned as usize >= QUEUED_MAX || array.spec().running_max.is_some_and(|most| live >= most) {
             return Step::Wait(Wait::Tasks);
         }
-        // Each task gets all that it can cost, so the cap cuts only the last one short.
+        // Each task's cap is its maximum cost, so the array's cap can stop only the last task early.
         match (left, costs) {
             (None, _) => Step::Spawn(None),
             (Some(left), Some((_, most))) if most.saturating_mul(u64::from(planned) + 1) <= left => {
@@ -232,7 +234,7 @@ impl State {
         }
     }
 
-    /// Returns what a task costs at its highest rate, if it stops at once and if it uses all its time.
+    /// Returns a task's cost at its highest rate: if it stops immediately, and if it runs for its full duration.
     fn task_costs(&self, run: &Lease) -> Option<(u64, u64)> {
         let (request, terms, tariff) = (&run.requested.request, &run.requested.terms, run.requested.tariff);
         let whole = if request.is_cpu_only() {

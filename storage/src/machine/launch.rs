@@ -16,7 +16,7 @@ use super::state::{Lease, Run, State};
 
 /// The backoff after a lease's first failed launch. It doubles with each further one.
 const BACKOFF_MS: u64 = 1_000;
-/// Bounds how long a lease overlooks a repaired node.
+/// Bounds how long a lease avoids a node that has been repaired.
 const BACKOFF_MS_MAX: u64 = 300_000;
 
 impl Lease {
@@ -32,13 +32,14 @@ impl Lease {
 }
 
 impl State {
-    /// Returns until when a waiting lease keeps off the nodes that have failed to launch it.
+    /// Returns the end of the backoff during which a queued lease avoids the nodes that failed to launch it.
     #[doc(hidden)]
     #[must_use]
     pub fn launch_backoff(&self, lease: &Lease) -> Option<Timestamp> {
         let doublings = lease.failed_attempts.saturating_sub(1).min(u16::BITS);
         let applies = self.cluster.level >= ACCOUNTING && lease.launch_failures().next().is_some();
-        // Launches that keep failing slowly must leave the GPUs to others. The first may only have waited out an outage.
+        // Back off for as long as a slow launch held the GPUs, so that other leases get a turn. The first failure is
+        // exempt: an outage may have delayed it.
         let first = lease
             .placement
             .as_ref()
@@ -84,7 +85,8 @@ impl State {
                     Unfit::Rdma(_) => HostFeature::Rdma,
                     _ => continue,
                 };
-                // Otherwise a tenant could stop the meter by asking for something that was not on offer when it reserved.
+                // Only a feature lost since the reservation was made, or a mandatory sandbox, counts as an outage.
+                // Otherwise a tenant could pause billing by requesting a feature that was never offered.
                 let lapsed = self.fields_of(&Entity::Node(node)).lapsed_features.as_ref();
                 let lapsed = lapsed.and_then(|lapsed| lapsed.get(&feature));
                 let is_essential =

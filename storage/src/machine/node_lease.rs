@@ -44,7 +44,8 @@ impl State {
         failed.max(metered.filter(|since| *since <= at).unwrap_or_default())
     }
 
-    /// Returns until when a node's workloads may run without a renewal, unless the node has ended that. It may be in the past.
+    /// Returns the end of a node's announced downtime, during which its workloads may run without a renewal. The time
+    /// may be in the past; `None` once the node has ended the downtime.
     #[must_use]
     pub fn quiet_of(&self, node: NodeId) -> Option<Timestamp> {
         let extended = self.fields_of(&Entity::Node(node)).extended_until;

@@ -52,8 +52,8 @@ impl State {
         fields.owner.as_deref().or(fields.person.as_deref())
     }
 
-    /// Returns the owner of the lease, volume or reservation that a log entry created, until the month in which it left the state
-    /// closes. After that, the ledger's records name it.
+    /// Returns the owner of the lease, volume or reservation created at a log index. Owners are kept until the close of
+    /// the month in which the resource left the state; after that, only the ledger has them.
     #[must_use]
     pub fn owner_of(&self, index: u64) -> Option<&str> {
         self.books.owners.get(&index)?.user.as_deref()

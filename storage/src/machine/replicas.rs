@@ -1,4 +1,5 @@
-//! Which replicas of checkpoints, uploads and outputs are needed, so that their node may neither leave nor free them.
+//! Finds the replicas of checkpoints, uploads and outputs that are still needed. Their node may neither be removed nor
+//! free them.
 
 use holdfast_proto::checkpoint::{CheckpointSet, Chunk, Shard};
 use holdfast_proto::id::{LeaseId, NodeId};
@@ -14,7 +15,7 @@ impl State {
         self.status_of(node) == NodeStatus::Ready && !self.drains.contains_key(&node)
     }
 
-    /// An unreachable node counts: it either returns or becomes lost.
+    /// Whether a node can take part in replication. An unreachable node counts: it either returns or becomes lost.
     pub(super) fn can_copy(&self, node: NodeId) -> bool {
         matches!(self.status_of(node), NodeStatus::Ready | NodeStatus::Unreachable)
     }
@@ -63,7 +64,7 @@ impl State {
         })
     }
 
-    /// Whether the last replica of a shard may be freed. That of a volume's snapshot never may.
+    /// Whether the last replica of a shard may be freed. Never true for a volume's snapshot.
     #[must_use]
     pub fn is_spare(&self, lease: LeaseId, root: Chunk) -> bool {
         self.volume_by_id(lease).is_none()

@@ -62,7 +62,7 @@ impl State {
         all.filter(move |access: &&Access| !self.is_old(access, now))
     }
 
-    /// Without this, every sign-in would grow the state.
+    /// Garbage-collects old tokens. Otherwise every sign-in would grow the state.
     pub(super) fn forget_old_tokens(&mut self, now: Timestamp) {
         let old = self.access_tokens.iter().filter(|(_, access)| self.is_old(access, now));
         for id in old.map(|(id, _)| *id).collect::<Vec<_>>() {

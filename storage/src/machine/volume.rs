@@ -188,7 +188,7 @@ impl State {
             .any(|member| !member.released && matches!(member.run, Run::Accepted(_) | Run::Started(_)))
     }
 
-    /// Returns the node of a volume's dirty working copy, unless that node is lost. No other may write the volume.
+    /// Returns the node of a volume's dirty working copy, unless that node is lost. No other node may write the volume.
     #[must_use]
     pub fn unsaved_node(&self, volume: VolumeRef<'_>) -> Option<NodeId> {
         Some(volume.status.dirty?.node).filter(|node| self.can_copy(*node))
@@ -205,7 +205,7 @@ impl State {
         )
     }
 
-    /// Whether a node of the cluster has a shard, even a lost one.
+    /// Whether any node that has not been removed holds a shard. Lost nodes count.
     #[must_use]
     pub fn is_stored(&self, shard: &Shard) -> bool {
         shard

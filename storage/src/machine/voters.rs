@@ -8,7 +8,7 @@ use holdfast_proto::version::RESILIENCE;
 use super::State;
 
 /// The fewest voters that tolerate a failure.
-const TOLERANT: usize = 3;
+const FAULT_TOLERANT_VOTERS: usize = 3;
 
 #[doc(hidden)]
 impl State {
@@ -62,14 +62,15 @@ impl State {
         self.cluster.level >= RESILIENCE && self.cluster.voters.contains(&node) && self.is_departing(node)
     }
 
-    /// Whether a voter must give up its vote. A drained one of three keeps it: while it is up, the cluster tolerates a failure.
+    /// Whether a voter must be demoted. A drained voter in a group of three keeps its vote, because the cluster
+    /// tolerates a failure while that voter is up.
     #[must_use]
     pub fn must_yield_vote(&self, node: NodeId) -> bool {
-        // Another voter's restart or brief outage is no reason to shrink.
+        // Another voter's restart or brief outage is no reason to shrink the voter set.
         self.is_departing_voter(node)
             && self.successors().next().is_some()
             && (self.is_leaving(node)
-                || self.successors().take(TOLERANT).count() == TOLERANT
+                || self.successors().take(FAULT_TOLERANT_VOTERS).count() == FAULT_TOLERANT_VOTERS
                 || !self.is_quorum_of_staying(|other| self.can_copy(other)))
     }
 

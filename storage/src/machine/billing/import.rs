@@ -19,10 +19,10 @@ use super::accrual::line_entry;
 use super::{Accrued, Booking};
 use crate::machine::state::State;
 
-/// A batch is cut at this many lines, with a record counting as four: well below the size limit of a command.
+/// Size at which a batch is flushed, in charge lines; each record adds four. Well below the size limit of a command.
 const BATCH_LINES: usize = 256;
 
-/// Most lines in one imported record.
+/// Maximum number of charge lines in one imported record.
 const RECORD_LINES: usize = 64;
 
 /// Returns the entry of a past line, in the month in which the line ended.
@@ -84,7 +84,7 @@ impl Importer {
             };
             self.records.push(record);
             if self.weight >= BATCH_LINES {
-                batches.push(self.cut(position));
+                batches.push(self.flush_batch(position));
             }
         }
         batches
@@ -94,10 +94,10 @@ impl Importer {
     pub fn finish(&mut self, state: &State) -> Option<Import> {
         let head = state.books.head.as_ref()?;
         let (cursor, done) = (head.opened, *self.after.get_or_insert(head.imported));
-        (done.cursor < cursor).then(|| self.cut(ImportPosition { cursor, records: 0 }))
+        (done.cursor < cursor).then(|| self.flush_batch(ImportPosition { cursor, records: 0 }))
     }
 
-    fn cut(&mut self, through: ImportPosition) -> Import {
+    fn flush_batch(&mut self, through: ImportPosition) -> Import {
         self.weight = 0;
         Import {
             after: self.after.replace(through).unwrap_or_default(),

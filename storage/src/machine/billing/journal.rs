@@ -32,13 +32,13 @@ pub(crate) type ReadFrame = Arc<dyn Fn() -> io::Result<Bytes> + Send + Sync>;
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct Segment {
     month: Month,
-    /// The least and the greatest lease that it mentions.
+    /// The lowest and highest lease ID in the segment.
     leases: Option<(LeaseId, LeaseId)>,
-    /// Of the uncompressed records, because compressors may differ between builds.
+    /// Hash of the uncompressed records, because compressors may differ between builds.
     digest: Digest,
 }
 
-/// A segment's frame. Clones of a state share it, so all of them let go of its memory together.
+/// A segment's frame. Clones of a state share the blob, so moving it to disk frees the memory for all of them.
 #[derive(Clone)]
 pub(in crate::machine) struct Blob {
     bytes: usize,
@@ -112,7 +112,8 @@ impl Books {
         }
     }
 
-    /// Moves the records of all later months to `month`. Their bytes stay: a segment's month overrides theirs.
+    /// Moves the records of all later months to `month`. Records are not rewritten: their segment's month overrides
+    /// their own.
     pub(super) fn move_records(&mut self, month: Month) {
         self.seal();
         for (number, segment) in self
@@ -232,7 +233,7 @@ impl Books {
             return Err(corrupt());
         }
         let mut records: Vec<Record> = frame::decode_payload(&plain).map_err(io::Error::other)?;
-        // Nothing was available or down in a month that never passed.
+        // Drop the availability records of months that a clock rewind undid: that time never passed.
         records
             .retain(|record| !matches!(record, Record::Lease(row) if row.month != segment.month && row.bill.is_none()));
         for record in &mut records {

@@ -1,4 +1,5 @@
-//! Starts and ends outages. Only these two functions count them, so a lease's list (`why`) adds up to its totals (`sla`).
+//! Starts and ends outages. Outages are counted only here, so the list in `holdfast why` adds up to the totals in
+//! `holdfast sla`.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ impl State {
             return;
         };
         let fault = fault.max(covered).max(tab.up_since);
-        // One that continues an outage is not another.
+        // A fault that continues the previous outage does not count as a new one.
         let is_new = tab.down_since.is_none() && fault > tab.up_since;
         let from = tab.down_since.map_or(fault, |since| since.min(fault));
         self.books.change_tab(id, |tab| {

@@ -39,7 +39,8 @@ impl Books {
         current.map(|(_, policy)| policy.zone()).unwrap_or_default()
     }
 
-    /// Moves the open month's end to the current zone, unless it has passed in either zone.
+    /// Recomputes the open month's end in the current time zone, unless the month has already ended in the old or the
+    /// new zone.
     pub(in crate::machine) fn follow_zone(&mut self, at: Timestamp) {
         let next = self.month().unwrap_or_default().next();
         if at < self.month_start(next).min(self.zone().start(next)) {

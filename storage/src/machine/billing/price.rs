@@ -47,7 +47,7 @@ impl State {
         known.map_or("", |tariff| &tariff.currency)
     }
 
-    /// Returns a spot price: never above the on-demand one, and following the announcements if it floats.
+    /// Returns the spot price, capped at the on-demand price. A floating price follows the announced changes.
     pub(in crate::machine) fn spot_price(&self, tariff: u32, model: &ModelName) -> Option<u64> {
         let (list, fixed) = (
             self.list_price(tariff, model, Plan::OnDemand),
@@ -125,7 +125,8 @@ impl State {
         self.fields_of(&Entity::Reservation(reservation)).months
     }
 
-    /// Returns the least that a reservation costs in all if it is cancelled at `now`; a commitment owes its remaining term.
+    /// Returns a reservation's minimum total cost if it is cancelled at `now`. A commitment owes its whole remaining
+    /// term.
     #[must_use]
     pub fn cancellation_micros(&self, reserved: &ReservationRecord, now: Timestamp) -> u64 {
         let made = &reserved.made;
@@ -159,7 +160,7 @@ impl State {
         meter::capped_at(lease, self.billed_grace(lease))
     }
 
-    /// Returns when a lease's time or cap is up, and which of them.
+    /// Returns when a lease expires or reaches its cost cap, whichever is first, and the matching end reason.
     #[must_use]
     pub fn lease_due(&self, lease: &Lease) -> Option<(Timestamp, EndReason)> {
         let due = meter::due(lease)?;
@@ -174,7 +175,8 @@ impl State {
         ceiling.is_some() && self.price(lease.requested.tariff, model, Plan::Spot) > ceiling
     }
 
-    /// Returns why a tenant's account starts no workloads, as of the last alert. Free ones wait only for its status.
+    /// Returns why a tenant's account blocks new workloads, as of the last alert. `free` workloads are blocked only by
+    /// a suspended or closed account.
     pub(in crate::machine) fn blocked(
         &self,
         tenant: &TenantId,
@@ -209,12 +211,12 @@ impl State {
         let (requested, is_free) = (&lease.requested, self.is_uncharged(lease));
         let blocked = self.blocked(&requested.tenant, self.spender(lease), is_free);
         blocked.or_else(|| {
-            // A lease that has run gets its GPUs back, and a service its instances.
+            // Holds apply only before a lease's first start. Service instances are also exempt from storage holds.
             let mut holds = self
                 .holds_of(&requested.tenant)
                 .iter()
                 .filter(|_| lease.expires.is_none());
-            // A reservation is billed while it prepares.
+            // Reserved GPUs are billed during preparation, so the preparation hold does not apply to uncharged leases.
             let cause = *holds.find(|cause| !is_free || **cause != Cause::Preparation)?;
             let can_delete = self.mounts_of(lease.id()).iter().any(|mount| mount.writable)
                 && self.may_clean_up(&requested.tenant, &requested.request);
@@ -228,7 +230,7 @@ impl State {
         self.tenant_fields(tenant).holds.as_deref().unwrap_or_default()
     }
 
-    /// Returns the warning that a lease's current placement has been given; its cause is set.
+    /// Returns the stop warning for a lease's current placement. Its `cause` is always set.
     #[must_use]
     pub fn notice_of(&self, lease: &Lease) -> Option<Notice> {
         let notice = self.lease_fields(lease.id()).notice;

@@ -17,7 +17,8 @@ use crate::machine::state::State;
 pub(in crate::machine) const NOTE: &str = "clock correction";
 
 impl State {
-    /// Returns the time that a reservation owes once time has gone back from `at`: no more than has passed of its window.
+    /// Returns a reservation's billable time after a rewind from `at` to `to`, capped at the elapsed part of its
+    /// window.
     pub(in crate::machine) fn served_after_rewind(
         &self,
         reserved: &ReservationRecord,

@@ -18,7 +18,7 @@ use crate::machine::volume::VolumeRef;
 /// A warning is repeated when its estimate moves by more than this, and withdrawn this long after a reclaim that did not come.
 const NOTICE_SLACK_MS: u64 = 30_000;
 
-/// One thing that a review requires.
+/// An action that a review found to be due.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::machine) enum Step {
     Alert(Alert),
@@ -28,9 +28,10 @@ pub(in crate::machine) enum Step {
     Unpaid(UnpaidNotice),
 }
 
-/// Returns the moment at which to read the meters for something that was due at `due`.
+/// Returns the time at which to read the meters for an action that was due at `due`.
 ///
-/// A leader is never this late, so the log was silent, and the meters have left that time out up to `now`.
+/// A delay of `SILENCE_MS_MIN` or more means that no leader was committing entries. The meters have already excluded
+/// that gap up to `now`, so they must be read at `now`.
 pub(in crate::machine) fn metered_at(due: Timestamp, now: Timestamp) -> Timestamp {
     if now.since(due) < Span(SILENCE_MS_MIN) {
         due
@@ -39,7 +40,7 @@ pub(in crate::machine) fn metered_at(due: Timestamp, now: Timestamp) -> Timestam
     }
 }
 
-/// Returns when a limit ran out or will.
+/// Returns when a limit was or will be exhausted.
 fn runs_out(gauge: &Gauge, now: Timestamp) -> Option<Timestamp> {
     if gauge.left_micros > 0 {
         return gauge.runway().map(|runway| now.plus(runway.max(Span(1))));
@@ -73,8 +74,8 @@ impl State {
         leases.filter(|lease| self.is_store_finished(*lease))
     }
 
-    /// Reviews all tenants, or the one whose account has `changed`. Only then do alert levels fall: they would flap as
-    /// workloads start and stop.
+    /// Reviews all tenants, or only the one whose account has `changed`. Alert levels fall only after such a change,
+    /// because otherwise they would flap as workloads start and stop.
     pub(in crate::machine) fn review(&self, now: Timestamp, changed: Option<&TenantId>) -> Vec<Step> {
         let books = &self.books;
         let chosen = |tenant: &TenantId| changed.is_none_or(|changed| changed == tenant);
@@ -115,7 +116,7 @@ impl State {
                 self.review_unpaid(volume, funds.get(&volume.name.tenant), now)
                     .map(Step::Unpaid),
             );
-            // After a change of the account, the alert levels are those from before it.
+            // Skip this after an account change: the stored alert levels are still stale.
             steps.extend(self.review_waiting(volume, now).filter(|_| changed.is_none()));
         }
         steps
@@ -155,7 +156,8 @@ impl State {
         (!stands).then_some(Step::Warn(lease.id(), notice))
     }
 
-    /// When the tenant's account stops a lease, if that is within the notice period and before its own end.
+    /// Returns when the tenant's account stops a lease, if that is within the notice period and before the lease
+    /// expires.
     fn account_stop(&self, lease: &Lease, funds: Option<&Funds>, now: Timestamp) -> Option<(Timestamp, Cause)> {
         match self.books.accounts.get(&lease.requested.tenant)?.status {
             Status::Suspended => return Some((now, Cause::Suspended)),
@@ -188,7 +190,7 @@ impl State {
         stops.filter(|(at, _)| in_time(*at)).min_by_key(|(at, _)| *at)
     }
 
-    /// When a spot lease's price passes its ceiling, as far as that is announced.
+    /// Returns when the current or announced spot price exceeds a lease's ceiling.
     fn ceiling_stop(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, Cause)> {
         let tariff = lease.requested.tariff;
         let ceiling = self.lease_fields(lease.id()).spot_ceiling_micros;
@@ -204,7 +206,7 @@ impl State {
         passes.min().map(|at| (at, Cause::PriceCeiling))
     }
 
-    /// When a spot lease must make way for a reservation, if that is within its reclaim notice.
+    /// Returns when a reservation preempts a spot lease, if that is within the reclaim notice period.
     fn reservation_stop(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, Cause)> {
         let (terms, notice) = (
             &lease.requested.terms,

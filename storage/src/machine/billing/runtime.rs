@@ -18,7 +18,8 @@ use crate::machine::state::{Lease, Placement, State};
 /// Unbilled running time below this is attributed to report latency and is not charged.
 const LATENCY_MS: u64 = 1_000;
 
-/// One attempt of a lease, until all its ranks have reported their exit. Its layout is frozen once released.
+/// The billing state of one attempt of a lease, kept until all ranks have reported their exit. Its layout is frozen
+/// once released.
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct AttemptTab {
     pub attempt: Attempt,
@@ -37,7 +38,7 @@ pub(in crate::machine) struct AttemptTab {
     pub frozen: Span,
     /// The part of `frozen` added by the last set of reports.
     pub last_frozen: Span,
-    /// A fault of the platform has stalled its start or ended it.
+    /// A platform fault has stalled the attempt's start or ended the attempt.
     pub faulted: bool,
     #[rkyv(with = rkyv::with::AsVec)]
     pub ranks: BTreeMap<NodeId, Rank>,
@@ -52,7 +53,7 @@ pub(in crate::machine) struct Rank {
     /// The rank has not reported since the last metering gap.
     pub asked: bool,
     pub exited: bool,
-    /// A fault of its node ended it.
+    /// The rank was killed by a node fault.
     pub vanished: bool,
 }
 
@@ -143,7 +144,7 @@ impl AttemptTab {
         RunTime::new(started.map_or(Span(0), |started| at.since(started)), Span(0))
     }
 
-    /// Returns its billed time, with the interval that is being metered.
+    /// Returns the attempt's billed time, including the open billing interval.
     pub(in crate::machine) fn billed_by(&self, lease: &Lease, epoch: Epoch, at: Timestamp) -> Span {
         let running = meter::line(lease, at).filter(|line| line.epoch == epoch);
         Span(self.billed.0 + running.map_or(0, |line| meter::charged(&line).0))
@@ -177,7 +178,8 @@ impl AttemptTab {
             .flatten()
             .fold(at, Timestamp::min);
         let started = self.started.unwrap_or(stop).min(stop);
-        // A lone rank reports after each thaw, so a freeze that only its exit reveals came last, after all that it ran.
+        // A single rank reports after each thaw. A freeze first seen in its exit report therefore came after all of its
+        // run time.
         let ended_frozen = self.is_over() && self.ranks.len() == 1;
         let frozen_earlier = self.frozen.0 - self.last_frozen.0 * u64::from(ended_frozen);
         let mut running = ran

@@ -24,12 +24,12 @@ const BASE: (u32, u32) = (1_000, 1_024);
 /// Amounts up to [`BASE`] count as a tenth of a GPU at most, so that a default request has the list price on the smallest host.
 const BASE_MILLI_MAX: u32 = 100;
 
-/// Whether no host can make this CPU and memory a larger share than `milli` thousandths of a GPU.
+/// Whether this CPU and memory count as at most `milli` thousandths of a GPU on every host.
 fn is_included((cpu_milli, memory_mib): (u32, u32), milli: u16) -> bool {
     cpu_milli <= BASE.0 && memory_mib <= BASE.1 && u32::from(milli) >= BASE_MILLI_MAX
 }
 
-/// Returns the sum of prices, each times its thousandths, rounded half up once.
+/// Sums `price * milli / 1000` over all parts, rounding half up once at the end.
 pub(in crate::machine) fn total(parts: impl IntoIterator<Item = (u64, u64)>) -> u64 {
     let exact = parts
         .into_iter()
@@ -39,7 +39,8 @@ pub(in crate::machine) fn total(parts: impl IntoIterator<Item = (u64, u64)>) -> 
 }
 
 impl State {
-    /// Returns the thousandths that are billed for `milli` thousandths of one GPU with this CPU and memory, on a node of this shape.
+    /// Returns the billed share, in thousandths of the GPU's price, for `milli` thousandths of one GPU with the CPU and
+    /// memory in `each`, on a node of this shape.
     fn billed_milli(&self, tariff: u32, shape: &Shape, model: &ModelName, each: (u32, u32), milli: u16) -> u32 {
         let price = |model| self.price(tariff, model, Plan::OnDemand).filter(|price| *price > 0);
         let own = price(model).unwrap_or(1);
@@ -61,7 +62,7 @@ impl State {
         largest.max(milli.into())
     }
 
-    /// Returns the least and the most thousandths that a new request is billed for each GPU, over the nodes that could run it.
+    /// Returns the range of a new request's billed share per GPU, in thousandths, over the nodes that could run it.
     ///
     /// With `model`, only GPUs of that model count.
     #[must_use]
@@ -94,14 +95,16 @@ impl State {
         or_own(billed.iter().min())..=or_own(billed.iter().max())
     }
 
-    /// Returns the most thousandths that a lease is billed for each GPU. It was fixed with the request, as the quote gave it.
+    /// Returns a lease's maximum billed share per GPU, in thousandths. It is fixed at the quoted value when the lease
+    /// is requested.
     #[must_use]
     pub fn billed_milli_max(&self, lease: &Lease) -> u32 {
         let stored = self.lease_fields(lease.id()).billed_milli_max;
         stored.unwrap_or_else(|| self.milli_of(lease.id()).into())
     }
 
-    /// Returns the thousandths of each model that allocations are billed for, with each GPU between `milli` and `most`.
+    /// Returns the total billed share per model, in thousandths of a GPU. Each GPU counts for between `milli` and
+    /// `most`.
     pub(in crate::machine) fn billed_models(
         &self,
         tariff: u32,
@@ -134,7 +137,7 @@ impl State {
         self.billed_models(self.cluster.tariff, allocations, DEVICE_MILLI, most)
     }
 
-    /// Returns what a lease pays per hour for these allocations. A model without a price counts for nothing.
+    /// Returns a lease's hourly rate for these allocations. A model without a price is free.
     pub(in crate::machine) fn lease_rate(&self, lease: &Lease, allocations: &[Allocation]) -> u64 {
         let (requested, most) = (&lease.requested, self.billed_milli_max(lease));
         let billed = self.billed_models(requested.tariff, allocations, self.milli_of(lease.id()), most);

@@ -122,8 +122,10 @@ impl Tally {
         })
     }
 
-    /// Returns what counts against a credit limit. Unlike the total it grows smoothly, so the moment when funds run out can be
-    /// computed; and it is less than a minor unit below the total, so rounding overdraws no account.
+    /// Returns the amount that counts against a credit limit.
+    ///
+    /// Unlike the rounded total, the amount grows smoothly, so the time when funds run out can be computed. It is never
+    /// a whole minor unit below the total, so rounding cannot overdraw an account.
     pub(super) fn exposure(&self, currency: &str) -> i128 {
         let unit = i128::from(minor_unit(currency));
         let (mut exact, mut error) = (0, 0);
@@ -154,7 +156,7 @@ impl Books {
         earlier.last().map(|(_, tariff)| *tariff)
     }
 
-    /// Returns the tax on what was requested at a log index, which is the ID of a lease or reservation.
+    /// Returns the tax rate in force at a log index. The ID of a lease or reservation is the index of its request.
     pub(in crate::machine) fn tax_at(&self, tenant: &TenantId, index: u64) -> TaxRate {
         // Charges from before version 19 keep the rate that the balance showed at the upgrade.
         let first = self.policy_starts.first().map_or(u32::MAX, |(_, tariff)| *tariff);
@@ -175,7 +177,8 @@ impl Books {
                 ppm: u32::try_from(entry.unit_micros).unwrap_or(0),
                 included: entry.quantity > 0,
             },
-            // A volume follows the tariff. The log entry that changes the rate posts what was stored under the old one.
+            // Volumes follow the current tariff. The log entry that changes the rate also posts the storage accrued at
+            // the old rate, so use the preceding index.
             _ if entry.item.volume().is_some() => self.tax_at(tenant, posted.saturating_sub(1)),
             Subject::Lease(lease) => self.tax_at(tenant, lease.index),
             Subject::Reservation(reservation) => self.tax_at(tenant, reservation.0),
@@ -204,7 +207,8 @@ impl Books {
         }
     }
 
-    /// Moves an invoice's lines to another. One that closed before cluster version 19 gets the rate at the upgrade.
+    /// Moves an invoice's lines to another invoice. Lines of a month closed before cluster version 19 get the tax rate
+    /// in force at the upgrade.
     pub(super) fn move_tally(
         &mut self,
         from: &(Month, TenantId, String),
@@ -254,8 +258,8 @@ impl Books {
         left.map(|(_, left)| (rate, left)).collect()
     }
 
-    /// The rate of a month without bands is in its sealed records, which no rule reads. It is that of the latest policy before
-    /// the upgrade that yields the month's tax.
+    /// Infers the tax rate of a month without bands, because the state machine cannot read the sealed records that hold
+    /// it. Uses the latest policy from before the upgrade that reproduces the month's tax.
     fn untallied_rate(&self, tenant: &TenantId, currency: &str, totals: Statement) -> TaxRate {
         let upgraded = self.policy_starts.first().map_or(u32::MAX, |(_, tariff)| *tariff);
         let earlier = self.policies.iter().take_while(|(first, _)| **first <= upgraded);

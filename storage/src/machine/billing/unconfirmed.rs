@@ -46,7 +46,7 @@ impl State {
     pub(in crate::machine) fn posted_after(&self, node: NodeId, failed: Timestamp) -> Vec<Entry> {
         let reservations = self.books.unconfirmed.iter().filter(|((of, _), _)| *of == node);
         let leases = self.leases_on(node).into_iter().filter_map(|id| self.leases.get(&id));
-        // One that runs while isolated is settled by its node's report: see `accrued_while_dead`.
+        // A lease that keeps running while partitioned is settled from its node's report: see `accrued_while_dead`.
         let stopped = leases.filter(|lease| lease.awaits(node) && !lease.runs_when_isolated());
         reservations
             .filter_map(|(_, posted)| self.credit_from(posted.clone(), failed))
@@ -70,9 +70,10 @@ impl State {
         self.credit_from(posted, stopped)
     }
 
-    /// Returns the same for an attempt that may have run on an unreachable node, once all its ranks have reported their exit.
+    /// Like [`Self::accrued_after`], for an attempt that may have run on an unreachable node, once all ranks have
+    /// reported their exit.
     pub(in crate::machine) fn accrued_while_dead(&self, lease: &Lease, tab: &AttemptTab) -> Option<Entry> {
-        // A pause is not moved back into posted time, so it begins with the month.
+        // A metering pause is never backdated into posted time, so in this case the gap starts exactly with the month.
         let until = self.books.month_start(self.books.month()?);
         if tab.gap != Some(until) || !tab.is_over() || !lease.runs_when_isolated() {
             return None;

@@ -19,7 +19,7 @@ impl State {
             .find(|line| line.meter.as_str() == DEVICE_TIME)
             .map(|line| line.from)
             .or(meter.open.map(|open| open.from));
-        // A node that dies before its next renewal leaves no line.
+        // A node that dies before its next renewal leaves no charge line, so also consider the first outage.
         let first_outage = self.lease_fields(lease.id()).outages.iter().flatten().next();
         let started = started
             .into_iter()
@@ -46,7 +46,7 @@ impl State {
         }
     }
 
-    /// Returns the open month so far of every live lease that has started.
+    /// Returns the month-to-date record of every live lease that has started.
     pub fn lease_months(&self, at: Timestamp) -> impl Iterator<Item = LeaseMonth> {
         let started = self.live_leases().filter(|lease| lease.expires.is_some());
         started.filter_map(move |lease| {
@@ -80,7 +80,8 @@ impl State {
         let (fee, paid) = match self.claim_of(lease.id()) {
             Some(_) => {
                 let rate = self.claimed_rate(lease)?;
-                // Its reservation is not billed for the outage, and a lease in one has no charges, only credits for lost work.
+                // The reservation is not billed during an outage. Its leases have no charges, so `before_month_micros`
+                // holds only credits for lost progress.
                 let up = cost(Span(uptime.covered.0 - uptime.down.0), rate).saturating_sub(tab.before_month_micros);
                 let fee = cost(uptime.covered, rate);
                 (fee, if self.cluster.level >= ACCOUNTING { up } else { fee })
@@ -105,7 +106,7 @@ impl State {
             )
             .min(paid),
         );
-        // A credit of everything is rounded as the charges were.
+        // A full credit uses the same rounding as the charges, so that they cancel out.
         let is_whole = credit == signed(paid) && self.cluster.level >= ACCOUNTING;
         let prior = signed(lease.meter.charged_micros.saturating_add(tab.accrued.micros)) * i64::from(is_whole);
         let (from, month) = (self.covered_from(lease)?, self.books.month()?);

@@ -21,7 +21,7 @@ use super::super::draft::Draft;
 use super::admission::booked;
 use super::{checkpoint, fees, refund, settle, validate};
 
-/// The largest balance that payments and corrections may bring about: a hundred of the largest, far from overflow.
+/// Maximum balance after a payment or correction: 100 times the largest single amount, far from overflow.
 const BALANCE_MICROS_MAX: i128 = 100 * CAP_MICROS_MAX as i128;
 
 /// Writes micro-units as an amount, for a rejection.
@@ -272,7 +272,8 @@ pub(super) fn review(draft: &mut Draft, changed: Option<&TenantId>) {
     }
 }
 
-/// Stops the leases whose funds ran out before a month's end. Its accruals would make their overdraft final.
+/// Stops the leases whose funds ran out before a month's end. Otherwise posting the month's accruals would bill their
+/// overdraft.
 pub(super) fn stop_unfunded(draft: &mut Draft, end: Timestamp) {
     if draft.level() < holdfast_proto::version::ARRAYS {
         return;
@@ -286,7 +287,7 @@ pub(super) fn stop_unfunded(draft: &mut Draft, end: Timestamp) {
     }
 }
 
-/// Stops a workload gracefully, so that it can write a last checkpoint. The moments since `at` are free.
+/// Stops a workload gracefully, so that it can write a last checkpoint. Time after `at` is not billed.
 fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     let Ok(lease) = draft.lease(id) else { return };
     fees::warn(draft, &lease, cause, draft.at());
@@ -299,7 +300,8 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
         });
         return settle::preempt(draft, id, "the spot price is above its ceiling");
     }
-    // Where a pause is in the way, ending the lease takes the overdraft off its line.
+    // Close the billing interval at `at`. If a metering pause prevents that, emit no line here: ending the lease
+    // deducts the overdraft from its last line.
     let has_paused = |cut| {
         cause == Cause::Funds && draft.level() >= ACCOUNTING && (cut > at || at == draft.at() || !lease.meter.runs())
     };

@@ -39,7 +39,7 @@ pub(super) fn admit_lease(
     let (mut grace_micros, mut minimum_micros) = (0, 0);
     if billed_grace(terms.grace).max(minimum) > Span(0) {
         let accepts = |model: &_| create.request.models.is_empty() || create.request.models.contains(model);
-        let dearest = state
+        let highest_price = state
             .models()
             .into_iter()
             .filter(accepts)
@@ -47,7 +47,9 @@ pub(super) fn admit_lease(
             .max();
         let whole = match create.request.is_cpu_only() {
             true => state.cpu_price(tariff, &create.request).unwrap_or(0),
-            false => dearest.unwrap_or(0).saturating_mul(create.request.devices_max.into()),
+            false => highest_price
+                .unwrap_or(0)
+                .saturating_mul(create.request.devices_max.into()),
         };
         let billed = state.billed_range(&create.request, conditions, None);
         let rate = state.billed_rate(tariff, &create.tenant, whole, *billed.end());
@@ -129,7 +131,8 @@ pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128
     state.with_tax(tenant, costs.chain([more_micros]).map(i128::from).sum())
 }
 
-/// Checks that every hard limit covers a reservation's first month, and the funds its funded term.
+/// Checks that every hard limit covers a reservation's first month, and that the tenant's funds cover the period that
+/// must be funded in advance.
 pub(super) fn admit_reservation(
     draft: &Draft,
     tenant: &TenantId,
@@ -158,10 +161,10 @@ pub(super) fn admit_reservation(
     cover_reservations(draft, tenant, funded_micros.saturating_add(rounding.unwrap_or(0)))
 }
 
-/// Checks that a tenant's funds cover a new reservation together with those that it has.
+/// Checks that a tenant's funds cover a new reservation in addition to its existing ones.
 fn cover_reservations(draft: &Draft, tenant: &TenantId, micros: u64) -> Result<(), Rejection> {
     let gauges = draft.state().funds_of(tenant, draft.at()).gauges;
-    // The gauge has left these out already.
+    // `left_micros` already excludes the funds earmarked for existing reservations, so add them back.
     let own = draft
         .state()
         .reservations_of(tenant)

@@ -16,7 +16,7 @@ use super::super::draft::{Draft, owns};
 use super::super::state::Lease;
 use super::{checkpoint, fields, gate, settle, validate};
 
-/// Most runs of one array. Each adds a record for every task that it repeats.
+/// Maximum number of runs of one array. Each run adds a record for every task that it repeats.
 const RUNS_MAX: usize = 100;
 
 pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
@@ -69,7 +69,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
     require(is_same, "rerun in another currency", "submitted again")
 }
 
-/// Requests the lease of a run's next task. The run's request was checked for all of them, and has fixed their tariff.
+/// Requests the lease of a run's next task. The run's request was validated for all its tasks, and fixed their tariff.
 pub(super) fn spawn(draft: &mut Draft, run: &Lease, cap_micros: Option<u64>) {
     let (state, lease) = (draft.state(), LeaseId::from_index(draft.index()));
     let Some((array, index)) = state.array(run.id()).and_then(|array| Some((array, array.next?))) else {

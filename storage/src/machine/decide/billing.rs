@@ -67,7 +67,8 @@ fn close_months(draft: &mut Draft) {
         let credits: Vec<Entry> = started.filter_map(|lease| state.sla_credit(lease, end)).collect();
         post(draft, credits);
         post(draft, closing_entries(draft, month, true));
-        // Leases are not billed while nothing is written, so only these can have charges in the months between.
+        // Leases are not billed during a gap in the log, so only reservations and storage can have charges in the
+        // intervening months.
         let accrues = !(draft.state().reservations.is_empty() && draft.state().books.stores.is_empty());
         let next = if accrues && closed < MONTHS_MAX {
             month.next()

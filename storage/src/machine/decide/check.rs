@@ -13,7 +13,8 @@ use super::super::draft::Draft;
 use super::super::state::{Slot, State};
 use super::{fields, validate};
 
-/// One command takes GPUs out of service on at most one in this many of the nodes that run it, rounded up.
+/// A check command may take GPUs out of service on at most `1 / FAILED_NODES_ONE_IN` of the nodes that run it, rounded
+/// up.
 const FAILED_NODES_ONE_IN: usize = 4;
 
 pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) -> Result<(), Rejection> {
@@ -52,7 +53,7 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
     }
     validate::within("number of check results", results.len(), 0..=RESULTS_MAX)?;
     results.sort_by(|left, right| (left.device, &left.check).cmp(&(right.device, &right.check)));
-    // Before the results change: a hold is recognized by its reason.
+    // Compute this before storing the results: a hold is recognized by its reason, which derives from the old results.
     let healthy = passively_healthy(draft.state(), node);
     store(draft, node, results);
     regrade(draft, node, &healthy);
@@ -72,7 +73,7 @@ fn is_excused(state: &State, node: NodeId, result: &CheckResult) -> bool {
         && others.any(|slot| slot.grade == Grade::Quarantined)
 }
 
-/// Whether a command's failure is more likely its own fault than the GPU's.
+/// Whether a check command fails on so many nodes that the command is more likely broken than the GPU.
 fn fails_too_widely(state: &State, node: NodeId, result: &CheckResult) -> bool {
     let nodes_with = |test: &dyn Fn(&CheckResult) -> bool| -> Vec<NodeId> {
         let matches = |other: &CheckResult| other.check == result.check && test(other);
@@ -84,7 +85,8 @@ fn fails_too_widely(state: &State, node: NodeId, result: &CheckResult) -> bool {
     !failed.contains(&node) && failed.len() >= limit
 }
 
-/// Repeats the kernel check of a GPU that an operator clears, and the runs that it failed, on all their GPUs.
+/// Schedules retests for a GPU that an operator clears: its kernel check and every check that it failed. A whole-node
+/// check is repeated on all GPUs that failed it.
 pub(super) fn clear(draft: &mut Draft, slot: &Slot, reason: &str) {
     let (state, device) = (draft.state(), slot.device.id);
     let is_working = slot.grade == Grade::Healthy && state.is_held(slot);
@@ -141,7 +143,7 @@ pub(super) fn regrade(draft: &mut Draft, node: NodeId, devices: &[DeviceId]) {
     }
 }
 
-/// Turns a return to service into the GPU's hold, if it has one.
+/// Replaces a transition to healthy with a transition to suspect if a check holds the GPU out of service.
 pub(super) fn with_hold(state: &State, edge: HealthEdge) -> HealthEdge {
     match state.check_hold(edge.device).filter(|_| edge.grade == Grade::Healthy) {
         Some(reason) => HealthEdge {

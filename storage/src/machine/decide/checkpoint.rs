@@ -19,9 +19,9 @@ use super::node::check_incarnation;
 use super::settle::migrate;
 use super::{fees, validate};
 
-/// Most holders of a shard: two replicas, and some unreachable ones that may return.
+/// Maximum number of holders of a shard: two replicas, plus unreachable ones that may return.
 const HOLDERS_MAX: usize = 8;
-/// Most moves of one lease off full disks. A workload that fills every disk must fail in the end.
+/// Maximum number of evictions of one lease from full disks. A workload that fills every disk must eventually fail.
 const DISK_EVICTIONS_MAX: u32 = 3;
 const DISK_FULL: &str = "stored data has filled the disk of";
 const NO_FETCH: &str = "a checkpoint file could not be fetched on";
@@ -78,7 +78,7 @@ pub(super) fn decide(
         }
         (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
         (CheckpointChange::Purge, _) if draft.state().array(lease).is_some() => super::array::purge(draft, who, lease),
-        // Its nodes may still have its scratch.
+        // Accept even without stored files: the lease's nodes may still have its scratch directory.
         (CheckpointChange::Purge, _) if draft.state().checkpoints_of(lease).is_none() => {
             validate::cluster_version(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
             let is_ended = draft.own_lease(lease, who)?.status.is_ended();
@@ -216,7 +216,7 @@ fn save_output(
 fn store(draft: &mut Draft, lease: LeaseId, set: CheckpointSet) {
     if draft.state().checkpoints_of(lease) != Some(&set) {
         let mut changed = update(lease, set);
-        // Readers that know no volumes would take the ID for a lease's.
+        // Mark volume snapshots as such, or readers that predate volumes would mistake the ID for a lease ID.
         changed
             .fields
             .snapshots_of
@@ -225,7 +225,8 @@ fn store(draft: &mut Draft, lease: LeaseId, set: CheckpointSet) {
     }
 }
 
-/// A released member passes: rank 0 coordinates until the last rank has stopped.
+/// Checks that a node may write checkpoints. A released rank still may, because rank 0 coordinates until the last rank
+/// has stopped.
 fn check_writer(draft: &Draft, node: NodeId, lease: LeaseId, fence: Fence) -> Result<(), Rejection> {
     check_fence(draft, node, lease, fence, draft.lease(lease)?.checkpoint_fence())
 }
@@ -288,7 +289,7 @@ fn commit(
     // Shards of an earlier checkpoint are in the other zones already.
     let is_new = |shard: &&Shard| set.shards().all(|kept| kept.root != shard.root);
     fees::transfer(draft, &found, added.iter().filter(is_new));
-    // A step that is committed again has gained files or shards, so its earlier form is no fallback.
+    // A step that is committed again has gained files or shards, so its earlier version is not a usable fallback.
     set.list
         .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
     set.list.push(checkpoint);
@@ -400,7 +401,7 @@ fn release(
     change_holders(draft, lease, root, node, None)
 }
 
-/// Moves a lease as after a node fault, so that the end of its workload is no failure and uses no retry.
+/// Migrates a lease as after a node fault, so that the workload's exit neither counts as a failure nor uses a retry.
 fn evict(draft: &mut Draft, lease: LeaseId, fence: Fence, node: NodeId, cause: &str) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), version::ACCOUNTING, "disk evictions")?;
     check_writer(draft, node, lease, fence)?;
@@ -428,7 +429,7 @@ fn report_loss(draft: &mut Draft, lease: LeaseId, step: u64, was_newest: bool) {
         step,
         reason: "every replica of one shard is corrupt or missing".to_owned(),
     });
-    // Ranks that have restored it must not start beside ranks that get the one before.
+    // Ranks that have restored the lost checkpoint must not run with ranks that restore the previous one.
     let restoring = fence.is_none() && found.placement.is_some() && found.end_reason().is_none();
     if was_newest && restoring {
         let (epoch, avoid) = (found.epoch, Vec::new());
@@ -465,7 +466,8 @@ pub(super) fn roll_back(draft: &mut Draft, lease: LeaseId) {
     store(draft, lease, set);
 }
 
-/// Returns what a new lease of `tenant` inherits from `source`. It keeps that checkpoint even if the source's are deleted.
+/// Returns the checkpoint that a new lease of `tenant` inherits from `source`. The lease keeps it even if the source's
+/// checkpoints are deleted.
 pub(super) fn inheritance(draft: &Draft, tenant: &TenantId, source: LeaseId) -> Result<CheckpointSet, Rejection> {
     let set = set_of(draft, source)?;
     let present = |node| draft.state().status_of(node) != NodeStatus::Removed;
@@ -479,7 +481,7 @@ pub(super) fn inheritance(draft: &Draft, tenant: &TenantId, source: LeaseId) -> 
     }
 }
 
-/// Gives a lease its inheritance, if there is one.
+/// Gives a lease the newest available checkpoint of `source`, if there is one.
 pub(super) fn inherit(draft: &mut Draft, lease: LeaseId, source: LeaseId) -> Option<()> {
     let CheckpointSet { tenant, uploads, .. } = set_or_empty(draft, lease).ok()?;
     let set = inheritance(draft, &tenant, source).ok()?;
@@ -487,7 +489,8 @@ pub(super) fn inherit(draft: &mut Draft, lease: LeaseId, source: LeaseId) -> Opt
     Some(())
 }
 
-/// Moves a task's checkpoints to the lease that repeats it, so that they are billed once. A reader keeps the earlier reference.
+/// Moves a task's checkpoints to the lease that reruns it, so that they are billed once. `earlier` keeps its reference
+/// if another lease reads it.
 pub(super) fn take_over(draft: &mut Draft, lease: LeaseId, earlier: LeaseId) -> Option<()> {
     let mut left = set_of(draft, earlier).ok()?;
     let newest = inheritance(draft, &left.tenant, earlier).ok()?;

@@ -27,9 +27,9 @@ pub(super) fn post(draft: &mut Draft, entries: impl IntoIterator<Item = Entry>) 
     }
 }
 
-/// Charges the long stop of an attempt without run time reports, once its last member has exited.
+/// Charges the billable grace period of an attempt without run time reports, once its last rank has exited.
 ///
-/// It is free if a node failed meanwhile: nothing proves that it ran.
+/// Nothing is charged if a node failed meanwhile, because there is no proof that the workload ran.
 pub(super) fn grace(draft: &mut Draft, id: LeaseId, epoch: Epoch) {
     let state = draft.state();
     let (Some(stop), Some(lease)) = (state.books.tab(id).stopping, state.leases.get(&id)) else {
@@ -95,7 +95,7 @@ pub(super) fn first_hour(draft: &mut Draft, id: LeaseId) {
     if lease.requested.terms.plan != Plan::Spot || !state.policy(lease.requested.tariff).free_first_hour {
         return;
     }
-    // A restore starts the epochs again, so only the latest run of lines counts.
+    // Epochs restart after a restore, so only the trailing lines with this epoch count.
     let latest = lease
         .meter
         .lines

@@ -93,7 +93,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     validate::cluster_version(draft.state().cluster.level, command.level(), "fields")?;
     let (base, fields) = (&extended.base, &extended.fields);
     let accepted = match base {
-        // Their rules read these, and nothing stores them.
+        // The command handlers read these fields, but do not store them.
         Command::ReportStarted { .. } | Command::ReportExited { .. } => &["run_time"],
         Command::CancelReservation { .. } => &["waive_fee"],
         Command::Service { action, .. }
@@ -156,7 +156,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         draft.state().check_fabric(request, conditions)?;
     }
     match fields.nodes.filter(|_| !request.is_cpu_only()) {
-        // A request that fits in no shape is left to the base rule, which names the model or the size.
+        // If no node shape fits, leave the rejection to the base command's handler, which names the model or the size.
         Some(nodes) if draft.state().most_that_fits(request, conditions) >= request.devices_min => {
             draft.state().check_node_count(request, conditions, nodes)
         }
@@ -227,7 +227,7 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
         }
         let has_dependencies = fields.dependencies().next().is_some();
         if let Some((mounts, lease)) = fields.mounts.as_mut().zip(draft.state().leases.get(&lease)) {
-            // Its dependencies may still write its volumes.
+            // Dependencies may still write the lease's volumes, so those snapshots are pinned when its gate opens.
             for mount in mounts.iter_mut().filter(|mount| mount.is_root() || !has_dependencies) {
                 mount::resolve(draft.state(), &lease.requested.tenant, std::slice::from_mut(mount));
             }
@@ -316,7 +316,8 @@ pub(super) fn assign_network(draft: &mut Draft, lease: &Lease, members: usize) {
     }
 }
 
-/// Lets a lease start on any node. A placement does so too: the registry may be back before the lease has to move.
+/// Lifts a lease's restriction to the nodes that cache its image. Also called at placement, because the registry may be
+/// back before the lease has to move.
 pub(super) fn forget_image_nodes(draft: &mut Draft, lease: LeaseId) {
     let mut fields = Fields::default();
     fields.image_nodes = draft

@@ -15,7 +15,7 @@ use super::attempt::{check_epoch, wrong_state};
 use super::settle::{abandon, end};
 use super::{fields, maintenance, stall, validate};
 
-/// Far more than one node runs.
+/// Maximum number of idle leases in a report; far more than one node runs.
 const IDLE_LEASES_MAX: usize = 10_000;
 
 pub(super) fn decide(draft: &mut Draft, action: &FleetAction) -> Result<(), Rejection> {

@@ -19,7 +19,7 @@ use super::super::draft::Draft;
 use super::attempt::{check_epoch, wrong_state};
 use super::{checkpoint, fields, token, validate};
 
-/// Tenants are never removed, so the next number is unused.
+/// Returns an unused sandbox uid. Tenants are never removed, so no uid is reused.
 pub(super) fn next_uid(state: &State) -> u32 {
     let tenants = state
         .tenants

@@ -186,7 +186,7 @@ impl Batch {
     }
 }
 
-/// A stop has a message of its own.
+/// Whether an alert needs a low-balance email. Stopped workloads are reported in a separate message.
 fn needs_warning(state: &State, alert: &Alert) -> bool {
     let tenant = &alert.tenant;
     match alert.level {
@@ -203,7 +203,8 @@ fn needs_warning(state: &State, alert: &Alert) -> bool {
     }
 }
 
-/// One waiting warning for each address bounds the outbox while the mail server is down.
+/// Returns the administrators with no low-balance warning queued. One per address bounds the outbox while the mail
+/// server is down.
 fn unwarned<'a>(state: &'a State, tenant: &'a TenantId) -> Vec<&'a Contact> {
     let mut recipients = state.administrators_of(tenant);
     for (_, mail) in state.outbox_of(tenant) {

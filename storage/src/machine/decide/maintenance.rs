@@ -15,7 +15,7 @@ use holdfast_proto::time::Span;
 use super::super::draft::Draft;
 use super::{drain, fields, validate};
 
-/// With fewer voters, there is no quorum without one of them.
+/// With fewer voters, taking one down loses the quorum.
 const VOTERS_MIN: usize = 3;
 
 fn store(draft: &mut Draft, run: Maintenance) {

@@ -18,7 +18,8 @@ use super::{account, fields, mail, token, validate};
 /// Maximum number of users of a self-service tenant before its first payment.
 const TRIAL_MEMBERS_MAX: usize = 20;
 
-/// Returns a user's membership. A person who last signed in below this cluster version has only tokens.
+/// Returns a user's membership. For a person who last signed in before memberships were recorded, derives it from their
+/// tokens.
 fn find(state: &State, tenant: &TenantId, user: &str) -> Option<Membership> {
     state.membership(tenant, user).cloned().or_else(|| {
         let mut tokens = state
@@ -141,7 +142,8 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
     Ok(())
 }
 
-/// A tenant that signed up has no token from an operator to fall back on.
+/// Checks that a self-service tenant keeps an active administrator, because it has no operator-issued token to fall
+/// back on.
 fn check_administered(state: &State, tenant: &TenantId, without: &str) -> Result<(), Rejection> {
     let mut others = state.members_of(tenant).filter(|(user, _)| *user != without);
     match state.tenant_fields(tenant).founder.is_none()
@@ -223,7 +225,8 @@ pub(super) fn remove(draft: &mut Draft, who: &Principal, tenant: &TenantId, user
     Ok(())
 }
 
-/// All of a user's tokens have their current role. A member's token for an administrator would start workloads with every secret.
+/// Revokes a user's tokens that do not match their current role. A member token that acts for an administrator would
+/// start workloads with every secret.
 fn revoke_other_role(draft: &mut Draft, tenant: &TenantId, user: &str, is_admin: bool) {
     revoke(
         draft,
@@ -234,7 +237,7 @@ fn revoke_other_role(draft: &mut Draft, tenant: &TenantId, user: &str, is_admin:
     );
 }
 
-/// Revokes a user's tokens and, `with_issued`, those that they issued for others and may have kept.
+/// Revokes a user's tokens. With `with_issued`, also revokes those that the user issued for others and may have copied.
 fn revoke(draft: &mut Draft, tenant: &TenantId, user: &str, has_role: impl Fn(Role) -> bool, with_issued: bool) {
     let state = draft.state();
     let valid = state

@@ -1,4 +1,4 @@
-//! Decides what a member may do, and records the owner of what a command creates.
+//! Authorizes members' commands, and records the owners of new resources.
 
 use holdfast_proto::command::{Command, CreateLease, Envelope};
 use holdfast_proto::customer::member::{Resource, split_secret};
@@ -120,7 +120,8 @@ impl Member<'_> {
 
     fn may_change(&self, name: &ServiceName, action: &ServiceAction, owner: Option<&str>) -> Result<(), Rejection> {
         if let ServiceAction::Create { template, .. } = action {
-            // Gateways prefer a service's name to another's model, so it would get that one's requests.
+            // Gateways match service names before model names, so a service named after another's model would take its
+            // requests.
             let mut others = self.state.services_of(self.tenant);
             if others.any(|(_, other)| other.settings.model.as_deref() == Some(name.name.as_str())) {
                 return Err(Rejection::ServiceExists {
@@ -147,7 +148,8 @@ impl Member<'_> {
         self.may_charge(owner)
     }
 
-    /// A member with a limit would escape it by spending in another's name.
+    /// Checks that the member may incur charges for `owner`. A member with a limit may not spend in another user's
+    /// name, which would bypass the limit.
     fn may_charge(&self, owner: Option<&str>) -> Result<(), Rejection> {
         let is_limited = self.state.books.account(self.tenant).members.contains_key(self.user)
             || self
@@ -197,7 +199,7 @@ impl Member<'_> {
         }
     }
 
-    /// Checks what a lease of `owner` would read.
+    /// Checks that the member may use the volumes, leases and secrets that a lease of `owner` would read.
     fn may_launch(&self, fields: &Fields, owner: Option<&str>) -> Result<(), Rejection> {
         let volumes = fields
             .mounts

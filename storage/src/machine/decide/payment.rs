@@ -1,4 +1,4 @@
-//! Decides online payments. The ledger follows from the set of reports, whatever their order and number.
+//! Decides online payments. Provider reports are idempotent and may arrive in any order.
 
 use holdfast_proto::billing::account::{Movement, REFERENCE_BYTES_MAX, Transaction};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
@@ -51,7 +51,8 @@ pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Resu
     Ok(())
 }
 
-/// Posts an operator's entry. A payment under `METHOD:ID` is taken for that provider's, so that its refunds and disputes count.
+/// Posts an operator's transaction. A payment with the reference `METHOD:ID` is attributed to that provider, so that
+/// the provider's refunds and disputes apply to it.
 pub(super) fn post(draft: &mut Draft, posted: &Transaction, tax_ppm: Option<u32>) -> Result<(), Rejection> {
     let reference = posted.reference.trim();
     if posted.movement != Movement::Payment && draft.state().rejected_payment(reference).is_some() {
@@ -85,7 +86,8 @@ fn receive(draft: &mut Draft, reference: &str, mut payment: OnlinePayment, recei
     settle(draft, reference, payment);
 }
 
-/// An operator may credit a rejected payment with another amount or currency. A reversal takes back the same share of that.
+/// Scales a reversal to the amount credited, because an operator may credit a rejected payment with another amount or
+/// currency.
 fn convert(draft: &Draft, of: &str, receipt: &Receipt, reversal: &mut Reversal) {
     let rejected = draft.state().rejected_payment(of);
     if let Some(received) = rejected.filter(|received| received.currency == reversal.currency) {

@@ -12,7 +12,7 @@ use super::super::draft::Draft;
 use super::super::state::State;
 use super::{fees, validate};
 
-/// The command has no request id. This is longer than its retries last, so a second copy is rejected.
+/// Minimum rewind. The command has no request ID, but this exceeds its retry window, so a duplicate is rejected.
 const REWIND_MIN: Span = Span::seconds(50);
 
 pub(super) fn decide(draft: &mut Draft, to: Timestamp, overbilled: &[(Item, u64)]) -> Result<(), Rejection> {

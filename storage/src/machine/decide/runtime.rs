@@ -20,10 +20,11 @@ use super::super::meter;
 use super::super::state::{Lease, Run, State};
 use super::{fees, settle};
 
-/// The longest that the meter runs after an exit: an outage too short to count, and the start of a daemon.
+/// Maximum time that the meter can run after an exit: an outage too short to detect, plus a daemon's startup.
 const UNNOTICED_MAX: Span = Span(2 * SILENCE_MS_MIN);
 
-/// A rank whose exit is not reported yet. It has a copy of its attempt's tab, which the last exit removes from the state.
+/// A rank whose exit is not reported yet. Holds a copy of the attempt's billing state, because the last exit removes
+/// the original.
 pub(super) struct Unsettled {
     lease: LeaseId,
     epoch: Epoch,
@@ -71,7 +72,7 @@ impl Unsettled {
         if attempt < self.tab.attempt {
             return;
         }
-        // Before the meter is closed, which would look like the pause of a restart.
+        // Check before `backdate` closes the meter: a closed meter looks like one paused for a daemon restart.
         let ran_unobserved = draft
             .lease(self.lease)
             .is_ok_and(|lease| lease.runs_when_isolated() || self.was_restarting(&lease));
@@ -80,7 +81,8 @@ impl Unsettled {
             self.backdate(draft, time);
         }
         let time = match exit {
-            // The moments before a fault are free, but not a whole partition or restart through which the workload ran.
+            // Unmetered time before a fault is free, unless the workload ran through a whole partition or daemon
+            // restart.
             Exit::Vanished => time.filter(|_| ran_unobserved),
             Exit::NotStarted | Exit::LaunchFailed(_) => Some(RunTime::default()),
             _ => time.or(Some(self.tab.observed(draft.at()))),
@@ -132,7 +134,7 @@ impl Unsettled {
         Some(self.tab.stopped?.since(since))
     }
 
-    /// Whether its node stopped it autonomously, because its cap or its tenant's funds ran out.
+    /// Whether the node stopped the workload autonomously, because the lease's cap or the tenant's funds ran out.
     fn is_spent(&self, draft: &Draft) -> bool {
         let (state, at) = (draft.state(), draft.at());
         let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap) else {
@@ -251,7 +253,7 @@ impl Unsettled {
         }
     }
 
-    /// Adds a line, as far as the lease's quote and limits allow.
+    /// Adds a charge line, capped by the lease's quote and limits.
     fn charge(&mut self, draft: &mut Draft, meter: &str, from: Timestamp, span: Span) {
         let (state, rate) = (draft.state(), self.tab.micros_per_hour);
         let Some(lease) = state.leases.get(&self.lease).filter(|_| span > Span(0)) else {
@@ -284,10 +286,11 @@ impl Unsettled {
         }
     }
 
-    /// Returns the most that a lease can be charged under its cap, its service's or array's cap, and its tenant's funds and budgets.
+    /// Returns the maximum further charge that the lease's cap, its service's or array's cap, and its tenant's funds
+    /// and budgets allow.
     fn budget(&self, state: &State, lease: &Lease, at: Timestamp) -> Option<u64> {
         let tenant = &lease.requested.tenant;
-        // A workload that continues needs what is held back for its stop.
+        // A workload that is still running needs the funds held back for its stop.
         let has_stopped = self.tab.is_over() && lease.holds_gpus_on(self.epoch, self.node);
         let own = if has_stopped { state.holdback(lease, at) } else { 0 };
         let funds = state
@@ -307,7 +310,8 @@ impl Unsettled {
                     .saturating_sub(state.service_cost(service, at).0),
             )
         });
-        // An ended task has returned the rest of its cap to its run, whose account a rerun closes.
+        // An ended task has returned its unused cap to its array run. After a rerun, capped tasks of earlier runs
+        // cannot be charged more.
         let array = state.enclosing_array(lease.id()).filter(|_| lease.status.is_ended());
         let array = array.and_then(|array| match lease.id() > array.run() {
             true => state.uncommitted(array),

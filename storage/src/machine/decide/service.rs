@@ -205,7 +205,7 @@ impl Subject<'_> {
         let (service, status) = (&*self.service, &self.service.status);
         let settings = settings.unwrap_or(&service.settings);
         check::settings(draft.state(), self.name, settings)?;
-        // A client that knows no options expects its new target to apply.
+        // A client that predates service options expects its new concurrency target to apply.
         if settings.target_concurrency != service.settings.target_concurrency && service.options.scale_on.is_some() {
             options.scale_on.get_or_insert(ScalingSignal::Concurrency);
         }

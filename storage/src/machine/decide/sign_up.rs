@@ -70,7 +70,8 @@ pub(super) fn apply(
     {
         return Err(CustomerProblem::SignUpDomain.into());
     }
-    // The distance counts, so that applications from a clock jump do not block sign-up after its correction.
+    // Use the absolute difference, so that applications dated in the future by a clock jump do not block sign-up after
+    // a rewind.
     let recent = state
         .applications()
         .filter(|(_, other)| other.created.0.abs_diff(draft.at().0) < Span::seconds(3_600).0);
@@ -87,7 +88,7 @@ pub(super) fn apply(
     (application.status, application.created) = (ApplicationStatus::Pending, draft.at());
     mail::set_contact(draft, Entity::Person(person.to_owned()), contact.clone());
     if is_open {
-        // An account without a verified address costs nothing to make again.
+        // Trial credit requires a verified email address, because unverified accounts are free to recreate.
         approve(draft, person, &mut application, contact.email.is_some());
     }
     store(draft, person, application);

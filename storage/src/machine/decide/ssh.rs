@@ -60,7 +60,7 @@ fn check_unique(draft: &Draft, tenant: &TenantId, name: &Name, key: &SshKey) -> 
     validate::within("number of SSH keys", count, 0..=KEYS_MAX)
 }
 
-/// A leaked token must not live on in the keys that it added.
+/// Removes the SSH keys that revoked tokens added, so that a leaked token leaves no access behind.
 pub(super) fn remove_keys_of(draft: &mut Draft, revoked: &[TokenId]) {
     let keys = draft.state().ssh_keys();
     let added = keys.filter(|(.., key)| key.token.is_some_and(|token| revoked.contains(&token)));

@@ -39,7 +39,7 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Res
     Ok(())
 }
 
-/// Returns a job's last sign of progress, if every rank that still runs is quiet.
+/// Returns the time of a job's last progress, if every running rank is reported as making none.
 fn all_quiet_since(state: &State, lease: &Lease) -> Option<Timestamp> {
     let of_rank = |id| {
         let (node, quiet) = (state.nodes.get(&id)?, state.quiet_ranks(id)?);

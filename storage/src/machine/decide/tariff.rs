@@ -272,7 +272,8 @@ pub(super) fn apply_due(draft: &mut Draft) {
     }
 }
 
-/// Moves a lease to the current spot price. One whose ceiling is passed keeps its rate until the review stops it.
+/// Moves a lease to the current spot price. If the price exceeds its ceiling, the lease keeps its rate until the
+/// account review stops it.
 fn reprice(draft: &mut Draft, lease: &Lease, from: Timestamp) {
     let state = draft.state();
     let Some(placement) = lease
@@ -293,6 +294,7 @@ fn reprice(draft: &mut Draft, lease: &Lease, from: Timestamp) {
     {
         return;
     }
+    // Close the billing interval at the old rate.
     let (from, line) = state.cut(lease, from);
     if let Some(line) = line {
         draft.emit(Event::LeaseCharged(line));

@@ -98,7 +98,8 @@ pub(super) fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection>
         }
         Some(true) => Err(Rejection::TokenRevoked { token }),
         Some(false) => {
-            // A leaked token must not live on in those that it created. A person's tokens outlive the session.
+            // Also revoke the tokens that this one created, in case it leaked. Tokens created in a person's session
+            // outlive the session.
             let children = state
                 .children_of(token)
                 .filter(|child| !child.revoked && state.person_of(token).is_none());

@@ -81,7 +81,7 @@ pub(super) fn decide(
                 return Err(validate::out_of_range("mirror", url, "s3://BUCKET/PREFIX"));
             }
             change.record.mirror.clone_from(mirror);
-            // Setting the same URL again has the bucket compared and repaired.
+            // Setting the same URL again triggers a comparison and repair of the bucket.
             change.status.mirrored = None;
         }
         VolumeAction::ReportMirror(node, url, outcome) => {
@@ -98,7 +98,7 @@ pub(super) fn decide(
         VolumeAction::Restore(id) => {
             check_no_writer(state, volume)?;
             stored(state, volume, *id)?;
-            // It could never become a recovered snapshot.
+            // Discard an over-limit working copy: it could never be saved as a recovered snapshot.
             if std::mem::take(&mut change.status.over_limit) {
                 (change.status.dirty, change.status.failure) = (None, None);
             }
@@ -198,7 +198,7 @@ fn create(
 fn check_name(draft: &Draft, name: &VolumeName) -> Result<(), Rejection> {
     draft.tenant(&name.tenant)?;
     validate::name(draft.level(), "name", &name.name)?;
-    // Commands take either in the same place.
+    // Commands accept a volume name or a lease ID in the same argument.
     if name.name.as_str().parse::<LeaseId>().is_ok() {
         return Err(validate::out_of_range(
             "name",

@@ -173,7 +173,7 @@ impl State {
         let (Some(lease), Some(month)) = (self.leases.get(&id), self.books.month()) else {
             return;
         };
-        // Its tasks have the charges. A bill of its own would say that it was free.
+        // An array's charges are on its tasks. A bill for the array itself would show it as free.
         if self.array(id).is_some() {
             self.books.tabs.remove(&id);
             return;
@@ -233,7 +233,8 @@ fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
     let (Entity::Checkpoints(lease), Some(files)) = (&set.entity, &set.fields.checkpoints) else {
         return;
     };
-    // Nodes store a shard once, however many checkpoints share it. An array pays for the one that its tasks resume from.
+    // Nodes store a shard once, however many checkpoints share it. The checkpoint that tasks resume from is billed to
+    // their array.
     let runs = state
         .task_id(*lease)
         .and(state.enclosing_array(*lease))
@@ -437,7 +438,8 @@ fn closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
     }
     books.issue(month, state.cluster.tariff, &policy);
     books.seal();
-    // A month that closes late may be closed by a wrong clock, and a rewind needs the records. They expire with the next one.
+    // A late close may be caused by a wrong clock, and a rewind needs the records. Expire them at the next close
+    // instead.
     let is_late = state.cluster.level >= ACCOUNTING && at.since(end) > Span::seconds(3_600);
     if let Some(keep) = policy.keep_months.filter(|_| !is_late) {
         books.expire(Month(next.0.saturating_sub(keep)));

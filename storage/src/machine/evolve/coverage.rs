@@ -11,7 +11,8 @@ use super::super::billing::coverage::Coverage;
 use super::super::meter;
 use super::super::state::{Placement, State};
 
-/// Records the availability of a month or a reservation that ends with this event. It runs before the books close either.
+/// Records the availability of a month or a reservation that ends with this event. Must run before the billing fold
+/// closes either.
 pub(super) fn close(state: &mut State, record: &EventRecord) {
     let (end, only) = match &record.event {
         Event::MonthClosed { month, .. } => (state.books.month_end(*month), None),
@@ -32,7 +33,8 @@ pub(super) fn close(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Excuses an announced restart that this event ends in time and without a reboot. It runs before the node changes.
+/// Excludes an announced restart from downtime if it ended on time and without a reboot. Must run before the event
+/// updates the node.
 pub(super) fn excuse_restart(state: &mut State, record: &EventRecord) {
     if state.cluster.level < RESILIENCE || state.reservations.is_empty() {
         return;
@@ -58,7 +60,8 @@ pub(super) fn excuse_restart(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Changes each coverage, given its available idle GPUs on one node or on all. Workloads' reports settle the other GPUs.
+/// Calls `change` with each reservation's coverage and its number of available idle GPUs, on one node or on all. Busy
+/// GPUs are settled from run time reports.
 fn change_idle(state: &mut State, on: Option<NodeId>, change: impl Fn(&mut Coverage, u64)) {
     for (id, reserved) in &state.reservations.clone() {
         let mut idle = state.available_to(reserved);
@@ -88,6 +91,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         _ if state.reservations.is_empty() => {}
         Event::ReservationMade(made) => count(state, made.reservation, at),
         Event::ReservationMoved { reservation, .. } => count(state, *reservation, at),
+        // The log had a gap: nothing was committed between `since` and now.
         Event::SilenceEnded { since } => {
             change_all(state, |coverage| coverage.skip(*since, at));
             // A long node lease outlasts a short loss of quorum.

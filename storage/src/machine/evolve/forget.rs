@@ -13,7 +13,7 @@ use holdfast_proto::time::Timestamp;
 
 use super::super::state::State;
 
-/// For this many whole months, history and the audit log can still name them.
+/// Whole months for which obsolete entities are kept, so that history and the audit log can still name them.
 const MONTHS_KEPT: u8 = 3;
 
 pub(super) fn close_month(state: &mut State, end: Timestamp) {
@@ -42,7 +42,7 @@ fn tokens(state: &State, end: Timestamp) -> impl Iterator<Item = Entity> {
         let all = state.access_tokens.iter();
         all.filter(|(id, _)| state.person_of(**id).is_none() && state.parent_of(**id).is_none())
     };
-    // Payment providers know the cluster by its first token.
+    // Payment providers identify the cluster by its first token.
     let first = issued().min_by_key(|(_, access)| access.created).map(|(id, _)| *id);
     let keys = state.ssh_keys().filter_map(|(.., key)| key.token);
     let webhooks = state.webhooks.values().map(|hook| hook.token);
@@ -81,7 +81,8 @@ fn forget(state: &mut State, entity: &Entity) {
 }
 
 impl State {
-    /// Returns every node that was ever removed. Nodes ignore the dates of each other's certificates, so none may be dropped.
+    /// Returns every node that was ever removed. Nodes ignore the expiry of peer certificates, so this list must never
+    /// shrink.
     #[doc(hidden)]
     pub fn removed_nodes(&self) -> impl Iterator<Item = NodeId> {
         let recent = self.nodes.values().filter(|node| node.status == NodeStatus::Removed);

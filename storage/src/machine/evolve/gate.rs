@@ -16,7 +16,7 @@ use super::super::gate::Gate;
 use super::super::state::{Lease, State};
 use super::lease::update_quota_usage;
 
-/// Roughly what a record takes in memory beside its request, and what each task adds.
+/// Approximate memory use of a record, excluding its request, and of each task.
 const RECORD_BYTES: u64 = 4_096;
 const TASK_BYTES: u64 = 100;
 

@@ -25,7 +25,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                     // The node has been unreachable for at least this long. A `last_heard` event follows if the leader
                     // knows the exact time.
                     let fault = Timestamp(at.0.saturating_sub(NODE_SILENCE_MS));
-                    let fault = fault.min(quiet_end(state, *node).unwrap_or(fault));
+                    let fault = fault.min(announced_downtime_end(state, *node).unwrap_or(fault));
                     state.begin_outage(id, fault, OutageCause::Unreachable(*node));
                 }
             }
@@ -37,10 +37,12 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 }
             }
         }
-        Event::SilenceEnded { since } => silence(state, *since, at, month_end),
+        // The log had a gap: nothing was committed between `since` and now.
+        Event::SilenceEnded { since } => fold_log_gap(state, *since, at, month_end),
         Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
         Event::PlacementAbandoned { lease, avoid, .. } => {
-            // Otherwise a lost checkpoint or a GPU caused it, and not a request, a price ceiling or the job's own stall.
+            // A requested migration, a price ceiling or the job's own stall is not an outage. A lost checkpoint or a
+            // GPU fault is.
             let is_own = |lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none();
             let found = state.leases.get(lease);
             if !avoid.is_empty() || found.is_some_and(|lease| state.notice_of(lease).is_some() || is_own(lease)) {
@@ -94,7 +96,7 @@ fn excuse(state: &mut State, lease: LeaseId) {
     state.books.change_tab(lease, |tab| tab.excused = true);
 }
 
-fn quiet_end(state: &State, node: NodeId) -> Option<Timestamp> {
+fn announced_downtime_end(state: &State, node: NodeId) -> Option<Timestamp> {
     let until = state.nodes.get(&node)?.quiet_until;
     until.filter(|_| state.cluster.level >= RESILIENCE)
 }
@@ -104,11 +106,12 @@ fn overdue(state: &mut State, event: &Event, at: Timestamp, month_end: Timestamp
     let last_boot = |node: &NodeId| Some(state.nodes.get(node)?.boot?.boot);
     let node = match event {
         Event::NodeRegistered { node, boot, .. } if last_boot(node) == Some(boot.boot) => *node,
+        // The node announced another restart.
         Event::NodeQuieted { node, .. } => *node,
         _ if let Some(node) = event.reconnected() => node,
         _ => return,
     };
-    let Some(until) = quiet_end(state, node).filter(|until| *until < at) else {
+    let Some(until) = announced_downtime_end(state, node).filter(|until| *until < at) else {
         return;
     };
     for id in state.leases_on(node) {
@@ -123,8 +126,8 @@ fn overdue(state: &mut State, event: &Event, at: Timestamp, month_end: Timestamp
     }
 }
 
-/// Without a quorum, running workloads were frozen and stopping ones were not billed.
-fn silence(state: &mut State, since: Timestamp, at: Timestamp, month_end: Timestamp) {
+/// Accounts for a gap in the log. Without a quorum, running workloads were frozen and stopping ones were not billed.
+fn fold_log_gap(state: &mut State, since: Timestamp, at: Timestamp, month_end: Timestamp) {
     let leases: Vec<_> = state
         .placed_leases()
         .map(|lease| (lease.id(), lease.meter.runs()))

@@ -1,7 +1,7 @@
-//! Folds a rewind of cluster time, after which nothing in the state has happened in the future.
+//! Folds a rewind of cluster time, so that no past event has a timestamp in the future.
 //!
-//! Moments in the past are clamped, countdowns keep what is left of them, and dates that people chose stay. Meters keep their
-//! billed time exactly.
+//! Timestamps of past events are clamped, countdowns keep their remaining time, and dates that users chose are
+//! unchanged. Meters keep their billed time exactly.
 
 use std::sync::Arc;
 
@@ -32,7 +32,8 @@ pub(super) fn fold(state: &mut State, at: Timestamp, to: Timestamp) {
         by: at.since(to),
     };
     state.cluster.time_floor = to;
-    // Forgotten requests must stay too old, or a late copy would be executed again.
+    // Requests whose deduplication records have expired must still be rejected as too old, or a late duplicate would
+    // run again.
     let floor_ms = &mut state.cluster.requests_floor_ms;
     *floor_ms = (*floor_ms)
         .max(at.0.saturating_sub(REQUEST_MEMORY_MS))
@@ -81,7 +82,7 @@ impl Rewind {
         self.clamp([&mut lease.since, &mut lease.requested_at]);
         self.clamp(lease.placement.iter_mut().map(|placement| &mut placement.granted));
         let (first, open) = self.meter(&mut lease.meter);
-        // A lease that began before the wrong jump keeps its end, and a later one its length.
+        // A lease that began before the clock jump keeps its expiry; a later one keeps its duration.
         back(&mut lease.expires, first);
         if let Some(fields) = state.fields.get_mut(&Entity::Checkpoints(id)).map(Arc::make_mut) {
             back(fields.checkpoints.iter_mut().flat_map(|set| &mut set.expires), ahead);
@@ -116,7 +117,7 @@ impl Rewind {
         let mut moved = open_moved;
         for line in meter.lines.iter_mut().rev() {
             if line.meter.as_str() == REPORTED_TIME {
-                // It may overlap the others.
+                // Reported time may overlap other lines.
                 fit([&mut line.from, &mut line.until], &mut line.unpaid, self.to);
             } else {
                 moved = fit([&mut line.from, &mut line.until], &mut line.unpaid, end);
@@ -130,8 +131,9 @@ impl Rewind {
         let Some(mut reserved) = state.reservations.get(&id).map(|reserved| (**reserved).clone()) else {
             return;
         };
+        // `had` is the time served up to `counted`.
         (reserved.had, reserved.counted) = (state.served_after_rewind(&reserved, self.at, self.to), self.to);
-        // One that is in use starts now, or its leases would run for free until its date.
+        // A reservation that is in use starts now, or its leases would run for free until its start date.
         let placed = state.claimants(id).filter(|lease| lease.placement.is_some());
         let (window, placed) = (
             &mut reserved.made.window,
@@ -151,7 +153,7 @@ impl Rewind {
             booking.accrued.span = booking.accrued.span.min(reserved.had);
             self.clamp([&mut booking.accrued.until]);
         }
-        // It is recomputed from `had`.
+        // Coverage is recomputed from the time served.
         state.books.coverage.remove(&id);
         state.reservations.insert(id, Arc::new(reserved));
     }
@@ -229,7 +231,8 @@ impl Rewind {
         self.clamp(&mut fields.quorum_since);
         self.clamp(fields.last_heard.iter_mut().chain(&mut fields.idle_warned));
         self.clamp(fields.stall.iter_mut().flat_map(|stall| &mut stall.since));
-        // Clamped, they could pass for reports on a later attempt. Nodes send them again.
+        // Clear stall reports: with clamped times, they could be mistaken for reports on a later attempt. Nodes resend
+        // them.
         fields.quiet_ranks.iter_mut().for_each(|quiet| quiet.since.clear());
         let risks = fields.health.iter_mut().flat_map(|health| &mut health.risks);
         self.clamp(risks.flat_map(|risk| &mut risk.warned));
@@ -258,8 +261,8 @@ impl Rewind {
     }
 }
 
-/// Ends an interval by `end` with the same billed time. Unpaid time goes first, because it holds the wrong jump. Returns how far
-/// the start has moved.
+/// Moves an interval to end by `end`, keeping its billed time. Unpaid time is removed first, because it contains the
+/// clock jump. Returns how far the start moved.
 fn fit([from, until]: [&mut Timestamp; 2], unpaid: &mut Span, end: Timestamp) -> Span {
     let excess = until.since(end);
     let moved = Span(excess.0.saturating_sub(unpaid.0));

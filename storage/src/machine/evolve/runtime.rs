@@ -80,7 +80,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Keeps a gang's wait for an unreachable node free, although its ranks froze later or never. Runs before the outage is ended.
+/// Leaves a gang's wait for an unreachable node unbilled, even if its ranks froze later or not at all. Must run before
+/// the outage is ended.
 pub(super) fn end_wait(state: &mut State, record: &EventRecord) {
     let found = match &record.event {
         _ if state.cluster.level < RESILIENCE => None,
@@ -107,7 +108,8 @@ pub(super) fn end_wait(state: &mut State, record: &EventRecord) {
     });
 }
 
-/// Folds the start and the end of times in which the log cannot observe a rank.
+/// Folds the start and end of metering gaps: announced restarts (`NodeQuieted`), unreachable nodes, and gaps in the log
+/// (`SilenceEnded`).
 fn fold_gap(state: &mut State, record: &EventRecord) {
     match &record.event {
         Event::NodeQuieted { node, .. } | Event::NodeUnreachable { node, .. } => {
@@ -182,14 +184,14 @@ fn fields_set(state: &mut State, set: &FieldsSet, record: &EventRecord) {
     }
 }
 
-/// Tracks the attempts that run at the upgrade, unless a part of their time is on a line already.
+/// Starts tracking the attempts that are running at the upgrade, unless they already have a charge line.
 fn adopt_running(state: &mut State) {
     for lease in state.leases.values() {
         if let Some((placement, open)) = lease.placement.as_ref().zip(lease.meter.open)
             && lease.meter.runs()
             && lease.meter.lines.last().is_none_or(|line| line.epoch != open.epoch)
         {
-            // What was free before the upgrade stays so.
+            // Time that was unbilled before the upgrade stays unbilled.
             let (started, billed) = (Some(open.from), open.unpaid);
             let mut tab = AttemptTab {
                 started,
@@ -215,7 +217,7 @@ fn charged(state: &mut State, line: &ChargeLine) {
     change(state, (line.lease, epoch), |tab| tab.billed.0 += meter::charged(line).0);
 }
 
-/// Keeps one kind of credit from returning what another has.
+/// Records a credit, so that another kind of credit does not refund the same charge.
 fn credited(state: &mut State, id: LeaseId, entry: &Entry) {
     let micros = entry.amount_micros.unsigned_abs();
     match entry.kind {
@@ -248,7 +250,7 @@ fn exited(state: &mut State, key: Key, node: NodeId, exit: &Exit, at: Timestamp)
             .entry(node)
             .and_modify(|rank| (rank.exited, rank.vanished) = (true, vanished));
     });
-    // A gang that runs while isolated owes the time before the fault, which takes every rank's report.
+    // A gang that keeps running while partitioned is billed up to the fault, which needs every rank's report.
     let continues = state.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
     remove_if(state, key, |tab| (vanished && !continues) || tab.is_over());
 }
@@ -265,7 +267,7 @@ fn pause_for_restarts(state: &mut State, lease: LeaseId, at: Timestamp) {
     }
 }
 
-/// Moves a pause back to the moment at which its node failed, but not into time that is posted or left out already.
+/// Backdates a metering pause to the node's failure, but not into time that is already posted or excluded.
 fn backdate(state: &mut State, key: Key, fault: Timestamp) {
     let tab = state.books.tab(key.0);
     let mut paused = None;

@@ -1,4 +1,5 @@
-//! Keeps the storage meters and deletion deadlines of volumes in step. It sees the state as the event left it.
+//! Updates volumes' storage meters and deletion deadlines. Runs after the event has been applied to the rest of the
+//! state.
 
 use std::sync::Arc;
 
@@ -29,7 +30,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     for id in changed {
         follow_tariff(state, id, record.at);
         let bytes = state.volume_by_id(id).map(|volume| state.billed_bytes(volume));
-        // While its size stays, a meter is not advanced, so that a month which closes late still ends on time.
+        // Advance the meter only when the size changes, so that a month which closes late is still billed up to its
+        // exact end.
         if let Some(store) = state
             .books
             .stores

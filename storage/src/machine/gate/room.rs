@@ -30,7 +30,7 @@ impl<'a> Room<'a> {
         Self::beside(state, tenant, |lease| state.gate(lease).is_none())
     }
 
-    /// The room once all leases that came through a gate have ended.
+    /// Returns the headroom once all leases that were ever gated, and all array tasks, have ended.
     #[must_use]
     pub fn eventual(state: &'a State, tenant: &'a TenantId) -> Self {
         Self::beside(state, tenant, |lease| {
@@ -89,7 +89,7 @@ impl<'a> Room<'a> {
         quota > 0 && lease.requested.request.devices_min <= quota.saturating_sub(self.devices).saturating_sub(reserved)
     }
 
-    /// Returns the limit that has no room for a lease.
+    /// Returns the limit that admitting a lease would exceed.
     #[must_use]
     pub fn obstacle(&self, lease: &Lease) -> Option<Wait> {
         let (state, request) = (self.state, &lease.requested.request);

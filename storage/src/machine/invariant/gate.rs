@@ -4,7 +4,8 @@ use super::Violations;
 use crate::machine::State;
 use crate::machine::array::Array;
 
-/// 1: a gated lease holds nothing and waits only for what can still end, and only live leases keep files from expiring.
+/// Invariants 1 and 5: a gated lease holds no resources and waits only for older live leases, and only live leases keep
+/// files from expiring.
 pub(super) fn check(state: &State, violations: &mut Violations) {
     let live = |id| state.leases.get(id).filter(|lease| !lease.status.is_ended());
     for ((_, id), gate) in &state.books.gates.gated {
@@ -23,7 +24,8 @@ pub(super) fn check(state: &State, violations: &mut Violations) {
     state.arrays().for_each(|array| tasks(state, array, violations));
 }
 
-/// 2 and 8: a task is repeated only after it has failed, and an array's totals are those of its tasks and within its limits.
+/// Invariants 2 and 8: a task is rerun only after it has failed, and an array's totals match its tasks and are within
+/// its limits.
 fn tasks(state: &State, array: &Array, violations: &mut Violations) {
     let (id, history) = (array.id, Vec::from_iter(state.task_history(array.id, 0)));
     let runs_once =

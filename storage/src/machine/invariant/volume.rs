@@ -15,7 +15,8 @@ pub(super) fn check(state: &State, violations: &mut Violations) {
     state.live_leases().for_each(|lease| mounts(state, lease, violations));
 }
 
-/// 5: a volume and its snapshots exist together and never expire, and a node has at most one working copy of it.
+/// Invariant 5: a volume and its snapshots exist together and never expire, and a node has at most one working copy of
+/// the volume.
 fn records(state: &State, violations: &mut Violations) {
     for (entity, fields) in &state.fields {
         let is_whole = match entity {
@@ -43,7 +44,8 @@ fn records(state: &State, violations: &mut Violations) {
     }
 }
 
-/// 2: what a live lease mounts exists, it is the only writer, and no other node's working copy is current while it is placed.
+/// Invariant 2: a live lease's volumes exist, and the lease is the only writer of its writable ones. While it is
+/// placed, no other node's working copy is current.
 fn mounts(state: &State, lease: &Lease, violations: &mut Violations) {
     let id = lease.id();
     let exist = state.mounted_by(id).count() == state.mounts_of(id).len();
@@ -60,7 +62,8 @@ fn mounts(state: &State, lease: &Lease, violations: &mut Violations) {
     }
 }
 
-/// 7: a volume is metered at its size under the current tariff, and not after its deletion or its tenant's closing.
+/// Invariant 7: a volume is metered at its size under the current tariff, and not after it is deleted or its tenant is
+/// closed.
 fn meters(state: &State, violations: &mut Violations) {
     let (books, tariff) = (&state.books, state.cluster.tariff);
     for volume in state.volumes() {

@@ -17,7 +17,7 @@ pub(super) const EVICTION_DRAIN: Span = Span::seconds(30);
 const VACANCY_MAX: Span = Span::seconds(10);
 
 impl InstanceRef<'_> {
-    /// Returns when it is stopped at the latest, if it is draining.
+    /// Returns the time by which a draining instance is stopped.
     #[doc(hidden)]
     #[must_use]
     pub fn drain_deadline(&self, service: &Service) -> Option<Timestamp> {
@@ -66,7 +66,8 @@ impl State {
         })
     }
 
-    /// Whether a lease, or the instance that it replaces, has had GPUs. It then goes before leases that wait for their first.
+    /// Whether a lease, or the instance that it replaces, has been placed before. Such leases are scheduled ahead of
+    /// those awaiting their first placement.
     #[must_use]
     pub fn had_place(&self, lease: &Lease) -> bool {
         lease.epoch > Epoch(0) || self.lease_fields(lease.id()).replaces.is_some()

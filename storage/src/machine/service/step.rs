@@ -84,7 +84,7 @@ impl State {
         }
         let live = all.iter().copied().filter(|member| member.phase() > Phase::Draining);
         let (current, old) = live.partition(|member| self.is_current_instance(service, member));
-        let fleet = Fleet {
+        let instance_set = InstanceSet {
             state: self,
             service,
             revision,
@@ -93,10 +93,10 @@ impl State {
             old,
             now,
         };
-        (fleet.progress())
-            .or_else(|| fleet.launch())
-            .or_else(|| fleet.replace())
-            .or_else(|| fleet.shrink())
+        (instance_set.progress())
+            .or_else(|| instance_set.launch())
+            .or_else(|| instance_set.replace())
+            .or_else(|| instance_set.shrink())
     }
 
     fn is_priced_out(&self, member: &InstanceRef<'_>, now: Timestamp) -> bool {
@@ -149,14 +149,14 @@ fn instance_step(service: &Service, member: &InstanceRef<'_>, now: Timestamp) ->
         Phase::Unhealthy if now.since(health?.since) >= UNHEALTHY_MAX => return Some(Step::Fail(id)),
         _ => {}
     }
-    // A reservation can cut a lease short. Its age keeps such a lease from being replaced as soon as it starts.
+    // A reservation can shorten a lease. The age check keeps such a lease from being replaced as soon as it starts.
     let half = Span(template.lease.terms.duration.0 / 2);
     let is_due = lease.expires? <= now.plus(half) && now.since(lease.requested_at) >= half;
     (is_due && !instance.retired).then_some(Step::Renew(id))
 }
 
 /// The instances of a service that may run.
-struct Fleet<'a> {
+struct InstanceSet<'a> {
     state: &'a State,
     service: &'a Service,
     revision: &'a Revision,
@@ -168,7 +168,7 @@ struct Fleet<'a> {
     now: Timestamp,
 }
 
-impl Fleet<'_> {
+impl InstanceSet<'_> {
     fn desired(&self) -> usize {
         self.service.desired as usize
     }
@@ -186,7 +186,7 @@ impl Fleet<'_> {
     fn progress(&self) -> Option<Step> {
         let status = &self.service.status;
         if let Some(fallback) = self.service.fallback() {
-            // Restarting a failing revision serves more than returning to one that cannot start.
+            // Restarting a failing revision serves more requests than rolling back to one that cannot start.
             let can_return =
                 || status.stable == Some(fallback) || self.state.missing_secret(self.service, fallback).is_none();
             if status.probation.failures >= FAILURES_MAX && can_return() {
@@ -265,7 +265,7 @@ impl Fleet<'_> {
         let has_spare = self.ready_for(Span(0)).count() > self.desired();
         let is_over_limit = self.current.len() > self.service.settings.instances_max as usize;
         let victim = self.victim(&self.current, |phase| match phase {
-            // Its start is paid for, and the load that called for it may return.
+            // The startup is already paid for, and the load that triggered it may return.
             Phase::Starting => is_over_limit,
             Phase::Ready => has_spare,
             _ => true,

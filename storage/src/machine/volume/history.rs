@@ -30,7 +30,8 @@ pub(in crate::machine) fn bytes<'a>(list: impl Iterator<Item = &'a ShardedCheckp
     })
 }
 
-/// Returns the newest snapshots, the newest stops, the newest recovered ones, and the first of the newest hours and days.
+/// Returns the snapshots to keep: the newest overall, the newest non-periodic ones, the newest recovered ones, and the
+/// first of each recent hour and day.
 pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> {
     let (recovered, ordinary): (Vec<_>, Vec<_>) = list.iter().partition(|snapshot| snapshot.name == RECOVERED);
     let stops = ordinary
@@ -49,7 +50,8 @@ pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> 
         .collect()
 }
 
-/// Removes snapshots. Each child gets the closest relative as its parent, and is assumed to share as much as it possibly can.
+/// Removes snapshots. Each orphan is reparented to the relative that shares the most data, assuming the largest
+/// possible overlap.
 pub(in crate::machine) fn prune(list: &mut Vec<ShardedCheckpoint>, is_kept: impl Fn(u64) -> bool) {
     while let Some(at) = list.iter().position(|snapshot| !is_kept(snapshot.id)) {
         let removed = list.remove(at);

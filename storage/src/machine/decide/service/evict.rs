@@ -1,4 +1,4 @@
-//! Decides how a healthy instance leaves its GPUs: for a better spread, or drained ahead of a preemption.
+//! Decides the eviction of healthy instances: rebalancing across zones and nodes, and draining before a preemption.
 
 use holdfast_proto::displacement::{Cause, ReservedCause};
 use holdfast_proto::event::Event;
@@ -57,7 +57,7 @@ impl Subject<'_> {
         settle::end(draft, lease, EndReason::Released);
     }
 
-    /// A stale or repeated proposal changes nothing.
+    /// Marks an instance for replacement, to improve the spread. A stale or repeated proposal changes nothing.
     pub(super) fn rebalance(&self, draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
         validate::cluster_version(draft.level(), UNATTENDED, "rebalancing")?;
         let (state, service) = (draft.state(), &*self.service);

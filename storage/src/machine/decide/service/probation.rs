@@ -1,4 +1,5 @@
-//! Decides a revision's probation, which it passes by serving real requests. Until then, repeated failures undo it.
+//! Decides a revision's probation, which it passes by serving real requests. Until then, repeated failures roll it
+//! back.
 
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::service::{Finding, Probation, Service, ServiceStatus};
@@ -9,8 +10,8 @@ use crate::machine::draft::Draft;
 
 /// Failures this far apart do not add up, because a service without requests stays on probation.
 const FAILURES_EXPIRE: Span = Span::seconds(86_400);
-/// All instances report the same blip, which counts once.
-const FAILING_APART: Span = Span::seconds(5);
+/// Failure reports within this interval count once, because all instances report the same transient failure.
+const FAILURE_DEBOUNCE: Span = Span::seconds(5);
 
 /// Whether a rollback or a chain of fallbacks could need a revision.
 pub(super) fn needs(service: &Service, number: u32) -> bool {
@@ -75,7 +76,7 @@ impl Subject<'_> {
             if status
                 .probation
                 .failed_at
-                .is_some_and(|at| draft.at().since(at) < FAILING_APART)
+                .is_some_and(|at| draft.at().since(at) < FAILURE_DEBOUNCE)
             {
                 return;
             }

@@ -18,11 +18,11 @@ use super::super::super::service::{Phase, Step};
 use super::super::{checkpoint, fields, lease, settle};
 use super::{Subject, check, probation, set_status};
 
-/// Between the rendezvous ports and the kernel's ephemeral ones.
+/// Instance ports, between the rendezvous ports and the kernel's ephemeral range.
 const PORTS: Range<u16> = 26_000..31_000;
 /// The delay after a failure doubles from one second up to this.
 const BACKOFF_MAX: Span = Span::seconds(900);
-/// The same for a rejected launch, which costs nothing.
+/// Maximum backoff after a rejected launch. Shorter, because a rejection costs nothing.
 const BLOCKED_BACKOFF_MAX: Span = Span::seconds(60);
 
 /// Why a service lacks an instance. Only `Failed` counts in a probation.
@@ -143,7 +143,7 @@ impl Subject<'_> {
 
     fn forget(&self, draft: &mut Draft, id: LeaseId) {
         let (instance, lease) = (&self.service.instances[&id], draft.lease(id).ok());
-        // A revision that is rolled out has started before, so a node, a registry or a hub has kept this instance from it.
+        // The stable revision has started before, so a failure to start is blamed on a node, registry or model hub.
         let is_excused = self.service.status.stable == Some(instance.revision)
             && lease.as_ref().is_some_and(|lease| lease.expires.is_none());
         let setback = if is_excused {
@@ -168,7 +168,7 @@ impl Subject<'_> {
             .is_some_and(|revision| revision.number == instance.revision);
         match failure {
             Some(failure) if is_current => self.back_off(draft, format!("{id} {failure}"), setback),
-            // Its quota has been freed.
+            // The ended instance has freed quota, so retry a blocked launch now.
             _ if self.service.status.blocked => {
                 let status = ServiceStatus {
                     retry_at: draft.at(),

@@ -22,7 +22,7 @@ pub(super) fn report(
     }
     let mut status = volume.status.mirrored.clone().unwrap_or_default();
     match outcome {
-        // It may have been dropped while it was copied.
+        // Accept any past ID: the snapshot may have been pruned while it was being mirrored.
         Ok(id) if (volume.record.index..=volume.files.committed).contains(id) => {
             (status.snapshot, status.at, status.error) = (Some(*id), Some(draft.at()), None);
         }
@@ -32,7 +32,7 @@ pub(super) fn report(
     Ok(status)
 }
 
-/// The files were written on top of one image, so only the same archive can replace it.
+/// Validates a restored image archive. The volume's files are layered on its image, so the archive must be identical.
 pub(super) fn archive(draft: &Draft, volume: VolumeRef<'_>, shard: &Shard) -> Result<Shard, Rejection> {
     if volume.image().and_then(|image| image.archive).map(|own| own.root) != Some(shard.root) {
         return Err(validate::out_of_range(

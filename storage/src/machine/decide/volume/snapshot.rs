@@ -64,7 +64,7 @@ impl Change {
         history::prune(&mut self.files.list, |id| kept.contains(&id));
     }
 
-    /// Makes a snapshot current that no working copy has.
+    /// Makes snapshot `id` current. No node has a matching working copy.
     pub(super) fn replace_head(&mut self, draft: &Draft, id: u64) {
         assert!(self.status.dirty.is_none(), "{} would have two writers", self.name);
         self.mark_final();

@@ -1,7 +1,7 @@
 //! Decides the countdown to the deletion of an unpaid tenant's volumes: a warning, a last warning, and the deletion.
 //!
-//! Only the last warning's notice leads to a deletion. It starts when that warning is given, however late, and gaps in the log
-//! extend it.
+//! A volume is deleted only after the last warning's notice period. That period starts when the warning is issued,
+//! however late, and gaps in the log extend it.
 
 use holdfast_proto::event::Event;
 use holdfast_proto::time::{Span, Timestamp};
@@ -13,7 +13,7 @@ use crate::machine::billing::funds::Funds;
 use crate::machine::draft::Draft;
 use crate::machine::volume::VolumeRef;
 
-/// The last warning's notice outlasts a weekend, but takes at most half of the countdown.
+/// Notice period of the last warning: longer than a weekend, but at most half of the countdown.
 const LAST_NOTICE: Span = Span::seconds(3 * 86_400);
 
 impl State {
