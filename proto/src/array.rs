@@ -231,7 +231,7 @@ fn combinations(matrix: &[MatrixAxis]) -> IndexRange {
     }
 }
 
-/// Sorts a list of ranges, in which an index that is named twice counts once.
+/// Parses a list of ranges into sorted, disjoint ones. Duplicate indexes count once.
 fn merged(list: &str) -> Result<Vec<IndexRange>, ArrayError> {
     let (mut indexes, mut named) = (BTreeSet::new(), 0);
     for part in list.strip_suffix(',').unwrap_or(list).split(',') {
@@ -272,7 +272,7 @@ impl fmt::Display for ArraySpec {
     }
 }
 
-/// How far an array has come, over all its reruns.
+/// An array's task counts and cost, across all its reruns.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -289,7 +289,7 @@ pub struct ArrayProgress {
     pub failed: u32,
     /// Those that were released, or had not started when the array ended.
     pub cancelled: u32,
-    /// The GPU time of all tasks so far.
+    /// The cost of all tasks' GPU time so far.
     pub cost_micros: u64,
 }
 

@@ -57,13 +57,14 @@ pub enum Action {
         /// For one GPU and one hour.
         micros: u64,
     },
-    /// The leader saw that something is due: a month's end, a price change, or an account's limit.
+    /// The leader triggers billing work that is due: closing a month, changing a price, or enforcing an account's
+    /// limit.
     Tick,
     /// The leader adds charges from before the ledger was opened.
     Import(Import),
     /// Moves cluster time back, and reopens the months that closed early.
     Rewind {
-        /// The right time.
+        /// The corrected time.
         to: Timestamp,
         /// Charges for storage and ended reservations after that time. The state machine cannot read those records.
         overbilled: Vec<(Item, u64)>,

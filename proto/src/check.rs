@@ -9,7 +9,7 @@ use crate::time::Timestamp;
 pub const KERNEL: &str = "kernel";
 /// Maximum results per node: 16 checks on 64 GPUs or MIG instances. Each change stores them all.
 pub const RESULTS_MAX: usize = 1_024;
-/// Longest evidence. The whole output stays on the node.
+/// Maximum length of a result's detail. The full output stays on the node.
 pub const DETAIL_BYTES_MAX: usize = 300;
 
 /// How a check ended.

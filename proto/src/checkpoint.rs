@@ -13,7 +13,7 @@ use crate::workload::Checkpoint;
 pub const KEPT: usize = 3;
 /// How long checkpoints outlive their lease by default: 7 days.
 pub const RETENTION_DEFAULT: Span = Span(7 * 24 * 3_600_000);
-/// Longest retention, 90 days. Storage is free by default, so it must end.
+/// Longest retention, 90 days. Storage is free by default, so retention must be bounded.
 pub const RETENTION_MAX: Span = Span(90 * 24 * 3_600_000);
 /// Maximum restarts after a workload's own failures. Each leaves a run directory on the node.
 pub const RETRIES_MAX: u32 = 100;
@@ -88,7 +88,7 @@ pub const INCOMPLETE_MAX: usize = 16;
 pub struct Contents {
     /// Size of all files, with older steps.
     pub total_bytes: u64,
-    /// How much of that the previous checkpoint in the list has too.
+    /// The part of `total_bytes` shared with the previous checkpoint in the list.
     pub shared_bytes: u64,
     /// For each shard, the size of the files that were new or changed at this commit.
     pub added_bytes: Vec<u64>,
@@ -98,10 +98,10 @@ pub struct Contents {
     /// Its older steps did not fit, and are left out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
-    /// For a volume's snapshot, the one that `shared_bytes` refers to.
+    /// For a volume's snapshot, the parent snapshot that `shared_bytes` refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
-    /// For a volume's snapshot, what it lacks.
+    /// For a volume's snapshot, a description of any missing data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -122,7 +122,7 @@ impl ShardedCheckpoint {
         self.contents.as_ref().map_or(&[], |contents| &contents.incomplete)
     }
 
-    /// Whether every shard has a holder that passes the test.
+    /// Whether every shard has a replica on a node that satisfies `by`.
     pub fn is_held(&self, by: impl Fn(NodeId) -> bool) -> bool {
         self.shards.iter().all(|shard| shard.holders.iter().copied().any(&by))
     }
@@ -202,7 +202,8 @@ impl CheckpointSet {
         sum
     }
 
-    /// Removes checkpoints and returns them. A successor then shares only what the removed checkpoint shared too.
+    /// Removes and returns the matching checkpoints. The `shared_bytes` of each successor is capped at that of the
+    /// removed checkpoint.
     pub fn remove_checkpoints(&mut self, is_removed: impl Fn(&ShardedCheckpoint) -> bool) -> Vec<ShardedCheckpoint> {
         let mut shared_max = u64::MAX;
         let visit = |checkpoint: &mut ShardedCheckpoint| {
@@ -233,7 +234,7 @@ pub struct OutputWriter {
     pub rank: u32,
     /// The placement.
     pub epoch: Epoch,
-    /// The start within it.
+    /// The attempt within that placement.
     pub attempt: Attempt,
 }
 
@@ -294,7 +295,7 @@ pub enum CheckpointChange {
         fence: Fence,
         /// The proposing daemon.
         incarnation: Incarnation,
-        /// The log index at which its capture began. Any commit since then voids this one.
+        /// The log index at which the capture began. The commit is rejected if another one has happened since.
         since: u64,
         /// The checkpoint; its `id` is assigned here.
         checkpoint: ShardedCheckpoint,
@@ -373,7 +374,7 @@ archive_as_json!(CheckpointChange, json_archive::exact);
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Transfer {
-    /// Whose checkpoint.
+    /// The lease that owns the checkpoint.
     pub lease: LeaseId,
     /// Its owner.
     pub tenant: TenantId,

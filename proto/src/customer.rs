@@ -44,7 +44,7 @@ pub enum CustomerAction {
         token: AccessToken,
         /// The name that the identity provider gave.
         person: String,
-        /// A rule for the person's group grants it, rather than an invitation or a sign-up.
+        /// Access comes from a group mapping, rather than an invitation or a sign-up.
         is_mapped: bool,
         /// The verified address, and the language for a person who has none yet.
         contact: Contact,
@@ -58,7 +58,7 @@ pub enum CustomerAction {
     MemberToken(String, AccessToken),
     /// An administrator removes a user, with their tokens and keys.
     RemoveMember(TenantId, String),
-    /// Its owner or an administrator shares something with all members, or stops.
+    /// The owner or an administrator shares a resource with all members, or unshares it.
     Share(TenantId, Resource, bool),
     /// An administrator sets the name and address on invoices.
     SetAddress(TenantId, String),

@@ -8,7 +8,7 @@ pub const WAIT_DEFAULT: Span = Span::seconds(14);
 /// The longest wait. The other ranks hold their GPUs unbilled, and frozen workloads are killed after twice this time.
 pub const WAIT_MAX: Span = Span::seconds(300);
 
-/// For how long before the end of the wait replacement GPUs are held.
+/// Replacement GPUs are held for this long before the wait ends.
 pub const STANDBY: Span = WAIT_DEFAULT;
 
 const _: () = assert!(2 * WAIT_MAX.0 <= crate::limits::FREEZE_MS_MAX);

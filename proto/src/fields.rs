@@ -91,7 +91,7 @@ fields! {
     retries_used: u32 = version::SHARDS;
     /// Lease: all its nodes are on one RDMA fabric.
     rdma: bool = version::SHARDS;
-    /// Lease: what is in its checkpoint directory but not protected; empty when nothing is.
+    /// Lease: a warning about unprotected files in its checkpoint directory; empty if there are none.
     checkpoint_warning: String = version::SHARDS;
     /// Checkpoints: all of them. An empty set with an expiry removes the entity.
     checkpoints: Box<CheckpointSet> = version::SHARDS;
@@ -131,7 +131,7 @@ fields! {
     health: Box<NodeHealth> = version::FLEET_HEALTH;
     /// Lease: when it was warned that it is idle; 0 once it is busy again.
     idle_warned: Timestamp = version::FLEET_HEALTH;
-    /// Cluster: what it does about risks and idle leases.
+    /// Cluster: the policy for GPU risks and idle leases.
     health_policy: Box<HealthPolicy> = version::FLEET_HEALTH;
     /// Cluster: the current or the last maintenance run.
     maintenance: Box<Maintenance> = version::FLEET_HEALTH;
@@ -145,7 +145,8 @@ fields! {
     cuda_min: u16 = version::TENANCY;
     /// Lease: the nodes that had its image while the registry was unreachable. Empty once it is placed or the registry is back.
     image_nodes: Vec<NodeId> = version::TENANCY;
-    /// Lease: the most that it pays for each GPU, in thousandths of the GPU's price, if its CPU or memory is the larger share.
+    /// Lease: the maximum charge per GPU, in thousandths of the GPU's price, when its share of a node's CPU or memory
+    /// exceeds its share of the GPUs.
     billed_milli_max: u32 = version::TENANCY;
     /// Lease: it has all GPUs of each of its nodes, because it is sandboxed and on their network.
     whole_nodes: bool = version::TENANCY;
@@ -157,7 +158,8 @@ fields! {
     fractions: bool = version::TENANCY;
     /// Tenant: why its new leases wait; empty when they do not.
     holds: Vec<Cause> = version::TENANCY;
-    /// Tenant, node, or the cluster for its operators: their requests up to this time were forgotten early, and count as too old.
+    /// Tenant, node, or cluster (for operators): requests up to this time were evicted early from the deduplication
+    /// table, and are rejected as too old.
     requests_floor: Timestamp = version::TENANCY;
     /// A report of a rank's start or exit: how long it has run.
     run_time: RunTime = version::ACCOUNTING;
@@ -209,7 +211,7 @@ fields! {
     replaces: LeaseId = version::UNATTENDED;
     /// Lease: it gets a network namespace even outside a sandbox, so that its fixed port is free on any node.
     own_network: bool = version::UNATTENDED;
-    /// Lease, volume, service, reservation, secret, SSH key or token: the user whose it is.
+    /// Lease, volume, service, reservation, secret, SSH key or token: the user who owns it.
     owner: String = version::SELF_SERVICE;
     /// Lease, volume, service or secret: all members of its tenant may use it.
     shared: bool = version::SELF_SERVICE;
@@ -217,7 +219,7 @@ fields! {
     key_owners: Vec<(TokenId, String)> = version::SELF_SERVICE;
     /// Lease: its owner gets an email when it ends.
     notify: bool = version::SELF_SERVICE;
-    /// Cluster: what it offers without an operator's help.
+    /// Cluster: the self-service settings.
     storefront: Box<Storefront> = version::SELF_SERVICE;
     /// Person: their sign-up.
     application: Box<Application> = version::SELF_SERVICE;
@@ -255,7 +257,7 @@ fields! {
     wait_for_quota: bool = version::ARRAYS;
     /// Lease: the latest change of its gate or its array.
     gate: GateChange = version::ARRAYS;
-    /// Lease: why it ended at its gate.
+    /// Lease: why it ended while held by its scheduling gate.
     gate_failure: Box<GateFailure> = version::ARRAYS;
     /// Lease: the totals of its array when it ended.
     array_result: Box<ArrayProgress> = version::ARRAYS;
@@ -265,17 +267,18 @@ fields! {
     lease_timing: LeaseTiming = version::RESILIENCE;
     /// Node: the last daemon that announced its stop.
     stopping: Incarnation = version::RESILIENCE;
-    /// Node: its daemon is back, but its workloads may run without a renewal until this time. 0 once they no longer do.
+    /// Node: its daemon has restarted, but its workloads may run without a node lease renewal until this time. 0 once
+    /// none relies on the extension.
     extended_until: Timestamp = version::RESILIENCE;
     /// Node: it is being removed, and gets no vote until this time.
     leaving_until: Timestamp = version::RESILIENCE;
     /// Lease: it fails over once one of its nodes has been unreachable for this long, in milliseconds.
     failover_after_ms: u64 = version::RESILIENCE;
-    /// Lease: the node of each rank if it fails over. Empty once it has, or has resumed.
+    /// Lease: the node planned for each rank in case of failover. Empty once the lease has failed over or resumed.
     standby: Vec<NodeId> = version::RESILIENCE;
-    /// Node: the log index at which it last was in contact again, having stayed up while the voters restarted.
+    /// Node: the log index at which it last reconnected after staying up through a restart of the voters.
     reconnected: u64 = version::RESILIENCE;
-    /// Cluster: the end of the last time without a quorum that long node leases outlasted.
+    /// Cluster: when quorum was last regained after a loss too short for node leases to expire.
     quorum_since: Timestamp = version::RESILIENCE;
     /// Lease: its latest outages, oldest first.
     outages: Vec<Outage> = version::RESILIENCE;
@@ -302,7 +305,8 @@ impl Fields {
             .chain(inputs)
     }
 
-    /// The lease from which it resumes, if that is a dependency: its last checkpoint is known only when the gate opens.
+    /// Returns `resume_from` if that lease is also a dependency, whose last checkpoint is known only when the gate
+    /// opens.
     #[doc(hidden)]
     #[must_use]
     pub fn late_resume(&self) -> Option<LeaseId> {
@@ -310,7 +314,7 @@ impl Fields {
             .filter(|source| self.dependencies().any(|id| id == *source))
     }
 
-    /// The cluster version that knows everything that is set.
+    /// Returns the minimum cluster version that supports all fields that are set.
     pub(crate) fn version(&self) -> u32 {
         let versions = self.present().map(|(_, version)| version);
         let network = self.host.iter().flat_map(|host| &host.network_problem);
@@ -375,7 +379,7 @@ pub enum Entity {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldsSet {
-    /// Whose fields.
+    /// The entity that owns the fields.
     pub entity: Entity,
     /// The new values.
     pub fields: Fields,

@@ -11,7 +11,7 @@ use crate::time::{Span, Timestamp};
 pub const HORIZON: Span = Span::seconds(48 * 3_600);
 /// A lease of at least this duration avoids GPUs with a warning.
 pub const LONG_LEASE: Span = Span::seconds(3_600);
-/// More than there are signals.
+/// Maximum evidence entries per GPU. Exceeds the number of health signals.
 pub const EVIDENCE_MAX: usize = 16;
 /// The cordon reason of a node under maintenance.
 pub const CORDON_REASON: &str = "rolling maintenance";
@@ -22,7 +22,7 @@ pub const CORDON_REASON: &str = "rolling maintenance";
 pub struct Risk {
     /// The GPU.
     pub device: DeviceId,
-    /// From 0 to 100. It ranks GPUs, and is no probability.
+    /// From 0 to 100. A ranking, not a probability.
     pub score: u8,
     /// When a trend was found that crosses a limit.
     pub warned: Option<Timestamp>,
@@ -81,11 +81,11 @@ pub enum StepPhase {
 pub struct MaintenanceStep {
     /// The node.
     pub node: NodeId,
-    /// Where it is.
+    /// The node's current phase.
     pub phase: StepPhase,
     /// When it entered that phase.
     pub since: Timestamp,
-    /// The reason of a cordon that it had before, and keeps afterwards.
+    /// The reason for a pre-existing cordon, which remains after maintenance.
     pub cordoned: Option<String>,
 }
 
@@ -111,7 +111,7 @@ pub struct Maintenance {
     pub terms: MaintenanceTerms,
     /// Its nodes, in order.
     pub steps: Vec<MaintenanceStep>,
-    /// Why it starts on no further node.
+    /// Why the run was stopped. Once set, no further node is started.
     pub stopped: Option<String>,
 }
 
@@ -149,9 +149,9 @@ pub enum FleetAction {
     Start(Vec<NodeId>, MaintenanceTerms),
     /// An operator stops it; commands that are running finish.
     Stop,
-    /// The leader has the next step taken that is due.
+    /// The leader triggers the next maintenance step that is due.
     Advance,
-    /// A node has finished its part of a run, with a problem or without.
+    /// A node has finished its part of the given run, with an error message if it failed.
     Finish(NodeId, u64, Option<String>),
     /// A node replaces its list of ranks that show no progress.
     ReportQuiet(NodeId, QuietRanks),
@@ -195,7 +195,7 @@ pub struct HealthWarning {
     pub device: Option<DeviceId>,
     /// The lease, if it is idle or stalled.
     pub lease: Option<LeaseId>,
-    /// In words.
+    /// A human-readable description.
     pub text: String,
 }
 

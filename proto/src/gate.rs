@@ -1,6 +1,6 @@
 //! Scheduling gates: a gated lease is pending outside the queue and the quota, until its dependencies and the quota admit it.
 //!
-//! An array's own lease stays gated for life. Its tasks pass the gate in its place.
+//! An array's parent lease is never admitted; only its tasks are.
 
 use std::fmt;
 
@@ -65,7 +65,7 @@ impl LeaseInput {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GateAction {
-    /// The leader has a gated lease take its next step, if one is due.
+    /// The leader advances a gated lease, if a step is due.
     Advance(LeaseId),
     /// The leader removes the record of an ended array, if that is due.
     Forget(LeaseId),
@@ -180,7 +180,7 @@ pub enum GateProblem {
     /// The files cannot be deleted yet.
     #[error("the files of {lease} are an input of {reader}; wait for that lease, or release it")]
     InUse {
-        /// Whose they are.
+        /// The lease that owns the files.
         lease: LeaseId,
         /// A live lease that reads them.
         reader: LeaseId,

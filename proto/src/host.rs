@@ -1,6 +1,4 @@
-//! What a node reports about its host beyond the inventory.
-//!
-//! Stored as an optional field (see [`crate::fields`]): append members only, and skip them while unset.
+//! Host details that a node reports in addition to its inventory.
 
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +60,7 @@ pub struct HostReport {
 pub enum HostFeature {
     /// Containers without an image.
     Sandboxes,
-    /// Containers with one.
+    /// Containers with an image.
     Images,
     /// Private networks for sandboxed gangs.
     Networks,

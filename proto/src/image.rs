@@ -42,7 +42,7 @@ pub struct Variant {
     /// Lowest compute capability that it has kernels for, times ten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compute_min: Option<u16>,
-    /// Highest, times ten.
+    /// Highest supported compute capability, times ten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compute_max: Option<u16>,
     /// The CUDA version that the driver must support, times ten.

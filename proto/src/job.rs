@@ -63,7 +63,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// The cluster version that knows all members that are set.
+    /// Returns the minimum cluster version that supports all fields that are set.
     pub(crate) fn level(&self) -> u32 {
         match self.mpi || self.bitstream.is_some() {
             true => crate::version::RECIPES,

@@ -9,18 +9,18 @@ use crate::time::Timestamp;
 /// Length of a node lease with `timing = "wan"`. It outlasts an election, which takes up to five seconds there.
 pub const WAN_TTL_MS: u64 = 10_000;
 
-/// Which node leases a leader grants, and which it must wait out.
+/// The node lease duration that a leader grants, and the duration that it must wait for before assuming expiry.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum LeaseTiming {
-    /// Short ones.
+    /// Short node leases.
     #[default]
     Metro,
-    /// Long ones.
+    /// Long node leases.
     Wan,
-    /// Short ones are granted since this log index, but long ones may not have expired yet.
+    /// Short node leases have been granted since this log index, but long ones may not have expired yet.
     Shortening(u64),
 }
 
@@ -39,12 +39,13 @@ impl LeaseTiming {
 pub enum NodeLeaseAction {
     /// A node reports whether it is configured with `timing = "wan"`.
     ReportWan(NodeId, Incarnation, bool),
-    /// The leader takes the step from this timing towards the configured one.
+    /// The leader moves one step from the given current timing towards the configured one.
     LeaveTiming(LeaseTiming),
     /// A daemon is about to stop.
     Stopping(NodeId, Incarnation),
-    /// A node that took the quiet time with this end for the voters' restart is renewed again.
+    /// A node that stayed up through the voters' restart is renewing its node lease again. The timestamp identifies the
+    /// announced downtime by its end.
     Reconnect(NodeId, Incarnation, Timestamp),
-    /// None of a node's workloads relies on the quiet time with this end any more.
+    /// None of a node's workloads still relies on the announced downtime ("quiet time") that ends at this timestamp.
     EndQuiet(NodeId, Incarnation, Timestamp),
 }

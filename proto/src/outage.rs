@@ -30,7 +30,7 @@ pub enum OutageCause {
     Unreachable(NodeId),
     /// No quorum of voters committed anything.
     NoQuorum,
-    /// This node's announced restart outlasted its quiet time.
+    /// This node's restart outlasted its announced downtime.
     RestartOverdue(NodeId),
     /// This node rebooted, or stopped the workload.
     WorkloadLost(NodeId),

@@ -45,7 +45,7 @@ pub const SCHEDULES_MAX: usize = 16;
 pub const REVISIONS_KEPT: usize = 5;
 /// Maximum concurrent requests per instance, and maximum queued requests per gateway.
 pub const CONCURRENCY_MAX: u32 = 10_000;
-/// Longest of a service's timeouts and holds.
+/// Upper bound on a service's timeouts and delays.
 pub const TIMEOUT_MAX: Span = Span::seconds(86_400);
 /// Shortest lease of an instance; it is renewed at half its duration.
 pub const TERM_MIN: Span = Span::seconds(10);
@@ -101,7 +101,8 @@ impl InstanceTemplate {
 pub struct Revision {
     /// From 1.
     pub number: u32,
-    /// The log index of its creation. Its uploads are kept under the lease ID of that index, which no lease has.
+    /// The log index of its creation. Its uploads are stored under a lease ID derived from that index, which no real
+    /// lease uses.
     pub index: u64,
     /// When it was created.
     pub created: Timestamp,
@@ -109,7 +110,7 @@ pub struct Revision {
     pub template: InstanceTemplate,
 }
 
-/// Which revision a service runs, and what holds it back.
+/// A service's rollout state and failures.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
@@ -125,7 +126,7 @@ pub struct ServiceStatus {
     pub deleting: bool,
     /// Instances that failed, and launches that were rejected, since the last recovery.
     pub failures: u32,
-    /// The last launch was rejected, as for lack of quota or funds.
+    /// The last launch was rejected, for example for lack of quota or funds.
     pub blocked: bool,
     /// No instance is launched before this.
     pub retry_at: Timestamp,
@@ -146,7 +147,7 @@ pub struct ServiceStatus {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceHealth {
-    /// The start.
+    /// The attempt that was checked.
     pub fence: Fence,
     /// It has passed a check.
     pub has_passed: bool,
@@ -156,7 +157,7 @@ pub struct InstanceHealth {
     pub since: Timestamp,
 }
 
-/// A lease's part in a service.
+/// A service instance, which runs as one lease.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
@@ -170,7 +171,7 @@ pub struct Instance {
     pub health: Option<InstanceHealth>,
     /// Its lease cannot be renewed, so it is replaced.
     pub retired: bool,
-    /// Since when it gets no new requests.
+    /// When it began draining and stopped receiving new requests.
     pub draining: Option<Timestamp>,
     /// Why it was stopped as unhealthy.
     pub failure: Option<String>,

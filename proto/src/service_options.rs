@@ -35,7 +35,7 @@ pub enum Access {
     Public,
 }
 
-/// Changing these restarts no instance.
+/// Additional service options. Changing them restarts no instance.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

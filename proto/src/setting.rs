@@ -25,8 +25,8 @@ pub const SECRET_BYTES_MAX: usize = 32 << 10;
 pub const SECRETS_MAX: usize = 100;
 /// Longest name of a secret.
 pub const SECRET_NAME_BYTES_MAX: usize = 128;
-/// Longest life of a token that a person gets by signing in or creates while signed in. An expired one is kept as long again, so
-/// that the audit log can name its holder.
+/// Maximum lifetime of a token that a person gets by signing in or creates while signed in. An expired token is
+/// retained for the same period, so that the audit log can name its holder.
 pub const PERSONAL_TOKEN_LIFE_MAX: Span = Span::seconds(90 * 86_400);
 
 /// An encrypted secret.
@@ -39,7 +39,7 @@ pub struct Sealed {
     pub data: String,
 }
 
-/// Starts a progress report whose rest is the error over which a node retries.
+/// Prefix of a progress report that says a node is retrying. The error follows it.
 #[doc(hidden)]
 pub const RETRYING: &str = "Retrying: ";
 
@@ -60,7 +60,7 @@ pub enum Setting {
     Image {
         /// Its name.
         name: Name,
-        /// Best first; none removes it.
+        /// The variants, best first. An empty list removes the image.
         variants: Vec<Variant>,
     },
     /// A rank reports on the lease's image, inputs or outputs.
@@ -89,7 +89,7 @@ pub enum Setting {
     Hold {
         /// The tenant.
         tenant: TenantId,
-        /// Why; none lifts the hold.
+        /// The reasons. An empty list lifts the hold.
         causes: Vec<Cause>,
     },
     /// A voter has reached the registry of a waiting lease's image, so the lease may start on nodes that lack the image.

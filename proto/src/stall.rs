@@ -20,9 +20,9 @@ pub const EXIT_CODE: i32 = 124;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct QuietRanks {
-    /// The start of the daemon that watches them.
+    /// The incarnation of the reporting daemon.
     pub incarnation: Incarnation,
-    /// Each one's last sign of progress.
+    /// The time of each rank's last progress, by lease.
     pub since: BTreeMap<LeaseId, Timestamp>,
 }
 

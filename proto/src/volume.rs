@@ -1,7 +1,8 @@
 //! Durable directories that outlive leases: volumes, workspaces and saved images.
 //!
-//! All three are a [`Volume`]. Its snapshots are a checkpoint set under the lease ID of its creation's log index, which no lease
-//! has. So they are replicated, repaired, collected and metered as checkpoints are.
+//! All three are a [`Volume`]. Its snapshots are stored as a checkpoint set, under a lease ID derived from the log
+//! index of its creation, which no real lease uses. They are therefore replicated, repaired, garbage-collected and
+//! metered like checkpoints.
 //!
 //! Stored as optional fields (see [`crate::fields`]): append members only, and skip them while unset.
 
@@ -100,7 +101,7 @@ pub struct Volume {
     /// The project that pays for its storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<ProjectId>,
-    /// The pinned image below its files.
+    /// The pinned base image on which its files are layered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Image>,
     /// The defaults for a workspace's next start, as JSON that only the API reads.
@@ -125,7 +126,7 @@ impl Volume {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkingCopy {
-    /// Where it is.
+    /// The node that holds the directory.
     pub node: NodeId,
     /// The writer.
     pub lease: LeaseId,
@@ -155,7 +156,7 @@ pub struct VolumeStatus {
     pub head: Option<u64>,
     /// The current snapshot has everything that was written before this time.
     pub saved: Timestamp,
-    /// The same, as a log index.
+    /// The log index that corresponds to `saved`.
     pub saved_index: u64,
     /// The log index of the last request for a snapshot.
     pub requested_index: u64,
@@ -195,7 +196,7 @@ pub struct VolumeStatus {
     /// The state of its mirror; unset until the first attempt ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirrored: Option<MirrorStatus>,
-    /// The failure is the tenant's to fix: its files exceed a limit of snapshots.
+    /// The save failed because the files exceed a snapshot limit, which the tenant must fix.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub over_limit: bool,
 }
@@ -227,7 +228,8 @@ pub struct Mount {
     pub name: Name,
     /// Where a volume appears in the container.
     pub target: String,
-    /// The lease is its one writer. Otherwise the lease reads a volume, or gets a private copy of a root.
+    /// The lease is the only writer. Otherwise it mounts a volume read-only, or gets a private copy of a workspace or
+    /// image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub writable: bool,
     /// The snapshot that a reader gets at every start. The state machine sets it to the one that is current at the request.

@@ -35,11 +35,11 @@ pub(super) async fn top(client: &Client, console: &mut Console<'_>) -> Result<u8
         console.show(&snapshot, |console, snapshot| text(snapshot, console.width))?;
         return Ok(code::DONE);
     }
-    // Before raw mode, so that no signal finds the terminal changed and nobody listening.
+    // Install signal handlers before entering raw mode, so that a signal cannot leave the terminal unrestored.
     let interrupts = Interrupts::listen();
     let mut terminal = ratatui::try_init().map_err(CliError::Io)?;
     let result = watch(&mut terminal, Screen::new(snapshot), client, interrupts).await;
-    // After a hangup there is no terminal to restore, and its destructor would panic while saying so.
+    // After a hangup there is no terminal to restore, and the destructor would panic while printing that error.
     if ratatui::try_restore().and(terminal.show_cursor()).is_err() {
         std::mem::forget(terminal);
     }

@@ -32,7 +32,8 @@ type Places<'a> = BTreeMap<Chunk, (&'a Path, u64)>;
 const IGNORE_FILE: &str = ".holdfastignore";
 /// Bytes in one request: enough to amortize its fsync, and few enough for a slow uplink to send them in time.
 const BATCH_BYTES: usize = CHUNKS_BYTES_MAX / 4;
-/// Must stay below the ten minutes for which a node keeps chunks after a request last listed them.
+/// How long to send chunks before resending the file list. Must stay below the ten minutes for which a node keeps
+/// chunks after a request last listed them.
 const ROUND_MS: u64 = 5 * 60_000;
 
 #[derive(Debug, Default)]
@@ -140,7 +141,7 @@ impl Upload {
         self.files.iter().map(|(_, entry)| bytes_of(entry)).sum()
     }
 
-    /// Returns the list for the node, and where each chunk is.
+    /// Hashes the files. Returns the file list to send to the node, and the local position of each chunk.
     fn hash(&self, console: &mut Console<'_>) -> Result<(UploadOrder, Places<'_>), CliError> {
         let (mut order, mut places, mut data) = (UploadOrder::default(), BTreeMap::new(), Vec::new());
         let (total, mut done) = (self.bytes() / CHUNK_BYTES as u64, 0);

@@ -1,4 +1,5 @@
-//! `holdfast wait`, and an attached array. Both poll, so they keep no state that an outage could invalidate.
+//! `holdfast wait`, and following a newly submitted array. Both poll, so they keep no state that an outage could
+//! invalidate.
 
 use std::time::Duration;
 
@@ -201,7 +202,7 @@ impl Watch {
         }
     }
 
-    /// Reports an outage once, and waits for its end.
+    /// Calls `read`. If the cluster is unavailable, reports that once and retries until it recovers.
     async fn read<T, F: Future<Output = Result<T, CliError>>>(
         &mut self,
         read: impl Fn() -> F,
@@ -249,7 +250,8 @@ impl Watch {
                     self.draw(format!("{name}: {text}"), done(BAR_CELLS), is_due, console);
                 }
             }
-            // Short waits end promptly, and long ones cost the cluster little.
+            // Back off with elapsed time, so that short waits end promptly and long ones put little load on the
+            // cluster.
             sleep(Duration::from_millis((console.clock.boot_ms() - begun_ms) / 50).clamp(POLL / 5, POLL * 4)).await;
         }
     }

@@ -152,7 +152,8 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
     .await
 }
 
-/// Creates a workspace from a mirror. It starts only if the command names its GPUs, because a bucket must not choose the price.
+/// Creates a workspace from a mirror. Starts it only if the command line names GPUs, so that settings read from a
+/// bucket never determine the price.
 async fn restore(args: CreateArgs, starts: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let CreateArgs {
         target, mirror, flags, ..
@@ -248,7 +249,7 @@ pub(super) fn volumes(view: &VolumeView) -> impl Iterator<Item = (&str, &str)> {
         .filter_map(|volume| volume["source"].as_str().zip(volume["target"].as_str()))
 }
 
-/// Warns of the volumes that a workspace has, and that a job in its copy lacks.
+/// Warns about volumes that a workspace mounts, but that a job started from a copy of the workspace does not.
 pub(super) async fn warn_unmounted(
     order: &LeaseOrder,
     options: &LeaseOptions,

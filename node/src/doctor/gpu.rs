@@ -47,7 +47,7 @@ pub(crate) struct Test<'a> {
 }
 
 impl Test<'_> {
-    /// `client` is the cluster, or why there is none.
+    /// Runs all GPU tests. `client` is the cluster client, or the reason why none is available.
     pub(crate) async fn run(&self, client: Result<Client, String>, progress: &mut dyn FnMut(&str)) -> Vec<Check> {
         let mut checks = platform::checks(self.driver);
         match self.connect(client).await {
@@ -83,7 +83,7 @@ impl Test<'_> {
         let node = node.ok_or_else(|| Failure::failed("no node of the cluster offers this machine's GPUs"))?;
         // By default a lease reserves a core for each GPU, which a small host lacks.
         runner.cpu_milli = node.cpu_milli.checked_div(node.devices).filter(|milli| *milli < 1000);
-        // Without details, it is a declared device, or one that was removed on purpose.
+        // Skip GPUs without driver details: they were declared in the configuration, or removed on purpose.
         gpus.retain(|gpu| gpu.node == node.id && (gpu.details.is_some() || self.driver.devices.contains_key(&gpu.id)));
         gpus.sort_by_key(|gpu| (lease::index(gpu), gpu.id));
         Ok((runner, node, gpus))
@@ -106,7 +106,7 @@ impl Test<'_> {
         progress: &mut dyn FnMut(&str),
     ) -> Vec<Check> {
         progress("Running a kernel on each idle GPU");
-        // A lease each: a hang then names its GPU, and swapped indexes cannot cancel out.
+        // Use one lease per GPU, so that a hang identifies its GPU and two swapped indexes cannot hide each other.
         let results = join_all(gpus.iter().map(|gpu| kernel::on_gpu(runner, node, gpu))).await;
         let (mut checks, mut passed, mut dma_buf) = (Vec::new(), Vec::new(), true);
         for (gpu, result) in gpus.iter().zip(results) {

@@ -10,9 +10,9 @@ use rustix::fs::{major, minor, statvfs};
 
 use super::Check;
 
-/// In the data directory: the [`Protection`] that the daemon found at its start.
+/// The file in the data directory that records the [`Protection`] detected at daemon startup.
 pub(crate) const FILE: &str = "protection.json";
-/// Two default segments.
+/// Room for two Raft log segments of the default size.
 const LOG_FREE_MIB_MIN: u64 = 128;
 const LOG_FREE_MIB_RECOMMENDED: u64 = 1_024;
 

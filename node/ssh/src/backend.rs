@@ -12,7 +12,7 @@ pub trait Cluster: Send + Sync {
     fn refresh(&self) -> BoxFuture<'_, ()>;
     /// Whether a key, without its comment, may log in under a user name.
     fn accepts(&self, user: &str, key: &str) -> bool;
-    /// Admits a client that has proven to hold that key.
+    /// Logs in a client that has proven possession of `key`.
     fn login(&self, user: &str, key: &str) -> Option<Arc<dyn Login>>;
     /// The hosts and ports of the other nodes that have the host key.
     fn servers(&self) -> Vec<(String, u16)>;

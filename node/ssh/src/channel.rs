@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 
 use crate::backend::Login;
 
-/// Channels of one connection. A browser behind `ssh -D` opens dozens.
+/// Maximum channels per connection. A browser behind `ssh -D` opens dozens.
 pub(crate) const CHANNELS_MAX: usize = 128;
-/// Frames that wait in each direction. Beyond them, the channel's window holds the sender back.
+/// Frames buffered in each direction. Beyond that, the SSH channel window applies backpressure.
 const QUEUED: usize = 4;
 /// Largest frame; a node accepts messages of 1 MiB.
 const FRAME_BYTES_MAX: usize = 64 << 10;
@@ -23,9 +23,9 @@ const FRAME_BYTES_MAX: usize = 64 << 10;
 const STDERR: u32 = 1;
 /// The exit code of `ssh` when the failure is not the command's.
 const FAILED: u8 = 255;
-/// Time for a port to take the last data of a closed channel.
+/// Timeout for flushing a closed channel's remaining data to the forwarded port.
 const FLUSH_WITHIN: Duration = Duration::from_secs(10);
-/// Most that is kept of a failure to connect.
+/// Maximum length of the error message for a failed connection.
 const REASON_BYTES_MAX: usize = 1_024;
 
 /// A connection to the workload. Its last frame is `exit` or `error`; dropping it hangs up.
@@ -151,6 +151,7 @@ pub(crate) async fn forward(mut connection: Connection, channel: Channel<Msg>, r
         match frame {
             Frame::Stdout(data) if !data.is_empty() => {
                 reply.accept().await;
+                // The first byte only signals that the destination has accepted.
                 return splice(connection, channel, data.slice(1..)).await;
             }
             Frame::Stderr(text) if reason.len() < REASON_BYTES_MAX => reason += &String::from_utf8_lossy(&text),
@@ -204,7 +205,8 @@ pub(crate) async fn listen(login: Arc<dyn Login>, mut listener: Connection, addr
     }
 }
 
-/// Closes a connection that the client has rejected. Hanging up before the node has taken it would leave it waiting.
+/// Closes a forwarded connection that the client has rejected. Hanging up before the node has accepted it would leave
+/// the workload waiting.
 async fn reject(mut connection: Connection) {
     drop(connection.input.send(Frame::Stdin(Bytes::new())).await);
     let closed = async { while connection.output.recv().await.is_some() {} };

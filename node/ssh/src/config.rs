@@ -14,9 +14,9 @@ const HOST_BYTES_MAX: usize = 253;
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// Without it, the node's leases are still reachable through other nodes.
+    /// Whether this node accepts SSH. If not, its leases are still reachable through other nodes.
     pub enabled: bool,
-    /// Its TCP port. If that is taken, it uses a free one.
+    /// The TCP port. If it is taken, the node uses a free one.
     pub port: Option<u16>,
     /// The `host:port` that tenants are given, such as that of a load balancer; by default this node's.
     #[serde(deserialize_with = "address")]

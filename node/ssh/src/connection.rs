@@ -16,7 +16,7 @@ use crate::backend::{Cluster, Login};
 use crate::channel::{self, Connection};
 use crate::key::text_of;
 
-/// Remote forwards of one connection.
+/// Maximum remote forwards per connection.
 const LISTENERS_MAX: usize = 16;
 
 /// Buffer limit for a session's requests while they wait behind its input. Linux limits a command line to 128 KiB.
@@ -32,7 +32,7 @@ pub(crate) struct Client {
     login: Option<Arc<dyn Login>>,
     /// One for each channel and listener. They end with the connection.
     tasks: JoinSet<()>,
-    /// Each with the size of its requests so far.
+    /// Each session's task, and the total bytes of its requests so far.
     sessions: BTreeMap<ChannelId, (AbortHandle, usize)>,
     listeners: BTreeMap<u32, AbortHandle>,
 }
@@ -79,7 +79,7 @@ fn verdict(is_accepted: bool) -> Auth {
     if is_accepted { Auth::Accept } else { Auth::reject() }
 }
 
-// A channel's task gets its requests too. They are confirmed here, where the order of the replies is that of the requests.
+// Channel requests also reach the channel's task, but are acknowledged here so that replies keep the request order.
 impl Handler for Client {
     type Error = Error;
 
@@ -181,7 +181,7 @@ impl Handler for Client {
     }
 
     async fn channel_close(&mut self, channel: ChannelId, _: &mut Session) -> Result<(), Error> {
-        // Its task would see this only after the command has read all earlier input.
+        // Abort the task, which would otherwise see the close only after the command has read all earlier input.
         if let Some((task, _)) = self.sessions.remove(&channel) {
             task.abort();
         }
@@ -220,7 +220,7 @@ impl Handler for Client {
         }
     }
 
-    // Clients send their locale, which few images have.
+    // Rejected, because clients send their locale, which few images have.
     async fn env_request(
         &mut self,
         channel: ChannelId,

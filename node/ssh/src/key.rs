@@ -21,7 +21,7 @@ pub enum KeyError {
     /// It is in the format of RFC 4716 or PEM.
     #[error("this key is not in OpenSSH's format; convert it with `ssh-keygen -i -f FILE`")]
     Format,
-    /// It is anything else.
+    /// The text is not a single public key in any recognized format.
     #[error("expected one OpenSSH public key without options, such as `ssh-ed25519 AAAA… comment`")]
     Malformed,
     /// Its type is not supported.
@@ -96,7 +96,7 @@ impl FromStr for Key {
 pub struct KeyPair(pub(crate) PrivateKey);
 
 impl KeyPair {
-    /// Derives it from a secret.
+    /// Derives a key pair from a secret seed.
     pub fn from_seed(seed: &[u8; 32]) -> Self {
         Self(Ed25519Keypair::from_seed(seed).into())
     }

@@ -1,7 +1,8 @@
 //! SSH access to leases.
 //!
-//! The [`server`] ends the SSH protocol on a node, and turns each channel into a connection to a workload, as `holdfast exec` makes
-//! one. It knows the cluster only through [`backend`]. File transfers are served by a [`tool`] that runs inside the workload.
+//! The [`server`] terminates SSH on a node, and turns each channel into the kind of workload connection that
+//! `holdfast exec` uses. It accesses the cluster only through [`backend`]. File transfers are served by a [`tool`] that
+//! runs inside the workload.
 
 pub mod backend;
 mod channel;

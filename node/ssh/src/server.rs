@@ -1,7 +1,7 @@
 //! Accepts SSH connections.
 //!
-//! Only nodes with the CA key have the host key. Any other passes the encrypted stream to one of them, so a worker can neither
-//! read a session nor vouch for a caller.
+//! Only nodes with the CA key have the host key. Other nodes proxy the encrypted stream to one of them, so a worker can
+//! neither read a session nor authenticate a caller.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,26 +22,26 @@ use crate::channel::CHANNELS_MAX;
 use crate::connection::Client;
 use crate::key::KeyPair;
 
-/// Connections that have not logged in.
+/// Maximum connections that have not logged in.
 const UNAUTHENTICATED_MAX: usize = 256;
-/// Connections that this node passes on. One address gets half of them.
-const PASSED_ON_MAX: usize = 2_048;
+/// Maximum connections that this node proxies. One client address may use half of them.
+const PROXIED_MAX: usize = 2_048;
 /// Time to log in, which includes confirming the host key and typing a passphrase.
 const LOGIN_WITHIN: Duration = Duration::from_secs(60);
-/// An agent offers its keys one by one.
+/// Maximum authentication attempts. Generous, because an SSH agent offers its keys one by one.
 const AUTH_ATTEMPTS_MAX: usize = 20;
-/// Messages that wait behind input which a command has not read. The library queues every window adjustment, and stops the whole
-/// connection when the queue is full. This lasts for over a gigabyte of output.
+/// Maximum messages queued behind input that a command has not read. russh queues every window adjustment, and blocks
+/// the whole connection when the queue is full. The limit allows over a gigabyte of output.
 const QUEUED_MESSAGES_MAX: usize = 16_384;
 /// An idle client is probed this often, and dropped after three probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// Time for a client to receive why it is disconnected.
+/// Timeout for delivering the disconnect reason to a client.
 const DISCONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// Head start of one server over the next.
+/// Delay before also trying the next server.
 const NEXT_SERVER_AFTER: Duration = Duration::from_millis(250);
 /// Time for a server to send its first byte.
 const GREETING_WITHIN: Duration = Duration::from_secs(5);
-/// Pause after a failed `accept`, such as for lack of files.
+/// Backoff after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The connections that have not logged in, oldest first. Dropping a sender closes its connection.
@@ -49,8 +49,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 struct Pending(Vec<(IpAddr, oneshot::Sender<()>)>);
 
 impl Pending {
-    /// At the limit, it evicts the oldest connection of the address that has most. Rejecting the new one instead would let idle
-    /// connections lock everyone out.
+    /// Registers a connection. At the limit, evicts the oldest connection of the address that has the most. Rejecting
+    /// the new one instead would let idle connections lock everyone out.
     fn admit(&mut self, from: IpAddr) -> oneshot::Receiver<()> {
         self.0.retain(|(_, connection)| !connection.is_closed());
         if self.0.len() >= UNAUTHENTICATED_MAX {
@@ -74,7 +74,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts it. It passes connections on until it has the host key.
+    /// Starts the server, which proxies connections to other nodes until it has the host key.
     pub fn start(listener: TcpListener, cluster: Arc<dyn Cluster>) -> Arc<Self> {
         let server = Arc::new(Self {
             cluster,
@@ -84,13 +84,13 @@ impl Server {
         server
     }
 
-    /// Lets it serve connections itself. Only the first call has an effect.
+    /// Sets the host key, so that the server stops proxying new connections. Only the first call has an effect.
     pub fn set_host_key(&self, key: KeyPair) {
         let mut config = Config::default();
         config.server_id = SshId::Standard("SSH-2.0-Holdfast".into());
         config.methods = [MethodKind::PublicKey][..].into();
         config.keys = vec![key.0];
-        // There is no password whose guessing a delay would slow.
+        // A rejection delay only slows password guessing, and passwords are not accepted.
         config.auth_rejection_time = Duration::ZERO;
         config.max_auth_attempts = AUTH_ATTEMPTS_MAX;
         config.channel_buffer_size = QUEUED_MESSAGES_MAX;
@@ -100,7 +100,7 @@ impl Server {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let (places, mut pending) = (ConnectionLimit::new(PASSED_ON_MAX), Pending::default());
+        let (places, mut pending) = (ConnectionLimit::new(PROXIED_MAX), Pending::default());
         loop {
             let Ok((socket, from)) = listener.accept().await else {
                 sleep(ACCEPT_BACKOFF).await;
@@ -117,7 +117,7 @@ impl Server {
                 });
             } else if let Some(place) = places.take(from.ip()) {
                 tokio::spawn(async move {
-                    let outcome = async { pass_on(socket, connect(server.cluster.servers()).await?).await }.await;
+                    let outcome = async { proxy(socket, connect(server.cluster.servers()).await?).await }.await;
                     tracing::debug!(%from, ?outcome, "forwarded SSH connection ended");
                     drop(place);
                 });
@@ -157,8 +157,9 @@ impl Server {
     }
 }
 
-/// SSH has no half-closed connections. Ending with either side also applies the server's timeouts to this node.
-async fn pass_on(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
+/// Proxies a connection until either side closes; SSH has no half-close. The upstream server's timeouts therefore also
+/// free this node's connections.
+async fn proxy(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
     let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (client.split(), server.split());
     tokio::select! {
         copied = tokio::io::copy(&mut from_client, &mut to_server) => copied.map(drop),

@@ -26,7 +26,7 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
 }
 
 fn run(arguments: &[OsString]) -> io::Result<ExitCode> {
-    // The standard handle would look for line ends in binary data.
+    // Bypass `Stdout`, whose line buffering would scan binary data for newlines.
     let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let input = BufReader::with_capacity(BUFFER_BYTES, io::stdin());
     match arguments {
@@ -44,7 +44,7 @@ fn run(arguments: &[OsString]) -> io::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Announces the connection, and copies both ways until the peer closes it.
+/// Writes a zero byte to signal that the socket is connected, then copies both ways until the peer closes it.
 fn relay(socket: OwnedFd, mut output: File) -> io::Result<()> {
     let (from, to) = (File::from(socket.try_clone()?), UnixStream::from(socket));
     output.write_all(&[0])?;

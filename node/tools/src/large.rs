@@ -9,8 +9,8 @@ use crate::local::{LocalCluster, LocalError, LocalSpec};
 pub const GPUS: u32 = 8;
 /// Small logs, and enough CPU and memory on paper for a lease on every GPU.
 const CONFIG: &str = "storage = { segment_mib = 8, reserve_mib = 0 }\ndevices = { cpu_milli = 64000, memory_mib = 512000 }\ngateway.port = 0";
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const LOOKS_MAX: u32 = 240;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLLS_MAX: u32 = 240;
 
 /// Starts nodes in the zones a, b and c round-robin, and waits until all are ready and at least three vote.
 pub async fn start(program: &Path, nodes: u16) -> Result<LocalCluster, LocalError> {
@@ -34,7 +34,7 @@ pub async fn start(program: &Path, nodes: u16) -> Result<LocalCluster, LocalErro
 
 /// Waits until every node is ready with its GPUs.
 pub async fn ready(cluster: &LocalCluster) -> Result<(), LocalError> {
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..POLLS_MAX {
         let list = cluster.json(&["nodes"]).await?;
         let nodes = list["nodes"]
             .as_array()
@@ -44,7 +44,7 @@ pub async fn ready(cluster: &LocalCluster) -> Result<(), LocalError> {
         if nodes.clone().count() == cluster.nodes().len() && nodes.filter(|node| node["voter"] == true).count() >= 3 {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(LocalError::NotReady {
         label: "of the cluster".to_owned(),

@@ -20,7 +20,7 @@ positional! {
     #[serde(rename_all = "kebab-case")]
     #[cfg_attr(feature = "schema", schema(as = AccountStatus))]
     pub enum Status {
-        /// It may.
+        /// The tenant may run workloads.
         #[default]
         Active,
         /// Its workloads are stopped and its queued leases wait. It can still read and download.
@@ -53,7 +53,7 @@ positional! {
         Member(String),
     }
 
-    /// How close a limit is.
+    /// How close a limit is to being exhausted.
     #[derive(Copy, Default, PartialOrd, Ord)]
     #[serde(rename_all = "kebab-case")]
     #[cfg_attr(feature = "schema", schema(as = SpendLevel))]
@@ -129,7 +129,7 @@ impl std::fmt::Display for Cause {
 pub struct Notice {
     /// The placement that it applies to.
     pub epoch: Epoch,
-    /// Why; unset when the notice is withdrawn.
+    /// The reason for the stop; unset when the notice is withdrawn.
     pub cause: Option<Cause>,
     /// When the workload is expected to get SIGTERM.
     pub stop: Timestamp,
@@ -223,7 +223,7 @@ pub struct Transaction {
     pub micros: u64,
     /// Its currency.
     pub currency: String,
-    /// Identifies it in the whole cluster for ever, such as a bank transfer's id.
+    /// An identifier that is never reused in the cluster, such as a bank transfer's ID.
     pub reference: String,
     /// Shown on the invoice.
     pub note: String,

@@ -65,7 +65,7 @@ positional! {
     #[derive(Copy, PartialOrd, Ord)]
     #[serde(rename_all = "kebab-case")]
     pub enum Subject {
-        /// A lease, or the ID of a volume: such an item has no plan, and its kind as its model.
+        /// A lease or a volume. A volume's item has no plan, and stores the volume's kind in `models`.
         Lease(LeaseId),
         /// A reservation or commitment.
         Reservation(ReservationId),
@@ -73,7 +73,7 @@ positional! {
         Account,
     }
 
-    /// Whose subject it is and how it was priced. Every record has a copy, because records outlive their subject.
+    /// A billed resource with its owner and pricing. Every record has a copy, because records outlive the resource.
     #[cfg_attr(feature = "schema", schema(as = BilledItem))]
     pub struct Item {
         /// The billed tenant.
@@ -146,7 +146,7 @@ positional! {
     pub struct Uptime {
         /// The part of the month between its first start and its end.
         pub covered: Span,
-        /// How much of that it lost to faults of the platform.
+        /// The part of `covered` lost to platform faults.
         pub down: Span,
         /// The number of outages.
         pub outages: u32,
@@ -154,9 +154,9 @@ positional! {
 
     /// How a lease ended.
     pub struct FinalBill {
-        /// When.
+        /// The end time.
         pub at: Timestamp,
-        /// Why.
+        /// The reason for the end.
         pub reason: EndReason,
         /// The version of its tariff.
         pub tariff: u32,
@@ -164,7 +164,7 @@ positional! {
         pub lines: Vec<ChargeLine>,
     }
 
-    /// A lease in one month, recorded when either ends.
+    /// A lease's summary for one month, recorded when the lease or the month ends.
     pub struct LeaseMonth {
         /// The lease.
         pub item: Item,
@@ -192,7 +192,7 @@ positional! {
         pub tax_ppm: u32,
     }
 
-    /// Whose a lease, volume or reservation is, recorded when a month closes.
+    /// The owner of a lease, volume or reservation, recorded when a month closes.
     pub struct OwnerRecord {
         /// The tenant.
         pub tenant: TenantId,
@@ -218,12 +218,12 @@ positional! {
         Owner(OwnerRecord),
     }
 
-    /// How far an import has come.
+    /// The progress of an import.
     #[derive(Copy, Default, PartialOrd, Ord)]
     pub struct ImportPosition {
-        /// An event.
+        /// The event that the import has reached.
         pub cursor: Cursor,
-        /// How many of the records that follow from it are imported.
+        /// How many of the records derived from that event have been imported.
         pub records: u32,
     }
 

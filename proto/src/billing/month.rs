@@ -1,4 +1,5 @@
-//! Calendar months, the billing periods. Their bounds here are in UTC; the books know those in the billing time zone.
+//! Calendar months, the billing periods. Boundaries here are in UTC; the billing state holds those in the billing time
+//! zone.
 
 use std::fmt;
 use std::str::FromStr;

@@ -34,7 +34,8 @@ pub const SLA_TIERS_MAX: usize = 16;
 pub const LOST_WORK_MAX: Span = Span::seconds(7 * 86_400);
 /// The default availability objective, 99.95 %.
 pub const SLA_OBJECTIVE_PPM: u32 = 999_500;
-/// Availability below the first figure earns the second as a credit; the lowest tier that applies counts.
+/// The default SLA tiers as (availability threshold, credit), in parts per million. The lowest threshold that was
+/// missed applies.
 pub const SLA_TIERS: [(u32, u32); 3] = [(950_000, 1_000_000), (990_000, 250_000), (SLA_OBJECTIVE_PPM, 100_000)];
 
 /// Fees, discounts and billing rules. A lease or reservation keeps those in force at its request, except where noted.
@@ -45,7 +46,7 @@ pub const SLA_TIERS: [(u32, u32); 3] = [(950_000, 1_000_000), (990_000, 250_000)
 #[serde(default)]
 #[non_exhaustive]
 pub struct Policy {
-    /// Price of storing 1 GB for 730 hours; replicas are included. Volumes pay the current policy's.
+    /// Price of storing 1 GB for 730 hours, including replicas. Volumes always pay the current policy's price.
     pub storage_micros_per_gb_month: u64,
     /// Price of copying 1 GB of checkpoints to one other zone.
     pub transfer_micros_per_gb: u64,
@@ -87,10 +88,11 @@ pub struct Policy {
     /// The availability objective; unset for 99.95 %.
     #[serde(skip_serializing_if = "is_default")]
     pub sla_objective_ppm: Option<u32>,
-    /// The SLA credits, lowest availability first; empty for 10, 25 and 100 % below the objective, 99 and 95 %.
+    /// The SLA credit tiers, lowest availability first. If empty: 10 % below the objective, 25 % below 99 %, and 100 %
+    /// below 95 %.
     #[serde(skip_serializing_if = "is_default")]
     pub sla_tiers: Vec<SlaTier>,
-    /// The most work that is credited when a fault loses what was done since the last checkpoint; unset for none.
+    /// Maximum running time credited when a fault loses the progress since the last checkpoint; unset for no credit.
     #[serde(skip_serializing_if = "is_default")]
     pub lost_work_max: Option<Span>,
     /// The credit limit that a new tenant gets: 0 for prepaid, unset for no limit.
@@ -99,8 +101,8 @@ pub struct Policy {
     /// The GPU quota of a tenant that is created without one; unset for no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub new_tenant_devices_max: Option<u32>,
-    /// The IANA time zone of months and invoice dates; unset for UTC. This and the following members count as they are when
-    /// a month closes.
+    /// The IANA time zone of months and invoice dates; unset for UTC. Like the invoice settings that follow, it is read
+    /// when a month closes.
     #[serde(skip_serializing_if = "is_default")]
     pub time_zone: Option<String>,
     /// The zone's offsets. The API fills them in, and leaves them out of the tariff that it returns.
@@ -134,7 +136,8 @@ pub struct Policy {
     /// The terms of leases without GPUs, which keep the prices of their request.
     #[serde(skip_serializing_if = "is_default")]
     pub cpu: CpuTerms,
-    /// How long the volumes of a tenant that is over its credit limit are kept; unset for ever. The current policy's value counts.
+    /// How long volumes are kept once their tenant exceeds its credit limit; indefinitely if unset. Always read from
+    /// the current policy.
     #[serde(skip_serializing_if = "is_default")]
     pub keep_unpaid: Option<Span>,
     /// The credit that a person gets for signing up.
@@ -329,7 +332,7 @@ pub struct TariffChange {
     pub tariff: Tariff,
     /// The policy.
     pub policy: Policy,
-    /// When they apply; unset for now.
+    /// When the change takes effect; immediately if unset.
     pub effective: Option<Timestamp>,
 }
 

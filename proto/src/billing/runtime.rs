@@ -1,11 +1,12 @@
-//! How long a workload's processes ran, as their nodes measured it. It settles the time that the log could not observe.
+//! Workload run times as measured by nodes, used to bill time that the Raft log did not record.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, NodeId};
 use crate::time::Span;
 
-/// An exit that is reported within this time is billed until the report, as a start is billed from its report.
+/// Normal reporting delay. An exit reported within it is billed until the report, just as billing begins at the start
+/// report.
 const REPORT_LATENCY: Span = Span(500);
 
 /// A supervisor's measurement of one rank, on its boot clock.
@@ -17,7 +18,7 @@ pub struct RunTime {
     pub alive: Span,
     /// How much of that it was frozen.
     pub frozen: Span,
-    /// How long before the report it exited, if that is more than a report takes.
+    /// Time between the exit and the report, if it exceeds the normal reporting delay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exited_ago: Option<Span>,
 }

@@ -37,8 +37,9 @@ impl TaxRate {
     }
 }
 
-/// Returns what is billed for lines with these exact and rounded sums: the rounded sum, moved by as few minor units as bring
-/// it within 0.9 of one from the exact sum.
+/// Returns the amount to bill for invoice lines, given their exact sum and the sum of their rounded amounts. The
+/// rounded sum is adjusted by the fewest minor units (such as cents) that bring it within 0.9 minor units of the exact
+/// sum.
 ///
 /// Rounding errors therefore never add up, and the result never falls while charges grow. The bound is below a whole unit so
 /// that the last millisecond of a prepaid lease cannot round up to a debt.

@@ -39,7 +39,7 @@ impl Zone<'_> {
         current.map_or(0, |offset| offset.seconds)
     }
 
-    /// Returns the moment at which UTC reads what local clocks read at `at`.
+    /// Shifts `at` by the zone's offset, so that formatting the result as UTC gives the local time.
     #[must_use]
     pub fn local(self, at: Timestamp) -> Timestamp {
         shift(at, self.offset(at))

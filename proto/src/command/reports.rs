@@ -7,7 +7,8 @@ use crate::id::NodeId;
 use crate::setting::Setting;
 
 impl Report {
-    /// Takes a command apart, if it is a rank's report with only the fields that belong to one.
+    /// Extracts a rank's report from a command. Returns `None` for other commands, or if any optional field that does
+    /// not belong to the report is set.
     #[must_use]
     pub fn of(command: &Command) -> Option<(GangAttempt, NodeId, Self)> {
         let (base, fields) = command.split();

@@ -1,4 +1,4 @@
-//! The commands that services make.
+//! Builds commands from service actions and instance templates.
 
 use super::{Command, CreateLeaseWith};
 use crate::service::{InstanceTemplate, ServiceAction, ServiceName};

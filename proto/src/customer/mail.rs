@@ -7,7 +7,7 @@ use crate::lease::EndReason;
 use crate::time::Timestamp;
 use crate::volume::UnpaidNotice;
 
-/// Messages about single jobs are dropped while so many of a tenant's wait.
+/// Outbox size per tenant at which notifications about individual jobs are dropped.
 pub const OUTBOX_MAX: usize = 1_000;
 /// Maximum leases or volumes that one message names.
 pub const LISTED_MAX: usize = 20;
@@ -45,23 +45,23 @@ named! {
         },
         /// Leases were stopped for lack of funds.
         Stopped {
-            /// The names or IDs of the first ones.
+            /// The names or IDs of the first leases.
             names: Vec<String>,
-            /// The number of the others.
+            /// The number of leases not listed.
             more: u32,
         },
         /// Leases were stopped because a budget is spent.
         OverBudget {
-            /// The names or IDs of the first ones.
+            /// The names or IDs of the first leases.
             names: Vec<String>,
-            /// The number of the others.
+            /// The number of leases not listed.
             more: u32,
         },
         /// Unpaid volumes will be deleted, or have been.
         Unpaid {
-            /// The first ones.
+            /// The first affected volumes.
             volumes: Vec<UnpaidNotice>,
-            /// The number of the others.
+            /// The number of volumes not listed.
             more: u32,
         },
         /// An invoice is final.
@@ -77,7 +77,7 @@ named! {
             lease: LeaseId,
             /// Its name.
             label: Option<Name>,
-            /// Why.
+            /// Why it ended.
             reason: EndReason,
             /// Its exit code.
             exit_code: Option<i32>,

@@ -16,10 +16,10 @@ named! {
     #[derive(Copy, Default)]
     #[serde(rename_all = "kebab-case")]
     pub enum MembershipStatus {
-        /// They may join, and have not signed in to it.
+        /// The user is invited, and has not signed in to the tenant yet.
         #[default]
         Invited,
-        /// They have signed in to it.
+        /// The user has signed in to the tenant.
         Active,
         /// An administrator has removed them.
         Removed,
@@ -44,7 +44,7 @@ named! {
         pub subject: Option<(String, String)>,
     }
 
-    /// Changes to a user. Unset members keep their values, and the greatest number removes a limit.
+    /// Changes to a user. Unset fields keep their values, and the type's maximum value removes a limit.
     #[derive(Default)]
     #[non_exhaustive]
     pub struct MemberChange {
@@ -52,11 +52,11 @@ named! {
         pub is_admin: Option<bool>,
         /// See [`Membership::devices_max`].
         pub devices_max: Option<u32>,
-        /// The most that they may spend in a month, before tax.
+        /// The user's monthly budget, before tax.
         pub budget_micros: Option<u64>,
     }
 
-    /// Something of a tenant that can be shared.
+    /// A resource that can be shared within a tenant.
     #[serde(rename_all = "kebab-case")]
     #[cfg_attr(feature = "schema", schema(as = SharedResource))]
     pub enum Resource {

@@ -37,13 +37,13 @@ named! {
         pub is_returned: bool,
     }
 
-    /// All that is known of one payment.
+    /// A payment with its refunds and disputes.
     #[derive(Default)]
     #[non_exhaustive]
     pub struct OnlinePayment {
         /// Unset while only reversals have been reported.
         pub receipt: Option<Receipt>,
-        /// An operator recorded the receipt, so the provider may know better.
+        /// An operator entered the receipt manually, so the provider's report may differ.
         pub is_manual: bool,
         /// By reference.
         pub reversals: BTreeMap<String, Reversal>,

@@ -17,7 +17,7 @@ named! {
         /// The person has no verified address in an allowed domain.
         #[error("sign-up requires a verified email address in a domain that the operator allows")]
         SignUpDomain,
-        /// Nothing of this person can be approved or rejected.
+        /// The person has no application to approve or reject.
         #[error("this person has no open application")]
         ApplicationUnknown,
         /// The user was never added, or was removed.
@@ -35,13 +35,13 @@ named! {
         /// Members may not do this.
         #[error("only the tenant's administrators may do this")]
         AdministratorOnly,
-        /// Sharing does not allow this.
+        /// The operation is reserved for the owner, even on a shared resource.
         #[error("only its owner or an administrator may do this")]
         OwnerOnly,
         /// A requested message could not be sent.
         #[error("no email can be sent: the operator has not turned email on, or you have no verified address")]
         NoEmail,
-        /// The GPUs requested, and what the limit leaves.
+        /// The member's GPU quota would be exceeded: the GPUs requested, and the quota remaining.
         #[error("the request is for {0} GPUs, and its owner's limit leaves {1}; release a lease, or ask an administrator")]
         MemberQuota(u32, u32),
     }

@@ -15,12 +15,12 @@ named! {
     #[derive(Copy, Default)]
     #[serde(rename_all = "kebab-case")]
     pub enum SignUpMode {
-        /// Nobody.
+        /// Nobody may sign up.
         #[default]
         Off,
         /// Anyone whom the identity provider knows.
         Open,
-        /// The same, once an operator approves.
+        /// Anyone whom the identity provider knows, subject to an operator's approval.
         Approval,
     }
 
@@ -51,7 +51,7 @@ named! {
         pub email: bool,
     }
 
-    /// How far an application has come.
+    /// The review status of an application.
     #[derive(Copy)]
     #[serde(rename_all = "kebab-case")]
     pub enum ApplicationStatus {

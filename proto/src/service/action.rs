@@ -41,7 +41,7 @@ pub enum ServiceAction {
     RevokeKey(TokenId),
     /// The leader's autoscaler sets the desired instance count.
     Scale {
-        /// The number, which the settings bound.
+        /// The desired count, bounded by the settings.
         to: u32,
         /// The measurement behind it.
         reason: String,
@@ -54,7 +54,7 @@ pub enum ServiceAction {
         node: NodeId,
         /// The instance.
         lease: LeaseId,
-        /// Its start.
+        /// The instance's attempt.
         fence: Fence,
         /// The node's finding.
         finding: Finding,
@@ -71,13 +71,13 @@ pub enum ServiceAction {
 pub enum Finding {
     /// It passes its health check.
     Healthy,
-    /// It does not, and why.
+    /// It fails its health check, for the given reason.
     Unhealthy(String),
     /// It has no open requests and takes no more.
     Drained,
     /// It is on probation, and most of its recent requests succeeded.
     Serving,
-    /// It is on probation, and failed so many of so many recent requests.
+    /// It is on probation and failing: the failed and total counts of recent requests.
     Failing(u32, u32),
 }
 

@@ -49,7 +49,7 @@ pub struct ServiceScaled {
     pub from: u32,
     /// The number now.
     pub to: u32,
-    /// Why.
+    /// The reason for the change.
     pub reason: String,
 }
 
@@ -79,7 +79,7 @@ pub struct ServiceKeyChanged {
     pub key: Option<ApiKey>,
 }
 
-/// One gateway's requests of a few seconds.
+/// One gateway's request counts over a few seconds.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceMetered {

@@ -1,4 +1,4 @@
-//! Which revisions have served, and which one a service returns to.
+//! Probation: the period in which a new revision is rolled back automatically if it keeps failing.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,8 @@ impl Service {
         self.status.served.iter().rev().nth(1).copied()
     }
 
-    /// Returns the revision that takes over if the serving one keeps failing; `None` unless that is on probation.
+    /// Returns the revision to roll back to if the serving revision keeps failing; `None` unless the serving revision
+    /// is on probation.
     #[must_use]
     pub fn fallback(&self) -> Option<u32> {
         let serving = self.serving()?.number;

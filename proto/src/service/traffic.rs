@@ -88,7 +88,7 @@ pub struct Rollup {
     pub latency: Histogram,
 }
 
-/// One minute of all gateways.
+/// One minute of traffic, summed over all gateways.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Minute {
     /// Its requests.
@@ -100,9 +100,9 @@ pub struct Minute {
 /// The sums of a service's rollups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Since its creation.
+    /// Totals since the service was created.
     pub total: RequestCounts,
-    /// The same for each of its API keys.
+    /// Totals for each API key.
     pub by_key: BTreeMap<TokenId, RequestCounts>,
     /// The last hour, by minutes since 1970.
     pub minutes: BTreeMap<u64, Minute>,

@@ -40,7 +40,7 @@ pub enum VolumeAction {
     Report(WorkingCopy, SaveReport),
     /// A holder reports the snapshot that it has copied to this URL, or why it could not.
     ReportMirror(NodeId, String, Result<u64, String>),
-    /// Names the holders of its image archive, which a mirror has supplied again.
+    /// Records the nodes that hold the image archive after it was restored from a mirror.
     RestoreArchive(Shard),
 }
 
@@ -62,7 +62,7 @@ pub struct NewSnapshot {
     pub shard: Shard,
     /// The snapshot that it was compared with.
     pub parent: Option<u64>,
-    /// How much of its data the parent has too.
+    /// Bytes shared with the parent snapshot.
     pub shared_bytes: u64,
 }
 
@@ -85,7 +85,7 @@ pub enum SaveReport {
     },
     /// It could not be saved, and why. The node keeps it and tries again.
     Failed(String),
-    /// The same, because its files exceed a limit of snapshots.
+    /// Like `Failed`, but because the files exceed a snapshot limit.
     OverLimit(String),
     /// It is missing, or its host crashed before its files were on disk.
     Lost,
@@ -118,7 +118,7 @@ pub enum VolumeProblem {
     /// This node has files that no snapshot has.
     #[error("has unsaved changes on node {0}; try again once they are saved")]
     Unsaved(Name),
-    /// Its files exceed a limit of snapshots, so they count against no quota.
+    /// Its files exceed a snapshot limit, so they cannot be saved or counted against the storage quota.
     #[error(
         "cannot be saved, which blocks the tenant's other workspaces and volumes; start it and remove files, or delete it"
     )]

@@ -8,7 +8,7 @@ use super::VolumeName;
 use crate::json_archive::{self, archive_as_json};
 use crate::time::{Span, Timestamp};
 
-/// How long a tariff can keep unpaid volumes, unless it keeps them for ever.
+/// The allowed range of a tariff's retention period for unpaid volumes, if it sets one.
 pub const KEEP_UNPAID: RangeInclusive<Span> = Span::seconds(10)..=Span::seconds(3_650 * 86_400);
 
 /// A volume will be deleted unless its tenant pays.

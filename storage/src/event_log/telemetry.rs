@@ -1,6 +1,7 @@
 //! Expires telemetry before other events, by compacting old segments. The remaining events keep their cursors.
 //!
-//! The telemetry floor is durable before anything below it is deleted, and it accompanies backfilled events.
+//! The telemetry floor is the cursor up to which telemetry may be missing. It is persisted before anything below it is
+//! deleted, and is sent along with backfilled events.
 
 use std::io;
 use std::sync::PoisonError;
@@ -10,7 +11,7 @@ use holdfast_proto::id::Cursor;
 use super::{EventLog, Retention, parse_cursor};
 use crate::disk::Open;
 
-/// Starts the name of the empty file that records the floor.
+/// Name prefix of the empty file that records the floor.
 const FLOOR: &str = "telemetry-after-";
 
 pub(super) fn find_floor(names: &[String]) -> Cursor {

@@ -48,7 +48,7 @@ impl Journal {
         lock_files(&self.files).insert(summary.segment, file)
     }
 
-    /// Returns what a segment counts towards [`Journal::disk_bytes`].
+    /// Returns a segment's contribution to [`Journal::disk_bytes`].
     pub(crate) fn bytes_of(&self, summary: &Summary) -> u64 {
         u64::from(match self.compacted.contains(&summary.segment) {
             true => (summary.end + SEAL_BYTES).max(self.options.segment_bytes / SHRINK_MAX),
@@ -111,7 +111,7 @@ impl Compaction {
         self.path().with_extension("new")
     }
 
-    /// Frees the space of a copy that has failed. If this fails too, the next start does it.
+    /// Deletes the copy after a failed compaction. If deletion fails too, the next startup removes the file.
     pub(crate) fn abandon(&self) {
         let _ = self.disk.remove(&self.unfinished());
     }

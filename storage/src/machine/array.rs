@@ -1,6 +1,7 @@
 //! The records of arrays and their tasks, which outlive their leases.
 //!
-//! An array is known by the lease that first requested it. A rerun is another gated lease that continues the same record.
+//! An array's ID is that of the lease that first requested it. Each run (the original or a rerun) has its own gated
+//! parent lease, and all runs share one record.
 #![doc(hidden)]
 
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use rkyv::with::Unshare;
 use super::State;
 use super::state::{ENDED_LEASES_MAX, Lease};
 
-/// The shortest life of an ended array's record: long enough to check it against the month's invoice.
+/// Minimum retention of an ended array's record: long enough to check it against the month's invoice.
 const RECORD_KEPT: Span = Span::seconds(45 * 86_400);
 
 /// Sorts before every lease.
@@ -29,7 +30,7 @@ pub(super) const FIRST: LeaseId = LeaseId { cell: 0, index: 0 };
 pub struct Template {
     pub requested: LeaseRequested,
     pub conditions: Vec<Condition>,
-    /// As its command had them.
+    /// The optional fields as submitted.
     pub fields: Fields,
     pub currency: String,
 }
@@ -54,21 +55,22 @@ pub struct Array {
     /// The index of the next task to get a lease.
     pub(super) next: Option<u32>,
     pub(super) succeeded: u32,
-    /// These two count the latest run.
+    /// `failed` and `cancelled` count only the latest run.
     pub(super) failed: u32,
     pub(super) cancelled: u32,
     /// A task of the latest run has started.
     pub(super) has_started: bool,
-    /// Roughly the memory that it and its tasks' records take or will take.
+    /// Estimated memory for this record and all its task records, including future ones.
     pub(super) bytes: u64,
 }
 
-/// One lease of a task. A task that was released without one has its run's lease here.
+/// The record of one lease of a task. If the task was released before it got a lease, `lease` is the run's parent
+/// lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Task {
     pub index: u32,
     pub lease: LeaseId,
-    /// These four are set when it has ended.
+    /// This field and the following ones are set when the task ends.
     pub end_reason: Option<EndReason>,
     pub exit_code: Option<i32>,
     pub charged_micros: u64,
@@ -100,7 +102,7 @@ impl Array {
             .expect("an array's request has its tasks")
     }
 
-    /// The tasks that the latest run has yet to give a lease.
+    /// Returns the number of tasks that have no lease yet in the latest run.
     #[must_use]
     pub fn unstarted(&self) -> u32 {
         let known = self.succeeded + self.failed + self.cancelled + self.live.len() as u32;
@@ -244,7 +246,8 @@ impl State {
             .is_some_and(|set| !set.outputs.is_empty() && set.outputs.iter().all(|shard| self.is_stored(shard)))
     }
 
-    /// Returns the end of the oldest ended task that the state has, once it evicts tasks before older leases.
+    /// Returns the end cursor of the oldest ended task still in the state. `None` until the retention limit is reached,
+    /// from which point tasks may be evicted before older leases.
     #[must_use]
     pub fn oldest_task_end(&self) -> Option<Cursor> {
         let tasks = &self.books.gates.ended;
@@ -254,7 +257,8 @@ impl State {
             .filter(|_| tasks.len() >= ENDED_LEASES_MAX)
     }
 
-    /// Returns the lease whose meter has a lease's storage. Tasks share their run's, because every check of funds reads all meters.
+    /// Returns the lease under which `lease`'s storage is metered. Tasks share their run's meter, because every funds
+    /// check reads all meters.
     pub(super) fn metered_as(&self, lease: LeaseId) -> LeaseId {
         let mut runs = self.enclosing_array(lease).into_iter().flat_map(|array| &array.runs);
         runs.rfind(|run| **run <= lease).copied().unwrap_or(lease)

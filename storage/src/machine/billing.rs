@@ -1,8 +1,9 @@
 //! Billing state: a double-entry ledger and the metering that feeds it.
 //!
-//! They open when the cluster reaches [`holdfast_proto::version::BILLING`]. Every charge becomes an entry of the open month;
-//! what still runs at a month's end is accrued, and the rest follows in the next. Totals stay in memory, while the records
-//! behind them are sealed into compressed segments, which snapshots and backups carry.
+//! The ledger opens when the cluster reaches [`holdfast_proto::version::BILLING`]. Every charge becomes an entry in the
+//! open month. Usage in progress at a month's end is accrued up to that point, and the remainder is billed in the next
+//! month. Totals stay in memory, while the underlying records are sealed into compressed segments, which snapshots and
+//! backups include.
 
 mod accrual;
 pub(super) mod coverage;
@@ -78,7 +79,7 @@ macro_rules! book_maps {
         $each!(28, user_usage);
         $each!(29, deposits);
         $each!(30, obsolete);
-        // 31 is the kind of segments.
+        // Offset 31 is taken by `SEGMENT_KIND`.
         $each!(32, tombstones);
     };
 }
@@ -89,7 +90,7 @@ pub(super) use book_maps;
 pub struct Books {
     /// Unset until the ledger is opened.
     pub(super) head: Option<Head>,
-    /// By the first tariff version that each applies to.
+    /// Billing policies, keyed by the first tariff version that each applies to.
     pub(super) policies: Map<u32, Arc<Policy>>,
     pub(super) spot: Map<ModelName, Spot>,
     pub(super) accounts: Map<TenantId, Arc<Account>>,
@@ -99,47 +100,50 @@ pub struct Books {
     pub(super) balances: Map<(Book, String), i128>,
     /// By month, tenant and currency.
     pub(super) statements: Map<(Month, TenantId, String), Statement>,
-    /// The open month's lines, by tenant, project and currency.
+    /// The open month's posted charges, by tenant, project and currency.
     pub(super) project_spend: Map<(TenantId, ProjectId, String), i64>,
+    // The event that posted each payment or correction reference, for deduplication.
     pub(super) references: Map<String, Cursor>,
     pub(super) refunded: Map<(TenantId, RefundTarget), u64>,
+    // A "tab" is the running billing state of a lease or, in `attempts`, of one attempt.
     pub(super) tabs: Map<LeaseId, Tab>,
     pub(super) attempts: Map<(LeaseId, Epoch), Arc<runtime::AttemptTab>>,
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
     pub(super) coverage: Map<ReservationId, coverage::Coverage>,
     pub(super) unconfirmed: Map<(NodeId, ReservationId), unconfirmed::Unconfirmed>,
-    /// Only for leases and volumes whose tariff bills storage or transfer.
+    /// Storage meters, only for leases and volumes whose tariff bills storage or transfer.
     pub(super) stores: Map<LeaseId, Arc<Store>>,
     /// Records that are not sealed yet, in order.
     pub(super) journal: Map<u64, Arc<Record>>,
     pub(super) segments: Map<u64, Segment>,
     /// The content of each segment; hashed through the segment's digest.
     pub(super) blobs: Map<u64, Blob>,
-    /// The starts that differ from UTC, up to the end of the open month.
+    /// Month boundaries that differ from UTC, up to the end of the open month.
     pub(super) month_starts: Map<Month, Timestamp>,
     /// The tariff version whose policy is in force from each log index on, since cluster version 19.
     pub(super) policy_starts: Map<u64, u32>,
-    /// The lines of each statement by tax rate, since then.
+    /// Each statement's line totals by tax rate, since cluster version 19.
     pub(super) tallies: Map<(Month, TenantId, String), Tally>,
-    /// The tariff version under which each month has closed since then.
+    /// The tariff version under which each month closed, since cluster version 19.
     pub(super) closings: Map<Month, u32>,
     /// Consecutive invoice numbers.
     pub(super) numbers: Map<(Month, TenantId, String), String>,
-    /// The last counter after each prefix of those numbers.
+    /// The last counter issued for each invoice number prefix.
     pub(super) series: Map<String, u64>,
-    /// By the log index that created the lease, volume or reservation.
+    /// Owners, keyed by the log index that created the lease, volume or reservation.
     pub(super) owners: Map<u64, Arc<Owner>>,
-    /// The open month's lines, by tenant, user and currency.
+    /// The open month's posted charges, by tenant, user and currency.
     pub(super) user_spend: Map<(TenantId, String, String), i64>,
     /// Recent usage by tenant and user, for fair-share scheduling.
     pub(super) user_usage: Map<(TenantId, String), Usage>,
     /// The payments less payouts of tenants that signed up, by currency. Trial credit is not among them.
     pub(super) deposits: Map<(TenantId, String), i64>,
-    /// Here because callers construct the state itself, which therefore cannot have a private field.
+    /// Scheduling gates and arrays. Kept here because callers construct `State` directly, so it cannot have a private
+    /// field.
     pub(super) gates: super::gate::Gates,
     /// Entities awaiting garbage collection, and the whole months for which each has been obsolete.
     pub(super) obsolete: Map<Entity, u8>,
-    /// Removed nodes that are forgotten.
+    /// Removed nodes whose records were garbage-collected.
     pub(super) tombstones: Map<NodeId, ()>,
 }
 
@@ -149,7 +153,8 @@ stored! {
         /// The event that opened the ledger, and its time.
         pub opened: Cursor,
         pub opened_at: Timestamp,
-        /// Leases that ended before this had left the state by then, and come from the import.
+        /// Leases that ended before this cursor were already pruned when the ledger opened, so their charges come from
+        /// the import.
         pub forgotten_before: Cursor,
         pub imported: ImportPosition,
         pub scheduled: Option<Arc<TariffChange>>,
@@ -166,7 +171,7 @@ stored! {
     pub struct Spot {
         /// The price in force; unset until the first one applies.
         pub micros: Option<u64>,
-        /// The announced one.
+        /// The announced next price.
         pub next: Option<SpotPrice>,
     }
 
@@ -234,11 +239,11 @@ stored! {
         /// Start of the period that is not posted yet.
         pub from: Timestamp,
         pub bytes: u64,
-        /// Up to when `byte_ms` is counted.
+        /// The time up to which `byte_ms` has been accumulated.
         pub counted: Timestamp,
         pub byte_ms: u128,
         pub transferred_bytes: u64,
-        /// Posted so far.
+        /// The storage charges posted so far; likewise `transfer_micros`.
         pub storage_micros: i64,
         pub transfer_micros: i64,
     }
@@ -418,7 +423,7 @@ impl Books {
     }
 }
 
-/// Changes a value, which starts as its default.
+/// Updates a map entry, starting from the default value if the key is absent.
 pub(super) fn update<K: Ord + Clone, V: Clone + Default>(map: &mut Map<K, V>, key: K, change: impl FnOnce(&mut V)) {
     if let Some(value) = map.get_mut(&key) {
         return change(value);

@@ -17,7 +17,7 @@ const KEYS: &str = "q quit  Tab view  ↑↓ PgUp PgDn Home End scroll  ←→ s
 pub(super) struct Screen {
     snapshot: Snapshot,
     tab: Tab,
-    /// The current tab's, sorted.
+    /// The current tab's rows, sorted.
     rows: Vec<Vec<Cell>>,
     column: usize,
     is_reversed: bool,
@@ -135,7 +135,8 @@ impl Screen {
         frame.render_widget(table.header(Row::new(titles).style(Style::new().reversed())), area);
     }
 
-    /// Fits the columns and the gap between them into a width. Names are cut before figures, the longest first.
+    /// Returns column widths and a gap that fit in `available`. Text columns are truncated, widest first; numeric ones
+    /// are not.
     fn widths(&self, titles: &[String], available: usize) -> (Vec<u16>, u16) {
         let cells = |column: usize| self.rows.iter().map(move |row| &row[column]);
         let widest = |(column, title): (usize, &String)| {

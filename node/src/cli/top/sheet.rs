@@ -20,7 +20,7 @@ pub(super) enum Tab {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Cell {
-    /// Sorts before `text` does; largest first, and cells without a number last.
+    /// The primary sort key, with `text` breaking ties. Largest first, and cells without a number last.
     pub(super) key: std::cmp::Reverse<Option<i64>>,
     /// Free of control characters.
     pub(super) text: String,
@@ -47,7 +47,7 @@ fn count(value: impl TryInto<i64>) -> Cell {
     number(Some(value), |value| value.to_string())
 }
 
-/// Sorts before the cells that are not faults.
+/// Builds a status cell. Faults sort first.
 fn status(word: String, is_fault: bool) -> Cell {
     Cell {
         is_fault,

@@ -12,7 +12,7 @@ use holdfast_proto::node::NodeStatus;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The newest leases that have GPUs, and the head of the queue. The API's largest page.
+/// Maximum placed leases (newest first) and queued leases to fetch. Equals the API's largest page.
 const LIST_MAX: usize = 1_000;
 
 #[derive(Debug, Serialize)]
@@ -22,13 +22,13 @@ pub(super) struct Snapshot {
     pub(super) gpus: Vec<GpuView>,
     pub(super) readings: Vec<GpuReading>,
     pub(super) leases: Vec<LeaseView>,
-    /// Including those beyond the first page.
+    /// The number of placed leases, including those beyond the first page.
     pub(super) leases_total: u64,
     pub(super) queue: Vec<QueueLease>,
     pub(super) queue_total: u64,
 }
 
-/// Reads without a leader, because an outage is when people look.
+/// Makes a stale read, which needs no leader, so that `top` works during an outage.
 async fn get<T: DeserializeOwned>(client: &Client, path: &str, query: &str) -> Result<T, ClientError> {
     Ok(client.get(&format!("/v1/{path}?consistency=stale{query}")).await?.body)
 }
@@ -39,7 +39,7 @@ impl Snapshot {
         let placed = format!("{page}&status=placed,starting,active,frozen,migrating,ending");
         let readings = async {
             match get(client, "telemetry", "").await {
-                // A node that is not upgraded yet has the other figures.
+                // An older node lacks this route, but can serve the other requests.
                 Err(ClientError::Refused { problem }) if problem.status == 404 => Ok(GpuReadings::default()),
                 other => other,
             }

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Git as it runs in `top`, the root of a working tree or a directory outside any.
+/// Runs Git in `top`, which is the root of a working tree, or a directory outside any repository.
 pub(super) struct Git<'a> {
     pub(super) top: &'a Path,
     pub(super) env: &'a dyn Fn(&str) -> Option<String>,

@@ -45,7 +45,7 @@ impl Patterns {
             return Ok(());
         }
         let bytes = std::fs::read(file).map_err(CliError::at(file))?;
-        // An ignore file that is half understood would upload what it was meant to exclude.
+        // Fail on an invalid pattern: skipping it would upload files that the user meant to exclude.
         let invalid = |error: ignore::Error| CliError::Usage(format!("{}: {error}", file.display()));
         let mut builder = GitignoreBuilder::new(base);
         builder.case_insensitive(self.ignores_case).map_err(invalid)?;

@@ -48,7 +48,7 @@ pub(super) fn warnings(root: &Path, files: &[(PathBuf, Entry)], provided: &[&str
 
 enum LinkTarget {
     Uploaded,
-    /// The path that remains where resolution leaves the upload.
+    /// Resolution reached this path, which is not in the upload.
     Missing(PathBuf),
     Loop,
 }

@@ -12,7 +12,8 @@ use super::ignore_files::Patterns;
 use super::{IGNORE_FILE, Upload, describe};
 use crate::cli::error::CliError;
 
-/// Far enough past the limit to find the directories that cause it, without reading a whole dataset.
+/// Maximum files to scan. Exceeds the upload limit enough to identify the largest directories, without walking a whole
+/// dataset.
 pub(super) const SCANNED_MAX: usize = 2 * FILES_MAX;
 
 /// The rules in force in one directory.
@@ -33,7 +34,7 @@ struct Walk<'a> {
     submodules: HashSet<PathBuf>,
     /// Tracked files whose local changes Git hides. These are often secrets, so ignore patterns apply to them.
     hidden: HashSet<PathBuf>,
-    /// Those of them that are left out.
+    /// The files in `hidden` that are excluded from the upload.
     withheld: Vec<PathBuf>,
     upload: Upload,
 }

@@ -14,7 +14,7 @@ use crate::cli::error::CliError;
 use crate::cli::render;
 use crate::cli::terminal::Console;
 
-/// A dataset made of symlinks must not fill the screen.
+/// Maximum warnings to print, so that a dataset made of symlinks does not fill the screen.
 const WARNINGS_MAX: usize = 10;
 
 impl Upload {

@@ -43,7 +43,7 @@ impl MirrorFlags {
         console: &mut Console<'_>,
     ) -> Result<bool, CliError> {
         let [mirror, from] = [&self.mirror, &self.from].map(|url| url.as_deref().map(|url| url.trim_end_matches('/')));
-        // A mirror can be continued only once it has been restored.
+        // An existing mirror can be reused only after it is restored, so skip the check if both URLs are the same.
         if mirror != from {
             check(target, kind, &self.mirror, client).await?;
         }
@@ -52,7 +52,7 @@ impl MirrorFlags {
         self.apply(target, kind, client, console).await.map(|()| true)
     }
 
-    /// Sets the mirror of what has just been created.
+    /// Sets the mirror of the newly created volume or workspace.
     pub(in crate::cli) async fn apply(
         &self,
         target: &Target,
@@ -114,7 +114,7 @@ impl MirrorArgs {
 
 async fn check(target: &Target, kind: VolumeKind, url: &Option<String>, client: &Client) -> Result<(), CliError> {
     if url.is_some() {
-        // A bucket can take longer than an ordinary request may.
+        // Sent as an upload, because checking a bucket can exceed the normal request timeout.
         let body = json!(MirrorOrder { url: url.clone() }).to_string();
         client
             .upload::<MirrorOrder>(Method::POST, &target.path(kind, "/mirror/check"), body.into())
@@ -179,7 +179,7 @@ pub(super) async fn restore(
     })
 }
 
-/// The row of `show`.
+/// Formats the `mirror` row of `show`.
 pub(super) fn status(console: &Console<'_>, view: &VolumeView) -> Option<String> {
     let (url, status) = (view.mirror.as_ref()?, view.mirrored.clone().unwrap_or_default());
     let head = view.snapshot.as_ref().map(|head| head.id);

@@ -16,7 +16,8 @@ fn writer(view: &VolumeView) -> Option<&LeaseView> {
     view.lease.as_ref().filter(|lease| lease.status != "ended")
 }
 
-/// A lease that waits for another node still has its last placement.
+/// Returns the writing lease if it is placed. Checks the status, because a requeued lease still lists its last
+/// placement.
 fn placed(view: &VolumeView) -> Option<&LeaseView> {
     writer(view).filter(|lease| !matches!(&*lease.status, "pending" | "migrating"))
 }

@@ -1,4 +1,5 @@
-//! The flags of a workspace's start. None has a default here, because one that is left out repeats the last start.
+//! Flags for starting a workspace. None has a default here, because an omitted flag keeps its value from the previous
+//! start.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -94,7 +95,7 @@ pub(super) struct StartFlags {
 }
 
 impl StartFlags {
-    /// Returns the members of a lease request that the flags set.
+    /// Returns the lease request fields that the flags set.
     pub(super) fn members(&self, console: &Console<'_>) -> Result<WorkspaceStart, CliError> {
         job::check_secrets(&self.secret)?;
         let (devices, mut options) = (self.devices.as_ref(), LeaseOptions::default());
@@ -137,7 +138,7 @@ impl StartFlags {
     }
 }
 
-/// An option that no value of its flag removes.
+/// An option that only `--reset` can clear, because its own flag has no empty value.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum ResettableOption {
     Env,
@@ -150,7 +151,7 @@ pub(super) enum ResettableOption {
 }
 
 impl ResettableOption {
-    /// Makes a start drop what the last one had, and keeps what it sets itself.
+    /// Clears the values that `start` would inherit from `last`. Values that `start` sets itself are kept.
     pub(super) fn reset(self, last: &WorkspaceStart, start: &mut WorkspaceStart) {
         let variables = last
             .0

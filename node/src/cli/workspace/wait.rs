@@ -10,9 +10,9 @@ use crate::cli::error::CliError;
 use crate::cli::terminal::Console;
 use crate::cli::volume::{Target, show};
 
-/// A shorter wait needs no explanation.
+/// How long to wait before printing any status.
 const QUIET_MS: u64 = 1_000;
-/// A failure may be that of a periodic save. The final one gets this long to clear it.
+/// How long to tolerate a save failure. It may come from a periodic save, and the final save may still succeed.
 const RETRY_MS: u64 = 3_000;
 
 fn status(view: &VolumeView) -> String {

@@ -56,7 +56,8 @@ pub(super) async fn checks(
     ]
 }
 
-/// A lease has another PATH and working directory. Symlinks stay, since a virtual environment's interpreter is one.
+/// Resolves the interpreter to an absolute path, because a lease has a different PATH and working directory. Symlinks
+/// are not resolved, since a virtual environment's interpreter is one.
 fn locate(python: &Path) -> String {
     let search = std::env::var_os("PATH")
         .filter(|_| python.components().count() == 1)
@@ -122,7 +123,7 @@ impl AllReduce<'_> {
     fn order(&self, gpus: &[&GpuView]) -> Result<LeaseOrder, Failure> {
         let mut order = self.runner.order(gpus);
         order.duration_ms *= TIMEOUTS;
-        // In a variable, so that lists of leases show a short command.
+        // Pass the script in a variable, so that lease listings show a short command.
         order.command = [&self.python, "-c", "import os; exec(os.environ['ALL_REDUCE'])"]
             .map(str::to_owned)
             .into();

@@ -1,6 +1,7 @@
 //! Freezes, thaws and kills a workload that holds a CUDA context.
 //!
-//! A supervisor freezes only when its node is cut off, which would stop tenants too. This uses the test lease's cgroup instead.
+//! A supervisor freezes workloads only when its node is partitioned, which would stop tenants too. The test therefore
+//! freezes its own lease's cgroup directly.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub(super) async fn check(runner: &Runner<'_>, data: &Path, gpus: &[&GpuView]) -
     let gpu = runner.idle(gpus).await?[0];
     let mut order = runner.gpu_check(runner.order(&[gpu]), Some("--hold"));
     order.duration_ms += FROZEN_MS;
-    // The release kills it, with its context open.
+    // Releasing the lease kills the workload while its CUDA context is open.
     runner
         .with_lease(order, async |lease| freeze_and_thaw(runner, data, lease, gpu).await)
         .await?;

@@ -90,7 +90,7 @@ async fn in_sandbox(
     gpus: &[&GpuView],
     image: Option<&str>,
 ) -> Result<String, Failure> {
-    // The last one: GPU 0 has the same index inside and outside, which would hide a wrong mapping.
+    // Use the last GPU: GPU 0 has the same index inside and outside the sandbox, which would hide a wrong mapping.
     let idle = runner.idle(gpus).await?;
     let gpu = idle[idle.len() - 1];
     let mut order = runner.order(&[gpu]);

@@ -29,7 +29,8 @@ use crate::doctor::Check;
 
 /// Owns the sandboxed leases. Tenants cannot be deleted, so every run reopens and closes the same one.
 const SANDBOX_TENANT: &str = "holdfast-doctor";
-/// Its storage quota, which also distinguishes it from a customer of the same name, whose data closing would delete.
+/// The test tenant's storage quota. The unusual value distinguishes it from a real tenant of the same name, whose data
+/// would be deleted if the test closed it.
 const SANDBOX_STORAGE_BYTES: u64 = 61 << 20;
 const POLL: Duration = Duration::from_millis(200);
 /// A lease on idle GPUs that is still queued after this long is waiting for something else.
@@ -97,10 +98,10 @@ impl Output {
 
 pub(super) struct Runner<'a> {
     client: Client,
-    /// `holdfast` outside containers.
+    /// Path of the `holdfast` executable for unsandboxed leases.
     program: PathBuf,
     is_default_sandboxed: bool,
-    /// For each GPU, in place of the default.
+    /// Millicores to request per GPU, overriding the default.
     pub(super) cpu_milli: Option<u32>,
     timeout_ms: u64,
     clock: &'a dyn Clock,
@@ -198,12 +199,12 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// An order for exactly these GPUs, which expires after the timeout.
+    /// Builds a lease request for exactly these GPUs. The lease expires after the timeout.
     pub(super) fn order(&self, gpus: &[&GpuView]) -> LeaseOrder {
         LeaseOrder {
             label: "holdfast-doctor".parse().ok(),
             device_ids: gpus.iter().map(|gpu| gpu.id).collect(),
-            // Named, so that a model without a price is rejected with that reason.
+            // List the models explicitly, so that a rejection reports a model that has no price.
             models: BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.model.clone()))
                 .into_iter()
                 .collect(),
@@ -224,7 +225,7 @@ impl<'a> Runner<'a> {
         order.tenant.is_some() || self.is_default_sandboxed
     }
 
-    /// Makes an order run `holdfast gpu-check`.
+    /// Sets a lease request's command to `holdfast gpu-check`.
     pub(super) fn gpu_check(&self, mut order: LeaseOrder, flag: Option<&str>) -> LeaseOrder {
         let program = match self.is_sandboxed(&order) {
             true => "/holdfast/bin/holdfast".into(),
@@ -238,7 +239,7 @@ impl<'a> Runner<'a> {
         order
     }
 
-    /// Takes a GPU that has produced wrong data out of service. The next check might not see that again.
+    /// Quarantines a GPU that has corrupted data, because a later check might not reproduce the fault.
     pub(super) async fn quarantine(&self, gpu: DeviceId, lease: LeaseId) -> Result<(), Failure> {
         let order = GradeOrder {
             grade: Grade::Quarantined,
@@ -270,7 +271,7 @@ impl<'a> Runner<'a> {
         } else {
             START_MS_MAX
         };
-        // With this and its duration, the lease ends even if this process is killed.
+        // The start deadline and the duration ensure that the lease ends even if this process is killed.
         order.start_by_ms = Some(self.clock.wall_ms() + start_ms + END_MS_MAX);
         let lease = self.create(&order).await?;
         let result = match self.await_start(lease, &order.device_ids, start_ms).await {
@@ -380,7 +381,7 @@ impl<'a> Runner<'a> {
                 return Ok(());
             }
             if view.end_reason.is_none() {
-                // It is rejected if the lease has just ended. The next round shows the outcome.
+                // The release is rejected if the lease has just ended. The next poll shows the outcome.
                 drop(self.client.command::<Applied>(Method::DELETE, &path, &json!({})).await);
             }
             tokio::time::sleep(POLL).await;

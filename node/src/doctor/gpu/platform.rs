@@ -70,7 +70,7 @@ fn persistence(gpus: &Gpus<'_>) -> Check {
     }
 }
 
-/// `dma_buf` is whether CUDA supports it on every tested GPU.
+/// Checks GPUDirect RDMA support. `dma_buf` is whether CUDA supports DMA-BUF on every tested GPU.
 pub(super) fn gpudirect(sysfs: &Path, dma_buf: bool) -> Check {
     if rdma::ports(sysfs).is_empty() {
         Check::skipped("gpudirect", "no RDMA adapter")

@@ -67,7 +67,7 @@ impl<R: BufRead> Scp<R> {
         self.flags.contains(&flag)
     }
 
-    /// Empty at the end of input.
+    /// Reads a line without its newline. Returns an empty line at the end of input.
     fn line(&mut self) -> io::Result<Vec<u8>> {
         let mut line = Vec::new();
         (&mut self.input).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;

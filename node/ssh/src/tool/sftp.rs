@@ -67,7 +67,7 @@ fn failure(id: u32, error: &io::Error) -> Packet {
     Packet::status(id, code, &error.to_string(), "en")
 }
 
-/// The library replaces bytes that are not UTF-8, after which two files could have the same name.
+/// Rejects a name that was not UTF-8. russh-sftp replaces invalid bytes, so two files could end up with the same name.
 fn new_name(path: &str) -> io::Result<&str> {
     match path.contains(char::REPLACEMENT_CHARACTER) {
         true => Err(io::Error::new(
@@ -110,7 +110,7 @@ fn set_attributes(path: &Path, open: Option<&File>, new: &FileAttributes) -> io:
         (Some(size), None) => File::options().write(true).open(path)?.set_len(size)?,
         (None, _) => {}
     }
-    // Before the mode, because it clears the setuid bit.
+    // Change the owner before the mode, because chown clears the setuid bit.
     if new.uid.is_some() {
         chown(path, new.uid, new.gid)?;
     }

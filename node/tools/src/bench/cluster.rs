@@ -58,7 +58,7 @@ fn pin(pid: i32, cores: &CpuSet) {
     }
 }
 
-/// The scheduler's own count, because clock ticks miss most of many short wake-ups.
+/// Returns CPU time from schedstat, because tick-based accounting misses most short wake-ups.
 fn cpu_us(pids: &[i32]) -> u64 {
     let tasks = pids
         .iter()
@@ -111,7 +111,7 @@ pub(super) async fn measure(program: &Path, flags: &ClusterFlags) -> Result<Valu
 
     let gpus = (u32::from(flags.nodes) * large::GPUS).min(holdfast_proto::limits::LEASE_DEVICES_MAX);
     let term = client.get::<ClusterView>("/v1/cluster").await?.body.term;
-    // A machine that is too slow for the gang has still measured the rest.
+    // If the gang times out on a slow machine, still report the other measurements.
     let started = tokio::time::timeout(GANG_TIMEOUT, gang(&client, gpus)).await.ok();
     let (gang_s, gang_entries) = started
         .transpose()?

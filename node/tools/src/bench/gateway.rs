@@ -22,7 +22,7 @@ use crate::local::{LocalCluster, LocalNode};
 const CONNECTIONS: u32 = 64;
 /// Throughput alternates between the proxies this often, so that a noisy host affects both alike.
 const ROUNDS: u32 = 5;
-/// 500 requests a second.
+/// Connections and request interval of the latency test: 500 requests a second in total.
 const PACED: (u32, Duration) = (10, Duration::from_millis(20));
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -120,7 +120,7 @@ impl Drop for Nginx {
 }
 
 /// A route to the instance, and the processes whose CPU time it uses.
-struct Way {
+struct Route {
     name: &'static str,
     target: Target,
     pids: Vec<i32>,
@@ -154,22 +154,22 @@ pub(super) async fn measure(program: &Path, flags: &GatewayFlags) -> Result<Valu
     let [local, remote] = [0, 1].map(|at| text(&service["urls"][at]));
 
     let nginx = Nginx::start(cluster.path(), &cluster.nodes()[0], port).await?;
-    let way = |name, url: &str, pids: &[i32]| Way {
+    let route = |name, url: &str, pids: &[i32]| Route {
         name,
         target: target(url, "completions"),
         pids: pids.to_vec(),
     };
-    let mut ways = vec![
-        way("direct", &format!("http://127.0.0.1:{port}"), &[]),
-        way("gateway", local, &pids[..1]),
-        way("relayed", remote, &pids[..2]),
+    let mut routes = vec![
+        route("direct", &format!("http://127.0.0.1:{port}"), &[]),
+        route("gateway", local, &pids[..1]),
+        route("relayed", remote, &pids[..2]),
     ];
     if let Some(nginx) = &nginx {
         // A response shows that the workers exist.
         target(&nginx.url, "completions").hold(1).await.map_err(failed)?;
-        ways.push(way("nginx", &nginx.url, &nginx.workers()));
+        routes.push(route("nginx", &nginx.url, &nginx.workers()));
     }
-    let mut figures = compare(&ways, Duration::from_secs(flags.seconds))
+    let mut figures = compare(&routes, Duration::from_secs(flags.seconds))
         .await
         .map_err(failed)?;
     add_headline(&mut figures);
@@ -183,9 +183,9 @@ pub(super) async fn measure(program: &Path, flags: &GatewayFlags) -> Result<Valu
 }
 
 fn add_headline(figures: &mut Value) {
-    let of = |way: &str, figure: &str| figures[way][figure].as_f64();
+    let of = |route: &str, figure: &str| figures[route][figure].as_f64();
     let rounded = |value: f64| (value * 100.0).round() / 100.0;
-    let added = |way| Some(rounded(of(way, "paced_p99_ms")? - of("direct", "paced_p99_ms")?));
+    let added = |route| Some(rounded(of(route, "paced_p99_ms")? - of("direct", "paced_p99_ms")?));
     let ratio = of("gateway", "requests_per_s")
         .zip(of("nginx", "requests_per_s"))
         .map(|(ours, theirs)| rounded(ours / theirs));
@@ -199,20 +199,20 @@ fn add_headline(figures: &mut Value) {
         .for_each(|(name, value)| figures[name] = value.into());
 }
 
-async fn compare(ways: &[Way], span: Duration) -> std::io::Result<Value> {
-    let (mut sums, mut figures) = (vec![(0, 0, Vec::new()); ways.len()], json!({ "ok": true }));
+async fn compare(routes: &[Route], span: Duration) -> std::io::Result<Value> {
+    let (mut sums, mut figures) = (vec![(0, 0, Vec::new()); routes.len()], json!({ "ok": true }));
     for _ in 0..ROUNDS {
-        for (way, (requests, used_us, paced)) in ways.iter().zip(&mut sums) {
-            let cpu = || way.pids.iter().map(|pid| cpu_us(*pid)).sum::<u64>();
+        for (route, (requests, used_us, paced)) in routes.iter().zip(&mut sums) {
+            let cpu = || route.pids.iter().map(|pid| cpu_us(*pid)).sum::<u64>();
             let before_us = cpu();
-            *requests += way.target.run(CONNECTIONS, None, span / ROUNDS).await?.len() as u64;
+            *requests += route.target.run(CONNECTIONS, None, span / ROUNDS).await?.len() as u64;
             *used_us += cpu() - before_us;
-            paced.extend(way.target.run(PACED.0, Some(PACED.1), span / ROUNDS).await?);
+            paced.extend(route.target.run(PACED.0, Some(PACED.1), span / ROUNDS).await?);
         }
     }
-    for (way, (requests, used_us, mut paced)) in ways.iter().zip(sums) {
+    for (route, (requests, used_us, mut paced)) in routes.iter().zip(sums) {
         paced.sort_unstable();
-        figures[way.name] = json!({
+        figures[route.name] = json!({
             "requests_per_s": requests / span.as_secs(),
             "cpu_us_per_request": used_us / requests.max(1),
             "paced_p50_ms": ms(percentile(&paced, 500)),
@@ -241,7 +241,8 @@ async fn hold(cluster: &LocalCluster, target: &Target, count: u32, pid: i32) -> 
 
 /// Returns the time from the first request of a burst until the log has the lease of another instance.
 async fn burst(cluster: &LocalCluster, target: &Target) -> Result<u64, BenchError> {
-    // The autoscaler first has to forget the load so far. The stub never queues, so latency would not scale it.
+    // Let the earlier load age out of the autoscaler. Scale on concurrency, because the stub never queues and its
+    // latency would not rise.
     cluster
         .json(&[
             "service",

@@ -25,7 +25,7 @@ const MIB: u64 = 1 << 20;
 const SMALL_FILES: u64 = 5_000;
 /// The large file is treated as this many tensors, of which every twentieth changes.
 const TENSORS: u64 = 300;
-/// The options with which rsync does what a replication does.
+/// rsync options that match the durability of checkpoint replication.
 const DURABLY: &[&str] = &["-rt", "--fsync"];
 const WITHIN_S: f64 = 900.0;
 
@@ -174,7 +174,8 @@ impl Job {
         self.cluster.nodes().iter().filter_map(|node| node.pid())
     }
 
-    /// Commits the staged directory and takes it back. Returns the seconds, the daemons' CPU seconds, and the transfer.
+    /// Commits the staged directory as a checkpoint, then moves it back for reuse. Returns the elapsed seconds, the
+    /// daemons' CPU seconds, and the transfer record.
     async fn commit(&self, step: u32) -> Result<(f64, f64, Value)> {
         let root = self.directory(1).await?;
         let directory = root.join(format!("step-{step}"));

@@ -62,7 +62,7 @@ pub(super) async fn measure(program: &Path, flags: &WorkspaceFlags) -> Result<Va
     Ok(summary)
 }
 
-fn plant(tree: &Path, flags: &WorkspaceFlags) -> std::io::Result<()> {
+fn create_files(tree: &Path, flags: &WorkspaceFlags) -> std::io::Result<()> {
     let (quarter, large) = (flags.mib * MIB / 4, flags.files.div_ceil(LARGE_EVERY));
     (0..flags.files).try_for_each(|at| {
         let bytes = if at % LARGE_EVERY == 0 {
@@ -87,7 +87,7 @@ impl Bench {
             self.cluster.path().join("tree"),
             self.cpu_percent(flags.idle_seconds).await,
         );
-        plant(&tree, flags)?;
+        create_files(&tree, flags)?;
         let mut create = vec!["workspace", "create", "dev", "1xany", "--yes", "--zone=a"];
         create.extend(flags.image.iter().flat_map(|image| ["--image", image]));
         self.cli(&create).await?;
@@ -110,7 +110,7 @@ impl Bench {
             self.start_elsewhere(&tree, flags.files).await?;
         }
         self.cli(&["workspace", "start", "dev", "--yes"]).await?;
-        // Past the first snapshot.
+        // Wait for the first snapshot to finish.
         tokio::time::sleep(Duration::from_secs(flags.idle_seconds.min(15))).await;
         self.record("idle_node_cpu_percent", without);
         self.record("idle_cpu_percent", self.cpu_percent(flags.idle_seconds).await - without);
@@ -171,7 +171,7 @@ impl Bench {
     }
 
     async fn time(&mut self, name: &'static str, verb: &[&str]) -> Result<f64> {
-        // A stop pays for the workload's own writes.
+        // Do not flush before a stop: its time should include flushing the workload's writes.
         if verb[0] != "stop" {
             data::settle(self.cluster.path())?;
         }

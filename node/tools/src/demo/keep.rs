@@ -45,7 +45,7 @@ const SCRIPT_FILE: &str = "job.sh";
 /// A job: the arguments of `holdfast lease create`, its steps and its exit code.
 type Job<'a> = (&'a str, u32, u8);
 
-/// The last one waits in the queue behind the first.
+/// The initial jobs. The last one queues behind the first.
 const FIRST_JOBS: [Job; 6] = [
     ("6xh100 --tenant research --name llm-pretrain --for 24h", 43_000, 0),
     (
@@ -59,7 +59,7 @@ const FIRST_JOBS: [Job; 6] = [
     ("8xh100 --tenant research --name llm-long-context --for 4h", 3_000, 0),
 ];
 
-/// They arrive in turn, and end before their next turn.
+/// Jobs submitted round-robin. Each ends before it is submitted again.
 const ARRIVALS: [Job; 6] = [
     ("4xrtx4090 --tenant vision --name render --spot", 50, 0),
     ("2xa100 --tenant research --name lora-sweep", 45, 0),
@@ -161,7 +161,7 @@ async fn fail_over(cluster: &mut LocalCluster, lease: &str, printer: &Printer) -
 fn start_proxy(cluster: &LocalCluster) -> Result<Child, LocalError> {
     // No browser is opened: as our descendant, it would be killed with the cluster.
     let mut command = cluster.command(&["--json", "console", "--no-open"]);
-    // In our process group, it may read Enter from the terminal.
+    // The proxy must be in our process group to read Enter from the terminal.
     command.process_group(rustix::process::getpgrp().as_raw_nonzero().get());
     let child = command.stdin(Stdio::inherit()).stdout(Stdio::piped()).spawn();
     child.map_err(|source| LocalError::Os {

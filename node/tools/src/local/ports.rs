@@ -11,7 +11,8 @@ use holdfast_base::env::{Entropy, OsEntropy};
 
 const PORTS: Range<u64> = 20_000..32_768;
 
-/// Counts from a random start: clusters of one process never share a port, and those of two processes rarely try to.
+/// A port counter with a random start, so that clusters in one process never share a port, and separate processes
+/// rarely collide.
 static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(OsEntropy.random_u64() % PORTS.end));
 
 /// Returns a port that is free for TCP and UDP, or 0, which leaves the choice to the kernel.

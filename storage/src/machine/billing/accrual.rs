@@ -38,7 +38,8 @@ pub(super) fn line_entry(item: Item, month: Month, line: &ChargeLine, charged_mi
 }
 
 impl Booking {
-    /// Returns the entry for the part of `had` that earlier months have not billed.
+    /// Returns the entry for reservation time not billed in earlier months. `had` is the total time for which the
+    /// reservation has held its GPUs.
     fn entry(&self, made: &Reservation, month: Month, had: Span, at: Timestamp) -> Option<Entry> {
         let total = signed(amount_micros(had, made.micros_per_hour).unwrap_or(u64::MAX));
         let (prior, until) = (signed(self.accrued.micros), at.min(made.window.until));
@@ -58,6 +59,7 @@ impl Booking {
         month: Month,
         at: Timestamp,
     ) -> impl Iterator<Item = Entry> + use<> {
+        // `charge.had` is the time the GPUs were held. Any charge beyond its price is the cancellation fee.
         let used = signed(made.price_micros(charge.had).unwrap_or(u64::MAX));
         let fee = signed(charge.amount_micros) - used;
         let fee = (fee > 0).then(|| Entry::new(self.item.clone(), month, Kind::Cancellation, at, used, fee));
@@ -149,7 +151,7 @@ impl State {
         Booking { item, accrued }
     }
 
-    /// Returns the entry of a line that the lease's meter does not hold yet.
+    /// Returns the ledger entry for a charge line that has not been added to the lease's meter yet.
     pub(in crate::machine) fn lease_entry(&self, lease: &Lease, line: &ChargeLine, month: Month) -> Entry {
         let accrued = self.books.tab(lease.id()).accrued;
         if line.meter.as_str() == REPORTED_TIME {
@@ -159,9 +161,10 @@ impl State {
         line_entry(self.lease_item(lease), month, line, lease.meter.charged_micros, accrued)
     }
 
-    /// Returns the line that closes a lease's running interval at a moment just past, and that moment.
+    /// Splits a lease's running billing interval at `at`, a time in the recent past. Returns the actual split time and
+    /// the charge line up to it.
     ///
-    /// It is moved past anything that the meter has counted already: an accrual, a pause or an outage.
+    /// The split is moved forward past any accrual, pause or outage that the meter has already counted.
     pub(in crate::machine) fn cut(&self, lease: &Lease, at: Timestamp) -> (Timestamp, Option<ChargeLine>) {
         let (tab, opened) = (self.books.tab(lease.id()), lease.meter.open.map(|open| open.from));
         let at = [lease.since, tab.accrued.until, tab.up_since]
@@ -171,9 +174,10 @@ impl State {
         (at, meter::line(lease, at))
     }
 
-    /// Returns when a pause that lasts until `at` stops counting against a lease's billed time.
+    /// Returns the end of a pause for billing purposes: `at`, clamped to the lease's expiry.
     ///
-    /// Before the ledger existed, the part after the lease's own end was subtracted too, which could cancel a whole bill.
+    /// Cluster versions without the ledger do not clamp, so they also subtract time after the expiry, which can cancel
+    /// a whole bill.
     pub(in crate::machine) fn pause_end(&self, lease: LeaseId, at: Timestamp) -> Timestamp {
         let expires = self.leases.get(&lease).and_then(|lease| lease.expires);
         expires

@@ -20,15 +20,17 @@ use crate::machine::state::State;
 pub(in crate::machine) struct Coverage {
     window: Window,
     gpus: u32,
-    /// The GPUs that are available since `counted`.
+    /// The number of GPUs available since `counted`, the time up to which the totals are accumulated.
     up: u32,
     counted: Timestamp,
     /// `counted` and `up` before the last change.
     before: (Timestamp, u32),
-    /// GPU-milliseconds up to `counted`: those served, and those lost in the latest outage.
+    /// GPU-milliseconds up to `counted`: `served` is the total available time, and `lost` the downtime of the latest
+    /// outage.
     served: u64,
     lost: u64,
-    /// When the open month's measurement began, plus the time excused since, and what had been served by then.
+    /// The start of the open month's availability measurement, shifted forward by excused downtime, and the time served
+    /// before that month.
     month: (Timestamp, Span),
     outages: u32,
 }
@@ -49,7 +51,7 @@ impl Coverage {
         }
     }
 
-    /// Returns since when the same number of its GPUs is billed.
+    /// Returns when the number of billed GPUs last changed.
     pub(super) fn unchanged_since(&self) -> Timestamp {
         self.counted.max(self.window.from)
     }
@@ -84,20 +86,21 @@ impl Coverage {
             before,
             ..self.advanced(at)
         };
-        // After an outage of the cluster, it takes a moment to notice the nodes that are still down. That is no new outage.
+        // After a cluster outage, it takes a moment to detect nodes that are still down. Count a new outage only after
+        // full availability for `SILENCE_MS_MIN`, the shortest gap that counts as a cluster outage.
         if before.1 == self.gpus && at.since(before.0) >= Span(SILENCE_MS_MIN) {
             self.lost = 0;
         }
     }
 
-    /// Leaves out a time in which the whole cluster was down.
+    /// Marks all GPUs unavailable from `since` to `at`, while the whole cluster was down.
     pub(in crate::machine) fn skip(&mut self, since: Timestamp, at: Timestamp) {
         let up = self.up;
         self.set(0, since);
         self.set(up, at);
     }
 
-    /// Dates a loss that was noticed `at` back to the `fault`.
+    /// Backdates a loss of GPUs from its detection time `at` to the time of the `fault`.
     pub(in crate::machine) fn backdate(&mut self, at: Timestamp, fault: Timestamp) {
         if self.counted == at && self.before.1 > self.up {
             let fault = fault.max(self.before.0).max(self.month.0).min(at);
@@ -109,7 +112,7 @@ impl Coverage {
         }
     }
 
-    /// Counts GPU time of the latest outage as served, because a workload has proved that it ran.
+    /// Reclassifies GPU time of the latest outage as available, because a workload is known to have run during it.
     pub(in crate::machine) fn prove(&mut self, gpu_ms: u64, at: Timestamp) {
         *self = self.advanced(at);
         let proved = gpu_ms.min(self.lost);
@@ -117,7 +120,8 @@ impl Coverage {
         self.outages -= u32::from(proved > 0 && self.lost == 0 && self.outages > 0);
     }
 
-    /// Excludes some GPUs' share of the latest outage from the measurement. It stays unbilled, so it needs no funds.
+    /// Excludes `gpus` GPUs' share of the latest outage from the availability measurement. The time stays unbilled, so
+    /// it needs no funds.
     pub(in crate::machine) fn excuse(&mut self, gpus: u64, from: Timestamp, until: Timestamp) {
         let excused = (self.within(from, until) * gpus).min(self.lost);
         if excused > 0 {
@@ -128,7 +132,8 @@ impl Coverage {
         }
     }
 
-    /// Excuses the time that was just [skipped](Self::skip), once, unless it outlasted a quiet time.
+    /// Excuses the interval that was just [skipped](Self::skip), at most once, unless it exceeded the maximum announced
+    /// downtime.
     pub(in crate::machine) fn excuse_skipped(&mut self, gpus: u64, at: Timestamp) {
         let ((from, up), until) = (self.before, self.counted);
         if up == 0 && at.since(until).0 < SILENCE_MS_MIN && at.since(from).0 <= NODE_QUIET_MS_MAX {
@@ -144,7 +149,7 @@ impl Coverage {
         self.outages = u32::from(was_down && self.lost > 0);
     }
 
-    /// Returns the time for which all of its GPUs would cost the same.
+    /// Returns the billable time: available GPU time divided by the number of reserved GPUs.
     fn served(&self, at: Timestamp) -> Span {
         let served = Span(self.advanced(at).served / u64::from(self.gpus));
         debug_assert!(
@@ -178,6 +183,7 @@ impl State {
                 .get(&part.node)
                 .filter(|_| !unable.contains(&(part.node, true)));
             node.is_some_and(|node| {
+                // `quiet_until` is set during announced downtime.
                 node.status == NodeStatus::Ready && node.cordoned.is_none() && node.quiet_until.is_none()
             })
         });
@@ -204,7 +210,7 @@ impl State {
         available
     }
 
-    /// Returns the time that a reservation owes by `at`, at its full rate.
+    /// Returns a reservation's billable time up to `at`, expressed as time at its full rate.
     #[doc(hidden)]
     #[must_use]
     pub fn served(&self, reserved: &ReservationRecord, at: Timestamp) -> Span {
@@ -232,7 +238,7 @@ impl State {
             .any(|coverage| coverage.within(from, until) > 0)
     }
 
-    /// Returns the open month so far of every reservation that has begun.
+    /// Returns the month-to-date availability of every reservation that has begun.
     #[doc(hidden)]
     pub fn reservation_months(&self, at: Timestamp) -> impl Iterator<Item = LeaseMonth> {
         self.books.coverage.iter().filter_map(move |(id, coverage)| {

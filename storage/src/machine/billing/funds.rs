@@ -18,7 +18,7 @@ const LOW_RUNWAY: Span = Span::seconds(86_400);
 /// The project and the user whose budgets a charge counts against.
 pub(in crate::machine) type Spender<'a> = (Option<&'a ProjectId>, Option<&'a str>);
 
-/// One limit of a tenant, in the current currency.
+/// The remaining amount and burn rate of one credit limit or budget, in the current currency.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gauge {
     /// Which limit.
@@ -27,20 +27,20 @@ pub struct Gauge {
     pub limit_micros: u64,
     /// Funds remaining after running workloads and their billed grace periods; negative when overdrawn.
     pub left_micros: i64,
-    /// The rate at which it falls.
+    /// The burn rate.
     pub micros_per_hour: u64,
     /// Whether workloads stop when nothing is left.
     pub stops: bool,
 }
 
 impl Gauge {
-    /// Returns how long it lasts at this rate; `None` while nothing is being spent.
+    /// Returns how long the remaining amount lasts at the burn rate; `None` while nothing is being spent.
     #[must_use]
     pub fn runway(&self) -> Option<Span> {
         affordable(self.left_micros.max(0).unsigned_abs(), self.micros_per_hour)
     }
 
-    /// Whether it limits the workloads of this project and user.
+    /// Whether this limit can stop workloads of the given project and user.
     pub(in crate::machine) fn binds(&self, (project, user): Spender<'_>) -> bool {
         self.stops
             && match &self.scope {
@@ -50,7 +50,7 @@ impl Gauge {
             }
     }
 
-    /// Returns its level at this moment, whatever the last alert was.
+    /// Returns the current alert level, regardless of the last alert sent.
     #[must_use]
     pub fn level(&self, stop_notice: Span) -> Level {
         let percent_left = i128::from(self.left_micros) * 100;
@@ -88,7 +88,7 @@ struct Flow {
     /// The remaining cost of leases if they are stopped now.
     reserved: i128,
     rate: i128,
-    /// These two with the tax of each lease and reservation.
+    /// `reserved` and `rate` including the tax of each lease and reservation.
     gross_reserved: i128,
     gross_rate: i128,
 }
@@ -220,6 +220,7 @@ impl State {
                 .lines_micros,
         );
         let spent = posted + flow.accrued;
+        // `exposure` is the amount that counts against the credit limit: this month's charges plus holdbacks, with tax.
         let (invoiced, exposure, gross_rate) = if books.is_tallied(books.month().unwrap_or_default()) {
             let exposure = draft.exposure(currency) + flow.gross_reserved;
             (draft.sums(currency).gross_micros().into(), exposure, flow.gross_rate)

@@ -1,4 +1,5 @@
-//! The money that is held back from a limited account, because leases and reservations will cost it whatever happens.
+//! Holdbacks: funds set aside on an account with spending limits, to cover the unavoidable costs of its leases and
+//! reservations.
 
 use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
@@ -18,7 +19,8 @@ use super::funds::{Funds, Gauge};
 use crate::machine::meter;
 use crate::machine::state::{Lease, State};
 
-/// A limited account must pay for this much of a new placement. Otherwise its last fraction of a cent would buy one stop after another.
+/// The running time that an account with limits must be able to afford for a new placement. Otherwise its last fraction
+/// of a cent would buy repeated starts, each with a free grace period.
 pub(in crate::machine) const FUNDED_MIN: Span = Span::seconds(1);
 
 impl State {
@@ -33,7 +35,7 @@ impl State {
         Span(minimum.0.saturating_sub(lines.map(|line| meter::charged(line).0).sum()))
     }
 
-    /// Returns what is left of a lease's cap.
+    /// Returns the unspent part of a lease's cost cap.
     #[doc(hidden)]
     #[must_use]
     pub fn cap_left(lease: &Lease, at: Timestamp) -> Option<u64> {
@@ -42,7 +44,8 @@ impl State {
         Some(cap.saturating_sub(lease.meter.charged_micros).saturating_sub(running))
     }
 
-    /// Returns what a lease can still cost if it is stopped at `at`: its billed grace period, or the rest of the minimum.
+    /// Returns the further cost of a lease if it is stopped at `at`: the greater of its billed grace period and the
+    /// rest of the minimum charge.
     pub(in crate::machine) fn holdback(&self, lease: &Lease, at: Timestamp) -> u64 {
         let cost = |span, rate| amount_micros(span, rate).unwrap_or(u64::MAX);
         let rate = lease
@@ -68,6 +71,7 @@ impl State {
 
     /// Returns how much of a reservation its tenant's funds must cover: all of it on a prepaid account, and otherwise a month.
     pub(in crate::machine) fn funded_term(&self, tenant: &TenantId, id: ReservationId) -> Span {
+        // Reservations made before the upgrade to cluster version 19 need only a month's funds.
         let is_new = self
             .books
             .policy_starts
@@ -79,7 +83,7 @@ impl State {
         }
     }
 
-    /// Returns what is still set aside for a reservation, with tax.
+    /// Returns the amount still set aside for a reservation, with tax.
     pub(in crate::machine) fn earmark(&self, made: &Reservation, at: Timestamp) -> i128 {
         let term = made
             .window
@@ -96,7 +100,7 @@ impl State {
         )
     }
 
-    /// Returns the most that rounding adds to the tax on a charge because later invoices bill a part of it.
+    /// Returns an upper bound on the extra tax from rounding when a charge is split across monthly invoices.
     pub(in crate::machine) fn tax_rounding(&self, tax: TaxRate, from: Timestamp, span: Span) -> u64 {
         let months = self
             .books
@@ -111,7 +115,8 @@ impl State {
         }
     }
 
-    /// Whether an idle tenant's credit limit covers its invoice with one more line. Rounding can make that less than the exact sum.
+    /// Whether an idle tenant's credit limit covers its draft invoice plus a charge of `micros`. The rounded invoice
+    /// total can be less than the exact sum.
     pub(in crate::machine) fn covers_as_invoiced(&self, tenant: &TenantId, micros: u64, at: Timestamp) -> bool {
         let (own, currency) = (|other: &TenantId| other == tenant, self.currency(self.cluster.tariff));
         let is_idle = self.reservations_of(tenant).next().is_none()
@@ -129,7 +134,7 @@ impl State {
                 <= self.books.settled(tenant, currency) + i128::from(limit)
     }
 
-    /// Returns what is held back for a tenant's leases, with tax, if it has a credit limit.
+    /// Returns the total holdback for a tenant's leases, with tax; 0 without a credit limit.
     pub(in crate::machine) fn held_back(&self, tenant: &TenantId, at: Timestamp) -> i128 {
         let applies = self.cluster.level >= ACCOUNTING && self.books.account(tenant).credit_limit_micros.is_some();
         let own = self
@@ -160,7 +165,8 @@ impl State {
         gauge
     }
 
-    /// Returns what a lease may still cost before tax, with `own_micros` that are held back for it, and the binding limit.
+    /// Returns how much more a lease may spend before tax, and which limit is the tightest. `own_micros`, the lease's
+    /// own holdback, counts as available.
     pub(in crate::machine) fn headroom(&self, lease: &Lease, funds: &Funds, own_micros: u64) -> Option<(u64, Cause)> {
         let tenant = &lease.requested.tenant;
         let tax = self.books.tax_at(tenant, lease.id().index);
@@ -176,7 +182,8 @@ impl State {
         binding.map(left).min_by_key(|(left, _)| *left)
     }
 
-    /// Returns how long its tenant's limits pay for a lease and all others that hold GPUs, whether their meters run or not.
+    /// Returns how long a lease can run within its tenant's limits, assuming that all the tenant's placed leases are
+    /// billed, even those whose meters are paused.
     #[doc(hidden)]
     #[must_use]
     pub fn funded_span(&self, lease: &Lease) -> Option<Span> {
@@ -185,7 +192,7 @@ impl State {
             return None;
         }
         let span_of = |gauge: Gauge| {
-            // A budget is spent only by the leases that it binds.
+            // Only leases in a budget's scope spend it.
             let spends = |other: &Lease| self.cluster.level < SELF_SERVICE || gauge.binds(self.spender(other));
             let own = self
                 .placed_leases()
@@ -204,7 +211,8 @@ impl State {
         Some(Span(span.0.saturating_add(held.0)))
     }
 
-    /// Returns the grace period that a lease gets. Until an attempt has earned its free stop, that is no more than it can pay for.
+    /// Returns a lease's effective grace period. Until an attempt has been billed for [`FREE_GRACE`], the period is
+    /// limited to the time that the lease can pay for.
     #[doc(hidden)]
     #[must_use]
     pub fn granted_grace(&self, lease: &Lease) -> Span {
@@ -217,8 +225,8 @@ impl State {
             .cap_micros
             .and_then(|cap| affordable(cap, rate))
             .filter(|paid| *paid < FREE_GRACE);
-        // A supervisor keeps the figure that it starts with for the lease's expiry, so funds count only if a stop is near.
-        // A stop that the tenant did not choose keeps its time for a last checkpoint.
+        // A supervisor uses the grace period from launch when the lease expires, so limit it by funds only if a stop is
+        // imminent. An involuntary stop keeps its grace period for a final checkpoint.
         let stops = lease.end_reason() == Some(EndReason::Released) || lease.duration < FREE_GRACE;
         let tab = self
             .books
@@ -232,7 +240,7 @@ impl State {
         capped.into_iter().chain(funded).fold(terms.grace, Span::min)
     }
 
-    /// Returns how much longer its tenant's limits pay for a running lease.
+    /// Returns how much longer a running lease can run within its tenant's limits, at the current burn rate.
     #[doc(hidden)]
     #[must_use]
     pub fn funded_runway(&self, lease: &Lease) -> Option<Span> {
@@ -246,7 +254,8 @@ impl State {
         Some(Span(runway.0.saturating_add(self.short_of_minimum(lease, at).0)))
     }
 
-    /// Shortens a closing line by the moments that it ran past its tenant's funds, before a review could stop it.
+    /// Removes from a closing charge line the time between the tenant's funds running out and the account review
+    /// stopping the lease.
     pub(in crate::machine) fn within_funds(
         &self,
         lease: &Lease,
@@ -264,7 +273,7 @@ impl State {
         }
         let mut funds = self.funds_of(tenant, at);
         funds.gauges.retain(|gauge| gauge.scope == Scope::Funds);
-        // A larger debt has another cause, such as a lowered limit.
+        // Forgive at most `SILENCE_MS_MIN` of spending. A larger debt has another cause, such as a lowered limit.
         let most = amount_micros(Span(SILENCE_MS_MIN), funds.micros_per_hour.saturating_add(rate)).unwrap_or(0);
         let left = self
             .headroom(lease, &funds, most)
@@ -279,7 +288,8 @@ impl State {
         (meter::charged(&line) > Span(0)).then_some(line)
     }
 
-    /// Returns the highest hourly rate at which its tenant can pay for a lease's next placement, and the binding limit.
+    /// Returns the highest hourly rate that the tenant can afford for a lease's next placement, and which limit is the
+    /// tightest.
     ///
     /// `funds` costs a pass over the running leases, and is called only if a limit can matter.
     #[doc(hidden)]
@@ -295,7 +305,7 @@ impl State {
             .max(FUNDED_MIN);
         let (left, cause) = self.headroom(lease, &funds(), self.holdback(lease, at))?;
         let is_capped_below = Self::cap_left(lease, at).is_some_and(|cap| cap < left);
-        // Something must be left, or the next review would stop the tenant's other leases.
+        // Leave one micro-unit unspent, or the next account review would stop the tenant's other leases.
         (!is_capped_below).then(|| (scale(left.saturating_sub(1), 3_600_000, span.0), cause))
     }
 }

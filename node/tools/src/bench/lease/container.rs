@@ -16,7 +16,7 @@ use crate::local::LocalCluster;
 
 /// Name of both the tenant and the catalog image.
 const NAME: &str = "bench";
-/// Runs of a command behind one median.
+/// Runs of a command from which the median is taken.
 const RUNS: usize = 11;
 /// The size of a typical source file.
 const FILE_BYTES: usize = 8 << 10;

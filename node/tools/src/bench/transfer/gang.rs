@@ -1,4 +1,4 @@
-//! What a sharded job writes to disk to recover from the loss of one node.
+//! Measures failover time and disk writes when a sharded job loses one node.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::demo::poll_until;
 use crate::local::{LocalCluster, LocalSpec};
 
 const RANKS: u64 = 4;
-/// A rank runs once it has read the end of its shard.
+/// The workload. After a failover, a rank counts as running once it has read the last byte of its shard.
 const SCRIPT: &str = r#"[ "$HOLDFAST_EPOCH" = 1 ] || tail -c 1 "$HOLDFAST_CHECKPOINT_DIR/step-1/shard-$HOLDFAST_RANK" || exit
 ln -s "$HOLDFAST_CHECKPOINT_DIR" "$0/epoch-$HOLDFAST_EPOCH-$HOLDFAST_RANK"; exec sleep 7200"#;
 

@@ -18,7 +18,7 @@ const LOSES_ONE_IN: u64 = 1_000;
 /// The bottleneck's buffer; frames beyond it are dropped.
 const QUEUE_NS: u64 = 50_000_000;
 
-/// The link; its devices and threads end with it.
+/// The emulated link. Dropping it removes its devices, which stops its threads.
 pub(crate) struct Wan([String; 3]);
 
 impl Wan {
