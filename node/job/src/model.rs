@@ -23,13 +23,13 @@ use crate::scratch::storage;
 use crate::secret::Values;
 use crate::tree::{Dir, Entry, Kind};
 
-/// The kind of an error that need not affect the workload, which has its own cache, copy or route to the hub.
+/// Error kind for a non-fatal prefetch failure: the workload has its own cache, copy or route to the hub.
 pub(crate) const LEFT_TO_WORKLOAD: io::ErrorKind = io::ErrorKind::Unsupported;
-/// This node cannot connect to the hub.
+/// Error kind for a node that cannot connect to the hub.
 pub(crate) const UNREACHABLE: io::ErrorKind = io::ErrorKind::HostUnreachable;
-/// With this, vLLM and SGLang read another cache.
+/// The vLLM and SGLang flag that selects a different cache.
 pub(crate) const CACHE_FLAG: &str = "--download-dir";
-/// With any of these, the client looks elsewhere than in the tenant's cache.
+/// Variables that point `huggingface_hub` away from the tenant's cache.
 const CACHE_VARIABLES: [&str; 4] = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"];
 /// Formats of weights, best first. Repositories often hold the same weights in several.
 const FORMATS: [&str; 2] = [".safetensors", ".bin"];
@@ -37,7 +37,7 @@ const FORMATS: [&str; 2] = [".safetensors", ".bin"];
 const SMALL_BYTES_MAX: u64 = 64 << 20;
 /// Under a smaller quota, each start has its own cache in its scratch space.
 const SHARED_CACHE_BYTES_MIN: u64 = 1 << 20;
-/// Most pages of a listing, which is held in memory.
+/// Maximum pages in a repository listing, which is held in memory.
 const PAGES_MAX: usize = 16;
 /// Hexadecimal digits of Git's hashes, and of Git LFS's.
 const SHA1_DIGITS: usize = 40;
@@ -88,7 +88,8 @@ fn select(files: &mut Vec<RepoFile>) {
     files.retain(|file| file.size <= SMALL_BYTES_MAX || best.is_some_and(|best| matches(file, best)));
 }
 
-/// Puts `NAME[@REVISION]` into the cache. A commit that a node has needs no request to the hub. Blocks.
+/// Downloads `NAME[@REVISION]` into the cache. A commit already cached on some node needs no request to the hub.
+/// Blocks.
 pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &Values, cache: &Dir) -> io::Result<()> {
     if let Some(name) = CACHE_VARIABLES
         .iter()
@@ -306,14 +307,15 @@ impl Source for Snapshot<'_> {
         self.directory.write(&entry, content)
     }
 
-    /// The tenant's other workloads can write to the cache, and what they damage must not spread.
+    /// Verifies the blob while reading: the tenant's other workloads can write to the cache, and corruption must not
+    /// spread.
     fn open(&self, entry: &Entry) -> io::Result<impl Read> {
         let file = self.directory.read(&entry.path)?;
         Ok(VerifyingReader::new(entry, file.take(bytes_of(entry))))
     }
 }
 
-/// Fails before its last byte unless a blob has the hash that is its name.
+/// Checks a blob against the hash in its file name. On a mismatch, fails before returning the last byte.
 struct VerifyingReader<R> {
     content: R,
     hasher: digest::Context,

@@ -28,10 +28,10 @@ pub const LAUNCH_COMMAND: &str = "mpi-launch";
 pub(crate) const KEY_VARIABLE: &str = "HOLDFAST_MPI_KEY";
 /// Holds the loopback port on which rank 0 relays.
 const RELAY_VARIABLE: &str = "HOLDFAST_MPI_RELAY";
-/// The ranks start together, once all are prepared.
+/// Timeout for connecting to rank 0. The ranks start together, once all are prepared.
 const JOIN_WITHIN: Duration = Duration::from_secs(120);
 const RETRY_EVERY: Duration = Duration::from_millis(100);
-/// As `ssh` and shells report that nothing was run.
+/// The exit codes of `ssh` for a failed connection and of a shell for a missing command.
 const EXIT_NO_CONNECTION: u8 = 255;
 const EXIT_NOT_FOUND: u8 = 127;
 
@@ -58,7 +58,8 @@ fn exit(result: io::Result<u8>) -> ExitCode {
     }))
 }
 
-/// Every process of the workload gets SIGTERM, and this one must outlive its child. A handler, unlike ignoring, is not inherited.
+/// Makes this process survive SIGTERM, which the whole workload receives, so that it outlives its child. Uses a no-op
+/// handler because the child would inherit `SIG_IGN`.
 fn outlive_sigterm(outlive: bool) -> io::Result<()> {
     extern "C" fn nothing(_: i32) {}
     let handler = if outlive {

@@ -19,11 +19,11 @@ const TUNNEL_PORT: u16 = 7_499;
 const PRIVILEGED_PORTS: u16 = 1_024;
 /// The interface of the private network.
 pub(crate) const INTERFACE: &str = "eth0";
-/// The VXLAN device below it.
+/// The VXLAN device attached to that interface.
 const TUNNEL: &str = "vxlan0";
 /// Rank 0 has the first address. The network is reserved for benchmarks, so it hides no real host.
 const NETWORK: (Ipv4Addr, u32) = (Ipv4Addr::new(198, 19, 0, 0), 20);
-/// Jumbo frames; loopback claims more.
+/// Caps the MTU at jumbo frame size, because loopback reports a larger one.
 const MTU_MAX: u32 = 9_000;
 /// Marks a sandbox's connections to its own host.
 const LOCAL_MARK: u32 = 0x4846_0000;
@@ -33,14 +33,15 @@ const METADATA_V6: &str = "fd00:ec2::254, fd20:ce::254";
 /// How a container is connected.
 #[derive(Debug, Default)]
 pub(crate) enum Network {
-    /// It is trusted with the host's network.
+    /// Unrestricted host networking.
     #[default]
     Host,
-    /// It is on the host's network, apart from the host's own ports, metadata services and these other nodes.
+    /// Host networking, with the host's own ports, metadata services and the nodes in `others` blocked.
     Filtered { others: Vec<SocketAddr> },
-    /// It has a namespace of its own. With several ranks, `hosts` has the address of each one's node.
+    /// A private network namespace. For a gang, `hosts` has the address of each rank's node.
     Private { rank: u32, hosts: Vec<IpAddr> },
-    /// It is trusted, and has a namespace only to have ports of its own. `api_port` on its loopback leads to the host's.
+    /// A namespace that only gives a trusted workload its own ports. `api_port` on its loopback is forwarded to the
+    /// host.
     Trusted { api_port: Option<u16> },
 }
 
@@ -110,11 +111,11 @@ fn batch(program: &str, flags: &[&str], input: String) -> io::Result<Step> {
     })
 }
 
-/// Every rank's address is known, so nothing is learned or broadcast.
+/// Plans a rank's VXLAN tunnel. All peer addresses are static, so it needs no MAC learning or broadcast.
 fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::Result<()> {
     let mtus: io::Result<Vec<u32>> = hosts.iter().map(|host| mtu_to(*host)).collect();
     let mtu = mtus.map_err(lacks)?.into_iter().min().unwrap_or(0);
-    // Created on the host's network, its socket stays there.
+    // The device is created from the host's namespace, so its UDP socket stays there.
     let create = format!(
         "link add name {TUNNEL} netns ./{NETWORK_FILE} mtu {mtu} type vxlan id {} dstport {TUNNEL_PORT} \
          srcport 1 {PRIVILEGED_PORTS} nolearning udpcsum\n",
@@ -194,7 +195,7 @@ fn redirect(port: u16) -> io::Result<Step> {
     })
 }
 
-/// Whether the kernel has what tunnels and filters need. It is tried in a network namespace of its own.
+/// Tests, in a temporary network namespace, that the kernel supports the tunnels and filters.
 pub(crate) fn trial(parts: &Parts) -> io::Result<()> {
     let rules = host_rules(IdMap { root: 1, base: None }, &[]);
     let tunnel = format!("link add {TUNNEL} type vxlan id 1 dstport {TUNNEL_PORT}");
@@ -213,7 +214,8 @@ pub(crate) fn trial(parts: &Parts) -> io::Result<()> {
 }
 
 impl Network {
-    /// Adds what the guard must do for it. `gang` names this attempt alike on all its nodes, and `table` this rank's filter.
+    /// Adds the network setup for the supervisor's guard process to `extras`. `gang` identifies the attempt on all its
+    /// nodes, and `table` names this rank's nftables table.
     pub(crate) fn plan(&self, gang: &str, table: String, extras: &mut Extras) -> io::Result<()> {
         let rules = match (self, extras.ids) {
             (Self::Private { rank, hosts }, _) if hosts.len() > 1 => {
@@ -240,12 +242,12 @@ impl Network {
         Ok(())
     }
 
-    /// Whether it has a namespace of its own.
+    /// Whether the workload has its own network namespace.
     pub(crate) fn is_private(&self) -> bool {
         matches!(self, Self::Private { .. } | Self::Trusted { .. })
     }
 
-    /// The number of ranks on its private network, and its own, if there are several.
+    /// Returns the world size and this rank, if several ranks share a private network.
     pub(crate) fn gang(&self) -> Option<(u32, u32)> {
         match self {
             Self::Private { rank, hosts } if hosts.len() > 1 => Some((hosts.len().try_into().ok()?, *rank)),

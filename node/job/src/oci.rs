@@ -30,11 +30,11 @@ use crate::tree::Dir;
 
 /// The working directory and home, as the workload sees it.
 pub(crate) const WORKSPACE: &str = "/workspace";
-/// Its checkpoint directory.
+/// The checkpoint directory inside the container.
 pub(crate) const CHECKPOINTS: &str = "/holdfast/checkpoints";
-/// Its tenant's cache.
+/// The tenant's cache inside the container.
 pub(crate) const CACHE: &str = "/holdfast/cache";
-/// Where `holdfast` itself is.
+/// The directory of the `holdfast` binary inside the container.
 pub(crate) const PROGRAMS: &str = "/holdfast/bin";
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -71,7 +71,7 @@ const MASKED: [&str; 8] = [
 ];
 const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// A directory of the node in a container.
+/// A bind mount of a host path into a container.
 #[derive(Debug, Clone)]
 pub(crate) struct Bind {
     pub(crate) source: PathBuf,
@@ -104,14 +104,14 @@ pub(crate) struct Plan {
     /// A sandbox's ids; a trusted tenant has the host's.
     pub(crate) ids: Option<IdMap>,
     pub(crate) user: User,
-    /// The root of its image; without one it sees the host.
+    /// The image's root file system. Without one, the container sees the host's files.
     pub(crate) image: Option<PathBuf>,
     /// The image is mounted with the sandbox's ids, rather than having them on disk.
     pub(crate) idmapped: bool,
     pub(crate) network: Network,
     /// The lease's ID, which host names on a private network begin with.
     pub(crate) name: String,
-    /// Names this attempt of the lease, alike on all its nodes and unlike any other's.
+    /// Uniquely identifies this attempt of the lease. The same on all its nodes.
     pub(crate) attempt: String,
     pub(crate) cwd: Option<String>,
     pub(crate) stop_signal: Option<i32>,
@@ -131,7 +131,7 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 impl Plan {
-    /// The host's uid of its user.
+    /// The host uid that the container's user maps to.
     pub(crate) fn owner(&self) -> Option<u32> {
         match self.ids {
             Some(ids) if self.user.uid != ids.root => ids.on_host(self.user.uid),
@@ -139,7 +139,7 @@ impl Plan {
         }
     }
 
-    /// The first id inside, the first on the host, and the length of each range of its user namespace.
+    /// Returns the user namespace's id mappings as (first container id, first host id, length).
     fn ranges(&self, ids: IdMap) -> Vec<(u32, u32, u32)> {
         match ids.base.filter(|_| self.user.uid == ids.root) {
             // The workload has the tenant's uid inside too. Only the runtime is root.
@@ -187,7 +187,7 @@ impl Plan {
         let mappings = self.ids.map(|_| mappings.collect::<Vec<_>>());
         let nodes = self.devices.device_nodes.iter().map(|node| node.to_oci(self.user.uid));
         let (devices, mut rules): (Vec<_>, Vec<_>) = nodes.collect::<io::Result<_>>()?;
-        // runc adds /dev/null and its kind.
+        // Deny by default; runc adds the standard devices such as /dev/null.
         rules.insert(0, json!({ "allow": false, "access": "rwm" }));
         config["linux"] = json!({
             "namespaces": namespaces, "devices": devices, "resources": { "devices": rules },
@@ -220,7 +220,7 @@ impl Plan {
         })
     }
 
-    /// Writes only its network into the run's directory, for a workload without a container.
+    /// Writes only the network setup into the run's directory, for a workload without a container.
     pub(crate) fn write_process_network(&self) -> io::Result<()> {
         let mut extras = Extras::default();
         self.network.plan(&self.attempt, String::new(), &mut extras)?;
@@ -288,7 +288,7 @@ impl Plan {
             Bind::new(&public, "/holdfast", false),
             Bind::new(self.directory.join(CHECKPOINTS_DIR), CHECKPOINTS, true),
         ]);
-        // A package upgrade may have replaced it since the daemon started.
+        // A package upgrade may have replaced the binary since the daemon started.
         binds.extend(
             host.program
                 .is_file()
@@ -356,7 +356,8 @@ impl Plan {
                 ("resolv.conf", format!("nameserver {NAMESERVER}\n{}\n", kept.join("\n"))),
             ];
         }
-        // PyTorch and ssh fail for a uid without a name. It comes first, in case the name is taken.
+        // PyTorch and ssh fail for a uid without a name. The new entry comes first, in case the host uses the same
+        // name.
         if self.ids.is_some() && self.image.is_none() {
             let shell = ["/bin/bash"].into_iter().find(|shell| Path::new(shell).exists());
             let (name, uid) = (

@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_millis(200);
 /// The checkpoint engine's record of what is committed, which `holdfast checkpoint commit` waits for.
 const CHECKPOINT_RECORD: &str = "checkpoints.json";
 
-/// Changes whenever a file's content may have.
+/// A file's inode, size and ctime, used to detect changes.
 type Stamp = (u64, u64, i64, i64);
 
 fn stamp(found: &fs::Metadata) -> Stamp {
@@ -49,7 +49,7 @@ fn stamp(found: &fs::Metadata) -> Stamp {
 struct UploadState {
     /// Each file's stamp and its object's version, by URL and path.
     files: Mutex<BTreeMap<(String, PathBuf), (Stamp, String)>>,
-    /// By URL.
+    /// The S3 dialect detected for each URL.
     dialects: BTreeMap<String, Dialect>,
     checkpoint: u64,
     mirrored: mirror::Objects,
@@ -150,7 +150,7 @@ impl Member {
         let (record, public, mut published) = (directory.join(CHECKPOINT_RECORD), directory.join(PUBLIC_DIR), None);
         while member.strong_count() > 0 && public.exists() {
             let now = record.metadata().ok().map(|found| stamp(&found));
-            // A reader that sees half of it tries again.
+            // The copy is not atomic; a reader retries on a partial file.
             if now != published && tokio::fs::copy(&record, public.join(CHECKPOINT_RECORD)).await.is_ok() {
                 published = fs::set_permissions(public.join(CHECKPOINT_RECORD), PermissionsExt::from_mode(0o644))
                     .ok()
@@ -182,7 +182,7 @@ impl Member {
         error.is_some()
     }
 
-    /// Fails unless this attempt is provably still the only one.
+    /// Fencing check: fails if this attempt may have been superseded, or the final upload is past its deadline.
     fn permit(&self) -> io::Result<()> {
         // In this order, so that the state is at least as new as the node lease.
         if !(self.parts.permitted)() || !self.is_current(&(self.parts.state)()) {
@@ -217,9 +217,9 @@ impl Member {
         let persist = |step: fn(&Self) -> io::Result<()>| {
             let mut tries = 0;
             loop {
-                // Without a quorum nothing can be saved, which is no reason to give up.
-                let is_cut_off = !(self.parts.permitted)() && self.is_current(&(self.parts.state)());
-                tries += u64::from(!is_cut_off || self.parts.clock.boot_ms() > deadline_ms);
+                // Nothing can be saved without a quorum, so those tries do not count until the deadline.
+                let is_partitioned = !(self.parts.permitted)() && self.is_current(&(self.parts.state)());
+                tries += u64::from(!is_partitioned || self.parts.clock.boot_ms() > deadline_ms);
                 match step(self) {
                     Err(_) if tries < FINISH_TRIES => std::thread::sleep(Duration::from_secs(tries.max(1))),
                     result => return result,
@@ -286,7 +286,7 @@ impl Member {
 
     /// Visits an output with paths relative to the working directory. One that does not exist has no entries.
     fn walk<'a>(&'a self, output: &Output, visit: &mut VisitRun<'a, '_>) -> io::Result<()> {
-        // Files that are gone with their root are an error.
+        // A missing root directory is an error, unlike a missing output.
         let path = self.path_of(output);
         files::locate(&self.parts, self.run, &path)?;
         let places = files::places_of(&self.parts, self.run, &path)?;
@@ -365,7 +365,7 @@ impl Member {
         // An attempt that wrote nothing leaves an earlier one's outputs in place. In a gang, an empty list shows that none are lost.
         if !exists && (has_earlier || !self.is_gang) {
             if has_earlier && (parts.state)().cluster.level >= version::ACCOUNTING {
-                // If this fails, copies only report that the rank may have had more.
+                // If this fails, `holdfast cp` merely reports that the rank's outputs may be incomplete.
                 parts
                     .runtime
                     .block_on(parts.engine.keep_output(self.run.lease, self.fence, self.rank));
@@ -444,7 +444,7 @@ fn base(output: &Output) -> PathBuf {
     relative_parts(&output.path).unwrap_or_default().into_iter().collect()
 }
 
-/// A file whose reading stops with the member's permit, because a sparse one can be of any size.
+/// Calls `Member::permit` before each read, because a sparse file can take arbitrarily long to read.
 struct FencedReader<'a>(&'a File, &'a Member);
 
 impl Read for FencedReader<'_> {

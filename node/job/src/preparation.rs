@@ -14,7 +14,7 @@ const PREPARE_MS_MAX: u64 = 60 * 60_000;
 /// Time between two progress reports of one lease, each of which is a log entry.
 const REPORT_EVERY_MS: u64 = 5_000;
 
-/// Its calls block.
+/// The context for preparing one run. All calls block.
 pub(crate) struct Preparation<'a> {
     pub(crate) parts: &'a Parts,
     pub(crate) tenant: &'a TenantId,
@@ -29,9 +29,10 @@ pub(crate) struct Preparation<'a> {
     shows_warnings: Cell<bool>,
     /// The last check failed because this node's disk is full.
     pub(crate) is_disk_full: Cell<bool>,
-    /// It has failed in a way that no retry can change.
+    /// The failure is permanent, so there is no retry.
     pub(crate) is_final: Cell<bool>,
-    /// It began before the run was placed. It has no directory, reports nothing, and frees no disk space.
+    /// This is a failover prefetch for a run that is not placed yet. It has no directory, reports nothing and evicts
+    /// nothing.
     pub(crate) is_standby: bool,
 }
 
@@ -86,7 +87,7 @@ impl<'a> Preparation<'a> {
         room
     }
 
-    /// Reports, unless a report is recent. Rank 0 speaks for a gang.
+    /// Reports progress, at most once per `REPORT_EVERY_MS`. In a gang, only rank 0 reports.
     pub(crate) fn progress(&self, text: impl FnOnce() -> String) {
         let now_ms = self.parts.clock.boot_ms();
         if self.rank == 0 && !self.is_standby && now_ms >= self.next_report_ms.get() {

@@ -107,11 +107,13 @@ impl RunRequirements {
             .map(|(_, value)| value)
     }
 
-    /// Blocks. Whatever a tenant's request can cause goes into the setup; an error is the node's, and moves the lease.
+    /// Prepares the run. Blocks. Failures that the tenant's request can cause are recorded in the setup. A returned
+    /// error is a node fault, and reschedules the lease.
     pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
         let unrestored = self.restore_written(parts)?;
         let preparation = Preparation::new(parts, self.tenant(), self.order.run, self.order.work.allocation.rank);
-        // A first start that fills the disk may just be too large, unless that was nearly full or its files have fit somewhere.
+        // A first start that fills the disk may be too large for any node. Move it only if the disk was already nearly
+        // full, or its workspace or saved image has fit somewhere before.
         let may_fit = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
         let may_move = !self.first || (may_fit && !self.has_failed_here(parts));
         let mut tries = 0;
@@ -132,7 +134,7 @@ impl RunRequirements {
                 Err(error) if error.kind() == NODE_LACKS || (may_move && is_full()) => {
                     return Err(error);
                 }
-                // Its replacement would be placed here again.
+                // Move a service instance rather than fail it: its replacement would be placed here again.
                 Err(error)
                     if self.order.work.requested.kind == LeaseKind::Service
                         && is_full()
@@ -233,7 +235,8 @@ impl RunRequirements {
         self.add_program(parts, &mut setup);
         setup.wrapper.splice(..0, templates);
         self.set_home(&mut setup)?;
-        // Hugging Face, PyTorch and pip all keep their downloads below this. A workspace's belong to its own files.
+        // Hugging Face, PyTorch and pip cache downloads under XDG_CACHE_HOME. A workspace keeps them with its own
+        // files.
         if self.root_mount().is_none() || has_models {
             setup.defaults.insert("XDG_CACHE_HOME".to_owned(), seen_cache.clone());
         }
@@ -241,7 +244,8 @@ impl RunRequirements {
         self.write_secrets(secrets).map(|()| setup)
     }
 
-    /// Has another node try first, for an error that may be this node's or the request's.
+    /// Treats an ambiguous error as a node fault if the lease has not failed on any node yet, so that another node
+    /// tries.
     fn move_once(&self, parts: &Parts, error: io::Error) -> io::Error {
         match self.is_first_node(parts) {
             true => io::Error::new(NODE_LACKS, error),
@@ -306,7 +310,7 @@ impl RunRequirements {
         Ok(())
     }
 
-    /// Lets the workload call `holdfast`, and starts it through that if it uses MPI.
+    /// Puts `holdfast` on the workload's `PATH`, and wraps an MPI workload in `holdfast mpi-rank`.
     fn add_program(&self, parts: &Parts, setup: &mut Setup) {
         let program = match self.contained {
             true => Path::new(oci::PROGRAMS).join("holdfast"),
@@ -348,7 +352,7 @@ impl RunRequirements {
                 .and_then(|()| crate::manifest::apply(&work, &input.path, directory, &admit))
                 .map_err(|error| failed(format!("cannot download {}", input.url), &error))?;
         }
-        // Before any charge, rather than when the results are due.
+        // Check the output buckets before billing starts, rather than when the results are due.
         for url in self.job.urls().skip(self.job.inputs.len()).filter(|_| self.first) {
             let checked = Bucket::open(parts, url, &variables).and_then(|bucket| bucket.check());
             checked.map_err(|error| failed(format!("cannot use {url}"), &error))?;
@@ -368,7 +372,7 @@ impl RunRequirements {
     }
 }
 
-/// The variables for a lease's buckets: its own environment before its tenant's secrets.
+/// Merges the variables for a lease's buckets. The lease's environment overrides the tenant's secrets.
 pub(crate) fn credentials(mut secrets: Values, environment: &[(String, String)]) -> Values {
     secrets.extend(environment.iter().cloned());
     secrets

@@ -93,7 +93,7 @@ fn update(parts: &Parts, devices: &Devices, host: &watch::Sender<HostReport>, tr
         *host != before
     });
     if is_root {
-        // Ready for when the operator's spec goes stale. Until then, a failure is no problem.
+        // Keep a fallback ready in case the operator's CDI spec goes stale. Until then, a failure is harmless.
         let current = host.borrow().clone();
         let _ = devices.refresh(parts, &current);
     }
@@ -111,7 +111,7 @@ struct Outcome {
 struct Trials(BTreeMap<&'static str, Outcome>);
 
 impl Trials {
-    /// Returns a trial's problem.
+    /// Runs a trial unless its cached outcome is still valid. Returns the failure message, if any.
     fn check(
         &mut self,
         parts: &Parts,
@@ -133,7 +133,7 @@ impl Trials {
         if last.is_some_and(|last| known.is_none() || parts.clock.boot_ms() < last.ended_ms + RETRY_MS) {
             return known;
         }
-        // The first text stays, because a new timestamp in it would be a new entry in the Raft log.
+        // Keep the first message: one that differs only by a timestamp would add a Raft log entry.
         let problem = trial().err().map(|error| known.unwrap_or_else(|| describe(error)));
         self.0.insert(
             name,
@@ -146,7 +146,7 @@ impl Trials {
         problem
     }
 
-    /// Returns the problem of sandboxes and that of images.
+    /// Returns the reasons, if any, why this node cannot run sandboxes and images, in that order.
     fn containers(&mut self, parts: &Parts, edits: &Edits) -> (Option<String>, Option<String>) {
         let start = |kind| move || trial::run(&parts.host(), kind, edits);
         let mut sandbox = self.check(parts, "sandbox", &["runc", "slirp4netns"], edits, start(Trial::Sandbox));

@@ -123,9 +123,10 @@ struct Source {
     /// The repository there, without the host.
     path: String,
     verify_tls: bool,
-    /// A sandboxed tenant chose it, so the egress policy applies.
+    /// A sandboxed tenant chose this host, so the egress policy applies.
     restricted: bool,
-    /// It is a mirror that a sandboxed tenant uses. Its manifests are untrusted and can name URLs, so the policy applies to those.
+    /// Set for a mirror that a sandboxed tenant uses. The mirror is exempt from the egress policy, but URLs in its
+    /// untrusted manifests are not.
     restricted_beyond: bool,
 }
 
@@ -173,7 +174,7 @@ impl Source {
 /// One image in its registry. All calls block.
 pub(crate) struct Registry<'a> {
     parts: &'a Parts,
-    /// As it was written.
+    /// The repository as the user wrote it.
     repository: String,
     version: String,
     /// The operator's mirrors, and last the registry itself.

@@ -1,4 +1,4 @@
-//! Frees the leases that wait for a node with their image once its registry is back.
+//! Watches for the end of a registry outage, and unblocks the leases that were restricted to nodes with a cached image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -51,7 +51,8 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
             .filter(|voter| state.status_of(**voter) == NodeStatus::Ready);
         let images = (ready.next() == Some(&parts.node)).then(|| waiting(&state));
         drop(state);
-        // A lookup that fails can take seconds, so each tenant gets one in a round. The order rotates between rounds.
+        // A failed lookup can take seconds, so skip a tenant for the round after one failure. Rounds start at a random
+        // image.
         let (mut images, mut failed) = (Vec::from_iter(images.into_iter().flatten()), BTreeSet::new());
         let first = parts.entropy.random_u64().checked_rem(images.len() as u64).unwrap_or(0);
         images.rotate_left(first as usize);

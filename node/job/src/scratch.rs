@@ -35,12 +35,12 @@ pub(crate) use self::pressure::{is_disk_to_blame, watch};
 use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, USED_LINKS, size};
 use crate::lock;
 
-/// Time between two looks at the free space while workloads run, and otherwise.
+/// Polling intervals for free space, with and without running workloads.
 const BUSY_TICK: Duration = Duration::from_millis(50);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Time between two rounds of housekeeping.
 const TIDY_EVERY_MS: u64 = 5_000;
-/// Ended runs that one `du` measures. A process for each would cost a short job more than its own command.
+/// Batch size for `du`. One process per ended run would cost more than a short job itself.
 const RUNS_PER_DU: usize = 32;
 /// The directories that a workload writes in its run, least valuable first.
 const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
@@ -104,24 +104,26 @@ impl Disk {
         self.free < (self.total / 5).min(20 << 30)
     }
 
-    /// Whether this much more causes no eviction.
+    /// Whether `bytes` more fit without triggering eviction.
     pub(crate) fn can_cache(mut self, bytes: u64) -> bool {
         self.free = self.free.saturating_sub(bytes);
         !self.is_under_pressure()
     }
 
-    /// Below this, a sandboxed tenant that is over its allowance may write no more. It leaves time to stop a fast writer.
+    /// Soft free-space threshold: below it, a sandboxed tenant over its fair share may write no more. Leaves time to
+    /// stop a fast writer.
     fn margin(self) -> u64 {
         (self.total / 10).min(4 << 30)
     }
 
-    /// Below this, a workload is killed. It is within the reserve that checkpoints and uploads leave.
+    /// Hard free-space threshold: below it, a workload is killed. Lies within the reserve that checkpoints and uploads
+    /// leave free.
     fn floor(self) -> u64 {
         (self.total / 25).min(800 << 20)
     }
 }
 
-/// The largest file that a container may create. `fallocate` could otherwise take the whole disk between two looks.
+/// The largest file that a container may create. `fallocate` could otherwise fill the disk between two polls.
 pub(crate) fn file_bytes_max(parts: &Parts) -> u64 {
     let disk = Disk::of(parts);
     let available = disk.free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
@@ -187,7 +189,7 @@ fn du(unit: &str, directory: &Path) -> u64 {
 }
 
 fn du_each(unit: &str, directories: &[&Path]) -> Vec<(PathBuf, u64)> {
-    // It reports the total even if files vanish under it.
+    // `du` prints the total even if files vanish while it runs.
     let output = Command::new("du")
         .args(["-sx", unit, "--"])
         .args(directories)
@@ -234,7 +236,7 @@ pub(crate) fn open(parts: &Parts) -> io::Result<()> {
 
 /// Splits the runs on disk into live and ended ones. `None` while the state may be stale.
 fn runs(parts: &Parts) -> Option<(Vec<RunKey>, Vec<RunKey>)> {
-    // The directories first: the state then knows every run among them.
+    // List the directories before reading the state, so that the state includes every listed run.
     let (all, state) = (parts.runs_on_disk(), (parts.state)());
     state
         .nodes
@@ -289,7 +291,7 @@ fn tidy(parts: &Parts) {
     empty_trash(parts);
 }
 
-/// Discards what one or all of a tenant's ended leases have written. False if some of it is left.
+/// Discards the files of one or all of a tenant's ended leases. Returns false if any remain.
 fn discard_ended(parts: &Parts, tenant: &TenantId, only: Option<LeaseId>) -> bool {
     let (Some((live, ended)), state) = (runs(parts), (parts.state)()) else {
         return false;
@@ -369,7 +371,7 @@ fn evict(parts: &Parts, bytes: u64) {
     logs::store_retired(parts);
     empty_trash(parts);
     let mut ended = Vec::from_iter(ended.into_iter().map(|run| (run, parts.directory(run))));
-    // Eviction changes the time of the directory.
+    // Sort by the exit file, because eviction changes the directory's mtime.
     ended.sort_by_cached_key(|(_, path)| {
         let exit = path.join(EXIT_FILE).metadata().or_else(|_| path.metadata());
         exit.and_then(|found| found.modified()).ok()
@@ -384,7 +386,7 @@ fn evict(parts: &Parts, bytes: u64) {
             empty_trash(parts);
         }
     };
-    // They count towards no allowance, so they must displace nothing.
+    // Stored logs go first: they count towards no tenant's share, so they must not displace other files.
     logs::evict(parts, is_short);
     oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
         .into_iter()
@@ -415,7 +417,7 @@ pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
     )
 }
 
-/// Discards a path unless a live run claims it. No claim can come in between.
+/// Discards a path unless a live run claims it. Atomic with respect to `claim`.
 pub(crate) fn discard_unused(parts: &Parts, path: &Path) -> bool {
     let _eviction = lock(&EVICTION);
     let is_unused = claims(parts).is_some_and(|claims| claims.iter().all(|(_, claimed)| claimed != path));
@@ -425,7 +427,7 @@ pub(crate) fn discard_unused(parts: &Parts, path: &Path) -> bool {
     is_unused
 }
 
-/// Evicts until a tenant's run can write this much more. Nothing is evicted for what no run may have.
+/// Evicts until a run can write `bytes` more. A size over the scratch limit fails without evicting.
 pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     let limit = Disk::of(parts).limit(parts);
     if bytes > limit {
@@ -438,7 +440,8 @@ pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Res
     free_up(parts, tenant, bytes, bytes)
 }
 
-/// Fails unless the disk has room for an upload. Its size is the client's word, so nothing is evicted beyond ending the pressure.
+/// Fails unless the disk has room for an upload. The client's stated size is untrusted, so eviction stops once disk
+/// pressure ends.
 pub(crate) fn admit_upload(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     if Disk::of(parts).is_under_pressure() && (parts.state)().sandbox_uid(tenant).is_some() {
         evict(parts, 0);
@@ -455,13 +458,15 @@ pub(crate) fn admit_upload(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::
     free_up(parts, tenant, bytes, 0)
 }
 
-/// Fails unless the disk has room for a checkpoint, an output or a replica. Nothing is evicted for what would still not fit.
+/// Fails unless the disk has room for a checkpoint, an output or a replica. Evicts for it only if that would free
+/// enough.
 pub(crate) fn admit_stored(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     let would_fit = bytes < Disk::of(parts).free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
     free_up(parts, tenant, bytes, if would_fit { bytes } else { 0 })
 }
 
-/// Evicts for `evicted` bytes. If `bytes` do not fit then on a nearly full disk, another tenant that is over its allowance is stopped.
+/// Evicts to make room for `evicted` bytes. If `bytes` still do not fit on a nearly full disk, kills a workload of
+/// another tenant that is over its fair share.
 fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64, evicted: u64) -> io::Result<()> {
     if parts.check_room(bytes).is_err() {
         evict(parts, evicted);

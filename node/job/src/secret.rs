@@ -18,7 +18,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 
 /// Credentials for private registries, used but never shown to the workload.
 pub(crate) const REGISTRY_AUTH: &str = "REGISTRY_AUTH";
-/// The same for buckets.
+/// Credentials and settings for buckets, likewise hidden from the workload.
 pub(crate) const BUCKET_VARIABLES: [&str; 7] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
@@ -62,7 +62,8 @@ impl Key {
 /// A voter's keys, the current one first.
 pub(crate) struct Keys(Vec<Key>);
 
-/// Binds a ciphertext to its place, so that it cannot be copied to another tenant.
+/// Returns the associated data that binds a ciphertext to its tenant and name, so that it cannot be copied to another
+/// tenant.
 fn place(tenant: &TenantId, name: &str) -> Aad<String> {
     Aad::from(format!("{tenant}/{name}"))
 }
@@ -146,7 +147,7 @@ impl<'a> Owner<'a> {
         )
     }
 
-    /// Returns the stored names of those of these credentials that are set.
+    /// Returns the storage key of each credential in `names` that is set.
     pub(crate) fn credentials(self, state: &State, names: &[&str]) -> Vec<String> {
         let mut stored = Vec::from_iter(
             names
@@ -163,7 +164,7 @@ impl<'a> Owner<'a> {
         stored
     }
 
-    /// Returns the stored names of what a job's nodes need: its secrets, and the credentials for its image and its buckets.
+    /// Returns the storage keys of a job's secrets, and of the credentials for its image and buckets.
     pub(crate) fn needed(self, state: &State, job: &Job) -> Result<Vec<String>, JobError> {
         let registry = job
             .image

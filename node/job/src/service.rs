@@ -1,4 +1,4 @@
-//! This crate as the executor and the API use it.
+//! The crate's entry points for the executor and the HTTP API.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -132,7 +132,7 @@ impl Jobs {
         prepared.map_err(|error| format!("cannot prepare the workload: {error}"))
     }
 
-    /// Runs blocking work whose error is for the tenant.
+    /// Runs blocking work, and reports any error to the tenant as an invalid request.
     fn serve<T: Send + 'static>(
         self: Arc<Self>,
         work: impl FnOnce(&Parts) -> io::Result<T> + Send + 'static,
@@ -150,7 +150,7 @@ impl Jobs {
         voter::logs::hand_over(&self.parts, node)
     }
 
-    /// Follows the runs that exist on this node.
+    /// Reconciles volumes, standby pulls and output uploads with the state and this node's runs.
     pub fn follow(&self, state: &State, runs: &[RunKey]) {
         self.parts.volumes().follow(state);
         self.standby.follow(&self.parts, state);
@@ -165,7 +165,7 @@ impl Jobs {
 
     /// Returns the executor's report once it may be proposed: for an exit, after the run's outputs and volumes are saved.
     ///
-    /// The exit of a container that the node's own fault kept from starting becomes a failed launch or a restart.
+    /// If a node fault kept the container from starting, its exit is reported as a failed launch or a restart.
     pub fn hold(&self, report: Command) -> BoxFuture<'static, Command> {
         let (mut report, fields) = match report {
             Command::Extended(extended) => (extended.base, extended.fields),

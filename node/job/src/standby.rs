@@ -1,4 +1,5 @@
-//! Pulls the images of the leases for which this node stands by. An image that is not needed after all stays in the cache.
+//! Prefetches images for leases that may fail over to this node. An image that is not needed after all stays in the
+//! cache.
 
 use std::io;
 use std::sync::{Arc, Mutex};

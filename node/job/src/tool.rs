@@ -69,7 +69,8 @@ pub(crate) fn command(program: &Path, directory: &Path) -> Command {
         .current_dir(directory)
         .stdin(Stdio::null());
     Demotion::default().into_helpers().before_exec(&mut command);
-    // SAFETY: the closure makes one system call. The signal follows this thread, which waits for the child.
+    // SAFETY: the closure makes one system call. The parent-death signal is tied to this thread, which waits for the
+    // child.
     unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?)) };
     command
 }
@@ -122,7 +123,8 @@ pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// The streams are in memory, and a tenant's input can make a program write without end. Only the last error matters.
+/// Caps the in-memory output, which a tenant's input can make unbounded. Stderr is truncated, because only the last
+/// error matters.
 fn bound(stdout: &File, mut stderr: &File) -> io::Result<()> {
     if stderr.metadata()?.len() > OUTPUT_BYTES_MAX / 2 {
         // The program shares the offset.

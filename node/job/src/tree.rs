@@ -111,7 +111,7 @@ impl Dir {
             .try_fold(self.child(".".as_ref())?, |dir, name| dir.child(name))
     }
 
-    /// Opens a directory below this one, creating what is missing. The owner gets each of root's directories on the way.
+    /// Opens a directory below this one, like `mkdir -p`. Root-owned directories on the path are chowned to `owner`.
     pub fn create(&self, path: &Path) -> io::Result<Self> {
         names(path)?
             .into_iter()
@@ -143,7 +143,7 @@ impl Dir {
 
     /// Opens a regular file below this directory.
     pub fn read(&self, path: &Path) -> io::Result<File> {
-        // Opening a device or a FIFO has effects of its own, so the type is checked on a descriptor that opens nothing.
+        // Opening a device or a FIFO has side effects, so check the type on an `O_PATH` descriptor first.
         Self::reopen(&self.handle(path)?)
     }
 
@@ -207,7 +207,7 @@ impl Dir {
                 .and_then(|dir| Ok(fs::fchmod(dir.fd, mode | Mode::RWXU)?)),
             Kind::File(bytes) => self.replace(&entry.path, |parent, name| {
                 let mut file = parent.create_file(name, mode)?;
-                // The umask has removed some of it.
+                // Restore the mode bits that the umask cleared.
                 fs::fchmod(&file, mode)?;
                 copy(&mut Exact(content.take(*bytes)), &mut file)?;
                 let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.modified_s));
@@ -241,7 +241,7 @@ impl Dir {
         })
     }
 
-    /// Gives this directory and its contents to the owner.
+    /// Recursively chowns this directory to `owner`.
     pub(crate) fn give_all(&self) -> io::Result<()> {
         self.for_each(&|fd| self.give(fd))
     }

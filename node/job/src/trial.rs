@@ -1,4 +1,5 @@
-//! Trial containers, which have nothing of a tenant's in them: if one fails, the node is broken.
+//! Trial containers, which test the node's runtime. They contain no tenant input, so a failure means that the node is
+//! broken.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -25,16 +26,17 @@ use crate::network::Network;
 use crate::oci::{self, Plan};
 use crate::{lock, scratch};
 
-/// In a run whose container did not start: the exit to report instead, or null. Every report of the exit must agree.
+/// Caches the result of `node_fault` in a run's directory (an exit, or null), so that every report of the exit agrees.
 const FAULT_FILE: &str = "node-fault.json";
-/// In such a run: the trial passed, and the lease was launched again to find out whether the failure repeats.
+/// Marks a run that failed to start although the trial passed, and whose lease was relaunched to see if the failure
+/// repeats.
 const RETRIED_FILE: &str = "retried";
 /// runc looks for the program last, so an empty image that gets this far has passed its mounts and hooks.
 const ABSENT_PROGRAM: &str = "/holdfast-trial";
 /// Time for the supervisor to kill a trial that has timed out.
 const KILL_MS: u64 = 2_000;
 const RETRY_IDMAP_MS: u64 = 600_000;
-/// The ids before the first tenant's.
+/// The id map for trials, just below the first tenant's range.
 const NOBODY: IdMap = IdMap {
     root: 65_534,
     base: Some((1 << 31) - IdMap::COUNT),
@@ -93,7 +95,8 @@ pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<Exit> {
     fault
 }
 
-/// A fault may have passed before the trial. The tenant is blamed only if its container fails both before and after a good trial.
+/// Retries a hook failure once, since a transient fault may have cleared before the trial. The tenant is blamed only if
+/// its container fails both before and after a successful trial.
 fn retry(parts: &Parts, key: RunKey) -> Option<Exit> {
     let (directory, state) = (parts.directory(key), (parts.state)());
     let previous = parts
@@ -196,7 +199,7 @@ fn launch(host: &Host<'_>, launcher: &Launcher, name: &str, kind: Trial) -> io::
         }
     };
     let output = String::from_utf8_lossy(&read_output(&directory, 0, 4_000)?.bytes).into_owned();
-    // A hook can miss a program too.
+    // A hook can also exit with 127, so check which program was missing.
     match exit.code == Some(code) && (code == 0 || output.contains(&format!("stat {program}"))) {
         true => Ok(()),
         false => Err(io::Error::other(format!("the trial container failed: {output}"))),

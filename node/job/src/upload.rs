@@ -1,4 +1,4 @@
-//! Uploads on the node that receives them, and bundles as directory trees.
+//! Stages and replicates uploads on the receiving node, and converts between bundles and directory trees.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -190,7 +190,7 @@ fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io:
     let state = (parts.state)();
     let (_, uploads) = state.uploads_of(lease);
     let known = uploads.iter().find(|known| known.root == upload.root).cloned();
-    // A backup names holders that are no nodes of the restored cluster.
+    // After a restore from backup, the recorded holders may not exist in this cluster.
     let exists = |node: &NodeId| state.status_of(*node) != NodeStatus::Removed;
     let Some(shard) = known.filter(|shard| shard.holders.iter().any(exists)) else {
         preparation.is_final.set(true);

@@ -1,6 +1,7 @@
 //! The directories of volumes on this node: working copies, and read-only copies that a tenant's leases share.
 //!
-//! Each has the layout of a run's directory, so a run links to a workspace's, and gets a private copy restored into its own.
+//! Each is laid out like a run's directory. A run can therefore symlink to a workspace's directory, or have a private
+//! copy restored into its own.
 
 mod capture;
 mod index;
@@ -34,7 +35,7 @@ use crate::preparation::Preparation;
 use crate::scratch::volumes::OWNERS_FILE;
 use crate::{lock, scratch};
 
-/// Names the boot in which the files were restored, until they are on disk.
+/// Holds the boot ID until the restored files are fsynced, so that a reboot before then invalidates them.
 const VOLATILE_FILE: &str = "volatile";
 /// A directory entry takes about this much of the disk.
 const ENTRY_BYTES: u64 = 4 << 10;
@@ -49,7 +50,8 @@ fn owners_of(directory: &Path) -> io::Result<Owners> {
     record::read(directory, OWNERS_FILE)?.ok_or(io::ErrorKind::NotFound.into())
 }
 
-/// An IO error proves nothing, and must not get a directory discarded.
+/// Whether a restore completed and no reboot has invalidated it. An IO error counts as intact, so that it never causes
+/// a discard.
 fn is_intact(directory: &Path) -> bool {
     directory.join(OWNERS_FILE).try_exists().unwrap_or(true)
         && !fs::read(directory.join(VOLATILE_FILE)).is_ok_and(|boot| boot != procfs::boot_id().as_bytes())
@@ -108,7 +110,7 @@ impl Directories for Local {
                 .requested
                 .tenant
                 .clone();
-            // Its first save copies whatever the local store lacks.
+            // The volume's first save copies the chunks that the local store lacks.
             let shard = snapshot.as_ref().map(|snapshot| &snapshot.shard);
             let unstored = shard
                 .filter(|shard| !shard.holders.contains(&parts.node))
@@ -140,7 +142,8 @@ fn replace(
     // Only the daemon may reach a tenant's set-user-ID programs.
     DirBuilder::new().mode(0o700).create(directory)?;
     fs::write(directory.join(VOLATILE_FILE), procfs::boot_id())?;
-    // Otherwise a crash could bring the stale directory back, which the log would then take for the newest.
+    // Without this fsync, a crash could bring back the stale directory, which the replicated state would treat as the
+    // newest copy.
     [directory, &parts.runs.join(VOLUMES_DIR)]
         .iter()
         .try_for_each(|path| File::open(path)?.sync_all())?;

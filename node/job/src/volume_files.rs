@@ -20,7 +20,7 @@ use crate::volume::into_io;
 
 /// Uploads and restores that run at once. Each holds a snapshot's list in memory.
 static IMPORTS: Slots = Slots::new(24, 3);
-/// Those that wait for their turn, each on a thread.
+/// Queued uploads and restores, each of which blocks a thread.
 static WAITING: Slots = Slots::new(96, 16);
 /// Lists that are decoded at once.
 static OPENING: Slots = Slots::new(4, 2);
@@ -40,7 +40,7 @@ pub(crate) fn take_turn(tenant: &TenantId, is_wanted: impl Fn() -> io::Result<()
     IMPORTS.take(tenant, is_wanted)
 }
 
-/// Accounts for a list that stays in memory for as long as a client or a bucket likes.
+/// Takes a slot for a large file list, which a slow client or bucket can keep in memory indefinitely.
 pub(crate) fn admit_list(tenant: &TenantId, bytes: u64) -> io::Result<Option<Slot<'static>>> {
     (bytes > LARGE_LIST_BYTES).then(|| LARGE.take(tenant, busy)).transpose()
 }

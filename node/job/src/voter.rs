@@ -51,7 +51,7 @@ pub(crate) enum Request {
     RevealBucket(TenantId),
     /// The same for one of its users.
     RevealUserBucket(TenantId, String),
-    /// Returns a `PinnedImage`; for an earlier release, only its first two members as a pair.
+    /// Returns a `PinnedImage`. Without `in_full` (earlier releases), returns only its reference and architectures.
     Resolve {
         tenant: TenantId,
         reference: String,
@@ -66,11 +66,11 @@ pub(crate) enum Request {
     HasImage(TenantId, String),
     /// Returns the node's `Status` of a download.
     Download(Key),
-    /// Returns the node that downloads from the origin, which is none of these.
+    /// Returns the node elected to download from the origin, excluding the listed nodes, which have failed.
     Elect(Key, Vec<NodeId>),
     /// Returns the `NodeStorage` of a tenant.
     Storage(TenantId),
-    /// Returns whether nothing of them is left.
+    /// Deletes a tenant's files on the node. Returns whether all of them are gone.
     Delete(TenantId, NodeFiles, Option<LeaseId>),
     /// Has a draining node copy its logs. Returns whether that is still in progress.
     HandOverLogs,
@@ -208,7 +208,7 @@ fn open_for_mirror(
     Ok(json!(open(parts, state, tenant, &names)?))
 }
 
-/// Takes stored names, and returns the values by variable.
+/// Decrypts the secrets stored under `names`, and returns their values by variable name.
 fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[String]) -> Result<Values, JobError> {
     if names.is_empty() {
         return Ok(Values::new());
@@ -235,7 +235,7 @@ pub(crate) fn call_any<T: DeserializeOwned>(parts: &Parts, request: &Request) ->
             break;
         }
         let next = parts.runtime.block_on(call(parts, voter, index, request));
-        // The error that names the remedy is the better one.
+        // Prefer the missing-key error to `Unavailable`, because it explains the fix.
         if !lacks_key || !matches!(next, Err(JobError::Unavailable(_))) {
             result = next;
         }

@@ -15,11 +15,11 @@ const GATED: &str = "cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 exaone4
     glm4_moe_lite glm_moe_dsa gpt_oss granite internlm2 internlm3 kimi_k2 llama minimax_m2 ministral ministral3 mistral mixtral olmo \
     olmo2 olmo3 olmoe phi3 qwen2 qwen2_5_vl qwen2_5_vl_text qwen2_moe qwen2_vl qwen2_vl_text qwen3 qwen3_5_moe_text qwen3_5_text \
     qwen3_moe qwen3_next qwen3_vl_moe_text qwen3_vl_text seed_oss smollm3";
-/// Those whose MLP has two matrices.
+/// Model types whose MLP has two matrices.
 const UNGATED: &str = "gpt2 gpt_neox phi starcoder2";
-/// Those that share the embedding with the output layer unless the config says otherwise.
+/// Model types that tie the embedding to the output layer unless the config says otherwise.
 const TIED: &str = "cohere cohere2 gemma gemma2 gemma3_text gpt2 smollm3 starcoder2";
-/// Those that have Gated DeltaNet layers, and an output gate in the others.
+/// Model types with Gated DeltaNet layers, and an output gate in their attention layers.
 const HYBRID: &str = "qwen3_5_moe_text qwen3_5_text qwen3_next";
 /// Far above any published size.
 const NUMBER_MAX: u64 = 1 << 24;
@@ -39,7 +39,7 @@ pub enum ConfigError {
     Invalid(&'static str, String),
 }
 
-/// What a model's size is derived from.
+/// The source of a model's size estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Basis {
@@ -49,7 +49,7 @@ pub enum Basis {
     Similar,
     /// The sizes of its weight files.
     Files,
-    /// Nothing.
+    /// The size is unknown.
     Unknown,
 }
 
@@ -68,7 +68,7 @@ impl Basis {
         matches!(self, Self::Config | Self::Similar)
     }
 
-    /// What to say about an estimate.
+    /// The caveat to print with an approximate size.
     pub fn caveat(self) -> Option<String> {
         let source = match self {
             Self::Config | Self::Unknown => return None,
@@ -82,7 +82,7 @@ impl Basis {
     }
 }
 
-/// What an attention layer keeps for each token.
+/// The KV cache entry of one token in one attention layer.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Cache {
     /// Grouped-query attention (GQA): a key and a value for each KV head.
@@ -94,15 +94,15 @@ pub(crate) enum Cache {
 /// The routed experts of a MoE model.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Experts {
-    /// In each layer that has some.
+    /// Experts per MoE layer.
     pub count: u32,
     /// How many a token is routed to.
     pub per_token: u32,
     /// Layers that have experts.
     pub layers: u32,
-    /// Dense layers before the first of them.
+    /// The number of dense layers before the first MoE layer.
     pub first_layer: u32,
-    /// Groups, if routing keeps a token within some of them; otherwise 1.
+    /// The number of expert groups with group-limited routing; otherwise 1.
     pub groups: u32,
     pub(crate) width: f64,
 }
@@ -131,13 +131,13 @@ pub struct Architecture {
     pub model_type: String,
     /// How far its sizes can be trusted.
     pub basis: Basis,
-    /// Its layers.
+    /// The number of layers.
     pub layers: u32,
     /// The longest context that it was trained or scaled for.
     pub context_max: Option<u32>,
     /// The format of the checkpoint.
     pub quant: Quant,
-    /// Its experts.
+    /// The routed experts of a MoE model.
     pub experts: Option<Experts>,
     pub(crate) hidden: f64,
     pub(crate) vocabulary: f64,

@@ -12,7 +12,7 @@ use crate::{LineError, sheet};
 
 /// Largest file. It is held in memory, here and in the trainer.
 pub const BYTES_MAX: u64 = 1 << 30;
-/// One example to train on and one to hold back.
+/// One example for training and one held out for evaluation.
 const EXAMPLES_MIN: usize = 2;
 /// Rows of a title that may stand above the header.
 const TITLE_ROWS_MAX: usize = 50;
@@ -43,9 +43,9 @@ impl Message {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Example {
-    /// The assistant's turns are learned.
+    /// A conversation. Only the assistant's turns are trained on.
     Messages(Vec<Message>),
-    /// All of it is learned.
+    /// Plain text, all of which is trained on.
     Text(String),
 }
 
@@ -56,7 +56,7 @@ pub struct Dataset {
     pub examples: Vec<Example>,
     /// The legacy encoding that a CSV file was taken to have.
     pub encoding: Option<&'static str>,
-    /// Rows that are marked as not to be learned.
+    /// The number of rows marked as excluded from training.
     skipped: usize,
     ignored: Ignored,
 }

@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-/// The catalog's older releases: the version, the transformers of its time, and prefixes of architectures that its registry lacks.
+/// The catalog's older vLLM releases: version, contemporary transformers version, and prefixes of unsupported
+/// architectures.
 const RELEASES: [([u32; 3], [u32; 3], &str); 2] = [
     ([0, 8, 5], [4, 51, 3], "GptOss MiMo NemotronH"),
     (
@@ -33,7 +34,7 @@ pub enum TooOld {
     /// It has no implementation of the model.
     #[error("is too old for this model's architecture")]
     Architecture,
-    /// Only a hint: a new library also saves old architectures.
+    /// A newer transformers saved the model. Only a hint, because the architecture may still be an old one.
     #[error("may be too old for this model, which a later transformers saved")]
     Library,
 }

@@ -14,10 +14,10 @@ pub use self::loads::Loads;
 /// Far above any published model; it keeps planning quick.
 const SLOTS_MAX: usize = 8_192;
 
-/// What experts are placed on.
+/// The GPUs and nodes to place experts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Topology {
-    /// All GPUs.
+    /// The total number of GPUs.
     pub gpus: usize,
     /// Slots in each layer beyond one for each expert.
     pub redundant: usize,
@@ -54,7 +54,7 @@ impl Topology {
         }
     }
 
-    /// The sets of GPUs that are balanced separately.
+    /// The number of pools: sets of GPUs that are balanced separately.
     fn pools(self) -> usize {
         if self.groups > 1 { self.nodes } else { 1 }
     }
@@ -77,10 +77,10 @@ pub struct Plan {
     /// Groups of experts that each stay on one node; 1 if none do.
     #[serde(default)]
     pub groups: usize,
-    /// The mean over the layers.
+    /// The mean balance over all layers.
     #[serde(default)]
     pub balance: f64,
-    /// The worst layer's.
+    /// The balance of the worst layer.
     #[serde(default)]
     pub balance_min: f64,
     /// After re-planning: the fraction of slots that get another expert.
@@ -98,8 +98,8 @@ impl Plan {
         ))
     }
 
-    /// Changes few slots until each layer's balance is `goal`, or stops improving. `lost` are GPUs of this plan, which the new
-    /// one lacks; the others keep their order.
+    /// Re-plans incrementally, changing few slots, until each layer's balance reaches `goal` or stops improving. The
+    /// `lost` GPUs are removed; the others keep their order.
     pub fn adapt(&self, loads: &Loads, topology: Topology, lost: &[usize], goal: f64) -> Result<Self, String> {
         topology.check(loads.experts())?;
         let (map, experts) = (&self.physical_to_logical_map, loads.experts());

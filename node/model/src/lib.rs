@@ -25,7 +25,7 @@ pub mod weights;
 pub struct LineError {
     /// Counted from 1.
     pub line: usize,
-    /// What is wrong there.
+    /// The error message.
     pub what: String,
 }
 

@@ -1,4 +1,4 @@
-//! Chooses layouts, and spells them as vLLM flags.
+//! Chooses parallelism layouts, and formats them as vLLM flags.
 
 use crate::architecture::Architecture;
 use crate::sizing::{Case, Gpu, KvDtype, Layout, Quant, Task, Verdict, Workload};
@@ -19,7 +19,7 @@ pub struct Fixed {
 }
 
 impl Fixed {
-    /// Rejects what suits the model on no number of GPUs.
+    /// Rejects choices that are invalid for the model on any number of GPUs.
     pub fn check(self, model: &Architecture, task: Task) -> Result<(), String> {
         let (tp, pp, ep) = (self.tp.unwrap_or(1), self.pp.unwrap_or(1), self.ep);
         Layout {
@@ -37,13 +37,13 @@ impl Fixed {
 pub struct Search<'a> {
     /// The model.
     pub model: &'a Architecture,
-    /// What is done with it.
+    /// The workload to size.
     pub workload: Workload,
     /// The GPU.
     pub gpu: Gpu,
     /// GPUs in one node.
     pub node_gpus: u32,
-    /// What is already decided.
+    /// The parallelism that the user has chosen.
     pub fixed: Fixed,
 }
 
@@ -77,11 +77,11 @@ impl<'a> Search<'a> {
         best.ok_or_else(|| problem.unwrap_or_else(|| format!("--tp × --pp × --dp must be {gpus}, the number of GPUs")))
     }
 
-    /// Simplest first.
+    /// Returns the candidate layouts, simplest first.
     fn layouts(self, gpus: u32) -> Vec<Layout> {
         let (fixed, is_inference) = (self.fixed, self.workload.task == Task::Inference);
         let one_or = |chosen: Option<u32>, all: Vec<u32>| chosen.map_or(all, |chosen| vec![chosen]);
-        // Tensor parallelism needs the bandwidth within a node, unless it is all that is left.
+        // Keep tensor parallelism within a node for bandwidth, unless both `pp` and `dp` are fixed.
         let within = divisors(gpus)
             .rev()
             .filter(|tp| *tp <= self.node_gpus || (fixed.pp.is_some() && fixed.dp.is_some()));
@@ -131,7 +131,7 @@ impl<'a> Search<'a> {
 pub fn vllm_flags(case: &Case<'_>) -> Vec<String> {
     let (Layout { tp, pp, dp, cp, ep }, workload) = (case.layout, case.workload);
     let mut flags = format!("--gpu-memory-utilization {}", workload.utilization);
-    // vLLM rejects a length beyond the model's, so the default is left to it where that is unknown.
+    // vLLM rejects a length beyond the model's maximum, so let it choose the default when that maximum is unknown.
     let is_default = workload.context == Workload::new(case.model, workload.task).context;
     if case.model.basis.has_layers() || case.model.context_max > Some(workload.context) || !is_default {
         flags = format!("--max-model-len {} {flags}", workload.context);

@@ -25,7 +25,7 @@ pub enum KvDtype {
     Fp8,
 }
 
-/// What is done with the model.
+/// How the model is used: inference or a kind of fine-tuning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Task {
@@ -53,10 +53,10 @@ pub enum Optimizer {
     Adamw8bit,
 }
 
-/// What must fit.
+/// The task and settings that determine memory use.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Workload {
-    /// What is done.
+    /// Inference or a kind of fine-tuning.
     pub task: Task,
     /// The format of the weights.
     pub quant: Quant,
@@ -101,9 +101,9 @@ impl Workload {
 /// One kind of GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gpu {
-    /// As NVML reports it.
+    /// Total memory, as NVML reports it.
     pub memory_mib: u32,
-    /// Times ten; 0 when unknown.
+    /// CUDA compute capability times ten; 0 when unknown.
     pub compute_capability: u16,
 }
 
@@ -195,7 +195,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// All of it.
+    /// Total bytes.
     pub fn total(&self) -> f64 {
         let parts = [
             self.weights_bytes,
@@ -213,9 +213,9 @@ impl Memory {
 pub struct Estimate {
     /// Whether it fits.
     pub verdict: Verdict,
-    /// What the fullest rank needs.
+    /// The memory that the fullest rank needs.
     pub memory: Memory,
-    /// What a rank may use.
+    /// The memory available to one rank.
     pub usable_bytes: u64,
     /// The longest context whose verdict is `fits`, regardless of what the model was trained for; 0 if none.
     pub context_max: u32,
@@ -226,7 +226,7 @@ pub struct Estimate {
 pub struct Case<'a> {
     /// The model.
     pub model: &'a Architecture,
-    /// What is done with it.
+    /// The workload to size.
     pub workload: Workload,
     /// The GPU with the least memory.
     pub gpu: Gpu,
@@ -235,7 +235,7 @@ pub struct Case<'a> {
 }
 
 impl Case<'_> {
-    /// Sizes it.
+    /// Estimates memory use, and binary-searches for the longest context that fits.
     pub fn estimate(self) -> Estimate {
         let (mut fits, mut fails) = (0, CONTEXT_MAX + 1);
         while fails - fits > 1 {

@@ -1,4 +1,5 @@
-//! Which peers are learners. Their connections run on a separate thread, so that a voter's heartbeat does not wait for them.
+//! Tracks which peers are Raft learners. Their connections run on a separate thread, so that they never delay a voter's
+//! heartbeat.
 
 use std::collections::BTreeSet;
 use std::sync::{OnceLock, PoisonError, RwLock};

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 /// A client that sends nothing for this long has finished.
 const SILENCE: Duration = Duration::from_millis(500);
-/// Bounds what a client that never stops can cost.
+/// Limits the time spent on a client that never stops sending.
 const LINGER_MAX: Duration = Duration::from_secs(10);
 
 /// A stream whose shutdown discards the peer's remaining data.

@@ -1,4 +1,4 @@
-//! Finds leases that fit idle GPUs behind the head of the queue, which is all that a step plans in full.
+//! Backfills idle GPUs from deep in the queue. A scheduler step plans only the head of the queue in full.
 //!
 //! A scan plans the whole queue in order on a snapshot, a bounded part in each step, and the leases that fit there are then
 //! planned on the live state. Because of the snapshot, GPUs that become free during a scan wait for the next one instead of
@@ -164,7 +164,8 @@ type Class<'a> = (
     (u32, Plan, Span),
 );
 
-/// Everything except the duration that decides whether a lease fits. `None` once it has been placed: its history counts too.
+/// Returns everything but the duration that decides whether a lease fits. `None` for a previously placed lease, whose
+/// history also matters.
 fn equivalence_class<'a>(state: &'a State, lease: &'a Lease) -> Option<Class<'a>> {
     if lease.epoch > Epoch(0) {
         return None;

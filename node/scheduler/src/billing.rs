@@ -12,7 +12,7 @@ use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
-/// Time between two reviews, each a pass over the running leases. What a workload runs past its limit meanwhile is free.
+/// Interval between billing checks of the running leases. Usage past a limit between two checks is not charged.
 const REVIEW_MS: u64 = 500;
 
 /// The floating price moves in this many steps, so that one lease more or less seldom changes it.

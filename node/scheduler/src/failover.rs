@@ -1,8 +1,8 @@
-//! Holds a replacement for a lease that waits for a lost node, without committing it.
+//! Reserves standby capacity for a lease that is waiting for an unreachable node.
 //!
-//! The replacement is a placement in flight that was never proposed, so every other plan avoids it. Like a proposal it expires
-//! and is planned again, which notices a standby node that has failed. Only its nodes are logged: they prefetch the lease's data,
-//! and later plans prefer them, also under a new leader.
+//! The standby is tracked as an in-flight placement but never proposed, so other plans avoid its GPUs. Like a proposal,
+//! it expires and is planned again, which detects a failed standby node. Only the node list goes into the Raft log:
+//! those nodes prefetch the lease's data, and later plans prefer them, even under a new leader.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ pub(crate) fn reason(state: &State, lease: &Lease, now: Timestamp) -> Option<Rea
 }
 
 impl Scheduler {
-    /// Returns whether a lease waits for a node, and holds its replacement if that is due. Nothing is preempted for it.
+    /// Returns whether a lease is waiting for a lost node, and reserves standby capacity once failover is near. Never
+    /// preempts.
     pub(crate) fn stand_by(
         &mut self,
         now_ms: u64,
@@ -65,7 +66,7 @@ impl Scheduler {
         true
     }
 
-    /// Logs the node that each lease waits for and its standby nodes, where they have changed.
+    /// Proposes changes to each waiting lease's reason and standby nodes.
     pub(crate) fn report_waits(&self, stamp: Timestamp, state: &State, waiting: &[&Arc<Lease>]) -> Vec<Command> {
         let mut commands = Vec::new();
         for lease in waiting {

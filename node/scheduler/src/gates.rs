@@ -1,4 +1,5 @@
-//! Proposes the steps of gated leases. A tenant's gates take turns at its quota, so a large array starves no other.
+//! Advances gated leases: those kept out of the queue by a dependency, quota or other condition, and job arrays. A
+//! tenant's gated leases share its quota round-robin, so that a large array cannot starve the others.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +13,7 @@ use holdfast_storage::machine::state::Lease;
 
 use crate::REPROPOSE_MS;
 
-/// Most proposals for one tenant at a time, so that its backlog does not crowd the log.
+/// Maximum in-flight proposals per tenant, so that its backlog does not flood the Raft log.
 const BATCH_MAX: usize = 64;
 
 /// A lease and, for an array, its number of unstarted tasks, which distinguishes the proposals for successive tasks.
@@ -49,7 +50,7 @@ impl Gates {
     }
 }
 
-/// Whether `later` would take room that `first` waits for.
+/// Whether `later` would consume the quota or limit that `first` is waiting for.
 fn competes(state: &State, (first, wait): &(&Lease, Wait), later: &Lease) -> bool {
     let [one, other] = [first, later].map(|lease| &lease.requested.request);
     one.is_cpu_only() == other.is_cpu_only()

@@ -1,7 +1,7 @@
 //! Holds back the new leases of a tenant that is over its storage quota, or that keeps GPUs without running on them.
 //!
-//! Pulling images and inputs is not billed. A sandboxed tenant's time in that state is a leaky bucket, which running drains. The
-//! bucket is the leader's memory, so a new leader starts it empty.
+//! Pulling images and inputs is not billed, so a leaky bucket limits it for each sandboxed tenant: preparing fills the
+//! bucket and running drains it. Buckets are kept in the leader's memory, and start empty after a leader change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,8 @@ use crate::REPROPOSE_MS;
 
 /// The size of the bucket: twice the longest preparation of one lease.
 const UNBILLED_MS_MAX: u64 = 2 * 3_600_000;
-/// A running GPU pays for this many preparing ones, so a sweep of short tasks with large inputs never fills the bucket.
+/// One running GPU offsets this many preparing ones, so a sweep of short tasks with large inputs never fills the
+/// bucket.
 const PREPARING_PER_RUNNING: u64 = 3;
 /// While a tenant has no GPUs, its bucket drains this many times slower than it fills.
 const IDLE_SLOWDOWN: u64 = 8;

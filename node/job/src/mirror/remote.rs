@@ -17,12 +17,12 @@ use crate::secret::{Owner, Values};
 use crate::slots::{Slot, Slots};
 use crate::voter::{self, Request};
 
-/// The chunks of packs, in their order.
+/// Each pack's table of contents: its chunks, in stored order.
 pub(super) type Tables = BTreeMap<PackName, Vec<Chunk>>;
 /// Fails once the operation is cancelled.
 pub(super) type Permit<'a> = &'a (dyn Fn() -> io::Result<()> + Sync);
 
-/// Checks of a bucket that run at once. A slow server holds a thread for each, even after the request has timed out.
+/// Limits concurrent bucket checks. A slow server ties up a thread for each, even after the request has timed out.
 static CHECKS: Slots = Slots::new(32, 4);
 
 pub(super) fn admit_check(tenant: &TenantId) -> io::Result<Slot<'static>> {
@@ -61,7 +61,7 @@ impl Remote {
             .collect())
     }
 
-    /// Oldest first.
+    /// Lists the manifests, oldest first.
     pub(super) fn manifests(&self) -> io::Result<Vec<ManifestName>> {
         self.list(MANIFESTS, ManifestName::parse).map(Vec::from_iter)
     }
@@ -77,7 +77,7 @@ impl Remote {
         )
     }
 
-    /// Makes `tables` those of `packs`, without the damaged ones.
+    /// Updates `tables` to cover exactly `packs`, fetching the missing tables. Damaged packs are left out.
     pub(super) fn load(
         &self,
         tables: &mut Tables,

@@ -27,7 +27,7 @@ use crate::volume_files::{admit, admit_list, take_turn};
 
 /// Ample for the chunks of the largest upload.
 const ARCHIVE_LIST_BYTES_MAX: u64 = 4 << 20;
-/// A list of many short attributes grows by this factor when it is decoded.
+/// Memory growth factor when decoding a file list with many short attributes.
 const LIST_GROWTH: u64 = 6;
 /// Progress is reported at every 64 MiB.
 const PROGRESS_SHIFT: u32 = 26;

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const JSON_BYTES_MAX: usize = 4 << 20;
 /// Tries of a download that makes no progress. The backoff grows by a second with each.
 const TRIES: u64 = 4;
-/// With any of these, a workload may connect where its node cannot.
+/// Proxy and CA variables, which may let a workload reach a hub that its node cannot.
 const ROUTE_VARIABLES: [&str; 7] = [
     "HTTPS_PROXY",
     "HTTP_PROXY",
@@ -46,7 +46,7 @@ pub(super) struct Hub<'a> {
     clients: [Client; 2],
 }
 
-/// A signed URL is a credential, so it stays out of the log.
+/// Converts an error without its URL: a signed URL is a credential and must not be logged.
 fn text(error: reqwest::Error) -> io::Error {
     io::Error::other(chain(&error.without_url()))
 }
@@ -104,7 +104,8 @@ impl<'a> Hub<'a> {
         url
     }
 
-    /// Leaves a model to the workload if a mirror serves its files, but not the API that has failed with `error`.
+    /// Turns an API `error` into `LEFT_TO_WORKLOAD` if the endpoint is a mirror that serves files but lacks the hub's
+    /// API.
     pub(super) fn classify(&self, error: io::Error, name: &str, revision: &str) -> io::Error {
         use io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
         let config = self.get(self.url(&format!("{name}/resolve/{revision}/config.json"), None), 0);
@@ -128,7 +129,7 @@ impl<'a> Hub<'a> {
         }
     }
 
-    /// Follows redirects. Each is held to the policy, and only the endpoint itself gets the token.
+    /// Follows redirects, checking each against the egress policy. The token is sent only to the endpoint's origin.
     async fn get(&self, mut url: Url, offset: u64) -> io::Result<Response> {
         for _ in 0..=REDIRECTS_MAX {
             self.parts.egress.parse_url(url.as_str()).map_err(forbidden)?;

@@ -47,7 +47,8 @@ impl Config {
         named.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
-    /// Returns the words that go before a lease's command, as `docker run [--entrypoint PROGRAM] IMAGE COMMAND` has them.
+    /// Returns the arguments to prepend to a lease's command, following
+    /// `docker run [--entrypoint PROGRAM] IMAGE COMMAND`.
     pub(crate) fn before(&self, entrypoint: Option<&str>, command: &[String]) -> io::Result<Vec<String>> {
         let mut words = entrypoint.map_or_else(|| self.words("Entrypoint"), |program| vec![program.to_owned()]);
         // `ENTRYPOINT [""]` clears that of the base image.
@@ -90,7 +91,7 @@ impl Config {
         signal.ok().map(|signal| signal as i32)
     }
 
-    /// Its `USER`, by the accounts in the unpacked image.
+    /// Resolves `USER` against the accounts in the unpacked image.
     pub(crate) fn user(&self, root: &Path) -> io::Result<User> {
         let read = |name: &str| {
             let file = Dir::open(root, None).and_then(|root| root.read_through_links(name.as_ref()));

@@ -49,7 +49,7 @@ pub(crate) fn view(host: &Host<'_>) -> io::Result<(Vec<Bind>, Vec<PathBuf>)> {
     Ok((visible, hidden))
 }
 
-/// The node's data, homes outside `/home`, and volumes.
+/// Returns the paths to hide: the node's data, homes outside `/home`, and volumes.
 fn private(host: &Host<'_>) -> Vec<PathBuf> {
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let homes = passwd
@@ -68,7 +68,8 @@ fn private(host: &Host<'_>) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The path, or its outermost parent that a sandbox cannot enter: nor can runc, to cover something below it.
+/// Returns the outermost ancestor that a sandbox cannot enter, or else `path`. runc cannot enter it either, so it
+/// cannot mount over anything below it.
 fn outermost_closed(path: &Path) -> &Path {
     let is_closed = |parent: &&Path| parent.metadata().is_ok_and(|found| found.mode() & 0o001 == 0);
     let parents = path.ancestors().filter(|parent| parent.parent().is_some());

@@ -42,7 +42,7 @@ const GPU: &str = "get_mempolicy mbind migrate_pages move_pages set_mempolicy se
 /// Reported as absent, so that libraries fall back. The flags of `clone3` are in memory, where a filter cannot see them.
 const ABSENT: [&str; 4] = ["clone3", "io_uring_enter", "io_uring_register", "io_uring_setup"];
 
-/// The other families are rarely used kernel code, or reach the hypervisor.
+/// Allowed socket families. The others are rarely used kernel code, or reach the hypervisor.
 const FAMILIES: [i32; 6] = [
     libc::AF_UNIX,
     libc::AF_INET,
@@ -51,7 +51,8 @@ const FAMILIES: [i32; 6] = [
     libc::AF_PACKET,
     libc::AF_IB,
 ];
-/// The default, 32-bit, an old version number, both, no address randomisation for debuggers, and the query.
+/// Allowed `personality` arguments: `PER_LINUX`, `PER_LINUX32`, `UNAME26`, the last two combined, `ADDR_NO_RANDOMIZE`
+/// for debuggers, and the query.
 const PERSONALITIES: [u32; 6] = [0, 0x8, 0x2_0000, 0x2_0008, 0x4_0000, u32::MAX];
 const NAMESPACES: i32 = libc::CLONE_NEWCGROUP
     | libc::CLONE_NEWIPC

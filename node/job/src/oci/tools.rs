@@ -14,7 +14,8 @@ use crate::tree::Dir;
 
 const LIBRARIES: &str = "/holdfast/lib";
 const LOADER: &str = "ld.so";
-/// Debian's and Alpine's `/etc/profile` reset `PATH` before they read this, also in shells that tmux or VS Code start.
+/// A profile script that restores `PATH`. Debian's and Alpine's `/etc/profile` reset it, also in shells that tmux or VS
+/// Code start.
 const PROFILE: (&str, &str) = ("/etc/profile.d/00-holdfast.sh", "PATH=${HOLDFAST_PATH:-$PATH}\n");
 
 /// Parses the output of `ldd` into names and paths.
@@ -65,7 +66,7 @@ pub(super) fn binds(public: &Path, image: &Path) -> io::Result<Vec<Bind>> {
     Ok(binds)
 }
 
-/// The words that start `holdfast` in the container of the run with this directory.
+/// Returns the command line that starts `holdfast` inside the container of the run at `directory`.
 pub(crate) fn program(directory: &Path) -> Vec<String> {
     let mut words = Vec::new();
     if directory.join(PUBLIC_DIR).join("lib").join(LOADER).exists() {

@@ -5,10 +5,11 @@ use std::io;
 use holdfast_executor::supervisor::setup::IdMap;
 use holdfast_proto::limits::FIRST_SANDBOX_UID;
 
-/// Above all that `useradd`, systemd and Docker hand out.
+/// Start of the sandbox id ranges, above every id that `useradd`, systemd and Docker allocate.
 const FIRST_RANGE: u32 = 1 << 31;
 
-/// Root is the tenant's uid, so that the files that it owns on volumes are root's. The range follows from that uid.
+/// Derives a sandbox's id map from its tenant's uid. Container root maps to that uid, so it owns the tenant's files on
+/// volumes.
 pub(crate) fn ids_of(uid: u32) -> IdMap {
     let offset = uid
         .checked_sub(FIRST_SANDBOX_UID)
@@ -16,7 +17,7 @@ pub(crate) fn ids_of(uid: u32) -> IdMap {
     let base = offset.and_then(|offset| offset.checked_add(FIRST_RANGE));
     IdMap {
         root: uid,
-        // The last id of all means "none".
+        // The range must exclude `u32::MAX`, which means "no id".
         base: base.filter(|base| base.checked_add(IdMap::COUNT).is_some()),
     }
 }
@@ -27,7 +28,7 @@ pub(crate) struct User {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) groups: Vec<u32>,
-    /// Its name and home, if the image knows it.
+    /// The user's name and home directory, if the image has an account for it.
     pub(crate) account: Option<(String, String)>,
 }
 

@@ -1,6 +1,6 @@
 //! Completes an ended run's outputs with the files that the rank saved before a restart.
 //!
-//! Not at the start, because scripts expect to create their output directory.
+//! This happens at the end of the run, because scripts expect to create their output directory themselves.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ impl Member {
             exists |= found.is_some();
             places.push((base(output), found.unwrap_or_else(|| self.path_of(output))));
         }
-        // Then the earlier outputs stay as they are.
+        // This attempt wrote no outputs, so the earlier ones stay in place.
         if !exists {
             return Ok(());
         }
@@ -43,7 +43,8 @@ impl Member {
             bundle.map_err(|error| failed("cannot read them", &error))?,
             |mut entry, content| {
                 self.permit()?;
-                // Higher bits mark what was uploaded or restored. This attempt had that too, and has deleted it.
+                // The high mode bits mark uploaded or restored files. This attempt started with those too, so a missing
+                // one was deleted on purpose.
                 let is_written = entry.mode >> 16 == 0;
                 let Some((root, path)) = place_of(&entry.path)
                     .filter(|_| is_written)

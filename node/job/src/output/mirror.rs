@@ -1,6 +1,6 @@
 //! Copies the newest checkpoint to `URL/LEASE/ID/`, then names it in `URL/LEASE/latest`.
 //!
-//! Each such prefix is complete, so any S3 client can fetch it. The server copies the files that an earlier one has.
+//! Each prefix holds a full checkpoint, so any S3 client can fetch it. Unchanged files are copied server-side.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -19,10 +19,10 @@ use crate::bucket::{Bucket, PART_BYTES, Writer, in_parallel, key_name};
 use crate::secret::Values;
 use crate::{lock, manifest};
 
-/// The content of each object of the last complete checkpoint, and of the failed rounds since.
+/// The digest of each object written for the last complete checkpoint, or by a failed round since.
 pub(super) type Objects = Mutex<BTreeMap<Key, Digest>>;
 
-/// The object, size and content of files, by path.
+/// Each file's object key, size and digest, by path.
 type Files<'a> = BTreeMap<&'a str, (Key, u64, Digest)>;
 
 fn unreadable(error: holdfast_checkpoint::Error) -> io::Error {

@@ -88,7 +88,7 @@ impl Round<'_> {
             false => self.member.permit(),
         };
         match self.writer.complete(write, &mut &*file, bytes, &permit) {
-            // A torn copy must not replace a whole one. The next round takes it.
+            // A torn copy must not replace an intact object. The next round uploads the file.
             Err(_) if changed() => Ok(None),
             put => put.map(|tag| Some((before, tag))),
         }

@@ -22,7 +22,8 @@ use crate::secret::Values;
 use crate::tool::NODE_LACKS;
 use crate::tree::{Dir, normal};
 
-/// Libraries that would otherwise choose the outbound interface, whose address is the same on every rank.
+/// Variables that select a library's network interface. The default is the outbound one, whose address is the same on
+/// every rank.
 const INTERFACE_VARIABLES: [&str; 6] = [
     "GLOO_SOCKET_IFNAME",
     "NCCL_SOCKET_IFNAME",
@@ -41,7 +42,8 @@ impl RunRequirements {
         image.filter(|_| !has_command || self.fields.entrypoint.is_some() || self.fields.image_args == Some(true))
     }
 
-    /// Everything but the mounts, which need the run's files, and the devices, which are verified after the downloads.
+    /// Plans the container except for its mounts, which need the run's files, and its devices, which are verified after
+    /// the downloads.
     pub(super) fn plan(&self, parts: &Parts, image: Option<&UnpackedImage>, network: Network) -> io::Result<Plan> {
         let (state, work, docker) = ((parts.state)(), &self.order.work, self.as_docker(image));
         let cwd = work.requested.workload.folder.clone();
@@ -60,7 +62,8 @@ impl RunRequirements {
                 "the image's USER is {uid}:{gid}, but a sandbox has ids up to {last}"
             )));
         }
-        // The host's files are read-only, so root would gain nothing, and programs such as sshd would expect more of it.
+        // Run as non-root: the host's files are read-only anyway, and programs such as sshd expect root to have more
+        // privileges.
         if let Some(ids) = self.ids.filter(|ids| image.is_none() && ids.base.is_some()) {
             (user.uid, user.gid) = (ids.root, ids.root);
             user.account = Some((self.tenant().to_string(), oci::WORKSPACE.to_owned()));
@@ -96,7 +99,8 @@ impl RunRequirements {
             let hosts = Vec::new();
             return Ok(Network::Private { rank, hosts });
         }
-        // RoCE needs the host's interfaces. A lease from before private networks may share its nodes, which the filter cannot.
+        // RoCE needs the host's interfaces. A lease that predates private networks may share its nodes, which the
+        // filter does not support.
         if self.fields.whole_nodes.is_none() {
             return Ok(Network::Host);
         }
@@ -258,7 +262,7 @@ impl RunRequirements {
             .collect()
     }
 
-    /// The variables with the address of rank 0, if that is not its node's.
+    /// Returns the variables that point to rank 0 on a private network. Empty with host networking.
     pub(super) fn leader_variables(&self, network: &Network) -> Values {
         if !network.is_private() {
             return Values::new();

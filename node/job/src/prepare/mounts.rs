@@ -20,7 +20,8 @@ use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
 use crate::{failed, scratch, volume};
 
-/// In a workspace's layer, where the workload cannot see it: the paths at which the last start mounted driver files.
+/// Lists the paths at which the last start mounted driver files. Stored in a workspace's layer, hidden from the
+/// workload.
 const DRIVER_LIST: &str = "holdfast/driver-files.json";
 const DRIVER_LIST_BYTES_MAX: u64 = 1 << 20;
 
@@ -30,7 +31,7 @@ impl RunRequirements {
         self.fields.mounts.iter().flatten().find(|mount| mount.is_root())
     }
 
-    /// Restores the volumes that it writes. Returns the failure if the lease must end for it; an error moves the lease.
+    /// Restores the run's writable volumes. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it.
     pub(super) fn restore_written(&self, parts: &Parts) -> io::Result<Option<io::Error>> {
         let Err(error) = parts.runtime.block_on(parts.volumes().prepare(self.order.run)) else {
             return Ok(None);
@@ -40,7 +41,8 @@ impl RunRequirements {
         if error.kind() == NODE_LACKS && !is_lost {
             return Err(error);
         }
-        // The failed attempt is accepted like any other, so whatever directory is here would be saved as the newest.
+        // Volumes are saved after a failed attempt too, so a stale directory left here would become the newest
+        // snapshot.
         for (_, volume) in state
             .mounted_by(self.order.run.lease)
             .filter(|(mount, _)| mount.writable)
@@ -60,7 +62,8 @@ impl RunRequirements {
             .is_some_and(|lease| lease.failed_on.contains(&parts.node))
     }
 
-    /// A failed restore moves the lease. A first start ends once it is sent back to a node that has failed it.
+    /// Classifies a failed restore as a node fault, which reschedules the lease, unless this is a first start that has
+    /// already failed on this node.
     fn blame(&self, parts: &Parts, error: &io::Error) -> io::Error {
         let kind = if self.first && self.has_failed_here(parts) {
             io::ErrorKind::Other
@@ -73,7 +76,7 @@ impl RunRequirements {
     /// Puts the root in place, and returns the mounts of the volumes.
     pub(super) fn mount(&self, preparation: &Preparation<'_>, owner: Option<u32>) -> io::Result<Vec<Bind>> {
         let (parts, run) = (preparation.parts, &self.order.folder);
-        // An earlier try may have left some of it.
+        // Remove leftovers from an earlier try.
         [WORK_DIR, LAYER_DIR, TMP_DIR]
             .iter()
             .for_each(|name| scratch::discard(parts, &run.join(name)));
@@ -137,7 +140,8 @@ impl RunRequirements {
         Ok(())
     }
 
-    /// Removes the empty files on which the last start mounted its driver. They would pass for a broken one on another node.
+    /// Removes the empty mount points of the last start's driver files. On another node they would look like a broken
+    /// driver.
     pub(super) fn replace_driver_files(&self, plan: &Plan) -> io::Result<()> {
         let Some(image) = plan.image.as_ref().filter(|_| self.root_mount().is_some()) else {
             return Ok(());

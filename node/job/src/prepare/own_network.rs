@@ -18,7 +18,7 @@ use crate::tool::NODE_LACKS;
 use crate::trial::{self, Trial};
 
 impl RunRequirements {
-    /// Chooses its network. Blocks.
+    /// Chooses the run's network. Blocks.
     pub(super) fn network(&self, parts: &Parts) -> io::Result<Network> {
         let default = self.default_network(&(parts.state)())?;
         if self.fields.own_network != Some(true) || default.is_private() {
@@ -72,7 +72,8 @@ impl RunRequirements {
         )
     }
 
-    /// A bind alone would miss an instance that is still loading, and with `SO_REUSEPORT` the two would get each other's requests.
+    /// Reserves a host port with a marker file. A test bind alone would miss an instance that is still loading, and
+    /// with `SO_REUSEPORT` the two would get each other's requests.
     fn claim_host_port(&self, parts: &Parts, port: u16) -> io::Result<()> {
         static CLAIMING: Mutex<()> = Mutex::new(());
         let _claiming = lock(&CLAIMING);

@@ -1,4 +1,5 @@
-//! Gives a run without a checkpoint what its upload and its inputs have put at `--checkpoint-dir`.
+//! Seeds the checkpoint directory with the uploaded and input files at `--checkpoint-dir`, if the run has no
+//! checkpoint.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ impl RunRequirements {
         let (parts, run, lease) = (preparation.parts, &self.order.folder, self.order.run.lease);
         let cwd = plan.map_or(&self.order.work.requested.workload.folder, |plan| &plan.cwd);
         let work = Dir::open(&run.join(WORK_DIR), plan.and_then(Plan::owner))?;
-        // Nothing runs yet, so a path without symlinks stays one.
+        // The workload has not started, so no symlink can appear after this check.
         let covered = self.covered_by_checkpoints(cwd.as_deref().unwrap_or(WORKSPACE).as_ref());
         let Some(covered) = covered.filter(|covered| work.descend(covered).is_ok()) else {
             return Ok(());

@@ -32,7 +32,7 @@ impl RunRequirements {
         ports.filter_map(|port| port.name.as_ref().zip(port.template.as_ref()))
     }
 
-    /// Returns the words that go before the command, and adds the directory for sockets to a container.
+    /// Returns the arguments to prepend to the command, and mounts the socket directory in a container.
     pub(super) fn template_wrapper(
         &self,
         preparation: &Preparation<'_>,
@@ -72,7 +72,7 @@ impl RunRequirements {
         Ok(words)
     }
 
-    /// Returns its path as the workload sees it.
+    /// Creates the socket directory and returns its path as the workload sees it.
     fn create_sockets_dir(&self, plan: Option<&mut Plan>) -> io::Result<PathBuf> {
         let (run, path) = (&self.order.folder, self.order.folder.join(SOCKETS_DIR));
         Dir::open(run, plan.as_deref().and_then(Plan::owner))?.create(SOCKETS_DIR.as_ref())?;

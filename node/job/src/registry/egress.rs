@@ -1,4 +1,4 @@
-//! Holds skopeo to the egress policy wherever a registry redirects it or sends it for a token.
+//! Enforces the egress policy on skopeo, including on redirects and token requests.
 //!
 //! skopeo starts in an empty network namespace, whose only way out is an HTTPS proxy that this daemon serves.
 
@@ -23,7 +23,7 @@ use crate::{lock, tool};
 
 /// More than the head of any `CONNECT` request or its response.
 const HEAD_BYTES_MAX: usize = 8 << 10;
-/// How long one address of a host has to connect before the next is tried beside it, as in Go.
+/// Delay before racing a host's next address (Happy Eyeballs), as in Go.
 const HEAD_START: Duration = Duration::from_millis(300);
 
 /// The `host:port` targets of a mirror, which is exempt from the policy. Without a port, it has those of HTTPS and HTTP.

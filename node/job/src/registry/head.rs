@@ -19,11 +19,11 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
 /// The result of a `HEAD` request for a tag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Head {
-    /// It names this digest.
+    /// The tag resolves to this digest.
     Digest(String),
-    /// It does not exist, or not for these credentials.
+    /// The tag does not exist, or these credentials have no access.
     Denied,
-    /// It is over its limit or has failed, with this status.
+    /// The registry returned a rate limit or server error.
     Failing(StatusCode),
     /// The registry is unreachable, or returns no digest.
     Unknown,
@@ -76,7 +76,7 @@ impl Request {
         Some((client.ok()?.build().ok()?, url))
     }
 
-    /// The last response, which is the token server's if that fails.
+    /// Sends the `HEAD`, authenticating if challenged. Returns the token server's response if that server fails.
     async fn manifest(&self, scheme: &str) -> Option<Response> {
         let (client, url) = self.client(&format!("{scheme}://{}", self.location)).await?;
         let head = || client.head(url.clone()).header(ACCEPT, MANIFESTS);

@@ -1,4 +1,4 @@
-//! Pins an image reference to a digest, with as few counted requests as the registry allows.
+//! Pins an image reference to a digest, minimizing the requests that count towards the registry's pull limit.
 
 use std::io;
 use std::sync::Arc;
@@ -31,12 +31,12 @@ const REQUIREMENT_CHARS_MAX: usize = 4_096;
 type Check<'a> = &'a dyn Fn() -> io::Result<()>;
 
 impl Registry<'_> {
-    /// Returns the image as its registry has it now, or during an outage as it had it last.
+    /// Resolves the reference. During a registry outage, returns the last known digest.
     pub(crate) fn resolve(&self, owner: Owner<'_>) -> Result<PinnedImage, JobError> {
         let restricted = self.sources.iter().any(|source| source.restricted);
         let key = format!("{}{} {} {restricted}", self.repository, self.version, self.auth);
         let (key, now_ms) = (blake3::hash(key.as_bytes()).to_hex(), self.parts.clock.wall_ms());
-        // Its own entry too, which other tenants' lookups cannot push out.
+        // Public images are also cached per tenant, where other tenants' lookups cannot evict them.
         let is_public = self.auth["auths"].as_object().is_none_or(serde_json::Map::is_empty);
         let owners: Vec<_> = is_public
             .then_some(None)
@@ -90,7 +90,7 @@ impl Registry<'_> {
             (Head::Digest(digest), Some(known)) if known.reference.ends_with(&format!("@{digest}")) => {
                 match known.is_stale {
                     false => Ok(known.clone()),
-                    // It may be from a lease, which does not record all of the image's metadata.
+                    // A stale entry may come from a lease, which does not record all of the image's metadata.
                     true => look_up().or_else(|_| Ok(known.clone())),
                 }
             }
@@ -206,7 +206,7 @@ impl Registry<'_> {
             Some(index) => {
                 let all = architectures_of(index.iter().map(|entry| &entry["platform"]).collect());
                 let chosen = all.iter().find(|name| *name == architecture()).or(all.first());
-                // It only steers placement, so a pull may still try.
+                // The config only guides placement, so ignore a failure: the pull may still succeed.
                 let config = chosen.and_then(|name| config_for(name).ok());
                 (all, config.unwrap_or_default())
             }
@@ -251,7 +251,7 @@ impl Registry<'_> {
                 true => format!("; a private image needs `holdfast secret set {REGISTRY_AUTH}`"),
                 false => String::new(),
             };
-            // skopeo begins by blaming the name, whatever went wrong.
+            // skopeo reports every failure as a name parsing error, so strip that prefix.
             let cause = text
                 .split_once("\": ")
                 .filter(|_| text.starts_with("Error parsing image name"))

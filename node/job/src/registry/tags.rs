@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::Parts;
 use crate::lock;
 
-/// Beside the runs, with one file for each tenant, and one for what was read without credentials.
+/// Cache directory beside the runs, with one file per tenant and one for anonymous lookups.
 const TAGS_DIR: &str = "tags";
 /// References that are kept for one tenant.
 const ENTRIES_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! Stores, expires and evicts the logs of ended runs.
+//! Stores, expires and evicts the logs of ended runs. A bucket here is a directory of the local log store.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,7 +26,8 @@ const SMALL_LOGS_PERCENT: u64 = 1;
 /// The least disk space that a file with data takes.
 const BLOCK_BYTES: u64 = 4_096;
 
-/// When the lease of each run on disk ended, noted before the state forgets it. Held while a bucket is filled or removed.
+/// The end time of each run's lease, recorded before the state drops the lease. The lock also serializes adding to a
+/// bucket and removing it.
 static ENDS: Mutex<BTreeMap<RunKey, Timestamp>> = Mutex::new(BTreeMap::new());
 
 /// The size of each bucket, and its modification time when it was measured. Only eviction changes a stored run.
@@ -98,7 +99,8 @@ pub(super) fn bytes(parts: &Parts) -> u64 {
     measure(parts).iter().map(|(_, bytes)| *bytes).sum()
 }
 
-/// Deletes the logs of forgotten leases, from the largest run of the largest bucket on, while the disk `is_short` of space.
+/// Deletes the logs of leases that are no longer in the state, largest bucket and run first, while the disk `is_short`
+/// of space.
 pub(super) fn evict(parts: &Parts, is_short: impl Fn() -> bool) {
     let mut buckets = measure(parts);
     buckets.sort_by_key(|(_, bytes)| Reverse(*bytes));
@@ -164,7 +166,7 @@ pub(super) fn evict_recent(parts: &Parts, ended: Vec<(RunKey, PathBuf)>, is_shor
     }
 }
 
-/// Puts live leases last, and spares as many small logs from the end as fit their part of the disk.
+/// Orders logs for eviction, live leases last. The last small logs are exempt, up to `SMALL_LOGS_PERCENT` of the disk.
 fn eviction_order(mut logs: Vec<Candidate>, disk: Disk) -> Vec<PathBuf> {
     logs.sort_by_key(|log| log.is_live);
     let (mut budget, mut order) = (disk.total / 100 * SMALL_LOGS_PERCENT, Vec::new());
@@ -194,7 +196,7 @@ fn truncate(stream: &Path) -> io::Result<()> {
         .filter(|path| *path != last)
         .try_for_each(fs::remove_file)?;
     let marker = stream.join(format!("out.{end:020}.log"));
-    // Created first, it keeps the end offset through a crash. Without a free inode, the rename alone must do.
+    // Create the marker first, so that the end offset survives a crash. Without a free inode, rely on the rename alone.
     let _ = File::create(&marker);
     let emptied = File::create(last)?;
     fs::rename(last, marker)?;

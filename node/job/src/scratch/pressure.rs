@@ -22,13 +22,13 @@ use crate::lock;
 
 /// The longest time between two measurements of the runs.
 const MEASURE_EVERY_MS: u64 = 60_000;
-/// Time for eviction to free a full disk before another tenant's workload is killed, or one without evidence against it.
+/// Grace period for eviction to free a full disk, before killing a second tenant's workload or one not seen writing.
 const EVICTION_MS: u64 = 15_000;
 /// How long a request for room waits for a killed workload to end.
 const END_WAIT_MS: u64 = 5_000;
 /// How much a run may add to its volumes between two snapshots while its tenant is over the quota.
 const OVER_QUOTA_BYTES: u64 = 128 << 20;
-/// A share of a node's GPUs is counted in this many parts.
+/// The denominator of GPU shares, which are in parts per million.
 const WHOLE: u64 = 1_000_000;
 
 /// The tenant whose workload was last killed for being over its allowance, and when.
@@ -42,7 +42,7 @@ struct Usage {
     volumes: BTreeMap<RunKey, MountUsage>,
     cache: u64,
     images: u64,
-    /// Its part of the node's GPUs, of [`WHOLE`].
+    /// The tenant's share of the node's GPUs, out of [`WHOLE`].
     share: u64,
 }
 
@@ -71,7 +71,7 @@ type Tenants = BTreeMap<TenantId, Usage>;
 fn share_of(state: &State, parts: &Parts, run: RunKey) -> Option<u64> {
     let member = state.leases.get(&run.lease)?.placement.as_ref()?.member(parts.node)?;
     if member.allocation.devices.is_empty() {
-        // Without GPUs, it is its share of the node's memory.
+        // A CPU-only lease's share is its fraction of the node's memory.
         let all_mib = state.nodes.get(&parts.node)?.inventory.as_ref()?.memory_mib;
         return (u64::from(member.allocation.memory_mib) * WHOLE).checked_div(all_mib.into());
     }
@@ -128,15 +128,16 @@ fn unlinked(directory: &Path) -> u64 {
         .sum()
 }
 
-/// The tenants' space that no running workload has. It includes their stores, so that one's uploads shrink nobody's allowance.
+/// Free space plus all tenants' stored data. The latter counts so that one tenant's uploads shrink no other's
+/// allowance.
 fn other_space(parts: &Parts, disk: Disk) -> u64 {
     let state = (parts.state)();
     let stores = state.tenants.keys().map(|tenant| parts.engine.stored_bytes(tenant));
     stores.fold(disk.free, u64::saturating_add)
 }
 
-/// Returns the tenant that is furthest over its allowance, and by how much. The allowance is its GPUs' share of the space that
-/// tenants have or could get. One that has less than `least` is never the cause.
+/// Returns the tenant furthest over its allowance, and by how much. The allowance is the tenant's GPU share of all
+/// space used by or available to tenants. Tenants using less than `least` bytes are ignored.
 fn furthest_over(tenants: &Tenants, other: u64, least: u64) -> Option<(&TenantId, u64)> {
     let space = tenants.values().map(Usage::total).fold(other, u64::saturating_add);
     let excess = tenants
@@ -149,7 +150,7 @@ fn furthest_over(tenants: &Tenants, other: u64, least: u64) -> Option<(&TenantId
         .map(|(excess, tenant)| (tenant, excess))
 }
 
-/// Whether eviction may still be freeing what a killed workload of another tenant had.
+/// Whether eviction may still be freeing the files of a killed workload whose tenant is not `except`.
 fn is_evicting(parts: &Parts, except: Option<&TenantId>) -> bool {
     let recent =
         |(tenant, at_ms): &(TenantId, u64)| Some(tenant) != except && parts.clock.boot_ms() < at_ms + EVICTION_MS;
@@ -165,7 +166,7 @@ fn choose_victim(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId,
     Some((run, stopped(parts, tenant, excess)))
 }
 
-/// Records that a tenant is stopped, and returns why.
+/// Records a kill against a tenant, and returns the reason to report.
 fn stopped(parts: &Parts, tenant: &TenantId, excess: u64) -> String {
     *lock(&STOPPED) = Some((tenant.clone(), parts.clock.boot_ms()));
     format!(
@@ -174,7 +175,8 @@ fn stopped(parts: &Parts, tenant: &TenantId, excess: u64) -> String {
     )
 }
 
-/// Whether the stores, of `stored` bytes, are more to blame for a full disk than a tenant: they are larger, or it is within its allowance.
+/// Whether a full disk is due to `stored` data rather than this tenant, which uses less than that or is within its
+/// allowance.
 fn is_crowded_out(tenants: &Tenants, usage: &Usage, stored: u64, disk: Disk) -> bool {
     let space = tenants
         .values()
@@ -183,7 +185,7 @@ fn is_crowded_out(tenants: &Tenants, usage: &Usage, stored: u64, disk: Disk) -> 
     stored >= disk.floor() && usage.total() <= stored.max(usage.allowance(space).saturating_sub(disk.margin()))
 }
 
-/// Returns the reason for killing a run. If that is stored data, its lease fails over.
+/// Returns the reason for killing a run. If stored data filled the disk, also makes the lease fail over.
 fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: &str) -> String {
     let stored = other_space(parts, disk) - disk.free;
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
@@ -220,7 +222,7 @@ fn has_other_nodes(parts: &Parts) -> bool {
         .any(|node| *node != parts.node && state.is_in_service(*node))
 }
 
-/// Kills another tenant's workload if that is over its allowance by what `tenant` lacks, and waits for its end. Blocks.
+/// Kills a workload of another tenant that is at least `bytes` over its allowance, and waits for it to exit. Blocks.
 pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
     let disk = Disk::of(parts);
     let tenants = measure(parts, disk, false);
@@ -260,7 +262,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
 struct Meter {
     /// Each run's usage, with its tenant's cache, when the disk was last above its margin.
     baseline: BTreeMap<RunKey, u64>,
-    /// The least that each run's volumes have had.
+    /// The smallest size seen for each run's volumes, from which growth is measured.
     volume_bytes: BTreeMap<RunKey, u64>,
     /// Bytes that could still be written before any limit, at the last measurement.
     headroom: u64,
@@ -271,8 +273,8 @@ struct Meter {
     critical_since_ms: Option<u64>,
 }
 
-/// Kills the workloads that are over their scratch limit or whose cache is over its tenant's quota. Returns the least that is left
-/// of any limit.
+/// Kills workloads over the scratch limit, or whose cache exceeds the tenant's quota. Returns the smallest remaining
+/// headroom.
 fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
     let (state, mut headroom) = ((parts.state)(), limit);
     for (tenant, usage) in tenants {
@@ -313,7 +315,7 @@ fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
 impl Meter {
     fn look(&mut self, parts: &Arc<Parts>) {
         let (disk, now_ms) = (Disk::of(parts), parts.clock.boot_ms());
-        // Space that a deletion frees is there for a run to take.
+        // Raise the threshold when a deletion frees space, because a run could consume that space unnoticed.
         self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
         self.critical_since_ms.take_if(|_| disk.free >= disk.floor() / 4);
         let is_known = |run: &RunKey| self.baseline.keys().any(|known| known.lease == run.lease);
@@ -327,7 +329,8 @@ impl Meter {
         }
         let with_cache = |usage: &Usage| Vec::from_iter(usage.runs.iter().map(|(run, own)| (*run, own + usage.cache)));
         let measured: BTreeMap<_, _> = tenants.values().flat_map(with_cache).collect();
-        // A fast writer keeps writing during the measurement, and would be as far ahead again at the next check.
+        // Extrapolate from the space used during the measurement: a fast writer may hit the floor before the next
+        // check.
         let free = Disk::of(parts).free;
         let is_late = free.saturating_sub(2 * disk.free.saturating_sub(free)) < disk.floor();
         let mut culprits = match free < disk.margin() || is_late {
@@ -350,7 +353,8 @@ impl Meter {
         if !culprits.is_empty() || disk.free >= disk.margin() {
             self.baseline = measured;
         }
-        // In steps, so that a run just below its limit or a disk near its margin is not measured without pause.
+        // Keep a minimum step, so that a run just below its limit or a disk near its margin is not measured
+        // continuously.
         self.headroom = headroom
             .min(disk.free.saturating_sub(disk.margin()) / 2)
             .max(disk.floor().min(limit) / 32);
@@ -419,7 +423,8 @@ impl Meter {
         grown.into_iter().map(|(_, run)| run).collect()
     }
 
-    /// The writer to kill of a sandboxed tenant that is furthest over its allowance, or with `all` every one that could be a writer.
+    /// Selects runs to kill if the tenant furthest over its allowance is sandboxed: its fastest-growing run or, with
+    /// `all`, every likely writer.
     fn hoarders(
         &self,
         parts: &Parts,
@@ -437,7 +442,7 @@ impl Meter {
         };
         let mut own = self.growing(parts, disk, measured);
         own.retain(|run| tenants[tenant].runs.contains_key(run));
-        // One that has written less than a floor's worth is not why the disk is full.
+        // A run that has written less than `disk.floor()` bytes did not fill the disk.
         let mut others = own.split_off(own.len().min(1));
         others.retain(|run| all && written(&parts.directory(*run)) >= disk.floor());
         own.into_iter()
@@ -491,10 +496,11 @@ fn empty_cache(cache: &Path) {
     storage::changed(cache);
 }
 
-/// Ordinary eviction waits for the run's end to be committed, and a neighbour that writes meanwhile would be killed too.
+/// Empties a cache now. Ordinary eviction waits for the run's exit to commit, and another writer could be killed
+/// meanwhile.
 fn evict_cache(parts: &Parts, cache: PathBuf) {
     let emptying = parts.runtime.spawn_blocking(move || empty_cache(&cache));
-    // The next check would find the disk as full as before. The last of its space is not risked for that.
+    // Wait, or the next check would find the disk still full. Stop waiting if free space is about to run out.
     let (deadline_ms, disk) = (parts.clock.boot_ms() + END_WAIT_MS, Disk::of(parts));
     while (disk.floor() / 16..disk.margin()).contains(&Disk::of(parts).free)
         && !emptying.is_finished()
@@ -534,7 +540,7 @@ fn has_newcomer(parts: &Parts, is_known: impl Fn(&RunKey) -> bool, volumes: &BTr
     })
 }
 
-/// Also reports through the log, because the disk may have no room for the workload's output. The kill does not wait for that.
+/// Kills a run and reports why asynchronously through the Raft log, because the disk may have no room for its output.
 fn kill_and_report(parts: &Arc<Parts>, run: RunKey, reason: &str) {
     let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
     parts.runtime.spawn_blocking(move || reporter.report(run, &text));

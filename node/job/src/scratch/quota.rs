@@ -35,7 +35,8 @@ struct Attributes {
     rest: [u32; 3],
 }
 
-/// Limits the project of a directory, and returns it. `None` if the file system has no project quotas.
+/// Sets the limit of a directory's project, and returns the project ID. `None` if the file system has no project
+/// quotas.
 fn set_limit(directory: &Path, bytes: Option<u64>) -> io::Result<Option<u32>> {
     let file = File::open(directory)?;
     let project = FIRST_PROJECT + (file.metadata()?.ino() % u64::from(FIRST_PROJECT)) as u32;
@@ -74,7 +75,8 @@ fn assign(fd: BorrowedFd<'_>, project: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Holds what a container writes in its run's directory to the scratch limit. Its output and records stay outside the project.
+/// Applies the scratch limit to a container's writable directories. The run's logs and records stay outside the
+/// project.
 pub(crate) fn limit_run(parts: &Parts, run: &Path) -> io::Result<()> {
     let Some(project) = set_limit(run, Some(Disk::of(parts).limit(parts)))? else {
         return Ok(());
@@ -89,7 +91,8 @@ pub(crate) fn limit_run(parts: &Parts, run: &Path) -> io::Result<()> {
         })
 }
 
-/// Holds a cache to its tenant's quota. One that has files already joins no project: they could not be renamed within it.
+/// Applies the tenant's quota to a cache. A non-empty cache is not assigned to the project, because renaming its
+/// existing files would then fail.
 pub(crate) fn limit_cache(cache: &Path, bytes: Option<u64>) -> io::Result<()> {
     match set_limit(cache, bytes)? {
         Some(project) if fs::read_dir(cache)?.next().is_none() => assign(File::open(cache)?.as_fd(), project),

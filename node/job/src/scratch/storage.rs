@@ -66,7 +66,7 @@ fn settled_size(parts: &Parts, path: &Path) -> u64 {
     }
 }
 
-/// Has a cache or an image measured again when its size is next needed.
+/// Invalidates the recorded size of a cache or an image.
 pub(crate) fn changed(path: &Path) {
     lock(&SIZES).remove(path);
 }
@@ -92,7 +92,7 @@ pub(crate) fn claim_cache(
         Dir::open(&layer, owner)?.create(CACHES_DIR.as_ref())?;
         return Ok(layer.join(CACHES_DIR));
     }
-    // A cache that got its last workload killed must not kill the next.
+    // Drop an over-quota cache, or the new workload would be killed for it too.
     if quota.is_some_and(|quota| quota < scratch::Disk::of(parts).total && settled_size(parts, &path) >= quota) {
         scratch::discard_unused(parts, &path);
     }
@@ -184,7 +184,8 @@ pub(crate) fn check_image(parts: &Parts, tenant: &TenantId, image: &Path) -> io:
     )))
 }
 
-/// Deletes a tenant's cache, or its use of an image and then the image if no other tenant has it. False while the tenant uses it.
+/// Deletes a tenant's cache, or its reference to an image and then the image if unreferenced. Returns false if the
+/// tenant is using it.
 fn give_up(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path) -> bool {
     if kind == NodeFiles::Cache {
         return scratch::discard_unused(parts, path);

@@ -1,4 +1,4 @@
-//! The disk space of volumes' directories: which of them may go, and how much room their next snapshots need.
+//! Disk accounting for volume directories: which can be evicted, and how much space their next snapshots need.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use super::{Disk, children, claims, discard, discard_unused, oldest_first, stora
 use crate::context::{MOUNTS_DIR, Parts};
 use crate::lock;
 
-/// The ids that a directory's files have. A restore writes it last, and a deletion removes it first.
+/// Records the id mapping of a directory's files, and marks it complete: a restore writes it last, and a deletion
+/// removes it first.
 pub(crate) const OWNERS_FILE: &str = "owners.json";
 
 /// How much of each working copy the chunk store has.

@@ -1,7 +1,8 @@
-//! Stores a working copy as a snapshot of one moment.
+//! Stores a working copy as a point-in-time snapshot.
 //!
-//! Each pass scans the tree and reads what has changed since the last. Passes get shorter, until one sees at most one file grow. If the
-//! tree never rests, the workload is paused for the last one, as in a live migration.
+//! Like pre-copy live migration, each pass scans the tree and reads the changes since the last pass. The capture ends
+//! when nothing changes during a pass except appends to one file. If the passes do not converge, the workload is paused
+//! for the last one.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -27,7 +28,7 @@ use super::path::{Cursor, at, shown};
 use super::scan::{self, Entry, Listing, Stamp, Stat};
 use crate::scratch::volumes::set_stored;
 
-/// Passes before the workload is paused, and the most while older entries keep disappearing.
+/// The number of passes before the workload is paused, and the upper limit while older entries keep disappearing.
 const PASSES: u32 = 2;
 const PASSES_MAX: u32 = 8;
 /// Up to this many changed entries are synced one by one. More are cheaper to sync with their whole file system.
@@ -35,9 +36,10 @@ const SYNCED_SINGLY_MAX: usize = 64;
 /// A new or growing file of this size is only opened during a pause, and read afterwards.
 const DEFERRED_BYTES_MIN: u64 = 16 << 20;
 const DEFERRED_MAX: usize = 256;
-/// So is any larger file, which would outlast the pause. While it keeps changing, the passes in between skip it.
+/// Larger files are always deferred, because reading them would outlast the pause. Intermediate passes skip them while
+/// they keep changing.
 const REREAD_BYTES_MAX: u64 = 512 << 20;
-/// A write stamps its file when it begins. Files that changed this recently are read again by the next capture.
+/// A write updates the ctime when it begins, not when it ends, so the next capture rereads files changed this recently.
 const WRITE_SECONDS_MAX: i64 = 30;
 /// Bounds an extended attribute's value, and the list of their names, in Linux.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
@@ -61,14 +63,15 @@ struct Capturer<'a> {
 #[derive(Default)]
 struct Pass {
     syncs_all: bool,
-    /// The files that were read during a pause, which does not wait for the disk.
+    /// Files read during a pause. They are fsynced afterwards, to keep the pause short.
     unsynced: Vec<File>,
     deferred: Vec<(File, Entry)>,
-    /// Something changed between the beginning of the scan and its reading.
+    /// An entry changed between the start of the scan and being read.
     is_torn: bool,
     /// Something changed other than `growing`.
     needs_pause: bool,
-    /// The inode of one file that is being appended to. Two could refer to each other.
+    /// The inode of the one file that may grow without a pause. Two such files could refer to each other and be
+    /// inconsistent.
     growing: Option<u64>,
     /// The files that kept an earlier version.
     outdated: Vec<String>,
@@ -131,7 +134,8 @@ pub(super) fn run(capture: &Capture, run: &Path, owners: Owners, writer: Writer)
 }
 
 impl Capturer<'_> {
-    /// Returns the rows of the last pass, and whether they are of one moment.
+    /// Repeats passes until the tree is stable. Returns the last pass's rows, and whether they are point-in-time
+    /// consistent.
     fn converge(&mut self, run: &Path, listing: &mut Listing) -> io::Result<(Rows, bool)> {
         let (began, mut passes, mut older_before, mut has_paused) = (*listing.period.start(), 0, 0, false);
         loop {
@@ -146,7 +150,8 @@ impl Capturer<'_> {
                 .filter(|entry| entry.stat.stamp.changed < began)
                 .count();
             let resting = (!self.pass.needs_pause).then(|| Vec::from_iter(self.resting(listing)));
-            // An appended line may refer to a file that was written after the scan, so only a second scan proves the rest.
+            // An appended line may refer to a file written after the scan, so rescan to confirm that nothing else
+            // changed.
             if let Some(resting) = resting {
                 listing.refresh(self.root)?;
                 if self.resting(listing).eq(resting) {
@@ -283,7 +288,8 @@ impl Capturer<'_> {
         }
     }
 
-    /// `None` if the entry is gone. Its stamp differs afterwards unless the row is what was listed.
+    /// Reads an entry, or returns `None` if it is gone. Changes the entry's stamp if the row differs from the scanned
+    /// version.
     fn read(&mut self, cursor: &mut Cursor<'_>, entry: &mut Entry) -> io::Result<Option<Row>> {
         let content = match entry.stat.kind {
             FileType::RegularFile => {
@@ -326,6 +332,7 @@ impl Capturer<'_> {
             self.pass.deferred.push((file.try_clone()?, later));
             return Ok(self.row(entry, Content::File(0, Vec::new())));
         }
+        // Invalidate the stamp. It is restored below if the file did not change while it was read.
         entry.stat.stamp.changed = (0, 0);
         if let Some(earlier) = earlier.as_ref().filter(|_| self.busy.contains(&before.inode)) {
             self.pass.outdated.push(shown(&entry.path));
@@ -359,7 +366,7 @@ impl Capturer<'_> {
         Ok(earlier.filter(|_| !is_append).unwrap_or(row))
     }
 
-    /// Whether a file of this size, which was read as `row`, is an earlier version and more.
+    /// Whether the file, which was read as `row` and now has `size` bytes, is `earlier` with data appended.
     fn extends(&mut self, file: &File, row: &Row, earlier: &Row, size: u64) -> bool {
         let end = |row: &Row| {
             row.extents()

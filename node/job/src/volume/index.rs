@@ -15,7 +15,7 @@ use super::scan::{Listing, Stamp};
 const INDEX_FILE: &str = "index-1";
 const SUMMARY_FILE: &str = "summary";
 
-/// Rows in list order, each with the stamp that vouches for it, if one does.
+/// Rows in list order, and for each the file stamp for which it is known to be valid, if any.
 pub(super) type Rows = (Vec<Row>, Vec<Option<Stamp>>);
 
 #[derive(Default)]

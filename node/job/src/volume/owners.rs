@@ -44,7 +44,7 @@ impl Owners {
         }
     }
 
-    /// Never an id outside a sandbox's own. `None` leaves the owner as it is.
+    /// Maps a container id to the host's, never outside a sandbox's range. `None` leaves the owner unchanged.
     pub(super) fn on_host(self, id: u32) -> Option<u32> {
         match self {
             Self::Sandbox(ids) => ids.on_host(id).or(Some(ids.root)),
@@ -53,7 +53,7 @@ impl Owners {
         }
     }
 
-    /// Returns an extended attribute for a snapshot, unless it is the host's business.
+    /// Translates an extended attribute for a snapshot. Returns `None` for a host-specific one.
     pub(super) fn attribute_inside(self, name: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         translate(
             name,
@@ -63,7 +63,7 @@ impl Owners {
         )
     }
 
-    /// The inverse.
+    /// The inverse of `attribute_inside`.
     pub(super) fn attribute_on_host(self, name: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         translate(
             name,

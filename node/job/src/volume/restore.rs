@@ -29,7 +29,8 @@ struct Target {
     owners: Owners,
 }
 
-/// The daemon trusts the paths of the tops, and keeps its own files beside them.
+/// Whether a row is a directory in `TOPS` or lies below one. The daemon trusts those paths, and keeps its own files
+/// beside them.
 fn belongs(row: &Row) -> bool {
     TOPS.iter().any(|(top, _)| match row.path.strip_prefix(top.as_bytes()) {
         Some([]) => row.content == Content::Directory,
@@ -99,7 +100,7 @@ fn spread(batches: Vec<Vec<Piece>>) -> impl Iterator<Item = Vec<Piece>> {
     numbered.into_iter().map(|(_, batch)| batch)
 }
 
-/// Creates the tops that a snapshot lacks.
+/// Creates the directories in `TOPS` that a snapshot lacks.
 pub(super) fn complete(directory: &Path, owners: Owners) -> io::Result<()> {
     for (path, mode) in TOPS
         .map(|(top, mode)| (directory.join(top), mode))
@@ -149,13 +150,13 @@ impl Target {
         tokio::task::spawn_blocking(write).await?
     }
 
-    /// Also finishes a file that has no other extent.
+    /// Writes one extent, and applies the metadata if it is the file's only one.
     fn write(&self, cursor: &mut Cursor<'_>, row: &Row, offset: u64, data: &[u8]) -> io::Result<()> {
         let (parent, name) = cursor.parent(&row.path)?;
         let file = create(parent, name)?;
         file.write_all_at(data, offset)?;
         if row.extents().len() == 1 {
-            self.describe(&file, row)
+            self.apply_metadata(&file, row)
         } else {
             Ok(())
         }
@@ -164,8 +165,8 @@ impl Target {
     fn finish(&self, cursor: &mut Cursor<'_>, row: &Row) -> io::Result<()> {
         let ((parent, name), mode) = (cursor.parent(&row.path)?, Mode::from_raw_mode(row.mode & 0o777));
         match &row.content {
-            Content::File(..) => return self.describe(create(parent, name)?, row),
-            Content::Directory => return self.describe(open_directory(parent, name)?, row),
+            Content::File(..) => return self.apply_metadata(create(parent, name)?, row),
+            Content::Directory => return self.apply_metadata(open_directory(parent, name)?, row),
             Content::HardLink(original) => {
                 let mut other = Cursor::new(&self.root);
                 let (directory, original) = other.parent(original)?;
@@ -190,8 +191,9 @@ impl Target {
         )
     }
 
-    /// The owner comes first, because changing it clears set-ID bits and capabilities.
-    fn describe(&self, file: impl AsFd, row: &Row) -> io::Result<()> {
+    /// Applies a row's size and metadata. The chown precedes the mode and attributes, because it clears set-ID bits and
+    /// capabilities.
+    fn apply_metadata(&self, file: impl AsFd, row: &Row) -> io::Result<()> {
         let ((uid, gid), end) = (
             self.owner(row),
             row.extents()

@@ -106,7 +106,7 @@ pub(super) fn over_limit(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::FileTooLarge, what)
 }
 
-/// Opens nothing, so it is safe on an entry of any type.
+/// Returns an `O_PATH` descriptor, which has no side effects on any type of entry.
 pub(super) fn handle(parent: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<OwnedFd> {
     fs::openat(
         parent,

@@ -102,7 +102,7 @@ pub(crate) fn read(parts: &Parts, snapshot: &Arc<Snapshot>, chunks: Vec<Chunk>) 
     SyncIoBridge::new_with_handle(StreamReader::new(Box::pin(data)), parts.runtime.clone())
 }
 
-/// Blocks.
+/// Writes the `wanted` path to `out` as a tar archive. Blocks.
 pub(crate) fn write(parts: &Parts, wanted: &VolumePath, out: &mut dyn Write) -> io::Result<()> {
     let (state, path) = ((parts.state)(), &wanted.path);
     let volume = super::find(&state, wanted.volume)?;
@@ -136,7 +136,7 @@ pub(crate) fn write(parts: &Parts, wanted: &VolumePath, out: &mut dyn Write) -> 
             .chain(path_of(stored).iter().skip(top.iter().count()))
             .collect()
     };
-    // Dropping the builder after an error would end the archive.
+    // Dropping the builder after an error would write the end marker, making a truncated archive look complete.
     let mut archive = ManuallyDrop::new(tar::Builder::new(out));
     for group in groups(&members) {
         let extents = group
@@ -172,7 +172,7 @@ pub(crate) fn write(parts: &Parts, wanted: &VolumePath, out: &mut dyn Write) -> 
     Ok(())
 }
 
-/// Cuts after each large file, so that its chunks are not in memory once for each of its names.
+/// Batches members, ending a batch after each large file so that hard links do not multiply its chunk list in memory.
 fn groups<'a, 'b>(members: &'a [Member<'b>]) -> impl Iterator<Item = &'a [Member<'b>]> {
     members
         .chunks(4_096)

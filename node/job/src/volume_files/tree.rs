@@ -54,7 +54,7 @@ impl Layout {
         normal(&Path::new(home).join(path.strip_prefix("~").unwrap_or(path)))
     }
 
-    /// Returns the row's path for an absolute one.
+    /// Maps an absolute path, as the workload sees it, to its path in the snapshot.
     fn stored(self, path: &Path) -> io::Result<PathBuf> {
         let roots: &[_] = match self {
             Self::Volume => &[("/", WORK)],
@@ -187,7 +187,7 @@ impl Merge {
                     }
                 }
                 (Content::Directory, false) => return Err(invalid("a file cannot replace a directory")),
-                // Otherwise what the workspace has deleted from its image would come back.
+                // Mark the directory opaque, or image files that the workspace deleted would reappear.
                 (Content::Whiteout, true) => row.attributes.push(("trusted.overlay.opaque".into(), "y".into())),
                 (Content::Whiteout, false) => {}
                 (_, true) => return Err(invalid("it is a file or a symlink, and symlinks are not followed")),

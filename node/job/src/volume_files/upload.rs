@@ -65,7 +65,7 @@ struct Store<'a> {
     parts: &'a Parts,
     tenant: &'a TenantId,
     writer: Writer,
-    /// The chunks that cost nothing more.
+    /// Chunks that are already stored, and so add nothing to the quota.
     known: BTreeSet<Chunk>,
     added_bytes: u64,
 }
@@ -99,7 +99,7 @@ impl Store<'_> {
     }
 }
 
-/// Stores the archive and returns its rows. Each is merged on trial, so that a conflict ends the upload at once.
+/// Stores the archive and returns its rows. A dry-run merge of each row ends the upload at the first conflict.
 fn receive(input: &mut Input<'_>, volume: VolumeRef<'_>, path: &str) -> io::Result<(Writer, Vec<Row>)> {
     let (parts, tenant) = (input.parts, &volume.name.tenant);
     let base = super::open(parts, volume, volume.status.head)?.inspect(|base| base.finish());
@@ -190,7 +190,7 @@ pub(crate) fn run(
     };
     let (_turn, state) = (take_turn(&tenant, is_wanted)?, (parts.state)());
     let volume = find(&state, id)?;
-    // At best, the copy repeats all that the volume has.
+    // A lower bound on the new data, assuming that the upload duplicates everything in the volume.
     let least = bytes.saturating_sub(volume.head().map_or(0, |head| head.bytes));
     let unfetched = volume
         .head()

@@ -58,7 +58,7 @@ struct Handover {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// Returns whether the node has the whole log.
+    /// One step of copying a log. Returns whether the receiver has the whole log.
     Store(Log, Step),
     /// The sender has copied all its logs in this drain.
     Copied(Timestamp),
@@ -93,7 +93,7 @@ pub(crate) fn hand_over(parts: &Arc<Parts>, node: NodeId) -> bool {
     let Some(drain) = drain_of(&state, node) else {
         return false;
     };
-    // Rolling maintenance returns the node with its disk.
+    // After rolling maintenance the node returns with its disk, so its logs need no copy.
     let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
     let returns = steps.any(|step| step.node == node && step.phase == StepPhase::Draining);
     // A node that its provider has terminated would only make each poll time out.
@@ -259,7 +259,7 @@ fn receive(parts: &Parts, state: &State, from: NodeId, log: Log, step: Step) -> 
                 .create_new(offset == 0)
                 .open(staged.join(name))?;
             file.write_all_at(&STANDARD.decode(base64).map_err(io::Error::other)?, offset)?;
-            // Each chunk, so that the Raft log's fsync never waits behind a whole segment.
+            // Fsync each chunk, so that the Raft log's fsync never waits behind a whole segment.
             file.sync_data()?;
         }
         Step::Commit { bytes } => {

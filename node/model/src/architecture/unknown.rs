@@ -9,7 +9,7 @@ use crate::{config, weights};
 const LAYERS: &[&str] = &["num_hidden_layers", "n_layer", "n_layers", "num_layers"];
 
 impl Architecture {
-    /// A model of unknown size, with what its config says about valid layouts. What it omits rules out no layout.
+    /// Reads only the layout constraints of a model of unknown size. Values missing from the config rule out no layout.
     pub fn without_size(root: &Value) -> Self {
         let text = config::language_model(root);
         let config = Config(&text);

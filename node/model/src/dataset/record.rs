@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// What the recipe cannot train on, and the fields, roles and part types that hold it.
+/// Unsupported kinds of data, each with the field names, roles and part types that indicate it.
 const UNSUPPORTED: [(&str, &str); 13] = [
     (
         "preference pairs",
@@ -116,7 +116,7 @@ pub(super) fn check_supported(name: &str) -> Result<(), String> {
     }
 }
 
-/// Exports give every row every column, and fill the unused ones with these.
+/// Whether a value is empty. Exports give every row every column, and fill the unused ones with such values.
 fn is_blank(value: &Value) -> bool {
     match value {
         Value::Null => true,

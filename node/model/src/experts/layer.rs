@@ -5,9 +5,9 @@ use std::collections::BinaryHeap;
 
 use super::Topology;
 
-/// The least loaded GPUs, with which a busy one may trade.
+/// How many of the least loaded GPUs a busy one may swap experts with.
 const PARTNERS: usize = 12;
-/// Trades after a fresh packing. More gain little.
+/// Swaps after a fresh packing. More gain little.
 const POLISH_STEPS: usize = 4;
 
 /// Non-negative floats order like their bits.
@@ -37,7 +37,7 @@ pub(super) struct Layer<'a> {
     loads: &'a [f64],
     slots: Vec<u32>,
     per_gpu: usize,
-    /// GPUs trade only within runs of this many.
+    /// The pool size. Experts move only within a pool of consecutive GPUs.
     pool_gpus: usize,
     /// Each expert's number of copies.
     copies: Vec<u32>,
@@ -109,7 +109,8 @@ impl<'a> Layer<'a> {
         let mut slots: Vec<Option<u32>> = (0..topology.gpus).flat_map(of_gpu).collect();
         let mut copies = vec![0_u32; loads.len()];
         slots.iter().flatten().for_each(|expert| copies[*expert as usize] += 1);
-        // Experts without a copy come first. They take the empty slots, and then those of the copies that are missed least.
+        // Place experts without a copy first. They take empty slots, and then replace the least useful redundant
+        // copies.
         let load_with = |expert: usize, copies: u32| {
             if copies == 0 {
                 u64::MAX
@@ -240,7 +241,7 @@ impl<'a> Layer<'a> {
         best
     }
 
-    /// Makes the move that gains most for each slot that it changes. Returns whether there was one.
+    /// Applies the swap or copy with the best gain per changed slot. Returns whether there was one.
     fn relieve(&mut self, gpu: usize, limit: f64) -> bool {
         let partners: Vec<usize> = self.pool(gpu).into_iter().take(4 * PARTNERS).collect();
         match (self.best_swap(gpu, &partners, limit), self.best_copy(gpu, limit)) {
@@ -274,7 +275,7 @@ impl<'a> Layer<'a> {
     }
 }
 
-/// What the search lowers: a GPU's load above the limit, squared, so that the busiest count most.
+/// The cost that the search minimizes: a GPU's load above the limit, squared, so that the busiest count most.
 fn cost(load: f64, limit: f64) -> f64 {
     (load - limit).max(0.0).powi(2)
 }

@@ -4,7 +4,7 @@ use super::SLOTS_MAX;
 use crate::{LineError, sheet};
 
 const LAYERS_MAX: usize = 1_024;
-/// What spreadsheets put between groups of thousands.
+/// Thousands separators that spreadsheets use.
 const SEPARATORS: [char; 7] = [',', '.', ' ', '\'', '’', '\u{a0}', '\u{202f}'];
 /// Labels of a last column or row that adds up the others.
 const TOTALS: [&str; 4] = ["total", "totals", "sum", "grand total"];
@@ -25,7 +25,7 @@ fn is_layer(name: &str) -> bool {
     name.trim().to_lowercase().starts_with("layer")
 }
 
-/// pandas and NumPy users get the columns' numbers as a header.
+/// Whether the cells are 0, 1, 2, …, the default header of a pandas or NumPy export.
 fn is_counting(cells: &[String]) -> bool {
     cells.len() > 2
         && cells
@@ -60,7 +60,7 @@ fn groups_thousands(rows: &[sheet::Row], separator: char) -> bool {
         })
 }
 
-/// Counts the label columns before the experts and the total columns after them. Neither may hide an expert.
+/// Counts the leading label columns and trailing total columns. Fails if either could be an expert's column.
 fn margins(names: &[String], rows: &[sheet::Row]) -> Result<(usize, usize), LineError> {
     let has_label = names.first().is_some_and(|name| name.is_empty() || is_layer(name));
     let has_total = names.last().is_some_and(|name| is_total(name));

@@ -133,7 +133,8 @@ impl Quic {
         let Prober { me, process, .. } = self.prober;
         match self.probe(me, at).await {
             Some(Response::Text(text)) => text.lines().next() != Some(&process.to_string()),
-            // It is not this process, and an ordinary handshake shows whether it is this node.
+            // The responder runs an earlier release, so it is another process. An ordinary handshake shows whether it
+            // has this node's identity.
             Some(Response::Unsupported) => {
                 let name = dialled_name(me, self.main.cluster);
                 self.main.connect(at, Class::Control, &name).await.is_ok()

@@ -75,7 +75,7 @@ impl CustomCertificate {
         self.current().cert.clone()
     }
 
-    /// Follows the files forever. While they are broken, the last good pair stays in use.
+    /// Reloads the files periodically, forever. While they are invalid, the last good pair stays in use.
     pub async fn follow(self: Arc<Self>) {
         let mut reported = None;
         loop {
