@@ -18,7 +18,7 @@ use crate::volume::kind_in;
 /// How often an idle stream checks its token. Waking every stream for every commit would cost more.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The lease or volume that a member's request is about. The request ends when that is no longer shared.
+/// The lease or volume that a member's request accesses. The request is aborted once the resource is no longer shared.
 #[derive(Clone, Default)]
 pub(crate) struct Subject(Option<Entity>);
 
@@ -48,7 +48,7 @@ fn check(api: &Api, caller: &Caller, subject: &Subject) -> Result<(), &'static s
     let state = api.parts().committed.state();
     remaining_validity(&state, caller, token_time(api)).ok_or("the token was revoked or has expired")?;
     match &subject.0 {
-        // An import may be about to create it.
+        // An import may be about to create the volume.
         Some(Entity::Volume(name)) if state.volume(name).is_err() => Ok(()),
         Some(entity) if !caller.is_admitted(&state, entity) => Err(UNSHARED),
         _ => Ok(()),
@@ -65,7 +65,8 @@ pub(crate) async fn ended(api: &Api, caller: &Caller, subject: &Subject) -> &'st
     }
 }
 
-/// Aborts a streamed response, such as logs or a download, so that the client does not take it for complete.
+/// Aborts a streamed response, such as logs or a download, when the caller loses access. A clean end would look like a
+/// complete response.
 pub(crate) async fn guard(State(api): State<Api>, path: RawPathParams, mut request: Request, next: Next) -> Response {
     let subject = Subject::parse(&request, &path).unwrap_or_default();
     request.extensions_mut().insert(subject.clone());

@@ -23,13 +23,13 @@ use crate::order::tenant_of;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 
-/// Unlike [`OfUser`], it lets the parameters of a list pass.
+/// Unlike [`OfUser`], accepts unknown fields, so that list parameters are not rejected.
 #[derive(Deserialize)]
 pub(crate) struct ListQuery {
     pub(crate) tenant: Option<TenantId>,
 }
 
-/// Whose secret a request changes.
+/// Selects the tenant and user that own the secret.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct OfUser {
@@ -64,8 +64,8 @@ fn member_of<'a>(state: &'a Machine, caller: &Caller) -> Option<&'a str> {
         .then(|| state.user_of(caller.token).unwrap_or_default())
 }
 
-/// Returns the user whose credentials a request uses: the owner of what it changes, or else the caller. A member always uses their
-/// own, or a shared volume or service would let them read all of its owner's buckets and images.
+/// Returns the user whose credentials a request uses: the owner of `changed`, or else the caller. Members always use
+/// their own credentials. Otherwise a shared volume or service would expose all of its owner's buckets and images.
 pub(crate) fn user_for(api: &Api, caller: &Caller, changed: Option<Entity>) -> Option<String> {
     let state = api.parts().committed.state();
     let owner = changed.and_then(|entity| state.ownership(&entity).owner);

@@ -29,7 +29,7 @@ use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Unlike [`OfTenant`], it lets the parameters of a read pass.
+/// Unlike [`OfTenant`], accepts unknown fields, so that read parameters such as `consistency` are not rejected.
 #[derive(Deserialize)]
 pub(crate) struct ShowQuery {
     tenant: Option<TenantId>,
@@ -60,7 +60,7 @@ fn fields_of(given: ServiceRequestOptions) -> Fields {
     fields
 }
 
-/// The state machine has no time zone database.
+/// Validates the schedules' time zones here, because the state machine has no time zone database.
 fn check_time_zones(settings: &ServiceSettings) -> Result<(), Failure> {
     match settings
         .schedules

@@ -1,6 +1,6 @@
 //! `/v1/session`: a browser's session, which is an access token in a cookie.
 //!
-//! Reading and starting one use only this node's state, so the console opens without a quorum.
+//! Reading or creating a session uses only this node's state, so the console opens without a quorum.
 
 use axum::Json;
 use axum::extract::{Request, State};

@@ -39,7 +39,7 @@ use crate::problem::Failure;
 use crate::voter::is_voter;
 use crate::{Api, body, invitation};
 
-/// Time that a person has at the provider's pages.
+/// Time allowed for signing in at the identity provider.
 const SIGN_IN_WITHIN_S: u64 = 900;
 
 /// Lists the ways to sign in besides an access token.

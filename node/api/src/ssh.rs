@@ -141,7 +141,7 @@ pub(crate) async fn add(
     (stored.token, stored.person) = (Some(caller.token), state.person_of(caller.token).map(str::to_owned));
     let setting = Box::new(Setting::SshKey(tenant.clone(), name.clone(), Some(key.line())));
     let done = issue(&api, &caller, request, Command::Set { setting }).await?;
-    // This replica may not have applied it yet.
+    // This replica may not have applied the command yet.
     let state = api.parts().committed.state();
     let applied = state
         .ssh_key(&tenant, &name)

@@ -129,7 +129,7 @@ pub(crate) async fn delete_lease(
 ) -> Result<Response, Failure> {
     let (lease, change) = (lease.parse()?, Box::new(CheckpointChange::Purge));
     let _slot = api.admit_download(&caller.party())?;
-    // The record may be gone a moment after the command.
+    // Read the state first, because the lease's record may be pruned right after the command.
     let before = fresh(&api).await?.state;
     let array = before
         .array(lease)

@@ -56,7 +56,7 @@ pub struct Manifest {
     pub nodes: usize,
     /// Nodes that contributed.
     pub nodes_included: usize,
-    /// What the bundle lacks.
+    /// Files and directories that could not be collected.
     pub missing: Vec<Missing>,
 }
 
@@ -87,7 +87,7 @@ pub(crate) async fn bundle(State(api): State<Api>, caller: Caller) -> Response {
     let (sender, mut receiver) = mpsc::channel(QUEUE);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(&api, caller, BufWriter::new(Pipe(sender.clone()))) {
-            // Fails if the error is that the client has left.
+            // The send fails if the client has disconnected.
             let _ = sender.blocking_send(Err(error));
         }
     });
@@ -127,7 +127,7 @@ fn write(api: &Api, caller: Caller, out: impl Write) -> io::Result<()> {
             }
             (directory, Err(reason)) => archive.add(&directory, Err(reason))?,
         }
-        // Shows the client progress, also while only dead nodes are left.
+        // Flush so that the client sees progress, even when only unreachable nodes remain.
         archive.tar.get_mut().flush()?;
     }
     for (name, content) in runtime.block_on(shared)? {

@@ -1,7 +1,7 @@
 //! `/v1/telemetry`: the latest reading of each GPU. [`series`] serves their history.
 //!
-//! A tenant is shown only what was measured entirely while it held the GPU. These routes take no `at`, which would let it pair
-//! a past holding with a present reading.
+//! A tenant sees only measurements taken entirely while it held the GPU. These routes do not support historical reads
+//! (`at`), which would let a former holder see current readings.
 
 mod grid;
 mod holding;
@@ -25,9 +25,9 @@ use crate::peer::{self, Figures};
 use crate::problem::Failure;
 use crate::read::read;
 
-/// A GPU whose newest sample is older has stopped responding.
+/// A GPU whose newest sample is older than this is considered unresponsive.
 const SAMPLE_AGE_MS_MAX: u64 = 10 * SAMPLE_PERIOD_MS;
-/// An older rollup does not stand in for a sample.
+/// Maximum age of a rollup that substitutes for a missing sample.
 const ROLLUP_AGE_MS_MAX: u64 = 2 * ROLLUP_PERIOD_MS;
 /// Time that one request may spend on reading rollups that are not cached.
 const READ_WITHIN: Duration = Duration::from_millis(250);
@@ -42,7 +42,7 @@ pub(crate) struct TelemetryQuery {
 struct VisibleGpu {
     gpu: DeviceId,
     node: NodeId,
-    /// The lease that entitles the caller, unless it sees every tenant.
+    /// The lease that gives the caller access. `None` if the caller can see every tenant.
     lease: Option<LeaseId>,
     since_ms: u64,
 }

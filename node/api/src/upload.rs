@@ -17,7 +17,7 @@ use crate::auth::Caller;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 
-/// Enough for the most files, with paths of 200 bytes.
+/// Maximum size of the file list. Fits `FILES_MAX` files with 200-byte paths.
 const LIST_BYTES_MAX: usize = 40 << 20;
 
 fn too_large(detail: String) -> Failure {

@@ -49,7 +49,7 @@ impl Defaults {
     }
 }
 
-/// A command that a request issues beside its main one.
+/// An auxiliary command that a request issues in addition to its main command.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
     Create,
@@ -59,7 +59,7 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Derives its request ID, so that a retry repeats no step.
+    /// Derives the step's request ID from the main one, which makes retries idempotent.
     pub(crate) fn of(self, request: RequestId) -> RequestId {
         let number = match self {
             Self::Create => 1,
@@ -67,7 +67,7 @@ impl Step {
             Self::Undo => 3,
             Self::Snapshot(volume) => 4 + volume.index,
         };
-        // Spread over all bits, because a client may count its IDs up.
+        // Mix into all bits to avoid collisions with a client's sequential IDs.
         let random = request.random ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         RequestId { random, ..request }
     }
@@ -108,7 +108,7 @@ pub(crate) fn find<'a>(state: &'a State, name: &VolumeName) -> Result<VolumeRef<
         .map_err(|rejection| Failure::rejected(rejection, None))
 }
 
-/// Like [`find`], but a colleague's private volume looks like none.
+/// Like [`find`], but reports another member's private volume as not found.
 pub(crate) fn find_for<'a>(state: &'a State, caller: &Caller, name: &VolumeName) -> Result<VolumeRef<'a>, Failure> {
     find_if(state, name, caller.sees_volume(state, name))
 }
@@ -138,7 +138,8 @@ pub(crate) async fn act(
     issue(api, caller, request, action.on(name.clone())).await
 }
 
-/// Names the volume whose snapshots are stored under this ID, if it is not a lease's.
+/// Returns the name of the volume with this ID, or `None` if there is no such volume. Volumes and leases share one ID
+/// space.
 pub(crate) fn describe(state: &State, id: LeaseId) -> Option<String> {
     let name = state.volume_by_id(id)?.name;
     Some(format!("{} {}/{}", name.kind, name.tenant, name.name))
@@ -182,7 +183,7 @@ pub(crate) async fn sync(
     let (reading, committed) = (fresh(api).await?, &api.parts().committed);
     let (before, now) = (find_for(&reading.state, caller, name)?, reading.now);
     let step = Step::Snapshot(before.id()).of(request);
-    // A rollback between two tries of one request is as new as one during a try.
+    // A rollback between retries must fail the request, just like a rollback while it waits.
     let is_retry = outcome(&reading.state, caller, step).is_some();
     let rollback = before.status.rollback;
     let known = rollback.filter(|lost| !is_retry || lost.at.0 < request.client_ms);
@@ -210,7 +211,7 @@ pub(crate) async fn sync(
         if volume.status.dirty.is_none() || volume.status.saved_index >= index {
             return Ok(state);
         }
-        // A failure is reported only now, because the requested attempt may clear it.
+        // Report an earlier save failure only at the deadline, because the requested snapshot may still succeed.
         tokio::select! {
             () = committed.advanced(state.applied.index) => {}
             () = &mut deadline => return Err(match unsaved(&state, volume, now) {
@@ -246,8 +247,8 @@ pub(crate) fn copied_root(options: &LeaseOptions) -> Option<Mount> {
     ))
 }
 
-/// A tenant's saved image takes precedence over the catalog and the registry. A member's private one does so only for them,
-/// or it would replace a public image of its name for everybody.
+/// Returns the root mount if `image` names a saved image. Saved images take precedence over the catalog and the
+/// registry. A member's private image does so only for that member, or it would shadow a public image for everyone.
 fn saved_root(state: &State, tenant: &TenantId, user: Option<&str>, image: &Image) -> Option<Mount> {
     let mount = Mount::new(VolumeKind::Image, image.name.parse().ok()?, String::new(), false);
     let ownership = state.ownership(&Entity::Volume(mount.of(tenant)));
@@ -256,7 +257,8 @@ fn saved_root(state: &State, tenant: &TenantId, user: Option<&str>, image: &Imag
     (applies && image.archive.is_none() && state.volume(&mount.of(tenant)).is_ok()).then_some(mount)
 }
 
-/// Turns an order's saved image and named volumes into mounts, and gives it the image of its root.
+/// Converts a lease request's saved image and named volumes into mounts, and sets the request's image to the root
+/// mount's base image.
 pub(crate) fn take_mounts(
     state: &State,
     tenant: &TenantId,

@@ -111,7 +111,8 @@ pub(crate) async fn import(
 ) -> Result<Response, Failure> {
     let (slot, state, bytes) = (api.admit_stream(&caller.party())?, &reading.state, query.bytes);
     if grant::is_present(request.headers()) {
-        // The node that has the client calls the volume by its ID, and commits what this one builds.
+        // A forwarded import. The client-facing node addresses the volume by ID, and commits the snapshot that this
+        // node builds.
         let volume = state
             .volume_by_id(name.name.as_str().parse()?)
             .filter(|volume| caller.sees_volume(state, volume.name));
@@ -140,7 +141,7 @@ pub(crate) async fn import(
         (_, false) => Some(find_for(state, &caller, &name)?),
     };
     volume.map_or(Ok(()), |volume| check_writable(&api, &caller, state, volume))?;
-    // A copy would silently give up the files that a lost node may still bring back.
+    // An upload would silently discard the unsaved files that a lost node may still recover.
     if let Some(why) = volume
         .filter(|_| query.mirror.is_none())
         .and_then(|volume| unsaved(state, volume, reading.now))
@@ -175,7 +176,7 @@ pub(crate) async fn import(
     .await
 }
 
-/// Rejects now what the log would reject after the transfer.
+/// Dry-runs the import, so that a rejection comes before the transfer instead of after it.
 fn check_writable(api: &Api, caller: &Caller, state: &Machine, volume: VolumeRef<'_>) -> Result<(), Failure> {
     let root = Chunk {
         digest: Digest::default(),

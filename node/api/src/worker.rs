@@ -15,7 +15,7 @@ use holdfast_proto::node::NodeRole;
 use crate::Api;
 use crate::problem::Failure;
 
-/// Whether the leader must serve this request. A drill is meant for the node that gets it.
+/// Whether the request must be forwarded to the leader. Drills are not, because they target the receiving node.
 pub(crate) fn must_relay(api: &Api, request: &Request) -> bool {
     let is_worker = || {
         let state = api.parts().committed.state();
@@ -45,7 +45,7 @@ fn at_leader(api: &Api, uri: &Uri) -> Result<String, Failure> {
     ))
 }
 
-/// Repeats the handshake of a WebSocket that ends in a command.
+/// Forwards a WebSocket handshake to the leader, for a stream that ends by proposing a command.
 pub(crate) async fn relay_upgrade(api: &Api, uri: &Uri, headers: &HeaderMap) -> Result<reqwest::Response, Failure> {
     let mut headers = headers.clone();
     headers.remove(HOST);

@@ -164,7 +164,8 @@ async fn copy(
     if kind == VolumeKind::Image {
         defaults.start = WorkspaceStart::default();
     }
-    // A member's command must not get the secrets and volumes that its names have for the copy's owner.
+    // Drop another member's job settings. In the copy, their secret and volume names would resolve to the new owner's
+    // resources.
     let author = state.ownership(&Entity::Volume(source.clone())).owner;
     if author != state.user_of(caller.token) && author.is_some_and(|user| state.is_restricted(&source.tenant, user)) {
         defaults.start.0.remove("job");

@@ -1,6 +1,6 @@
 //! Exact decimal numbers, on which durations, sizes and money build.
 
-/// Keeps the product of all digits and any unit in use within 128 bits.
+/// Maximum decimal places. Keeps the product of the digits and any unit in use within 128 bits.
 const PLACES_MAX: usize = 18;
 
 /// A non-negative number: `digits / 10^places`.
@@ -14,7 +14,7 @@ impl Decimal {
     /// Parses the number at the start of `text`, such as `2`, `2.90`, `.5` or `1,000.50`, and returns the rest.
     ///
     /// # Errors
-    /// When there is none, or a comma in it could be a decimal comma.
+    /// When `text` does not start with a number, or a comma could be a decimal comma.
     pub fn prefix(text: &str) -> Result<(Self, &str), String> {
         let numeric = |byte: &u8| byte.is_ascii_digit() || b".,".contains(byte);
         let (number, rest) = text.split_at(text.bytes().take_while(numeric).count());
@@ -54,7 +54,7 @@ impl Decimal {
     }
 }
 
-/// Whether the commas can only be thousands separators. That of `1,000` alone could be a decimal comma.
+/// Whether the commas are unambiguously thousands separators. The single comma in `1,000` could be a decimal comma.
 fn is_grouped(whole: &str, fraction: &str) -> bool {
     let groups: Vec<usize> = whole.split(',').map(str::len).collect();
     let regular = matches!(&groups[..], [1..=3, rest @ ..] if rest.iter().all(|digits| *digits == 3));

@@ -47,7 +47,7 @@ impl Error {
     pub fn of_toml(text: &str, error: &toml::de::Error) -> Self {
         let offset = error.span().map_or(0, |span| span.start);
         let mut located = Self::at(text, offset, error.message().replace('\n', " "));
-        // Text pasted from a web page or a word processor has these, and they look right on a screen.
+        // Text pasted from a web page or a word processor often has these look-alike characters.
         let line = text.lines().nth(located.line - 1).unwrap_or_default();
         if line.contains(['\u{a0}', '\u{3000}', '“', '”', '‘', '’']) {
             located
@@ -117,7 +117,7 @@ pub fn from_toml<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     let parsed = toml::Deserializer::parse(&text).map_err(|error| Error::of_toml(&text, &error))?;
     serde_path_to_error::deserialize(parsed).map_err(|error| {
         let mut located = Error::of_toml(&text, error.inner());
-        // A missing key is reported at the start of its table, where another key may stand.
+        // A missing key is reported at the start of its table, and that line may set an unrelated key.
         located.key = None;
         located.under(error.path())
     })

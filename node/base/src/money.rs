@@ -78,7 +78,7 @@ impl Money {
     /// Checks the amount against the tariff's currency.
     ///
     /// # Errors
-    /// When it was written in another.
+    /// When the amount names a different currency.
     pub fn check(&self, currency: &str) -> Result<(), String> {
         let fits = |written: &str| written == currency || codes(written).is_some_and(|codes| codes.contains(&currency));
         match self.currencies.iter().find(|written| !fits(written)) {

@@ -25,7 +25,7 @@ use crate::store::{chunk_of, total};
 use crate::tree::File;
 
 const BLOCK_BYTES: u64 = 512;
-/// Pieces that wait for a slow client.
+/// Buffers queued for a slow client.
 const QUEUE: usize = 8;
 
 type Sender = mpsc::Sender<Result<Bytes>>;
@@ -35,7 +35,7 @@ type Sender = mpsc::Sender<Result<Bytes>>;
 #[serde(default)]
 #[non_exhaustive]
 pub struct Entry {
-    /// That of a directory ends in `/`.
+    /// Directory paths end in `/`.
     pub path: String,
     /// Permission bits.
     pub mode: u32,
@@ -59,7 +59,8 @@ pub struct Contents {
 }
 
 impl Engine {
-    /// Lists what `rank` would be given. With `run`, absolute symlinks into the writer's run directory lead there instead.
+    /// Lists the files that `rank` would restore. If `run` is given, absolute symlinks into the original run directory
+    /// are rewritten to point into `run`.
     pub fn contents(
         &self,
         lease: LeaseId,
@@ -79,8 +80,8 @@ impl Engine {
         })
     }
 
-    /// Returns the inodes of a run's entries that are still as they were restored, each with the shard that supplied it to all
-    /// ranks, or with `None` if it is this rank's own. Blocks.
+    /// Returns the inodes of a run's entries that are unchanged since the restore. Each maps to the rank whose shard
+    /// supplied it to all ranks, or to `None` if the entry is this rank's own. Blocks.
     #[must_use]
     pub fn restored_copies(&self, run: &Path) -> BTreeMap<u64, Option<u32>> {
         let (platform, directory) = (&self.context.platform, run.join(CHECKPOINTS_DIR));
@@ -107,7 +108,7 @@ impl Contents {
         self.layout.omit_superseded(|_, _| false);
     }
 
-    /// The paths of which ranks have different versions.
+    /// Returns the paths whose contents differ between ranks.
     #[must_use]
     pub fn differing(&self) -> Vec<String> {
         let Layout {
@@ -196,7 +197,7 @@ fn header(file: &File, row: Option<&Row>) -> io::Result<Bytes> {
 async fn send(fetcher: &Fetcher, layout: Layout, batches: Vec<Batch>, sender: &Sender) -> Result<()> {
     let put = |bytes: Bytes| async move { sender.send(Ok(bytes)).await.map_err(|_| Error::Disconnected) };
     let zeros = |count: u64| Bytes::from(vec![0; count as usize]);
-    // One at a time: a read that waited for a stalled client would keep its slot from replication.
+    // Fetch sequentially: a read in flight behind a stalled client would hold a slot that replication needs.
     let mut reads = stream::iter(batches).then(|batch| batch.fetch(fetcher)).boxed();
     let mut data = Bytes::new();
     let modified_ns = layout

@@ -30,12 +30,13 @@ use crate::store::{PACK_BYTES, Pin, Store, batches, chunk_of, total};
 use crate::tree::{self, File};
 use crate::wire::Request;
 
-/// Stands for the lease that an upload does not have yet. Being constant, it sends a tenant's uploads to the same replica.
+/// Sentinel for an upload that has no lease yet. Because the ID is constant, a tenant's uploads all replicate to the
+/// same node.
 const NO_LEASE: LeaseId = LeaseId { cell: 0, index: 0 };
-/// Reads that one reader makes at once.
+/// Concurrent reads per reader.
 const READ_AHEAD: usize = 4;
 /// Longest wait for a holder that is unreachable but not lost.
-const RETURN_MS: u64 = 10_000;
+const HOLDER_WAIT_MS: u64 = 10_000;
 
 /// Adds file contents to a tenant's store. All calls block.
 pub struct Writer {
@@ -45,7 +46,7 @@ pub struct Writer {
     pub(crate) pin: Pin,
     pack: PackWriter,
     pack_bytes: u64,
-    /// The store is a [`Cache`], which is never collected and for which nothing is evicted.
+    /// The store is a [`Cache`]: it is never garbage-collected, and writing to it never triggers eviction.
     is_cache: bool,
 }
 
@@ -83,7 +84,7 @@ impl Writer {
         self.put(chunk, data).map(|()| chunk)
     }
 
-    /// Protects a stored chunk from collection. False if it has to be added.
+    /// Pins a stored chunk against garbage collection. Returns false if the chunk is absent and must be added.
     pub fn keep(&self, chunk: Chunk) -> bool {
         self.store.pin_present(&self.pin, chunk)
     }
@@ -142,7 +143,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Stores the list of a bundle and returns it as a shard, or else the chunks that this store lacks.
+    /// Stores a bundle's file list and returns the bundle as a shard. The inner error lists the chunks that this store
+    /// lacks.
     pub fn finish(mut self, entries: &[FileEntry]) -> Result<Result<Shard, Vec<Chunk>>> {
         self.flush()?;
         let data: Vec<Chunk> = entries.iter().flat_map(|entry| &entry.chunks).copied().collect();
@@ -227,7 +229,7 @@ impl Reader {
             if batches.len() == 0 {
                 return fetcher.finish(Ok(())).map(|()| None);
             }
-            // No read stays in flight between two items, where a slow consumer would hold the node's slots.
+            // Finish all reads before yielding, so that a slow consumer cannot hold the node's read slots.
             let mut reads = Vec::new();
             for batch in batches.by_ref().take(READ_AHEAD) {
                 reads.push(read_patiently(&fetcher, &holders, batch));
@@ -243,12 +245,13 @@ impl Reader {
     }
 }
 
-/// A busy holder can miss a few heartbeats, which must not restart a long transfer.
+/// Reads chunks. On failure, waits for unreachable holders and retries once: a busy holder can miss a few heartbeats,
+/// which must not restart a long transfer.
 pub(crate) async fn read_patiently(fetcher: &Fetcher, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
     if let Ok(data) = fetcher.data(holders, chunks.clone()).await {
         return Ok(data);
     }
-    let (context, deadline_ms) = (&fetcher.context, fetcher.context.clock.boot_ms() + RETURN_MS);
+    let (context, deadline_ms) = (&fetcher.context, fetcher.context.clock.boot_ms() + HOLDER_WAIT_MS);
     let is_away = |node: &NodeId| context.state().status_of(*node) == NodeStatus::Unreachable;
     while holders.iter().any(is_away) && context.clock.boot_ms() < deadline_ms {
         context.runtime.sleep(CHECK_MS).await;
@@ -262,7 +265,8 @@ impl Engine {
         Ok(Writer::new(&self.context, tenant, self.context.open_store(tenant)?))
     }
 
-    /// Has `free_space` called with a tenant and the bytes that it needs, before a write fails for lack of them. It may block.
+    /// Registers a callback that runs before a write fails for lack of disk space. It receives the tenant and the bytes
+    /// needed, and may block.
     pub fn on_shortage(&self, free_space: impl Fn(&TenantId, u64) + Send + Sync + 'static) {
         self.context.free_space.get_or_init(|| Box::new(free_space));
     }
@@ -290,7 +294,8 @@ impl Engine {
             .min(uploaded)
     }
 
-    /// Deletes those uploads soon. False while the tenant writes outputs or volumes, which are held alike until their commit. Blocks.
+    /// Releases a tenant's unused uploads for garbage collection. Returns false if they must stay because the tenant is
+    /// writing outputs or volumes, whose uncommitted chunks share the same pins. Blocks.
     pub fn release_uploads(&self, tenant: &TenantId) -> bool {
         let state = self.context.state();
         let mut placed = state
@@ -306,7 +311,7 @@ impl Engine {
         store.map(|store| self.context.holds.release(&store, tenant)).is_ok()
     }
 
-    /// Returns the size of a bundle as its holders have it. A list of ordinary length is not counted.
+    /// Returns a bundle's size as stored by its holders, excluding the first 1 MiB of its file list.
     pub async fn bundle_bytes(&self, tenant: &TenantId, shard: &Shard) -> Result<u64> {
         let fetcher = Fetcher::new(&self.context, NO_LEASE, tenant, "download").await?;
         let (files, ..) = fetcher.tree(shard).await?;
@@ -323,7 +328,7 @@ impl Engine {
         let (lease, state) = (lease.unwrap_or(NO_LEASE), self.context.state());
         self.context.hold_until_named(lease, tenant, shard.root);
         let mut targets = replicate::targets(&state, lease, shard.rank, &shard.holders);
-        // With no other node up, one copy beats none; maintenance adds the second later.
+        // If no other node is ready, keep a single replica. Maintenance adds the second later.
         targets.retain(|node| crate::context::is_ready(&state, *node));
         drop(state);
         if !targets.is_empty() {
@@ -361,5 +366,5 @@ impl Engine {
     }
 }
 
-/// Enough for the most files with long paths, and 500 GiB of chunks.
+/// Maximum size of a file list. Fits the maximum file count with long paths, and 500 GiB of chunks.
 const LIST_BYTES_MAX: u64 = 128 << 20;

@@ -1,6 +1,7 @@
 //! Copies planned files from a workload's directory into the local store, from where they can be sent later.
 //!
-//! The workload keeps running. Files are held open, so it may replace or delete them meanwhile. A write to one voids the capture.
+//! The workload keeps running. Files are held open, so it may replace or delete them meanwhile. An in-place write
+//! invalidates the capture.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,28 +32,29 @@ use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, Store, batches, chunk_of};
 use crate::tree::{self, CHUNK_BYTES_MAX, Extent, File, LARGE_FILE_BYTES};
 use crate::{layout, lock, names};
 
-/// Small chunks follow changes closely. Files above [`LARGE_BYTES`] use the largest, to keep the index small.
+/// Small chunks deduplicate better. Files above [`LARGE_BYTES`] use the maximum chunk size, to keep the index small.
 const CHUNK_BYTES: u32 = 256 << 10;
 const LARGE_BYTES: u64 = 2 << 30;
 /// Bounds the memory for chunk lists, which a sparse file could otherwise make as large as it likes.
 const SHARD_TIB_MAX: u128 = 4;
 
-/// Open files of one capture. The others, which are the smallest, must stay in place.
+/// Maximum files that a capture holds open, largest first. The remaining files must not be replaced or deleted during
+/// the capture.
 const HELD_MAX: usize = 128;
 
 type ReadAt<'a> = dyn Fn(&mut [u8], u64) -> io::Result<usize> + 'a;
 type Held = BTreeMap<String, Arc<std::fs::File>>;
-/// Each piece's entry and chunk.
+/// The entry index and chunk of each stored piece.
 type Copied = Vec<(usize, Chunk)>;
 
-/// Captured files with their stamps, by path.
+/// Captured files by path, each with its stamp: a fingerprint of its metadata that detects changes.
 pub(crate) type Files = BTreeMap<String, (u64, File)>;
 
 /// The files and metadata that a capture opens up front, before the job can replace them.
 pub(crate) struct CaptureInputs(Arc<Held>, Option<Metadata>, Vec<(Stat, Placeholder)>);
 
 impl CaptureInputs {
-    /// Gives the entries that the job has deleted since the scan the mode and owner that they had.
+    /// Fills in the mode and owner from the scan for entries that the job has since deleted.
     pub(crate) fn recall_access(&mut self, scanned: impl Fn(&str) -> Option<Access>) {
         for row in self.1.iter_mut().flat_map(|metadata| &mut metadata.rows) {
             row.access = row.access.or_else(|| scanned(&row.path));
@@ -60,7 +62,7 @@ impl CaptureInputs {
     }
 }
 
-/// A future chunk.
+/// A byte range of a file that will become one chunk.
 struct Piece {
     entry: usize,
     offset: u64,
@@ -75,14 +77,14 @@ pub(crate) struct Capture {
     pub(crate) entries: Vec<Entry>,
     /// The last capture, whose unchanged files are not read again.
     pub(crate) previous: Arc<Files>,
-    /// Takes each pack as soon as it is stored.
+    /// Receives each pack as soon as it is stored, so that replication overlaps the capture.
     pub(crate) stage: Option<stage::Sender>,
 }
 
 pub(crate) struct StoredShard {
     pub(crate) root: Chunk,
     pub(crate) files: Files,
-    /// Of its files, symlinks and directories.
+    /// Stamps of the shard's files, symlinks and directories, by path.
     pub(crate) stamps: BTreeMap<String, u64>,
     /// See [`crate::wire::Captured`].
     pub(crate) manifest: Option<(Digest, u64)>,
@@ -132,7 +134,7 @@ impl Capture {
         }
         let capture = Arc::new(self);
         let (runtime, this) = (&capture.context.runtime, capture.clone());
-        let (reused, pieces) = runtime.blocking(move || this.cut()).await;
+        let (reused, pieces) = runtime.blocking(move || this.split_files()).await;
         let (this, fresh_bytes) = (capture.clone(), pieces.iter().map(|piece| u64::from(piece.bytes)).sum());
         runtime.blocking(move || this.check_headroom(fresh_bytes)).await?;
         let copy = |(is_large, pieces): (bool, Vec<Piece>)| {
@@ -176,7 +178,7 @@ impl Capture {
             .collect()
     }
 
-    /// Takes a placeholder's chunks for its content, without filling it.
+    /// Captures a placeholder by reusing its chunk list. Fills the file only if that list is unusable.
     async fn adopt(&mut self, stat: Stat, placeholder: Placeholder) -> Result<()> {
         let chunks = placeholder.store(&self.context, &self.pin).await?;
         match chunks.filter(|chunks| crate::store::total(chunks) == stat.bytes) {
@@ -193,7 +195,7 @@ impl Capture {
         }
     }
 
-    /// Twice the usual, because the workload writes each step to this disk too.
+    /// Requires twice the usual headroom, because the workload also writes each step to this disk.
     fn check_headroom(&self, fresh_bytes: u64) -> Result<()> {
         let sizes = self
             .entries
@@ -242,7 +244,7 @@ impl Capture {
         Some(earlier)
     }
 
-    fn cut(&self) -> (Files, Vec<Piece>) {
+    fn split_files(&self) -> (Files, Vec<Piece>) {
         let (mut reused, mut pieces) = (Files::new(), Vec::new());
         for (entry, Entry { stat, .. }) in self
             .entries
@@ -254,7 +256,7 @@ impl Capture {
                 reused.insert(stat.path.clone(), same.clone());
                 continue;
             }
-            // A cut after the header keeps the tensors' chunks the same when the header's length changes.
+            // A chunk boundary after the header keeps the tensors' chunks stable when the header's length changes.
             let header = (names::extension(&stat.path) == "safetensors")
                 .then(|| self.context.disk.open_beneath(&self.directory, &stat.path));
             let header = header
@@ -306,7 +308,7 @@ impl Capture {
         )?;
         let entry = &self.entries[pieces[0].entry];
         let closed = held.get(&entry.stat.path).filter(|_| {
-            // A write through a mapping need not change the ctime.
+            // Reflink only closed files: a write through mmap may not update the ctime.
             is_large && !self.context.platform.is_open(&self.directory, &entry.stat.path)
         });
         let (chunks, extents, source) = match closed.and_then(|file| self.reflink(pieces, file)) {
@@ -333,7 +335,7 @@ impl Capture {
     /// As [`Self::copy`] for the pieces of one file, but inside the kernel. `None` if they must be copied after all.
     fn reflink(&self, pieces: &[Piece], file: &Arc<std::fs::File>) -> Option<(Copied, Vec<Extent>, Source)> {
         let (mut source, mut buffer) = (Source::new(file.clone())?, vec![0; CHUNK_BYTES_MAX as usize]);
-        // The capture's own pin would keep `copy` from writing these chunks.
+        // Use a separate pin. With the capture's pin, a fallback to `copy` would skip these chunks.
         let (pin, mut chunks, mut fresh) = (self.store.pin(), Vec::new(), Vec::new());
         for &Piece { entry, offset, bytes } in pieces {
             file.read_exact_at(&mut buffer[..bytes as usize], offset).ok()?;
@@ -343,14 +345,15 @@ impl Capture {
         }
         let mut writer = PackWriter::new(&self.store);
         writer.append_from(&fresh, file).ok()?;
-        // Otherwise the store could hold other data under these digests, and later captures would trust it.
+        // Seal only if the file is unchanged since hashing. Otherwise later captures could trust data that does not
+        // match its digest.
         source.is_unchanged().then(|| writer.seal())?.ok()?;
         lock(&self.pin).extend(chunks.iter().map(|(_, chunk)| chunk.digest));
         source.offsets = fresh.iter().map(|extent| (extent.chunk, extent.offset)).collect();
         Some((chunks, fresh, source))
     }
 
-    /// Also returns the chunks that the store lacked.
+    /// Copies pieces into one pack. Also returns the chunks that were new to the store.
     fn copy(&self, pieces: &[Piece], held: &Held) -> Result<(Copied, Vec<Extent>)> {
         let mut buffer = vec![0; pieces.iter().map(|piece| piece.bytes).max().unwrap_or(0) as usize];
         let (mut writer, mut chunks, mut fresh) = (PackWriter::new(&self.store), Vec::new(), Vec::new());
@@ -395,7 +398,7 @@ impl Capture {
             .zip(chunks)
             .filter(|(entry, _)| entry.stat.kind == Kind::File && !files.contains_key(&entry.stat.path))
             .collect();
-        // Before the stamps are compared, so that they vouch for what was verified too.
+        // Verify before comparing stamps, so that the comparison also detects changes made during verification.
         let manifest = self.verify_manifests();
         for (entry, chunks) in fresh {
             let (path, complete) = (
@@ -473,7 +476,8 @@ impl Capture {
         writer.seal().map(|()| root)
     }
 
-    /// Each directory of the manifest protocol in which this rank has written something new, with its step.
+    /// Returns each step directory that has a manifest and uncommitted files written by this rank, with its step
+    /// number.
     fn new_manifests(&self) -> impl Iterator<Item = (&str, u64)> {
         self.entries.iter().filter_map(|entry| {
             let (directory, name) = names::split(&entry.stat.path);

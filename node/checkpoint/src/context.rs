@@ -40,12 +40,13 @@ use crate::wire::{Reply, Request};
 pub(crate) const CHECK_MS: u64 = 200;
 /// Timeout of a control request. A longer operation responds with `Pending` first.
 pub(crate) const CALL_MS: u64 = 4_000;
-/// Tries of one request on a connection that breaks.
+/// Maximum attempts per request after connection errors or timeouts.
 const TRIES: u32 = 3;
 
-/// The most of a disk that replicas leave free for workloads.
+/// Maximum share of the disk that replication leaves free for workloads.
 const HEADROOM_PERCENT: u64 = 20;
-/// The same for captures. With the reserve, it is above the free space at which workloads are stopped.
+/// Maximum share of the disk that captures leave free. Together with the disk reserve, it exceeds the free-space
+/// threshold at which workloads are stopped.
 const CAPTURE_HEADROOM_PERCENT: u64 = 5;
 const CAPTURE_HEADROOM_BYTES_MAX: u64 = 4 << 30;
 
@@ -53,11 +54,11 @@ const CAPTURE_HEADROOM_BYTES_MAX: u64 = 4 << 30;
 pub struct Setup {
     /// This node.
     pub node: NodeId,
-    /// This start of its daemon.
+    /// Identifies the current daemon process.
     pub incarnation: Incarnation,
     /// The applied state.
     pub state: ReadState,
-    /// The log.
+    /// Proposes commands to the Raft log.
     pub propose: Arc<dyn Propose>,
     /// The other nodes.
     pub transport: Arc<dyn Transport>,
@@ -85,7 +86,7 @@ pub(crate) struct Context {
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) holds: Holds,
     pub(crate) fills: Fills,
-    /// The quickest response of each node so far, in milliseconds.
+    /// The lowest round-trip time observed to each node, in milliseconds.
     pub(crate) round_trips: Mutex<BTreeMap<NodeId, u64>>,
     /// Reads in flight in each direction. Each holds up to 2 MiB, so these bound memory.
     pub(crate) receiving: Semaphore,
@@ -94,15 +95,15 @@ pub(crate) struct Context {
     pub(crate) transfers: Mutex<Vec<Arc<Mutex<Transfer>>>>,
     pub(crate) free_space: OnceLock<Box<FreeSpace>>,
     pub(crate) evict_caches: OnceLock<Box<EvictCaches>>,
-    pub(crate) is_disk_to_blame: OnceLock<Box<Blame>>,
+    pub(crate) is_disk_to_blame: OnceLock<Box<DiskFailureCheck>>,
 }
 
-/// Tries to make room on the disk for this many bytes of a tenant. Blocks.
+/// Tries to free the given number of bytes for a tenant. Blocks.
 pub(crate) type FreeSpace = dyn Fn(&TenantId, u64) + Send + Sync;
-/// Evicts caches, given a test of whether freeing so many more bytes would be enough. Blocks.
+/// Evicts caches. The predicate returns whether freeing a given number of additional bytes would be enough. Blocks.
 pub(crate) type EvictCaches = dyn Fn(&dyn Fn(u64) -> bool) + Send + Sync;
-/// Whether a failed run is a victim of the full disk. Blocks.
-pub(crate) type Blame = dyn Fn(RunKey) -> bool + Send + Sync;
+/// Returns whether a run failed because the disk was full. Blocks.
+pub(crate) type DiskFailureCheck = dyn Fn(RunKey) -> bool + Send + Sync;
 
 impl Deref for Context {
     type Target = Setup;
@@ -144,7 +145,8 @@ impl Context {
         (self.setup.state)()
     }
 
-    /// The state, once it shows this daemon start. It is then newer than anything that an earlier start saw or committed.
+    /// Returns the state once it records this daemon's incarnation. The state is then newer than anything that a
+    /// previous incarnation saw or committed.
     pub(crate) fn caught_up(&self) -> Option<Arc<State>> {
         Some(self.state()).filter(|state| {
             state
@@ -184,7 +186,8 @@ impl Context {
         self.blocking(move |context| context.open_store(&tenant)).await
     }
 
-    /// Fails unless a directory has room, or can be given it, for data of this store's tenant. Blocks.
+    /// Checks that `directory` has `needed` bytes free, first trying to free space for the store's tenant if necessary.
+    /// Blocks.
     pub(crate) fn check_room(&self, store: &Store, directory: &Path, needed: u64) -> Result<()> {
         if self.platform.room(directory) < needed
             && let Some(free_space) = self.free_space.get()
@@ -213,7 +216,8 @@ impl Context {
         )
     }
 
-    /// As [`Self::check_budget`], for a capture from a run's checkpoint directory. The last one, after the exit, needs no headroom.
+    /// Like [`Self::check_budget`], for a capture from a run's checkpoint directory. The final capture, after the
+    /// workload exits, needs no headroom.
     pub(crate) fn check_capture(&self, store: &Store, directory: &Path, needed: u64) -> Result<()> {
         let most = self.platform.capacity(&store.directory) / 100 * CAPTURE_HEADROOM_PERCENT;
         match self.check_headroom(store, needed, most.min(CAPTURE_HEADROOM_BYTES_MAX)) {
@@ -242,13 +246,14 @@ impl Context {
         }
     }
 
-    /// Keeps a shard until the log names this node as its holder: for `lease`, or for any later one if that has index 0.
+    /// Protects a shard from garbage collection until the log records this node as its holder for `lease`. Lease index
+    /// 0 matches any future lease.
     pub(crate) fn hold_until_named(&self, lease: LeaseId, tenant: &TenantId, root: Chunk) {
         self.holds
             .add_pending(&self.state(), lease, tenant, root, self.clock.boot_ms());
     }
 
-    /// Runs a task for as long as the state passes a test.
+    /// Runs `task` while the state satisfies `holds`. Otherwise cancels it and returns `None`.
     pub(crate) async fn during<T>(&self, holds: impl Fn(&State) -> bool, task: impl Future<Output = T>) -> Option<T> {
         let mut task = pin!(task);
         while holds(&self.state()) {

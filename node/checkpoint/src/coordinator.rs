@@ -24,14 +24,15 @@ use crate::wire::{Captured, MemberRequest, Reply, Round};
 /// Time between scans: normally, during the grace period, and for a lease without `--checkpoints`.
 const SCAN_MS: u64 = 200;
 const SCAN_STOPPING_MS: u64 = 50;
-const SCAN_UNASKED_MS: u64 = 1_000;
-/// Scans of a large directory take at most a fifth of the time, but come at least this often.
+const SCAN_MANUAL_MS: u64 = 1_000;
+/// Maximum scan interval. Below this limit, the interval grows so that scanning takes at most 20 % of the time.
 const SCAN_MS_MAX: u64 = 5_000;
-/// Failed rounds in a row, about 6 s of backoff, before the tenant is warned and ended ranks stop waiting.
+/// Consecutive failed rounds (about 6 s of backoff) before the tenant is warned and exited ranks stop waiting.
 const FAILURES_MAX: u32 = 5;
-/// Voided captures in a row before older steps may be missing. One shows only that the daemon has stalled.
+/// Consecutive captures invalidated by file changes before older steps become optional. A single one may only mean that
+/// the daemon stalled.
 const OUTPACED_MAX: u32 = 3;
-/// How long checkpoints go without their older steps once those have failed.
+/// How long checkpoints omit older steps after capturing them has failed.
 const OMIT_MS: u64 = 20_000;
 
 pub(crate) struct Coordinator {
@@ -39,7 +40,7 @@ pub(crate) struct Coordinator {
     automatic: bool,
     /// No checkpoint is dated before this.
     requested_at: Timestamp,
-    /// `None` only while it works on a blocking thread.
+    /// `None` only while the planner runs on a blocking thread.
     planner: Option<Planner>,
     listings: Arc<Vec<Listing>>,
     digests: Vec<Option<Digest>>,
@@ -47,11 +48,11 @@ pub(crate) struct Coordinator {
     scan_ms: u64,
     /// Rounds that have failed since the last commit, or since there was nothing to do.
     failures: u32,
-    /// Whether a file changed under the last failed capture; idle rounds between such failures are no recovery.
+    /// The last capture failed because a file changed. While set, idle rounds do not reset `failures`.
     outpaced: bool,
     /// Why the last plan with older steps failed.
     older_error: Option<String>,
-    /// Until when the older steps are not tried again.
+    /// Older steps are omitted until this time on the boot clock.
     omit_until_ms: u64,
     unshared: sizes::Unshared,
 }
@@ -115,12 +116,13 @@ impl Coordinator {
             true if self.member.is_stopping(&self.member.context.state()) => SCAN_STOPPING_MS,
             true => SCAN_MS,
             false if idle_gang => SCAN_MS_MAX,
-            false => SCAN_UNASKED_MS,
+            false => SCAN_MANUAL_MS,
         };
         usual.max(self.scan_ms * 4).min(SCAN_MS_MAX)
     }
 
-    /// Lets ended ranks report their exits. In a planned stop they wait for each other, or a drained node could leave too early.
+    /// Lets exited ranks report their exits. In a planned stop they wait for each other, so that a draining node cannot
+    /// leave too early.
     fn release(&self, failed: bool) {
         let waits = self.automatic && self.member.is_stopping(&self.member.context.state());
         if failed || !waits || self.listings.iter().all(|listing| listing.end.is_some()) {
@@ -187,7 +189,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The last try before the tenant is warned, and every other one after it, goes without the older steps.
+    /// Decides whether the next capture includes older steps. If they have failed, they are omitted from the last
+    /// attempt before the tenant is warned, and from every second attempt after that.
     fn older(&self) -> Older {
         match self.failures.checked_sub(FAILURES_MAX - 1) {
             _ if self.member.context.clock.boot_ms() < self.omit_until_ms => Older::Omitted,
@@ -338,7 +341,7 @@ fn describe(
         .or(declared.map(|last| (last.manifest, last.bytes)));
     let (step, name, taken) = match (plan.step, last) {
         (Step::Named(step), _) => (step, printable(&plan.name), taken),
-        // A failover would still go back to that step.
+        // Keep the last step's number and time, because a failover would still resume from that step.
         (Step::Same, Some(last)) => (last.step, last.name, last.taken),
         (_, last) => (
             last.map_or(1, |last| last.step.saturating_add(1)),

@@ -133,7 +133,7 @@ impl Engine {
         self.context.runs.join(format!("lease-{run}"))
     }
 
-    /// Watches the runs that exist on this node. Until every node is upgraded, `older` does.
+    /// Watches the runs on this node. Until every node is upgraded, delegates to the legacy engine `older`.
     pub fn follow<RT: Threads>(&self, state: &State, runs: &[RunKey], older: &mut RunTransfers<RT>) {
         let upgraded = state.cluster.level >= version::SHARDS;
         older.follow(state, if upgraded { &[] } else { runs }, |run| {
@@ -175,7 +175,8 @@ impl Engine {
         Some(lock(&self.running).entry(run).or_insert_with(start).member.clone())
     }
 
-    /// Returns what must finish before the executor's report is proposed: for an exit, the last checkpoint and a check of the peers.
+    /// For an exit report, returns a future that must complete before the report is proposed. The future flushes the
+    /// last checkpoint and checks the other ranks.
     pub fn hold(&self, report: &Command) -> Option<BoxFuture<'static, ()>> {
         let &Command::ReportExited {
             lease,
@@ -224,7 +225,8 @@ impl Engine {
             .then(|| restore::restore(&self.context, lease, order.fence, &order.folder).boxed())
     }
 
-    /// Records a prepared run's checkpoint directory, whose files may have been added to or given to another user since the restore.
+    /// Records a prepared run's checkpoint directory again, because files may have been added or changed owner since
+    /// the restore.
     ///
     /// # Errors
     /// When the record cannot be written.
@@ -248,7 +250,8 @@ impl Engine {
         self.context.blocking(record).await
     }
 
-    /// Fetches the data of a run's file if it was restored without. The daemon must call this before it reads one.
+    /// Fetches a file's data if the file was restored as a placeholder. The daemon must call this before reading any
+    /// file of a run.
     ///
     /// # Errors
     /// When the data cannot be fetched.

@@ -20,13 +20,13 @@ pub enum Error {
     /// The local store lacks a chunk.
     #[error("chunk {0} is missing")]
     Missing(Digest),
-    /// A file was restored without its data, and that is gone.
+    /// A file was restored as a placeholder, and no retained checkpoint has its data.
     #[error("no kept checkpoint has it any more")]
     Expired,
-    /// A volume, and its snapshot that no node has.
+    /// No node holds a snapshot. The fields are the volume's name and the snapshot's ID.
     #[error("every replica of snapshot {1} of {0} is lost; restore another snapshot, or its mirror")]
     SnapshotLost(String, u64),
-    /// Data does not match its address.
+    /// Data does not match its digest.
     #[error("chunk {0} has the wrong size or digest")]
     Corrupt(Digest),
     /// A shard's file list is malformed or unsafe.
@@ -38,7 +38,7 @@ pub enum Error {
     /// A directory, and how it contradicts its `manifest.json`.
     #[error("{0}: {1}")]
     Invalid(String, String),
-    /// Another node's name, and what went wrong there or on the way.
+    /// A request to another node failed. The fields are the node's name and the cause.
     #[error("node {0}: {1}")]
     Peer(String, String),
     /// No node can take or supply a replica.

@@ -59,7 +59,8 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
             )
             .await;
     }
-    // Without one of the other nodes no step can be whole, and the log blames the node for any failure.
+    // Stop waiting if a peer is lost: no step can be complete without it, and the state machine attributes any failure
+    // to that node.
     let is_whole = |state: &State| member.is_whole(state);
     context.during(is_whole, flush(&member)).await;
     if exit.implies_started() && !exit.is_success() && member.nodes.len() > 1 {
@@ -114,8 +115,8 @@ async fn flush(member: &Arc<Member>) {
     }
 }
 
-/// A rank fails within milliseconds when a peer's node dies, long before the log knows. So a failure is the job's own only once
-/// every peer has responded, and none of them vanished or failed first.
+/// Waits until a failure can be attributed to the job: every peer has responded, and none vanished or failed first. A
+/// rank fails within milliseconds when a peer's node dies, long before the log records the loss.
 async fn await_peers(member: &Arc<Member>) {
     let context = &member.context;
     let mut deadline_ms = context.clock.boot_ms() + peer_timeout_ms(context.state().lease_timing());
@@ -133,7 +134,7 @@ async fn await_peers(member: &Arc<Member>) {
         if replies.iter().all(|reply| reply.as_ref().is_ok_and(is_blameless)) {
             return;
         }
-        // A node that has announced its shutdown stays ready for longer.
+        // A node that has announced its shutdown stays ready until `quiet_until`, so extend the wait.
         let state = context.state();
         let mut peers = member.nodes.iter().filter_map(|node| state.nodes.get(node));
         if peers.any(|node| node.quiet_until > Some(state.applied.stamp)) {

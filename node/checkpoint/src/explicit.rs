@@ -34,7 +34,7 @@ impl Declared {
         if !entries.iter().any(|entry| entry.kind == Kind::File) {
             return Err(io::Error::other("the directory has no files"));
         }
-        // By inode, because --checkpoint-dir shows the root at a second path.
+        // Compare inodes, because --checkpoint-dir exposes the root at a second path.
         let identity = |path: &Path| path.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let wanted = identity(root)?;
         let inside = directory

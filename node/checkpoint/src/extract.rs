@@ -13,10 +13,10 @@ use crate::layout::{Batch, Part};
 use crate::rdma::READ_BYTES;
 use crate::store::{self, PACK_BYTES, PACKS_AT_ONCE, Store, total};
 
-/// Less data is written sooner than shared.
+/// Below this size, writing the data is faster than a reflink.
 const REFLINK_BYTES_MIN: usize = 256 << 10;
 
-/// Fills existing files. The parts of the batches index `paths`.
+/// Writes data into existing files. Each `Part::file` is an index into `paths`.
 pub(crate) async fn extract(fetcher: &Fetcher, paths: Vec<PathBuf>, batches: Vec<Batch>) -> Result<()> {
     let paths = Arc::new(paths);
     stream::iter(store::batches(batches, PACK_BYTES, |_| READ_BYTES as u32))

@@ -19,7 +19,7 @@ use crate::tree::{self, File};
 use crate::window::{READS_MIN, Window};
 use crate::wire::{Reply, Request};
 
-/// Reads in flight where the link is not measured.
+/// Concurrent reads for operations that do not use the adaptive window.
 pub(crate) const READS_AT_ONCE: usize = READS_MIN;
 /// A read times out below this many bytes per millisecond: its share of the pacer's lowest rate.
 const SLOWEST_BYTES_PER_MS: u64 = 32;
@@ -91,14 +91,14 @@ impl Fetcher {
         self
     }
 
-    /// The share of the window for one of the packs that are fetched at once.
+    /// Returns the read window divided among the packs that are fetched concurrently.
     pub(crate) fn reads_per_pack(&self) -> usize {
         lock(&self.window).reads.div_ceil(PACKS_AT_ONCE)
     }
 
     /// Measures the round trip to a holder while the link is idle.
     pub(crate) async fn probe(&self, holder: NodeId) -> Result<()> {
-        // The first may wait for a handshake.
+        // Send two requests, because the first may include a handshake.
         self.request(holder, &[], None).await?;
         self.request(holder, &[], None).await.map(drop)
     }
@@ -119,7 +119,7 @@ impl Fetcher {
         result
     }
 
-    /// Returns a shard's files, and the chunks that list them with their data.
+    /// Returns a shard's files, followed by the chunks and raw bytes of its file list and root.
     pub(crate) async fn tree(&self, shard: &Shard) -> Result<(Vec<File>, Vec<Chunk>, Vec<u8>)> {
         let root = self.read(&shard.holders, vec![shard.root]).await?;
         let (mut chunks, mut data) = (tree::decode_root(&root)?, Vec::new());

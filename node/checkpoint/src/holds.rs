@@ -1,4 +1,5 @@
-//! Keeps chunks that the log does not name yet: uploads before their lease, and outputs before their commit.
+//! Protects chunks that the log does not reference yet from garbage collection: uploads before their lease exists, and
+//! outputs before their commit.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use holdfast_storage::machine::State;
 use crate::store::{Pin, Store};
 use crate::{lock, tree};
 
-/// Unless the log names its shard sooner, a hold lasts until the end of the next period: 10 to 20 minutes.
+/// A hold lasts until the end of the next period (10 to 20 minutes), unless the log references its shard sooner.
 const PERIOD_MS: u64 = 10 * 60_000;
 
 #[derive(Default)]
@@ -26,9 +27,9 @@ pub(crate) struct Holds {
 struct Pending {
     tenant: TenantId,
     root: Chunk,
-    /// The indexes of the leases that it may be for.
+    /// The indexes of the leases that the shard may belong to.
     leases: RangeInclusive<u64>,
-    /// The volume that it is a snapshot of.
+    /// The volume, if the shard is a snapshot.
     volume: Option<LeaseId>,
     period: u64,
 }
@@ -57,7 +58,8 @@ impl Holds {
         });
     }
 
-    /// Ends the holds of the shards that the log now keeps, so that they go when it drops them. Returns the other roots. Blocks.
+    /// Releases the holds on shards that the log now references, so that they are collected once the log drops them.
+    /// Returns the roots that are still pending. Blocks.
     pub(crate) fn settle(&self, state: &State, node: NodeId, store: &Store, tenant: &TenantId) -> Vec<Chunk> {
         let named = LazyCell::new(|| {
             let own = held(state, node).filter(|(_, owner, _)| *owner == tenant);
@@ -87,7 +89,7 @@ impl Holds {
             .collect()
     }
 
-    /// Protects chunks from collection, and returns how much the tenant has uploaded recently, with `uploaded`.
+    /// Pins chunks and adds `uploaded` to the tenant's recently uploaded bytes. Returns the new total.
     pub(crate) fn add(
         &self,
         store: &Store,
@@ -113,7 +115,7 @@ impl Holds {
         own.map(|(_, (_, bytes))| bytes).sum()
     }
 
-    /// Lets a tenant's chunks be collected. What it has uploaded still counts towards its rate.
+    /// Unpins a tenant's chunks. The uploaded bytes still count towards its rate limit.
     pub(crate) fn release(&self, store: &Store, tenant: &TenantId) {
         lock(&self.pending).retain(|pending| pending.tenant != *tenant);
         let mut holds = lock(&self.pins);
@@ -121,7 +123,7 @@ impl Holds {
         own.for_each(|(_, (pin, _))| *pin = store.pin());
     }
 
-    /// Takes over what an operation has pinned.
+    /// Extends an operation's pin into a hold, so that its chunks outlive the operation.
     pub(crate) fn keep(&self, store: &Store, tenant: &TenantId, pin: &Pin, now_ms: u64) {
         let digests: Vec<_> = lock(pin).iter().copied().collect();
         self.add(store, tenant, digests, 0, now_ms);

@@ -40,10 +40,10 @@ impl Batch {
 
 pub(crate) struct Layout {
     pub(crate) files: Vec<MergedFile>,
-    /// By path, with the shard that supplies it. Shards of earlier releases have none.
+    /// Metadata by path, with the rank of the shard that supplies it. Shards from earlier releases have no metadata.
     pub(crate) rows: BTreeMap<String, (u32, Row)>,
     pub(crate) owner: Option<u32>,
-    /// Where one shard has a symlink, and another has a different one or a file.
+    /// Paths at which one shard has a symlink, and another has a different symlink or a file.
     pub(crate) differing_links: BTreeSet<String>,
 }
 
@@ -110,8 +110,8 @@ fn set_aside(directories: &[String], files: &mut Vec<File>, metadata: &mut Metad
     metadata.rows.extend(parents);
 }
 
-/// Returns the room that must remain beside a shard with these sizes, of which some may be `superseded`. Older steps are freed only
-/// once every kept checkpoint is without them, so that many more must fit.
+/// Returns the free space to reserve for a shard, given each file's size and whether it is superseded. Older steps are
+/// freed only when no retained checkpoint includes them, so `KEPT` more steps must fit.
 pub(crate) fn headroom(sizes: impl Iterator<Item = (u64, bool)> + Clone) -> u64 {
     let newest: u64 = sizes
         .clone()
@@ -138,7 +138,7 @@ pub(crate) async fn headroom_of(fetcher: &Fetcher, shard: &Shard, files: &[File]
 }
 
 impl Layout {
-    /// Reads what rank `own` gets, for the directory of a `run` or for a download.
+    /// Reads the layout for rank `own`. `run` is the run directory to restore into, or `None` for a download.
     pub(crate) async fn read(
         fetcher: &Fetcher,
         checkpoint: &ShardedCheckpoint,
@@ -173,7 +173,7 @@ impl Layout {
         })
     }
 
-    /// Leaves out the older steps, but for the chosen entries of each shard.
+    /// Removes the entries of older steps, except those that `keeps` selects.
     pub(crate) fn omit_superseded(&mut self, keeps: impl Fn(u32, &Row) -> bool) {
         let is_kept = |(rank, row): &(u32, Row)| !row.superseded || keeps(*rank, row);
         self.files
@@ -181,7 +181,7 @@ impl Layout {
         self.rows.retain(|_, row| is_kept(row));
     }
 
-    /// Returns each further name of a file, after its first.
+    /// Returns `(original, link)` for each additional hard link to a file.
     pub(crate) fn hard_links(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut first = BTreeMap::new();
         self.files.iter().filter_map(move |MergedFile { file, .. }| {

@@ -26,12 +26,14 @@ const LOST_MS: u64 = 10_000;
 /// Bytes scrubbed in one round: about 11 MiB/s. A small chunk counts as `SEEK_BYTES`.
 const SCRUB_BYTES: u64 = 32 << 20;
 const SEEK_BYTES: u64 = 32 << 10;
-/// Rounds of rest for each round of scrubbing, and at most a week of them between two passes.
+/// Idle rounds per round of scrubbing. The pause between two passes is capped at a week.
 const REST_ROUNDS: u64 = 100;
 const REST_ROUNDS_MAX: u64 = 7 * 86_400_000 / EVERY_MS;
-/// A collection reads every tree of a store, so it is followed by a round of rest for each so many: 150 s for 100,000 outputs.
+/// Garbage collection reads every tree of a store, so it then pauses for one round per this many roots: 150 s for
+/// 100,000 outputs.
 const ROOTS_PER_ROUND: u64 = 2_000;
-/// From this many under-replicated shards, they are mostly the small outputs of an array, and several are copied at once.
+/// A backlog of at least this many under-replicated shards is rebuilt concurrently, because it is mostly the small
+/// outputs of a job array.
 const BACKLOG_MIN: usize = 64;
 const REBUILDS_AT_ONCE: usize = 8;
 
@@ -40,13 +42,14 @@ type Root = (Chunk, bool);
 
 #[derive(Default)]
 pub(crate) struct Maintenance {
-    /// By tenant, each root at the last collection, and whether it was whole.
+    /// Each tenant's roots at the last garbage collection, and whether all their chunks were present.
     marked: Mutex<BTreeMap<TenantId, BTreeMap<Root, bool>>>,
     scrubber: Mutex<Scrubber>,
-    /// When each tenant's next collection is due. Held throughout one, because a second would release the pins that it relies on.
+    /// When each tenant's next garbage collection is due. Locked for a whole collection, because a concurrent one would
+    /// release pins that the first relies on.
     due_ms: Mutex<BTreeMap<TenantId, u64>>,
     pub(crate) releasing: tokio::sync::Mutex<()>,
-    /// Runs that were killed because of stored data, while their leases are on this node.
+    /// Runs that were killed because stored data filled the disk. Entries are kept while the lease is on this node.
     pub(crate) evicted: Mutex<BTreeSet<RunKey>>,
 }
 
@@ -61,12 +64,13 @@ struct Scrubber {
 }
 
 impl Scrubber {
-    /// Blocks.
+    /// Scrubs the next batch of chunks, or counts down the pause between passes. Blocks.
     fn round(&mut self, context: &Context, state: &State) {
         if self.roots.is_empty() && self.chunks.is_none() {
             self.rest = self.rest.saturating_sub(1);
             if self.rest == 0 {
-                // A damaged replica that cannot be repaired is dropped, with its intact files. So a last one is left alone.
+                // Skip shards with no other ready holder: a damaged replica that cannot be repaired is dropped,
+                // including its intact files.
                 let is_source = |node: &NodeId| *node != context.node && is_ready(state, *node);
                 let shards = held(state, context.node).filter(|(.., shard)| shard.holders.iter().any(is_source));
                 self.roots = shards.map(|(_, tenant, shard)| (tenant.clone(), shard.root)).collect();
@@ -105,7 +109,7 @@ impl Scrubber {
 }
 
 impl Maintenance {
-    /// Blocks.
+    /// Collects garbage and runs one round of scrubbing. Blocks.
     pub(crate) fn collect(&self, context: &Context) {
         self.sweep(context);
         if let Some(state) = context.caught_up() {
@@ -116,16 +120,16 @@ impl Maintenance {
 
     pub(crate) fn sweep(&self, context: &Context) {
         let mut due_ms = lock(&self.due_ms);
-        let is_pressed = Pressure::measure(context, 0, 0) > Pressure::None;
-        // An older state would lack commits whose claims are already gone.
+        let is_under_pressure = Pressure::measure(context, 0, 0) > Pressure::None;
+        // A stale state could miss committed shards that no local claim protects any more.
         let Some(state) = context.caught_up() else { return };
         let on_disk = context.disk.list(&context.stores).unwrap_or_default();
         let mut tenants: BTreeSet<TenantId> = on_disk.iter().filter_map(|name| name.parse().ok()).collect();
         tenants.extend(held(&state, context.node).map(|(_, tenant, _)| tenant.clone()));
-        due_ms.retain(|_, due_ms| !is_pressed && context.clock.boot_ms() < *due_ms);
+        due_ms.retain(|_, due_ms| !is_under_pressure && context.clock.boot_ms() < *due_ms);
         tenants.retain(|tenant| !due_ms.contains_key(tenant));
         for tenant in tenants {
-            if let Err(error) = self.collect_tenant(context, &tenant, is_pressed) {
+            if let Err(error) = self.collect_tenant(context, &tenant, is_under_pressure) {
                 lock(&self.marked).remove(&tenant);
                 tracing::warn!(%tenant, error = chain(&error), "cannot remove old checkpoints");
             }
@@ -134,7 +138,7 @@ impl Maintenance {
         }
     }
 
-    fn collect_tenant(&self, context: &Context, tenant: &TenantId, is_pressed: bool) -> Result<()> {
+    fn collect_tenant(&self, context: &Context, tenant: &TenantId, is_under_pressure: bool) -> Result<()> {
         let store = context.open_store(tenant)?;
         let changed = store.begin_collection()?;
         let state = context.state();
@@ -143,7 +147,7 @@ impl Maintenance {
         let shards = sets.flat_map(|(_, set)| set.shards());
         let here = shards
             .map(|shard| (shard.root, shard.holders.contains(&context.node)))
-            .filter(|(root, held)| *held || (!is_pressed && store.has(&[*root])));
+            .filter(|(root, held)| *held || (!is_under_pressure && store.has(&[*root])));
         let roots: BTreeSet<Root> = here
             .chain(
                 store
@@ -172,7 +176,7 @@ impl Maintenance {
         }
         let mut retained = upkeep::retained(context, tenant).map_err(Error::at(&context.runs))?;
         if !retained.is_subset(&live) {
-            // No root changes when a placeholder goes, but a released pin brings the next collection.
+            // Removing a placeholder changes no root, so release an empty pin to force another collection.
             drop(store.pin());
             live.append(&mut retained);
         }
@@ -180,7 +184,7 @@ impl Maintenance {
         store.sweep(&live)
     }
 
-    /// Fetches what this node's own shards lack, or gives them up.
+    /// Repairs this node's damaged replicas from other holders, and drops those that cannot be repaired.
     pub(crate) async fn heal(&self, context: &Arc<Context>) {
         if lock(&self.marked)
             .values()
@@ -214,7 +218,8 @@ impl Maintenance {
     }
 }
 
-/// Where another replica would help: a shard should be on two nodes that stay, in two zones.
+/// Returns candidate nodes for an additional replica. A shard should be in two zones, on nodes that are not draining,
+/// lost or removed.
 fn rebuild_targets(state: &State, lease: LeaseId, shard: &Shard, now_ms: u64) -> Vec<NodeId> {
     let stays = |id: &NodeId| match state.nodes.get(id).filter(|_| !state.drains.contains_key(id)) {
         Some(node) if node.status == NodeStatus::Lost => now_ms < node.since.0 + LOST_MS,

@@ -43,15 +43,17 @@ pub(crate) struct Member {
     started_ms: u64,
     /// How the workload ended, and when this daemon learnt of it.
     end: OnceLock<(End, u64)>,
-    /// The engine has let go of it. A stop makes an ended attempt current again, but with a new member.
+    /// The engine has discarded this member. Stopping a lease can make an ended attempt current again, but that creates
+    /// a new member.
     pub(crate) is_dropped: AtomicBool,
     scanner: Mutex<Option<Scanner>>,
     captured: Mutex<Arc<Files>>,
     ahead: Arc<tokio::sync::Mutex<Ahead>>,
     /// The stamps of the last capture's entries, by path.
     stamps: Mutex<Option<(Round, BTreeMap<String, u64>)>>,
-    /// On rank 0: wakes the coordinator, and the ended ranks whose last checkpoint it has handled.
+    /// On rank 0, wakes the coordinator.
     pub(crate) wake: Notify,
+    // On rank 0, the exited ranks whose last checkpoint the coordinator has handled.
     flushed: Mutex<BTreeSet<u32>>,
     /// A `watch` would wake its waiters in random order, which the simulator cannot replay.
     flushed_changed: Notify,
@@ -107,7 +109,8 @@ impl Member {
                 .all(|node| *node == self.context.node || is_ready(state, *node))
     }
 
-    /// The executor reports no exit for a rank that the log has already ended.
+    /// Takes the exit from the replicated state, because the executor reports none for a rank that the log has already
+    /// ended.
     pub(crate) fn take_end_from(&self, state: &State) {
         let own = self
             .placed(state)
@@ -222,7 +225,7 @@ impl Member {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         let store = context.store(&self.tenant).await?;
         let older = entries.iter().filter(|entry| entry.saved == Saved::Superseded);
-        // The log does not know their size, so each node holds them to the quota.
+        // The state machine does not know the size of older steps, so each node enforces the quota on them.
         let older_bytes = older.clone().map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
         let quota = context.state().storage_quota(&self.tenant).filter(|_| older_bytes > 0);
         if quota.is_some_and(|quota| older_bytes.max(store.bytes()) > quota) {
@@ -246,7 +249,7 @@ impl Member {
             })
             .await?;
         drop(pin);
-        // Fees follow this size, and would count an older step again with every checkpoint.
+        // Exclude older steps from the billed size, or every checkpoint would count them again.
         let newest = stored.files.values().filter(|(_, file)| !older.contains(&file.path));
         let bytes = newest.map(|(_, file)| total(&file.chunks)).sum();
         *lock(&self.captured) = Arc::new(stored.files);
@@ -258,7 +261,8 @@ impl Member {
             holders: vec![context.node],
         };
         let targets = replicate::targets(&context.state(), lease, rank, &shard.holders);
-        // One replica of a last save is better than none. It gets its second when a node returns.
+        // If all targets are down, commit the final checkpoint with one replica. The second is added when a node
+        // returns.
         if !targets.is_empty() && (self.end().is_none() || !replicate::are_down(&context.state(), &targets)) {
             let request = Request::Replicate {
                 lease,
@@ -283,7 +287,7 @@ impl Member {
         let stamps = match lock(&self.stamps).clone() {
             Some((last, _)) if last > round => return Err(Error::Fenced),
             Some((last, stamps)) if last == round => stamps,
-            // This rank has no shard in it.
+            // This rank has no shard in the committed round.
             _ => BTreeMap::new(),
         };
         self.with_scanner(|scanner| {

@@ -17,7 +17,8 @@ use crate::tree;
 
 /// The cluster version from which checkpoints are whole trees.
 pub(crate) const VERSION: u32 = version::ACCOUNTING;
-/// No workload's file is stored under a name with this character.
+/// The metadata file's path in a shard. It cannot collide, because workload files with U+FFFD in their names are never
+/// stored.
 pub(crate) const PATH: &str = "\u{fffd}metadata";
 /// Bounds the memory for a shard's extended attributes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 20;
@@ -26,20 +27,21 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 << 20;
 pub(crate) struct Metadata {
     /// The run's directory, into which absolute links may lead.
     pub(crate) run: String,
-    /// The owner of the checkpoint directory. Other owners mean nothing to a workload that runs as someone else.
+    /// The owner of the checkpoint directory. The owners in `rows` are meaningless if the workload resumes as a
+    /// different user.
     pub(crate) owner: Option<u32>,
     pub(crate) rows: Vec<Row>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(crate) struct Row {
-    /// That of a directory ends in `/`.
+    /// Directory paths end in `/`.
     pub(crate) path: String,
     pub(crate) access: Option<Access>,
     pub(crate) link: Option<String>,
-    /// It belongs to a step that a later one replaces.
+    /// The entry belongs to a step that a later step supersedes.
     pub(crate) superseded: bool,
-    /// The same number for all names of a file that has several.
+    /// An ID shared by all hard links to the same file.
     pub(crate) hard_link: Option<u32>,
     /// Extended attributes, ACLs among them.
     pub(crate) attributes: Vec<(String, Vec<u8>)>,
@@ -48,7 +50,7 @@ pub(crate) struct Row {
 impl Metadata {
     pub(crate) fn of(platform: &dyn Platform, directory: &Path, entries: &[Entry]) -> Self {
         let access = |path: &str| platform.access(directory, path).map(|(access, _)| access);
-        // A stamp covers the inode but not the name.
+        // Hard links have equal stamps, because a stamp covers the inode but not the name.
         let (mut inodes, mut attribute_bytes) = (BTreeMap::new(), 0);
         for (number, entry) in (0..).zip(entries).filter(|(_, entry)| entry.stat.kind == Kind::File) {
             inodes
@@ -97,7 +99,7 @@ impl Metadata {
         Ok(decoded)
     }
 
-    /// Makes the absolute links into the old run's directory lead into another.
+    /// Rewrites absolute symlinks into the old run directory to point into `run`.
     pub(crate) fn move_to(&mut self, run: &Path) {
         for link in self.rows.iter_mut().flat_map(|row| &mut row.link) {
             if let Ok(rest) = Path::new(link).strip_prefix(&self.run) {
@@ -119,18 +121,18 @@ impl Row {
         self.link.is_none() && !self.path.ends_with('/')
     }
 
-    /// The directory that it is or is in.
+    /// Returns the entry's own path if it is a directory, or else its parent.
     pub(crate) fn directory(&self, root: &Path) -> PathBuf {
         root.join(crate::names::split(&self.path).0)
     }
 
-    /// Creates it if it is a link, and sets its owner and mode. All directories and files must exist, so that no link can take
-    /// the place of one.
+    /// Creates the entry if it is a symlink, and sets its owner and mode. All directories and files must already exist,
+    /// so that a symlink cannot take their place.
     pub(crate) fn apply(&self, root: &Path) -> io::Result<()> {
         let path = root.join(&self.path);
         self.link.iter().try_for_each(|target| symlink(target, &path))?;
         for (name, value) in self.attributes.iter().filter(|(name, _)| is_owners_attribute(name)) {
-            // A file system that cannot hold it must not keep the job from resuming.
+            // A file system that does not support the attribute must not prevent the job from resuming.
             if let Err(error) = lsetxattr(&path, name, value, XattrFlags::empty()) {
                 tracing::warn!(?path, name, %error, "cannot restore an extended attribute");
             }

@@ -4,12 +4,12 @@
 pub(crate) const COMMIT_MARKER: &str = ".holdfast-commit";
 pub(crate) const ORBAX_TEMPORARY: &str = ".orbax-checkpoint-tmp";
 pub(crate) const TRAINER_STATE: &str = "trainer_state.json";
-/// Where saves that may be torn are restored. Nothing in it counts as a step.
+/// The directory into which possibly incomplete saves are restored. Nothing in it counts as a step.
 pub(crate) const INCOMPLETE: &str = ".incomplete/";
 /// Longest name or warning in the log.
 const TEXT_CHARS: usize = 500;
 
-/// A name or a warning as the log accepts it.
+/// Removes control characters and truncates, so that the state machine accepts the text.
 pub(crate) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ").chars().take(TEXT_CHARS).collect()
 }

@@ -1,7 +1,8 @@
 //! Slows transfers down when they delay Raft.
 //!
-//! While data flows, the node pings the voters over Raft's socket. Latency above a voter's lowest is queueing, and halves the rate.
-//! QUIC's own estimate is smoothed over seconds of heartbeats, which is too late to prevent an election.
+//! While data flows, the node pings the voters over Raft's socket. Latency above a voter's baseline indicates queueing,
+//! and halves the transfer rate. QUIC's own RTT estimate is smoothed over seconds of heartbeats, too slow to prevent an
+//! election.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -43,7 +44,7 @@ impl Service for Echo {
 pub(crate) struct Pacer {
     runtime: Runtime,
     clock: Arc<dyn Clock>,
-    /// With the time until which data has been admitted.
+    /// The rate limiter, and the boot-clock time at which the last admitted data may be sent.
     budget: Mutex<(RateLimiter, u64)>,
     flowing: Notify,
 }
@@ -83,7 +84,7 @@ impl Pacer {
         responded_or_late.then(|| (voter, self.clock.boot_ms() - sent_ms))
     }
 
-    /// Never returns.
+    /// Pings the voters while data flows, and adjusts the rate limit. Never returns.
     pub(crate) async fn watch(&self, transport: &dyn Transport, voters: impl Fn() -> Vec<NodeId>) {
         let mut baselines = BTreeMap::new();
         loop {
@@ -97,7 +98,7 @@ impl Pacer {
                     ms - *baseline
                 });
                 let delay_ms = delays.max().unwrap_or(0);
-                // One slow ping may be a lost packet. Two are a queue.
+                // Require two slow pings in a row, because one may just be a lost packet.
                 let excess_ms = delay_ms
                     .min(std::mem::replace(&mut last_ms, delay_ms))
                     .saturating_sub(TOLERATED_MS);

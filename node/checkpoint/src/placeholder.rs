@@ -1,7 +1,9 @@
-//! Sparse files that stand for restored files which a rank may never read. Each has its final name, size, mode and time.
+//! Lazy restore: a file that a rank may never read is restored as a sparse placeholder with its final name, size, mode
+//! and mtime.
 //!
-//! The supervisor holds the first open until [`fill`] has written the data; from then on it is an ordinary file. The daemon's own
-//! opens pass, so whatever reads a run's files must call [`crate::Engine::fill_placeholder`]. [`upkeep`] keeps the data available.
+//! The supervisor blocks the first open until [`fill`] has written the data, which makes the placeholder an ordinary
+//! file. The daemon's own opens are not intercepted, so code that reads a run's files must call
+//! [`crate::Engine::fill_placeholder`]. [`upkeep`] keeps the data available.
 
 pub(crate) mod fill;
 pub(crate) mod upkeep;
@@ -25,7 +27,8 @@ use crate::platform::{Linux, Platform, Stat, at_entry, describe, unless_deleted}
 use crate::store::pack::{decode_table, encode_table};
 use crate::store::total;
 
-/// Exists if one of the rank's older steps could not be stored here before the last checkpoint with it went.
+/// Marker file: one of the rank's older steps was not stored locally before the last checkpoint containing it was
+/// dropped.
 const LOST_FILE: &str = "lost";
 
 pub(crate) fn has_lost_steps(run: &Path) -> bool {
@@ -37,13 +40,13 @@ pub(crate) fn has_lost_steps(run: &Path) -> bool {
 pub(crate) struct Description {
     pub(crate) lease: LeaseId,
     pub(crate) tenant: TenantId,
-    /// Where it was restored.
+    /// The restored path, relative to the checkpoint directory.
     pub(crate) path: String,
-    /// A checkpoint that has it, the shard, and that shard's rank.
+    /// A checkpoint that contains the file. `root` and `rank` identify the shard.
     pub(crate) checkpoint: u64,
     pub(crate) root: Chunk,
     pub(crate) rank: u32,
-    /// It is this rank's file, and not a copy of another's.
+    /// The file belongs to this rank, instead of being a copy of another rank's file.
     pub(crate) own: bool,
 }
 
@@ -87,14 +90,14 @@ impl Placeholder {
         Ok(decode_table(&fs::read(self.beside("chunks"))?))
     }
 
-    /// Whether the workload has left it where it was restored.
+    /// Whether the placeholder is still at `path` in the checkpoint directory.
     fn is_at(&self, path: &str) -> bool {
         Linux
             .access(&self.run.join(CHECKPOINTS_DIR), path)
             .is_some_and(|(_, inode)| inode == self.inode)
     }
 
-    /// Removes it, once its data is gone.
+    /// Removes a placeholder whose data is no longer available.
     fn remove(&self) -> io::Result<()> {
         let Description { path, own, .. } = self.description()?;
         if own {
@@ -106,7 +109,7 @@ impl Placeholder {
         }
     }
 
-    /// Records how it looks before the daemon's first write.
+    /// Records the file's stamp and mtime before the daemon's first write.
     fn begin_writing(&self) -> io::Result<Stamps> {
         if let Some(stamps) = unless_deleted(load(&self.beside("stamps")))? {
             return Ok(stamps);
@@ -120,7 +123,7 @@ impl Placeholder {
         replace(&self.beside("stamps"), &serde_json::to_vec(&stamps)?).map(|()| stamps)
     }
 
-    /// Sets its size, and its modification time back.
+    /// Sets the file's size and restores its mtime.
     fn end_writing(&self, bytes: u64) -> io::Result<Stamps> {
         let stamps = self.begin_writing()?;
         File::options().write(true).open(&self.paths.link)?.set_len(bytes)?;
@@ -129,11 +132,11 @@ impl Placeholder {
             .map(|()| stamps)
     }
 
-    /// Makes it an ordinary file, once it is filled.
+    /// Turns a filled placeholder into an ordinary file.
     fn finish(&self, bytes: u64) -> io::Result<()> {
         self.end_writing(bytes)?;
         let file = File::open(&self.paths.link)?;
-        // First, because it changes the stamp too.
+        // Remove the hard link before recording the stamp, because unlinking changes the stamp too.
         fs::remove_file(&self.paths.link)?;
         self.publish(&file.metadata()?)
     }

@@ -1,7 +1,7 @@
 //! Chooses the files of the next checkpoint from all ranks' listings. No IO.
 //!
-//! A checkpoint is the directory without its unfinished [`group`]s. It is taken when it has
-//! something new, unless it would lack a file of the last one that is being rewritten.
+//! A checkpoint consists of the checkpoint directory minus its unfinished [`group`]s. One is taken when there are new
+//! files, unless it would lose a previously committed file that is being rewritten.
 
 mod dates;
 mod framework;
@@ -40,11 +40,11 @@ use crate::scan::{Age, Entry, Listing, Saved};
 /// How a checkpoint is numbered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// By the name of what is new.
+    /// The step number in the name of the new file or directory.
     Named(u64),
-    /// As the last one: only files beside the numbered steps are new.
+    /// The previous checkpoint's number, because only files outside the numbered steps are new.
     Same,
-    /// Nothing has a number, so checkpoints are counted.
+    /// The previous number plus one, because no name contains a step.
     Next,
 }
 
@@ -55,11 +55,11 @@ pub(crate) struct Plan {
     /// When the job wrote its newest state, if that is not in the last checkpoint.
     pub(crate) saved: Option<Timestamp>,
     pub(crate) files: Files,
-    /// The directories that are set aside.
+    /// Possibly incomplete directories, which are set aside: restored under `.incomplete/` and not resumed from.
     pub(crate) incomplete: Vec<String>,
 }
 
-/// By rank.
+/// Entries to capture, by rank.
 type Files = BTreeMap<u32, Vec<Entry>>;
 
 impl Plan {
@@ -81,7 +81,8 @@ struct GroupStatus<'a> {
     problem: Option<Problem>,
     /// A later step of its series is complete.
     superseded: bool,
-    /// How it was resolved after being undecided, and why it was undecided.
+    /// For a save whose completeness could not be proven: whether it was accepted or set aside, and the reason for the
+    /// doubt.
     ruling: Option<(Ruling, String)>,
 }
 
@@ -113,7 +114,7 @@ pub(crate) struct Planner {
     seen: BTreeMap<Key, (usize, u64)>,
     /// Groups that contradict their manifests, until they change.
     invalid: BTreeMap<Key, String>,
-    /// Something other than text has been committed.
+    /// Training state (any non-text file) has been committed.
     had_state: bool,
     warnings: Warnings,
     undecided: UndecidedSaves,
@@ -121,7 +122,8 @@ pub(crate) struct Planner {
     pub(crate) dates: Dates,
     /// The directories that the last checkpoint has set aside.
     pub(crate) incomplete: Vec<String>,
-    /// Set once every node can store whole trees. Until then, a checkpoint has only files, and of a framework the newest step.
+    /// How to treat older steps. `None` until every node can store whole trees; until then, a checkpoint has only
+    /// regular files and a framework's newest step.
     pub(crate) older: Option<Older>,
     /// The last checkpoint omits the older steps.
     pub(crate) is_partial: bool,
@@ -142,7 +144,7 @@ impl Planner {
         self.invalid.extend(key.map(|key| (key.clone(), reason.to_owned())));
     }
 
-    /// Takes the listings in rank order.
+    /// Plans the next checkpoint, if one is due. `listings` must be in rank order.
     pub(crate) fn plan(&mut self, listings: &[Listing], now_ms: u64) -> (Option<Plan>, Warning) {
         let gang = Gang {
             nodes: listings.len(),
@@ -153,47 +155,50 @@ impl Planner {
             now_ms,
         };
         let (scanned, listings) = (listings, &*self.without_incomplete(listings));
-        let judged = self.judge(group::groups(listings), gang);
+        let statuses = self.evaluate_groups(group::groups(listings), gang);
         let clash = clash(listings);
         let items = group::distinct(listings);
         let links: Vec<_> = items.iter().filter(|item| item.stat.kind == Kind::Link).collect();
-        // Without the step that a link has moved on to, the job would find no checkpoint through it.
+        // Wait for an unfinished step that a symlink already points to. Otherwise the restored symlink would dangle.
         let is_awaited = |step: &GroupStatus<'_>| {
             step.is_unfinished()
-                && !is_in_use(step, &judged)
+                && !is_in_use(step, &statuses)
                 && links.iter().any(|link| {
                     leads_to(link, step)
-                        && (link.saved == Saved::Outdated || (link.is_new() && follows_uncommitted(step, &judged)))
+                        && (link.saved == Saved::Outdated || (link.is_new() && follows_uncommitted(step, &statuses)))
                 })
         };
-        let blocked = clash.is_some() || judged.iter().any(|step| self.blocks(step, &judged) || is_awaited(step));
+        let blocked = clash.is_some()
+            || statuses
+                .iter()
+                .any(|step| self.blocks(step, &statuses) || is_awaited(step));
         let selected = if blocked {
             Vec::new()
         } else {
-            self.select(&judged, &links)
+            self.select(&statuses, &links)
         };
-        let mut problems = self.problems(&judged, &selected, gang);
+        let mut problems = self.problems(&statuses, &selected, gang);
         if let Some(text) = self.omission(listings, clash) {
             problems.insert("~".to_owned(), (Patience::None, Warning { step: 0, text }));
         }
         let is_dropped = |step: &GroupStatus<'_>| step.superseded && self.series[&step.key.series].marked;
-        if self.older.is_none() && judged.iter().any(is_dropped) {
+        if self.older.is_none() && statuses.iter().any(is_dropped) {
             let text = "older steps are not protected until every node is upgraded".to_owned();
             problems.insert("~~".to_owned(), (Patience::Idle, Warning { step: 0, text }));
         }
         if !selected.is_empty() {
-            problems.extend(doubts(&judged));
+            problems.extend(doubts(&statuses));
         }
-        let incomplete = incomplete(&judged);
+        let incomplete = incomplete(&statuses);
         let sets_aside = group::items(scanned).any(|item| {
             item.stat.kind == Kind::File
                 && item.is_new()
                 && !item.incidental
                 && names::is_within(item.path(), &incomplete)
         });
-        let plan = self.assemble(&selected, &judged, &items, gang, sets_aside);
+        let plan = self.assemble(&selected, &statuses, &items, gang, sets_aside);
         let may_wait = gang.reviewed && listings.iter().all(|listing| listing.end.is_none());
-        let waits = may_wait && self.rotation.holds(&judged, plan.is_some(), now_ms);
+        let waits = may_wait && self.rotation.holds(&statuses, plan.is_some(), now_ms);
         (plan.filter(|_| !waits), self.warnings.update(problems, now_ms))
     }
 
@@ -209,7 +214,7 @@ impl Planner {
         listings
     }
 
-    /// Describes something that no checkpoint can hold.
+    /// Returns a warning about an entry that checkpoints cannot preserve.
     fn omission(&self, listings: &[Listing], clash: Option<&str>) -> Option<String> {
         if let Some(path) = clash {
             return Some(format!(
@@ -227,8 +232,8 @@ impl Planner {
         })
     }
 
-    /// Returns the groups by series, newest step first.
-    fn judge<'a>(&mut self, groups: BTreeMap<Key, Group<'a>>, gang: Gang) -> Vec<GroupStatus<'a>> {
+    /// Determines which groups are complete or superseded. Returns them by series, newest step first.
+    fn evaluate_groups<'a>(&mut self, groups: BTreeMap<Key, Group<'a>>, gang: Gang) -> Vec<GroupStatus<'a>> {
         let seen = groups
             .iter()
             .map(|(key, group)| (key.clone(), group.summary()))
@@ -243,7 +248,7 @@ impl Planner {
                 .or_default()
                 .learn(key, group, proof);
         }
-        let mut judged = Vec::new();
+        let mut statuses = Vec::new();
         for ((key, group), proof) in groups.into_iter().zip(proofs) {
             let shrinking =
                 key.directory.is_some() && before.get(&key).is_some_and(|(files, _)| group.files.len() < *files);
@@ -261,7 +266,7 @@ impl Planner {
                         .judge(&key, &group, proof, gang)
                 }),
             };
-            judged.push(GroupStatus {
+            statuses.push(GroupStatus {
                 key,
                 group,
                 problem: verdict.err(),
@@ -269,14 +274,14 @@ impl Planner {
                 ruling: None,
             });
         }
-        judged.reverse();
-        supersede(&mut judged);
+        statuses.reverse();
+        supersede(&mut statuses);
         if gang.reviewed {
             self.undecided
-                .review(&mut judged, gang, self.older != Some(Older::Omitted));
-            supersede(&mut judged);
+                .review(&mut statuses, gang, self.older != Some(Older::Omitted));
+            supersede(&mut statuses);
         }
-        judged
+        statuses
     }
 
     /// Whether a checkpoint without this group would be worse than the last one.
@@ -287,7 +292,8 @@ impl Planner {
         };
         match step.problem {
             None => false,
-            // `assemble` carries the other loose files along. A declared step stands alone.
+            // Loose files belong to no step. Only rewritten non-text files block, because `assemble` includes the
+            // others. An explicitly declared step does not depend on them.
             Some(_) if step.key.is_loose() => {
                 has(|file| file.saved == Saved::Outdated && !names::is_text(file.path()))
                     && !all.iter().any(is_declared)
@@ -408,8 +414,8 @@ impl Planner {
         })
     }
 
-    fn select<'a, 'b>(&self, judged: &'b [GroupStatus<'a>], links: &[&Item<'_>]) -> Vec<&'b GroupStatus<'a>> {
-        let complete = || judged.iter().filter(|step| step.problem.is_none());
+    fn select<'a, 'b>(&self, statuses: &'b [GroupStatus<'a>], links: &[&Item<'_>]) -> Vec<&'b GroupStatus<'a>> {
+        let complete = || statuses.iter().filter(|step| step.problem.is_none());
         // Trainer loads its best checkpoint at the end.
         let newest = complete()
             .filter(|step| !step.superseded)
@@ -431,7 +437,7 @@ impl Planner {
     /// The newest problem of each series that is making no progress.
     fn problems(
         &self,
-        judged: &[GroupStatus<'_>],
+        statuses: &[GroupStatus<'_>],
         selected: &[&GroupStatus<'_>],
         gang: Gang,
     ) -> BTreeMap<String, (Patience, Warning)> {
@@ -440,18 +446,18 @@ impl Planner {
             .filter(|step| step.group.is_new())
             .map(|step| &step.key.series)
             .collect();
-        // A write that outlasts two other saves is no save in progress.
+        // A write that outlasts two other saves is treated as stalled, not as a save in progress.
         let is_piling_up = selected.is_empty()
-            && judged
+            && statuses
                 .iter()
                 .any(|step| step.superseded && step.problem.is_none() && step.group.is_new());
         let mut problems = BTreeMap::new();
-        for step in judged.iter().filter(|step| !step.superseded) {
+        for step in statuses.iter().filter(|step| !step.superseded) {
             let (group, invalid) = (&step.group, self.invalid.contains_key(&step.key));
-            let restless = group.incidental.iter().find(|file| {
+            let unsaved = group.incidental.iter().find(|file| {
                 file.saved == Saved::Never && !names::is_log(file.path()) && !names::is_media(file.path())
             });
-            let text = match (&step.problem, restless) {
+            let text = match (&step.problem, unsaved) {
                 _ if advancing.contains(&step.key.series) && !invalid && !gang.ended => continue,
                 (Some(problem), _) => format!("{} is not protected: {problem}", step.name()),
                 (None, Some(file)) if file.whole == Some(false) => {
@@ -484,11 +490,11 @@ impl Planner {
     }
 }
 
-fn supersede(judged: &mut [GroupStatus<'_>]) {
-    for series in judged.chunk_by_mut(|a, b| a.key.series == b.key.series) {
+fn supersede(statuses: &mut [GroupStatus<'_>]) {
+    for series in statuses.chunk_by_mut(|a, b| a.key.series == b.key.series) {
         let (mut any, mut written) = (None, None);
         for step in series {
-            // A job that starts counting again is not superseded by the higher step that it was given.
+            // If a job restarts its step counter, a higher restored step must not supersede the steps that it writes.
             step.superseded = step.key.order() < if step.group.is_written() { written } else { any };
             if step.problem.is_none() && !step.group.files.is_empty() {
                 any = any.max(step.key.order());
@@ -513,7 +519,8 @@ fn doubts(all: &[GroupStatus<'_>]) -> impl Iterator<Item = (String, (Patience, W
     let complete = all.iter().filter(|step| !step.superseded && step.problem.is_none());
     complete.chain(set_aside(all)).filter_map(|step| {
         let (subject, text) = match step.ruling.as_ref()? {
-            // Without the step's name, so that it is not repeated for each. Any other subject sorts first.
+            // Omit the step's name, so that the warning is not repeated for every step. `~~` sorts after all other
+            // subjects.
             (Ruling::Accepted, reason) => (
                 "~~".to_owned(),
                 format!("the checkpoint is committed, but may be incomplete: {reason}"),
@@ -531,7 +538,8 @@ fn doubts(all: &[GroupStatus<'_>]) -> impl Iterator<Item = (String, (Patience, W
     })
 }
 
-/// Whether the job works in this step's directory, and so never finishes it before the last one waits to be committed.
+/// Whether the job uses this step as a working directory: it has non-weight files open there while a complete step
+/// awaits its commit.
 fn is_in_use(step: &GroupStatus<'_>, all: &[GroupStatus<'_>]) -> bool {
     step.group
         .files
@@ -546,7 +554,7 @@ fn follows_uncommitted(step: &GroupStatus<'_>, all: &[GroupStatus<'_>]) -> bool 
         .any(|other| other.key.series == step.key.series && other.problem.is_none() && other.group.is_new())
 }
 
-/// A path that could not be restored.
+/// Finds a path that is a file on one rank and a directory on another, and so cannot be restored.
 fn clash(listings: &[Listing]) -> Option<&str> {
     let paths = || group::items(listings).map(|item| item.path());
     let directories: BTreeSet<_> = paths().filter_map(|path| path.strip_suffix('/')).collect();

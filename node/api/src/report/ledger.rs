@@ -47,7 +47,7 @@ pub(super) struct Ledger<'a> {
     pub(super) state: &'a State,
     /// The open month.
     pub(super) month: Month,
-    /// Never later than the end of the open month, which the leader closes a moment after it is over.
+    /// The current time, capped at the end of the open month, because the leader closes a month shortly after it ends.
     pub(super) now: Timestamp,
 }
 
@@ -109,7 +109,7 @@ impl<'a> Ledger<'a> {
     }
 }
 
-/// The failure of a read of sealed records.
+/// Converts an error from reading sealed billing records into an API failure.
 pub(crate) fn unreadable(error: std::io::Error) -> Failure {
     let detail = format!("cannot read billing records on this node: {error}; use another node");
     Failure::new(StatusCode::INTERNAL_SERVER_ERROR, code::INTERNAL, detail)

@@ -1,4 +1,5 @@
-//! Rows and columns, as aligned text or as CSV. Text stays text in a terminal and in a spreadsheet.
+//! Formats rows as an aligned table or as CSV. Cells are escaped so that neither terminals nor spreadsheets interpret
+//! them.
 
 use holdfast_base::text::plain;
 use holdfast_proto::billing::policy::{Language, Policy};

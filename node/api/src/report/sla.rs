@@ -38,7 +38,7 @@ impl Rows {
                 let credit = self.credits.entry((entry.month, lease)).or_default();
                 *credit = credit.saturating_sub(entry.amount_micros);
             }
-            // A lease that ended in the queue had nothing to be available.
+            // Skip leases that ended while queued: they have no availability to report.
             Record::Lease(month) if month.uptime.covered > Span(0) || has_run(&month) => {
                 self.rows.insert((month.month, lease), row(lease, month));
             }
@@ -123,7 +123,7 @@ fn row(
 pub(super) fn of_month(ledger: &Ledger<'_>, scope: &Scope, month: Month) -> Result<SlaReport, Failure> {
     let mut rows = Rows::default();
     ledger.visit(month, scope, |record| {
-        // Only a rewind posts an adjustment of nothing. It voids the rows that counted the rest of the month as an outage.
+        // Only a clock rewind posts a zero adjustment. Drop the rows that counted the rest of the month as an outage.
         if let Record::Entry(entry) = &record
             && (entry.kind, entry.amount_micros) == (Kind::Adjustment, 0)
         {

@@ -89,7 +89,8 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
     InvoiceList { invoices }
 }
 
-/// Trial credit is no cash. It is taken out of what was paid, and counts as spent before any payment.
+/// Subtracts trial credit from the amount paid, because it is not cash. Charges consume trial credit before any
+/// payment.
 fn separate_trials(ledger: &Ledger<'_>, invoices: &mut [InvoiceTotals]) {
     let mut trials = BTreeMap::new();
     for totals in invoices {
@@ -112,7 +113,8 @@ fn separate_trials(ledger: &Ledger<'_>, invoices: &mut [InvoiceTotals]) {
     }
 }
 
-/// Payments and credits settle the oldest invoice first, so what a tenant owes now is on its newest ones.
+/// Sets the amounts due. Payments and credits settle the oldest invoice first, so the current debt is assigned to the
+/// newest invoices.
 fn mark_due(ledger: &Ledger<'_>, invoices: &mut [InvoiceTotals]) {
     let (mut debts, mut styles) = (BTreeMap::new(), BTreeMap::new());
     for totals in invoices.iter_mut().rev() {

@@ -16,7 +16,7 @@ use super::words::{self, amount, hours, optional};
 use crate::auth::Caller;
 use crate::problem::Failure;
 
-/// A grouping: its name, and an entry's value.
+/// A grouping's name, and the function that computes the group key from an entry and its owner.
 pub(super) type Grouping = (&'static str, fn(&Entry, Option<&str>) -> String);
 
 const GROUPINGS: [Grouping; 7] = [
@@ -72,7 +72,8 @@ fn usage_of(entry: &Entry) -> UsageRow {
     }
 }
 
-/// Visits a month's lines without the tax that they include, and then for each invoice what takes them to its subtotal.
+/// Visits a month's invoice lines net of included tax. Then visits a rounding entry for each invoice whose lines do not
+/// add up to its subtotal.
 fn net_lines(ledger: &Ledger<'_>, month: Month, scope: &Scope, mut visit: impl FnMut(Entry)) -> Result<(), Failure> {
     let (books, mut invoices) = (&ledger.state.books, BTreeMap::<_, (Tally, i64)>::new());
     ledger.visit(month, scope, |record| match record {
@@ -113,7 +114,7 @@ fn net_lines(ledger: &Ledger<'_>, month: Month, scope: &Scope, mut visit: impl F
     Ok(())
 }
 
-/// Blocks on the disk.
+/// Sums the usage of `months` by group. Blocks on the disk.
 pub(super) fn report(
     ledger: &Ledger<'_>,
     scope: &Scope,
@@ -181,7 +182,7 @@ pub(super) fn csv(report: &UsageReport, by: &[Grouping]) -> String {
     sheet::csv(&columns, report.rows.iter().map(|row| cells(row, by, "")))
 }
 
-/// The rows, and a total per currency where there are several.
+/// Formats the rows, followed by per-currency totals if any currency has several rows.
 pub(super) fn table(report: &UsageReport, by: &[Grouping]) -> String {
     let mut totals: BTreeMap<&str, UsageRow> = BTreeMap::new();
     for row in &report.rows {

@@ -36,7 +36,7 @@ pub(super) fn hours(ms: u64) -> String {
     decimal(scale(ms, 1_000_000, HOUR_MS), 6, 6)
 }
 
-/// Writes a moment to the second, such as `2027-01-15T08:00:00Z`.
+/// Formats a timestamp to the second, such as `2027-01-15T08:00:00Z`.
 pub(super) fn moment(ms: u64) -> String {
     Timestamp(ms - ms % 1_000).to_string()
 }
@@ -45,7 +45,7 @@ pub(super) fn day(ms: u64) -> String {
     moment(ms).chars().take_while(|letter| *letter != 'T').collect()
 }
 
-/// Returns the unit that a kind is priced in, and how much of an entry's quantity makes one.
+/// Returns the unit that a kind is priced in, and the divisor that converts an entry's quantity to that unit.
 pub(super) fn unit(kind: Kind) -> Option<(&'static str, u64)> {
     match kind {
         Kind::Gpu | Kind::Grace | Kind::Minimum | Kind::Reservation => Some(("h", HOUR_MS)),
@@ -55,7 +55,7 @@ pub(super) fn unit(kind: Kind) -> Option<(&'static str, u64)> {
     }
 }
 
-/// As [`title`], for an entry about this many thousandths of GPUs.
+/// Like [`title`], but labels compute time without a GPU (`gpu_milli` is 0) as CPU and memory time.
 pub fn title_for(kind: Kind, gpu_milli: u32) -> &'static str {
     match (kind, gpu_milli) {
         (Kind::Gpu, 0) => "CPU and memory time",

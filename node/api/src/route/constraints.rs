@@ -57,12 +57,13 @@ fn text() -> Value {
     json!({ "maxLength": TEXT_BYTES_MAX, "pattern": r"^[^\x00-\x1f\x7f-\x9f]*$" })
 }
 
-/// A GPU model, also as its vendor writes it.
+/// The schema of a GPU model name. Vendor spellings are accepted too.
 fn model() -> Value {
     json!({ "type": "string", "maxLength": NAME_BYTES_MAX, "pattern": "^[A-Za-z0-9]([A-Za-z0-9 _.:+-]*[A-Za-z0-9])?$" })
 }
 
-/// The literal numbers are private to the state machine; a test compares every range with its decisions.
+/// The numeric literals duplicate private limits of the state machine. A test checks every range against the state
+/// machine.
 #[rustfmt::skip]
 fn lease_rules() -> Vec<Rule> {
     let no_nul = json!({ "type": "string", "pattern": r"^[^\x00]*$" });
@@ -325,15 +326,15 @@ pub(super) fn apply(schemas: &mut Value) {
         { "properties": { "kind": { "enum": ["workspace", "volume", "image", "service"] }, "name": named("Name") } },
         { "properties": { "kind": { "const": "secret" } } },
     ]);
-    // The strict form omits it.
+    // The strict CloudEvents format omits `timems`.
     if let Some(required) = schemas["CloudEvent"]["required"].as_array_mut() {
         required.retain(|member| member != "timems");
     }
-    // `TokenRequest` adds it to the base request.
+    // `TokenRequest` adds `uses` to the base request.
     schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
         json!({ "type": ["integer", "null"], "description": "How many nodes it admits; one when absent." });
     add_all_options(schemas);
-    // `LeaseWithNotice` and `TenantWithStatus` add them beside the views.
+    // `LeaseWithNotice` and `TenantWithStatus` add these properties to the views.
     register::<NoticeView>(schemas);
     schemas["LeaseView"]["properties"]["notice"] = named("NoticeView");
     schemas["TenantView"]["properties"]["status"] = named("AccountStatus");
@@ -392,7 +393,7 @@ fn add_all_options(schemas: &mut Value) {
     add_options::<ComparisonOptions>(schemas, "ComparisonOrder");
     add_options::<ServiceRequestOptions>(schemas, "ServiceOrder");
     add_options::<ServiceRequestOptions>(schemas, "ServiceUpdate");
-    // A service's instance takes none.
+    // Service instances do not accept `LeaseOptions`.
     for name in add_options::<LeaseOptions>(schemas, "LeaseOrder") {
         for service in ["ServiceOrder", "ServiceUpdate"] {
             schemas[service]["properties"]["instance"]["properties"][&name] = json!(false);

@@ -12,7 +12,7 @@ use super::openapi::verb;
 use crate::auth::Caller;
 use crate::problem::Failure;
 
-/// Methods, and paths below `/v1/`. Those of workspaces also stand for volumes and saved images.
+/// Space-separated methods and paths below `/v1/`. Workspace paths also cover volumes and saved images.
 #[rustfmt::skip]
 const OPEN: &[(&str, &str)] = &[
     ("get", "cluster state nodes gpus cluster/replicas telemetry queue transfers reservations events events/recent"),

@@ -34,14 +34,14 @@ const STREAMS_MAX: u32 = 128;
 pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
-    stranger: ConnectionAuth,
+    auth: ConnectionAuth,
     limits: Limits,
     mut stopped: watch::Receiver<()>,
 ) {
     let (count, counted) = watch::channel(0);
     let service = service_fn(|request| {
         let open = Open::new(&count);
-        respond(router.clone(), stranger.clone(), open, request)
+        respond(router.clone(), auth.clone(), open, request)
     });
     let mut http = Builder::new(TokioExecutor::new());
     // Extended CONNECT stays off, so browsers open WebSockets on an HTTP/1.1 connection.
@@ -55,7 +55,7 @@ pub(super) async fn serve(
     }
     connection.as_mut().graceful_shutdown();
     // The shutdown waits for the client, which may never acknowledge it.
-    let grace = if stranger.has_token() {
+    let grace = if auth.has_token() {
         limits.slow_after
     } else {
         STOP_GRACE
@@ -77,20 +77,20 @@ async fn idle(mut count: watch::Receiver<usize>, limit: Duration) {
 
 async fn respond(
     router: Router,
-    stranger: ConnectionAuth,
+    auth: ConnectionAuth,
     mut open: Open,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
-    if !open.is_first && !stranger.has_token() {
-        open.place = stranger.extra_permit();
-        if open.place.is_none() {
+    if !open.is_first && !auth.has_token() {
+        open.permit = auth.extra_permit();
+        if open.permit.is_none() {
             return Ok(busy().into_response());
         }
     }
     use_http1_headers(&mut request);
-    request.extensions_mut().insert(stranger.clone());
+    request.extensions_mut().insert(auth.clone());
     let response = TowerToHyperService::new(router).call(request).await?;
-    open.place.take_if(|_| stranger.has_token());
+    open.permit.take_if(|_| auth.has_token());
     let open = Arc::new(open);
     Ok(response.map(|body| Body::new(TrackedBody { body, open })))
 }
@@ -118,7 +118,7 @@ struct Open {
     count: watch::Sender<usize>,
     /// This is the only open request, so it uses the connection's own slot.
     is_first: bool,
-    place: Option<ConnectionPermit>,
+    permit: Option<ConnectionPermit>,
 }
 
 impl Open {
@@ -127,7 +127,7 @@ impl Open {
         Self {
             count: count.clone(),
             is_first: *count.borrow() == 1,
-            place: None,
+            permit: None,
         }
     }
 }
@@ -143,7 +143,8 @@ struct TrackedBody {
     open: Arc<Open>,
 }
 
-/// Data that keeps its request open: hyper drops a body while its last data still waits for the client's window.
+/// Response data that keeps its request counted as open. hyper drops a body while the last frame may still be blocked
+/// by flow control.
 struct Unsent {
     data: Bytes,
     _open: Arc<Open>,

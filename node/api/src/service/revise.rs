@@ -20,7 +20,7 @@ use crate::problem::Failure;
 use crate::read::fresh;
 use crate::volume::{find, sync};
 
-/// Returns `None` if the instances stay as they are.
+/// Returns the next revision's template, or `None` if the update does not change the instances.
 pub(super) async fn next(
     api: &Api,
     (caller, request): (&Caller, RequestId),
@@ -82,7 +82,7 @@ pub(super) async fn next(
     Ok(Some(revised))
 }
 
-/// Gives the mounts that have no snapshot the newest one, so that all instances of a revision read the same files.
+/// Pins each unpinned read-only mount to the newest snapshot, so that all instances of a revision read the same files.
 pub(super) async fn pin(
     api: &Api,
     (caller, request): (&Caller, RequestId),
@@ -102,7 +102,7 @@ pub(super) async fn pin(
     try_join_all(pinning).await.map(drop)
 }
 
-/// Like [`admit`], but an image that stays keeps its digest, whatever its tag names by now.
+/// Like [`admit`], but an unchanged image keeps its digest even if its tag has moved.
 async fn readmit(
     api: &Api,
     user: Option<String>,

@@ -164,7 +164,7 @@ fn queued(state: &State, service: &Service) -> Option<String> {
     lease.reason.as_deref().map(wording::reason)
 }
 
-/// Returns the error over which a node is retrying an instance's preparation, such as a secret that it cannot decrypt.
+/// Returns the error that makes a node retry an instance's preparation, such as a secret that cannot be decrypted.
 fn retried(state: &State, member: &InstanceRef<'_>) -> Option<String> {
     let progress = state.lease_fields(member.id).progress.as_ref()?;
     progress.strip_prefix(RETRYING).map(str::to_owned)

@@ -71,7 +71,7 @@ pub(super) fn choose<'a>(state: &'a State, who: &'a Identity, intent: &Intent) -
     {
         return Ok(Choice::Rule(rule));
     }
-    // A tenant's creator keeps it when their address changes or becomes verified.
+    // A tenant's creator keeps access when their email address changes or becomes verified.
     let created = Vec::from_iter(applications(state, who).map(|(person, own)| (&own.tenant, person)));
     let is_creator = |seat: &Seat<'_>| created.contains(&(seat.tenant, seat.user));
     let mut own = Vec::from_iter(

@@ -9,7 +9,7 @@ use super::identity::{Identity, hash};
 /// The longest address that SMTP carries.
 const EMAIL_BYTES_MAX: usize = 254;
 
-/// Each claim comes from the first of `sources` that has it.
+/// Builds an identity. Each claim comes from the first of `sources` that has it.
 pub(super) fn identify(settings: &Settings, sources: &[&Value]) -> Result<Identity, SignInError> {
     let text = |name: &str| {
         let text = claim(settings, sources, name)?.as_str().filter(|text| !text.is_empty());
@@ -19,7 +19,7 @@ pub(super) fn identify(settings: &Settings, sources: &[&Value]) -> Result<Identi
     let issuer = settings.issuer.trim_end_matches('/');
     let subject = hash("holdfast sign-up subject", &format!("{issuer} {}", text("sub")?));
     let (person, has_rules) = match (text(&settings.name_claim), settings.unverified_email()) {
-        // Nobody can choose this name, and it is no address, so it is never another person's.
+        // The generated name is neither user-chosen nor an email address, so it cannot impersonate anyone.
         (Err(SignInError::EmailUnverified), policy) if policy != UnverifiedEmail::Reject => {
             (format!("user-{subject:.16}"), policy == UnverifiedEmail::Ignore)
         }

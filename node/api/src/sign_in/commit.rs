@@ -52,7 +52,7 @@ pub(super) async fn session(
     let is_mapped = matches!(choice, Choice::Rule(_));
     let (person, role, tenant, project) = match choice {
         Choice::Rule(rule) => {
-            // An invitation in other letter case has the member's limits, or their removal.
+            // Reuse a membership whose name differs only in case, so that its limits or removal still apply.
             let tenants = rule
                 .tenant
                 .iter()
@@ -66,7 +66,7 @@ pub(super) async fn session(
         Choice::Seat(seat) => (seat.user.to_owned(), seat.role(), Some(seat.tenant.clone()), None),
     };
     let bearer = BearerToken::generate(parts.entropy.as_ref());
-    // The leader checks the longest session against its own clock.
+    // The leader enforces the maximum session length with its own clock.
     let expires = Timestamp(parts.clock.wall_ms()).min(reading.now).plus(length);
     let token = AccessToken {
         token: bearer.id,
@@ -117,7 +117,7 @@ async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), F
     );
     require_version(&reading.state, command.level())?;
     let (mut state, mut trial) = (State::clone(&reading.state), by_node(parts.node, command.clone()));
-    // The last entry of an idle cluster is old, and the limit on sign-ups depends on the time.
+    // Use the current time: the sign-up rate limit depends on it, and an idle cluster's last log entry is old.
     (state.applied.stamp, trial.stamp) = (reading.now, reading.now);
     if let Err(rejection) = Machine::new(state)
         .apply_without_response(reading.state.applied.index + 1, &trial)
@@ -129,7 +129,7 @@ async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), F
     match tokio::time::timeout(parts.limits.propose_timeout, proposal).await {
         Ok(Outcome::Applied { .. }) => Ok(()),
         Ok(Outcome::Refused { rejection, index }) => Err(Failure::rejected(rejection, Some(index))),
-        // The code is used up, so repeating the request cannot help.
+        // The authorization code has been consumed, so a retry cannot succeed.
         Ok(Outcome::Unknown { .. }) | Err(_) => Err(SignInError::NoQuorum.into()),
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct Settings {
     pub rules: Vec<Rule>,
 }
 
-/// What happens to a person whose address the provider has not verified.
+/// The policy for people whose email address the provider has not verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum UnverifiedEmail {
@@ -55,7 +55,7 @@ pub(super) enum UnverifiedEmail {
     Trust,
 }
 
-/// What the members of a group may do.
+/// Maps an identity provider's group to a role, tenant and project.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Rule {

@@ -14,7 +14,7 @@ use super::config::Settings;
 use super::error::SignInError;
 use super::http::Http;
 
-/// A key that the provider has withdrawn is trusted no longer than this.
+/// Maximum cache age, which bounds how long a withdrawn signing key stays trusted.
 pub(super) const AGE_MS_MAX: u64 = 600_000;
 /// Minimum interval between fetches, regardless of request rate.
 pub(super) const AGE_MS_MIN: u64 = 2_000;

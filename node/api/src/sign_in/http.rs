@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::config::is_secure;
 use super::error::SignInError;
 
-/// Time for one request. A sign-in makes several within the API's own timeout.
+/// Timeout of one request. A sign-in must fit several requests into the API's own timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest response; key sets take a few tens of KiB.
 const BODY_BYTES_MAX: usize = 1 << 20;

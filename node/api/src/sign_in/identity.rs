@@ -6,20 +6,20 @@ use holdfast_proto::customer::sign_up::Application;
 use super::config::Rule;
 use super::error::SignInError;
 
-/// Leaves room in the host names of links and services.
+/// Maximum length of a generated tenant name's prefix. Leaves room in the host names of links and services.
 const STEM_BYTES_MAX: usize = 14;
-/// Without vowels, a suffix spells no word.
+/// Excludes vowels, so that a random suffix cannot spell a word.
 const SUFFIX_LETTERS: &[u8] = b"bcdfghjkmnpqrstvwxz23456789";
 
 /// Who signed in.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub person: String,
-    /// A hash of the issuer and the subject, which outlasts a change of address.
+    /// A hash of the OIDC issuer and subject, which is stable when the email address changes.
     pub subject: String,
     /// An address that the provider has verified, or that the operator trusts.
     pub email: Option<String>,
-    /// Text that the person may have chosen. It only makes their tenant's name readable.
+    /// Possibly user-chosen, so it is used only to make the generated tenant name readable.
     pub nickname: String,
     /// The first rule whose group they are in, or why none applies.
     pub rule: Result<Rule, SignInError>,
@@ -34,7 +34,7 @@ impl Identity {
             .any(|own| is_same_name(own, name))
     }
 
-    /// Returns the hashes by which a second trial is recognized.
+    /// Returns the identity hashes used to detect a repeated claim of trial credit.
     pub(super) fn hashes(&self) -> Vec<String> {
         let mailbox = self
             .email
@@ -43,7 +43,8 @@ impl Identity {
         [self.subject.clone()].into_iter().chain(mailbox).collect()
     }
 
-    /// The tenant's name ends in random letters, so that nobody can claim one that a rule, discount or allow-list mentions.
+    /// Builds a sign-up application. The tenant name has a random suffix, so that nobody can claim a name that a rule,
+    /// discount or allow-list mentions.
     pub(super) fn application(&self, entropy: &dyn Entropy) -> Application {
         let mut random = [0_u8; 6];
         entropy.fill(&mut random);
@@ -63,7 +64,7 @@ pub(super) fn hash(purpose: &str, text: &str) -> String {
     blake3::Hash::from(blake3::derive_key(purpose, text.as_bytes())).to_hex()[..32].to_owned()
 }
 
-/// Maps addresses that usually reach one mailbox to the same text. It may merge two people, so it never grants access.
+/// Normalizes aliases of one mailbox. Two people may collide, so the result is never used to grant access.
 fn mailbox(email: &str) -> String {
     let email = email.to_lowercase();
     let (local, domain) = email.rsplit_once('@').unwrap_or((&email, ""));

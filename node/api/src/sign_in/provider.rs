@@ -26,7 +26,8 @@ use super::error::SignInError;
 use super::identity::Identity;
 use crate::admission::Bucket;
 
-/// Anyone can start sign-ins, and a flood under the cluster's client ID would get it throttled by the provider.
+/// Rate limit on calls to the provider. Anyone can start a sign-in, and a flood would get the cluster's client ID
+/// throttled.
 const CALLS_PER_SECOND: u64 = 10;
 
 /// How far a node's clock may be ahead of the provider's.
@@ -34,7 +35,8 @@ const CLOCK_SKEW_MS: u64 = 60_000;
 /// The default of RFC 8628.
 const POLL_INTERVAL_S: u64 = 5;
 
-/// The random value of one sign-in. The client keeps it, and state, nonce and PKCE verifier derive from it, so nodes store nothing.
+/// The random seed of one sign-in. The client stores it, and the OAuth `state`, nonce and PKCE verifier derive from it,
+/// so nodes stay stateless.
 pub(super) struct Seed(pub Secret<String>);
 
 impl Seed {
@@ -44,7 +46,7 @@ impl Seed {
         Self(Secret::new(BASE64.encode(bytes)))
     }
 
-    /// Appends the intent, which the state then covers too.
+    /// Appends the intent, so that the derived OAuth `state` authenticates it too.
     pub(super) fn with(self, intent: &Intent) -> Self {
         let intent = BASE64.encode(serde_json::json!(intent).to_string());
         Self(Secret::new(format!("{}~{intent}", self.0.expose())))

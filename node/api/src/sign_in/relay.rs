@@ -1,7 +1,7 @@
 //! Passes a sign-in request to a voter.
 //!
-//! Only a voter may issue a session, and it takes no other node's word: it talks to the provider and verifies the ID token itself.
-//! Workers therefore need neither `[oidc]` nor the client secret.
+//! Only a voter may issue a session. It trusts no other node, so it contacts the provider and verifies the ID token
+//! itself. Workers therefore need neither `[oidc]` nor the client secret.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::middleware::voters;
 use crate::problem::Failure;
 use crate::{Api, body};
 
-/// The authority that the browser addressed. It is as trustworthy as `Host`: the provider checks the redirect URI.
+/// Header with the host and port that the browser addressed. It is as trustworthy as `Host`: the provider checks the
+/// redirect URI.
 const BROWSER_HOST: &str = "holdfast-browser-host";
 /// Time for a voter to talk to the provider and commit the session.
 const TIMEOUT: Duration = Duration::from_secs(25);

@@ -26,7 +26,7 @@ use crate::auth::{Caller, grant, token_time};
 use crate::problem::Failure;
 use crate::{Api, forward, read, revocation};
 
-/// Two names and a rank.
+/// Maximum length of an SSH user name: `NAME+TENANT+RANK`.
 const USER_BYTES_MAX: usize = 3 * NAME_BYTES_MAX;
 /// The only tenant that a user name may omit.
 const DEFAULT_TENANT: &str = "default";
@@ -59,7 +59,7 @@ fn find_key(api: &Api, user: &str, key: &str) -> Option<(TenantId, Name)> {
 
 impl Cluster for Api {
     fn refresh(&self) -> BoxFuture<'_, ()> {
-        // Without a leader, this replica's state is the best there is.
+        // Without a leader, fall back on this replica's state.
         Box::pin(async { drop(read::fresh(self).await) })
     }
 
@@ -122,7 +122,7 @@ fn find_lease<'a>(state: &'a State, caller: &Caller, tenant: &TenantId, name: &N
 }
 
 impl KeyLogin {
-    /// Returns the token whose rights the key has now.
+    /// Returns the caller for the token that currently backs the key.
     fn caller(&self) -> Result<Caller, String> {
         self.slot.as_ref()?;
         let (state, Self { tenant, name, .. }) = (self.api.parts().committed.state(), self);
@@ -165,7 +165,8 @@ impl KeyLogin {
         let caller = self.caller()?;
         let target = self.target(&caller)?;
         let unshared = async {
-            // The key may pass to a newer token of its person. `ended` closes the connection when it has none.
+            // The key may be rebound to the same person's newer token. If no valid token remains, `ended` closes the
+            // connection.
             let is_denied = |caller: Caller| !caller.sees_lease(&api.parts().committed.state(), &self.tenant, target.0);
             while !self.caller().is_ok_and(is_denied) {
                 tokio::time::sleep(revocation::CHECK_EVERY).await;
@@ -189,7 +190,7 @@ impl KeyLogin {
             let served = async { api.jobs()?.clone().connect(lease, input, output).await };
             return served.await.map_err(|error| error.to_string());
         }
-        // The key guards against caching proxies, and there is none between nodes.
+        // A fixed WebSocket key is safe: it only guards against caching proxies, and nodes connect directly.
         let handshake = [
             (CONNECTION, "upgrade"),
             (UPGRADE, "websocket"),

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use crate::read::Reading;
 use crate::{Api, offer, peer};
 
-/// Every GPU is visited at most this often.
+/// Cache lifetime. Each refresh iterates over every GPU.
 const AGE_MS_MAX: u64 = 2_000;
 
 /// One GPU's share of its node.
@@ -24,7 +24,7 @@ pub(super) struct Share {
 
 type Models = Vec<(GpuOffer, Share)>;
 
-/// The models, with the boot time until which they are used.
+/// The cache's expiry on the boot clock, and the cached models.
 #[derive(Default)]
 pub(crate) struct Cache(Mutex<(u64, Models)>);
 
@@ -40,7 +40,7 @@ pub(super) async fn models(api: &Api, reading: &Reading) -> Models {
     cached.1.clone()
 }
 
-/// Returns the free bytes of one node with each model.
+/// Returns the free disk space of one sample node per GPU model.
 async fn free_disk(api: &Api, state: &State) -> BTreeMap<NodeId, peer::FreeDisk> {
     let mut nodes = BTreeMap::new();
     for node in state.present_nodes().filter(|node| node.is_schedulable()) {
@@ -86,7 +86,7 @@ fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, peer::FreeDisk>) -> 
     shares
 }
 
-/// Rounds down, so that the figure does not show what tenants write.
+/// Rounds down to two significant digits, so that the value does not leak tenants' write activity.
 fn two_digits(bytes: u64) -> u64 {
     bytes - bytes % 10_u64.pow(bytes.max(10).ilog10() - 1)
 }

@@ -58,7 +58,7 @@ pub(crate) async fn show(State(api): State<Api>, request: Request) -> Json<Publi
     Json(page)
 }
 
-/// A token that is not valid counts as none, because a browser with an expired session also shows this page.
+/// Treats an invalid token as anonymous, because browsers with expired sessions also load this page.
 fn caller(api: &Api, state: &Machine, mut request: Request) -> Option<Caller> {
     cookie::promote(api, &mut request).ok()?;
     let caller = auth::verify(

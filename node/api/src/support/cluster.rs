@@ -14,7 +14,7 @@ use crate::read::stale;
 use crate::{Api, cluster, gpu, node};
 
 const EVENTS_MAX: usize = 10_000;
-/// The log reads only forwards, so it is searched in ever earlier windows of this many entries.
+/// The log can only be read forwards, so the search steps backwards in windows of this many entries.
 const WINDOW_ENTRIES: u64 = 2_048;
 
 pub(super) async fn collect(api: Api, caller: Caller) -> [(&'static str, Content); 4] {

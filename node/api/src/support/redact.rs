@@ -64,7 +64,8 @@ pub(super) fn event(record: &EventRecord) -> Value {
     json!({"at": record.at.to_string(), "cursor": record.cursor, "event": event})
 }
 
-/// Keeps the samples whose labels are all allowed. A leased GPU's samples stay, without their holders.
+/// Keeps the samples whose labels are all allowed. A leased GPU's samples are kept without the labels that identify its
+/// holders.
 pub(super) fn metrics(text: &str) -> String {
     let redact = |line: &str| {
         // The holders are the last labels.

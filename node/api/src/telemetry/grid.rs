@@ -4,12 +4,13 @@ use std::ops::Range;
 
 use super::rollups::Measured;
 
-/// How far back a node keeps samples. Longer periods rest on rollups, and have steps of a minute or more.
+/// Sample retention on a node. Longer periods use rollups, with steps of a minute or more.
 pub(super) const SAMPLED_MS: u64 = 15 * 60_000;
 /// Longest period of a series.
 pub(super) const PERIOD_MS_MAX: u64 = 24 * 3_600_000;
 
-/// The step for periods up to each length; none yields more than 361 points. A step of one second would miss late samples.
+/// Pairs of maximum period length and step. No pair yields more than 361 points. A one-second step would miss late
+/// samples.
 const STEPS_MS: [(u64, u64); 4] = [
     (5 * 60_000, 2_000),
     (SAMPLED_MS, 5_000),

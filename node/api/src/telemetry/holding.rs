@@ -1,4 +1,4 @@
-//! When a lease held which GPU.
+//! Reconstructs the intervals during which a lease held each GPU.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub(super) struct Holding {
     pub(super) gpu: DeviceId,
     pub(super) node: NodeId,
     pub(super) epoch: Epoch,
-    /// The GPU's position among all of the placement.
+    /// The GPU's index within the placement.
     pub(super) position: usize,
     pub(super) from_ms: u64,
     /// Absent while the lease holds it.

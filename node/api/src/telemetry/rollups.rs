@@ -17,7 +17,7 @@ use crate::event::scan;
 use crate::peer::Figures;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Hours in the cache: the last day, and half as much for leases that ended earlier.
+/// Cache capacity in hours: the last day, plus room for leases that ended earlier.
 const HOURS_MAX: usize = 40;
 /// The tag of `rollup-reported`.
 const ROLLUP: u16 = 36;
@@ -27,7 +27,7 @@ const POWER_UNIT_MW: i64 = 100;
 /// Mean figures over a period of cluster time.
 pub(super) type Measured = (Range<u64>, Figures);
 
-/// One rollup. The largest value of a field's type stands for none.
+/// A compact rollup. The maximum of a field's type encodes a missing value.
 #[derive(Debug, Clone, Copy)]
 struct Point {
     /// End of the period, from the start of the hour.
@@ -67,7 +67,8 @@ impl Point {
 
 #[derive(Debug, Default)]
 struct Hour {
-    /// The start of the retained log when this was read. If it moves back, a gap was filled.
+    /// The start of the retained log at the last read. If the log now starts earlier, a gap was backfilled and the hour
+    /// must be reread.
     floor: Cursor,
     /// Every rollup of the hour up to here is in `points`.
     read: Option<Cursor>,
@@ -108,7 +109,7 @@ impl Hour {
     }
 }
 
-/// The cache. The hour that was used last is at the back.
+/// An LRU cache of hours, with the most recently used at the back.
 #[derive(Debug, Default)]
 pub(crate) struct Rollups(Mutex<VecDeque<(u64, Arc<tokio::sync::Mutex<Hour>>)>>);
 

@@ -39,7 +39,8 @@ pub(crate) struct SeriesQuery {
 struct Subject {
     gpu: DeviceId,
     node: NodeId,
-    /// A measurement is shown only if it falls entirely within one of these. An open one ends at `u64::MAX`.
+    /// A measurement is shown only if it falls entirely within one of these periods. An ongoing period ends at
+    /// `u64::MAX`.
     periods: Vec<Range<u64>>,
 }
 
@@ -108,7 +109,8 @@ fn bounded(period: Range<u64>) -> Range<u64> {
     period.start.max(period.end.saturating_sub(PERIOD_MS_MAX))..period.end
 }
 
-/// One for each GPU. The placements take turns, so that the first few show both sides of a failover.
+/// Groups holdings by GPU. Placements are interleaved, so that a truncated list shows GPUs from before and after a
+/// failover.
 fn subjects(mut holdings: Vec<Holding>) -> Vec<Subject> {
     holdings.sort_by_key(|held| (held.position, Reverse(held.epoch)));
     let (mut subjects, mut places) = (Vec::new(), BTreeMap::new());

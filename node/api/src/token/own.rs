@@ -15,10 +15,11 @@ use crate::{Api, peer};
 pub(super) const ROLES: &str =
     "permission denied: a tenant can create only access tokens with the role tenant, read-only or subscriber";
 
-/// Taken off the longest life, because the leader checks it by its own clock.
+/// Clock skew margin, subtracted from the maximum token lifetime because the leader enforces that limit with its own
+/// clock.
 const CLOCK_MARGIN_MS: u64 = 60_000;
 
-/// Fills in the caller's tenant, project and longest life where the request left them out.
+/// Builds the command that creates a token. Defaults to the caller's tenant and project, and to the maximum lifetime.
 pub(super) fn create(api: &Api, caller: &Caller, token: AccessToken, life: Option<Span>) -> Result<Command, Failure> {
     match (caller.is_member(), token.role) {
         (true, Role::Member) | (false, Role::Tenant | Role::ReadOnly | Role::Subscriber) => {}

@@ -108,12 +108,13 @@ pub(crate) async fn check(
     Ok(Json(order))
 }
 
-/// Returns a mirror's defaults without the access that a bucket must not grant itself, and the flags that would grant it.
+/// Strips secrets, volumes and public ports from a mirror's untrusted start defaults. Also returns the CLI flags that
+/// would restore them.
 fn defaults(request: &str) -> (String, Vec<&'static str>) {
     let Ok(mut defaults) = serde_json::from_str::<Defaults>(request) else {
         return Default::default();
     };
-    // Members that no workspace remembers or accepts are dropped. Each start checks the others.
+    // Drop the fields that workspaces do not store or accept. The rest are validated at each start.
     defaults.start = WorkspaceStart::default().after(&defaults.start);
     defaults.start.0.retain(|name, _| !FIXED.contains(&name.as_str()));
     let [job, ports] = ["job", "public_ports"].map(|name| defaults.start.0.remove(name).unwrap_or_default());
@@ -132,7 +133,7 @@ fn defaults(request: &str) -> (String, Vec<&'static str>) {
 }
 
 impl Import {
-    /// Without `volume`, it creates one once all the files are stored.
+    /// Restores a mirror into `volume`. If that is `None`, creates a volume once all files are stored.
     pub(super) async fn restore(
         &self,
         volume: Option<LeaseId>,

@@ -13,7 +13,8 @@ use crate::backend::JobError;
 use crate::forward;
 use crate::problem::Failure;
 
-/// Most merges of one upload. Each that fails means that another upload has succeeded.
+/// Maximum attempts to merge an upload into the current snapshot. Each conflict means that a concurrent upload has
+/// succeeded.
 const MERGES_MAX: usize = 100;
 
 fn broken() -> Failure {
@@ -36,7 +37,7 @@ impl Import {
         let ((to_builder, input), (output, mut built)) = (mpsc::channel(4), mpsc::channel(1));
         let build = async {
             let ended = self.build(volume, bytes, &headers, input, output.clone()).await;
-            // Its failure is queued, because it must not cancel a commit that is under way.
+            // Queue the builder's error instead of returning it, so that it cannot cancel a commit in progress.
             let why = ended.err().unwrap_or_else(broken).problem().detail.clone();
             let _ = output.send(Frame::Control(Control::Error(why))).await;
         };
@@ -58,6 +59,8 @@ impl Import {
                 };
                 match self.commit(VolumeAction::Import(volume, snapshot)).await {
                     Err(failure) if is_superseded(&failure) && merges.next().is_some() => {
+                        // Another upload committed first. `Stdin` asks the builder to merge into the new current
+                        // snapshot.
                         drop(to_builder.send(Frame::Control(Control::Stdin)).await)
                     }
                     outcome => return outcome.map(drop),

@@ -34,7 +34,7 @@ use crate::read::fresh;
 use crate::volume::{Defaults, Step, act, find_for, outcome, sync_mounts};
 use crate::{Api, image, link, upload};
 
-/// Members of a lease request that a workspace does not take.
+/// Lease request fields that a workspace does not accept.
 pub(crate) const FIXED: [&str; 12] = [
     "tenant",
     "kind",
@@ -49,7 +49,8 @@ pub(crate) const FIXED: [&str; 12] = [
     "lease_inputs",
     "wait_for_quota",
 ];
-/// The main process. It waits for a session's input, which never comes, so it has no child for `pkill` to find.
+/// The default main process. It blocks on stdin in a shell builtin, so it has no child process that `pkill` could
+/// match.
 const IDLE: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; read -r _"];
 const MINUTE_MS: u64 = 60_000;
 
@@ -71,7 +72,7 @@ fn parse(state: &Machine, members: WorkspaceStart) -> Result<LeaseRequest, Failu
     Ok(request)
 }
 
-/// The lease of one start.
+/// The lease request for one start of a workspace.
 struct Launch {
     tenant: TenantId,
     order: LeaseOrder,
@@ -110,7 +111,8 @@ impl Launch {
         Ok(launch)
     }
 
-    /// Returns the longest duration with which it starts now, if only a reservation keeps it from that.
+    /// If only an upcoming reservation blocks the lease, returns the longest duration in milliseconds that lets it
+    /// start now.
     fn until_reservation(&self, api: &Api, state: &Machine) -> Option<u64> {
         let (order, now) = (&self.order, state.applied.stamp.max(api.parts().standing.time()));
         let margin = order.grace_ms.saturating_add(START_MS + MINUTE_MS);
@@ -174,7 +176,7 @@ fn without_image(mut start: WorkspaceStart) -> WorkspaceStart {
     if let Some(Value::Object(job)) = start.0.get_mut("job") {
         job.remove("image");
     }
-    // It would reset the image's default templates.
+    // A null would reset the image's default templates.
     start.0.retain(|_, value| !value.is_null());
     start
 }
@@ -250,14 +252,14 @@ pub(crate) async fn create(
         return Err(Failure::new(StatusCode::CONFLICT, "workspace-changed", detail));
     }
     let started = launch(&api, &caller, request, &state, &name, &first).await;
-    // The state may have changed since the trial.
+    // The start can still be rejected if the state changed after the dry run. If so, undo the creation.
     if started.as_ref().is_err_and(|failure| failure.problem().status < 500) && is_new(&fresh(&api).await?.state) {
         act(&api, &caller, Step::Undo.of(request), &name, VolumeAction::Delete).await?;
     }
     Ok(accepted(&started?))
 }
 
-/// Stores the defaults of the next start, with one more try in case of an election.
+/// Stores the defaults for the next start. Retries once in case of an election.
 async fn remember(
     api: Api,
     caller: Caller,
@@ -302,7 +304,7 @@ pub(crate) async fn start(
     // A late retry must not replace the defaults of a newer start.
     if is_owner && next != volume.record.request && volume.status.writer.is_none_or(|last| last.index <= done.index) {
         let lease = LeaseId::from_index(done.index);
-        // A task of its own outlives a client that disconnects.
+        // Spawned, so that a client disconnect cannot cancel the update.
         if let Ok(Err(failure)) = tokio::spawn(remember(api, caller, request, name, next)).await {
             return Err(failure.append_detail(&format!(
                 "; the workspace starts as {lease}, but may not remember these options"
@@ -330,7 +332,7 @@ pub(crate) async fn stop(
         .map(|lease| lease.id())
     {
         match issue(&api, &caller, request, Command::ReleaseLease { lease }).await {
-            // It has ended meanwhile.
+            // The lease has already ended.
             Err(failure) if matches!(failure.problem().rejection, Some(Rejection::LeaseState { .. })) => {}
             released => return Ok(released?.applied()),
         }

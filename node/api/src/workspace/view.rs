@@ -58,7 +58,7 @@ pub(super) fn all(api: &Api, caller: &Caller, reading: &Reading, kind: VolumeKin
         .collect()
 }
 
-/// Unlike a list, it also looks for the last lease in the archive.
+/// Builds one view. Unlike [`all`], also searches the archive for a workspace's last lease.
 pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: VolumeRef<'_>) -> VolumeView {
     let usage = Usage::of(&reading.state, &|tenant| *tenant == volume.name.tenant);
     let mut view = build(api, caller, reading, &usage, volume);
@@ -179,7 +179,7 @@ fn state_of(state: &State, volume: VolumeRef<'_>, is_unsaved: bool, is_read: boo
     }
 }
 
-/// The GPUs that a workspace holds, or else waits for, or else gets at its next start.
+/// Describes a workspace's GPUs: those allocated, those requested while queued, or those configured for the next start.
 fn gpus(state: &State, lease: Option<&LeaseView>, next: Option<&LeaseOrder>) -> Option<String> {
     let (count, models, share) = match lease.filter(|lease| lease.end_reason.is_none()) {
         Some(lease) if lease.devices > 0 => {

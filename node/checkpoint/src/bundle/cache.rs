@@ -14,7 +14,7 @@ use crate::fetch::Fetcher;
 use crate::lock;
 use crate::store::Store;
 
-/// Other nodes can read its chunks, as its tenant's, until it is dropped.
+/// An open cache. Until it is dropped, other nodes can read its chunks as if they were in the tenant's store.
 pub struct Cache {
     tenant: TenantId,
     store: Arc<Store>,
@@ -50,7 +50,7 @@ impl Engine {
 }
 
 impl Context {
-    /// Returns a tenant's store, or one of its caches if only that has these chunks. Blocks.
+    /// Returns the tenant's main store, unless only one of its caches has these chunks. Blocks.
     pub(crate) fn store_with(&self, tenant: &TenantId, chunks: &[Chunk]) -> Result<Arc<Store>> {
         let store = self.open_store(tenant)?;
         if store.has(chunks) {

@@ -1,4 +1,4 @@
-//! Measures a checkpoint against the one before, so that a file which both have is billed once.
+//! Compares a checkpoint with its predecessor, so that shared files are billed once.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub(super) fn measure(
     listings: &[Listing],
     of_last: &Unshared,
 ) -> (Contents, Unshared) {
-    // A step that is committed again takes the last one's place in the list.
+    // Recommitting a step replaces the last checkpoint in the list.
     let replaced = last.filter(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
     let (mut contents, mut unshared) = (Contents::default(), Unshared::new());
     for ((rank, entries), shard) in plan.files.iter().zip(&checkpoint.shards) {

@@ -23,7 +23,7 @@ fn reject(error: impl std::error::Error) -> Refusal {
     Refusal(chain(&error))
 }
 
-/// Keeps its slot until the transport has sent it.
+/// Response data that holds a send permit until the transport has sent it.
 struct Outgoing {
     data: Vec<u8>,
     _slot: OwnedSemaphorePermit,
@@ -50,7 +50,7 @@ impl Service for Server {
 }
 
 impl Engine {
-    /// The service for the transfer class. It passes the older protocol's requests on.
+    /// Returns the service for the transfer class. Legacy protocol requests are forwarded to `older`.
     pub fn service(self: &Arc<Self>, older: Arc<dyn Service>) -> Arc<dyn Service> {
         Arc::new(Server {
             engine: self.clone(),
@@ -77,7 +77,7 @@ impl Engine {
                 shard,
                 round,
             } => Box::pin(async move {
-                // It pins what has been staged until this transfer has pinned it too.
+                // `arrival` keeps the staged chunks pinned until this transfer has pinned them too.
                 let arrival = round.and_then(|_| engine.arrivals.take(lease, from));
                 let staged = arrival.as_ref().map(|arrival| arrival.fetcher.clone());
                 replicate::receive_rest(&engine.context, lease, &tenant, &shard, round, staged)

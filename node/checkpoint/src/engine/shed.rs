@@ -1,4 +1,4 @@
-//! Gives a filling disk back to workloads: moves replicas to other nodes, and at last releases those that are not needed.
+//! Relieves disk pressure: moves replicas to other nodes and, as a last resort, deletes redundant ones.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -24,17 +24,19 @@ use crate::{lock, replicate, tree};
 
 /// Failures after which a round ends: the other nodes are probably full too.
 const FAILURES_MAX: usize = 16;
-/// Measuring the pressure takes a whole collection. It follows each hundredth of the replicas, or this much data.
+/// Measuring disk pressure needs a full garbage collection, so it is repeated only after shedding this much data or 1 %
+/// of the replicas.
 const UNMEASURED_BYTES_MAX: u64 = 16 << 20;
 
 impl Engine {
-    /// Has `evict_caches` called before a replica is shed or rejected. Its argument returns whether freeing so many more bytes
-    /// would be enough. It may block.
+    /// Registers a callback that runs before a replica is shed or rejected, and may block. Its predicate argument
+    /// returns whether freeing a given number of additional bytes would be enough.
     pub fn on_pressure(&self, evict_caches: impl Fn(&dyn Fn(u64) -> bool) + Send + Sync + 'static) {
         self.context.evict_caches.get_or_init(|| Box::new(evict_caches));
     }
 
-    /// Fails over each failed run for which `is_disk_to_blame` returns true. It may block.
+    /// Registers a callback that decides whether a full disk caused a run's failure. Such runs fail over. The callback
+    /// may block.
     pub fn on_failure(&self, is_disk_to_blame: impl Fn(RunKey) -> bool + Send + Sync + 'static) {
         self.context.is_disk_to_blame.get_or_init(|| Box::new(is_disk_to_blame));
     }
@@ -44,7 +46,8 @@ impl Engine {
         self.context.runtime.spawn(self.clone().release_replicas());
     }
 
-    /// Has a run that is about to be killed for stored data fail over instead of fail.
+    /// Marks a run that is about to be killed because stored data has filled the disk, so that it fails over instead of
+    /// failing.
     pub fn evict(&self, run: RunKey) {
         lock(&self.maintenance.evicted).insert(run);
     }
@@ -58,8 +61,8 @@ impl Engine {
         }
     }
 
-    /// Whether the pressure is at `level` even without garbage and caches.
-    async fn is_pressed(self: &Arc<Self>, level: Pressure) -> bool {
+    /// Whether disk pressure is still at least `level` after garbage collection and cache eviction.
+    async fn is_under_pressure(self: &Arc<Self>, level: Pressure) -> bool {
         let engine = self.clone();
         let check = move |context: &Context| {
             if Pressure::measure(context, 0, 0) >= level {
@@ -70,10 +73,10 @@ impl Engine {
         self.context.blocking(check).await
     }
 
-    /// Sheds one replica after another while the pressure is at `level`: fallbacks first, then the largest.
+    /// Sheds replicas while disk pressure is at least `level`: fallback checkpoints first, then the largest.
     pub(crate) async fn shed(self: &Arc<Self>, level: Pressure) {
         let context = &self.context;
-        if context.state().cluster.level < version::ACCOUNTING || !self.is_pressed(level).await {
+        if context.state().cluster.level < version::ACCOUNTING || !self.is_under_pressure(level).await {
             return;
         }
         let Some(state) = context.caught_up() else { return };
@@ -91,7 +94,7 @@ impl Engine {
                 Ok(true) if unmeasured + shard.bytes.max(share) < UNMEASURED_BYTES_MAX => {
                     unmeasured += shard.bytes.max(share)
                 }
-                Ok(true) if !self.is_pressed(level).await => return,
+                Ok(true) if !self.is_under_pressure(level).await => return,
                 Ok(true) => unmeasured = 0,
                 Ok(false) => {}
                 Err(_) if failures == FAILURES_MAX => return,
@@ -104,7 +107,7 @@ impl Engine {
     }
 }
 
-/// Returns whether this node has ceased to hold the shard.
+/// Moves or releases one replica. Returns whether this node no longer holds the shard.
 async fn shed_one(context: &Arc<Context>, lease: LeaseId, root: Chunk, level: Pressure) -> Result<bool> {
     let state = context.state();
     let Some(set) = state.checkpoints_of(lease) else {
@@ -114,7 +117,8 @@ async fn shed_one(context: &Arc<Context>, lease: LeaseId, root: Chunk, level: Pr
     let Some(shard) = set.shards().find(is_own) else {
         return Ok(false);
     };
-    // The next save would need the room again, and an unsaved working copy cannot leave.
+    // Keep the current snapshot of a volume with unsaved changes here. Its working copy cannot move, and the next save
+    // would need the space again.
     let written = state
         .volume_by_id(lease)
         .filter(|volume| volume.unsaved_on(context.node).is_some());
@@ -158,7 +162,7 @@ async fn shed_one(context: &Arc<Context>, lease: LeaseId, root: Chunk, level: Pr
         .await)
 }
 
-/// Has a holder reread its copy, which may become the only one.
+/// Asks a holder to verify its replica, which may become the only one.
 async fn verify(context: &Arc<Context>, holder: NodeId, tenant: &TenantId, root: Chunk) -> Result<()> {
     let store = context.store(tenant).await?;
     let chunks = context.blocking(move |_| tree::chunks_below(&store, root)).await?;

@@ -32,7 +32,8 @@ impl Ahead {
             .entries
             .iter()
             .filter(|entry| entry.stat.kind == Kind::File && entry.stat.bytes >= LARGE_FILE_BYTES);
-        // A job whose saves never complete must not pin all that it has deleted. A rename keeps the modification time.
+        // Unpin if the job has deleted a stored file, so that saves that never complete cannot accumulate. Match by
+        // mtime, which survives a rename.
         let present: BTreeSet<_> = large.clone().map(|entry| entry.stat.modified_ns).collect();
         if self
             .files
@@ -100,7 +101,7 @@ impl Member {
         {
             let this = self.clone();
             self.context.runtime.spawn(async move {
-                // The capture reports any error that lasts.
+                // Ignore errors: the checkpoint's own capture reports any that persist.
                 this.context
                     .during(|state| this.is_current(state), this.store_ahead(&mut ahead, entry))
                     .await;
@@ -110,12 +111,13 @@ impl Member {
 
     /// Runs a checkpoint's capture on top of what was stored ahead, and waits for its packs to be sent.
     pub(super) async fn complete(&self, capture: Capture) -> Result<StoredShard> {
-        // Before any waiting, during which the job may replace them.
+        // Open the files before waiting, because the job may replace them meanwhile.
         let (mut held, mut capture) = capture.open_files().await;
         held.recall_access(|path| lock(&self.scanner).as_ref()?.access(path));
         let mut ahead = std::mem::take(&mut *self.ahead.lock().await);
         if !ahead.files.is_empty() {
-            // An incidental file falls back on its previous version, which must be one that a checkpoint has had.
+            // Reuse only unchanged files. An incidental file can fall back on `previous`, which must not supply a stale
+            // version that no checkpoint included.
             let planned = capture.entries.iter().filter_map(|entry| {
                 ahead
                     .files

@@ -1,4 +1,5 @@
-//! A file that changes during its copy keeps its last version. After a restart, only the newest checkpoint knows that version.
+//! Reloads the previous versions of files from the newest checkpoint after a restart. A capture falls back on them when
+//! a file changes while being copied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

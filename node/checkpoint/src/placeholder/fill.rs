@@ -26,10 +26,11 @@ use crate::tree::{self, Extent, chunks_of};
 use crate::{lock, replicate};
 
 const POLL_MS: u64 = 20;
-/// How long a workload's open waits for a holder before the lease is moved; and how long the daemon's own reads do.
+/// How long to retry unavailable holders: for a workload's open, before the lease fails over, and for the daemon's own
+/// reads.
 const WORKLOAD_PATIENCE_MS: u64 = 30_000;
 pub(crate) const DAEMON_PATIENCE_MS: u64 = 15_000;
-/// Fills of one run at once. Each has a window of memory.
+/// Concurrent fills per run. Each buffers one read window.
 const FILLS_AT_ONCE: usize = 2;
 
 /// Serves a run's requests until it has ended, if it has placeholders. Blocks.
@@ -66,7 +67,7 @@ async fn serve(context: Arc<Context>, run: PathBuf) {
                 {
                     return;
                 }
-                // A request that is left is served again.
+                // If responding fails, the request file remains and is served again.
                 let _ = placeholder.io(&context, |this| this.respond(filled)).await;
                 lock(&serving).remove(&inode);
             });
@@ -75,7 +76,7 @@ async fn serve(context: Arc<Context>, run: PathBuf) {
     lock(&context.fills.watched).remove(&run);
 }
 
-/// Restarts a run's lease as after a node fault. Returns whether the log agrees.
+/// Restarts a run's lease as after a node fault. Returns whether the state machine accepted the change.
 async fn fail_over(context: &Context, run: &Path) -> Option<bool> {
     let RunKey { lease, epoch, attempt } = run.file_name()?.to_str()?.strip_prefix("lease-")?.parse().ok()?;
     let fence = context.state().leases.get(&lease)?.checkpoint_fence();
@@ -84,7 +85,7 @@ async fn fail_over(context: &Context, run: &Path) -> Option<bool> {
 }
 
 impl Description {
-    /// `None` once no kept checkpoint has its shard.
+    /// Returns the shard's holders, or `None` if no retained checkpoint includes the shard.
     pub(super) fn holders(&self, context: &Context) -> Option<Vec<NodeId>> {
         let state = context.state();
         let shard = state
@@ -163,7 +164,7 @@ impl Placeholder {
         let Some((description, chunks, holders)) = self.locate(context).await? else {
             return Ok(());
         };
-        // truncate(2) needs no open.
+        // Use the current size: the workload may have called truncate(2), which needs no open.
         let bytes = self.io(context, |this| Ok(this.paths.link.metadata()?.len())).await?;
         let parts = tree::extents(chunks).take_while(|extent| extent.offset < bytes);
         let parts = parts.map(|Extent { offset, chunk }| Part { file: 0, offset, chunk });
@@ -209,7 +210,7 @@ impl Placeholder {
                 .await?;
             let fetcher = Fetcher::new(context, description.lease, &description.tenant, "repair").await?;
             fetcher.report(|transfer| transfer.total_bytes = bytes);
-            // As a holder, it is not bound by the budget for other nodes' replicas.
+            // List this node as a holder, to bypass the disk headroom required for other nodes' replicas.
             let holders = [&holders[..], &[context.node]].concat();
             fetcher.finish(replicate::pull_packs(&fetcher, &holders, missing).await)?;
         }

@@ -1,7 +1,7 @@
-//! Keeps placeholders readable while checkpoints come and go.
+//! Keeps placeholders readable as old checkpoints are dropped.
 //!
-//! A rank's own older steps are kept in its store, which holds its shard anyway. A copy of another rank's file follows that file, as
-//! on a shared file system, once no kept checkpoint has the restored version.
+//! A rank's own older steps are kept in the local store, which holds its shard anyway. A copy of another rank's file
+//! switches to the newest version, as on a shared file system, once no retained checkpoint has the restored version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -66,7 +66,8 @@ impl Newest {
 }
 
 impl Placeholder {
-    /// Points it at the newest checkpoint, or removes it if its file has been deleted. The caller holds its lock.
+    /// Points the placeholder at the newest checkpoint, or removes it if the file has been deleted. The caller holds
+    /// the placeholder's lock.
     pub(super) async fn follow(&self, context: &Context, newest: &Newest) -> Result<(Description, Vec<Chunk>)> {
         let (old, chunks) = self
             .io(context, |this| Ok((this.description()?, this.chunks()?)))
@@ -79,7 +80,7 @@ impl Placeholder {
             // The restored checkpoint is lost, and files of an earlier one must not be mixed with it.
             _ if newest.id <= old.checkpoint => return Err(Error::Missing(old.root.digest)),
             Some(later) if is_copy => later,
-            // Its owner may still have it, and would take a removal for the job's.
+            // The owning rank may still have the file. Removing this copy would look like a deletion by the job.
             None if is_copy && newest.is_partial => return Err(Error::Expired),
             _ => return self.io(context, Self::remove).await.and(Err(Error::Expired)),
         };
@@ -104,7 +105,8 @@ impl Placeholder {
         let Some(links) = unless_deleted(self.paths.link.metadata())?.map(|found| found.nlink()) else {
             return Ok(None);
         };
-        // Its description stays, because a process that opened it just before may still be waiting.
+        // Only the daemon's hard link remains. Keep the description, because a process that opened the file before the
+        // deletion may still be blocked.
         if links == 1 {
             return Ok(None);
         }
@@ -122,7 +124,7 @@ impl Placeholder {
         };
         if is_moved {
             drop(lock);
-            // It may have left the run's directory, and nothing holds an open once the run has ended.
+            // Fill now: the file may have left the run directory, and opens are not intercepted after the run ends.
             self.fill(context, 0).await?;
         } else if is_live && description.own {
             drop(lock);
@@ -153,7 +155,7 @@ fn runs(context: &Context) -> impl Iterator<Item = PathBuf> {
 
 /// Starts a round for each run that has none in progress, so that one run's transfers delay no other. Blocks.
 pub(crate) fn tend_all(context: &Arc<Context>) {
-    // One that has not been launched may still be being restored.
+    // Skip runs that have not been launched, because their restore may still be in progress.
     for run in runs(context).filter(|run| run.join(CLAIM_FILE).exists() && fill::watch(context, run).is_ok()) {
         let (is_live, placeholders) = (
             !run.join(EXIT_FILE).exists(),
@@ -175,7 +177,7 @@ pub(crate) fn tend_all(context: &Arc<Context>) {
     }
 }
 
-/// Fills what an ended workload has moved, before its exit is reported.
+/// Fills the placeholders that an exited workload moved or linked, before its exit is reported.
 pub(crate) async fn fill_moved(context: &Arc<Context>, run: &Path) -> Result<()> {
     let directory = run.to_owned();
     let all = context.runtime.blocking(move || Placeholder::all(&directory)).await;

@@ -1,4 +1,5 @@
-//! Dates a save by when the job wrote it, which is before its files have rested and may be long before the next scan.
+//! Timestamps a save with the time at which the job wrote it. That precedes the wait for its files to settle, and may
+//! be long before the next scan.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +19,7 @@ pub(crate) struct Dates {
 }
 
 impl Dates {
-    /// Takes the listings of a scan, and its wall-clock time.
+    /// Records the write times of a scan's files. `scan_ms` is the scan's wall-clock interval.
     pub(crate) fn observe(&mut self, listings: &[Listing], scan_ms: Range<u64>) {
         let date = |file: Item<'_>| {
             let version = (file.rank, file.stat.stamp);

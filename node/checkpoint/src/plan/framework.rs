@@ -1,4 +1,4 @@
-//! When each training framework has finished a checkpoint directory.
+//! Detects when a training framework has finished writing a checkpoint directory.
 //!
 //! Frameworks nest, as DeepSpeed does inside Trainer, so every rule that recognises a file must be satisfied.
 
@@ -15,7 +15,7 @@ const MEGATRON_POINTER: &str = "latest_checkpointed_iteration.txt";
 /// The evidence that a group is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Proof {
-    /// Nothing but time.
+    /// No marker, so completion is inferred when the files stop changing.
     Plain,
     /// Rank 0's marker, which other ranks may lag behind.
     Marker,
@@ -33,7 +33,7 @@ fn is_orbax(name: &str) -> bool {
     matches!(name, "_CHECKPOINT_METADATA" | "commit_success.txt")
 }
 
-/// Whether a file makes its directory a checkpoint, whatever that is called.
+/// Whether a file marks its directory as a checkpoint, regardless of the directory's name.
 pub(super) fn marks_directory(name: &str) -> bool {
     name == COMMIT_MARKER || name.ends_with(".distcp") || is_deepspeed(name) || is_orbax(name)
 }

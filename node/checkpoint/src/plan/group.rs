@@ -1,4 +1,4 @@
-//! Sorts the gang's files into groups that are only useful whole.
+//! Partitions the gang's files into groups that must be checkpointed atomically.
 //!
 //! A group is a step's or a framework's directory with its pointer files, the files of one directory that share a step number, or
 //! all remaining files.
@@ -96,7 +96,7 @@ pub(super) struct Group<'a> {
     pub(super) incidental: Vec<Item<'a>>,
     /// Entries under a temporary name, which will join the group when renamed.
     pub(super) temporary: Vec<Item<'a>>,
-    /// Pointer files beside its directory, whatever they name now.
+    /// Pointer files, such as `latest`, next to the group's directory, regardless of their current target.
     pub(super) pointers: Vec<Item<'a>>,
 }
 
@@ -124,7 +124,8 @@ pub(super) fn items(listings: &[Listing]) -> impl Iterator<Item = Item<'_>> {
         .flat_map(|(rank, listing)| listing.entries.iter().map(move |entry| Item { rank, entry }))
 }
 
-/// Every rank has a copy of each restored file. One rank owns it, until any rank rewrites or deletes its copy.
+/// Deduplicates restored files, of which every rank has a copy. One rank's copy is listed, until any rank rewrites or
+/// deletes its own.
 pub(super) fn distinct(listings: &[Listing]) -> Vec<Item<'_>> {
     let mut intact: BTreeMap<&str, usize> = BTreeMap::new();
     for item in items(listings).filter(|item| item.origin != Origin::Written) {
@@ -163,7 +164,8 @@ fn runs<'a>(items: &[Item<'a>]) -> BTreeSet<&'a str> {
     runs
 }
 
-/// The outermost directory that forms a group, and whether the way there has a temporary name.
+/// Returns the outermost directory of `path` that forms a group, and whether a component up to there has a temporary
+/// name.
 fn enclosing(path: &str, marked: &BTreeSet<&str>, runs: &BTreeSet<&str>) -> (Option<Key>, bool) {
     if marked.contains("") {
         return (
