@@ -319,7 +319,10 @@ impl Meter {
         self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
         self.critical_since_ms.take_if(|_| disk.free >= disk.floor() / 4);
         let is_known = |run: &RunKey| self.baseline.keys().any(|known| known.lease == run.lease);
-        if disk.free > self.safe_above && now_ms < self.next_ms && !has_newcomer(parts, is_known, &self.volume_bytes) {
+        if disk.free > self.safe_above
+            && now_ms < self.next_ms
+            && !has_unmeasured_run(parts, is_known, &self.volume_bytes)
+        {
             return;
         }
         let (limit, tenants) = (disk.limit(parts), measure(parts, disk, false));
@@ -334,7 +337,7 @@ impl Meter {
         let free = Disk::of(parts).free;
         let is_late = free.saturating_sub(2 * disk.free.saturating_sub(free)) < disk.floor();
         let mut culprits = match free < disk.margin() || is_late {
-            true => self.hoarders(parts, disk, &tenants, &measured, is_late),
+            true => self.over_share_writers(parts, disk, &tenants, &measured, is_late),
             false => Vec::new(),
         };
         if culprits.is_empty() && disk.free < disk.floor() {
@@ -425,7 +428,7 @@ impl Meter {
 
     /// Selects runs to kill if the tenant furthest over its allowance is sandboxed: its fastest-growing run or, with
     /// `all`, every likely writer.
-    fn hoarders(
+    fn over_share_writers(
         &self,
         parts: &Parts,
         disk: Disk,
@@ -522,7 +525,7 @@ fn written(directory: &Path) -> u64 {
 }
 
 /// Whether a workload runs that has not been measured, and whose volumes or tenant's quota may be the nearest limit.
-fn has_newcomer(parts: &Parts, is_known: impl Fn(&RunKey) -> bool, volumes: &BTreeMap<RunKey, u64>) -> bool {
+fn has_unmeasured_run(parts: &Parts, is_known: impl Fn(&RunKey) -> bool, volumes: &BTreeMap<RunKey, u64>) -> bool {
     let (state, limit) = ((parts.state)(), Disk::of(parts).limit(parts));
     state.assignments(parts.node).iter().any(|assigned| {
         let (lease, epoch, attempt) = (

@@ -186,7 +186,7 @@ pub(crate) fn check_image(parts: &Parts, tenant: &TenantId, image: &Path) -> io:
 
 /// Deletes a tenant's cache, or its reference to an image and then the image if unreferenced. Returns false if the
 /// tenant is using it.
-fn give_up(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path) -> bool {
+fn release_files(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path) -> bool {
     if kind == NodeFiles::Cache {
         return scratch::discard_unused(parts, path);
     }
@@ -223,7 +223,10 @@ pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles, lease: O
     }
     let own = files(parts).remove(tenant).unwrap_or_default();
     let chosen = own.iter().filter(|(other, _)| *other == kind);
-    chosen.filter(|(_, path)| !give_up(parts, tenant, kind, path)).count() == 0
+    chosen
+        .filter(|(_, path)| !release_files(parts, tenant, kind, path))
+        .count()
+        == 0
 }
 
 /// Keeps the sizes current, and evicts the unused files of a tenant that is closed or over its quota, oldest first.
@@ -242,7 +245,7 @@ pub(crate) fn tidy(parts: &Parts) {
         own.sort_by_cached_key(|(_, path)| path.metadata().and_then(|found| found.modified()).ok());
         for (kind, path) in own {
             let bytes = size_of(parts, &path);
-            if (used > room || is_closed) && give_up(parts, &tenant, kind, &path) {
+            if (used > room || is_closed) && release_files(parts, &tenant, kind, &path) {
                 used = used.saturating_sub(bytes);
             }
         }

@@ -256,8 +256,8 @@ impl Capturer<'_> {
                 originals.entry(listed).or_insert(rows.len());
             }
             // Until a file is synced, a write through a mapping may leave its stamp as it is.
-            let is_vouched = is_settled && (is_known || self.pause.is_none());
-            stamps.push((is_vouched && !matches!(row.content, Content::HardLink(_))).then_some(listed));
+            let is_stamp_valid = is_settled && (is_known || self.pause.is_none());
+            stamps.push((is_stamp_valid && !matches!(row.content, Content::HardLink(_))).then_some(listed));
             rows.push(row);
         }
         set_stored(
