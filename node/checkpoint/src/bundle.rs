@@ -232,7 +232,7 @@ impl Reader {
             // Finish all reads before yielding, so that a slow consumer cannot hold the node's read slots.
             let mut reads = Vec::new();
             for batch in batches.by_ref().take(READ_AHEAD) {
-                reads.push(read_patiently(&fetcher, &holders, batch));
+                reads.push(read_with_retries(&fetcher, &holders, batch));
             }
             let data = try_join_all(reads).await?;
             if batches.len() == 0 {
@@ -247,7 +247,7 @@ impl Reader {
 
 /// Reads chunks. On failure, waits for unreachable holders and retries once: a busy holder can miss a few heartbeats,
 /// which must not restart a long transfer.
-pub(crate) async fn read_patiently(fetcher: &Fetcher, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
+pub(crate) async fn read_with_retries(fetcher: &Fetcher, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
     if let Ok(data) = fetcher.data(holders, chunks.clone()).await {
         return Ok(data);
     }

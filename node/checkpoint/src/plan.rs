@@ -30,7 +30,7 @@ pub(crate) use self::remainder::Older;
 use self::remainder::{Remainder, leads_to};
 use self::rotation::Rotation;
 use self::series::{Gang, Series};
-use self::undecided::{Ruling, UndecidedSaves};
+use self::undecided::{Disposition, UndecidedSaves};
 pub(crate) use self::warning::Warning;
 use self::warning::{Patience, Warnings};
 use crate::names;
@@ -83,7 +83,7 @@ struct GroupStatus<'a> {
     superseded: bool,
     /// For a save whose completeness could not be proven: whether it was accepted or set aside, and the reason for the
     /// doubt.
-    ruling: Option<(Ruling, String)>,
+    disposition: Option<(Disposition, String)>,
 }
 
 impl GroupStatus<'_> {
@@ -263,7 +263,7 @@ impl Planner {
                     self.series
                         .entry(key.series.clone())
                         .or_default()
-                        .judge(&key, &group, proof, gang)
+                        .evaluate(&key, &group, proof, gang)
                 }),
             };
             statuses.push(GroupStatus {
@@ -271,7 +271,7 @@ impl Planner {
                 group,
                 problem: verdict.err(),
                 superseded: false,
-                ruling: None,
+                disposition: None,
             });
         }
         statuses.reverse();
@@ -506,7 +506,7 @@ fn supersede(statuses: &mut [GroupStatus<'_>]) {
 
 fn set_aside<'a, 'b>(all: &'b [GroupStatus<'a>]) -> impl Iterator<Item = &'b GroupStatus<'a>> {
     all.iter()
-        .filter(|step| !step.superseded && matches!(step.ruling, Some((Ruling::SetAside, _))))
+        .filter(|step| !step.superseded && matches!(step.disposition, Some((Disposition::SetAside, _))))
         .take(INCOMPLETE_MAX)
 }
 
@@ -518,14 +518,14 @@ fn incomplete(all: &[GroupStatus<'_>]) -> Vec<String> {
 fn doubts(all: &[GroupStatus<'_>]) -> impl Iterator<Item = (String, (Patience, Warning))> {
     let complete = all.iter().filter(|step| !step.superseded && step.problem.is_none());
     complete.chain(set_aside(all)).filter_map(|step| {
-        let (subject, text) = match step.ruling.as_ref()? {
+        let (subject, text) = match step.disposition.as_ref()? {
             // Omit the step's name, so that the warning is not repeated for every step. `~~` sorts after all other
             // subjects.
-            (Ruling::Accepted, reason) => (
+            (Disposition::Accepted, reason) => (
                 "~~".to_owned(),
                 format!("the checkpoint is committed, but may be incomplete: {reason}"),
             ),
-            (Ruling::SetAside, reason) => (
+            (Disposition::SetAside, reason) => (
                 step.key.series.clone(),
                 format!(
                     "{} is stored in {}, and will not be resumed from: {reason}",

@@ -12,7 +12,7 @@ use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::frame;
 use holdfast_proto::id::{LeaseId, TenantId};
 
-use crate::bundle::{Writer, read_patiently};
+use crate::bundle::{Writer, read_with_retries};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READS_AT_ONCE};
@@ -235,7 +235,7 @@ pub struct Snapshot {
 impl Snapshot {
     /// Returns the verified data of one of [`read_batches`], back to back.
     pub async fn read(&self, chunks: Vec<Chunk>) -> Result<Bytes> {
-        read_patiently(&self.fetcher, &self.shard.holders, chunks).await
+        read_with_retries(&self.fetcher, &self.shard.holders, chunks).await
     }
 
     /// Marks the transfer as complete. Otherwise it is listed as cancelled.

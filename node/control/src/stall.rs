@@ -67,7 +67,7 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
             rank.window.observe(sign, now_ms, stalled.is_some());
             if may_walk {
                 rank.window
-                    .judge((shared.replica.clock().time(), now_ms), timeout, lease.since);
+                    .evaluate((shared.replica.clock().time(), now_ms), timeout, lease.since);
             }
             ranks.insert(run, rank);
         }

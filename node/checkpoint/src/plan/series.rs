@@ -159,7 +159,7 @@ impl Series {
     }
 
     /// Returns why the group is not complete.
-    pub(super) fn judge(&mut self, key: &Key, group: &Group<'_>, proof: Proof, gang: Gang) -> Result<(), Problem> {
+    pub(super) fn evaluate(&mut self, key: &Key, group: &Group<'_>, proof: Proof, gang: Gang) -> Result<(), Problem> {
         let ranks: BTreeSet<u32> = group.files.iter().map(|file| file.rank).collect();
         let is_loose = key.is_loose();
         let awaited = |item: &&Item<'_>| {

@@ -19,7 +19,7 @@ const GAP_MS_MAX: u64 = 10_000;
 
 /// The decision about a save that the completion heuristics have blocked.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ruling {
+pub(super) enum Disposition {
     /// Treat the save as complete.
     Accepted,
     /// Store the save, but restore it under [`names::INCOMPLETE`].
@@ -172,17 +172,17 @@ impl UndecidedSaves {
                         && group.files.iter().any(|file| file.saved != Saved::Never)
                         && is_overtaken(group, last_save_ns, UNDECIDED_MS) =>
                 {
-                    step.ruling = Some((Ruling::Accepted, problem.to_string()));
+                    step.disposition = Some((Disposition::Accepted, problem.to_string()));
                 }
                 Some(problem) if is_at_rest(key, group) => {
-                    let ruling = self.rule(&mut save, key, group, gang);
-                    step.ruling = ruling
-                        .filter(|ruling| has_room || *ruling == Ruling::Accepted)
-                        .map(|ruling| (ruling, problem.to_string()));
+                    let disposition = self.rule(&mut save, key, group, gang);
+                    step.disposition = disposition
+                        .filter(|disposition| has_room || *disposition == Disposition::Accepted)
+                        .map(|disposition| (disposition, problem.to_string()));
                 }
                 Some(_) => save.resting = None,
             }
-            if let Some((Ruling::Accepted, _)) = step.ruling {
+            if let Some((Disposition::Accepted, _)) = step.disposition {
                 save.settle(Status::Accepted, group);
                 step.problem = None;
             }
@@ -208,11 +208,11 @@ impl UndecidedSaves {
         (other.series == key.series || is_alike).then_some(save)
     }
 
-    fn rule(&mut self, save: &mut Save, key: &Key, group: &Group<'_>, gang: Gang) -> Option<Ruling> {
+    fn rule(&mut self, save: &mut Save, key: &Key, group: &Group<'_>, gang: Gang) -> Option<Disposition> {
         let (now_ms, summary, files) = (self.watched_ms, group.summary(), group.files.len());
         // A restarted daemon has no history of the save, and knows only that it is committed.
         if save.accepted == Some(summary) || (save.status == Status::Pending && !group.is_new()) {
-            return Some(Ruling::Accepted);
+            return Some(Disposition::Accepted);
         }
         let is_due = |since_ms: u64| gang.clean || now_ms >= since_ms + UNDECIDED_MS;
         save.resting.take_if(|(earlier, _)| *earlier != summary);
@@ -235,8 +235,8 @@ impl UndecidedSaves {
             })
         };
         match is_accepted {
-            true => Some(Ruling::Accepted),
-            false => (rested && can_set_aside(key, group)).then_some(Ruling::SetAside),
+            true => Some(Disposition::Accepted),
+            false => (rested && can_set_aside(key, group)).then_some(Disposition::SetAside),
         }
     }
 }

@@ -112,7 +112,7 @@ impl Window {
     }
 
     /// Marks the rank as quiet once the timeout has passed. `active` is when its lease last started or thawed.
-    pub(super) fn judge(&mut self, (now, now_ms): (Timestamp, u64), timeout: Span, active: Timestamp) {
+    pub(super) fn evaluate(&mut self, (now, now_ms): (Timestamp, u64), timeout: Span, active: Timestamp) {
         if self.is_due(now_ms, timeout) {
             self.is_full = true;
             self.quiet_since = Some(Timestamp(now.0.saturating_sub(now_ms - self.started_ms)).max(active));

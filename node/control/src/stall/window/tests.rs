@@ -42,7 +42,7 @@ fn reported_at(gpu: Gpu, at: impl Fn(u32) -> Option<Sample>) -> Option<u32> {
         let now_ms = u64::from(*second) * 1_000;
         let sign = window.read(gpu, at(*second).iter().map(|sample| (now_ms, sample)), now_ms);
         window.observe(sign, now_ms, false);
-        window.judge((Timestamp(now_ms * 86_400), now_ms), TIMEOUT, Timestamp(0));
+        window.evaluate((Timestamp(now_ms * 86_400), now_ms), TIMEOUT, Timestamp(0));
         window.quiet_since.is_some()
     })
 }
