@@ -118,6 +118,12 @@ def test_one_lease_writes_a_volume_and_readers_get_its_newest_files(user):
     assert "there is no volume data" in user.fails(*run_args("true", "-v", "data:/data"))[1]
 
 
+@pytest.mark.parametrize("kind", ["workspace", "volume"])
+def test_an_unknown_name_suggests_the_tenant_flag_only_to_operators(user, kind):
+    assert "pass --tenant" in str(user.cluster.cli(kind, "show", "absent").stderr)
+    assert "--tenant" not in user.fails(kind, "show", "absent")[1]
+
+
 def test_jobs_and_forks_get_a_private_copy_of_a_running_workspace(user, image):
     (dev := Workspace(user)).do("create", "1xh100", "--image", image)
     dev.sh("echo code >train; echo package >/installed")

@@ -97,6 +97,12 @@ impl Failure {
         self
     }
 
+    /// Prepends text to the detail.
+    pub(crate) fn prepend_detail(mut self, text: &str) -> Self {
+        self.0.detail.insert_str(0, text);
+        self
+    }
+
     /// Replaces the first occurrence of `id` in the detail with `name`.
     pub(crate) fn replace_id(mut self, id: &str, name: &str) -> Self {
         self.0.detail = self.0.detail.replacen(id, name, 1);

@@ -142,11 +142,18 @@ pub fn explain_constraints(
     failure: Failure,
 ) -> Failure {
     match failure.problem().rejection {
-        Some(Rejection::CannotFit { most, .. }) => {
-            failure.append_detail(&constraint_hint(state, request, conditions, most))
-        }
+        Some(Rejection::CannotFit { most, .. }) => failure
+            .prepend_detail(&unknown_zones(state, request))
+            .append_detail(&constraint_hint(state, request, conditions, most)),
         _ => failure,
     }
+}
+
+/// Returns a clause for each requested zone that no node is in.
+fn unknown_zones(state: &Machine, request: &ResourceRequest) -> String {
+    let is_known = |zone: &Name| state.nodes.values().any(|node| node.spec.zone == *zone);
+    let unknown = request.zones.iter().filter(|zone| !is_known(zone));
+    unknown.map(|zone| format!("there is no zone {zone}; ")).collect()
 }
 
 /// A copy of a request whose constraints can be relaxed.

@@ -13,6 +13,7 @@ use holdfast_proto::id::{LeaseId, Name, NodeId, RequestId, TenantId};
 use holdfast_proto::image::Image;
 use holdfast_proto::lease::{LeaseKind, Spread};
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::volume::{Mount, Volume, VolumeAction, VolumeKind, VolumeName};
 use holdfast_storage::machine::State;
@@ -110,7 +111,14 @@ pub(crate) fn find<'a>(state: &'a State, name: &VolumeName) -> Result<VolumeRef<
 
 /// Like [`find`], but reports another member's private volume as not found.
 pub(crate) fn find_for<'a>(state: &'a State, caller: &Caller, name: &VolumeName) -> Result<VolumeRef<'a>, Failure> {
-    find_if(state, name, caller.sees_volume(state, name))
+    find_if(state, name, caller.sees_volume(state, name)).map_err(|failure| match caller.role {
+        // An operator's lists cover all tenants, but a name is looked up in one.
+        Role::Operator => {
+            let hint = format!("; pass --tenant if it belongs to a tenant other than {}", name.tenant);
+            failure.append_detail(&hint)
+        }
+        _ => failure,
+    })
 }
 
 /// Finds a volume that a user's workloads may mount.

@@ -253,7 +253,7 @@ fn placement_sentence(event: &Event, named: NodeName<'_>, currency: &str, name: 
                 format!(", resuming from {}", checkpoint_label(name, saved.step))
             });
             format!(
-                "assigned {} at {} per hour (epoch {epoch}, token {token}){resumed}",
+                "assigned {} at {} per hour (epoch {epoch}, fencing token {token}){resumed}",
                 list(
                     &allocations
                         .iter()

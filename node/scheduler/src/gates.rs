@@ -98,7 +98,8 @@ fn plan(state: &State, gates: &[(&Lease, &Gate)]) -> Vec<(Key, Command)> {
         // A busy array's reason changes with every task, and stays out of the log.
         if planned == 0
             && state.array(id).is_none_or(|array| array.live.is_empty())
-            && let Some(reason) = describe(state, gate, &wait).filter(|reason| lease.reason.as_ref() != Some(reason))
+            && let Some(reason) =
+                describe(state, lease, gate, &wait).filter(|reason| lease.reason.as_ref() != Some(reason))
         {
             commands.push((key, Command::DeferPlacement { lease: id, reason }));
         }
@@ -111,7 +112,7 @@ fn plan(state: &State, gates: &[(&Lease, &Gate)]) -> Vec<(Key, Command)> {
 pub fn reason(state: &State, lease: &Lease) -> Option<String> {
     let gate = state.gate(lease)?;
     let Some(array) = state.array(lease.id()).filter(|array| !array.live.is_empty()) else {
-        let dependency = describe(state, gate, &Wait::Dependency);
+        let dependency = describe(state, lease, gate, &Wait::Dependency);
         return dependency.or_else(|| lease.reason.clone());
     };
     let tasks = array.live.iter().filter_map(|id| state.leases.get(id));
@@ -120,13 +121,13 @@ pub fn reason(state: &State, lease: &Lease) -> Option<String> {
         .find_map(|task| task.reason.clone());
     queued.or_else(
         || match state.gate_step(lease, &Room::of(state, &lease.requested.tenant), 0)? {
-            Step::Wait(wait) => describe(state, gate, &wait),
+            Step::Wait(wait) => describe(state, lease, gate, &wait),
             _ => None,
         },
     )
 }
 
-fn describe(state: &State, gate: &Gate, wait: &Wait) -> Option<String> {
+fn describe(state: &State, lease: &Lease, gate: &Gate, wait: &Wait) -> Option<String> {
     Some(match wait {
         Wait::Dependency => {
             // The newest tends to end last, so the text rarely changes.
@@ -143,7 +144,15 @@ fn describe(state: &State, gate: &Gate, wait: &Wait) -> Option<String> {
         Wait::Volume(name) => format!("volume {name} is being written or saved"),
         Wait::Account(cause) => cause.to_string(),
         Wait::Reservation => "its reservation has not started".to_owned(),
-        Wait::Quota => "the tenant's GPU quota is in use, or held for a lease that has waited longer".to_owned(),
+        Wait::Quota => {
+            // Omits current usage, because every change of a reason is a log entry.
+            let tenant = &lease.requested.tenant;
+            let quota = state.tenants.get(tenant)?.quota.devices_max;
+            format!(
+                "the tenant's GPU quota of {quota} is in use, or held for a lease that has waited longer; see \
+                 `holdfast tenant show {tenant}`"
+            )
+        }
         Wait::Limit => "it would exceed the tenant's limits".to_owned(),
         Wait::Owner => "it would exceed its owner's GPU limit".to_owned(),
         Wait::Cap => "the running tasks may need the rest of the cap; a shorter --for runs more at once".to_owned(),

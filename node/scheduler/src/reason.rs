@@ -193,7 +193,7 @@ impl fmt::Display for Reason {
             Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
             Self::Unfit { first, more, rest } => out.write_str(&unfit(first, *more, rest.as_deref())),
             Self::UploadAway(holders) => write!(out, "its upload is on unreachable nodes: {}", holders.join(", ")),
-            Self::Billing(cause) => cause.fmt(out),
+            Self::Billing(cause) => out.write_str(&billing(*cause)),
             Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
             Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),
             Self::NeverFits { asked, most } => {
@@ -227,7 +227,7 @@ impl fmt::Display for Reason {
                 nodes,
             } => {
                 let missing = describe_unavailable(*broken, *dark, *reserved, *away, nodes);
-                write!(out, "busy: {free} of {total} GPUs free, {asked} requested{missing}")
+                write!(out, "{}{missing}", shortage(*asked, *free, *total, *away))
             }
             Self::Kept { lease } => write!(
                 out,
@@ -248,6 +248,28 @@ impl fmt::Display for Reason {
             }
             Self::StillRuns { nodes } => write!(out, "not yet confirmed stopped on {}", nodes.join(", ")),
         }
+    }
+}
+
+/// Omits the spot price, because every change of a reason is a log entry.
+fn billing(cause: Cause) -> String {
+    match cause {
+        Cause::PriceCeiling => {
+            format!("{cause}; see `holdfast price list`, and wait or resubmit with a higher --max-price")
+        }
+        _ => cause.to_string(),
+    }
+}
+
+/// Reports "busy" only if the schedulable nodes have enough GPUs, free or not.
+fn shortage(asked: u32, free: u32, total: u32, away: u32) -> String {
+    let schedulable = total.saturating_sub(away);
+    if away == 0 {
+        format!("busy: {free} of {total} GPUs free, {asked} requested")
+    } else if schedulable < asked {
+        format!("{schedulable} of {total} GPUs schedulable, {asked} requested")
+    } else {
+        format!("busy: {free} of {schedulable} schedulable GPUs free, {asked} requested")
     }
 }
 
@@ -509,6 +531,21 @@ fn busy(view: &ClusterView, demand: &Demand<'_>, free: u32) -> Reason {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unschedulable_gpus_are_not_reported_as_busy() {
+        assert_eq!(shortage(2, 0, 2, 2), "0 of 2 GPUs schedulable, 2 requested");
+        assert_eq!(shortage(2, 0, 4, 2), "busy: 0 of 2 schedulable GPUs free, 2 requested");
+    }
+
+    #[test]
+    fn a_price_ceiling_names_its_flag() {
+        assert!(
+            Reason::Billing(Cause::PriceCeiling)
+                .to_string()
+                .ends_with("--max-price")
+        );
+    }
 
     #[test]
     #[allow(clippy::unwrap_used)]

@@ -219,7 +219,7 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
             ("devices", format!("{} of {} free", view.devices_free, view.devices)),
             (
                 "leases",
-                format!("{} live, {} waiting", view.leases, view.leases_pending),
+                format!("{} live, {} pending (queued or held)", view.leases, view.leases_pending),
             ),
             (
                 "index",
@@ -273,7 +273,10 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
             ),
             (
                 "leases",
-                format!("{} live, {} waiting", cluster.leases, cluster.leases_pending),
+                format!(
+                    "{} live, {} pending (queued or held)",
+                    cluster.leases, cluster.leases_pending
+                ),
             ),
         ]);
         let (nodes, leases) = (node::table(console, &view.nodes), show::table(console, &view.leases));

@@ -68,15 +68,17 @@ pub fn format_preview(console: &Console<'_>, preview: &Preview) -> String {
         return text;
     }
     if let Some(reason) = &preview.reason {
-        text.push_str(&format!("would wait: {}\n", render::plain(reason)));
+        text.push_str(&format!("would wait\n  {}\n", render::plain(reason)));
     }
     let left = preview
         .removed
         .iter()
         .fold(preview.nodes, |left, one| left.saturating_sub(one.nodes));
-    text.push_str(&format!("of {} nodes\n", preview.nodes));
+    let noun = if preview.nodes == 1 { "node" } else { "nodes" };
+    text.push_str(&format!("of {} {noun}\n", preview.nodes));
     for removed in &preview.removed {
-        text.push_str(&format!("  {:>5}  {}\n", removed.nodes, render::plain(&removed.what)));
+        let what = conjugate(removed.nodes, &removed.what);
+        text.push_str(&format!("  {:>5}  {}\n", removed.nodes, render::plain(&what)));
     }
     text.push_str(&format!("  {left:>5}  can fit part of the request\n"));
     text.push_str(&format!("largest that fits now: {} devices\n", preview.largest));
@@ -98,4 +100,27 @@ pub fn format_preview(console: &Console<'_>, preview: &Preview) -> String {
     text
 }
 
+/// Makes the API's plural predicate agree with a node count.
+fn conjugate(nodes: u32, predicate: &str) -> String {
+    match (nodes, predicate.split_once(' ')) {
+        (1, Some(("are", rest))) => format!("is {rest}"),
+        (1, Some(("have", rest))) => format!("has {rest}"),
+        (1, Some(("lack", rest))) => format!("lacks {rest}"),
+        _ => predicate.to_owned(),
+    }
+}
+
 released_names!(cli::plan);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn predicates_agree_with_the_node_count() {
+        assert_eq!(conjugate(1, "are cordoned"), "is cordoned");
+        assert_eq!(conjugate(2, "are cordoned"), "are cordoned");
+        assert_eq!(conjugate(1, "have insufficient CPU"), "has insufficient CPU");
+        assert_eq!(conjugate(1, "lack a required label"), "lacks a required label");
+    }
+}

@@ -21,6 +21,10 @@ Usage has a half-life of six hours, and each device currently held counts as one
 Later leases backfill past one that does not fit, provided they do not delay it. \"starts by\" is shown for the first 32
 leases and assumes that all leases ahead use their full duration; most start sooner.";
 
+const NOT_QUEUED: &str = "\
+not counted: arrays, and leases held by --after or --wait-for-quota
+see `holdfast lease list --status pending,migrating` for all waiting leases";
+
 const LIMIT_DEFAULT: u32 = 1_000;
 
 /// Arguments of `holdfast queue`.
@@ -80,7 +84,7 @@ pub(super) async fn list(args: QueueArgs, client: &Client, console: &mut Console
                 render::table(console.width, &head, queue.leases.iter().map(row))
             }
         };
-        text.push_str(&format!("{} waiting\n", queue.waiting));
+        text.push_str(&format!("{} waiting for GPUs\n{NOT_QUEUED}\n", queue.waiting));
         if !queue.tenants.is_empty() {
             let head = ["tenant", "waiting", "in use", "recent usage"];
             text.push_str(&render::table(console.width, &head, queue.tenants.iter().map(share)));

@@ -398,7 +398,7 @@ async fn at_shows_the_state_at_a_past_log_index() {
     assert_eq!((&then["status"], &now["status"]), (&"pending".into(), &"ended".into()));
     let state = user.run(&format!("cluster state --at {index}")).await;
     assert!(
-        state.out.contains("1 live, 1 waiting") && state.out.contains("8 of 8 free"),
+        state.out.contains("1 live, 1 pending") && state.out.contains("8 of 8 free"),
         "{state:?}"
     );
     assert_eq!(user.run("nodes --at 3 --stale").await.code, code::USAGE);

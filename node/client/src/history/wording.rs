@@ -18,6 +18,11 @@ use self::template::translate;
 /// Stored format: `NodeInUse::holds` starts with this when leases prevent the removal.
 const RUNS_LEASES: &str = "runs ";
 
+/// Stored format: `OutOfRange::allowed` when a lease names an unknown secret.
+const SECRET_UNSET: &str = "set first, with `holdfast secret set`";
+/// Stored format: `OutOfRange::allowed` when an unknown secret is deleted or shared.
+const SECRET_UNKNOWN: &str = "one of `holdfast secret list`";
+
 /// Whether the `holds` of a [`Rejection::NodeInUse`] lists leases.
 pub fn holds_leases(holds: &str) -> bool {
     holds.starts_with(RUNS_LEASES)
@@ -35,6 +40,17 @@ pub fn reason(stored: &str) -> String {
 pub fn rejection(stored: &Rejection, currency: &str) -> String {
     let mut shown = stored.clone();
     match &mut shown {
+        Rejection::OutOfRange { given, allowed, .. } if allowed.as_str() == SECRET_UNSET => {
+            return format!("there is no secret {given}; create it with `holdfast secret set {given}`");
+        }
+        Rejection::OutOfRange { given, allowed, .. } if allowed.as_str() == SECRET_UNKNOWN => {
+            return format!("there is no secret {given}; see `holdfast secret list`");
+        }
+        Rejection::CannotFit { most: 0, .. } => {
+            return "no GPU can ever fit this request; relax the constraints (models, zones, single node, CPU, memory); \
+                    see `holdfast gpu list`"
+                .to_owned();
+        }
         Rejection::OutOfRange { field, given, allowed } => {
             // `given` is the user's own value, except for these two fields.
             if matches!(field.as_str(), "a workspace" | "an instance") {

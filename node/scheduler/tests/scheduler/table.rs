@@ -368,8 +368,8 @@ fn unschedulable_nodes_and_failed_devices_are_excluded_and_reported() {
             ("2 a100", "n1:2"),
             (
                 "4 a100",
-                "busy: 2 of 16 GPUs free, 4 requested; 2 out of service; 12 on unschedulable nodes (1 unreachable, \
-                 1 cordoned, 1 starting)",
+                "busy: 2 of 4 schedulable GPUs free, 4 requested; 2 out of service; 12 on unschedulable nodes \
+                 (1 unreachable, 1 cordoned, 1 starting)",
             ),
             ("15 a100", "15 GPUs requested, but at most 14 can ever fit"),
         ],
@@ -419,7 +419,7 @@ fn migrating_lease_may_reuse_the_devices_of_its_earlier_epoch() {
             ("3 a100", "n2:3"),
             (
                 "4 a100",
-                "busy: 3 of 8 GPUs free, 4 requested; 4 on unschedulable nodes (1 unreachable)",
+                "busy: 3 of 4 schedulable GPUs free, 4 requested; 4 on unschedulable nodes (1 unreachable)",
             ),
         ],
     );

@@ -155,3 +155,12 @@ async fn show_prints_one_item_of_the_list() {
         assert_eq!(user.run(&format!("{noun} show absent")).await.code, code::REJECTED);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queue_says_which_leases_it_omits() {
+    let (_world, user) = operator().await;
+    let queue = user.run("queue").await;
+    for expected in ["0 waiting for GPUs", "--after", "--status pending,migrating"] {
+        assert!(queue.out.contains(expected), "{queue:?}");
+    }
+}

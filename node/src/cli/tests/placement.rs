@@ -210,6 +210,10 @@ async fn plan_and_lease_reject_infeasible_requests_identically() {
         ("1xany --kind-of-device fpga", "the cluster has no fpga"),
         ("900xh100", "can ever fit"),
         (
+            "1xh100 --zone q",
+            "there is no zone q; no GPU can ever fit this request; relax",
+        ),
+        (
             "1xa100 --zone nowhere --compute-capability 9.0",
             "no node satisfies \"model a100\" and \"only devices with compute capability 9.0\"",
         ),

@@ -44,6 +44,8 @@ fn every_translated_or_parsed_text_is_still_produced() {
     // The CLI, the console's timeline and invoices match these.
     let parsed = [
         RUNS_LEASES,
+        SECRET_UNSET,
+        SECRET_UNKNOWN,
         "node {} is lost",
         "Refund of",
         "Failed refund of",
@@ -83,6 +85,14 @@ fn every_row_applies_and_keeps_its_values() {
 #[test]
 fn rejections_show_the_value_and_the_next_step() {
     for (stored, shown) in [
+        (
+            json!({"code": "out-of-range", "field": "secret", "given": "NO", "allowed": SECRET_UNSET}),
+            "there is no secret NO; create it with `holdfast secret set NO`",
+        ),
+        (
+            json!({"code": "out-of-range", "field": "secret", "given": "zz", "allowed": SECRET_UNKNOWN}),
+            "there is no secret zz; see `holdfast secret list`",
+        ),
         (
             json!({"code": "quota-exceeded", "tenant": "ada", "asked": 1, "left": 0}),
             "1 GPU requested, 0 left in the quota of tenant ada; release a lease, or ask an operator for more",

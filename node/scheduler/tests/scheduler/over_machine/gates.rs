@@ -144,3 +144,19 @@ fn a_service_gets_the_next_quota_that_tasks_free() {
         [LeaseStatus::Active, LeaseStatus::Pending]
     );
 }
+
+#[test]
+fn a_quota_wait_names_the_quota_and_does_not_change_with_usage() {
+    let (mut cluster, mut scheduler) = (Cluster::with_quota(4), Scheduler::new());
+    cluster.request(1, None);
+    let large = cluster.request_extended(cluster.lease_spec(4, None), json!({"wait_for_quota": true}));
+    for _ in 0..2 {
+        cluster.request(1, None);
+        cluster.succeed(&mut scheduler, 0);
+        assert_eq!(
+            cluster.reason(large).unwrap(),
+            "the tenant's GPU quota of 4 is in use, or held for a lease that has waited longer; see `holdfast tenant \
+             show blue`"
+        );
+    }
+}
