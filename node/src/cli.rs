@@ -82,6 +82,7 @@ pub mod terminal;
 pub mod token;
 mod top;
 mod upload;
+mod verb;
 mod volume;
 mod wait;
 mod web_console;
@@ -100,7 +101,7 @@ use clap::{Parser, Subcommand};
 use cluster::ClusterCommand;
 use daemon::Daemon;
 use error::{CliError, code};
-use grammar::{Action, Invocation};
+use grammar::Invocation;
 #[doc(hidden)]
 pub use holdfast_base::{duration, moment};
 use holdfast_client::View;
@@ -445,16 +446,7 @@ fn execute(invocation: Invocation, daemon: &dyn Daemon, console: &mut Console<'_
         )),
         other => context::within(named, console, |console| {
             amount::check_currencies(&invocation.parser, &matches, console)?;
-            match (invocation.spelling.map(|one| (one.path, one.action)), other) {
-                (Some((path, Action::Show(lookup))), list) => {
-                    lookup.show(path, &matches, console, |console| dispatch(list, daemon, console))
-                }
-                (Some((_, Action::CreateSubscription)), Command::Subscribe(args)) => {
-                    runtime()?.block_on(subscribe::create(&args, console))?;
-                    Ok(code::DONE)
-                }
-                (_, command) => dispatch(command, daemon, console),
-            }
+            verb::run(invocation.spelling, other, &matches, daemon, console)
         }),
     }
 }
@@ -486,12 +478,8 @@ fn dispatch(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) ->
         Command::Chaos(args) => Err(daemon::exec_chaos(&args.arguments, console.json)),
         Command::Completions { shell } => {
             let mut text = Vec::new();
-            clap_complete::generate(
-                shell,
-                &mut grammar::documented(&grammar::parser()),
-                "holdfast",
-                &mut text,
-            );
+            let mut root = grammar::documented(&grammar::parser());
+            clap_complete::generate(shell, &mut root, "holdfast", &mut text);
             done(console.print(&String::from_utf8_lossy(&text)))
         }
         Command::Help { command } => Ok(run(help::arguments(&command)?, daemon, console)),

@@ -146,7 +146,7 @@ async fn serve(
     let serving = genesis::startup_summary(&shared, &setup, operator, devices).await?;
     match ready(&serving) {
         Ok(()) => setup.operator_delivered(),
-        Err(error) => tracing::error!(error = %error.message(), "cannot report node readiness"),
+        Err(error) => tracing::error!(error = %error.message(), "the node is running, but its setup is incomplete"),
     }
     let mut failure = wait_stop(&mut stopped).await;
     if failure.is_none() {

@@ -45,7 +45,7 @@ impl Tenant {
 }
 
 /// `TENANT AMOUNT`, or `AMOUNT --tenant TENANT`. clap's `allow_missing_positional` fails on an option between the two.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(allow_negative_numbers = true)]
 pub struct TenantAmount {
     /// Tenant name, unless `--tenant` gives it.

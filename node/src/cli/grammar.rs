@@ -4,11 +4,12 @@
 //! arranges copies of the parser's commands by noun, and supplies help, usage errors and completions. A documented
 //! spelling is validated against that tree, then rewritten for the parser.
 
+mod hint;
 mod table;
 
 use std::ffi::OsString;
 
-use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 pub(super) use table::{Action, SPELLINGS, Spelling};
 
 use super::error::CliError;
@@ -120,6 +121,11 @@ fn verb(spelling: &Spelling, target: &Command) -> Command {
         (Action::CreateSubscription, _) => command
             .mut_arg("once", |arg| arg.hide(true))
             .mut_arg("no_acknowledge", |arg| arg.hide(true)),
+        _ if spelling.target == "invoice" => command.arg(
+            Arg::new("MONTH")
+                .conflicts_with("month")
+                .help("Billing month, as for --month"),
+        ),
         (_, "list") => command.alias("ls"),
         (_, "delete") => command.alias("rm"),
         _ => command,
@@ -161,6 +167,10 @@ impl Prefix {
         Self { words, flag: None }
     }
 
+    fn names(&self) -> Vec<&str> {
+        self.words.iter().map(|(_, word)| word.as_str()).collect()
+    }
+
     /// The commands that the words select, outermost first.
     fn walk<'a>(&self, root: &'a Command) -> Vec<&'a Command> {
         let steps = self.words.iter().scan(root, |parent, (_, word)| {
@@ -173,7 +183,7 @@ impl Prefix {
     /// Whether the words name a command of the parser, rather than a noun whose verb is missing or misspelled.
     fn is_complete(&self, parser: &Command) -> bool {
         let wants_help = matches!(self.flag.as_deref(), Some("-h" | "--help"));
-        let words = Vec::from_iter(self.words.iter().map(|(_, word)| word.as_str()));
+        let words = self.names();
         // `lease` and `invoice` are nouns, and also the hidden spellings of `lease create` and `invoice show`.
         match words[..] {
             ["lease"] => self.flag.is_some() && !wants_help,
@@ -185,6 +195,17 @@ impl Prefix {
                 .last()
                 .is_some_and(|command| !command.has_subcommands()),
         }
+    }
+}
+
+/// Accepts a standard verb on the commands that need none, or have another name for it.
+fn accept_standard_verb(prefix: &Prefix, arguments: &mut Vec<OsString>) {
+    match prefix.names()[..] {
+        ["queue" | "audit", "list" | "ls", ..] => {
+            arguments.remove(prefix.words[1].0);
+        }
+        ["cluster", "show", ..] => arguments[prefix.words[1].0] = "status".into(),
+        _ => {}
     }
 }
 
@@ -216,17 +237,29 @@ fn rewrite(parser: &Command, arguments: &mut Vec<OsString>) -> Result<Option<&'s
 
 /// Parses a command line. A request for help is returned as [`CliError::Help`].
 pub(super) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation, CliError> {
-    let report = |error: clap::Error| match error.use_stderr() {
-        true => CliError::Usage(error.to_string().trim_end().to_owned()),
-        false => CliError::Help(error.to_string()),
-    };
     model::respell_context(&mut arguments);
     let mut parser = parser();
+    let prefix = Prefix::of(&parser, &arguments);
+    accept_standard_verb(&prefix, &mut arguments);
+    let report = |error: clap::Error| match error.use_stderr() {
+        true => {
+            CliError::Usage(hint::for_words(&prefix.names()).unwrap_or_else(|| error.to_string().trim_end().to_owned()))
+        }
+        false => CliError::Help(error.to_string()),
+    };
     let spelling = rewrite(&parser, &mut arguments).map_err(report)?;
     if let Some(spelling) = spelling
         && let Action::Show(lookup) = spelling.action
     {
         parser = edit(parser, spelling.target, &|list| list.arg(lookup.argument()));
+    }
+    if spelling.is_some_and(|one| one.target == "invoice")
+        && !arguments
+            .iter()
+            .any(|word| word.to_string_lossy().starts_with("--month"))
+    {
+        // An argument without a flag name is positional.
+        parser = edit(parser, "invoice", &|show| show.mut_arg("month", |arg| arg.long(None)));
     }
     let arguments = run::expand_file(parser.clone(), arguments)?;
     let mut matches = parser.clone().try_get_matches_from(&arguments).map_err(report)?;

@@ -143,11 +143,24 @@ pub fn init(args: InitArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
 /// # Errors
 /// Fails if the credentials or stdout cannot be written.
 pub fn announce(summary: &StartupSummary, console: &mut Console<'_>) -> Result<(), CliError> {
-    save_credentials(summary, console)?;
+    save_credentials(summary, console)
+        .inspect_err(|error| console.note(&access_hint(error, summary.operator.is_some())))?;
     if summary.devices == 0 && summary.role != NodeRole::Witness {
         console.note("this node has no devices; run `holdfast doctor`, or restart it with --simulate 8xh100");
     }
     print_summary(summary, console)
+}
+
+/// Explains how to get access without saved credentials. The node keeps an operator token until it is saved.
+fn access_hint(error: &CliError, has_token: bool) -> String {
+    let next = match has_token {
+        true => "stop this node and run `holdfast serve` with the same --data, which saves the operator token",
+        false => "run `holdfast login`",
+    };
+    format!(
+        "cannot save credentials: {}; to get access, set HOLDFAST_CONFIG to a writable directory, then {next}",
+        error.message()
+    )
 }
 
 /// Adds the node to the credentials, setting those of another cluster aside.
@@ -205,4 +218,18 @@ pub(super) fn print_summary(summary: &StartupSummary, console: &mut Console<'_>)
         }
         text
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsaved_credentials_come_with_a_cause_and_a_next_step() {
+        let error = CliError::Io(std::io::Error::other("disk full"));
+        for (has_token, next) in [(true, "holdfast serve"), (false, "holdfast login")] {
+            let hint = access_hint(&error, has_token);
+            assert!(hint.contains("disk full") && hint.contains(next), "{hint}");
+        }
+    }
 }

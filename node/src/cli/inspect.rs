@@ -1,6 +1,7 @@
 //! `NOUN show` for the nouns that the API only lists: selects an item from the list's JSON, and prints all its fields.
 
 use clap::{Arg, ArgMatches};
+use holdfast_client::credentials::context::Contexts;
 use holdfast_proto::billing::display;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
@@ -10,6 +11,31 @@ use super::terminal::Console;
 use super::{amount, render, runtime};
 
 const ITEM: &str = "shown_item";
+
+/// JSON names and their labels, in display order. A label keeps the unit suffix that [`describe`] formats.
+const NODE_LABELS: &[(&str, &str)] = &[
+    ("label", "name"),
+    ("since_ms", "status since_ms"),
+    ("cordoned", "cordoned"),
+    ("zone", "zone"),
+    ("role", "role"),
+    ("devices", "GPUs"),
+    ("devices_free", "GPUs free"),
+    ("cpu_milli", "CPU_milli"),
+    ("memory_mib", "memory_mib"),
+];
+const TENANT_LABELS: &[(&str, &str)] = &[
+    ("tenant", "name"),
+    ("trusted", "trusted (no sandbox)"),
+    ("devices_max", "GPU quota"),
+    ("devices", "GPUs in use"),
+    ("devices_held", "GPUs in use or queued"),
+    ("micros_per_hour", "cost_micros_per_hour"),
+    ("micros_per_hour_max", "spending limit_micros_per_hour"),
+    ("storage_bytes_max", "storage quota_bytes"),
+    ("priority_max", "maximum priority"),
+    ("fractions", "fractional GPUs"),
+];
 
 /// How to find an item in the JSON output of a list command.
 #[derive(Debug, Clone, Copy)]
@@ -23,6 +49,11 @@ pub(super) struct Lookup {
 impl Lookup {
     /// The positional argument that names the item.
     pub(super) fn argument(self) -> Arg {
+        if self.lists == "/contexts" {
+            return Arg::new(ITEM)
+                .value_name("NAME")
+                .help("Context name [default: the current one]");
+        }
         let name = if self.keys.starts_with("id") { "ID" } else { "NAME" };
         Arg::new(ITEM)
             .required(true)
@@ -59,6 +90,25 @@ impl Lookup {
         found
     }
 
+    /// Orders fields by importance, name and status first, and relabels those whose JSON names are obscure.
+    fn arrange(self, noun: &str, fields: &mut [(String, &Value)]) {
+        let labels: &[(&str, &str)] = match noun {
+            "node" => NODE_LABELS,
+            "tenant" => TENANT_LABELS,
+            _ => &[("label", "name")],
+        };
+        let mut order = Vec::from_iter(self.keys.split(' ').take(1));
+        order.extend(["name", "label", "status", "state", "health"]);
+        order.extend(labels.iter().map(|(key, _)| *key));
+        order.extend(self.keys.split(' '));
+        fields.sort_by_key(|(name, _)| order.iter().take_while(|key| **key != name.as_str()).count());
+        for (name, _) in fields {
+            if let Some((_, label)) = labels.iter().find(|(key, _)| *key == name.as_str()) {
+                (*label).clone_into(name);
+            }
+        }
+    }
+
     /// Runs `list`, and prints the items that the `show` command at `path` names; as JSON, one on each line.
     pub(super) fn show(
         self,
@@ -70,7 +120,11 @@ impl Lookup {
         while let Some((_, inner)) = given.subcommand() {
             given = inner;
         }
-        let name = given.get_one::<String>(ITEM).map_or("", String::as_str);
+        let name = match given.get_one::<String>(ITEM) {
+            Some(name) => name.clone(),
+            // Only `context show` may omit the name.
+            None => Contexts::locate(console.env)?.selected(console.env)?,
+        };
         let mut output = Vec::new();
         list(&mut Console {
             out: &mut output,
@@ -78,10 +132,10 @@ impl Lookup {
             ..console.reborrow()
         })?;
         let list: Value = serde_json::from_slice(&output).map_err(|error| CliError::Io(error.into()))?;
-        let (items, noun) = (self.select(&list, name), path.trim_end_matches(" show"));
+        let (items, noun) = (self.select(&list, &name), path.trim_end_matches(" show"));
         if items.is_empty() {
             return Err(match noun {
-                "node" => CliError::NodeUnknown(name.to_owned()),
+                "node" => CliError::NodeUnknown(name),
                 _ => CliError::NotTaken(format!("{noun} `{name}` not found; see `holdfast {noun} list`")),
             });
         }
@@ -92,7 +146,7 @@ impl Lookup {
             }
             let mut fields = Vec::new();
             flatten("", item, &mut fields);
-            fields.sort_by_key(|(name, _)| self.keys.split(' ').take_while(|key| key != name).count());
+            self.arrange(noun, &mut fields);
             let currency = match item["currency"].as_str() {
                 Some(currency) => currency.to_owned(),
                 None if fields.iter().any(|(name, _)| name.contains("micros")) => {
@@ -132,11 +186,15 @@ fn describe(fields: &[(String, &Value)], currency: &str, zone: &TimeZone) -> Str
     let rows = Vec::from_iter(fields.iter().map(|(name, value)| {
         let (name, text) = match (name.rsplit_once('_'), value.as_u64()) {
             (Some((name, "ms")), Some(ms @ TIMESTAMP_MIN..)) => (name.to_owned(), render::timestamp(ms, zone)),
-            (Some((name, "mib")), Some(mib)) => (name.to_owned(), format!("{mib} MiB")),
+            (Some((name, "mib")), Some(mib)) => (name.to_owned(), render::size(mib.saturating_mul(1 << 20))),
+            (Some((name @ ("cpu" | "CPU"), "milli")), Some(milli)) => {
+                let unit = if milli == 1000 { "core" } else { "cores" };
+                (name.to_owned(), format!("{} {unit}", milli as f64 / 1000.0))
+            }
             (Some((name, "bytes")), Some(bytes)) => (name.to_owned(), render::size(bytes)),
             (_, Some(micros)) if name.contains("micros") => (
                 name.replace("_micros", "").replace("micros", "cost"),
-                display::exact(micros, currency),
+                display::price(micros, currency),
             ),
             _ => (name.clone(), text(value)),
         };
@@ -184,6 +242,9 @@ mod tests {
                 json!({ "shards": [{ "size_bytes": 2048 }] }),
                 "shards[0] size  2.0 KiB\n",
             ),
+            (json!({ "cpu_milli": 128_000 }), "cpu  128 cores\n"),
+            (json!({ "memory_mib": 2048 }), "memory  2.0 GiB\n"),
+            (json!({ "micros_per_hour": 2_900_000 }), "cost per hour  2.90 USD\n"),
             (json!({ "host": { "zones": ["a", "b"] } }), "host zones  a, b\n"),
         ] {
             let mut fields = Vec::new();

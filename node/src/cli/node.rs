@@ -113,7 +113,10 @@ fn row(node: &NodeView) -> Vec<String> {
     };
     let mut notes = Vec::new();
     if let Some(reason) = &node.cordoned {
-        notes.push(format!("cordoned {reason}").trim_end().to_owned());
+        notes.push(match reason.trim() {
+            "" => "cordoned".to_owned(),
+            reason => format!("cordoned: {reason}"),
+        });
     }
     if node.simulated {
         notes.push("simulated".to_owned());

@@ -1,7 +1,7 @@
 //! `holdfast budget`: monthly budgets of tenants and projects.
 
 use clap::Subcommand;
-use holdfast_client::wire::account::BudgetOrder;
+use holdfast_client::wire::account::{AccountView, BudgetOrder, SpendLimitKind};
 use holdfast_client::{Client, segment};
 use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
@@ -34,6 +34,20 @@ pub enum BudgetCommand {
         #[arg(long)]
         project: Option<Name>,
     },
+}
+
+/// Names the budget of a tenant or its project, if there is one.
+pub(in crate::cli) async fn existing(
+    target: &TenantAmount,
+    project: Option<&Name>,
+    client: &Client,
+) -> Result<Option<String>, CliError> {
+    let (tenant, _) = target.clone().split()?;
+    let account: AccountView = client.get(&tenant.path("account")).await?.body;
+    let mut budgets = account.limits.iter().filter(|one| one.kind == SpendLimitKind::Budget);
+    let exists = budgets.any(|one| one.user.is_none() && one.project.as_ref() == project);
+    let scope = project.map(|name| format!("project {name} of ")).unwrap_or_default();
+    Ok(exists.then(|| format!("a budget for {scope}tenant {}", tenant.name())))
 }
 
 pub(in crate::cli) async fn budget(

@@ -11,6 +11,8 @@ pub(in crate::cli) enum Action {
     Alias,
     /// Runs it, and prints one item of the resulting list.
     Show(Lookup),
+    /// Runs it, unless that would overwrite an item.
+    Create,
     /// Creates its subscription, and reads no events.
     CreateSubscription,
 }
@@ -47,6 +49,10 @@ const fn replace(path: &'static str, target: &'static str) -> Spelling {
 
 const fn alias(path: &'static str, target: &'static str) -> Spelling {
     Spelling::new(path, target, Action::Alias)
+}
+
+const fn create(path: &'static str, target: &'static str) -> Spelling {
+    Spelling::new(path, target, Action::Create)
 }
 
 const fn show(path: &'static str, target: &'static str, lists: &'static str, keys: &'static str) -> Spelling {
@@ -96,12 +102,12 @@ pub(in crate::cli) const SPELLINGS: &[Spelling] = &[
     alias("checkpoint create", "checkpoint commit"),
     replace("checkpoint transfers", "transfers"),
     show("tenant show", "tenant list", "/tenants", "tenant").about("Show a tenant's quotas, limits and status"),
-    alias("tenant create", "tenant set"),
+    create("tenant create", "tenant set").about("Create a tenant; fails if it exists"),
     replace("tenant delete", "tenant close"),
     show("token show", "token list", "/tokens", "id").about("Show a token's role and expiry, without its secret"),
     replace("token delete", "token revoke"),
     show("secret show", "secret list", "/owned /secrets", "name").about("Show a secret's owner, without its value"),
-    alias("secret create", "secret set"),
+    create("secret create", "secret set").about("Store a new secret; fails if it exists"),
     replace("secret delete", "secret remove"),
     replace("webhook create", "webhook add"),
     replace("webhook delete", "webhook remove"),
@@ -111,10 +117,10 @@ pub(in crate::cli) const SPELLINGS: &[Spelling] = &[
     alias("member create", "member invite"),
     replace("member delete", "member remove"),
     show("price show", "price list", "/tariff/prices /spot", "model").about("Show a GPU model's prices"),
-    alias("price create", "price set"),
+    create("price create", "price set").about("Add a GPU model's hourly price; fails if it exists"),
     alias("budget list", "balance").about("List tenants' budgets, with their balances"),
     alias("budget show", "balance").about("Show a tenant's budgets, with its balance"),
-    alias("budget create", "budget set"),
+    create("budget create", "budget set").about("Create a monthly budget; fails if it exists"),
     replace("budget delete", "budget remove"),
     alias("payment create", "top-up"),
     show("ssh-key show", "ssh-key list", "/keys", "name fingerprint").about("Show a public key and its owner"),

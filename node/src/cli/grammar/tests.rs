@@ -156,3 +156,34 @@ fn completions_offer_only_documented_commands() {
     let script = String::from_utf8(script).unwrap();
     assert!(script.contains("lease,renew)") && !script.contains("unreserve"));
 }
+
+#[test]
+fn standard_verbs_and_a_positional_month_are_accepted() {
+    for (line, target) in [
+        ("invoice show 2027-01", "invoice --month 2027-01"),
+        ("invoice show --tenant a last", "invoice --tenant a --month last"),
+        ("invoice show --month=last", "invoice --month last"),
+        ("queue --json list --name list", "queue --json --name list"),
+        ("queue --name list", "queue --name list"),
+        ("audit list", "audit"),
+        ("cluster show", "cluster status"),
+        ("context show", "context list"),
+    ] {
+        assert_eq!(outcome(line), derived(target), "{line}");
+    }
+    assert!(outcome("invoice show last --month last").contains("cannot be used with"));
+}
+
+#[test]
+fn commands_of_other_tools_point_to_the_equivalent() {
+    for (line, expected) in [
+        ("job list", "holdfast lease list"),
+        ("pod list", "holdfast lease list"),
+        ("describe x", "holdfast lease show"),
+        ("stop dev", "holdfast workspace stop"),
+        ("lease get", "holdfast lease show"),
+        ("lease get a -o json", "holdfast lease show"),
+    ] {
+        assert!(outcome(line).contains(expected), "{line}: {}", outcome(line));
+    }
+}

@@ -83,3 +83,42 @@ async fn closing_a_tenant_needs_confirmation() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn create_never_overwrites() {
+    let (_world, user) = billing_operator().await;
+    for (noun, first, second) in [
+        ("tenant", "box", "box --trusted"),
+        ("price", "z900 2", "z900 3"),
+        ("price", "z900 1 --plan reserved", "z900 2 --plan reserved"),
+        ("budget", "box 30", "40 --tenant box"),
+        ("budget", "box 5 --project a", "box 6 --project a"),
+    ] {
+        let created = user.run(&format!("{noun} create {first}")).await;
+        assert_eq!(created.code, code::DONE, "{created:?}");
+        let again = user.run(&format!("{noun} create {second}")).await;
+        assert_eq!(again.code, code::REJECTED, "{again:?}");
+        assert!(again.err.contains(&format!("holdfast {noun} set")), "{again:?}");
+        assert_eq!(user.run(&format!("{noun} set {first}")).await.code, code::DONE);
+    }
+    assert_eq!(user.run("tenant show box --json").await.json()["trusted"], false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn create_rejects_an_existing_secret() {
+    use holdfast_proto::setting::{Sealed, Setting};
+
+    let (world, user) = billing_operator().await;
+    let setting = Box::new(Setting::Secret {
+        tenant: "blue".parse().unwrap(),
+        name: "KEY".to_owned(),
+        sealed: Some(Sealed {
+            key: "test".to_owned(),
+            data: "AAAA".to_owned(),
+        }),
+    });
+    world.operate(Command::Set { setting });
+    let again = user.run("secret create KEY=new --tenant blue").await;
+    assert_eq!(again.code, code::REJECTED, "{again:?}");
+    assert!(again.err.contains("holdfast secret set"), "{again:?}");
+}

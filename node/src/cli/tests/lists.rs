@@ -164,3 +164,18 @@ async fn queue_says_which_leases_it_omits() {
         assert!(queue.out.contains(expected), "{queue:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_and_tenants_have_readable_labels() {
+    let (_world, user) = operator().await;
+    let list = user.run("node list --json").await.json();
+    let node = list["nodes"][0]["label"].as_str().unwrap();
+    for line in [format!("node show {node}"), "tenant show default".to_owned()] {
+        let shown = user.run(&line).await;
+        let labels = shown.out.lines().filter_map(|line| line.split("  ").next());
+        assert_eq!(Vec::from_iter(labels.take(2)), ["name", "status"], "{shown:?}");
+    }
+    user.run(&format!("node cordon {node} --reason fan")).await;
+    let list = user.run("node list").await;
+    assert!(list.out.contains("cordoned: fan"), "{list:?}");
+}

@@ -1,0 +1,78 @@
+//! Runs the verbs that do more than the command they are parsed as.
+
+use clap::ArgMatches;
+use holdfast_client::Client;
+use holdfast_client::wire::account::TenantStatusList;
+use holdfast_client::wire::cluster::TariffView;
+use holdfast_device::catalog;
+use holdfast_proto::lease::Plan;
+
+use super::account::budget::{self, BudgetCommand};
+use super::daemon::Daemon;
+use super::error::{CliError, code};
+use super::grammar::{Action, Spelling};
+use super::price::PriceCommand;
+use super::secret::SecretCommand;
+use super::tenant::TenantCommand;
+use super::terminal::Console;
+use super::{Command, dispatch, render, resource, runtime, subscribe};
+
+/// Runs a command as its spelling requires.
+pub(super) fn run(
+    spelling: Option<&Spelling>,
+    command: Command,
+    matches: &ArgMatches,
+    daemon: &dyn Daemon,
+    console: &mut Console<'_>,
+) -> Result<u8, CliError> {
+    match (spelling.map(|one| (one, one.action)), command) {
+        (Some((one, Action::Show(lookup))), list) => {
+            lookup.show(one.path, matches, console, |console| dispatch(list, daemon, console))
+        }
+        (Some((_, Action::CreateSubscription)), Command::Subscribe(args)) => {
+            runtime()?.block_on(subscribe::create(&args, console))?;
+            Ok(code::DONE)
+        }
+        (Some((one, Action::Create)), set) => {
+            let found = runtime()?.block_on(async { existing(&set, &console.client()?).await })?;
+            match found {
+                Some(item) => Err(CliError::NotTaken(format!(
+                    "{item} already exists; change it with `holdfast {}`",
+                    one.target
+                ))),
+                None => dispatch(set, daemon, console),
+            }
+        }
+        (_, command) => dispatch(command, daemon, console),
+    }
+}
+
+/// Names the item that a `set` command would overwrite. The check is not atomic with the write.
+async fn existing(set: &Command, client: &Client) -> Result<Option<String>, CliError> {
+    Ok(match set {
+        Command::Tenant(TenantCommand::Set { tenant, .. }) => {
+            let list: TenantStatusList = client.get("/v1/tenants").await?.body;
+            let exists = list.tenants.iter().any(|one| one.tenant.tenant == *tenant);
+            exists.then(|| format!("tenant {tenant}"))
+        }
+        Command::Secret(SecretCommand::Set { name, of, .. }) => {
+            let name = name.split('=').next().unwrap_or_default();
+            of.has(name, client).await?.then(|| format!("secret {name}"))
+        }
+        Command::Price(PriceCommand::Set { model, plan, .. }) => {
+            let present = resource::present(client).await?;
+            let (model, plan) = (catalog::resolve(model, &present), Plan::from(*plan));
+            let view: TariffView = client.get("/v1/tariff").await?.body;
+            let exists = view
+                .tariff
+                .prices
+                .iter()
+                .any(|one| one.model == model && one.plan == plan);
+            exists.then(|| format!("the {} price of {model}", render::variant_name(&plan)))
+        }
+        Command::Budget(BudgetCommand::Set { target, project, .. }) => {
+            budget::existing(target, project.as_ref(), client).await?
+        }
+        _ => None,
+    })
+}
