@@ -81,22 +81,6 @@ impl Owner {
         ))
     }
 
-    /// Whether this owner has a secret of that name. A member's secret may shadow the tenant's.
-    pub(super) async fn has(&self, name: &str, client: &Client) -> Result<bool, CliError> {
-        let list: SecretList = client.get(&self.path(None)?).await?.body;
-        let mut personal = list.owned.iter().filter(|view| view.personal && view.name == name);
-        if self.user.is_some() {
-            return Ok(personal.any(|view| view.owner == self.user));
-        }
-        if !list.secrets.iter().any(|listed| listed == name) {
-            return Ok(false);
-        }
-        // An older node has neither sessions nor members.
-        let session = client.get::<serde_json::Value>("/v1/session").await;
-        let is_member = session.is_ok_and(|session| session.body["role"] == "member");
-        Ok(!is_member || personal.next().is_some())
-    }
-
     /// Returns the services that use a secret. The result only feeds a warning, so errors yield an empty list.
     async fn services_with(&self, secret: &str, client: &Client) -> Vec<Name> {
         let list = client.get::<ServiceList>("/v1/services").await;

@@ -12,7 +12,6 @@ use super::daemon::Daemon;
 use super::error::{CliError, code};
 use super::grammar::{Action, Spelling};
 use super::price::PriceCommand;
-use super::secret::SecretCommand;
 use super::tenant::TenantCommand;
 use super::terminal::Console;
 use super::{Command, dispatch, render, resource, runtime, subscribe};
@@ -54,10 +53,6 @@ async fn existing(set: &Command, client: &Client) -> Result<Option<String>, CliE
             let list: TenantStatusList = client.get("/v1/tenants").await?.body;
             let exists = list.tenants.iter().any(|one| one.tenant.tenant == *tenant);
             exists.then(|| format!("tenant {tenant}"))
-        }
-        Command::Secret(SecretCommand::Set { name, of, .. }) => {
-            let name = name.split('=').next().unwrap_or_default();
-            of.has(name, client).await?.then(|| format!("secret {name}"))
         }
         Command::Price(PriceCommand::Set { model, plan, .. }) => {
             let present = resource::present(client).await?;

@@ -107,7 +107,8 @@ pub(in crate::cli) const SPELLINGS: &[Spelling] = &[
     show("token show", "token list", "/tokens", "id").about("Show a token's role and expiry, without its secret"),
     replace("token delete", "token revoke"),
     show("secret show", "secret list", "/owned /secrets", "name").about("Show a secret's owner, without its value"),
-    create("secret create", "secret set").about("Store a new secret; fails if it exists"),
+    // Released as an alias, so it overwrites.
+    alias("secret create", "secret set"),
     replace("secret delete", "secret remove"),
     replace("webhook create", "webhook add"),
     replace("webhook delete", "webhook remove"),

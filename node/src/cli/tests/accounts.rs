@@ -104,21 +104,3 @@ async fn create_never_overwrites() {
     assert_eq!(user.run("tenant show box --json").await.json()["trusted"], false);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn create_rejects_an_existing_secret() {
-    use holdfast_proto::setting::{Sealed, Setting};
-
-    let (world, user) = billing_operator().await;
-    let setting = Box::new(Setting::Secret {
-        tenant: "blue".parse().unwrap(),
-        name: "KEY".to_owned(),
-        sealed: Some(Sealed {
-            key: "test".to_owned(),
-            data: "AAAA".to_owned(),
-        }),
-    });
-    world.operate(Command::Set { setting });
-    let again = user.run("secret create KEY=new --tenant blue").await;
-    assert_eq!(again.code, code::REJECTED, "{again:?}");
-    assert!(again.err.contains("holdfast secret set"), "{again:?}");
-}
