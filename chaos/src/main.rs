@@ -302,16 +302,8 @@ fn dispatch(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
                     let _ = writeln!(file, "{} {:016x}", report.seed, report.trace);
                 }
             };
-            let began_ms = cpu_ms();
-            let mut sweep = sweep::run(
-                from,
-                count,
-                jobs.into(),
-                over,
-                |seed| world::run(seed, &options),
-                record,
-            );
-            sweep.spent(cpu_ms() - began_ms);
+            let run_seed = |seed| world::run(seed, &options);
+            let sweep = timed(|| sweep::run(from, count, jobs.into(), over, run_seed, record));
             print_summary(&sweep, json);
             Ok(sweep.verdict())
         }
@@ -341,6 +333,14 @@ fn dispatch(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
         Verb::Live(args) => live::live(args),
         Verb::Beat { folder } => match heartbeat::beat(&folder)? {},
     }
+}
+
+/// Runs a sweep and records the CPU time that it used.
+fn timed(run: impl FnOnce() -> Sweep) -> Sweep {
+    let began_ms = cpu_ms();
+    let mut sweep = run();
+    sweep.spent(cpu_ms() - began_ms);
+    sweep
 }
 
 /// Validates the seed range and creates the directory for `--keep`.

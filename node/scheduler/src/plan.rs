@@ -128,14 +128,8 @@ fn best_fit(view: &ClusterView, mut packing: Option<&mut Packing>, demand: &Dema
         packing = None;
     }
     let packs = together && spec.least == spec.most && demand.per_node().is_none();
-    let preferring;
-    let demand = match demand.prefer {
-        None => demand,
-        Some(prefer) => {
-            preferring = best_first(demand, prefer);
-            &preferring
-        }
-    };
+    let preferring = demand.prefer.map(|prefer| best_first(demand, prefer));
+    let demand = preferring.as_ref().unwrap_or(demand);
     let mut choices = choices(view, demand);
     if let Some(packing) = packing.as_deref_mut() {
         // The cheapest models are often fully allocated. Skip them without scanning the nodes.

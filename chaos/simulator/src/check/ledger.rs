@@ -410,6 +410,20 @@ impl Ledger {
         self.accounts.insert(requested.lease, account);
     }
 
+    /// Marks an outage as unpaid in every billing interval that is not paused.
+    fn exclude_outage(&mut self, since_ms: u64, end_ms: u64) {
+        for account in self.accounts.values_mut() {
+            let until_ms = end_ms.min(if self.has_ledger { account.expires_ms } else { u64::MAX });
+            if let Some(interval) = account
+                .interval
+                .as_mut()
+                .filter(|interval| interval.paused_since_ms.is_none())
+            {
+                interval.unpaid_ms += until_ms.saturating_sub(since_ms);
+            }
+        }
+    }
+
     /// Replays events that open, price, charge or close accounts.
     fn replay_accounting(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
@@ -424,21 +438,7 @@ impl Ledger {
             Event::MachineLevelRaised { level } => {
                 (self.has_ledger, self.reports) = (*level >= BILLING, *level >= ACCOUNTING)
             }
-            Event::SilenceEnded { since } => {
-                for account in self.accounts.values_mut() {
-                    let until_ms = record
-                        .at
-                        .0
-                        .min(if self.has_ledger { account.expires_ms } else { u64::MAX });
-                    if let Some(interval) = account
-                        .interval
-                        .as_mut()
-                        .filter(|interval| interval.paused_since_ms.is_none())
-                    {
-                        interval.unpaid_ms += until_ms.saturating_sub(since.0);
-                    }
-                }
-            }
+            Event::SilenceEnded { since } => self.exclude_outage(since.0, record.at.0),
             Event::PolicySet(policy) => drop(self.policies.insert(self.tariff, (**policy).clone())),
             Event::SpotPriceChanged(price) => drop(self.spot.insert(price.model.clone(), price.micros.into())),
             Event::LeaseRepriced {

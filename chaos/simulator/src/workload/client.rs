@@ -301,8 +301,9 @@ impl Client {
         *self.rng.pick(leases).expect("the client has a lease")
     }
 
-    fn create(&mut self) -> Command {
-        let (plan, devices, work_ms, seconds) = match self.profile {
+    /// Samples a lease's plan, device count, run time in milliseconds and duration in seconds.
+    fn sample_shape(&mut self) -> (Plan, u64, u64, u64) {
+        match self.profile {
             ClientProfile::Storm => (Plan::OnDemand, 1, self.rng.between(20, 400), 30),
             ClientProfile::Gangs => (
                 Plan::Reserved,
@@ -328,7 +329,11 @@ impl Client {
                     self.rng.between(1, 30),
                 )
             }
-        };
+        }
+    }
+
+    fn create(&mut self) -> Command {
+        let (plan, devices, work_ms, seconds) = self.sample_shape();
         let cap_micros = match self.profile {
             ClientProfile::Capped => Some(self.rng.between(200, 4_000)),
             ClientProfile::Long => None,

@@ -150,12 +150,7 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
 
     let log = open_log(host, disk.clone(), stream("sync"))?;
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let options = event_log::Options {
-        segment_bytes: segment_bytes(),
-        ..event_log::Options::default()
-    };
-    let opened = Adapter::<Simulated>::open(&disk, &StateDirs::in_data(Path::new("/")), options);
-    let (adapter, _) = opened.map_err(|error| error_chain(&error))?;
+    let adapter = open_adapter(&disk)?;
     let (source, snapshots, events) = (adapter.source(), adapter.snapshots(), adapter.event_log());
     judge.register_replica(seen, Arc::new(AppliedState(source.clone(), mutant)));
 
@@ -208,6 +203,17 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
         events,
         mutant,
     })
+}
+
+/// Opens the state machine, with its snapshots and event log.
+fn open_adapter(disk: &Arc<dyn Disk>) -> Result<Adapter<Simulated>, String> {
+    let options = event_log::Options {
+        segment_bytes: segment_bytes(),
+        ..event_log::Options::default()
+    };
+    let opened = Adapter::<Simulated>::open(disk, &StateDirs::in_data(Path::new("/")), options);
+    let (adapter, _) = opened.map_err(|error| error_chain(&error))?;
+    Ok(adapter)
 }
 
 /// Opens the Raft log, with fsync latencies sampled from `rng`.

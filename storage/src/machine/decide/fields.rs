@@ -131,20 +131,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
             ));
         }
     }
-    if let Some(ceiling) = fields.spot_ceiling_micros.filter(|_| create.terms.plan != Plan::Spot) {
-        return Err(validate::out_of_range(
-            "price ceiling",
-            ceiling,
-            "absent unless the plan is spot",
-        ));
-    }
-    if fields.unbilled == Some(true) && create.terms.plan == Plan::Spot {
-        return Err(validate::out_of_range(
-            "plan",
-            "spot",
-            "on-demand for an unbilled lease",
-        ));
-    }
+    check_plan(create, fields)?;
     if let Some(job) = &fields.job {
         job::check(draft, create, job)?;
     }
@@ -162,6 +149,25 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         }
         _ => Ok(()),
     }
+}
+
+/// Checks the fields that depend on the lease's plan.
+fn check_plan(create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
+    if let Some(ceiling) = fields.spot_ceiling_micros.filter(|_| create.terms.plan != Plan::Spot) {
+        return Err(validate::out_of_range(
+            "price ceiling",
+            ceiling,
+            "absent unless the plan is spot",
+        ));
+    }
+    if fields.unbilled == Some(true) && create.terms.plan == Plan::Spot {
+        return Err(validate::out_of_range(
+            "plan",
+            "spot",
+            "on-demand for an unbilled lease",
+        ));
+    }
+    Ok(())
 }
 
 fn check_failover(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
