@@ -3,6 +3,7 @@
 use holdfast_client::wire::lease::{LeaseList, LeaseOrder};
 use holdfast_client::wire::page::Page;
 use holdfast_proto::id::LeaseId;
+use holdfast_proto::version::SUBSCRIPTIONS;
 
 use super::*;
 use crate::cli::lease_ref::{self, LeaseRef};
@@ -135,7 +136,10 @@ async fn help_is_a_command_too() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn show_prints_one_item_of_the_list() {
-    let (_world, user) = operator().await;
+    let (world, user) = operator().await;
+    for level in world.state().cluster.level + 1..=SUBSCRIPTIONS {
+        world.apply_as_node(Command::RaiseMachineLevel { level });
+    }
     for line in ["tenant create blue", "subscription create feed"] {
         let created = user.run(line).await;
         assert_eq!(created.code, code::DONE, "{created:?}");
