@@ -325,6 +325,11 @@ impl<RT: AsyncRuntime> RaftLogReader<Types<RT>> for RaftLog<RT> {
     /// can overtake a replication stream that a stale failure made appear finished.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.read(start..end, self.options.read_bytes_max)?;
+        // Replication reads through here. If the demoted voters alone kept the entry that demotes them, no election
+        // could succeed: they no longer campaign, and reject the shorter logs of those who still need their votes.
+        if lock(&self.shared.index).has_unsynced_demotion(end) {
+            self.queue_and_wait(|_| {}, |done| Operation::Barrier { done }).await?;
+        }
         if entries.first().is_some_and(|first| first.log_id.index != start) {
             entries.clear();
         }
@@ -389,21 +394,12 @@ impl<RT: AsyncRuntime> RaftLogStorage<Types<RT>> for RaftLog<RT> {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let cached = entries.clone();
-        let has_membership = entries
-            .iter()
-            .any(|entry| matches!(entry.payload, openraft::EntryPayload::Membership(_)));
         let operation = Operation::Append {
             entries,
             done: callback,
         };
         let change = |index: &mut Index, job| cached.into_iter().for_each(|entry| index.append(entry, job));
-        self.queue(change, operation)?;
-        // Replication starts when this returns. If only demoted voters kept the entry that demotes them, no election
-        // could succeed: they no longer campaign, and reject the shorter logs of those who still need their votes.
-        if has_membership {
-            self.queue_and_wait(|_| {}, |done| Operation::Barrier { done }).await?;
-        }
-        Ok(())
+        self.queue(change, operation).map(drop)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {

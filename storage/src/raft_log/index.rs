@@ -4,13 +4,13 @@
 //! in the same order when it writes the operation. An entry is evicted from the tail only after it is written, so it is
 //! always readable from memory or disk.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::entry::estimated_bytes;
 use crate::journal::Position;
-use crate::types::{Entry, LogId, Vote};
+use crate::types::{Entry, LogId, Payload, Vote};
 
 /// The handle's and the writer's views of the log, under one lock.
 #[derive(Debug)]
@@ -34,6 +34,10 @@ pub(super) struct Index {
     pub(super) durable: u64,
     /// The last submitted job.
     pub(super) submitted: u64,
+    /// The last membership entry appended since the log was opened, with its voters.
+    voters: Option<(LogId, BTreeSet<u64>)>,
+    /// The log index and job of the last entry that may have demoted a voter.
+    demotion: Option<(u64, u64)>,
     /// The error that stopped the log, if any.
     pub(super) failed: Option<Arc<str>>,
 }
@@ -70,6 +74,8 @@ impl Index {
             written: 0,
             durable: 0,
             submitted: 0,
+            voters: None,
+            demotion: None,
             failed: None,
         }
     }
@@ -127,7 +133,25 @@ impl Index {
         );
         self.last = Some(entry.log_id);
         self.tail_bytes += estimated_bytes(&entry);
+        if let Payload::Membership(membership) = &entry.payload {
+            let voters = membership.voter_ids().collect();
+            // Another leader's entry may have been truncated, or replaced by a snapshot.
+            let previous = self
+                .voters
+                .take()
+                .filter(|(id, _)| id.leader_id == entry.log_id.leader_id);
+            if previous.is_none_or(|(_, previous)| !previous.is_subset(&voters)) {
+                self.demotion = Some((index, job));
+            }
+            self.voters = Some((entry.log_id, voters));
+        }
         self.tail.push_back(CachedEntry { entry, job });
+    }
+
+    /// Whether an entry before `end` may demote a voter and is not durable yet.
+    pub(super) fn has_unsynced_demotion(&self, end: u64) -> bool {
+        self.demotion
+            .is_some_and(|(index, job)| index < end && job > self.durable)
     }
 
     /// Removes the entries after `after`.

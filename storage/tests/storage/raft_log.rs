@@ -75,15 +75,17 @@ async fn all(log: &mut RaftLog<Runtime>) -> Vec<Entry> {
 }
 
 #[tokio::test]
-async fn a_membership_entry_is_durable_before_it_can_be_replicated() {
+async fn a_possible_demotion_is_durable_before_it_is_replicated() {
     let opened = OpenedLog::open(Arc::new(MemoryDisk::new(1)), dir(), OPTIONS).unwrap();
     let (mut log, writer) = opened.start_task::<Runtime>(|| Duration::from_millis(1));
     tokio::spawn(writer);
-    let mut membership = entry(1, 1);
-    membership.payload = Payload::Membership(openraft::Membership::default());
-    for (entry, is_durable) in [(entry(1, 0), false), (membership, true)] {
+    for (index, term, voters, is_durable) in [(0, 1, 1, true), (1, 1, 3, false), (2, 1, 1, true), (3, 2, 1, true)] {
+        let mut entry = entry(term, index);
+        let membership = openraft::Membership::new_with_defaults(vec![(1..=voters).collect()], []);
+        entry.payload = Payload::Membership(membership);
         let (done, flushed) = Types::<Runtime>::oneshot();
         log.append([entry], IOFlushed::signal(done)).await.unwrap();
+        log.limited_get_log_entries(index, index + 1).await.unwrap();
         assert_eq!(futures_util::FutureExt::now_or_never(flushed).is_some(), is_durable);
     }
 }
