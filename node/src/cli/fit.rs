@@ -260,7 +260,8 @@ fn notes(model: &Architecture, workload: &Workload, first: Option<&Choice<'_>>, 
     all.into_iter().flatten().collect()
 }
 
-fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
+/// Returns the command that runs the model on the chosen GPUs.
+fn launch_command(model: &str, choice: &Choice<'_>) -> String {
     let (case, gpus) = (choice.case, choice.devices());
     let (workload, layout, usual) = (
         case.workload,
@@ -280,7 +281,7 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
         workload.context.to_string(),
         usual.context.to_string(),
     );
-    let command = match workload.task {
+    match workload.task {
         Task::Inference => {
             let sizes = [
                 ("tp", layout.tp),
@@ -325,18 +326,22 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
             "holdfast run {gpus} --nodes {} --for 4h --image pytorch --checkpoints -- torchrun YOUR_SCRIPT",
             choice.nodes()
         ),
-    };
+    }
+}
+
+fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
+    let case = choice.case;
     Configuration {
         gpus: choice.gpus(),
         gpu: choice.stock.model.clone(),
-        devices: gpus,
+        devices: choice.devices(),
         nodes: choice.nodes(),
-        layout,
+        layout: case.layout,
         estimate: case.estimate(),
         micros_per_hour: choice.micros_per_hour(),
         free: choice.stock.free,
-        command,
-        vllm_flags: (workload.task == Task::Inference).then(|| vllm_flags(&case)),
+        command: launch_command(model, choice),
+        vllm_flags: (case.workload.task == Task::Inference).then(|| vllm_flags(&case)),
     }
 }
 
