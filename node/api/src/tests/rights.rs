@@ -172,22 +172,9 @@ async fn tenant_accesses_only_its_own_resources() {
     world.write(lease, epoch, "secret of red\n", true);
 
     assert_eq!(red.get::<LeaseList>("/v1/leases").await.unwrap().body.leases.len(), 1);
-    assert!(
-        blue.get::<LeaseList>("/v1/leases")
-            .await
-            .unwrap()
-            .body
-            .leases
-            .is_empty()
-    );
-    assert!(
-        blue.get::<LeaseList>("/v1/leases?tenant=red")
-            .await
-            .unwrap()
-            .body
-            .leases
-            .is_empty()
-    );
+    for path in ["/v1/leases", "/v1/leases?tenant=red"] {
+        assert!(blue.get::<LeaseList>(path).await.unwrap().body.leases.is_empty());
+    }
     for path in ["", "/events", "/bill", "/logs"] {
         let error = blue
             .get::<Value>(&format!("/v1/leases/{lease}{path}"))

@@ -349,14 +349,8 @@ fn priority_preemption_is_minimal_and_never_reversed() {
         "leases have a minimum runtime"
     );
     cluster.now_ms += 3_600_000;
-    cluster
-        .apply(
-            operator(),
-            Command::SetTime {
-                time: Timestamp(cluster.now_ms),
-            },
-        )
-        .unwrap();
+    let time = Timestamp(cluster.now_ms);
+    cluster.apply(operator(), Command::SetTime { time }).unwrap();
     assert_eq!(explained(&cluster, high).give_way, 2);
     let equal = request(&mut cluster, 1, 10);
     let victims = outranked(&cluster.settle(&mut scheduler));
