@@ -103,4 +103,3 @@ async fn create_never_overwrites() {
     }
     assert_eq!(user.run("tenant show box --json").await.json()["trusted"], false);
 }
-
