@@ -97,6 +97,14 @@ def assert_readable(cluster, lease, output, old=OLD):
             assert cluster.json("bill", lease, **via)["lease"] == lease
 
 
+def assert_rejections_repeat(cluster, rejected, token):
+    """Only `detail` may differ: each version renders it from the stored `rejection`."""
+    for request, response in rejected:
+        again = json.loads(cluster.http(**request, token=token)[1])
+        assert again["detail"], request
+        assert again == {**response, "detail": again["detail"]}, request
+
+
 def assert_clis_work(cluster, old=OLD, reads=READS):
     for binary in (old, NEW):
         # n0 is upgraded first and n2 last, so a mixed cluster is driven through both versions.
@@ -187,8 +195,7 @@ def test_rolling_upgrade_from_5746a61(cluster, webhook):
         assert_replicas_agree(cluster)
 
     # A retry gets the stored response, whichever version stored it.
-    for request, response in rejected:
-        assert json.loads(cluster.http(**request, token=token)[1]) == response, request
+    assert_rejections_repeat(cluster, rejected, token)
     assert [cluster.json("bill", bill["lease"]) for bill in bills] == bills
 
     done.touch()
@@ -350,8 +357,7 @@ def test_rolling_upgrade_from_07fe530(latest, webhook):
     assert instances(cluster) == serving
     shown = cluster.json("show", gang)
     assert (shown["status"], shown["epoch"], shown["failover"]["retries_used"]) == ("active", 1, 0)
-    for request, response in rejected:
-        assert json.loads(cluster.http(**request, token=token)[1]) == response, request
+    assert_rejections_repeat(cluster, rejected, token)
     assert [cluster.json("bill", bill["lease"]) for bill in bills] == bills
     assert cluster.json("bill", finished)["lines"] == gpu_time
 
