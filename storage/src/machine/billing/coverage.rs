@@ -52,7 +52,7 @@ impl Coverage {
     }
 
     /// Returns when the number of billed GPUs last changed.
-    pub(super) fn unchanged_since(&self) -> Timestamp {
+    pub(in crate::machine) fn unchanged_since(&self) -> Timestamp {
         self.counted.max(self.window.from)
     }
 

@@ -31,7 +31,8 @@ pub(in crate::machine) struct AttemptTab {
     pub stopped: Option<Timestamp>,
     /// Start of the latest metering gap.
     pub gap: Option<Timestamp>,
-    /// Time billed on its charge lines. `saved` is the billed time that the newest checkpoint covers.
+    /// Time billed on its charge lines, or by its reservation before a late start report. `saved` is the billed time
+    /// that the newest checkpoint covers.
     pub billed: Span,
     pub saved: Span,
     /// How long any rank was frozen, as of the last complete set of reports, or waited for an unreachable one.

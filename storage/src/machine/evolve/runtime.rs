@@ -37,7 +37,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                     .insert((*lease, *epoch), Arc::new(AttemptTab::new(placement, at)));
             }
         }
-        Event::AllocationStarted { lease, epoch, .. } => change(state, (*lease, *epoch), |tab| {
+        Event::AllocationStarted { lease, epoch, .. } => end_start(state, (*lease, *epoch), at, |tab| {
             if tab.started.get_or_insert(at).since(tab.accepted) >= Span(SILENCE_MS_MIN) {
                 tab.gap.get_or_insert(tab.accepted);
             }
@@ -57,12 +57,12 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::LeaseCharged(line) => charged(state, line),
         Event::AttemptEnded { lease, epoch, .. } => {
             let faulted = has_fault(state, *lease, at);
-            change(state, (*lease, *epoch), |tab| {
+            end_start(state, (*lease, *epoch), at, |tab| {
                 tab.stopped.get_or_insert(at);
                 tab.faulted |= faulted;
             });
         }
-        Event::LeaseEnding { lease, .. } => change(state, current(state, *lease), |tab| {
+        Event::LeaseEnding { lease, .. } => end_start(state, current(state, *lease), at, |tab| {
             tab.stopped.get_or_insert(at);
         }),
         Event::AllocationExited {
@@ -78,6 +78,22 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::LedgerPosted(entry) if let Some(lease) = entry.item.lease() => credited(state, lease, entry),
         _ => fold_gap(state, record),
     }
+}
+
+/// Records an attempt's start report or stop request with `record`. If a gap delayed the start report, the time around
+/// the gap counts as billed when a reservation paid for it. Otherwise the exit report would deduct it from the outage.
+fn end_start(state: &mut State, key: Key, at: Timestamp, record: impl FnOnce(&mut AttemptTab)) {
+    let claim = state.claim_of(key.0).filter(|_| state.cluster.level >= RESILIENCE);
+    let coverage = claim.and_then(|id| state.books.coverage.get(&id));
+    let is_up = !awaits_restart(state, key) && !awaits_return(state, key);
+    let up_since = coverage.map(|coverage| if is_up { coverage.unchanged_since() } else { at });
+    change(state, key, |tab| {
+        let was_starting = tab.started.is_none() && tab.stopped.is_none();
+        record(tab);
+        if was_starting && let Some((gap, up_since)) = tab.gap.zip(up_since) {
+            tab.billed.0 += gap.since(tab.accepted).0 + at.since(up_since.max(gap)).0;
+        }
+    });
 }
 
 /// Leaves a gang's wait for an unreachable node unbilled, even if its ranks froze later or not at all. Must run before
@@ -258,6 +274,11 @@ fn exited(state: &mut State, key: Key, node: NodeId, exit: &Exit, at: Timestamp)
 fn awaits_restart(state: &State, key: Key) -> bool {
     let mut ranks = state.books.attempts.get(&key).into_iter().flat_map(|tab| &tab.ranks);
     ranks.any(|(node, rank)| !rank.exited && state.is_restarting(*node))
+}
+
+fn awaits_return(state: &State, key: Key) -> bool {
+    let mut ranks = state.books.attempts.get(&key).into_iter().flat_map(|tab| &tab.ranks);
+    ranks.any(|(node, _)| state.status_of(*node) != NodeStatus::Ready)
 }
 
 /// Pauses the meter while a rank's daemon is away: its machine may be rebooting.
