@@ -9,6 +9,7 @@ import re
 import subprocess
 from collections.abc import Collection, Iterator
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any
 
 Json = Any
@@ -24,6 +25,11 @@ FORWARDER = "Released name of "
 # A type with a trait of these crates mirrors JSON, configuration or flags.
 MIRRORS = ("serde::", "serde_core::", "clap_builder::")
 PROTOCOL_MODULES = ("holdfast_proto::", "holdfast_client::wire::")
+HIDDEN = {"other": "#[doc(hidden)]"}
+# Stands for a type that no other crate can name or use.
+PRIVATE = "{private}"
+# The released names of types that appear in signatures but have no public path, so callers cannot have spelled them.
+RENAMED = {"Supply": "Stock"}
 UNSTABLE_TRAITS = {"core::Freeze", "core::StructuralPartialEq", "core::TrivialClone", "core::UnsafeUnpin"}
 # The lints that `breaks` replaces.
 REPLACED_LINTS = re.compile(
@@ -40,7 +46,7 @@ def variant(tagged: Json) -> tuple[str, Json]:
 
 
 def is_hidden(item: Json) -> bool:
-    return {"other": "#[doc(hidden)]"} in item["attrs"] and not (item["docs"] or "").startswith(FORWARDER)
+    return HIDDEN in item["attrs"] and not (item["docs"] or "").startswith(FORWARDER)
 
 
 def is_public(item: Json) -> bool:
@@ -128,7 +134,8 @@ class Tree:
     def name(self, ref: Ref) -> str:
         ref = self.resolve(ref)
         if item := self.item(ref):
-            return self.names.get(ref) or str(item["name"])
+            is_private = item["visibility"] != "public" and "type_alias" not in item["inner"]
+            return self.names.get(ref) or (PRIVATE if is_private else RENAMED.get(item["name"], str(item["name"])))
         # The modules in between are private to the dependency.
         path = self.summary(ref)["path"]
         return f"{path[0]}::{path[-1]}"
@@ -140,6 +147,9 @@ class Tree:
             match value:
                 case {"generic": "Self"}:
                     return owner
+                case {"kind": {"type": {"is_synthetic": True}}}:
+                    # Its name is the source text of an `impl Trait` parameter, which is compared itself.
+                    return "impl"
                 case {"id": int(key), "args": args}:
                     return self.name((crate, key)) + text(args)
                 case {"angle_bracketed": {"args": args, "constraints": constraints}}:
@@ -187,6 +197,11 @@ class Tree:
                 members += [(path, key) for key in impl["items"]]
             elif (trait := self.render(crate, impl["trait"], owner)) not in UNSTABLE_TRAITS:
                 head = f"{path}: impl {trait} for {self.render(crate, impl['for'], owner)}"
+                # rustdoc also lists `impl From<T> for U` under T, but only within one crate. It is judged under U.
+                target = impl["for"].get("resolved_path")
+                other = self.resolve((crate, target["id"])) if target else ref
+                if PRIVATE in head or (other != ref and other in self.names):
+                    continue
                 yield head, "impl"
                 members += [(head, key) for key in impl["items"] if "assoc_type" in self.item((crate, key))["inner"]]
         for parent, key in members:
@@ -267,8 +282,15 @@ def breaks(old: Tree, new: Tree, request_names: Collection[str]) -> Iterator[str
 def lint(released: Path, current: Path) -> list[str]:
     """Runs cargo-semver-checks on one crate, and returns its report of each failed lint."""
     command: list[str | Path] = ["cargo-semver-checks", "semver-checks", "--color=never", "--release-type=minor"]
-    command += ["--baseline-rustdoc", released, "--current-rustdoc", current]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    # Hidden re-exports are promised. The tool calls a trait sealed if a type in its methods has one.
+    crate = json.loads(current.read_bytes())
+    for item in crate["index"].values():
+        if "use" in item["inner"] and HIDDEN in item["attrs"]:
+            item["attrs"].remove(HIDDEN)
+    with NamedTemporaryFile("w", suffix=".json") as file:
+        print(json.dumps(crate), file=file, flush=True)
+        command += ["--baseline-rustdoc", released, "--current-rustdoc", file.name]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
     failures = re.findall(r"^(--- failure (\w+):.*?)(?=^--- |\Z)", result.stdout, re.MULTILINE | re.DOTALL)
     if result.returncode and not failures:
         raise RuntimeError(f"cargo-semver-checks exited with {result.returncode}: {result.stdout}{result.stderr}")

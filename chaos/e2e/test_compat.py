@@ -49,6 +49,9 @@ impl From<u8> for Limits { fn from(_: u8) -> Self { loop {} } }
 pub enum Needs { Nothing }
 pub trait Logs { fn read(&self, after: u64); }
 pub const PORT: u16 = 7400;
+pub struct Page; pub trait Book { fn turn(&self, page: Page); } pub fn bind(_: impl Into<Page>) {}
+impl From<Needs> for Limits { fn from(_: Needs) -> Self { loop {} } }
+struct Inner; impl From<Limits> for Inner { fn from(_: Limits) -> Self { loop {} } }
 pub mod lease { pub async fn create(order: holdfast_client::wire::Order) {} }
 #[doc(hidden)] pub fn peer() {}
 // crate holdfast_node
@@ -87,6 +90,8 @@ def released(tmp_path_factory):
 
 
 VIEW = "pub struct View { pub status: String }"
+PAGE = next(line for line in WORKSPACE.splitlines() if "Page" in line)
+RENAMED_PAGE = PAGE.replace("Page", "Leaf") + " #[doc(hidden)] pub use Leaf as Page;"
 
 
 @pytest.mark.parametrize(
@@ -98,6 +103,10 @@ VIEW = "pub struct View { pub status: String }"
         ("life: u64 }", "life: u64 }, Access", None),
         ("pub fn peer() {}", "pub fn peer(_: u8) {}", None),
         ("pub fn unpack() {}", "", None),
+        (PAGE, RENAMED_PAGE, None),
+        ("Inner", "Internal", None),
+        ("Into<Page>", "Into<Limits>", "bind(): changed"),
+        ("impl From<Needs>", "// impl From<Needs>", "Limits: impl core::From<holdfast_api::Needs>"),
         (VIEW, "mod moved { pub struct Shown { pub status: String } } pub use moved::Shown as View;", None),
         ("pub devices: u32", "pub devices: u32, pub nodes: u32", "Order: frozen request type gained nodes"),
         ("pub image: String", "pub image: String, pub mpi: bool", "Job: frozen request type gained mpi"),
@@ -131,6 +140,8 @@ def test_rust(released, tmp_path, old, new, expected):
     ("old", "new", "expected"),
     [
         ("pub streams: usize", "pub streams: usize, pub pieces: usize", None),
+        (PAGE, RENAMED_PAGE, None),
+        ("page: Page);", "page: Inner);", "trait_newly_sealed"),
         ("after: u64);", "after: u64); fn end(&self);", "trait_method_added"),
         ("pub enum Needs", "#[non_exhaustive] pub enum Needs", "enum_marked_non_exhaustive"),
     ],
