@@ -18,7 +18,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -47,12 +47,15 @@ def wait(condition: Callable[[], T | None], what: str, timeout: float = TIMEOUT)
 def free_ports() -> Iterator[int]:
     """Yields ports below the ephemeral range, so that no client takes one while its node restarts."""
     candidates = range(10000, 20000)
-    for port in random.sample(candidates, len(candidates)):
-        with suppress(OSError):
-            for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                with socket.socket(type=kind) as probe:
-                    probe.bind((HOST, port))
-            yield port
+    with ExitStack() as claims:
+        for port in random.sample(candidates, len(candidates)):
+            with suppress(OSError):
+                # An abstract socket keeps other clusters off the port for as long as this iterator lives.
+                claims.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0holdfast-e2e-port-{port}")
+                for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+                    with socket.socket(type=kind) as probe:
+                        probe.bind((HOST, port))
+                yield port
 
 
 def processes() -> dict[int, tuple[int, list[str]]]:
