@@ -82,6 +82,7 @@ fn seeds_pass_deterministically_shard_4() {
 /// - 1300057: a checker expected a replica on a node that had not registered yet.
 /// - 1301319: a step that was committed twice lost its manifest's digest.
 /// - 1400664: no leader could be elected after a power loss during a shrink to one voter.
+/// - 1500496: a checker expected a charge for a workload that crashed during a loss of quorum.
 /// - 2000302, 2000654: a deposed leader served stale reads.
 /// - 2000529: a follower's log had a gap.
 /// - 3001401: simulated supervisors missed the deadline of a thawed workload.

@@ -23,6 +23,8 @@ pub(crate) const PREPAID: &str = "prepaid";
 const SLACK_MS: u64 = 1_600;
 /// Failure detection delay, during which a workload may be billed although it has ended.
 const UNNOTICED_MS: u64 = 5_000;
+/// A workload that waits out interruptions, and fails within this time after one, counts as failed by its node.
+const ATTRIBUTION_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 struct Rank {
@@ -53,9 +55,23 @@ struct Run {
     /// The attempt's currently unreachable nodes.
     unreachable: BTreeSet<NodeId>,
     freezes: u64,
+    /// Log time at which the latest partition or loss of quorum ended.
+    reconnected_ms: Option<u64>,
 }
 
 impl Run {
+    fn record_exit(&mut self, node: NodeId, exit: &Exit, at_ms: u64, waits: Option<bool>) {
+        self.ranks.entry(node).or_default().exited = true;
+        self.last_report_ms = at_ms;
+        let interrupted = !self.unreachable.is_empty()
+            || self
+                .reconnected_ms
+                .is_some_and(|end_ms| at_ms <= end_ms + ATTRIBUTION_MS);
+        let crashed = self.stopped_ms.is_none() && !exit.is_success();
+        self.faulted |= matches!(exit, Exit::Vanished | Exit::LaunchFailed(_))
+            || (crashed && interrupted && waits.unwrap_or(self.ranks.len() > 1));
+    }
+
     /// Returns how long the other ranks executed after one rank froze and never thawed. They were blocked on that rank,
     /// as during any freeze.
     fn last_wait_ms(&self) -> u64 {
@@ -75,6 +91,8 @@ pub(crate) struct Money {
     leases: BTreeMap<LeaseId, LeaseRequested>,
     nodes: BTreeMap<LeaseId, Vec<NodeId>>,
     runs: BTreeMap<RunKey, Run>,
+    /// Whether a lease stays frozen through an interruption, if its request says so. By default only gangs do.
+    waits: BTreeMap<LeaseId, bool>,
     /// Tenants whose spending limits may have truncated a charge.
     limited: BTreeSet<TenantId>,
     /// Nodes whose measurements are wrong or gone.
@@ -167,10 +185,11 @@ impl Money {
                 node,
                 exit,
                 ..
-            } if let Some(run) = self.latest(*lease, *epoch) => {
-                run.ranks.entry(*node).or_default().exited = true;
-                run.last_report_ms = at_ms;
-                run.faulted |= matches!(exit, Exit::Vanished | Exit::LaunchFailed(_));
+            } => {
+                let waits = keeps.then_some(false).or(self.waits.get(lease).copied());
+                if let Some(run) = self.latest(*lease, *epoch) {
+                    run.record_exit(*node, exit, at_ms, waits);
+                }
             }
             Event::AllocationEnded { lease, epoch, node } if let Some(run) = self.latest(*lease, *epoch) => {
                 run.faulted |= !keeps && !run.ranks.get(node).is_some_and(|rank| rank.exited);
@@ -198,18 +217,24 @@ impl Money {
                     run.stopped_ms.get_or_insert(at_ms);
                 }
             }
-            other => self.replay_node(other),
+            other => self.replay_fault(other, at_ms),
         }
         Ok(())
     }
 
-    fn replay_node(&mut self, event: &Event) {
+    fn replay_fault(&mut self, event: &Event, at_ms: u64) {
         match event {
+            Event::FieldsSet(set) if let Some((lease, wait_ms)) = set.lease().zip(set.fields.failover_after_ms) => {
+                self.waits.insert(lease, wait_ms > 0);
+            }
+            Event::SilenceEnded { .. } => self.runs.values_mut().for_each(|run| run.reconnected_ms = Some(at_ms)),
             // An announced daemon restart counts as a fault only for a gang that is still starting.
             Event::NodeQuieted { node, .. } => self.fail(*node, |run| run.is_starting_gang()),
             Event::NodeReturned { node, .. } => {
                 for run in self.runs.values_mut() {
-                    run.unreachable.remove(node);
+                    if run.unreachable.remove(node) {
+                        run.reconnected_ms = Some(at_ms);
+                    }
                 }
             }
             Event::NodeRemoved { node } => drop(self.unreliable.insert(*node)),
@@ -373,6 +398,23 @@ mod tests {
             ..Run::default()
         };
         Money::default().check_bill(&run, &lease).is_ok()
+    }
+
+    #[test]
+    fn only_a_crash_soon_after_an_awaited_interruption_is_a_fault() {
+        let is_fault = |code, reconnected_ms, waits| {
+            let mut run = Run {
+                reconnected_ms,
+                ..Run::default()
+            };
+            run.record_exit(NodeId(1), &Exit::Code(code), 40_000, waits);
+            run.faulted
+        };
+        assert!(is_fault(1, Some(10_000), Some(true)));
+        assert!(!is_fault(1, Some(9_999), Some(true)));
+        assert!(!is_fault(1, None, Some(true)));
+        assert!(!is_fault(0, Some(10_000), Some(true)));
+        assert!(!is_fault(1, Some(10_000), None));
     }
 
     #[test]
