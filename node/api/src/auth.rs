@@ -160,7 +160,7 @@ pub async fn require(
         _ => Party::Anonymous,
     };
     if policy != AuthPolicy::Nothing {
-        cookie::promote(&api, &mut request)?;
+        cookie::copy_to_bearer(&api, &mut request)?;
         let caller = match grant::take(&api, &request) {
             Some(token) => grant::caller(&api, token?).await?,
             None => authenticate(&api, &bearer_token(request.headers())?).await?,

@@ -44,7 +44,7 @@ pub(crate) async fn remove(
     IdempotencyKey(id): IdempotencyKey,
     mut request: Request,
 ) -> Result<Response, Failure> {
-    cookie::promote(&api, &mut request)?;
+    cookie::copy_to_bearer(&api, &mut request)?;
     // The browser forgets the token even if the cluster cannot revoke it now.
     let cleared = [(SET_COOKIE, Cookie::Session.clear(&api))];
     Ok((cleared, revoke(&api, id, request).await).into_response())

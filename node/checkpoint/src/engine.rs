@@ -198,11 +198,11 @@ impl Engine {
     ///
     /// # Errors
     /// The reason, for the tenant.
-    pub async fn prepare<RT: Threads>(&self, order: &PrepareRequest, older: &RunPreparer<RT>) -> Result<(), String> {
-        let prepared = match self.restore(order) {
+    pub async fn prepare<RT: Threads>(&self, request: &PrepareRequest, older: &RunPreparer<RT>) -> Result<(), String> {
+        let prepared = match self.restore(request) {
             Some(restore) => restore.await.map_err(|error| chain(&error)),
             None => older
-                .prepare(order.run.lease, order.fence, &order.folder.join(CHECKPOINTS_DIR))
+                .prepare(request.run.lease, request.fence, &request.folder.join(CHECKPOINTS_DIR))
                 .await
                 .map_err(|error| chain(&error)),
         };
@@ -219,10 +219,10 @@ impl Engine {
                 .is_some_and(|lease| !lease.checkpoints.is_empty())
     }
 
-    fn restore<'a>(&'a self, order: &'a PrepareRequest) -> Option<BoxFuture<'a, Result<()>>> {
-        let lease = order.run.lease;
+    fn restore<'a>(&'a self, request: &'a PrepareRequest) -> Option<BoxFuture<'a, Result<()>>> {
+        let lease = request.run.lease;
         (self.context.state().cluster.level >= version::SHARDS && !self.has_older_format(lease))
-            .then(|| restore::restore(&self.context, lease, order.fence, &order.folder).boxed())
+            .then(|| restore::restore(&self.context, lease, request.fence, &request.folder).boxed())
     }
 
     /// Records a prepared run's checkpoint directory again, because files may have been added or changed owner since
@@ -230,12 +230,12 @@ impl Engine {
     ///
     /// # Errors
     /// When the record cannot be written.
-    pub async fn record_start(&self, order: &PrepareRequest) -> Result<()> {
+    pub async fn record_start(&self, request: &PrepareRequest) -> Result<()> {
         // Unrecorded files count as new, which moves them into the chunk store.
-        if self.has_older_format(order.run.lease) {
+        if self.has_older_format(request.run.lease) {
             return Ok(());
         }
-        let run = order.folder.clone();
+        let run = request.folder.clone();
         let record = move |context: &Context| {
             let Record {
                 restored, lacks_older, ..

@@ -16,11 +16,11 @@ use holdfast_storage::machine::State;
 use crate::network;
 
 /// Writes a run's defaults into its directory, once that is otherwise prepared. Blocks.
-pub(crate) fn write(state: &State, order: &PrepareRequest) -> io::Result<()> {
-    let Some(lease) = state.leases.get(&order.run.lease) else {
+pub(crate) fn write(state: &State, request: &PrepareRequest) -> io::Result<()> {
+    let Some(lease) = state.leases.get(&request.run.lease) else {
         return Ok(());
     };
-    let (work, fields) = (&order.work, state.lease_fields(lease.id()));
+    let (work, fields) = (&request.work, state.lease_fields(lease.id()));
     let is_set = |name: &str| work.requested.workload.environment.iter().any(|(set, _)| set == name);
     let mut defaults = BTreeMap::new();
     if work.members.len() > 1 && fields.private_network != Some(true) {
@@ -28,7 +28,7 @@ pub(crate) fn write(state: &State, order: &PrepareRequest) -> io::Result<()> {
         let interface = interface(state, work.allocation.node, &work.members);
         defaults.extend(interface.map(|name| ("GLOO_SOCKET_IFNAME", name)));
     }
-    if fields.rdma == Some(true) && nccl::relies_on_verbs(state, order)? {
+    if fields.rdma == Some(true) && nccl::relies_on_verbs(state, request)? {
         // Without libibverbs or a usable adapter, NCCL would fall back to TCP and mention it only in its debug log.
         defaults.insert("NCCL_NET", "IB".to_owned());
     }
@@ -37,17 +37,17 @@ pub(crate) fn write(state: &State, order: &PrepareRequest) -> io::Result<()> {
         defaults.extend(driver_directory().map(|path| ("LD_LIBRARY_PATH", path)));
     }
     if is_plain && !is_set("HOME") && !is_set("PYTHONUSERBASE") {
-        match python::link_packages(&order.folder) {
+        match python::link_packages(&request.folder) {
             Ok(path) => defaults.extend(path.map(|path| ("PYTHONPATH", path))),
             // The upload may have a file in the way, which is not the node's fault.
             Err(error) => {
-                tracing::warn!(run = %order.run, %error, "cannot link the Python packages of the daemon's user")
+                tracing::warn!(run = %request.run, %error, "cannot link the Python packages of the daemon's user")
             }
         }
     }
     match defaults.is_empty() {
         true => Ok(()),
-        false => record::write_atomic(&order.folder, DEFAULTS_FILE, &defaults),
+        false => record::write_atomic(&request.folder, DEFAULTS_FILE, &defaults),
     }
 }
 

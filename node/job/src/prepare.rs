@@ -42,7 +42,7 @@ const RESTART_PATIENCE_MS: u64 = 10 * 60_000;
 
 /// A run's requirements, read once from the replicated state.
 pub(crate) struct RunRequirements {
-    order: PrepareRequest,
+    request: PrepareRequest,
     job: Job,
     /// Set for a sandbox.
     ids: Option<IdMap>,
@@ -55,10 +55,10 @@ pub(crate) struct RunRequirements {
 
 impl RunRequirements {
     /// `None` for a plain process, which needs no preparation.
-    pub(crate) fn of(state: &State, order: &PrepareRequest, devices: Arc<Devices>) -> io::Result<Option<Self>> {
+    pub(crate) fn of(state: &State, request: &PrepareRequest, devices: Arc<Devices>) -> io::Result<Option<Self>> {
         let lease = state
             .leases
-            .get(&order.run.lease)
+            .get(&request.run.lease)
             .ok_or_else(|| io::Error::other("the lease is unknown"))?;
         let (fields, contained) = (
             state.lease_fields(lease.id()),
@@ -74,7 +74,7 @@ impl RunRequirements {
             || fields.mounts.is_some()
             || lease.requested.kind == LeaseKind::Session;
         Ok(is_needed.then(|| Self {
-            order: order.clone(),
+            request: request.clone(),
             job: fields.job.as_deref().cloned().unwrap_or_default(),
             ids: state.sandbox_uid(&lease.requested.tenant).map(oci::user::ids_of),
             contained,
@@ -85,7 +85,7 @@ impl RunRequirements {
     }
 
     fn tenant(&self) -> &TenantId {
-        &self.order.work.requested.tenant
+        &self.request.work.requested.tenant
     }
 
     /// Where its inputs go, relative to the working directory.
@@ -100,7 +100,7 @@ impl RunRequirements {
     }
 
     fn variable(&self, name: &str) -> Option<&String> {
-        let environment = &self.order.work.requested.workload.environment;
+        let environment = &self.request.work.requested.workload.environment;
         environment
             .iter()
             .rfind(|(known, _)| known == name)
@@ -111,7 +111,12 @@ impl RunRequirements {
     /// error is a node fault, and reschedules the lease.
     pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
         let unrestored = self.restore_written(parts)?;
-        let preparation = Preparation::new(parts, self.tenant(), self.order.run, self.order.work.allocation.rank);
+        let preparation = Preparation::new(
+            parts,
+            self.tenant(),
+            self.request.run,
+            self.request.work.allocation.rank,
+        );
         // A first start that fills the disk may be too large for any node. Move it only if the disk was already nearly
         // full, or its workspace or saved image has fit somewhere before.
         let may_fit = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
@@ -136,7 +141,7 @@ impl RunRequirements {
                 }
                 // Move a service instance rather than fail it: its replacement would be placed here again.
                 Err(error)
-                    if self.order.work.requested.kind == LeaseKind::Service
+                    if self.request.work.requested.kind == LeaseKind::Service
                         && is_full()
                         && self.is_first_node(parts) =>
                 {
@@ -151,7 +156,7 @@ impl RunRequirements {
         };
         let programmed = filled.and_then(|setup| {
             let load = |path: &String| {
-                fpga::program(parts, self.order.run, &self.order.work.allocation.devices, path)
+                fpga::program(parts, self.request.run, &self.request.work.allocation.devices, path)
                     .map_err(|error| failed(format!("cannot load bitstream {path}"), &error))
             };
             self.job.bitstream.iter().try_for_each(load).map(|()| setup)
@@ -162,21 +167,21 @@ impl RunRequirements {
         });
         preparation.finish(setup.failure.as_deref());
         setup.split_output = self.job.split_output;
-        setup.stdin = match self.order.work.requested.kind {
+        setup.stdin = match self.request.work.requested.kind {
             // A restart has missed part of the input, so it gets none.
-            _ if self.job.stdin && self.first && self.order.work.allocation.rank == 0 => Stdin::Client,
+            _ if self.job.stdin && self.first && self.request.work.allocation.rank == 0 => Stdin::Client,
             LeaseKind::Session => Stdin::Held,
             _ => Stdin::Null,
         };
-        record::write_atomic(&self.order.folder, SETUP_FILE, &setup)
+        record::write_atomic(&self.request.folder, SETUP_FILE, &setup)
     }
 
     fn fill(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {
-        let (parts, directory) = (preparation.parts, &self.order.folder);
+        let (parts, directory) = (preparation.parts, &self.request.folder);
         let mut setup = Setup::default();
         let network = self.network(parts).inspect_err(|_| preparation.is_final.set(true))?;
         self.set_process_network(&network, &mut setup)?;
-        let has_models = models(&self.order.work.requested.workload).next().is_some();
+        let has_models = models(&self.request.work.requested.workload).next().is_some();
         if !self.contained
             && self.fields.mounts.is_none()
             && self.fields.ports.is_none()
@@ -188,7 +193,7 @@ impl RunRequirements {
         }
         let secrets = match self.job == Job::default() {
             true => Values::new(),
-            false => voter::reveal(parts, self.order.run.lease).map_err(io::Error::other)?,
+            false => voter::reveal(parts, self.request.run.lease).map_err(io::Error::other)?,
         };
         let shift = self.ids.filter(|_| !trial::has_idmapped_mounts(parts));
         let image = self.job.image.as_ref().map(|image| {
@@ -257,7 +262,7 @@ impl RunRequirements {
         let state = (parts.state)();
         state
             .leases
-            .get(&self.order.run.lease)
+            .get(&self.request.run.lease)
             .is_some_and(|lease| lease.failed_on.is_empty())
     }
 
@@ -266,7 +271,7 @@ impl RunRequirements {
             .into_iter()
             .filter(|(name, _)| self.job.secrets.contains(name) || name == mpi::KEY_VARIABLE)
             .collect();
-        record::write_atomic(&self.order.folder, SECRETS_FILE, &shown)
+        record::write_atomic(&self.request.folder, SECRETS_FILE, &shown)
     }
 
     /// A failure stops the start, because the workload would repeat the download on billed time.
@@ -278,7 +283,7 @@ impl RunRequirements {
         cache_path: &Path,
         cache: &Dir,
     ) -> io::Result<()> {
-        let workload = &self.order.work.requested.workload;
+        let workload = &self.request.work.requested.workload;
         let mut variables = image.map(|image| image.config.environment()).unwrap_or_default();
         // The run's default replaces the image's.
         variables.remove("XDG_CACHE_HOME");
@@ -330,7 +335,7 @@ impl RunRequirements {
     }
 
     fn fill_workspace(&self, preparation: &Preparation<'_>, secrets: &Values, owner: Option<u32>) -> io::Result<()> {
-        let (parts, directory) = (preparation.parts, &self.order.folder);
+        let (parts, directory) = (preparation.parts, &self.request.folder);
         let run = Dir::open(directory, owner)?;
         let work = run.create(WORK_DIR.as_ref())?;
         let restored_for = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());
@@ -343,7 +348,7 @@ impl RunRequirements {
             upload::fetch_tree(preparation, self.tenant(), upload, &work)?;
             lease_input::clear(preparation, from_leases, &work)?;
         }
-        let variables = credentials(secrets.clone(), &self.order.work.requested.workload.environment);
+        let variables = credentials(secrets.clone(), &self.request.work.requested.workload.environment);
         for input in &self.job.inputs {
             let bucket = Bucket::open(parts, &input.url, &variables);
             let downloaded = bucket.and_then(|bucket| bucket.download(preparation, &work, input));

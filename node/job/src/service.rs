@@ -120,13 +120,13 @@ impl Jobs {
     }
 
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
-    pub async fn prepare(&self, order: &PrepareRequest) -> Result<(), String> {
-        let wanted = RunRequirements::of(&(self.parts.state)(), order, self.devices.clone());
-        let order = order.clone();
+    pub async fn prepare(&self, request: &PrepareRequest) -> Result<(), String> {
+        let wanted = RunRequirements::of(&(self.parts.state)(), request, self.devices.clone());
+        let request = request.clone();
         let prepare = move |parts: &Parts| {
-            fpga::claim(parts, order.run, &order.work.allocation.devices)?;
+            fpga::claim(parts, request.run, &request.work.allocation.devices)?;
             wanted?.map_or(Ok(()), |wanted| wanted.prepare(parts))?;
-            crate::defaults::write(&(parts.state)(), &order)
+            crate::defaults::write(&(parts.state)(), &request)
         };
         let prepared = self.parts.blocking(prepare).await;
         prepared.map_err(|error| format!("cannot prepare the workload: {error}"))

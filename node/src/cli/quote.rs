@@ -18,7 +18,7 @@ use holdfast_proto::time::Timestamp;
 use super::amount::{self, percent, rounded};
 use super::error::CliError;
 use super::render;
-use super::resource::{Devices, Optional, shape_name};
+use super::resource::{Devices, OptionalModels, shape_name};
 use super::show::money;
 use super::terminal::Console;
 
@@ -93,7 +93,7 @@ pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Consol
         .await?
         .body;
     if request.models.len() > 1 {
-        Optional(request.models.clone()).warn(client, console).await;
+        OptionalModels(request.models.clone()).warn(client, console).await;
     }
     let pricing: PricingView = client.get("/v1/pricing").await?.body;
     if let Some(at) = pricing.scheduled.map(|next| Timestamp(next.effective_ms)) {

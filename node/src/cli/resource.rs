@@ -71,9 +71,9 @@ pub(super) fn warn_absent<'a>(models: impl IntoIterator<Item = &'a Name>, presen
 
 /// Preferred and alternative GPU models from the command line. The cluster would not report that they are absent, so
 /// the CLI warns.
-pub(super) struct Optional(pub(super) Vec<Name>);
+pub(super) struct OptionalModels(pub(super) Vec<Name>);
 
-impl Optional {
+impl OptionalModels {
     pub(super) async fn warn(self, client: &Client, console: &mut Console<'_>) {
         // Errors are ignored: if the cluster is unreachable, the request itself fails with a better message.
         if !self.0.is_empty()

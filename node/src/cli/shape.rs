@@ -12,7 +12,7 @@ use holdfast_proto::lease::Spread;
 
 use super::amount;
 use super::error::CliError;
-use super::resource::{self, Devices, Optional};
+use super::resource::{self, Devices, OptionalModels};
 
 /// Requested devices and their placement constraints.
 #[derive(Debug, Clone, Args)]
@@ -107,10 +107,10 @@ fn allow_no_gpu(arg: Arg) -> Arg {
 }
 
 impl PlaceArgs {
-    pub(super) fn optional_models(&self) -> Optional {
+    pub(super) fn optional_models(&self) -> OptionalModels {
         let alternatives = self.devices.models.iter().filter(|_| self.devices.models.len() > 1);
         let preferred = self.prefer.iter().filter(|one| !one.zone).map(|one| &one.name);
-        Optional(alternatives.chain(preferred).cloned().collect())
+        OptionalModels(alternatives.chain(preferred).cloned().collect())
     }
 
     /// Builds a lease request that runs `command` for `length_ms`.

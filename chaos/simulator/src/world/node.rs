@@ -400,7 +400,7 @@ impl WorkerContext for SimulatedEnvironment {
         });
     }
 
-    fn prepare(&mut self, order: PrepareRequest, done: PrepareCallback) {
+    fn prepare(&mut self, request: PrepareRequest, done: PrepareCallback) {
         // Inject no failures during recovery: the final lease needs every GPU, so it cannot be placed elsewhere.
         let may_fail = self.failures < FAILURES_MAX && !self.cluster.is_closed();
         let fails = may_fail
@@ -420,16 +420,16 @@ impl WorkerContext for SimulatedEnvironment {
                 return done.done(Err("the device did not answer".to_owned()));
             }
             if mutant != Some(Mutant::FenceNotShown) {
-                gates.advance(order.run.lease, order.fence);
+                gates.advance(request.run.lease, request.fence);
             }
-            let mut prepared = engine.prepare(&order, &preparing).await;
+            let mut prepared = engine.prepare(&request, &preparing).await;
             if let Some(mounter) = mounter.filter(|_| prepared.is_ok()) {
-                let mounted = mounter.prepare(&source.state(), order.run).await;
+                let mounted = mounter.prepare(&source.state(), request.run).await;
                 prepared = mounted.map_err(|error| error.to_string());
             }
             if mutant == Some(Mutant::RestoreForgotten) {
                 // There may be nothing to remove.
-                let _ = disk.remove_all(&checkpoint_files::checkpoint_dir(order.run));
+                let _ = disk.remove_all(&checkpoint_files::checkpoint_dir(request.run));
             }
             done.done(prepared);
         });

@@ -78,12 +78,12 @@ pub fn start(
 pub async fn prepare(
     preparing: &RunPreparer<Simulated>,
     disk: &SimulatedDisk,
-    order: &PrepareRequest,
+    request: &PrepareRequest,
     mutant: Option<Mutant>,
 ) -> Result<(), String> {
-    let directory = order.folder.join(CHECKPOINTS_DIR);
+    let directory = request.folder.join(CHECKPOINTS_DIR);
     disk.create_dir(&directory).map_err(|error| error.to_string())?;
-    let prepared = preparing.prepare(order.run.lease, order.fence, &directory).await;
+    let prepared = preparing.prepare(request.run.lease, request.fence, &directory).await;
     prepared.map_err(|error| error.to_string())?;
     if mutant == Some(Mutant::RestoreForgotten) {
         disk.remove_all(&directory).map_err(|error| error.to_string())?;

@@ -70,7 +70,7 @@ pub(crate) fn session(api: &Api, bearer: &BearerToken, expires_ms: Option<u64>) 
 }
 
 /// Turns the session cookie of a same-origin request into an `Authorization` header, which other nodes accept too.
-pub(crate) fn promote(api: &Api, request: &mut Request) -> Result<(), Failure> {
+pub(crate) fn copy_to_bearer(api: &Api, request: &mut Request) -> Result<(), Failure> {
     let headers = request.headers();
     let token = Cookie::Session.get(api, headers);
     let Some(token) = token.filter(|_| !headers.contains_key(AUTHORIZATION)) else {

@@ -23,8 +23,8 @@ const RESEND_AFTER: Duration = Duration::from_millis(250);
 
 /// Probes the machine only if its join token is valid, so that nobody without one can make a node contact an address.
 /// The state machine rejects invalid tokens later.
-pub(super) async fn check(api: &Api, order: &JoinRequest) -> Result<(), Failure> {
-    let Ok(Command::AdmitNode { token, secret, spec }) = order.command() else {
+pub(super) async fn check(api: &Api, request: &JoinRequest) -> Result<(), Failure> {
+    let Ok(Command::AdmitNode { token, secret, spec }) = request.command() else {
         return Ok(());
     };
     let mut state = api.parts().committed.state();

@@ -60,7 +60,7 @@ pub(crate) async fn show(State(api): State<Api>, request: Request) -> Json<Publi
 
 /// Treats an invalid token as anonymous, because browsers with expired sessions also load this page.
 fn caller(api: &Api, state: &Machine, mut request: Request) -> Option<Caller> {
-    cookie::promote(api, &mut request).ok()?;
+    cookie::copy_to_bearer(api, &mut request).ok()?;
     let caller = auth::verify(
         state,
         &auth::bearer_token(request.headers()).ok()?,

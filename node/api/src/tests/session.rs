@@ -16,7 +16,7 @@ use reqwest::{Method, Response};
 use serde_json::{Value, json};
 
 use super::document::populated_world;
-use crate::auth::cookie::promote;
+use crate::auth::cookie::copy_to_bearer;
 use crate::backend::CommittedState;
 use crate::testing::{World, auth_header};
 
@@ -129,7 +129,7 @@ async fn an_http2_request_has_its_authority_in_the_uri_and_several_cookie_header
         .header("holdfast-csrf", "1")
         .body(Body::empty())
         .unwrap();
-    promote(&world.api(), &mut request).unwrap();
+    copy_to_bearer(&world.api(), &mut request).unwrap();
     assert_eq!(request.headers()["authorization"], auth_header(&world.operator));
 }
 

@@ -21,21 +21,21 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const DIRECTORIES_MAX: usize = 256;
 
 /// Whether NCCL's built-in verbs transport is the only way for a prepared run to use RDMA.
-pub(super) fn relies_on_verbs(state: &State, order: &PrepareRequest) -> io::Result<bool> {
-    let fabric = state.fabric_of(order.work.allocation.node);
+pub(super) fn relies_on_verbs(state: &State, request: &PrepareRequest) -> io::Result<bool> {
+    let fabric = state.fabric_of(request.work.allocation.node);
     let mut ports = fabric.iter().flat_map(|fabric| &fabric.ports);
     // That transport skips other link layers, such as EFA's.
     if !ports.any(|port| matches!(port.link_layer.as_str(), "InfiniBand" | "Ethernet")) {
         return Ok(false);
     }
-    let setup: Setup = record::read(&order.folder, SETUP_FILE)?.unwrap_or_default();
+    let setup: Setup = record::read(&request.folder, SETUP_FILE)?.unwrap_or_default();
     let mut variables = setup.defaults;
-    variables.extend(record::read::<Values>(&order.folder, SECRETS_FILE)?.unwrap_or_default());
-    variables.extend(order.work.requested.workload.environment.iter().cloned());
+    variables.extend(record::read::<Values>(&request.folder, SECRETS_FILE)?.unwrap_or_default());
+    variables.extend(request.work.requested.workload.environment.iter().cloned());
     variables.extend(setup.overrides);
     let files = Files {
         container: setup.container,
-        work: order.folder.join(WORK_DIR),
+        work: request.folder.join(WORK_DIR),
     };
     let home = variables.get("HOME").map_or(files.work.clone(), PathBuf::from);
     for file in [home.join(".nccl.conf"), "/etc/nccl.conf".into()] {

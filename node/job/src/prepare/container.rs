@@ -37,7 +37,7 @@ impl RunRequirements {
     /// The image, if the lease runs it as Docker would: with its entrypoint, as its user, in its directory.
     fn as_docker<'a>(&self, image: Option<&'a UnpackedImage>) -> Option<&'a UnpackedImage> {
         // No program's name begins with a dash, so such a command is arguments.
-        let program = self.order.work.requested.workload.command.first();
+        let program = self.request.work.requested.workload.command.first();
         let has_command = program.is_some_and(|program| !program.starts_with('-'));
         image.filter(|_| !has_command || self.fields.entrypoint.is_some() || self.fields.image_args == Some(true))
     }
@@ -45,7 +45,7 @@ impl RunRequirements {
     /// Plans the container except for its mounts, which need the run's files, and its devices, which are verified after
     /// the downloads.
     pub(super) fn plan(&self, parts: &Parts, image: Option<&UnpackedImage>, network: Network) -> io::Result<Plan> {
-        let (state, work, docker) = ((parts.state)(), &self.order.work, self.as_docker(image));
+        let (state, work, docker) = ((parts.state)(), &self.request.work, self.as_docker(image));
         let cwd = work.requested.workload.folder.clone();
         if cwd.is_some() && self.ids.is_some() {
             return Err(io::Error::other("a sandboxed tenant cannot use --folder"));
@@ -69,13 +69,13 @@ impl RunRequirements {
             user.account = Some((self.tenant().to_string(), oci::WORKSPACE.to_owned()));
         }
         Ok(Plan {
-            directory: self.order.folder.clone(),
+            directory: self.request.folder.clone(),
             ids: self.ids,
             user,
             image: image.map(|image| image.root.clone()),
             network,
-            name: self.order.run.lease.to_string(),
-            attempt: format!("{:?} {}", state.cluster.id, self.order.run),
+            name: self.request.run.lease.to_string(),
+            attempt: format!("{:?} {}", state.cluster.id, self.request.run),
             cwd: cwd.or(docker.map(|image| image.config.directory(&image.root)).transpose()?),
             stop_signal: docker.and_then(|image| image.config.stop_signal()),
             memory_mib: work.allocation.memory_mib,
@@ -85,7 +85,7 @@ impl RunRequirements {
 
     /// Returns the network of a run that needs no ports of its own.
     pub(super) fn default_network(&self, state: &State) -> io::Result<Network> {
-        let (members, rank) = (&self.order.work.members, self.order.work.allocation.rank);
+        let (members, rank) = (&self.request.work.members, self.request.work.allocation.rank);
         let resolve = |node: &Node| network::resolve(&node.spec.address);
         if self.ids.is_none() {
             return Ok(Network::Host);
@@ -123,9 +123,9 @@ impl RunRequirements {
         cache: PathBuf,
         setup: &mut Setup,
     ) -> io::Result<()> {
-        let (leased, has_rdma) = (&self.order.work.allocation.devices, self.fields.rdma == Some(true));
+        let (leased, has_rdma) = (&self.request.work.allocation.devices, self.fields.rdma == Some(true));
         plan.devices = self.devices.of_run(parts, leased, has_rdma)?;
-        record::write_atomic(&self.order.folder, EDITS_FILE, &plan.devices)?;
+        record::write_atomic(&self.request.folder, EDITS_FILE, &plan.devices)?;
         let volumes = self.volumes(parts)?;
         plan.file_bytes_max = volumes
             .iter()
@@ -145,7 +145,7 @@ impl RunRequirements {
         let environment = image.map(|image| image.config.environment());
         let docker = self.as_docker(image);
         if let Some(image) = docker {
-            let command = &self.order.work.requested.workload.command;
+            let command = &self.request.work.requested.workload.command;
             setup.wrapper = image.config.before(self.fields.entrypoint.as_deref(), command)?;
         }
         setup.overrides = self.overrides(&plan, environment.as_ref(), docker.is_some());
@@ -190,7 +190,7 @@ impl RunRequirements {
 
     /// Shows the inputs in an image's own `WORKDIR` too, because their paths are relative to the working directory.
     fn inputs(&self, cwd: &Path) -> io::Result<Vec<Bind>> {
-        let work = self.order.folder.join(WORK_DIR);
+        let work = self.request.folder.join(WORK_DIR);
         let elsewhere = self.input_paths().filter(|_| cwd != Path::new(oci::WORKSPACE));
         let seeded = self.covered_by_checkpoints(cwd).map(|covered| cwd.join(covered));
         let elsewhere = elsewhere.filter(|input| {
@@ -232,7 +232,7 @@ impl RunRequirements {
                 "--checkpoint-dir {path} must be outside /proc, /sys, /dev and /holdfast, without `..`"
             )));
         }
-        Ok(vec![Bind::new(self.order.folder.join(CHECKPOINTS_DIR), target, true)])
+        Ok(vec![Bind::new(self.request.folder.join(CHECKPOINTS_DIR), target, true)])
     }
 
     /// Replaces the host's paths and addresses in the executor's variables, unless the tenant has set them.

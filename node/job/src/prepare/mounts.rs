@@ -33,7 +33,7 @@ impl RunRequirements {
 
     /// Restores the run's writable volumes. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it.
     pub(super) fn restore_written(&self, parts: &Parts) -> io::Result<Option<io::Error>> {
-        let Err(error) = parts.runtime.block_on(parts.volumes().prepare(self.order.run)) else {
+        let Err(error) = parts.runtime.block_on(parts.volumes().prepare(self.request.run)) else {
             return Ok(None);
         };
         let (is_lost, state) = (matches!(error, Error::SnapshotLost(..)), (parts.state)());
@@ -44,11 +44,11 @@ impl RunRequirements {
         // Volumes are saved after a failed attempt too, so a stale directory left here would become the newest
         // snapshot.
         for (_, volume) in state
-            .mounted_by(self.order.run.lease)
+            .mounted_by(self.request.run.lease)
             .filter(|(mount, _)| mount.writable)
         {
             let is_dirty_here = volume.status.dirty.is_some_and(|copy| copy.node == parts.node);
-            if !is_dirty_here && !scratch::volumes::discard_for(parts, volume.id(), self.order.run) {
+            if !is_dirty_here && !scratch::volumes::discard_for(parts, volume.id(), self.request.run) {
                 return Err(error);
             }
         }
@@ -58,7 +58,7 @@ impl RunRequirements {
     pub(super) fn has_failed_here(&self, parts: &Parts) -> bool {
         (parts.state)()
             .leases
-            .get(&self.order.run.lease)
+            .get(&self.request.run.lease)
             .is_some_and(|lease| lease.failed_on.contains(&parts.node))
     }
 
@@ -75,7 +75,7 @@ impl RunRequirements {
 
     /// Puts the root in place, and returns the mounts of the volumes.
     pub(super) fn mount(&self, preparation: &Preparation<'_>, owner: Option<u32>) -> io::Result<Vec<Bind>> {
-        let (parts, run) = (preparation.parts, &self.order.folder);
+        let (parts, run) = (preparation.parts, &self.request.folder);
         // Remove leftovers from an earlier try.
         [WORK_DIR, LAYER_DIR, TMP_DIR]
             .iter()
@@ -89,7 +89,7 @@ impl RunRequirements {
     }
 
     fn mount_one(&self, preparation: &Preparation<'_>, mount: &Mount, owner: Option<u32>) -> io::Result<Option<Bind>> {
-        let (parts, run, state) = (preparation.parts, &self.order.folder, (preparation.parts.state)());
+        let (parts, run, state) = (preparation.parts, &self.request.folder, (preparation.parts.state)());
         let volume = state.volume(&mount.of(self.tenant())).map_err(io::Error::other)?;
         let link = run.join(MOUNTS_DIR).join(volume.record.index.to_string());
         let directory = match (mount.writable, mount.is_root()) {
@@ -126,7 +126,7 @@ impl RunRequirements {
         if self.contained || self.root_mount().is_none() {
             return Ok(());
         }
-        let mut home = self.order.folder.join(WORK_DIR).canonicalize()?.display().to_string();
+        let mut home = self.request.folder.join(WORK_DIR).canonicalize()?.display().to_string();
         if rustix::thread::capabilities(None)?
             .effective
             .contains(CapabilitySet::SYS_ADMIN)
@@ -147,7 +147,7 @@ impl RunRequirements {
             return Ok(());
         };
         let (upper, image) = (
-            Dir::open(&self.order.folder.join(LAYER_DIR).join(UPPER_DIR), None)?,
+            Dir::open(&self.request.folder.join(LAYER_DIR).join(UPPER_DIR), None)?,
             Dir::open(image, None)?,
         );
         let listed = upper

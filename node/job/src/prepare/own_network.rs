@@ -31,7 +31,7 @@ impl RunRequirements {
             }
             let shares = format!("the instance shares the node's network because {reason}");
             // Only rank 0 serves.
-            if let Some(port) = port.filter(|_| self.order.work.allocation.rank == 0) {
+            if let Some(port) = port.filter(|_| self.request.work.allocation.rank == 0) {
                 self.claim_host_port(parts, port).map_err(|error| {
                     self.move_once(
                         parts,
@@ -39,7 +39,7 @@ impl RunRequirements {
                     )
                 })?;
             }
-            parts.report(self.order.run, &format!("Warning: {shares}"));
+            parts.report(self.request.run, &format!("Warning: {shares}"));
             Ok(default)
         })
     }
@@ -48,7 +48,7 @@ impl RunRequirements {
         if self.fields.rdma == Some(true) {
             return Err(io::Error::other("it uses RDMA"));
         }
-        if self.order.work.members.len() > 1 {
+        if self.request.work.members.len() > 1 {
             return Err(io::Error::other("it spans several nodes"));
         }
         if !rustix::process::geteuid().is_root() {
@@ -81,7 +81,7 @@ impl RunRequirements {
         let assigned = state.assignments(parts.node);
         let is_claimed = parts.runs_on_disk().into_iter().any(|run| {
             let directory = parts.directory(run);
-            run.lease != self.order.run.lease
+            run.lease != self.request.run.lease
                 && assigned
                     .iter()
                     .any(|one| (one.lease.id(), one.placement.epoch) == (run.lease, run.epoch))
@@ -92,19 +92,19 @@ impl RunRequirements {
             return Err(io::Error::other("another instance has it"));
         }
         TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
-        fs::write(self.order.folder.join(marker), "")
+        fs::write(self.request.folder.join(marker), "")
     }
 
     /// Applies the network to a workload without a container.
     pub(super) fn set_process_network(&self, network: &Network, setup: &mut Setup) -> io::Result<()> {
         let (&Network::Trusted { api_port }, false) = (network, self.contained) else {
             // An earlier try may have written it.
-            let _ = fs::remove_file(self.order.folder.join(PROCESS_NETWORK_FILE));
+            let _ = fs::remove_file(self.request.folder.join(PROCESS_NETWORK_FILE));
             return Ok(());
         };
         let plan = Plan {
-            directory: self.order.folder.clone(),
-            name: self.order.run.lease.to_string(),
+            directory: self.request.folder.clone(),
+            name: self.request.run.lease.to_string(),
             network: Network::Trusted { api_port },
             ..Plan::default()
         };

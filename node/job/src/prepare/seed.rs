@@ -27,8 +27,8 @@ impl RunRequirements {
     }
 
     pub(super) fn seed_checkpoints(&self, preparation: &Preparation<'_>, plan: Option<&Plan>) -> io::Result<()> {
-        let (parts, run, lease) = (preparation.parts, &self.order.folder, self.order.run.lease);
-        let cwd = plan.map_or(&self.order.work.requested.workload.folder, |plan| &plan.cwd);
+        let (parts, run, lease) = (preparation.parts, &self.request.folder, self.request.run.lease);
+        let cwd = plan.map_or(&self.request.work.requested.workload.folder, |plan| &plan.cwd);
         let work = Dir::open(&run.join(WORK_DIR), plan.and_then(Plan::owner))?;
         // The workload has not started, so no symlink can appear after this check.
         let covered = self.covered_by_checkpoints(cwd.as_deref().unwrap_or(WORKSPACE).as_ref());
@@ -39,7 +39,7 @@ impl RunRequirements {
         if given.read_dir()?.next().is_none() {
             return Ok(());
         }
-        let is_restored = self.order.work.restore.is_some()
+        let is_restored = self.request.work.restore.is_some()
             || (parts.state)()
                 .checkpoints_of(lease)
                 .is_some_and(|set| !set.list.is_empty());

@@ -1,7 +1,8 @@
-//! Starts a lease's templates beside its command, on rank 0.
+//! Starts a lease's templates on rank 0: sidecar servers, such as JupyterLab, that run beside its command.
 //!
-//! Their programs need no password, because links authenticate. On the host's network, every user of the node could reach a port,
-//! and two leases would want the same one. So there they listen on Unix sockets in a directory of the run.
+//! They need no password, because users reach them through the gateway, which authenticates each request. On the host's
+//! network, every user of the node could reach a TCP port, and two leases would conflict. So there they listen on Unix
+//! sockets in the run's directory.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,7 @@ impl RunRequirements {
             .ports
             .iter()
             .flatten()
-            .filter(|_| self.order.work.allocation.rank == 0);
+            .filter(|_| self.request.work.allocation.rank == 0);
         ports.filter_map(|port| port.name.as_ref().zip(port.template.as_ref()))
     }
 
@@ -38,9 +39,9 @@ impl RunRequirements {
         preparation: &Preparation<'_>,
         plan: Option<&mut Plan>,
     ) -> io::Result<Vec<String>> {
-        let mut words = Vec::new();
+        let mut argv = Vec::new();
         if self.templates().next().is_none() {
-            return Ok(words);
+            return Ok(argv);
         }
         let image = plan.as_ref().and_then(|plan| plan.image.as_ref());
         let has_shell = image.is_none_or(|root| {
@@ -62,19 +63,19 @@ impl RunRequirements {
             }
             let (port, sockets) = (template.port.to_string(), sockets.to_string_lossy());
             let own = [name.as_str(), &port, &sockets, &template.setup, &template.command];
-            words.extend(
+            argv.extend(
                 [SHELL, "-c", LAUNCH, "holdfast", SUPERVISE]
                     .into_iter()
                     .chain(own)
                     .map(str::to_owned),
             );
         }
-        Ok(words)
+        Ok(argv)
     }
 
     /// Creates the socket directory and returns its path as the workload sees it.
     fn create_sockets_dir(&self, plan: Option<&mut Plan>) -> io::Result<PathBuf> {
-        let (run, path) = (&self.order.folder, self.order.folder.join(SOCKETS_DIR));
+        let (run, path) = (&self.request.folder, self.request.folder.join(SOCKETS_DIR));
         Dir::open(run, plan.as_deref().and_then(Plan::owner))?.create(SOCKETS_DIR.as_ref())?;
         fs::set_permissions(&path, PermissionsExt::from_mode(0o700))?;
         for (_, template) in self.templates() {
