@@ -89,7 +89,12 @@ class Handler(BaseHTTPRequestHandler):
             self.body = self.body[int(first) : int(last) + 1]
         return wanted and "no-part-copy" in self.server.quirks and error(400, "NotImplemented")
 
-    def store(self, data, metadata):
+    def tag(self):
+        """As on S3, the ETag of a multipart upload ends in its number of parts."""
+        return f'{etag(self.server.objects[self.key])[:-1]}{self.server.suffixes.get(self.key, "")}"'
+
+    def store(self, data, metadata, suffix=""):
+        self.server.suffixes[self.key] = suffix
         self.server.objects[self.key], self.server.metadata[self.key] = data, metadata
         self.server.written[self.key] = time.monotonic()
 
@@ -109,7 +114,7 @@ class Handler(BaseHTTPRequestHandler):
             return error(400, "InvalidRequest")
         if "delete" in self.query or ("rejects-conditions" in quirks and (match or absent)):
             return error(400, "NotImplemented")
-        version = None if old is None else etag(old).strip('"' if "unquoted" in quirks else "")
+        version = None if old is None else self.tag().strip('"' if "unquoted" in quirks else "")
         failed = "ignores-conditions" not in quirks and ((absent and version) or (match and match != version))
         return error(412, "PreconditionFailed") if failed else None
 
@@ -143,8 +148,8 @@ class Handler(BaseHTTPRequestHandler):
             return error(400, "EntityTooSmall")
         if "equal-parts" in self.server.quirks and len({len(part) for part in leading}) > 1:
             return error(400, "InvalidPart")
-        self.store(data := b"".join([*leading, last]), parts["metadata"])
-        return 200, xml("Result", ETag=etag(data)), {}
+        self.store(b"".join([*leading, last]), parts["metadata"], f"-{len(leading) + 1}")
+        return 200, xml("Result", ETag=self.tag()), {}
 
     def object(self):
         objects = self.server.objects
@@ -158,7 +163,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.command == "DELETE":
             del objects[self.key]
             return 204, b"", {}
-        headers = {"ETag": etag(data), "Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
+        headers = {"ETag": self.tag(), "Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
         headers |= self.server.metadata.get(self.key, {})
         if wanted := self.headers["range"]:
             start = int(re.split("[=-]", wanted)[1])
@@ -172,7 +177,7 @@ class Server(ThreadingHTTPServer):
     def __init__(self):
         super().__init__((HOST, 0), Handler)
         self.objects, self.uploads, self.quirks, self.lock = {}, {}, set(), threading.Lock()
-        self.metadata, self.written = {}, {}
+        self.metadata, self.written, self.suffixes = {}, {}, {}
         # Sees each request first, and may return its response.
         self.hook = lambda _: None
         endpoint = f"http://localhost:{self.server_port}"
@@ -227,7 +232,9 @@ def test_files_are_read_written_and_overwritten(cluster, s3, provider, tmp_path)
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-def test_a_delayed_write_cannot_replace_a_later_one(cluster, s3, provider):
+@pytest.mark.parametrize("before", [b"original", b"new\n"])
+def test_a_delayed_write_cannot_replace_a_later_one(cluster, s3, provider, before):
+    """The later write may repeat the object's content, which alone would not change its ETag."""
     held, go, key = [], threading.Event(), "run/a & b"
 
     def hold(request):
@@ -241,7 +248,7 @@ def test_a_delayed_write_cannot_replace_a_later_one(cluster, s3, provider):
                 return error(403, "AccessDenied")
         return None
 
-    s3.quirks, s3.hook, s3.objects[key] = PROVIDERS[provider], hold, b"original"
+    s3.quirks, s3.hook, s3.objects[key] = PROVIDERS[provider], hold, before
     first = cluster.lease("mkdir o; echo old >'o/a & b'", *s3.flags, "--output=o:s3://lab/run")
     wait(lambda: held, "the first write")
     run(cluster, s3, "mkdir o; echo new >'o/a & b'", "--output=o:s3://lab/run")

@@ -66,6 +66,23 @@ pub(crate) struct PendingWrite<'a> {
     attributes: Attributes,
     pub(crate) version: Option<String>,
     pub(crate) last_author: Option<String>,
+    last_bytes: Option<u64>,
+}
+
+/// Returns the part size of an upload, or `None` for a single request.
+///
+/// S3 derives an ETag from the content and the number of parts. Rewriting an object with equal content would keep its
+/// ETag, so another writer's pending `If-Match` would still pass. The number of parts therefore differs from that of
+/// `replaced`, the ETag of an object of the same size.
+fn part_size(bytes: u64, replaced: Option<&str>) -> Option<u64> {
+    let usual = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
+    let replaced_parts = replaced.map(|tag| tag.trim_matches('"').rsplit_once('-')?.1.parse::<u64>().ok());
+    match (bytes.div_ceil(usual), replaced_parts) {
+        (1, Some(None)) => Some(usual),
+        (0 | 1, _) => None,
+        (parts, Some(Some(before))) if parts == before => Some(bytes.div_ceil(parts - 1)),
+        _ => Some(usual),
+    }
 }
 
 /// A path as part of a key, with control characters and invalid UTF-8 percent-encoded.
@@ -289,6 +306,7 @@ impl Writer<'_> {
                 .as_ref()
                 .and_then(|object| object.attributes.get(&name))
                 .map(|text| text.to_string()),
+            last_bytes: found.as_ref().map(|object| object.meta.size),
             version: found.map(|object| object.meta.e_tag.unwrap_or_default()),
             attributes: author.map(|author| (name, author)).into_iter().collect(),
         })
@@ -306,10 +324,13 @@ impl Writer<'_> {
             key,
             attributes,
             version,
+            last_bytes,
             ..
         } = write;
         let bucket = self.bucket;
-        let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
+        let may_keep_tag = last_bytes == Some(bytes) && matches!(self.fencing, Fencing::Quoted | Fencing::Unquoted);
+        let multipart = part_size(bytes, version.as_deref().filter(|_| may_keep_tag));
+        let part_bytes = multipart.unwrap_or(PART_BYTES);
         let mut next_part = |offset: u64| {
             let mut part = vec![0; part_bytes.min(bytes - offset) as usize];
             content
@@ -317,7 +338,7 @@ impl Writer<'_> {
                 .and_then(|()| permit())
                 .map(|()| PutPayload::from(part))
         };
-        if bytes <= part_bytes && self.fencing != Fencing::Abort {
+        if multipart.is_none() && self.fencing != Fencing::Abort {
             return self.put_with(key, next_part(0)?, version.as_deref(), attributes);
         }
         // The library has no conditional completion, so a client of its own adds the header.
@@ -388,5 +409,21 @@ async fn put_part(store: AmazonS3, key: Key, id: MultipartId, index: usize, part
             }
             result => return result.map_err(text),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rewrite_of_the_same_size_changes_the_number_of_parts() {
+        let parts = |bytes: u64, replaced| part_size(bytes, replaced).map(|size| bytes.div_ceil(size));
+        assert_eq!(parts(5, None), None);
+        assert_eq!(parts(5, Some("\"ab\"")), Some(1));
+        assert_eq!(parts(5, Some("\"ab-1\"")), None);
+        assert_eq!(parts(3 * PART_BYTES, None), Some(3));
+        assert_eq!(parts(3 * PART_BYTES, Some("ab-3")), Some(2));
+        assert_eq!(parts(3 * PART_BYTES, Some("ab-2")), Some(3));
     }
 }
