@@ -195,6 +195,7 @@ impl ArchivedLease {
             failover_after_ms: None,
             failover_at_ms: None,
             standby: Vec::new(),
+            drain_deadline_ms: None,
             goodput: None,
             gpus_checked_ms: None,
         };

@@ -397,6 +397,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         failover_after_ms: Some(state.failover_after(lease).0).filter(|ms| *ms > 0 && !lease.status.is_ended()),
         failover_at_ms: state.failover_wait(lease, state.applied.stamp).map(|(at, _)| at.0),
         standby: standby(state, lease),
+        drain_deadline_ms: drain_deadline(state, lease),
         goodput: None,
         gpus_checked_ms: state
             .checks_passed(devices(lease))
@@ -415,6 +416,18 @@ fn standby(state: &Machine, lease: &Lease) -> Vec<String> {
     let planned = state.standby_of(lease).iter().filter_map(|node| state.nodes.get(node));
     let added = planned.filter(|node| lease.nodes().all(|member| member != node.spec.node));
     added.map(|node| node.spec.label.to_string()).collect()
+}
+
+fn drain_deadline(state: &Machine, lease: &Lease) -> Option<u64> {
+    let members = &lease.placement.as_ref().filter(|_| lease.keeps_placement())?.members;
+    let drains = members
+        .iter()
+        .filter_map(|member| state.drains.get(&member.allocation.node));
+    let deadline = drains.map(|drain| drain.until).min()?;
+    lease
+        .expires
+        .is_none_or(|expires| deadline < expires)
+        .then_some(deadline.0)
 }
 
 fn stall(state: &Machine, lease: &Lease) -> Option<StallView> {

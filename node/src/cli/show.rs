@@ -185,9 +185,13 @@ fn format_cost(lease: &LeaseView) -> String {
     }
 }
 
-fn at_risk(failover: &FailoverView) -> String {
+fn at_risk(lease: &LeaseView, failover: &FailoverView) -> String {
+    let is_workspace = lease.mounts.iter().any(|mount| mount.is_root() && mount.writable);
     match (failover.would_lose_ms.map(render::duration), &failover.checkpoint) {
         (None, _) => String::new(),
+        (Some(time), None) if is_workspace => {
+            format!("would lose {time} of changes; the workspace has no snapshot yet")
+        }
         (Some(time), None) => format!("would lose {time} of work and start from scratch"),
         (Some(time), Some(name)) if failover.zones > 1 => format!("would lose {time} of work and resume from {name}"),
         (Some(time), Some(name)) => {
@@ -215,7 +219,15 @@ pub(super) fn notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<S
     )
 }
 
-fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 8] {
+/// Describes when a drain will restart the workload.
+pub(super) fn drain_notice(console: &Console<'_>, lease: &LeaseView) -> Option<String> {
+    let when = render::timestamp(lease.drain_deadline_ms?, &console.zone);
+    Some(format!(
+        "its node is draining: the workload will be stopped by {when}, and restarted where there is room"
+    ))
+}
+
+fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 9] {
     let lease = &shown.lease;
     // The notice's cause is more specific than the end reason, which would be `capped` or `released`.
     let status = match shown.notice.as_ref().filter(|_| lease.end_reason.is_some()) {
@@ -233,6 +245,7 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
         ),
         ("status", format!("{status} since {since}")),
         ("notice", notice(console, shown).unwrap_or_default()),
+        ("notice", drain_notice(console, lease).unwrap_or_default()),
         ("wait reason", lease.waits_because.clone().unwrap_or_default()),
         (
             "exit code",
@@ -329,7 +342,7 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
                 .or(lease.checkpoint_step.map(|number| format!("#{number}")))
                 .unwrap_or_default(),
         ),
-        ("failover", at_risk(&failover)),
+        ("failover", at_risk(lease, &failover)),
         ("retries", retries(&failover)),
         ("warning", failover.warning.unwrap_or_default()),
         (

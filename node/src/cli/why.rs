@@ -126,5 +126,7 @@ fn impending(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<String> {
     let lease = &shown.lease;
     let notice = show::notice(console, shown).filter(|_| lease.end_reason.is_none());
     let wait = lease.failover_at_ms.and(lease.waits_because.as_ref());
-    notice.or(wait.map(|reason| format!("frozen; {}", render::plain(reason))))
+    notice
+        .or(wait.map(|reason| format!("frozen; {}", render::plain(reason))))
+        .or_else(|| show::drain_notice(console, lease))
 }

@@ -406,6 +406,9 @@ pub struct LeaseView {
     /// The nodes that prepare to take over meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub standby: Vec<String>,
+    /// When a drain of one of its nodes moves it, at the latest. Absent if it expires earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_deadline_ms: Option<u64>,
     /// Absent in lists, before its first placement, and once its first events have expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goodput: Option<Goodput>,

@@ -199,6 +199,10 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         ("node", node(view)),
         ("price", price(view)),
         ("expires", join(writer(view).and_then(|lease| lease.expires_ms).map(at))),
+        (
+            "notice",
+            join(writer(view).and_then(|lease| crate::cli::show::drain_notice(console, lease))),
+        ),
         ("SSH", join(&view.ssh)),
     ];
     rows.extend(view.links.iter().map(|link| {
