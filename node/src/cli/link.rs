@@ -1,6 +1,6 @@
 //! Flags that expose a lease's HTTP ports as links, and the output that lists those links.
 
-use clap::{Args, value_parser};
+use clap::Args;
 use holdfast_client::wire::link::{LinkList, LinkTicket, LinkView};
 use holdfast_client::wire::options::LeaseOptions;
 use holdfast_client::{Client, ClientError};
@@ -11,10 +11,10 @@ use reqwest::Method;
 #[derive(Debug, Clone, Default, Args)]
 pub struct LinkArgs {
     /// Give this HTTP port a private link (see `holdfast open`); repeatable.
-    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, value_delimiter = ',', value_parser = http_port)]
     pub(super) port: Vec<u16>,
     /// Give this HTTP port a link that anyone can open; repeatable.
-    #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = http_port)]
     public_port: Vec<u16>,
     /// Also run jupyter, tensorboard, code-server or another of `holdfast template list`, with a link; repeatable, or `none`.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
@@ -45,6 +45,13 @@ pub(super) async fn list(client: &Client, lease: LeaseId) -> Result<Vec<LinkView
 pub(super) async fn ticket(client: &Client, lease: LeaseId, port: u16) -> Result<LinkTicket, ClientError> {
     let path = format!("/v1/leases/{lease}/links/{port}/ticket");
     Ok(client.command(Method::POST, &path, &()).await?.body)
+}
+
+/// Parses `8888`, or `8888/http` as other GPU clouds spell it.
+fn http_port(text: &str) -> Result<u16, &'static str> {
+    let port = text.to_ascii_lowercase().trim_end_matches("/http").parse().ok();
+    port.filter(|port| *port > 0)
+        .ok_or("use an HTTP port from 1 to 65535, such as 8888; `holdfast port-forward` carries other TCP protocols")
 }
 
 /// Returns the argument that selects a link in `holdfast open`.

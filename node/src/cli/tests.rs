@@ -29,6 +29,7 @@ use super::terminal::Console;
 use crate::config::Config;
 
 mod accounts;
+mod advice;
 mod lists;
 mod placement;
 mod pricing;

@@ -4,7 +4,7 @@ use holdfast_proto::version::BILLING;
 
 use super::*;
 
-async fn billing_operator() -> (Arc<World>, CliUser) {
+pub(super) async fn billing_operator() -> (Arc<World>, CliUser) {
     let (world, user) = operator().await;
     for level in world.state().cluster.level + 1..=BILLING {
         world.apply_as_node(Command::RaiseMachineLevel { level });

@@ -1,0 +1,42 @@
+//! Notices and suggestions that tell a renter what happens next.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_shows_a_drain_that_will_stop_it() {
+    let (world, user) = accounts::billing_operator().await;
+    let accepted = user
+        .run("lease 1xh100 --for 1h --yes --detach --name job -- true")
+        .await;
+    world.run(accepted.out.trim().parse().unwrap());
+    for (change, is_shown) in [
+        ("node drain n1 --deadline 2h --detach", false),
+        ("node drain n1 --deadline 10m --detach", true),
+        ("node uncordon n1", false),
+    ] {
+        assert_eq!(user.run(change).await.code, code::DONE, "{change}");
+        for line in ["show job", "why job"] {
+            let shown = user.run(line).await;
+            assert_eq!(
+                shown.out.contains("its node is draining"),
+                is_shown,
+                "{change}: {shown:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn spellings_from_other_clouds_work_or_name_the_command() {
+    let (_world, user) = operator().await;
+    for (line, expected) in [
+        ("terminate dev", "holdfast workspace delete NAME"),
+        ("history", "holdfast why LEASE"),
+        ("run 1xh100 --port 8888/http,22/tcp -- true", "invalid value '22/tcp'"),
+        ("run 1xh100 --port 0 -- true", "from 1 to 65535"),
+    ] {
+        let failed = user.run(line).await;
+        assert_eq!(failed.code, code::USAGE, "{line}");
+        assert!(failed.err.contains(expected), "{failed:?}");
+    }
+}
