@@ -170,7 +170,7 @@ pub(crate) fn unsaved(state: &State, volume: VolumeRef<'_>, now: Timestamp) -> O
     let (node, saved) = (node_name(state, volume.status.dirty?.node), volume.status.saved);
     let cause = match state.unsaved_node(volume) {
         Some(_) => format!(
-            "node {node} keeps the newest files, but cannot save them: {}",
+            "node {node} keeps the newest files and cannot save them: {}",
             volume.status.failure.as_ref()?
         ),
         None => format!("node {node} is lost with the newest files"),

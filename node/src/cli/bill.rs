@@ -5,7 +5,7 @@ use holdfast_api::report::words;
 use holdfast_client::Client;
 use holdfast_client::wire::bill::{Bill, BillEntry, BillLine, FullBill};
 use holdfast_proto::billing::display;
-use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME, REPORTED_TIME};
+use holdfast_proto::billing::ledger::{DEVICE_TIME, GRACE_TIME, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::billing::money::{round, signed};
 use holdfast_proto::time::Span;
 
@@ -38,6 +38,11 @@ pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) ->
                 "note: `holdfast lease bill {earlier}` shows an earlier run of this task"
             ));
         }
+    }
+    if !console.json && matches!((&args.lease, &located), (LeaseRef::Label(_), LeaseTarget::Lease(_))) {
+        console.note(&format!(
+            "note: this is {lease} only; `holdfast invoice show` includes other leases of that name"
+        ));
     }
     let bill: FullBill = client
         .get(&format!("/v1/leases/{lease}/bill?explain={}", args.explain))
@@ -72,6 +77,7 @@ impl RunningTotal<'_> {
 
 fn line_description(line: &BillLine) -> String {
     match line.meter.as_str() {
+        DEVICE_TIME => format!("run time (epoch {})", line.epoch),
         GRACE_TIME => format!("grace period (epoch {})", line.epoch),
         REPORTED_TIME => format!("reported by its nodes (epoch {})", line.epoch),
         MINIMUM_TIME => "top-up to the minimum charge".to_owned(),

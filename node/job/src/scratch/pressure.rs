@@ -391,7 +391,7 @@ impl Meter {
             kill_and_report(
                 parts,
                 run,
-                "killed: the node's disk has no room to save more of its workspace or volumes; the files are kept",
+                "killed: the node's disk has no room to save more of its workspace or volumes; the files are kept, so delete some or ask the operator for space",
             );
         }
         let (state, mut headroom) = ((parts.state)(), available.saturating_sub(needed) / 4);
