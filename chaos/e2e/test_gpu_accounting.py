@@ -56,7 +56,7 @@ def test_lost_work_counts_from_the_save(save):
     with Cluster() as cluster:
         node = cluster.add("--simulate", "1xh100")
         wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
-        (tariff := cluster.root / "tariff.toml").write_text('gpus.h100.on_demand = 36\nbilling.lost_work_max = "1h"')
+        (tariff := cluster.root / "tariff.toml").write_text('gpus.h100.on_demand = 360\nbilling.lost_work_max = "1h"')
         cluster.ok("tariff", "apply", tariff)
         tenant, journal = Tenant(cluster, "blue", "--trusted"), cluster.root / "journal"
         note = f"date +%s.%N >>{journal}"
@@ -72,8 +72,8 @@ def test_lost_work_counts_from_the_save(save):
 
         node.kill_workloads()
         cluster.reaches(lease, "ended")
-        # A second costs a cent.
-        assert -tenant.balance() / 10_000 == pytest.approx(saved - started, abs=1)
+        # A second costs ten cents, so rounding the charge and the credit hardly matters.
+        assert -tenant.balance() / 100_000 == pytest.approx(saved - started, abs=1)
 
 
 def test_only_a_webhook_that_states_its_version_gets_new_kinds_of_warning():
