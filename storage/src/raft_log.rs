@@ -211,15 +211,13 @@ impl<RT: AsyncRuntime> RaftLog<RT> {
 
     /// Updates the index and queues the job that persists the change. Returns the job number.
     fn queue(&self, change: impl FnOnce(&mut Index, u64), operation: Operation<RT>) -> io::Result<u64> {
-        let number = {
-            let mut index = lock(&self.shared.index);
-            if let Some(failed) = &index.failed {
-                return Err(stopped(failed));
-            }
-            let number = index.next_job_number();
-            change(&mut index, number);
-            number
-        };
+        // Locked until the job is queued, because replication tasks on other threads queue jobs too.
+        let mut index = lock(&self.shared.index);
+        if let Some(failed) = &index.failed {
+            return Err(stopped(failed));
+        }
+        let number = index.next_job_number();
+        change(&mut index, number);
         if self.queue.push(Job { number, operation }) {
             Ok(number)
         } else {

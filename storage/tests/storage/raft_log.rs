@@ -90,6 +90,21 @@ async fn a_possible_demotion_is_durable_before_it_is_replicated() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn jobs_from_several_threads_reach_the_writer_in_order() {
+    let opened = OpenedLog::open(Arc::new(MemoryDisk::new(1)), dir(), OPTIONS).unwrap();
+    let (log, _thread) = opened.start_thread::<Runtime>(None).unwrap();
+    let mut tasks = tokio::task::JoinSet::new();
+    for mut log in vec![log; 64] {
+        tasks.spawn(async move {
+            for _ in 0..500 {
+                log.save_vote(&Vote::new(1, 1)).await.unwrap();
+            }
+        });
+    }
+    assert_eq!(tasks.join_all().await.len(), 64);
+}
+
 #[tokio::test]
 async fn all_operations_survive_a_restart() {
     let disk = MemoryDisk::new(1);
