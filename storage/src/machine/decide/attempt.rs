@@ -195,6 +195,15 @@ fn started(draft: &mut Draft, id: LeaseId, epoch: Epoch, attempt: Attempt, node:
     Ok(())
 }
 
+/// Activates a thawed lease whose last start report arrived while it was waiting for failover.
+pub(super) fn activate_thawed(draft: &mut Draft, id: LeaseId) {
+    let placement = draft.state().leases.get(&id).and_then(|lease| lease.placement.as_ref());
+    let is_due = placement.is_some_and(|placement| placement.attempt_runs() && !placement.activated);
+    if is_due && draft.level() >= holdfast_proto::version::RESILIENCE {
+        activate(draft, id);
+    }
+}
+
 /// Activates a lease once all its ranks have started. Freezes it immediately if one of their nodes has become
 /// unreachable.
 fn activate(draft: &mut Draft, id: LeaseId) {

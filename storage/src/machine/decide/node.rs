@@ -331,6 +331,7 @@ fn mark_returned(
         {
             draft.emit(Event::LeaseThawed { lease, node });
             super::failover::clear_standby(draft, lease);
+            super::attempt::activate_thawed(draft, lease);
         }
         settle(draft, lease);
     }
