@@ -29,7 +29,7 @@ def main() -> None:
     with lab() as site:
         machines = [site.machine(), site.machine()]
         with site.cluster(*machines) as cluster:
-            tenants = {"host": Tenant(cluster, "insider", "--trusted", "true"), "private": Tenant(cluster, "stranger")}
+            tenants = {"host": Tenant(cluster, "insider", "--trusted"), "private": Tenant(cluster, "stranger")}
             server = "exec iperf3 --server --forceflush"
             leases = {
                 name: tenant.start(server, "--nodes=2", "--cpu=8", gpus="2xh100") for name, tenant in tenants.items()

@@ -94,7 +94,8 @@ impl Bench {
         self.cli(&["cp", &tree.to_string_lossy(), "dev:"]).await?;
         self.cli(&["workspace", "stop", "dev"]).await?;
         for _ in 0..flags.runs {
-            self.time("start_warm_s", &["start", "dev", "--yes"]).await?;
+            self.time("start_warm_s", &["start", "dev", "--yes", "--zone=a"])
+                .await?;
             self.cli(&[
                 "exec",
                 "dev",
@@ -109,7 +110,8 @@ impl Bench {
         for _ in 0..flags.runs {
             self.start_elsewhere(&tree, flags.files).await?;
         }
-        self.cli(&["workspace", "start", "dev", "--yes"]).await?;
+        // A start does not repeat --zone, and only the node in zone a is sampled.
+        self.cli(&["workspace", "start", "dev", "--yes", "--zone=a"]).await?;
         // Wait for the first snapshot to finish.
         tokio::time::sleep(Duration::from_secs(flags.idle_seconds.min(15))).await;
         self.record("idle_node_cpu_percent", without);
