@@ -36,8 +36,10 @@ pub(super) struct Series {
     declarers: BTreeSet<u32>,
     /// The weight files present in every committed step, with digits removed from their paths.
     usual: Option<BTreeSet<String>>,
-    /// Whether every committed in-place save wrote the optimizer after the model.
+    /// Whether every complete in-place save of this attempt wrote the optimizer after the model.
     optimizer_last: Option<bool>,
+    /// The same for the restored save, whose files keep their modification times.
+    restored_optimizer_last: Option<bool>,
     write_order: WriteOrder,
     /// Since when steps have lacked a usual file.
     short_since_ms: Option<u64>,
@@ -67,12 +69,7 @@ impl Series {
         }
         self.marked |= proof.as_ref().is_ok_and(|proof| *proof > Proof::Plain);
         if !group.files.is_empty() && !group.is_new() {
-            for (_, is_last) in optimizers(group).filter(|_| key.step.is_none()) {
-                *self.optimizer_last.get_or_insert(true) &= is_last;
-            }
-            if key.step.is_none() && *proof == Ok(Proof::Plain) {
-                self.write_order.learn(group);
-            }
+            self.learn_order(key, group, *proof == Ok(Proof::Plain));
             if key.order() > self.saved {
                 let found = weights(group);
                 self.usual = Some(self.usual.take().map_or_else(|| found.clone(), |usual| &usual & &found));
@@ -90,6 +87,23 @@ impl Series {
         );
     }
 
+    /// Learns in which order a complete in-place save was written.
+    fn learn_order(&mut self, key: &Key, group: &Group<'_>, is_plain: bool) {
+        if key.step.is_some() {
+            return;
+        }
+        for (file, is_last) in optimizers(group) {
+            let order = match file.origin {
+                Origin::Written => &mut self.optimizer_last,
+                _ => &mut self.restored_optimizer_last,
+            };
+            *order.get_or_insert(true) &= is_last;
+        }
+        if is_plain {
+            self.write_order.learn(group);
+        }
+    }
+
     /// Checks that a save has the files that earlier ones had. A job may pause, or be stopped, between saving its model
     /// and its optimizer.
     fn check_usual(&mut self, key: &Key, group: &Group<'_>, gang: Gang) -> Result<(), String> {
@@ -100,8 +114,11 @@ impl Series {
             .and_then(|usual| usual.difference(&weights(group)).next().cloned());
         let is_stale =
             |file: &&Item<'_>| !file.is_new() && file.name().starts_with("optim") && names::is_weights(file.path());
-        // After a save that was never committed, both files are new although they are of different saves.
-        let overtaken = optimizers(group).find(|(_, is_last)| !is_last && self.optimizer_last == Some(true));
+        // After a save that was never committed, both files are new although they are of different saves. If the
+        // order is unknown, a stopped job keeps its previous checkpoint instead of a pair that may be mixed.
+        let known_order = self.optimizer_last.or(self.restored_optimizer_last);
+        let expected_last = known_order.unwrap_or(gang.ended && key.step.is_none());
+        let overtaken = optimizers(group).find(|(_, is_last)| !is_last && expected_last);
         let stale = group
             .files
             .iter()
@@ -203,24 +220,29 @@ impl Series {
         if proof != Proof::Declared && !gang.clean {
             self.check_usual(key, group, gang)?;
         }
-        if proof == Proof::Barrier {
-            Ok(())
-        } else {
-            self.check_ranks(group, &ranks, proof, gang).map_err(Problem::Other)
+        if proof != Proof::Barrier {
+            self.check_ranks(group, &ranks, proof, gang).map_err(Problem::Other)?;
         }
+        // If its transfer lasts until the next save, no scan sees this one committed.
+        self.learn_order(key, group, proof == Proof::Plain);
+        Ok(())
     }
 }
 
-/// Returns each optimizer file that this attempt wrote beside a model, and whether it was written after the model.
+/// Returns each optimizer file beside a model of the same origin, and whether it was written after the model.
 fn optimizers<'a, 'b>(group: &'a Group<'b>) -> impl Iterator<Item = (&'a Item<'b>, bool)> {
-    let written = move |prefix: &'static str| {
-        group.files.iter().filter(move |file| {
-            file.origin == Origin::Written && file.name().starts_with(prefix) && names::is_weights(file.path())
-        })
+    let named = move |prefix: &'static str| {
+        group
+            .files
+            .iter()
+            .filter(move |file| file.name().starts_with(prefix) && names::is_weights(file.path()))
     };
     let place = |file: &'a Item<'b>| (file.rank, names::split(file.path()).0);
-    let models = BTreeMap::from_iter(written("model.").map(|file| (place(file), file.stat.modified_ns)));
-    written("optim").filter_map(move |file| Some((file, file.stat.modified_ns >= *models.get(&place(file))?)))
+    let models = BTreeMap::from_iter(named("model.").map(|file| (place(file), file)));
+    named("optim").filter_map(move |file| {
+        let model = models.get(&place(file)).filter(|model| model.origin == file.origin)?;
+        Some((file, file.stat.modified_ns >= model.stat.modified_ns))
+    })
 }
 
 fn weights(group: &Group<'_>) -> BTreeSet<String> {

@@ -4,6 +4,7 @@ mod dates;
 mod interleaved;
 mod undecided;
 mod whole_tree;
+mod write_order;
 
 use std::fs;
 use std::path::PathBuf;
@@ -77,8 +78,12 @@ impl Job {
 
     /// Lets time pass, and returns the files of the last checkpoint committed in it.
     fn after(&mut self, seconds: u64) -> String {
+        self.scans(seconds * 5)
+    }
+
+    fn scans(&mut self, count: u64) -> String {
         let mut committed = Vec::new();
-        for _ in 0..seconds * 5 {
+        for _ in 0..count {
             self.now_ms += 200;
             let scan = |(rank, scanner): (usize, &mut Scanner)| {
                 scanner

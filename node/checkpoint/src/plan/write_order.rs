@@ -13,7 +13,7 @@ type Place = (u32, String);
 /// Saves in a row that must end with the same file.
 const STREAK_MIN: u32 = 3;
 
-/// The write pattern of the committed saves in one [`Place`]. Digits are removed from file names, because processes
+/// The write pattern of the complete saves in one [`Place`]. Digits are removed from file names, because processes
 /// write their shards in any order.
 #[derive(Default)]
 struct WritePattern {
@@ -30,7 +30,7 @@ struct WritePattern {
 pub(super) struct WriteOrder(BTreeMap<Place, WritePattern>);
 
 impl WriteOrder {
-    /// Learns from a committed group. Idempotent.
+    /// Learns from a complete group. Idempotent.
     pub(super) fn learn(&mut self, group: &Group<'_>) {
         for (place, mut files) in newest(group) {
             let pattern = self.0.entry(place).or_default();
