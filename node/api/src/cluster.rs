@@ -114,7 +114,7 @@ fn launch_warning(state: &Machine) -> Option<ClusterWarning> {
     Some(ClusterWarning {
         code: "launches-failing".to_owned(),
         message: format!(
-            "launches keep failing on {nodes}; run `holdfast doctor` there, and `holdfast node uncordon` after the repair"
+            "launches keep failing on {nodes}; run `holdfast doctor` there, and `holdfast node uncordon NODE` after the repair"
         ),
     })
 }

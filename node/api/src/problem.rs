@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(json["status"], 404);
         assert_eq!(json["index"], 9);
         assert_eq!(json["rejection"]["lease"], "lease-4");
-        assert!(json["detail"].as_str().unwrap().contains("holdfast leases"));
+        assert!(json["detail"].as_str().unwrap().contains("holdfast lease list"));
     }
 
     #[test]

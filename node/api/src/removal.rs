@@ -93,7 +93,7 @@ async fn demote(
     timeout(DEMOTED_WITHIN, steps).await.unwrap_or_else(|_| {
         let holds = "is needed for the quorum".to_owned();
         let next =
-            "check in `holdfast node list` that the others are ready, then try again, or cancel with `holdfast node uncordon`"
+            "check in `holdfast node list` that the others are ready, then try again, or cancel with `holdfast node uncordon NODE`"
                 .to_owned();
         Err(Failure::rejected(Rejection::NodeInUse { node, holds, next }, None))
     })

@@ -225,9 +225,11 @@ impl Planner {
         let links = if self.older.is_some() { "" } else { "symlinks, " };
         Some(match (item.path(), &item.refers_to) {
             ("", Some(path)) => format!("{path} will be restored without its set-user-ID and set-group-ID bits"),
-            ("", None) => "older steps did not fit on this node's disk; `holdfast checkpoint download --all` has them \
+            ("", None) => {
+                "older steps did not fit on this node's disk; `holdfast checkpoint download LEASE --all` has them \
                 until the next checkpoints replace them"
-                .to_owned(),
+                    .to_owned()
+            }
             (path, _) => format!("{path} is not protected: {links}special files and non-UTF-8 names are not copied"),
         })
     }

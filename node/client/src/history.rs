@@ -426,7 +426,7 @@ pub fn describe_exit(exit: &Exit) -> String {
         Exit::LaunchFailed(reason) => format!("could not be started: {reason}"),
         Exit::NotStarted => "never started".to_owned(),
         Exit::Stopped => "was stopped".to_owned(),
-        Exit::Vanished => "is gone: the machine restarted or its processes vanished".to_owned(),
+        Exit::Vanished => "was interrupted by its node (a reboot, fencing or a lost supervisor)".to_owned(),
     }
 }
 
@@ -461,7 +461,9 @@ fn ending(reason: EndReason) -> &'static str {
         EndReason::Completed => "workload completed",
         EndReason::Failed => "workload failed",
         EndReason::Released => "released; stopping the workload",
-        EndReason::Expired => "expired; stopping the workload (`holdfast lease renew` extends a lease while it runs)",
+        EndReason::Expired => {
+            "expired; stopping the workload (`holdfast lease renew LEASE --for 1h` extends a lease while it runs)"
+        }
         EndReason::Preempted => "preempted by another lease; stopping the workload",
         EndReason::Capped => "cost cap reached; stopping the workload",
         EndReason::NotStarted => "start deadline missed, or a dependency failed; ending at no cost",

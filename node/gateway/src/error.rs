@@ -11,7 +11,9 @@ pub(crate) enum Error {
     Unauthorized(&'static str),
     #[error("this key or token may not call this service")]
     Forbidden,
-    #[error("this service does not allow requests from this origin; see `holdfast service update --allow-origin`")]
+    #[error(
+        "this service does not allow requests from this origin; see `holdfast service update NAME --allow-origin ORIGIN`"
+    )]
     Origin,
     #[error("unknown path; use a service's URL, or /v1/... with `model` in the body")]
     Path,
@@ -37,7 +39,7 @@ pub(crate) enum Error {
     AnonymousLimit,
     #[error("no instance is ready, and the queue is full")]
     QueueFull,
-    #[error("no instance became ready in time; see `holdfast service show`")]
+    #[error("no instance became ready in time; see `holdfast service show NAME`")]
     QueueTimeout,
     #[error("the service is not running: {0}")]
     NotRunning(String),

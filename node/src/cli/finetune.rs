@@ -174,7 +174,7 @@ impl FinetuneArgs {
         choices.retain(|choice| is_whole(choice.case) || can_spread(choice));
         let choice = market::first_allowed(choices, &self.lease, client).await?;
         let choice = choice.ok_or_else(|| {
-            CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit --task lora`".to_owned())
+            CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit MODEL --task lora`".to_owned())
         })?;
         console.note(&market::apply(&choice, &mut self.lease)?);
         let base = match &found.weights {

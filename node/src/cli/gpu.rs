@@ -54,7 +54,7 @@ pub(super) async fn quarantine(
 ) -> Result<(), CliError> {
     let done = set_grade(client, args.uuid, Grade::Quarantined, args.reason).await?;
     console.show(&done, |_, _| {
-        "GPU quarantined; `holdfast gpu clear` returns it to service".to_owned()
+        "GPU quarantined; `holdfast gpu clear UUID` returns it to service".to_owned()
     })
 }
 

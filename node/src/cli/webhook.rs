@@ -242,12 +242,12 @@ async fn test(target: &WebhookRef, client: &Client, console: &mut Console<'_>) -
 /// Explains a status that suspends delivery. Empty for any other status.
 fn suspension_reason(status: &str) -> &'static str {
     match status {
-        "gone" => "delivery suspended: the receiver returned 410 Gone; `holdfast webhook retry` resumes it",
+        "gone" => "delivery suspended: the receiver returned 410 Gone; `holdfast webhook retry NAME` resumes it",
         "token-ended" => {
-            "delivery suspended: the webhook's token was revoked or has expired; `holdfast webhook rotate` binds it to yours"
+            "delivery suspended: the webhook's token was revoked or has expired; `holdfast webhook rotate NAME` binds it to yours"
         }
         "secret-lost" => {
-            "delivery suspended: the signing secret was lost in a cluster restore; `holdfast webhook rotate` creates a new one"
+            "delivery suspended: the signing secret was lost in a cluster restore; `holdfast webhook rotate NAME` creates a new one"
         }
         _ => "",
     }

@@ -32,7 +32,8 @@ const LATER_ROWS: [&str; 9] = [
     "freeze",
     "health",
 ];
-const DIAGNOSE: &str = "check `holdfast gpu list`, `nvidia-smi` and `dmesg`; after a repair, run `holdfast gpu clear`";
+const DIAGNOSE: &str =
+    "check `holdfast gpu list`, `nvidia-smi` and `dmesg`; after a repair, run `holdfast gpu clear UUID`";
 
 pub(crate) struct Test<'a> {
     pub(crate) driver: &'a View,

@@ -11,6 +11,7 @@ mod tests;
 
 use holdfast_proto::billing::display::price;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::volume::{VolumeKind, VolumeProblem};
 
 use self::rejections::{ALLOWED, CONFLICTS, FIELDS, MESSAGES, STATES};
 use self::template::translate;
@@ -71,6 +72,11 @@ pub fn rejection(stored: &Rejection, currency: &str) -> String {
             return format!("cannot place {lease}: {}", conflict(problem));
         }
         Rejection::ReservationConflict { problem } => return conflict(problem),
+        Rejection::VolumeConflict { volume, problem }
+            if volume.kind == VolumeKind::Workspace && matches!(**problem, VolumeProblem::Started(_)) =>
+        {
+            return format!("{stored}; run `holdfast workspace stop {}`", volume.name);
+        }
         Rejection::SpendQuotaExceeded {
             tenant,
             asked_micros,

@@ -153,7 +153,7 @@ pub(super) fn obstacle(account: &AccountView) -> Option<String> {
         account.status,
         account.limits.iter().find(blocks).map(|limit| limit.kind),
     ) {
-        (Status::Suspended | Status::Closed, _) => "`holdfast tenant resume`",
+        (Status::Suspended | Status::Closed, _) => "`holdfast tenant resume TENANT`",
         (Status::Active, Some(SpendLimitKind::Funds)) => "a payment (see `holdfast top-up`) or a higher credit limit",
         (Status::Active, Some(SpendLimitKind::Budget)) => "a higher budget or the next month",
         (Status::Active, None) => return None,

@@ -78,7 +78,7 @@ pub(in crate::cli) fn apply(choice: &Choice<'_>, lease: &mut LeaseArgs) -> Resul
         Verdict::Fits => Ok(line),
         Verdict::Borderline => Ok(format!("warning: {line}, which is borderline")),
         Verdict::No => Err(CliError::Usage(format!(
-            "{line}; lower --context-length, or see `holdfast fit`"
+            "{line}; lower --context-length, or see `holdfast fit MODEL`"
         ))),
     }
 }

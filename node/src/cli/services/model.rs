@@ -128,7 +128,7 @@ pub(super) async fn prepare(
         .map_err(CliError::Usage)?;
     let choice = market::first_allowed(choices, lease, client)
         .await?
-        .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit`".to_owned()))?;
+        .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit MODEL`".to_owned()))?;
     console.note(&market::apply(&choice, lease)?);
     let (mut flags, mut name) = (vllm_flags(&choice.case), wanted.name.to_owned());
     if let Some(tokens) = wanted.flags.context_length

@@ -57,8 +57,8 @@ async fn instance(target: &Target, client: &Client) -> Result<(LeaseId, u16), Cl
         .min()
         .ok_or_else(|| {
             let advice = match view.desired {
-                0 => "start one with a request to its URL, or with `holdfast service scale`",
-                _ => "see `holdfast service show`",
+                0 => "start one with a request to its URL, or with `holdfast service scale NAME 1`",
+                _ => "see `holdfast service show NAME`",
             };
             CliError::NotTaken(format!("service {} has no ready instance; {advice}", view.name))
         })

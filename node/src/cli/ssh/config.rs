@@ -173,7 +173,7 @@ pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Conso
         host_key.zip(view.addresses.first().and_then(|first| Config::split_address(first)))
     else {
         return Err(CliError::NotTaken(
-            "no node of this cluster serves SSH; `holdfast exec` still opens a shell".to_owned(),
+            "no node of this cluster serves SSH; `holdfast exec LEASE` still opens a shell".to_owned(),
         ));
     };
     let stored = args.of.list(client).await?;

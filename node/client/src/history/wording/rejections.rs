@@ -5,6 +5,26 @@ use super::template::Table;
 /// Whole messages of rejections that hold no sentence.
 pub(super) const MESSAGES: Table = &[
     (
+        "there is no node {node}; `holdfast nodes` lists them",
+        "there is no node {node}; see `holdfast node list`",
+    ),
+    (
+        "there is no lease {lease}; `holdfast leases` lists them",
+        "there is no lease {lease}; see `holdfast lease list`",
+    ),
+    (
+        "there is no subscription {subscription}; `holdfast subscriptions` lists them",
+        "there is no subscription {subscription}; see `holdfast subscription list`",
+    ),
+    (
+        "there is no reservation {reservation}; `holdfast reservations` lists them",
+        "there is no reservation {reservation}; see `holdfast reservation list`",
+    ),
+    (
+        "{asked#} requested on one RDMA fabric, but no fabric offers more than {most}; see `holdfast nodes`",
+        "{asked} requested on one RDMA fabric, but no fabric offers more than {most}; see `holdfast node list`",
+    ),
+    (
         "node {node} was removed; wipe its data folder and join it with a new token",
         "node {node} was removed; wipe its data directory and join it with a new token",
     ),
@@ -99,7 +119,7 @@ pub(super) const MESSAGES: Table = &[
     ),
     (
         "there are {most} subscriptions, and no more are kept; remove one with `holdfast unsubscribe`",
-        "the limit of {most} subscriptions is reached; remove one with `holdfast subscription delete`",
+        "the limit of {most} subscriptions is reached; remove one with `holdfast subscription delete NAME`",
     ),
     (
         "{lease} can last until {time*} at most: then its devices are reserved",
@@ -143,6 +163,10 @@ pub(super) const FIELDS: Table = &[
 
 /// `OutOfRange::allowed`, which follows "it must be".
 pub(super) const ALLOWED: Table = &[
+    (
+        "at least 1; check the zones and labels with `holdfast nodes`",
+        "at least 1; check the zones and labels with `holdfast node list`",
+    ),
     (
         "{version}: every node must run a version that knows them",
         "at least {version}; upgrade every node first",
@@ -208,7 +232,10 @@ pub(super) const STATES: Table = &[
         "it is drained when that has ended there",
         "the drain completes when that lease has left the node",
     ),
-    ("an operator begins that", "start a drain with `holdfast node drain`"),
+    (
+        "an operator begins that",
+        "start a drain with `holdfast node drain NODE`",
+    ),
     (
         "only a ready node can fall silent",
         "only a ready node can become unreachable",

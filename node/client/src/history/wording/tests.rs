@@ -34,6 +34,7 @@ fn every_translated_or_parsed_text_is_still_produced() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let paths = [
         "storage/src/machine/decide",
+        "storage/src/machine/cpu_only.rs",
         "proto/src/rejection.rs",
         "node/api/src/delivery/advice.rs",
     ];
@@ -85,6 +86,13 @@ fn every_row_applies_and_keeps_its_values() {
 #[test]
 fn rejections_show_the_value_and_the_next_step() {
     for (stored, shown) in [
+        (
+            json!({
+                "code": "volume-conflict", "volume": {"tenant": "ada", "kind": "workspace", "name": "dev"},
+                "problem": {"started": "lease-4"},
+            }),
+            "workspace dev is already started as lease-4; stop it first; run `holdfast workspace stop dev`",
+        ),
         (
             json!({"code": "out-of-range", "field": "secret", "given": "NO", "allowed": SECRET_UNSET}),
             "there is no secret NO; create it with `holdfast secret set NO`",
