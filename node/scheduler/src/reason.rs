@@ -351,6 +351,11 @@ pub(crate) fn why(view: &ClusterView, demand: &Demand<'_>) -> Reason {
     match unfit.next() {
         // For a lease only: callers of the planner match `NeverFits`.
         None if demand.context.is_some()
+            && let Some(reason) = missing_nodes(view, demand) =>
+        {
+            reason
+        }
+        None if demand.context.is_some()
             && matches!(rest, Reason::NeverFits { asked, most } if most + out >= asked) =>
         {
             Reason::Unfit {
@@ -366,6 +371,18 @@ pub(crate) fn why(view: &ClusterView, demand: &Demand<'_>) -> Reason {
             rest: (!matches!(rest, Reason::NoModel { .. } | Reason::NeverFits { .. })).then(|| Box::new(rest)),
         },
     }
+}
+
+/// Reports a fixed node count that exceeds the number of nodes with a requested model, if there are any.
+fn missing_nodes(view: &ClusterView, demand: &Demand<'_>) -> Option<Reason> {
+    let requested = demand.fields.nodes?;
+    let matches = |node: &NodeView| node.devices.iter().any(|device| demand.models.contains(&device.model));
+    let present = count(nodes(view, demand).filter(|(_, node)| matches(node)));
+    (1..requested).contains(&present).then(|| {
+        Reason::everywhere(format!(
+            "{requested} nodes requested, but the cluster has only {present} with matching GPUs"
+        ))
+    })
 }
 
 fn why_on_fit_nodes(view: &ClusterView, demand: &Demand<'_>) -> Reason {

@@ -63,6 +63,20 @@ fn a_lease_waits_for_its_node_count_and_says_so() {
 }
 
 #[test]
+fn a_shrunken_cluster_is_short_of_nodes_not_gpus() {
+    let mut cluster = Cluster::at_version(&[(4, "a100"), (4, "a100")], LEVEL_MAX);
+    let lease = cluster.request_extended(cluster.lease_spec(2, None), json!({"nodes": 2}));
+    cluster
+        .apply(operator(), Command::RemoveNode { node: NodeId(2) })
+        .unwrap();
+    cluster.tick(&mut Scheduler::new());
+    assert_eq!(
+        cluster.reason(lease).unwrap(),
+        "2 nodes requested, but the cluster has only 1 with matching GPUs"
+    );
+}
+
+#[test]
 fn only_the_limit_left_open_grows_to_the_gpus_share_of_the_node() {
     let mut cluster = Cluster::at_version(&[(8, "a100")], LEVEL_MAX);
     let lease = cluster.request_extended(cluster.lease_spec(2, None), json!({"memory_share": true}));
