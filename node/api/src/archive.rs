@@ -154,6 +154,8 @@ impl ArchivedLease {
             after_any: fields.after_any.clone().unwrap_or_default(),
             lease_inputs: fields.lease_inputs.clone().unwrap_or_default(),
             ended_because: fields.gate_failure.as_ref().map(ToString::to_string),
+            end_cause: crate::account::notice::end_cause(&self.records),
+            unmetered: false,
             id: ended.lease,
             tenant: ended.tenant.clone(),
             project: ended.project.clone(),

@@ -351,6 +351,8 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         after_any: fields.after_any.clone().unwrap_or_default(),
         lease_inputs: fields.lease_inputs.clone().unwrap_or_default(),
         ended_because: fields.gate_failure.as_ref().map(ToString::to_string),
+        end_cause: notice::ended_by(state, lease),
+        unmetered: placement.is_some() && lease.end_reason().is_none() && !lease.meter.runs(),
         id: lease.id(),
         tenant: requested.tenant.clone(),
         project: requested.project.clone(),

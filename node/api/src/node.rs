@@ -188,6 +188,10 @@ pub fn view(state: &Machine, node: &Node, leader: Option<NodeId>) -> NodeView {
         voter: state.cluster.voters.contains(&id),
         leader: leader == Some(id),
         cordoned: node.cordoned.clone(),
+        drain: state
+            .drains
+            .get(&id)
+            .map(|drain| drain.drained.map_or("draining", |_| "drained").to_owned()),
         devices: count(state.devices_of(id).count()),
         devices_free: count(state.idle_devices(id).count()),
         cpu_milli: inventory.map_or(0, |inventory| inventory.cpu_milli),

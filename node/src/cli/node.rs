@@ -155,10 +155,13 @@ fn row(node: &NodeView) -> Vec<String> {
         notes.push(format!("clock off by {offset} ms"));
     }
     let is_full = node.host.as_ref().is_some_and(|host| host.disk_full);
+    let mut status = vec![variant_name(&node.status)];
+    status.extend(node.drain.clone());
+    status.extend(is_full.then(|| "disk-full".to_owned()));
     vec![
         node.label.to_string(),
         node.zone.to_string(),
-        variant_name(&node.status) + if is_full { ",disk-full" } else { "" },
+        status.join(","),
         votes,
         format!("{}/{}", node.devices_free, node.devices),
         node.isolation.as_ref().map(variant_name).unwrap_or_default(),

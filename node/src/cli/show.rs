@@ -185,6 +185,14 @@ fn format_cost(lease: &LeaseView) -> String {
     }
 }
 
+fn format_rate(lease: &LeaseView) -> Option<String> {
+    let rate = money(lease.micros_per_hour?, &lease.currency);
+    Some(match lease.unmetered {
+        true => format!("not metered now; {rate} per hour while it runs"),
+        false => format!("{rate} per hour"),
+    })
+}
+
 fn at_risk(lease: &LeaseView, failover: &FailoverView) -> String {
     let is_workspace = lease.mounts.iter().any(|mount| mount.is_root() && mount.writable);
     match (failover.would_lose_ms.map(render::duration), &failover.checkpoint) {
@@ -229,7 +237,7 @@ pub(super) fn drain_notice(console: &Console<'_>, lease: &LeaseView) -> Option<S
 
 fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 9] {
     let lease = &shown.lease;
-    // The notice's cause is more specific than the end reason, which would be `capped` or `released`.
+    // An older node reports the cause only in the notice.
     let status = match shown.notice.as_ref().filter(|_| lease.end_reason.is_some()) {
         Some(notice) => format!("{} ({})", lease.status, variant_name(&notice.cause)),
         None => status(lease),
@@ -320,13 +328,7 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
                 .map(|cap| money(cap, &lease.currency))
                 .unwrap_or_default(),
         ),
-        (
-            "rate",
-            lease
-                .micros_per_hour
-                .map(|rate| format!("{} per hour", money(rate, &lease.currency)))
-                .unwrap_or_default(),
-        ),
+        ("rate", format_rate(lease).unwrap_or_default()),
         (
             "charged",
             match has_ended(lease) {
@@ -389,8 +391,9 @@ fn member_lines(member: &MemberView) -> String {
 }
 
 fn status(lease: &LeaseView) -> String {
-    match &lease.end_reason {
-        Some(reason) => format!("{} ({})", lease.status, variant_name(reason)),
+    let cause = lease.end_cause.as_ref().map(variant_name);
+    match cause.or_else(|| lease.end_reason.as_ref().map(variant_name)) {
+        Some(reason) => format!("{} ({reason})", lease.status),
         None => lease.status.clone(),
     }
 }

@@ -8,7 +8,7 @@ use holdfast_proto::billing::account::{Cause, Notice};
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Timestamp;
-use holdfast_storage::machine::state::State as Machine;
+use holdfast_storage::machine::state::{Lease, State as Machine};
 
 /// Whether this notice caused the lease to end at `at`. The tenant may have released the lease, or the lease may have
 /// reached its own cost cap, before the notice took effect.
@@ -40,6 +40,12 @@ pub(crate) fn attach(state: &Machine, view: LeaseView) -> LeaseWithNotice {
         })
     });
     LeaseWithNotice { lease: view, notice }
+}
+
+/// As [`end_cause`], for a lease that is not archived yet.
+pub(crate) fn ended_by(state: &Machine, lease: &Lease) -> Option<Cause> {
+    let (reason, notice) = (lease.end_reason()?, state.notice_of(lease)?);
+    notice.cause.filter(|_| is_cause(&notice, reason, lease.since))
 }
 
 /// Returns why billing ended the lease that has this history, if it did.

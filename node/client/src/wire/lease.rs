@@ -440,6 +440,13 @@ pub struct LeaseView {
     /// Why it could not start, such as `its dependency lr (lease-7) failed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_because: Option<String>,
+    /// Why its tenant's account ended it. `end_reason` is then `capped` or `released`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end_cause: Option<holdfast_proto::billing::account::Cause>,
+    /// It has a rate, but its meter is not running. Time that it runs meanwhile may be billed later.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub unmetered: bool,
 }
 
 /// One rank of a lease's placement.

@@ -35,6 +35,9 @@ pub struct NodeView {
     pub leader: bool,
     /// The reason, if it is cordoned.
     pub cordoned: Option<String>,
+    /// `draining` or `drained`, from the start of a drain until the node is uncordoned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain: Option<String>,
     /// Number of devices.
     pub devices: u32,
     /// Number of healthy, free devices; 0 while the node is unreachable.

@@ -15,6 +15,8 @@ async fn a_lease_shows_a_drain_that_will_stop_it() {
         ("node uncordon n1", false),
     ] {
         assert_eq!(user.run(change).await.code, code::DONE, "{change}");
+        let list = user.run("node list").await;
+        assert_eq!(list.out.contains(",draining"), change.contains("drain"), "{list:?}");
         for line in ["show job", "why job"] {
             let shown = user.run(line).await;
             assert_eq!(
@@ -23,6 +25,22 @@ async fn a_lease_shows_a_drain_that_will_stop_it() {
                 "{change}: {shown:?}"
             );
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_list_names_the_same_end_cause_as_show() {
+    let (world, user) = accounts::billing_operator().await;
+    let accepted = user
+        .run("lease 1xh100 --for 1h --yes --detach --tenant blue -- true")
+        .await;
+    world.run(accepted.out.trim().parse().unwrap());
+    let show = format!("show {}", accepted.out.trim());
+    assert!(!user.run(&show).await.out.contains("not metered"));
+    assert_eq!(user.run("tenant suspend blue").await.code, code::DONE);
+    for line in ["ps", show.as_str()] {
+        let shown = user.run(line).await;
+        assert!(shown.out.contains("ending (suspended)"), "{shown:?}");
     }
 }
 
