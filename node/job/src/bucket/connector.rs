@@ -22,6 +22,14 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const RESPONSES_BYTES_MAX: usize = 1 << 30;
 /// The error codes with which Alibaba OSS and Tencent COS reject a path-style address.
 const PATH_STYLE_CODES: [&str; 2] = ["SecondLevelDomainForbidden", "PathStyleDomainForbidden"];
+/// Error codes that have status 400 although the same request can succeed later.
+const TRANSIENT_CODES: [&str; 5] = [
+    "BadDigest",
+    "ExpiredToken",
+    "IncompleteBody",
+    "RequestTimeout",
+    "TokenRefreshRequired",
+];
 /// R2 and GCS take one write of a key per second, which outlasts the S3 client's own backoff.
 const THROTTLED_FOR: Duration = Duration::from_secs(1);
 
@@ -30,10 +38,19 @@ const THROTTLED_FOR: Duration = Duration::from_secs(1);
 pub(super) struct Observations {
     /// The status of the last response. Only meaningful while requests are serial.
     pub(super) status: Option<u16>,
+    /// Whether the last error had one of [`TRANSIENT_CODES`].
+    is_transient: bool,
     pub(super) region: Option<String>,
     pub(super) needs_virtual_host: bool,
     /// Keys that were removed from listings.
     pub(super) odd_keys: Vec<String>,
+}
+
+impl Observations {
+    /// Whether the server never accepts a request like the last one, as opposed to an outage or a failed condition.
+    pub(super) fn is_permanent_rejection(&self) -> bool {
+        matches!(self.status, Some(400 | 411 | 501)) && !self.is_transient
+    }
 }
 
 /// Bounds what a tenant's server can make the daemon hold in memory.
@@ -100,6 +117,7 @@ impl HttpService for Connector {
                 .map(str::to_owned);
             observations.needs_virtual_host =
                 element(&body, "Code").is_some_and(|code| PATH_STYLE_CODES.contains(&code));
+            observations.is_transient = element(&body, "Code").is_some_and(|code| TRANSIENT_CODES.contains(&code));
         } else if is_listing {
             let listing = without_odd_keys(&body, "Contents", "Key", &mut observations.odd_keys);
             whole = without_odd_keys(&listing, "CommonPrefixes", "Prefix", &mut Vec::new()).into_bytes();

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3, Checksum};
@@ -78,7 +79,7 @@ fn part_size(bytes: u64, replaced: Option<&str>) -> Option<u64> {
     let usual = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
     let replaced_parts = replaced.map(|tag| tag.trim_matches('"').rsplit_once('-')?.1.parse::<u64>().ok());
     match (bytes.div_ceil(usual), replaced_parts) {
-        (1, Some(None)) => Some(usual),
+        (0 | 1, Some(None)) => Some(usual),
         (0 | 1, _) => None,
         (parts, Some(Some(before))) if parts == before => Some(bytes.div_ceil(parts - 1)),
         _ => Some(usual),
@@ -259,7 +260,7 @@ impl Writer<'_> {
     ///
     /// The object's version is read before `permit` is called, and the write is conditional on that version. So if
     /// `permit` proves that no newer attempt has started, this write cannot overwrite a newer attempt's data, however
-    /// long it stalls.
+    /// long it stalls, unless later writes restore that version by restoring its content (the ABA problem).
     pub(crate) fn put(
         &self,
         key: &Key,
@@ -341,35 +342,58 @@ impl Writer<'_> {
         if multipart.is_none() && self.fencing != Fencing::Abort {
             return self.put_with(key, next_part(0)?, version.as_deref(), attributes);
         }
-        // The library has no conditional completion, so a client of its own adds the header.
-        let header = |value: &str| value.parse().map_err(|error| failed("invalid ETag", &error));
-        let condition = match self.mode(version.as_deref()) {
-            PutMode::Overwrite => None,
-            PutMode::Create => Some((IF_NONE_MATCH, header("*")?)),
-            PutMode::Update(old) => Some((IF_MATCH, header(&old.e_tag.unwrap_or_default())?)),
-        };
-        let completer = match condition {
-            Some(condition) => self
-                .endpoint
-                .connect(self.endpoint.connector(HeaderMap::from_iter([condition]))?)?,
-            None => self.store.clone(),
-        };
+        let upload = self.isolated()?;
+        let completer = upload.completer(version.as_deref())?;
         let id = bucket.wait(self.store.create_multipart_opts(key, attributes.clone().into()))?;
         let parts = (0..bytes).step_by(part_bytes as usize).map(next_part);
-        let window = (WINDOW_BYTES / part_bytes).max(1) as usize;
-        let completed = self.put_parts(key, &id, parts, window).and_then(|sent| {
+        let sent = match bytes {
+            // The library would add this part itself, but with the completer's condition.
+            0 => bucket
+                .wait(upload.store.put_part(key, &id, 0, PutPayload::new()))
+                .map(|part| vec![part]),
+            _ => upload.put_parts(key, &id, parts, (WINDOW_BYTES / part_bytes).max(1) as usize),
+        };
+        let completed = sent.and_then(|sent| {
             permit()?;
             bucket.wait(completer.complete_multipart(key, &id, sent))
         });
+        let is_rejected = lock(&upload.endpoint.observations).is_permanent_rejection();
         if completed.is_err() {
             // If this fails too, the bucket's lifecycle rules must remove the parts.
             let _ = bucket.wait(self.store.abort_multipart(key, &id));
         }
         match completed {
-            // Not every server takes an empty part.
-            Err(_) if bytes == 0 => permit().and_then(|()| self.put_with(key, PutPayload::new(), None, attributes)),
+            // Not every server takes an empty part. A single request is fenced less well, so an outage must not cause one.
+            Err(_) if bytes == 0 && is_rejected => {
+                permit().and_then(|()| self.put_with(key, PutPayload::new(), version.as_deref(), attributes))
+            }
             completed => Ok(completed?.e_tag.unwrap_or_default()),
         }
+    }
+
+    /// A writer that shares this one's connections, but whose observations are unaffected by parallel uploads.
+    fn isolated(&self) -> io::Result<Self> {
+        let (mut endpoint, mut connector) = (self.endpoint.clone(), self.bucket.connector.clone());
+        endpoint.observations = Arc::default();
+        connector.observations = endpoint.observations.clone();
+        Ok(Self {
+            bucket: self.bucket,
+            store: endpoint.connect(connector)?,
+            endpoint,
+            fencing: self.fencing,
+        })
+    }
+
+    /// A client that adds the condition on `version` as a header, because the library has no conditional completion.
+    fn completer(&self, version: Option<&str>) -> io::Result<AmazonS3> {
+        let header = |value: &str| value.parse().map_err(|error| failed("invalid ETag", &error));
+        let condition = match self.mode(version) {
+            PutMode::Overwrite => return Ok(self.store.clone()),
+            PutMode::Create => (IF_NONE_MATCH, header("*")?),
+            PutMode::Update(old) => (IF_MATCH, header(&old.e_tag.unwrap_or_default())?),
+        };
+        self.endpoint
+            .connect(self.endpoint.connector(HeaderMap::from_iter([condition]))?)
     }
 
     fn put_parts(
@@ -419,6 +443,9 @@ mod tests {
     #[test]
     fn a_rewrite_of_the_same_size_changes_the_number_of_parts() {
         let parts = |bytes: u64, replaced| part_size(bytes, replaced).map(|size| bytes.div_ceil(size));
+        assert_eq!(part_size(0, None), None);
+        assert_eq!(part_size(0, Some("ab")), Some(PART_BYTES));
+        assert_eq!(part_size(0, Some("ab-1")), None);
         assert_eq!(parts(5, None), None);
         assert_eq!(parts(5, Some("\"ab\"")), Some(1));
         assert_eq!(parts(5, Some("\"ab-1\"")), None);
