@@ -232,8 +232,8 @@ def test_files_are_read_written_and_overwritten(cluster, s3, provider, tmp_path)
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-@pytest.mark.parametrize("before", [b"original", b"new\n"])
-def test_a_delayed_write_cannot_replace_a_later_one(cluster, s3, provider, before):
+@pytest.mark.parametrize(("before", "after"), [(b"original", "new"), (b"new", "new"), (b"", "")])
+def test_a_delayed_write_cannot_replace_a_later_one(cluster, s3, provider, before, after):
     """The later write may repeat the object's content, which alone would not change its ETag."""
     held, go, key = [], threading.Event(), "run/a & b"
 
@@ -251,11 +251,49 @@ def test_a_delayed_write_cannot_replace_a_later_one(cluster, s3, provider, befor
     s3.quirks, s3.hook, s3.objects[key] = PROVIDERS[provider], hold, before
     first = cluster.lease("mkdir o; echo old >'o/a & b'", *s3.flags, "--output=o:s3://lab/run")
     wait(lambda: held, "the first write")
-    run(cluster, s3, "mkdir o; echo new >'o/a & b'", "--output=o:s3://lab/run")
+    run(cluster, s3, f"mkdir o; printf '{after}' >'o/a & b'", "--output=o:s3://lab/run")
     go.set()
-    assert wait(lambda: held[0].status, "the delayed write") and s3.objects[key] == b"new\n"
+    assert wait(lambda: held[0].status, "the delayed write") and s3.objects[key] == after.encode()
     s3.hook = lambda _: None
     cluster.reaches(first, "ended")
+
+
+@pytest.mark.parametrize("provider", ["aws", "gcs"])
+@pytest.mark.parametrize("step", ["PUT", "POST"], ids=["part", "completion"])
+@pytest.mark.parametrize(
+    ("status", "code", "suffix"), [(503, "SlowDown", "-1"), (400, "RequestTimeout", "-1"), (400, "EntityTooSmall", "")]
+)
+def test_only_a_permanent_rejection_keeps_an_empty_objects_etag(cluster, s3, provider, step, status, code, suffix):
+    uploads = []
+
+    def fail_first_upload(request):
+        if request.key == "o" and request.command == step and "uploadId" in request.query:
+            uploads.append(request.query["uploadId"])
+            return uploads[-1] == uploads[0] and error(status, code)
+        return None
+
+    s3.quirks, s3.hook, s3.objects["o"] = PROVIDERS[provider], fail_first_upload, b""
+    run(cluster, s3, "touch o", "--output=o:s3://lab/o")
+    assert uploads and s3.suffixes["o"] == suffix and not s3.uploads
+
+
+def test_a_restarted_job_repairs_an_object_whose_etag_came_back(cluster, s3, tmp_path):
+    def land_delayed_write(request):
+        """Stands for a write with `If-Match` on the first ETag, which arrives just after the final upload."""
+        if request.key == "o" and "o" in s3.written and request.tag() == etag(b"A"):
+            request.store(b"stale", {})
+            s3.hook = lambda _: None
+
+    s3.hook, s3.objects["o"] = land_delayed_write, b"A"
+    script = f"""[ $HOLDFAST_EPOCH != 1 ] || {{ echo ready; exec sleep 1h; }}
+        printf BB >o; until [ -e {tmp_path}/go ]; do sleep 0.1; done; printf A >o"""
+    lease = cluster.lease(script, *s3.flags, "--sync-interval=1s", "--output=o:s3://lab/o")
+    cluster.prints(lease, "ready")
+    cluster.ok("migrate", lease)
+    wait(lambda: s3.objects["o"] == b"BB", "the first rewrite")
+    (tmp_path / "go").touch()
+    assert cluster.reaches(lease, "ended")["exit_code"] == 0
+    assert s3.hook is not land_delayed_write and s3.objects == {"o": b"A"}
 
 
 def test_without_any_fencing_the_last_round_repairs_objects(cluster, s3, tmp_path):

@@ -45,10 +45,13 @@ fn stamp(found: &fs::Metadata) -> Stamp {
     (found.ino(), found.len(), found.ctime(), found.ctime_nsec())
 }
 
+/// A file's stamp, and its object's ETag if a delayed write could still replace the object.
+type UploadedFile = (Stamp, Option<String>);
+
 #[derive(Default)]
 struct UploadState {
-    /// Each file's stamp and its object's version, by URL and path.
-    files: Mutex<BTreeMap<(String, PathBuf), (Stamp, String)>>,
+    /// By URL and path.
+    files: Mutex<BTreeMap<(String, PathBuf), UploadedFile>>,
     /// The S3 dialect detected for each URL.
     dialects: BTreeMap<String, Dialect>,
     checkpoint: u64,

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use holdfast_client::job_backend::listing::Version;
+use holdfast_proto::id::{Attempt, Epoch};
 use holdfast_proto::job::Output;
 use object_store::path::Path as Key;
 use serde::{Deserialize, Serialize};
 
-use super::{Exceptions, Member, Stamp, UploadState, base, stamp};
+use super::{Exceptions, Member, UploadState, UploadedFile, base, stamp};
 use crate::bucket::{Bucket, PART_BYTES, Writer, in_parallel};
 use crate::files::RunFile;
 use crate::files::provenance::{Baseline, version_of};
@@ -34,9 +35,22 @@ impl Author {
     }
 }
 
+/// The files that one walk of an output uploads.
+#[derive(Clone, Copy)]
+enum Pass {
+    /// Those that changed since their last upload.
+    Upload,
+    /// Those whose object changed since their last upload.
+    Verify,
+}
+
 /// One round of uploads to a bucket.
 struct Round<'a> {
     member: &'a Member,
+    output: &'a Output,
+    url: &'a str,
+    bucket: &'a Bucket,
+    baseline: Baseline,
     writer: Writer<'a>,
     /// Another cluster may have used the bucket with the same lease ID.
     cluster: String,
@@ -44,14 +58,23 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Returns the file's stamp and the object's ETag, or `None` if the file changed meanwhile.
+    /// Whether this is the last round, and a delayed write of an earlier attempt or another rank may have replaced an object.
+    ///
+    /// Conditional writes have the ABA problem: restoring an object's content restores the ETag that such a write expects.
+    fn must_verify(&self) -> bool {
+        let Member { run, is_gang, .. } = self.member;
+        let is_restarted = run.epoch > Epoch(1) || run.attempt > Attempt(1);
+        self.member.is_finishing() && (is_restarted || *is_gang || !self.writer.is_fenced())
+    }
+
+    /// Uploads a file. Returns `None` if the file changed meanwhile.
     fn put(
         &self,
         key: &Key,
         file: &RunFile<'_>,
         bytes: u64,
         version: Option<Version>,
-    ) -> io::Result<Option<(Stamp, String)>> {
+    ) -> io::Result<Option<UploadedFile>> {
         let Member { run, rank, .. } = self.member;
         let attempt = format!("{}/{}/{}/{}", self.cluster, run.lease, run.epoch, run.attempt);
         let own = version.map(|version| Author {
@@ -74,7 +97,7 @@ impl Round<'_> {
         {
             lock(&self.differing).extend(own.version.conflicts_with(&other.version).then(|| key.to_string()));
             if other.precedence() > own.precedence() {
-                return Ok(Some((listed, write.version.unwrap_or_default())));
+                return Ok(Some((listed, write.version)));
             }
         }
         let file = file.open()?;
@@ -87,11 +110,56 @@ impl Round<'_> {
             true => Err(io::ErrorKind::Interrupted.into()),
             false => self.member.permit(),
         };
+        // A new object has no earlier ETag to return to. An empty one is unfenced on some servers.
+        let is_exposed = write.version.is_some() || bytes == 0 || !self.writer.is_fenced();
         match self.writer.complete(write, &mut &*file, bytes, &permit) {
             // A torn copy must not replace an intact object. The next round uploads the file.
             Err(_) if changed() => Ok(None),
-            put => put.map(|tag| Some((before, tag))),
+            put => put.map(|tag| Some((before, is_exposed.then_some(tag)))),
         }
+    }
+
+    fn run(&self, pass: Pass, uploaded: &UploadState, exceptions: &mut Exceptions) -> io::Result<()> {
+        let (bucket, baseline, files, base) = (self.bucket, &self.baseline, &uploaded.files, base(self.output));
+        in_parallel(|pool| {
+            self.member.walk(self.output, &mut |entry, file| {
+                if let Kind::Link(target) = &entry.kind {
+                    exceptions.link(&entry.path, target);
+                }
+                let (found, name) = (file.metadata()?, (self.url.to_owned(), entry.path.clone()));
+                let (&Kind::File(bytes), Some(provenance)) = (&entry.kind, baseline.provenance(&found)) else {
+                    return Ok(());
+                };
+                let key = match name.1.strip_prefix(&base).ok().filter(|rest| *rest != Path::new("")) {
+                    Some(rest) => bucket.below(&exceptions.name(rest))?,
+                    None if bucket.is_prefix => bucket.below(&exceptions.name(top_name(&base)))?,
+                    None => bucket.key.clone(),
+                };
+                let known = lock(files).get(&name).filter(|known| known.0 == stamp(&found)).cloned();
+                let expected = match (pass, known) {
+                    (Pass::Upload, None) => None,
+                    (Pass::Verify, Some((_, Some(tag)))) => Some(tag),
+                    _ => return Ok(()),
+                };
+                let task = move || {
+                    if expected.map_or(Ok(false), |tag| self.writer.holds(&key, &tag))? {
+                        return Ok(());
+                    }
+                    let version = baseline
+                        .is_gang
+                        .then(|| version_of(&entry, &file, provenance))
+                        .transpose()?;
+                    let done = self.put(&key, &file, bytes, version)?;
+                    lock(files).extend(done.map(|done| (name, done)));
+                    Ok(())
+                };
+                if bytes > PART_BYTES {
+                    pool.run(task)
+                } else {
+                    pool.spawn(task)
+                }
+            })
+        })
     }
 }
 
@@ -103,9 +171,13 @@ impl Member {
         variables: &Values,
         uploaded: &mut UploadState,
     ) -> io::Result<()> {
-        let (bucket, base) = (Bucket::open(&self.parts, url, variables)?, base(output));
-        let round = &Round {
+        let bucket = Bucket::open(&self.parts, url, variables)?;
+        let round = Round {
             member: self,
+            output,
+            url,
+            bucket: &bucket,
+            baseline: Baseline::read(&self.parts, self.run, &self.path_of(output))?,
             writer: uploaded.writer(url, &bucket)?,
             cluster: (self.parts.state)()
                 .cluster
@@ -114,51 +186,14 @@ impl Member {
                 .unwrap_or_default(),
             differing: Mutex::default(),
         };
-        let (baseline, mut exceptions) = (
-            &Baseline::read(&self.parts, self.run, &self.path_of(output))?,
-            Exceptions::default(),
-        );
-        // Without fencing, a superseded attempt's delayed write may have replaced an object.
-        let (verify, files) = (self.is_finishing() && !round.writer.is_fenced(), &uploaded.files);
-        let result = in_parallel(|pool| {
-            self.walk(output, &mut |entry, file| {
-                if let Kind::Link(target) = &entry.kind {
-                    exceptions.link(&entry.path, target);
-                }
-                let (found, name) = (file.metadata()?, (url.to_owned(), entry.path.clone()));
-                let (&Kind::File(bytes), Some(provenance)) = (&entry.kind, baseline.provenance(&found)) else {
-                    return Ok(());
-                };
-                let key = match name.1.strip_prefix(&base).ok().filter(|rest| *rest != Path::new("")) {
-                    Some(rest) => bucket.below(&exceptions.name(rest))?,
-                    None if bucket.is_prefix => bucket.below(&exceptions.name(top_name(&base)))?,
-                    None => bucket.key.clone(),
-                };
-                let known = lock(files).get(&name).filter(|known| known.0 == stamp(&found)).cloned();
-                if known.is_some() && !verify {
-                    return Ok(());
-                }
-                let task = move || {
-                    if known.map_or(Ok(false), |(_, tag)| round.writer.holds(&key, &tag))? {
-                        return Ok(());
-                    }
-                    let version = baseline
-                        .is_gang
-                        .then(|| version_of(&entry, &file, provenance))
-                        .transpose()?;
-                    let done = round.put(&key, &file, bytes, version)?;
-                    lock(files).extend(done.map(|done| (name, done)));
-                    Ok(())
-                };
-                if bytes > PART_BYTES {
-                    pool.run(task)
-                } else {
-                    pool.spawn(task)
-                }
-            })
-        });
+        let mut exceptions = Exceptions::default();
+        let mut result = round.run(Pass::Upload, uploaded, &mut exceptions);
+        if round.must_verify() {
+            result = result.and(round.run(Pass::Verify, uploaded, &mut Exceptions::default()));
+        }
         exceptions.differing = std::mem::take(&mut lock(&round.differing));
         exceptions.differing.sort_unstable();
+        exceptions.differing.dedup();
         self.warn_of(uploaded, url, &exceptions);
         result
     }
