@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import socket
 import socketserver
 import threading
@@ -54,6 +55,13 @@ def bucket(tenant, endpoint):
     return Bucket(endpoint)
 
 
+def finish(tenant, lease):
+    """Creates the file that the job waits for. The end of the job may kill the command that does so."""
+    tenant.cluster.reaches(lease, "active")
+    result = tenant.cli("exec", lease, "touch", "finish")
+    assert result.returncode in (0, 137), result.stderr
+
+
 def test_inputs_arrive_before_the_start_and_outputs_leave_during_and_after(tenant, rental, bucket):
     bucket.put("data/a b.csv", b"1")
     bucket.put("data/deep/big", big := os.urandom(20 << 20))
@@ -69,7 +77,7 @@ def test_inputs_arrive_before_the_start_and_outputs_leave_during_and_after(tenan
     flags = [f"--input={bucket.url}/data:in", f"--input={bucket.url}/database:one", "--sync-interval=1s"]
     lease = tenant.start(script, *flags, f"--output=out:{bucket.url}/run", f"--output=score:{bucket.url}/")
     wait(lambda: bucket.get("run/log") == b"early\n", "the periodic upload")
-    tenant.ok("exec", lease, "touch", "finish")
+    finish(tenant, lease)
     assert rental.reaches(lease, "ended")["exit_code"] == 0
     assert tenant.ok("logs", lease) == "in/a b.csv in/deep/big one\n[]\n"
     assert [bucket.get(key) for key in ("run/log", "score", "run/link")] == [b"late\n", b"9\n", None]
@@ -91,11 +99,12 @@ def test_a_bad_bucket_fails_before_any_charge_and_a_lost_one_fails_the_job(tenan
     code, error = tenant.fails(*run_args("echo ran", "--output", "out:s3://no-such-bucket/x"))
     assert code == 126 and "NoSuchBucket" in error
 
-    lease = tenant.start("echo 1 >out; until [ -e finish ]; do sleep 0.1; done", "--output", f"out:{bucket.url}/out")
-    rental.reaches(lease, "active")
+    # The output appears last, so that no periodic upload can save it while the key is still valid.
+    script = "echo ready; until [ -e finish ]; do sleep 0.1; done; echo 1 >out"
+    lease = tenant.start(script, "--output", f"out:{bucket.url}/out")
+    rental.prints(lease, "ready")
     tenant.ok("secret", "set", "AWS_SECRET_ACCESS_KEY", "wrong")
-    # The end of the job may kill this command.
-    assert tenant.cli("exec", lease, "touch", "finish").returncode in (0, 137)
+    finish(tenant, lease)
     shown = rental.reaches(lease, "ended")
     assert shown["exit_code"] == 74 and "cannot upload out" in shown["progress"]
     tenant.ok("cp", f"{lease}:out", ".")
@@ -106,6 +115,7 @@ def test_a_bad_bucket_fails_before_any_charge_and_a_lost_one_fails_the_job(tenan
 def stalling_proxy(endpoint, marker):
     """Yields an endpoint that holds back the first request containing `marker`, and the events held, go and done."""
     held, go, done = (threading.Event() for _ in range(3))
+    first = threading.Lock()
 
     class Proxy(socketserver.BaseRequestHandler):
         def handle(self):
@@ -113,12 +123,20 @@ def stalling_proxy(endpoint, marker):
             with socket.create_connection((HOST, int(endpoint.rsplit(":", 1)[1]))) as upstream, suppress(OSError):
                 threading.Thread(target=self.respond, args=[upstream], daemon=True).start()
                 while data := self.request.recv(1 << 16):
-                    if marker(data) and not held.is_set():
+                    if marker(data) and first.acquire(blocking=False):
+                        data += self.rest_of_body(data)
                         held.set()
                         self.stalled = go.wait(TIMEOUT)
                     upstream.sendall(data)
                 if self.stalled:
                     done.wait(TIMEOUT)
+
+        def rest_of_body(self, data):
+            """The sender may be killed once its request is held, and half a request gets no response."""
+            head, _, body = data.partition(b"\r\n\r\n")
+            length = re.search(rb"(?im)^content-length: (\d+)", head)
+            missing = int(length[1]) - len(body) if length else 0
+            return self.request.recv(missing, socket.MSG_WAITALL) if missing > 0 else b""
 
         def respond(self, upstream):
             with suppress(OSError):
