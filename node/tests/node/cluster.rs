@@ -25,7 +25,7 @@ use std::time::Duration;
 use holdfast_tools::local::{LocalCluster, LocalSpec};
 use serde_json::Value;
 
-use crate::cluster_slot;
+use crate::{all_cluster_slots, cluster_slot, lease_supervisors};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -81,6 +81,21 @@ async fn until<T>(cluster: &LocalCluster, arguments: &[&str], found: impl Fn(&Va
             last.borrow()
         ),
     }
+}
+
+async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
+    let polling = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, polling).await.expect(what);
+}
+
+/// A supervisor outlives its exit record, from which the daemon may already have ended the lease.
+async fn wait_for_no_supervisors(cluster: &LocalCluster) {
+    let is_idle = |node| lease_supervisors(cluster, node).is_empty();
+    eventually("leaked supervisors", async || (0..cluster.nodes().len()).all(is_idle)).await;
 }
 
 async fn run(cluster: &LocalCluster, arguments: &[&str]) -> Output {
@@ -473,8 +488,7 @@ async fn a_workload_keeps_its_attempt_when_every_daemon_restarts() {
     run(&cluster, &["release", &lease]).await;
     let ended = status(&cluster, &lease, "ended").await;
     assert_eq!(ended["end_reason"], "released");
-    let supervisors: Vec<i32> = (0..3).flat_map(|node| cluster.supervisors(node)).collect();
-    assert!(supervisors.is_empty(), "{supervisors:?} still run");
+    wait_for_no_supervisors(&cluster).await;
 }
 
 #[tokio::test]
@@ -493,8 +507,8 @@ async fn releasing_a_lease_kills_all_its_processes() {
     until(&cluster, &["show", &lease], |_| mark.exists().then_some(())).await;
     run(&cluster, &["release", &lease]).await;
     status(&cluster, &lease, "ended").await;
-    let left = cluster.supervisors(0);
-    assert!(left.is_empty(), "{left:?}");
+    assert!(!any_process_mentions(&mark), "the workload outlived its lease");
+    wait_for_no_supervisors(&cluster).await;
     let gpus = cluster.json(&["gpus"]).await.unwrap();
     assert!(
         gpus["gpus"]
@@ -556,7 +570,7 @@ async fn a_node_without_a_leader_serves_committed_events_with_a_staleness_warnin
 
 #[tokio::test]
 async fn the_demo_passes_its_checks_and_cleans_up() {
-    let _slot = cluster_slot().await;
+    let _slots = all_cluster_slots().await;
     let leaks = LeakCheck::new();
     let output = leaks.demo().output().await.unwrap();
     let last = text(&output.stdout).lines().last().unwrap_or_default().to_owned();
@@ -573,7 +587,7 @@ async fn the_demo_passes_its_checks_and_cleans_up() {
 
 #[tokio::test]
 async fn the_demo_interrupted_at_any_moment_leaves_nothing_behind() {
-    let _slot = cluster_slot().await;
+    let _slots = all_cluster_slots().await;
     let mut seed = u64::from(std::process::id());
     for _ in 0..10 {
         seed = seed
@@ -611,8 +625,8 @@ async fn a_real_trace_runs_to_completion() {
     assert_eq!((&summary["leases"], &summary["completed"]), (&300.into(), &300.into()));
 }
 
-/// Detects files, processes, mounts and cgroups that a demo leaks. Other clusters may be running, so the demo gets its
-/// own `TMPDIR`, whose path identifies its resources.
+/// Detects files, processes, mounts and cgroups that a demo leaks. The demo gets its own `TMPDIR`, whose path
+/// identifies all but its cgroups. Hold every cluster slot, or a cgroup that another test leaves counts as the demo's.
 struct LeakCheck {
     scratch: tempfile::TempDir,
     groups: BTreeSet<String>,
@@ -636,14 +650,7 @@ impl LeakCheck {
     async fn assert_none(&self) {
         let mark = self.scratch.path().to_string_lossy().into_owned();
         assert_eq!(names(self.scratch.path()), BTreeSet::new());
-        let is_ours = |pid: &String| {
-            let names = |file: &str| {
-                let bytes = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-                bytes.windows(mark.len()).any(|part| part == mark.as_bytes())
-            };
-            names("cmdline") || names("environ")
-        };
-        assert!(!names(Path::new("/proc")).iter().any(is_ours), "leaked processes");
+        eventually("leaked processes", async || !any_process_mentions(self.scratch.path())).await;
         let left: Vec<String> = mounts().into_iter().filter(|mount| mount.contains(&mark)).collect();
         assert_eq!(left, Vec::<String>::new());
         // A new, empty cgroup is either our leak or belongs to a cluster that is starting or stopping, so wait for it
@@ -655,6 +662,17 @@ impl LeakCheck {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
+}
+
+/// Whether a process has the path in its arguments or environment.
+fn any_process_mentions(path: &Path) -> bool {
+    let mark = path.as_os_str().as_encoded_bytes();
+    names(Path::new("/proc")).iter().any(|pid| {
+        ["cmdline", "environ"].iter().any(|file| {
+            let bytes = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+            bytes.windows(mark.len()).any(|part| part == mark)
+        })
+    })
 }
 
 /// The cgroup v1 freezer hierarchy.

@@ -313,7 +313,9 @@ fn a_lease_is_prepared_started_and_its_exit_code_reported_once() {
     wait_until("the directory's removal", || {
         (!node.run_dir(first()).exists()).then_some(())
     });
-    assert_eq!(node.strays(), 0);
+    // The supervisor outlives its exit record. Stop the executor, whose orphan scan would hide a leak.
+    node.stop();
+    wait_until("nothing left", || (node.strays() == 0).then_some(()));
 }
 
 #[test]

@@ -29,15 +29,6 @@ fn append(driver: &Path, lines: &str) {
     file.write_all((lines.replace("; ", "\n") + "\n").as_bytes()).unwrap();
 }
 
-async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
-    let polling = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, polling).await.expect(what);
-}
-
 impl Host {
     /// Starts with `count` H100s, modified by `lines` (separated by "; ").
     async fn start(count: usize, lines: &str) -> Self {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::*;
+use crate::lease_supervisors;
 
 const COPY: &str = "another daemon runs as this node";
 
@@ -95,11 +96,12 @@ async fn a_copy_of_a_single_node_leaves_its_workload_alone() {
     let copy = copy(&cluster.nodes()[0].data, "copy").await;
     let lease = lease(&cluster).await;
     until(&cluster, &["show", &lease], |shown| shown["status"] == "active").await;
-    let supervisors = cluster.supervisors(0);
+    let supervisors = lease_supervisors(&cluster, 0);
+    assert!(!supervisors.is_empty());
     exits(&cluster, &copy, COPY).await;
     let shown = cluster.json(&["show", &lease]).await.unwrap();
     assert_eq!((&shown["status"], &shown["attempt"]), (&"active".into(), &1.into()));
-    assert_eq!(cluster.supervisors(0), supervisors);
+    assert_eq!(lease_supervisors(&cluster, 0), supervisors);
 }
 
 #[tokio::test]
