@@ -527,6 +527,12 @@ async fn a_node_without_a_leader_serves_committed_events_with_a_staleness_warnin
     let mut cluster = cluster(3).await;
     let lease = lease(&cluster, "1xany", &["true"]).await;
     status(&cluster, &lease, "ended").await;
+    // The other two nodes form a quorum, so the survivor may lag.
+    let on_survivor = ["show", &lease, "--address", &cluster.nodes()[2].address];
+    until(&cluster, &on_survivor, |shown| {
+        (shown["status"] == "ended").then_some(())
+    })
+    .await;
     cluster.kill_daemon(0).await;
     cluster.kill_daemon(1).await;
     let events = until(&cluster, &["events", "--after", "0", "--lease", &lease], |page| {

@@ -60,14 +60,17 @@ fn sigterm_checkpoints_and_sigkill_resumes_from_the_last_checkpoint() {
         .unwrap();
     assert!((3..80).contains(&stopped), "{lines:?}");
 
-    let (status, lines) = follow(start(dir.path(), "250"), Some(("checkpoint step=10", Signal::SIGKILL)));
+    let (status, lines) = follow(start(dir.path(), "250"), Some(("checkpoint step=", Signal::SIGKILL)));
     assert_eq!(status.signal(), Some(Signal::SIGKILL as i32));
     assert_eq!(lines[0], format!("resumed step={stopped}"));
 
     let (status, lines) = follow(start(dir.path(), "0"), None);
     assert!(status.success());
     let resumed: u64 = lines[0].strip_prefix("resumed step=").unwrap().parse().unwrap();
-    assert!((10..80).contains(&resumed) && resumed.is_multiple_of(10), "{lines:?}");
+    assert!(
+        (stopped + 1..80).contains(&resumed) && resumed.is_multiple_of(10),
+        "{lines:?}"
+    );
     assert_eq!(lines.last(), undisturbed.last());
     assert!(lines.last().unwrap().starts_with("final hash="));
 }

@@ -23,11 +23,11 @@ async fn expect(child: &mut Child, expected: &str) {
 }
 
 /// A shell command that waits until `open` is called.
-fn gate(cluster: &LocalCluster) -> String {
+pub(super) fn gate(cluster: &LocalCluster) -> String {
     format!("until [ -e {}/gate ]; do sleep 0.05; done", cluster.path().display())
 }
 
-fn open(cluster: &LocalCluster) {
+pub(super) fn open(cluster: &LocalCluster) {
     std::fs::write(cluster.path().join("gate"), "").unwrap();
 }
 

@@ -1,5 +1,6 @@
 //! Placement and eviction: fractional GPUs, drains, preemption and node labels.
 
+use super::output::{gate, open};
 use super::*;
 
 /// Waits for cluster version 2, which fractional GPUs and drains require.
@@ -191,7 +192,7 @@ async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
     ];
     let spot = cluster.json(&args).await.unwrap()["lease"].as_str().unwrap().to_owned();
     let cheap = status(&cluster, &spot, "active").await;
-    let on_demand = lease(&cluster, "1xa100", &["sleep", "2"]).await;
+    let on_demand = lease(&cluster, "1xa100", &["sh", "-c", &gate(&cluster)]).await;
     let queue = until(&cluster, &["queue"], |queue| {
         (queue["waiting"] == 1).then(|| queue.clone())
     })
@@ -213,6 +214,7 @@ async fn tenant_limits_are_enforced_and_on_demand_preempts_spot() {
         message.contains(&format!("spot lease preempted by {on_demand}")),
         "{message}"
     );
+    open(&cluster);
     status(&cluster, &on_demand, "ended").await;
     let again = status(&cluster, &spot, "active").await;
     assert_eq!(again["epoch"], 2, "{again}");

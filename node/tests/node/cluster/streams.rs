@@ -217,6 +217,11 @@ async fn interrupting_an_attached_cli_leaves_the_lease_running() {
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let mut attached = CliProcess::start(&cluster, &[0], &args);
         attached.until("count 1").await;
+        // Output can arrive before the start is committed.
+        until(&cluster, &["leases"], |live| {
+            (live["leases"][0]["status"] == "active").then_some(())
+        })
+        .await;
         attached.signal(signal);
         assert_eq!(attached.code().await, Some(code));
         let stderr = attached.read_stderr().await;
