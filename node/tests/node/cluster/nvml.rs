@@ -5,7 +5,6 @@ mod faults;
 
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
 
 use holdfast_executor::procfs;
 
@@ -50,8 +49,14 @@ impl Host {
             driver.path(),
             program()
         );
-        fs::write(&wrapper, script).unwrap();
-        fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+        // A child writes the executable. Another test's fork could inherit our descriptor, and cause ETXTBSY.
+        let source = wrapper.with_extension("sh");
+        fs::write(&source, script).unwrap();
+        let installed = std::process::Command::new("install")
+            .arg(&source)
+            .arg(&wrapper)
+            .status();
+        assert!(installed.unwrap().success());
         let config = driver.path().join("holdfast.toml");
         fs::write(&config, "[devices]\ncpu_milli = 64000\nmemory_mib = 65536").unwrap();
         let spec = LocalSpec {
