@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use holdfast_executor::attach::{AttachOutcome, LossCause, SupervisorHandle, attach, attach_in, find_orphans};
+use holdfast_executor::attach::{AttachError, AttachOutcome, LossCause, SupervisorHandle, attach_in, find_orphans};
 use holdfast_executor::cgroup::spec::GroupChoice;
 use holdfast_executor::cgroup::{Group, list_groups};
 use holdfast_executor::launch::Launcher;
@@ -51,6 +51,11 @@ fn wait_until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Attaches without the daemon's short response timeout, which a supervisor misses on an overloaded machine.
+pub(super) fn attach(dir: &Path) -> Result<AttachOutcome, AttachError> {
+    attach_in(dir, &procfs::boot_id(), TIMEOUT)
+}
+
 /// An executor directory and a cgroup root. Kills any remaining processes on drop.
 struct Fixture {
     dir: tempfile::TempDir,
@@ -81,8 +86,16 @@ impl Fixture {
         spec
     }
 
-    fn launch(&self, spec: &Spec) -> Box<SupervisorHandle> {
+    /// Launches, and reattaches to a live supervisor with the tests' timeout.
+    fn try_launch(&self, spec: &Spec) -> AttachOutcome {
         match self.launcher.launch(spec).unwrap() {
+            AttachOutcome::Running(..) | AttachOutcome::Silent(_) => attach(&self.launcher.run_dir(&spec.run)).unwrap(),
+            other => other,
+        }
+    }
+
+    fn launch(&self, spec: &Spec) -> Box<SupervisorHandle> {
+        match self.try_launch(spec) {
             AttachOutcome::Running(attached, _) => attached,
             other => panic!("not running: {other:?}"),
         }
@@ -104,7 +117,8 @@ impl Fixture {
                 return;
             }
             if let AttachOutcome::Running(mut attached, _) = attach(&dir).unwrap() {
-                attached.send(Some(RunRequest::Kill)).unwrap();
+                // Under the stop policy, the supervisor may exit first.
+                let _ = attached.send(Some(RunRequest::Kill));
             }
             self.exit(&spec.run);
             let _ = fs::remove_file(self.file("ticks"));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_executor::assignment::{Assignment, Assignments, PlacementStatus, RankSpec, RankStatus, RunKey};
-use holdfast_executor::attach::{AttachOutcome, attach, find_orphans};
+use holdfast_executor::attach::{AttachOutcome, find_orphans};
 use holdfast_executor::core::{Core, PrepareRequest, RunPermit};
 use holdfast_executor::journal::Journal;
 use holdfast_executor::launch::Launcher;
@@ -29,6 +29,8 @@ use holdfast_proto::placement::{Allocation, Exit};
 use holdfast_proto::time::Span;
 use holdfast_proto::workload::Workload;
 use holdfast_storage::disk::RealDisk;
+
+use crate::executor::attach;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const TTL_MS: u64 = 3_600_000;

@@ -15,7 +15,7 @@ fn a_launch_returns_when_the_workload_is_frozen_before_its_program_executes() {
             let group = Group::create(spec.group, &fixture.root, &spec.run, &Default::default());
             group.freeze(spec.freeze_bound_ms).unwrap();
             spec.deadline_boot_ms = boot_ms() + (250 << attempt);
-            fixture.launcher.launch(&spec).unwrap()
+            fixture.try_launch(&spec)
         });
         let frozen = launches.find_map(|found| match found {
             AttachOutcome::Running(attached, status) => {
