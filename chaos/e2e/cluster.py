@@ -58,6 +58,14 @@ def free_ports() -> Iterator[int]:
                 yield port
 
 
+def read(path: Path) -> bytes:
+    """Returns a file's content, or nothing if it does not exist yet or was just deleted."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+
+
 def processes() -> dict[int, tuple[int, list[str]]]:
     """Maps each live process to its parent and its arguments."""
     found = {}
@@ -133,10 +141,14 @@ class Node:
         self.stop(signal.SIGKILL)
         self.kill_workloads()
 
-    def workload_pids(self) -> list[int]:
-        """Returns this node's supervisors and their descendants, parents first."""
+    def workload_pids(self, trials: bool = False) -> list[int]:
+        """Returns this node's supervisors and their descendants, parents first.
+
+        The trial containers with which a daemon tests its runtime belong to no lease, and count only with `trials`.
+        """
         live = processes()
         pids = [pid for pid, (_, args) in live.items() if " ".join(args[1:3]).startswith(f"supervise {self.data}/")]
+        pids = [pid for pid in pids if trials or not live[pid][1][2].startswith(f"{self.data}/executor/trials/")]
         for pid in pids:
             pids += [child for child, (parent, _) in live.items() if parent == pid and child not in pids]
         return pids
@@ -147,7 +159,7 @@ class Node:
         for record in self.data.glob("executor/lease-*/supervisor.json"):
             with suppress(OSError, ValueError):
                 cgroups |= {Path(seat["dir"]) for seat in json.loads(record.read_text())["group"]["seats"].values()}
-        pids = self.workload_pids()
+        pids = self.workload_pids(trials=True)
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from cluster import Cluster, wait
+from cluster import Cluster, read, wait
 
 CD = 'cd "$HOLDFAST_CHECKPOINT_DIR"; '
 IDLE = "while :; do sleep 0.1; done"
@@ -45,7 +45,7 @@ def warning(cluster, lease):
 
 
 def packs_with(cluster, text):
-    return [pack for pack in cluster.root.glob("n?/checkpoints/chunks/*/*.pack") if text in pack.read_bytes()]
+    return [pack for pack in cluster.root.glob("n?/checkpoints/chunks/*/*.pack") if text in read(pack)]
 
 
 def test_a_gang_survives_a_node_with_all_shards_and_its_replicas_are_rebuilt(cluster):
@@ -54,7 +54,7 @@ def test_a_gang_survives_a_node_with_all_shards_and_its_replicas_are_rebuilt(clu
     mkdir step_5; echo s$HOLDFAST_RANK >step_5/shard$HOLDFAST_RANK; {COMMIT} step_5
     until [ -e {gone} ]; do sleep 0.05; done; exit 1"""
     lease = cluster.lease(script, "--checkpoints", "--nodes", 2, "--retries", 1, "--failover-after=0", gpus="2xh100")
-    wait(lambda: cluster.ok("logs", lease).count("step_5 committed") == 2, "both commits")
+    wait(lambda: cluster.cli("logs", lease).stdout.count("step_5 committed") == 2, "both commits")
     assert "of work and resume from step_5\n" in cluster.ok("show", lease)
     assert "QUIC" in cluster.ok("transfers", lease)
     cluster.node_of(lease, rank=1).power_off()
@@ -89,6 +89,7 @@ def test_the_last_checkpoint_survives_expiry_cap_and_preemption(cluster):
 
     cluster.ok("price", "set", "h100", "3.60")
     spot = submit("--for=1h", "--plan=spot", "--zone=a")
+    cluster.prints(spot, "epoch 1 rank 0 found .")
     for reason, lease in {"expired": submit("--for=5s"), "capped": submit("--for=1h", "--cap=0.01")}.items():
         assert cluster.reaches(lease, "ended")["end_reason"] == reason
         assert download(cluster, lease) == {"rank0": "1"}

@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import tarfile
 
 import pytest
@@ -21,6 +22,7 @@ def test_an_image_is_pinned_cached_and_unbilled(tenant, rental, public, tmp_path
     reference = public.push(first, "team/moving:latest", "--dest-compress-format", "zstd")
     lease = tenant.start("cat /marker; echo $FROM_IMAGE; exec sleep 3600", "--image", reference, "--zone=a", "--zone=b")
     rental.prints(lease, "oneyes")
+    rental.reaches(lease, "active")
     assert "team/moving@sha256:" in tenant.ok("show", lease)
     events = [json.loads(line) for line in rental.ok("--json", "events", "--lease", lease).splitlines()]
     steps = [json.dumps(event["data"]) for event in events]
@@ -143,6 +145,8 @@ def test_dot_dot_in_an_archive_or_a_layer_is_an_error(tenant, rental, tmp_path):
     for name in ("escape.tar", "layered.tar"):
         code, error = tenant.fails(*run_args("true", "--image", tmp_path / name))
         assert code == 126 and "../../../../escaped, and `..` is not allowed" in error
-    assert not [path for path in rental.root.rglob("escaped") if "trash" not in path.parts]
+    # Unlike `rglob`, `os.walk` tolerates the directories that nodes delete meanwhile.
+    found = [parent for parent, directories, files in os.walk(rental.root) if "escaped" in directories + files]
+    assert not [parent for parent in found if "trash" not in parent.split("/")]
     (tmp_path / "text.tar").write_text("not an archive")
     assert "neither an OCI archive" in tenant.fails(*run_args("true", "--image", tmp_path / "text.tar"))[1]

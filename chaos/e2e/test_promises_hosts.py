@@ -4,7 +4,6 @@ A test's name ends in its seed and its fault. Seventeen consecutive seeds cover 
 """
 
 import random
-import time
 
 import pytest
 
@@ -64,7 +63,6 @@ FAULTS = {
 }
 # Sampling finds these, once a second.
 SAMPLED = {"fabric manager down", "NVLink down", "driver mismatch"}
-SAMPLED_S = 3
 # The journal cannot show these, so a workload must not run on their host at all.
 INVISIBLE = {*SAMPLED, "cuInit fails"}
 
@@ -77,6 +75,10 @@ def repair(host, rdma):
     host.sh(f"touch {SOCKET}; [ -e /dev/nvidia-uvm ] || {{ {UVM}; }}")
     host.install_toolkit()
     host.write_spec(host.generate())
+
+
+def grades(cluster, host):
+    return {gpu["grade"] for gpu in cluster.json("gpus")["gpus"] if gpu["uuid"] in host.uuids}
 
 
 def sound_run(host, gpu, rdma):
@@ -125,7 +127,8 @@ def test_blame_on_gpu_hosts(seed, fault, archive):
             assert -payers[lease].balance() == sum(line["amount_micros"] for line in ran)
 
         FAULTS[fault](broken)
-        time.sleep(SAMPLED_S * (fault in SAMPLED))
+        if fault in SAMPLED:
+            wait(lambda: "healthy" not in grades(cluster, broken), "the fault to be sampled")
         pinned = start("--zone=b", "--image", archive)
         for lease in [start("--prefer=zone:b=100", *flags) for flags in ([], ["--image", archive])]:
             judge(lease, [sound] if fault in INVISIBLE else hosts)

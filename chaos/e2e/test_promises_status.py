@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from cluster import HOST, Cluster, wait
+from cluster import HOST, Cluster, read, wait
 from test_promises import SEEDS
 
 # Each rank journals the steps that it finds, and then those that it was told are protected.
@@ -24,13 +24,6 @@ def holders(cluster, content):
     """The nodes whose disks have this content."""
     stores = {node: node.data.glob("checkpoints/chunks/*/*.pack") for node in cluster.nodes}
     return [node for node, packs in stores.items() if any(content in read(pack) for pack in packs)]
-
-
-def read(path):
-    try:
-        return path.read_bytes()
-    except FileNotFoundError:
-        return b""
 
 
 def drained(cluster, draw, flags=()):

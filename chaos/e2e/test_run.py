@@ -184,7 +184,7 @@ def test_exec_has_the_workloads_surroundings_and_a_real_terminal(tenant, rental,
         shell.expect("code130")
         shell.expect("again1")
     running = ["exec", lease, "--", "sh", "-c", "cat /proc/[0-9]*/cmdline; true"]
-    wait(lambda: "3602" not in tenant.ok(*running), "the hangup to end the command")
+    wait(lambda: not re.search("sleep.3602", tenant.ok(*running)), "the hangup to end the command")
 
     other = Tenant(rental, f"{tenant.name}-other")
     assert other.fails("exec", lease, "true")[0] == other.fails("cp", f"{lease}:file", ".")[0] == 65
@@ -197,8 +197,8 @@ def test_exec_has_the_workloads_surroundings_and_a_real_terminal(tenant, rental,
 def test_revoking_a_token_closes_its_terminal(tenant, rental):
     lease = tenant.start("exec sleep 3600")
     with terminal(tenant, "exec", lease) as shell:
-        shell.type("echo $((6 * 7))\n")
-        shell.expect("42")
+        shell.type("echo answer$((6 * 7))\n")
+        shell.expect("answer42")
         [token] = [one for one in rental.json("token", "list")["tokens"] if one.get("tenant") == tenant.name]
         rental.ok("token", "revoke", token["id"])
         shell.expect("revoked")

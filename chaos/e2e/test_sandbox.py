@@ -15,7 +15,7 @@ from cluster import Cluster, processes, wait
 from services import listens
 from tenancy import SCRATCH_MIB, Tenant, await_sandboxes, configure, run_args
 
-TICK = "trap 'echo saved; exit 0' TERM; echo up; while :; do echo >>ticks; sleep 0.05; done"
+TICK = "trap 'echo saved; exit 0' TERM; echo >>ticks; echo up; while :; do echo >>ticks; sleep 0.05; done"
 
 
 @pytest.fixture(params=["process", "sandbox", "image"])
@@ -41,7 +41,7 @@ def test_freeze_thaw_reattach_and_graceful_stop(tenant, rental, mode):
     node, directory = rental.node_of(lease), directory_of(rental, lease)
     seats = json.loads((directory / "supervisor.json").read_text())["group"]["seats"].values()
     node.stop()
-    assert ticking(directory / "work/ticks")
+    wait(lambda: ticking(directory / "work/ticks"), "a tick without the daemon")
     node.start()
     assert tenant.ok("exec", lease, "echo", "attached") == "attached\n"
 
@@ -58,7 +58,8 @@ def test_freeze_thaw_reattach_and_graceful_stop(tenant, rental, mode):
     shown = rental.reaches(lease, "ended")
     assert (shown["epoch"], shown["attempt"], tenant.ok("logs", lease).split()[-1]) == (1, 1, "saved")
     assert not [seat for seat in seats if Path(seat["dir"]).exists()]
-    assert not node.workload_pids()
+    # A supervisor records the exit, which ends the lease, before it exits itself.
+    wait(lambda: not node.workload_pids(), "the supervisor to exit")
     assert str(directory) not in Path("/proc/self/mountinfo").read_text()
 
 
@@ -66,8 +67,8 @@ def test_the_deadline_holds_without_the_daemon(tenant, rental, mode):
     lease = tenant.start(f"setsid sleep 3603 & {TICK}", *mode, "--isolation", "stop")
     rental.prints(lease, "up")
     node = rental.node_of(lease)
+    wait(lambda: any("3603" in processes().get(pid, (0, []))[1] for pid in node.workload_pids()), "the detached child")
     pids = node.workload_pids()
-    assert any("3603" in processes().get(pid, (0, []))[1] for pid in pids)
     node.stop(signal.SIGKILL)
     wait(lambda: processes().keys().isdisjoint(pids), "the deadline")
 
@@ -185,9 +186,10 @@ def test_loopback_ports_are_private_and_gangs_reach_each_other(tenant, rental):
     routes = other.run("busybox ip route")
     assert "default via 198.19.255.2" in routes and "unreachable 169.254.0.0/16" in routes
 
+    # The client reads a file: it exits at the server's EOF, even if a pipe has delivered nothing yet.
     gang = """
         if [ $NODE_RANK = 0 ]; then busybox nc -l -p $MASTER_PORT
-        else until echo hello | busybox nc $MASTER_ADDR $MASTER_PORT; do sleep 0.1; done; fi
+        else echo hello >message; until busybox nc $MASTER_ADDR $MASTER_PORT <message; do sleep 0.1; done; fi
     """
     assert "hello" in other.run(gang, "--nodes", 2, gpus="2xh100")
 
