@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_executor::assignment::RunKey;
-use holdfast_proto::billing::ledger::{DEVICE_TIME, Kind, MINIMUM_TIME};
+use holdfast_proto::billing::ledger::{DEVICE_TIME, Kind, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::{Isolation, LeaseKind};
 use holdfast_proto::placement::Exit;
 use holdfast_proto::tariff::ChargeLine;
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::{Checker, Observation};
 
@@ -49,6 +49,10 @@ struct Run {
     reported_ms: u64,
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
+    /// The attempt is a gang's, and was accepted during an announced restart of one of its nodes.
+    accepted_in_restart: bool,
+    /// All ranks have reported their start.
+    activated: bool,
     partitioned: bool,
     /// The attempt's rate is zero, as on reserved GPUs, so its grace period produces no charge.
     is_unpriced: bool,
@@ -97,6 +101,8 @@ pub(crate) struct Money {
     limited: BTreeSet<TenantId>,
     /// Nodes whose measurements are wrong or gone.
     unreliable: BTreeSet<NodeId>,
+    /// Nodes in an announced restart.
+    restarting: BTreeSet<NodeId>,
     prepaid_micros: i128,
 }
 
@@ -115,23 +121,33 @@ impl Money {
 
     fn accept(&mut self, key: RunKey, accepted_ms: u64) {
         let nodes = self.nodes.get(&key.lease).into_iter().flatten();
-        let ranks = nodes.map(|node| (*node, Rank::default())).collect();
+        let ranks: BTreeMap<_, _> = nodes.map(|node| (*node, Rank::default())).collect();
+        let accepted_in_restart =
+            self.level >= RESILIENCE && ranks.len() > 1 && ranks.keys().any(|node| self.restarting.contains(node));
         self.runs.insert(
             key,
             Run {
                 ranks,
                 accepted_ms,
+                faulted: accepted_in_restart,
+                accepted_in_restart,
                 ..Run::default()
             },
         );
     }
 
     fn charge(&mut self, line: &ChargeLine) -> Result<(), String> {
+        let grace_ms = self.leases.get(&line.lease).map_or(0, |lease| lease.terms.grace.0);
         if let Some(run) = self
             .latest(line.lease, line.epoch)
             .filter(|_| line.meter.as_str() != MINIMUM_TIME)
         {
             run.billed_ms += line.until.since(line.from).0 - line.unpaid.0;
+            // A grace period that is reported late is billed as reported time too.
+            let is_run_time = line.meter.as_str() == REPORTED_TIME && line.until.since(line.from).0 > grace_ms;
+            if is_run_time && run.accepted_in_restart && !run.activated {
+                return Err(format!("{} is billed for waiting for a restarting node", line.lease));
+            }
             run.is_unpriced = line.micros_per_hour == 0;
             if line.meter.as_str() != DEVICE_TIME {
                 run.reported_ms = run.billed_ms;
@@ -224,13 +240,29 @@ impl Money {
 
     fn replay_fault(&mut self, event: &Event, at_ms: u64) {
         match event {
+            _ if let Some(node) = event.reconnected() => drop(self.restarting.remove(&node)),
+            Event::LeaseActivated { lease, epoch, .. } if let Some(run) = self.latest(*lease, *epoch) => {
+                run.activated = true;
+            }
             Event::FieldsSet(set) if let Some((lease, wait_ms)) = set.lease().zip(set.fields.failover_after_ms) => {
                 self.waits.insert(lease, wait_ms > 0);
             }
             Event::SilenceEnded { .. } => self.runs.values_mut().for_each(|run| run.reconnected_ms = Some(at_ms)),
-            // An announced daemon restart counts as a fault only for a gang that is still starting.
-            Event::NodeQuieted { node, .. } => self.fail(*node, |run| run.is_starting_gang()),
+            // A daemon restart counts as a fault only for a gang that is still starting.
+            Event::NodeQuieted { node, .. } => {
+                self.restarting.insert(*node);
+                self.fail(*node, |run| run.is_starting_gang());
+            }
+            Event::NodeRegistered { node, .. } => {
+                self.restarting.remove(node);
+                if self.level >= RESILIENCE {
+                    self.fail(*node, |run| {
+                        run.ranks.len() > 1 && !run.activated && run.stopped_ms.is_none()
+                    });
+                }
+            }
             Event::NodeReturned { node, .. } => {
+                self.restarting.remove(node);
                 for run in self.runs.values_mut() {
                     if run.unreachable.remove(node) {
                         run.reconnected_ms = Some(at_ms);

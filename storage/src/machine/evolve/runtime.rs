@@ -36,6 +36,9 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                     .attempts
                     .insert((*lease, *epoch), Arc::new(AttemptTab::new(placement, at)));
             }
+            if awaits_restart(state, (*lease, *epoch)) {
+                excuse_start(state, (*lease, *epoch));
+            }
         }
         Event::AllocationStarted { lease, epoch, .. } => end_start(state, (*lease, *epoch), at, |tab| {
             if tab.started.get_or_insert(at).since(tab.accepted) >= Span(SILENCE_MS_MIN) {
@@ -140,7 +143,14 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
                 pause_for_restarts(state, key.0, record.at);
             }
         }
-        Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => request_reports(state, *node),
+        Event::NodeRegistered { node, .. } => {
+            // A daemon that had no workloads when it began to stop has announced no downtime.
+            for key in running_on(state, *node) {
+                excuse_start(state, key);
+            }
+            request_reports(state, *node);
+        }
+        Event::NodeReturned { node, .. } => request_reports(state, *node),
         Event::SilenceEnded { since } => {
             for key in state.books.attempts.clone().keys() {
                 change(state, *key, |tab| {
@@ -155,6 +165,14 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
             }
         }
         _ => {}
+    }
+}
+
+/// Makes a starting gang's wait for a restarting node free. Billing starts when the gang is activated.
+fn excuse_start(state: &mut State, key: Key) {
+    let lease = state.leases.get(&key.0).filter(|lease| lease.epoch == key.1);
+    if state.cluster.level >= RESILIENCE && lease.is_some_and(|lease| lease.status == LeaseStatus::Starting) {
+        change(state, key, |tab| tab.faulted |= tab.ranks.len() > 1);
     }
 }
 
