@@ -10,6 +10,7 @@ mod growth;
 mod invoices;
 mod random;
 mod randomized;
+mod restarts;
 mod script;
 mod scripts;
 mod service;

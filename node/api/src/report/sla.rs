@@ -23,13 +23,22 @@ struct Rows {
     rows: BTreeMap<(Month, LeaseId), SlaRow>,
     credits: BTreeMap<(Month, LeaseId), i64>,
     reservations: Vec<ReservationSla>,
+    /// How many of `reservations` precede a clock rewind, which starts a new measurement.
+    rewound: usize,
 }
 
 impl Rows {
     fn record(&mut self, record: Record) {
         let Some(lease) = record.lease() else {
-            if let Record::Lease(month) = record {
-                self.reservations.extend(ReservationSla::of(month, true));
+            if let Record::Lease(month) = record
+                && let Some(row) = ReservationSla::of(month, true)
+            {
+                // A later record corrects the month for a restart that was settled after it closed.
+                let mut known = self.reservations.iter_mut().skip(self.rewound);
+                match known.find(|known| known.reservation == row.reservation) {
+                    Some(known) => *known = row,
+                    None => self.reservations.push(row),
+                }
             }
             return;
         };
@@ -129,6 +138,7 @@ pub(super) fn of_month(ledger: &Ledger<'_>, scope: &Scope, month: Month) -> Resu
         {
             let rest = ledger.state.books.month_end(month).since(entry.until);
             rows.reservations.retain(|row| row.down_ms < rest.0);
+            rows.rewound = rows.reservations.len();
         }
         rows.record(record);
     })?;

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use holdfast_proto::billing::ledger::{LeaseMonth, Uptime};
 use holdfast_proto::billing::money::scale;
+use holdfast_proto::billing::month::Month;
 use holdfast_proto::device::Grade;
-use holdfast_proto::id::DeviceId;
+use holdfast_proto::id::{DeviceId, ReservationId};
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::Window;
@@ -29,10 +30,47 @@ pub(in crate::machine) struct Coverage {
     /// outage.
     served: u64,
     lost: u64,
-    /// The start of the open month's availability measurement, shifted forward by excused downtime, and the time served
-    /// before that month.
-    month: (Timestamp, Span),
+    /// The end of the last closed month, or else the start of the measurement.
+    posted: Timestamp,
+    /// Downtime before and after the latest month end. A month closes some time after it ends, and a restart across
+    /// its end may be settled later still.
+    months: [Downtime; 2],
+}
+
+/// One month's downtime, in GPU-milliseconds. Its layout is frozen once released.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(in crate::machine) struct Downtime {
+    from: Timestamp,
+    total: u64,
+    /// The part of `total` that belongs to the latest outage.
+    latest: u64,
+    /// Time that counts as neither available nor down.
+    excused: u64,
     outages: u32,
+}
+
+impl Downtime {
+    fn new(from: Timestamp) -> Self {
+        Self {
+            from,
+            ..Self::default()
+        }
+    }
+
+    fn lose(&mut self, gpu_ms: u64) {
+        self.outages += u32::from(gpu_ms > 0 && self.latest == 0);
+        self.total += gpu_ms;
+        self.latest += gpu_ms;
+    }
+
+    /// Shortens the latest outage by up to `gpu_ms`, and returns by how much.
+    fn recover(&mut self, gpu_ms: u64) -> u64 {
+        let recovered = gpu_ms.min(self.latest);
+        self.total -= recovered;
+        self.latest -= recovered;
+        self.outages -= u32::from(recovered > 0 && self.latest == 0 && self.outages > 0);
+        recovered
+    }
 }
 
 impl Coverage {
@@ -46,8 +84,8 @@ impl Coverage {
             before: (at, gpus),
             served: had.0.saturating_mul(gpus.into()),
             lost: 0,
-            month: (at, had),
-            outages: 0,
+            posted: at,
+            months: [Downtime::new(at); 2],
         }
     }
 
@@ -62,15 +100,32 @@ impl Coverage {
             .map_or(0, |part| part.length().0)
     }
 
-    fn lose(&mut self, gpu_ms: u64) {
-        self.outages += u32::from(gpu_ms > 0 && self.lost == 0);
-        self.lost += gpu_ms;
+    /// Returns the GPU time of an interval in each of the two months.
+    fn by_month(&self, gpus: u64, from: Timestamp, until: Timestamp) -> [u64; 2] {
+        let end = self.months[1].from;
+        [
+            self.within(from, until.min(end)) * gpus,
+            self.within(from.max(end), until) * gpus,
+        ]
+    }
+
+    /// Shortens the latest outage by up to `gpu_ms`, of which `early` precede the month end. Returns each month's part.
+    fn recover(&mut self, gpu_ms: u64, early: u64) -> [u64; 2] {
+        let gpu_ms = gpu_ms.min(self.lost);
+        self.lost -= gpu_ms;
+        // Reports give exact durations but approximate times, so one month's excess goes to the other.
+        let early = early.min(self.months[0].latest);
+        let late = self.months[1].recover(gpu_ms.saturating_sub(early));
+        [self.months[0].recover(gpu_ms - late), late]
     }
 
     fn advanced(mut self, at: Timestamp) -> Self {
         let elapsed = self.within(self.counted, at);
         self.served += elapsed * u64::from(self.up);
-        self.lose(elapsed * u64::from(self.gpus - self.up));
+        let [early, late] = self.by_month(u64::from(self.gpus - self.up), self.counted, at);
+        self.lost += early + late;
+        self.months[0].lose(early);
+        self.months[1].lose(late);
         self.counted = self.counted.max(at);
         self
     }
@@ -89,7 +144,7 @@ impl Coverage {
         // After a cluster outage, it takes a moment to detect nodes that are still down. Count a new outage only after
         // full availability for `SILENCE_MS_MIN`, the shortest gap that counts as a cluster outage.
         if before.1 == self.gpus && at.since(before.0) >= Span(SILENCE_MS_MIN) {
-            self.lost = 0;
+            (self.lost, self.months[0].latest, self.months[1].latest) = (0, 0, 0);
         }
     }
 
@@ -103,33 +158,30 @@ impl Coverage {
     /// Backdates a loss of GPUs from its detection time `at` to the time of the `fault`.
     pub(in crate::machine) fn backdate(&mut self, at: Timestamp, fault: Timestamp) {
         if self.counted == at && self.before.1 > self.up {
-            let fault = fault.max(self.before.0).max(self.month.0).min(at);
+            let fault = fault.max(self.before.0).max(self.posted).min(at);
             let elapsed = self.within(fault, at);
             self.served = self.served.saturating_sub(elapsed * u64::from(self.before.1));
-            self.lost = self.lost.saturating_sub(elapsed * u64::from(self.gpus - self.before.1));
-            self.outages -= u32::from(self.lost == 0 && self.before.1 < self.gpus && elapsed > 0 && self.outages > 0);
+            let [early, late] = self.by_month(u64::from(self.gpus - self.before.1), fault, at);
+            self.recover(early + late, early);
             self.counted = fault;
         }
     }
 
     /// Reclassifies GPU time of the latest outage as available, because a workload is known to have run during it.
-    pub(in crate::machine) fn prove(&mut self, gpu_ms: u64, at: Timestamp) {
+    pub(in crate::machine) fn prove(&mut self, gpus: u64, from: Timestamp, ran: Span, at: Timestamp) {
         *self = self.advanced(at);
-        let proved = gpu_ms.min(self.lost);
-        (self.served, self.lost) = (self.served + proved, self.lost - proved);
-        self.outages -= u32::from(proved > 0 && self.lost == 0 && self.outages > 0);
+        let [early, _] = self.by_month(gpus, from, from.plus(ran));
+        self.served += (ran.0 * gpus).min(self.lost);
+        self.recover(ran.0 * gpus, early);
     }
 
     /// Excludes `gpus` GPUs' share of the latest outage from the availability measurement. The time stays unbilled, so
     /// it needs no funds.
     pub(in crate::machine) fn excuse(&mut self, gpus: u64, from: Timestamp, until: Timestamp) {
-        let excused = (self.within(from, until) * gpus).min(self.lost);
-        if excused > 0 {
-            let span = Span(excused.div_ceil(u64::from(self.gpus))).min(self.uptime(until).down);
-            self.month.0 = self.month.0.max(self.window.from).plus(span);
-            self.lost -= excused;
-            self.outages -= u32::from(self.lost == 0 && self.outages > 0);
-        }
+        let [early, late] = self.by_month(gpus, from, until);
+        let [early, late] = self.recover(early + late, early);
+        self.months[0].excused += early;
+        self.months[1].excused += late;
     }
 
     /// Excuses the interval that was just [skipped](Self::skip), at most once, unless it exceeded the maximum announced
@@ -142,11 +194,19 @@ impl Coverage {
         }
     }
 
+    /// Counts downtime after `end` towards the next month. Idempotent.
+    pub(in crate::machine) fn split(&mut self, end: Timestamp) {
+        if self.months[1].from < end {
+            let (mut ended, mut next) = (self.months[1], Downtime::new(end));
+            // Time after `end` is already counted only if the cluster was down across several month ends.
+            next.lose(ended.recover(self.within(end, self.counted) * u64::from(self.gpus)));
+            self.months = [ended, next];
+        }
+    }
+
     pub(in crate::machine) fn open_month(&mut self, start: Timestamp) {
         *self = self.advanced(start);
-        self.month = (start, self.served(start));
-        let was_down = self.up < self.gpus || self.counted > start;
-        self.outages = u32::from(was_down && self.lost > 0);
+        self.posted = start;
     }
 
     /// Returns the billable time: available GPU time divided by the number of reserved GPUs.
@@ -159,14 +219,23 @@ impl Coverage {
         served
     }
 
-    fn uptime(&self, at: Timestamp) -> Uptime {
-        let covered = self.within(self.month.0, at);
-        let down = covered.saturating_sub(self.served(at).0.saturating_sub(self.month.1.0));
-        Uptime {
-            covered: Span(covered),
-            down: Span(down),
-            outages: if down > 0 { self.advanced(at).outages.max(1) } else { 0 },
-        }
+    /// Returns the availability before the latest month end, and from then until `at`.
+    fn uptimes(&self, at: Timestamp) -> [Uptime; 2] {
+        let ([early, late], gpus) = (self.advanced(at).months, u64::from(self.gpus));
+        [(early, late.from), (late, at)].map(|(month, until)| {
+            let covered = self.within(month.from, until).saturating_sub(month.excused / gpus);
+            let down = month.total.div_ceil(gpus).min(covered);
+            Uptime {
+                covered: Span(covered),
+                down: Span(down),
+                outages: if down > 0 { month.outages.max(1) } else { 0 },
+            }
+        })
+    }
+
+    /// Returns the availability in the last closed month, until the next one ends.
+    pub(in crate::machine) fn closed_uptime(&self) -> Option<Uptime> {
+        (self.posted == self.months[1].from).then(|| self.uptimes(self.posted)[0])
     }
 }
 
@@ -238,16 +307,37 @@ impl State {
             .any(|coverage| coverage.within(from, until) > 0)
     }
 
-    /// Returns the month-to-date availability of every reservation that has begun.
+    /// Returns the month-to-date availability of every reservation that has begun. If the open month has ended before
+    /// `at`, the next month follows it.
     #[doc(hidden)]
     pub fn reservation_months(&self, at: Timestamp) -> impl Iterator<Item = LeaseMonth> {
-        self.books.coverage.iter().filter_map(move |(id, coverage)| {
-            Some(LeaseMonth {
-                item: self.books.bookings.get(id)?.item.clone(),
-                month: self.books.month()?,
-                uptime: Some(coverage.uptime(at)).filter(|uptime| uptime.covered > Span(0))?,
-                bill: None,
-            })
+        let open = self.books.month().unwrap_or_default();
+        self.books.coverage.iter().flat_map(move |(id, coverage)| {
+            let [early, late] = coverage.uptimes(at);
+            let has_ended = coverage.months[1].from >= self.books.month_end(open);
+            let (current, next) = if has_ended {
+                (early, late)
+            } else {
+                (late, Uptime::default())
+            };
+            [(open, current), (open.next(), next)]
+                .into_iter()
+                .filter(|(_, uptime)| uptime.covered > Span(0))
+                .filter_map(move |(month, uptime)| self.reservation_month(*id, month, uptime))
+        })
+    }
+
+    pub(in crate::machine) fn reservation_month(
+        &self,
+        id: ReservationId,
+        month: Month,
+        uptime: Uptime,
+    ) -> Option<LeaseMonth> {
+        Some(LeaseMonth {
+            item: self.books.bookings.get(&id)?.item.clone(),
+            month,
+            uptime,
+            bill: None,
         })
     }
 }

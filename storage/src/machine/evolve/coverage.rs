@@ -1,6 +1,7 @@
 //! Folds the availability of reserved GPUs.
 
 use holdfast_proto::billing::ledger::{REPORTED_TIME, Record, Subject};
+use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{NodeId, ReservationId};
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
@@ -14,6 +15,12 @@ use super::super::state::{Placement, State};
 /// Records the availability of a month or a reservation that ends with this event. Must run before the billing fold
 /// closes either.
 pub(super) fn close(state: &mut State, record: &EventRecord) {
+    if let Some(month) = state.books.month().filter(|_| !state.reservations.is_empty()) {
+        let end = state.books.month_end(month);
+        if end <= record.at {
+            change_all(state, |coverage| coverage.split(end));
+        }
+    }
     let (end, only) = match &record.event {
         Event::MonthClosed { month, .. } => (state.books.month_end(*month), None),
         Event::ReservationCharged(charge) => (record.at, Some(Subject::Reservation(charge.reservation))),
@@ -71,9 +78,22 @@ fn change_idle(state: &mut State, on: Option<NodeId>, change: impl Fn(&mut Cover
             }
         }
         idle.retain(|device| on.is_none() || state.devices.get(device).map(|slot| slot.node) == on);
-        if let Some(coverage) = state.books.coverage.get_mut(id) {
-            change(coverage, idle.len() as u64);
-        }
+        revise(state, *id, |coverage| change(coverage, idle.len() as u64));
+    }
+}
+
+/// Reclassifies past downtime. If that changes the last closed month, posts a record that supersedes its availability.
+fn revise(state: &mut State, id: ReservationId, change: impl FnOnce(&mut Coverage)) {
+    let Some(coverage) = state.books.coverage.get_mut(&id) else {
+        return;
+    };
+    let posted = coverage.closed_uptime();
+    change(coverage);
+    let revised = coverage.closed_uptime().filter(|uptime| Some(*uptime) != posted);
+    if let Some((uptime, open)) = revised.zip(state.books.month())
+        && let Some(month) = state.reservation_month(id, Month(open.0.saturating_sub(1)), uptime)
+    {
+        state.books.post(Record::Lease(month));
     }
 }
 
@@ -129,10 +149,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                 && let Some(id) = state.claim_of(line.lease) =>
         {
             let placement = state.leases.get(&line.lease).and_then(|lease| lease.placement.as_ref());
-            let gpu_ms = meter::charged(line).0 * u64::from(placement.map_or(0, Placement::devices));
-            if let Some(coverage) = state.books.coverage.get_mut(&id) {
-                coverage.prove(gpu_ms, at);
-            }
+            let (gpus, ran) = (u64::from(placement.map_or(0, Placement::devices)), meter::charged(line));
+            revise(state, id, |coverage| coverage.prove(gpus, line.from, ran, at));
         }
         _ => {}
     }

@@ -1,0 +1,133 @@
+//! Billing and availability when a restart or an election overlaps a gang's start or a month end.
+
+use std::collections::BTreeMap;
+
+use holdfast_proto::billing::ledger::Record;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::LEVEL_MAX;
+
+use super::billing::{TestCluster, audit, records};
+
+const JANUARY: Month = Month(57 * 12);
+const ANNOUNCE: &str = "quiet-node node=n2 span=120";
+const REGISTER: &str = "register-node node=n2 incarnation=2 replaces=1";
+
+/// Starts 100 s before February. One GPU costs a cent a second.
+fn cluster() -> TestCluster {
+    TestCluster::new(JANUARY.end().0 - 100_000, "8xh100", "h100:36", LEVEL_MAX)
+}
+
+fn reserved() -> TestCluster {
+    let mut sim = cluster();
+    sim.apply("reserve-devices devices=2 on=n2:0/n3:0 for=2628000 fields={'months':1}");
+    sim
+}
+
+/// Returns the reservation's measured time, downtime and outages in each month.
+fn months(sim: &TestCluster) -> Vec<(u64, u64, u32)> {
+    assert_eq!(audit(sim.state()), Ok(()));
+    let posted = records(sim.state()).into_iter().filter_map(|record| match record {
+        Record::Lease(row) if row.item.lease().is_none() => Some(row),
+        _ => None,
+    });
+    let mut latest = BTreeMap::new();
+    for row in posted.chain(sim.state().reservation_months(Timestamp(sim.0.now_ms))) {
+        latest.insert(row.month, (row.uptime.covered.0, row.uptime.down.0, row.uptime.outages));
+    }
+    latest.into_values().collect()
+}
+
+#[test]
+fn a_starting_gang_does_not_pay_while_a_node_restarts() {
+    for (before, after, micros) in [
+        (ANNOUNCE, REGISTER, 0),
+        (ANNOUNCE, "keep-time", 0),
+        ("keep-time", REGISTER, 0),
+        ("keep-time", "keep-time", 600_000),
+    ] {
+        let mut sim = cluster();
+        sim.apply("create-lease devices=2");
+        let lease = *sim.state().leases.keys().next().unwrap();
+        sim.apply(&format!("commit-placement lease={lease} on=n2:0/n3:0"));
+        sim.apply(&format!("report-prepared lease={lease} node=n2"));
+        sim.apply(before);
+        sim.apply(&format!("report-prepared lease={lease} node=n3"));
+        sim.apply(&format!("report-started lease={lease} node=n3"));
+        sim.wait(30);
+        sim.apply(after);
+        sim.apply(&format!("report-exited lease={lease} node=n2 exit=not-started"));
+        let time = "fields={'run_time':{'alive':30000,'frozen':0}}";
+        sim.apply(&format!("report-exited lease={lease} node=n3 exit=stopped {time}"));
+        let charged = sim.state().leases.get(&lease).unwrap().meter.charged_micros;
+        assert_eq!(charged, micros, "{before}, {after}");
+    }
+}
+
+#[test]
+fn an_election_that_delays_the_close_moves_no_downtime_between_months() {
+    let mut sim = reserved();
+    sim.wait(90);
+    sim.apply("mark-node-unreachable node=n2");
+    sim.wait(9);
+    sim.0.now_ms += 3_000;
+    sim.apply("return-node node=n2 generation=1");
+    sim.apply("tick");
+    sim.wait(8);
+    assert_eq!(months(&sim), [(100_000, 5_000, 1), (10_000, 1_000, 1)]);
+}
+
+#[test]
+fn an_announced_loss_of_quorum_is_no_outage_in_either_month() {
+    let register = "register-node node=n1 incarnation=2 replaces=1";
+    for (first, second) in [("tick", register), (register, "tick")] {
+        let mut sim = reserved();
+        sim.wait(90);
+        sim.apply("set value={'node-lease':{'stopping':['n-1','i-0000000000000001']}} as=n1");
+        sim.0.now_ms += 30_000;
+        sim.apply(first);
+        sim.apply(second);
+        sim.wait(10);
+        assert_eq!(months(&sim), [(90_000, 0, 0), (10_000, 0, 0)], "{first}");
+    }
+}
+
+#[test]
+fn a_restart_across_a_month_end_is_an_outage_only_with_a_reboot() {
+    for (is_busy, boot, expected) in [
+        (false, "", [(95_000, 0, 0), (20_000, 0, 0)]),
+        (true, "", [(100_000, 0, 0), (30_000, 0, 0)]),
+        (false, " boot=2", [(100_000, 5_000, 1), (30_000, 10_000, 1)]),
+    ] {
+        let mut sim = reserved();
+        let lease = is_busy.then(|| {
+            sim.apply("create-lease devices=1 plan=reserved");
+            let lease = *sim.state().leases.keys().next().unwrap();
+            sim.place(lease, "n2:0");
+            lease
+        });
+        sim.wait(90);
+        sim.apply(ANNOUNCE);
+        sim.wait(30);
+        sim.apply(&format!("{REGISTER}{boot}"));
+        if let Some(lease) = lease {
+            let time = "fields={'run_time':{'alive':120000,'frozen':0}}";
+            sim.apply(&format!("report-started lease={lease} node=n2 {time}"));
+        }
+        sim.wait(10);
+        assert_eq!(months(&sim), expected);
+    }
+}
+
+#[test]
+fn an_outage_across_two_month_ends_counts_in_three_months() {
+    let mut sim = reserved();
+    sim.wait(90);
+    sim.0.now_ms = JANUARY.next().end().0 + 20_000;
+    sim.apply("tick");
+    let february = 28 * 86_400_000;
+    assert_eq!(
+        months(&sim),
+        [(100_000, 10_000, 1), (february, february, 1), (20_000, 20_000, 1)]
+    );
+}
