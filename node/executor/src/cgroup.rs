@@ -38,6 +38,9 @@ const CREATE_TRIES: u32 = 32;
 /// Interval for polling the freezer state.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// Interval for repeating a freeze request. Each one visits every task, so it is longer than the poll interval.
+pub(crate) const REFREEZE_MS: u64 = 10;
+
 /// A cgroup's directory in one hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CgroupDir {
@@ -162,15 +165,20 @@ impl Group {
     }
 
     /// Freezes the cgroup and waits until the kernel reports it frozen.
+    ///
+    /// A v1 freezer stalls in `FREEZING` if a task begins to wait for a frozen `vfork` child just after the request, so
+    /// the request is repeated. Unlike runc, this never thaws in between, which would let a fenced workload run.
     pub fn freeze(&self, timeout_ms: u64) -> Result<(), FreezeError> {
         let cgroup = self.seats.get("freezer").ok_or(FreezeError::NoFreezer)?;
         let (file, text) = match cgroup.version {
             Version::V1 => ("freezer.state", "FROZEN"),
             Version::V2 => ("cgroup.freeze", "1"),
         };
-        fs::write(cgroup.dir.join(file), text).map_err(FreezeError::Write)?;
         // Count polls, not elapsed time, so that a descheduled supervisor does not time out early.
-        for _ in 0..=timeout_ms {
+        for poll in 0..=timeout_ms {
+            if poll.is_multiple_of(REFREEZE_MS) {
+                fs::write(cgroup.dir.join(file), text).map_err(FreezeError::Write)?;
+            }
             if self.is_frozen() {
                 return Ok(());
             }

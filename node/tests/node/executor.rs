@@ -26,6 +26,7 @@ use holdfast_executor::{isolation, procfs};
 use holdfast_proto::placement::Exit;
 use rustix::process::Signal;
 
+mod freeze;
 mod grace;
 mod launch;
 mod limits;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::clock::boot_ms;
 use super::lifecycle::Phase;
 use super::record::{self, Identity};
-use crate::cgroup::Group;
+use crate::cgroup::{Group, REFREEZE_MS};
 
 /// A run can be paused if its directory has this file at its launch.
 pub const MARKER_FILE: &str = "pausable";
@@ -66,6 +66,8 @@ pub(super) struct PauseServer {
     listener: Option<UnixListener>,
     /// The current pause and its deadline.
     held: Option<(UnixStream, u64)>,
+    /// When to repeat the current pause's freeze request, while it is incomplete.
+    refreeze_ms: Option<u64>,
 }
 
 impl PauseServer {
@@ -78,7 +80,11 @@ impl PauseServer {
         let listener = (group.can_freeze() && directory.join(MARKER_FILE).exists())
             .then(bind)
             .transpose()?;
-        Ok(Self { listener, held: None })
+        Ok(Self {
+            listener,
+            held: None,
+            refreeze_ms: None,
+        })
     }
 
     pub(super) fn fd(&self) -> Option<BorrowedFd<'_>> {
@@ -87,7 +93,9 @@ impl PauseServer {
     }
 
     pub(super) fn next_ms(&self) -> Option<u64> {
-        self.held.as_ref().map(|(_, until_ms)| *until_ms)
+        self.held
+            .as_ref()
+            .map(|(_, until_ms)| self.refreeze_ms.unwrap_or(u64::MAX).min(*until_ms))
     }
 
     /// Notifies the client that its pause is over. Call it before any thaw.
@@ -104,6 +112,8 @@ impl PauseServer {
                 if matches!(phase, Phase::Running | Phase::Stopping { .. }) {
                     let _ = group.thaw();
                 }
+            } else if self.refreeze_ms.is_some_and(|due_ms| boot_ms() >= due_ms) {
+                self.request_freeze(group);
             }
         } else if let Some(Ok((mut stream, _))) = self.listener.as_ref().map(UnixListener::accept)
             && is_running
@@ -112,9 +122,13 @@ impl PauseServer {
                 .and_then(|()| stream.write_all(b"1"))
                 .is_ok()
         {
-            // Do not block: the client waits for the freeze to complete.
-            let _ = group.freeze(0);
+            self.request_freeze(group);
             self.held = Some((stream, boot_ms() + PAUSE_MS_MAX));
         }
+    }
+
+    /// Does not block: the client waits for the freeze to complete.
+    fn request_freeze(&mut self, group: &Group) {
+        self.refreeze_ms = group.freeze(0).is_err().then(|| boot_ms() + REFREEZE_MS);
     }
 }
