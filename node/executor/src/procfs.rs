@@ -8,6 +8,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::sync::OnceLock;
 
 use procfs::net::TcpState;
 use procfs::process::{FDTarget, Process};
@@ -26,7 +27,13 @@ pub struct ProcessStat {
 
 /// The kernel's random boot id, or an empty string if `/proc` does not provide it.
 pub fn boot_id() -> String {
-    procfs::sys::kernel::random::boot_id().unwrap_or_default()
+    // Cached, so that running out of file descriptors later does not look like a reboot.
+    static ID: OnceLock<String> = OnceLock::new();
+    let known = ID.get().or_else(|| {
+        let id = procfs::sys::kernel::random::boot_id().ok()?;
+        Some(ID.get_or_init(|| id))
+    });
+    known.cloned().unwrap_or_default()
 }
 
 /// State, parent and start time of a process; `None` when there is no such process.

@@ -56,7 +56,11 @@ impl ProcessTree {
         }
         let mut before: Option<Vec<i32>> = None;
         for _ in 0..=timeout_ms {
-            let members = self.members().unwrap_or_default();
+            // A failed scan does not show that anything has stopped.
+            let Some(members) = self.members() else {
+                thread::sleep(SCAN_INTERVAL);
+                continue;
+            };
             let pids: Vec<i32> = members.keys().copied().collect();
             let stopped = members.values().all(|stat| matches!(stat.state, 'T' | 't'));
             // A process can fork before SIGSTOP arrives, so require two identical scans.
