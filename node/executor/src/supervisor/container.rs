@@ -89,10 +89,13 @@ pub(super) fn outcome(run_dir: &Path) -> Result<Pid, i32> {
     if run_dir.join(NOTICE_FILE).exists() {
         return Err(libc::EACCES);
     }
-    // Without the file, the daemon accepts the exit code.
-    drop(fs::write(run_dir.join(NOT_STARTED_FILE), ""));
+    // Without the file, the daemon accepts the exit code. It takes an inode and a block, so it also detects a full disk,
+    // which may have room again by the daemon's trial. An image could forge ENOSPC in runc's log.
+    let is_disk_full =
+        fs::write(run_dir.join(NOT_STARTED_FILE), "\n").is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
     Err(match read(LOG_FILE) {
         log if is_missing(&log) => libc::ENOENT,
+        _ if is_disk_full => libc::ENOSPC,
         log if log.is_empty() && !bundle.join(FULL_FILE).exists() => libc::EIO,
         log if !is_about_hook(&log) => libc::EACCES,
         _ => {
@@ -121,4 +124,27 @@ fn enter_bundle(run_dir: &Path) -> io::Result<()> {
     mount(Some("tmpfs"), STAGE, Some("tmpfs"), MsFlags::MS_NOSUID, options)?;
     mount(Some(STAGE), &bundle, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     std::env::set_current_dir(STAGE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_runc_failure_is_the_nodes_only_if_the_disk_is_full() {
+        for (log, is_full, expected) in [
+            ("mkdir /data: no space left on device", true, libc::ENOSPC),
+            ("mkdir /data: no space left on device", false, libc::EACCES),
+            ("exec: pyhton: not found", true, libc::ENOENT),
+        ] {
+            let run = tempfile::tempdir().unwrap();
+            let bundle = run.path().join(BUNDLE_DIR);
+            fs::create_dir(&bundle).unwrap();
+            fs::write(bundle.join(LOG_FILE), log).unwrap();
+            if is_full {
+                std::os::unix::fs::symlink("/dev/full", run.path().join(NOT_STARTED_FILE)).unwrap();
+            }
+            assert_eq!(outcome(run.path()), Err(expected), "{log}");
+        }
+    }
 }
