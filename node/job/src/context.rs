@@ -185,10 +185,10 @@ impl Parts {
         runs
     }
 
-    /// Fails if writing this much would use the space that is reserved for the Raft log.
+    /// Fails if writing this much would use the space or inodes reserved for the Raft log.
     pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
         match Linux.room(&self.runs) {
-            room if room > bytes => Ok(()),
+            room if room > bytes => crate::scratch::Disk::of(self).check_inodes(),
             room => Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 format!("the node's disk has only {} left", size(room)),

@@ -110,8 +110,8 @@ pub(crate) fn claim(parts: &Parts, run: RunKey, devices: &[DeviceId]) -> io::Res
     Ok(())
 }
 
-/// Loads a bitstream from a run's working directory into each of its devices. An error is attributed to the tenant.
-/// Blocks.
+/// Loads a bitstream from a run's working directory into each of its devices. A node fault has the kind
+/// [`tool::NODE_LACKS`], and a full disk `StorageFull`. Blocks.
 pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &str) -> io::Result<()> {
     let work = Dir::open(&parts.directory(run).join(WORK_DIR), None)?;
     for id in devices {
@@ -133,9 +133,18 @@ pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &s
         let copied = File::create(&copy).and_then(|mut file| io::copy(&mut source.take(bytes), &mut file));
         let loaded = copied.and_then(|_| board.run(parts, script, Some(&copy)));
         drop(fs::remove_file(copy));
-        loaded.map_err(|error| failed(format!("device {id}"), &error))?;
+        loaded.map_err(|error| io::Error::new(load_error_kind(&error), failed(format!("device {id}"), &error)))?;
     }
     Ok(())
+}
+
+/// Classifies a failure to copy a bitstream or run the loader. A bitstream can make the loader fail or time out, but a
+/// failed system call is the node's fault.
+fn load_error_kind(error: &io::Error) -> io::ErrorKind {
+    match error.raw_os_error() {
+        None | Some(nix::libc::ENOSPC) => error.kind(),
+        Some(_) => tool::NODE_LACKS,
+    }
 }
 
 /// Resets devices whose run has ended. Loops until the node shuts down.
@@ -165,5 +174,26 @@ pub(crate) fn sweep(parts: &Weak<Parts>) {
         }
         drop(parts);
         std::thread::sleep(SWEEP_EVERY);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_loader_that_ran_can_blame_the_tenant() {
+        for (shell, script, expected) in [
+            ("/bin/sh", "exit 1", io::ErrorKind::Other),
+            ("/bin/sh", "/absent/loader", tool::NODE_LACKS),
+            ("/bin/sh", "/dev/null", tool::NODE_LACKS),
+            ("/absent/sh", "true", tool::NODE_LACKS),
+        ] {
+            let mut command = tool::command(Path::new(shell), Path::new("/"));
+            let error = tool::run(command.args(["-c", script]), || Ok(())).unwrap_err();
+            assert_eq!(load_error_kind(&error), expected, "{shell} -c {script}");
+        }
+        let full = io::Error::from_raw_os_error(nix::libc::ENOSPC);
+        assert_eq!(load_error_kind(&full), io::ErrorKind::StorageFull);
     }
 }

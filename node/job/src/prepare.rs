@@ -29,7 +29,7 @@ use crate::context::{Parts, printable};
 use crate::devices::Devices;
 use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
-use crate::scratch::{quota, storage};
+use crate::scratch::{is_filled_by_others, quota, storage};
 use crate::secret::Values;
 use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
@@ -118,9 +118,10 @@ impl RunRequirements {
             self.request.work.allocation.rank,
         );
         // A first start that fills the disk may be too large for any node. Move it only if the disk was already nearly
-        // full, or its workspace or saved image has fit somewhere before.
+        // full, other data has filled it, or its workspace or saved image has fit somewhere before.
         let may_fit = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
-        let may_move = !self.first || (may_fit && !self.has_failed_here(parts));
+        let run = self.request.run;
+        let may_move = || !self.first || (!self.has_failed_here(parts) && (may_fit || is_filled_by_others(parts, run)));
         let mut tries = 0;
         let filled = loop {
             if let Some(error) = unrestored {
@@ -136,7 +137,7 @@ impl RunRequirements {
             let is_full = || preparation.is_disk_full.get() || parts.check_room(0).is_err();
             match filled {
                 // Another node may do better.
-                Err(error) if error.kind() == NODE_LACKS || (may_move && is_full()) => {
+                Err(error) if error.kind() == NODE_LACKS || (is_full() && may_move()) => {
                     return Err(error);
                 }
                 // Move a service instance rather than fail it: its replacement would be placed here again.
@@ -154,13 +155,10 @@ impl RunRequirements {
             }
             std::thread::sleep(Duration::from_millis(250 << tries.min(6)));
         };
-        let programmed = filled.and_then(|setup| {
-            let load = |path: &String| {
-                fpga::program(parts, self.request.run, &self.request.work.allocation.devices, path)
-                    .map_err(|error| failed(format!("cannot load bitstream {path}"), &error))
-            };
-            self.job.bitstream.iter().try_for_each(load).map(|()| setup)
-        });
+        let programmed = match filled {
+            Ok(setup) => self.load_bitstream(parts, may_move)?.map_or(Ok(setup), Err),
+            unfilled => unfilled,
+        };
         let mut setup = programmed.unwrap_or_else(|error| Setup {
             failure: Some(printable(&error.to_string())),
             ..Setup::default()
@@ -174,6 +172,23 @@ impl RunRequirements {
             _ => Stdin::Null,
         };
         record::write_atomic(&self.request.folder, SETUP_FILE, &setup)
+    }
+
+    /// Programs the run's FPGAs. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it, which a full disk
+    /// does if `may_move`.
+    fn load_bitstream(&self, parts: &Parts, may_move: impl FnOnce() -> bool) -> io::Result<Option<io::Error>> {
+        let Some(path) = &self.job.bitstream else {
+            return Ok(None);
+        };
+        let Err(error) = fpga::program(parts, self.request.run, &self.request.work.allocation.devices, path) else {
+            return Ok(None);
+        };
+        let is_full = error.kind() == io::ErrorKind::StorageFull || parts.check_room(0).is_err();
+        let described = failed(format!("cannot load bitstream {path}"), &error);
+        match error.kind() == NODE_LACKS || (is_full && may_move()) {
+            true => Err(described),
+            false => Ok(Some(described)),
+        }
     }
 
     fn fill(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {

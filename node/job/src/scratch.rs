@@ -31,7 +31,7 @@ use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, TenantId};
 use tokio::sync::watch::Sender;
 
-pub(crate) use self::pressure::{is_disk_to_blame, watch};
+pub(crate) use self::pressure::{is_disk_to_blame, is_filled_by_others, watch};
 use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, USED_LINKS, size};
 use crate::lock;
 
@@ -102,6 +102,17 @@ impl Disk {
     /// Below 20 % free, or 20 GiB on a large disk, old files are evicted.
     pub(crate) fn is_under_pressure(self) -> bool {
         self.free < (self.total / 5).min(20 << 30)
+    }
+
+    /// Fails if free inodes are below the hard threshold.
+    pub(crate) fn check_inodes(self) -> io::Result<()> {
+        match self.inode_bytes > 0 && self.free < self.floor() {
+            true => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "the node's disk has too few inodes left",
+            )),
+            false => Ok(()),
+        }
     }
 
     /// Whether `bytes` more fit without triggering eviction.

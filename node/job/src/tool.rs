@@ -24,7 +24,7 @@ const PASSED: [&str; 6] = [
 const OUTPUT_BYTES_MAX: u64 = 8 << 20;
 /// The kind of an error in this node's configuration.
 pub(crate) const NODE_LACKS: io::ErrorKind = io::ErrorKind::Unsupported;
-/// A wrapper's exit code when it cannot start its program. The dynamic loader's is 127.
+/// A wrapper's exit code when it cannot start its program. A shell's is 126 or 127, and the dynamic loader's is 127.
 pub(crate) const EXIT_NOT_STARTED: i32 = 125;
 const POLL: Duration = Duration::from_millis(10);
 
@@ -105,7 +105,7 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
     match status.success() {
         true => Ok(output),
         false => {
-            let did_not_start = matches!(status.code(), Some(EXIT_NOT_STARTED | 127));
+            let did_not_start = matches!(status.code(), Some(EXIT_NOT_STARTED..=127));
             let kind = if did_not_start {
                 NODE_LACKS
             } else {

@@ -57,6 +57,16 @@ impl Usage {
             .unwrap_or(u64::MAX)
     }
 
+    /// Whether the tenant uses too little to be blamed for a full disk.
+    fn is_modest(&self, disk: Disk) -> bool {
+        self.total() <= self.allowance(disk.total / 2).max(disk.floor())
+    }
+
+    /// Whether it is modest, and other data takes more than half of the disk.
+    fn is_displaced(&self, disk: Disk) -> bool {
+        self.is_modest(disk) && disk.free.saturating_add(self.total()) < disk.total / 2
+    }
+
     fn largest_run(&self) -> Option<RunKey> {
         self.runs
             .iter()
@@ -207,11 +217,22 @@ pub(crate) fn is_disk_to_blame(parts: &Parts, run: RunKey) -> bool {
     if disk.free >= disk.floor() || !has_other_nodes(parts) {
         return false;
     }
-    let is_modest = |usage: &Usage| usage.total() <= usage.allowance(disk.total / 2).max(disk.floor());
     let tenants = measure(parts, disk, true);
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
     // The tenant's cache may have been emptied during the measurement.
-    usage.is_some_and(is_modest) && Disk::of(parts).free < disk.floor()
+    usage.is_some_and(|usage| usage.is_modest(disk)) && Disk::of(parts).free < disk.floor()
+}
+
+/// Whether a preparation that ran out of room should move to another node. Blocks.
+pub(crate) fn is_filled_by_others(parts: &Parts, run: RunKey) -> bool {
+    if !has_other_nodes(parts) {
+        return false;
+    }
+    // The run's own abandoned pull must not count as other data.
+    super::empty_trash(parts);
+    let disk = Disk::of(parts);
+    let is_victim = |usage: &Usage| usage.runs.contains_key(&run) && usage.is_displaced(disk);
+    measure(parts, disk, true).values().any(is_victim)
 }
 
 fn has_other_nodes(parts: &Parts) -> bool {
@@ -556,30 +577,4 @@ fn kill(run: RunKey, directory: &Path, reason: &str) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tenant_furthest_over_its_disk_share_is_stopped() {
-        // Each tenant's GPUs of eight, and what it has.
-        for (blue, red, free, expected) in [
-            ((1, 60), (1, 880), 60, Some(("red", 755))),
-            ((7, 800), (1, 200), 0, Some(("red", 75))),
-            ((7, 875), (1, 125), 0, None),
-            ((1, 9), (1, 5), 0, None),
-            ((4, 900), (1, 100), 0, Some(("blue", 400))),
-        ] {
-            let usage = |(gpus, cache): (u64, u64)| Usage {
-                cache,
-                share: gpus * WHOLE / 8,
-                ..Usage::default()
-            };
-            let tenants = Tenants::from([
-                ("blue".parse().unwrap(), usage(blue)),
-                ("red".parse().unwrap(), usage(red)),
-            ]);
-            let over = furthest_over(&tenants, free, 40).map(|(tenant, excess)| (tenant.as_str(), excess));
-            assert_eq!(over, expected, "{blue:?} {red:?}");
-        }
-    }
-}
+mod tests;

@@ -1,0 +1,51 @@
+use super::*;
+
+#[test]
+fn tenant_furthest_over_its_disk_share_is_stopped() {
+    // Each tenant's GPUs of eight, and what it has.
+    for (blue, red, free, expected) in [
+        ((1, 60), (1, 880), 60, Some(("red", 755))),
+        ((7, 800), (1, 200), 0, Some(("red", 75))),
+        ((7, 875), (1, 125), 0, None),
+        ((1, 9), (1, 5), 0, None),
+        ((4, 900), (1, 100), 0, Some(("blue", 400))),
+    ] {
+        let usage = |(gpus, cache): (u64, u64)| Usage {
+            cache,
+            share: gpus * WHOLE / 8,
+            ..Usage::default()
+        };
+        let tenants = Tenants::from([
+            ("blue".parse().unwrap(), usage(blue)),
+            ("red".parse().unwrap(), usage(red)),
+        ]);
+        let over = furthest_over(&tenants, free, 40).map(|(tenant, excess)| (tenant.as_str(), excess));
+        assert_eq!(over, expected, "{blue:?} {red:?}");
+    }
+}
+
+fn disk(free: u64, inode_bytes: u64) -> Disk {
+    Disk {
+        total: 1_000,
+        free,
+        inode_bytes,
+    }
+}
+
+#[test]
+fn a_launch_without_room_moves_only_if_other_data_took_it() {
+    for (cache, free, expected) in [(10, 0, true), (250, 45, true), (251, 45, false), (10, 490, false)] {
+        let usage = Usage {
+            cache,
+            share: WHOLE / 2,
+            ..Usage::default()
+        };
+        assert_eq!(usage.is_displaced(disk(free, 0)), expected, "{cache} {free}");
+    }
+}
+
+#[test]
+fn a_disk_without_inodes_is_full_but_a_low_one_is_not() {
+    let has_room = [0, 39, 40].map(|free| disk(free, 1).check_inodes().is_ok());
+    assert_eq!(has_room, [false, false, true]);
+}
