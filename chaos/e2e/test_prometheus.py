@@ -114,6 +114,8 @@ def test_alerts_use_real_series_and_notice_only_what_is_wrong(prometheus):
         for name in re.findall(r"holdfast_\w+", rule["query"]):
             prometheus.value(name)
     expected = {"HoldfastNodeDown", "HoldfastNodeLost", "HoldfastWebhookFailing", "HoldfastTenantOutOfFunds"}
+    # The lost node's share of all GPU time grows towards a third, so this alert comes and then stays.
+    expected |= {"HoldfastGpuTimeLost"}
     # Requests fail while a lost leader is replaced.
     possible = expected | {"HoldfastApiErrors", "HoldfastLeaderFlapping"}
     # These are true of a test machine that is overloaded or short of disk space.
