@@ -2,7 +2,8 @@
 
 GET /health is 200, or 503 with $SICK. /stream?N sends N events, ten a second, and logs `cancelled` if its reader
 leaves. /crash closes the connection without a response, and /exit ends the process. With $BROKEN, a POST gets 500.
-Any other request is described in JSON.
+Any other request is described in JSON. With the header `x-gate: FILE`, a stream pauses after its first event until
+that file exists.
 """
 
 import json
@@ -10,6 +11,7 @@ import os
 import time
 import zlib
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -60,6 +62,8 @@ class Handler(BaseHTTPRequestHandler):
             for _ in range(count):
                 self.wfile.write(b"%x\r\n%b\r\n" % (len(event), event))
                 time.sleep(0.1)
+                while (gate := self.headers["x-gate"]) and not Path(gate).exists():
+                    time.sleep(0.1)
             self.wfile.write(b"0\r\n\r\n")
         except OSError:
             print("cancelled")

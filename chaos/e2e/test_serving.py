@@ -95,10 +95,18 @@ def test_a_node_kill_fails_only_its_own_requests_and_lost_quorum_fails_none(clus
     survivors = [other for other in cluster.nodes if other is not node]
     urls = [service.url_at(other) for other in survivors]
     with load(service, urls) as outcomes, ExitStack() as stack:
-        streams = [stack.enter_context(service.http.stream("POST", f"{urls[0]}/stream?100")) for _ in range(6)]
-        lines = [stream.iter_lines() for stream in streams]
-        leases = [json.loads(next(one).removeprefix("data:"))["lease"] for one in lines]
+        gate, lines, leases = cluster.root / "killed", [], []
+
+        def open_stream():
+            stream = service.http.stream("POST", f"{urls[0]}/stream?100", headers={"x-gate": str(gate)})
+            lines.append(stack.enter_context(stream).raise_for_status().iter_lines())
+            leases.append(json.loads(next(lines[-1]).removeprefix("data:"))["lease"])
+            return len(leases) >= 6 and len(set(leases)) == 3
+
+        # A gateway passes over an instance that has other requests, or was slow to admit one.
+        wait(open_stream, "streams on every instance")
         node.power_off()
+        gate.touch()
         assert victim["lease"] in leases
         for lease, rest in zip(leases, lines, strict=True):
             if lease == victim["lease"]:
@@ -106,6 +114,7 @@ def test_a_node_kill_fails_only_its_own_requests_and_lost_quorum_fails_none(clus
                     list(rest)
             else:
                 assert sum(line.startswith("data:") for line in rest) == 99
+        service.until(lambda shown: node.name not in {instance.get("node") for instance in shown["instances"]})
         assert node.name not in {instance["node"] for instance in service.has(3)["instances"]}
     # One for each client at most.
     assert len(errors(outcomes)) <= 4
@@ -176,9 +185,12 @@ def test_overload_is_rejected_at_once_and_adds_instances(service):
 
 
 def test_the_queue_is_bounded_in_length_and_time(service):
-    service.create("--queue", 1, "--queue-timeout", "3s", mode="--detach", command=["sleep", "600"])
+    service.create("--queue", 1, "--queue-timeout", "10m", mode="--detach", command=["sleep", "600"])
     with ThreadPoolExecutor() as pool:
-        responses = list(pool.map(service.http.get, [service.urls[0]] * 3))
+        requests = [pool.submit(service.http.get, service.urls[0]) for _ in range(3)]
+        wait(lambda: sum(request.done() for request in requests) >= 2, "two rejections")
+        service.ok("update", "--queue-timeout", "3s", "--detach")
+    responses = [request.result() for request in requests]
     assert Counter(map(code, responses)) == {(503, "queue_full"): 2, (503, "queue_timeout"): 1}
     assert all(response.headers["retry-after"] for response in responses)
 
@@ -208,6 +220,7 @@ def test_credentials_are_checked_and_never_forwarded(cluster, service):
     assert [code(service.http.request(method, f"{url}/crash")) for method in ("POST", "GET")] == [
         (502, "instance_failed")
     ] * 2
+    wait(lambda: service.ok("logs").count("crashed on GET") >= 2, "the instance's output")
     assert [service.ok("logs").count(f"crashed on {method}") for method in ("POST", "GET")] == [1, 2]
     with service.http.stream("GET", f"{url}/stream?9999") as stream, pytest.raises(httpx2.RemoteProtocolError):
         cluster.ok("service", "key", "revoke", service.name, service.show()["keys"][0]["id"])
@@ -236,7 +249,9 @@ def test_a_sandboxed_tenant_serves_its_upload_from_a_job_file_up_to_a_cap(cluste
     wait(lambda: not cluster.json("service", "show", "web", env=env)["instances"], "no instances")
     cluster.ok("service", "scale", "web", "0-1", env=env)
     with httpx2.Client(verify=cluster.trust, headers={"authorization": f"Bearer {token}"}, timeout=TIMEOUT) as http:
-        assert http.get(url).is_success
+        # A gateway's routes follow the log asynchronously.
+        response = wait(lambda: "scaled to no instances" not in (got := http.get(url)).text and got, "the new limit")
+        assert response.is_success
         cap = cluster.json("service", "show", "web", env=env)["cost_micros"] + 5_000
         cluster.ok("service", "update", "web", "--cap", f"{cap / 1e6:.6f}", env=env)
         wait(lambda: "cost cap" in http.get(url).text, "the cap")
