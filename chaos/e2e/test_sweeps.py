@@ -173,7 +173,9 @@ def test_waiting_for_quota_and_tasks_that_have_not_started(user):
     assert "has not started" in user.do("logs big_7", code=65)
     user.do("release big_7 big[8]")
     assert "cancelled" in user.do("wait big --task 7", code=66)
-    assert "quota" in user.do("wait big --timeout 1s", code=124)
+    user.do("wait big --timeout 1s", code=124)
+    # A timeout can pass before the first status arrives.
+    user.cluster.spawn("wait", "big", env=user.env).expect("quota")
     assert ".......--." in user.do("show big")
     user.do("release big hold")
     user.do("wait one")
@@ -197,7 +199,9 @@ def test_exhausted_funds_are_named(user, cluster):
 def test_a_terminal_gets_a_quote_and_a_progress_bar(user):
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (24, 50))
-    argv = user.argv("run", "1xh100", "--for", "1h", "--array", "0-1", "--", "sleep", "1")
+    drawn = user.cluster.root / "drawn"
+    script = f"for _ in $(seq {TIMEOUT:.0f}); do [ -e {drawn} ] && break; sleep 1; done"
+    argv = user.argv("run", "1xh100", "--for", "1h", "--array", "0-1", "--", "sh", "-c", script)
     process = subprocess.Popen(argv, env=user.env, cwd=user.project, stdin=theirs, stdout=theirs, stderr=theirs)
     os.close(theirs)
     screen = b""
@@ -205,6 +209,8 @@ def test_a_terminal_gets_a_quote_and_a_progress_bar(user):
         terminal.write(b"y\n")
         while data := terminal.read(4096):
             screen += data
+            if b" ] lease-" in screen:
+                drawn.touch()
     assert process.wait(TIMEOUT) == 0
     assert all(text in screen for text in [b"2 tasks", b"[y/N]", b" ] lease-", b"2 of 2 succeeded"]), screen
     assert all(part.index(b"\x1b[?7h") <= 50 for part in screen.split(b"\x1b[?7l")[1:]), screen
