@@ -9,7 +9,7 @@ npm ci --silent --ignore-scripts --prefix node/console
 export JUPYTER=$CACHE/jupyter-system
 if [[ ! -f $JUPYTER/installed ]]; then
     /usr/bin/python3 -m venv --without-pip "$JUPYTER"
-    pip --python "$JUPYTER/bin/python" install --quiet --no-compile --disable-pip-version-check jupyterlab
+    pip --python "$JUPYTER/bin/python" install --quiet --no-compile --disable-pip-version-check jupyterlab==4.7.0
     # Compiles only what it uses; the sandbox cannot.
     PYTHONDONTWRITEBYTECODE='' "$JUPYTER/bin/python" -c 'import jupyterlab.labapp, ipykernel.kernelapp'
     touch "$JUPYTER/installed"

@@ -201,7 +201,11 @@ def test_every_page_is_accessible_and_shows_markup_as_text(page, cluster):
     findings, showing = [], set()
     for path in [*paths, "#/nodes/n0", f"#/gpus/{gpu}"]:
         name = path.removeprefix("#/").replace(gpu, "one").replace("/", "-")
+        previous = page.get_by_role("heading", level=1).element_handle()
         page.goto(f"/{path}")
+        # A change of the fragment returns before the view is replaced. The first path is already open.
+        if path != "#/":
+            previous.wait_for_element_state("hidden")
         findings += inspect(page, name)
         expect(page.locator("main img, main b:text-is('bold'), main [role=alert]")).to_have_count(0)
         showing |= {name} if MARKUP in page.get_by_role("main").inner_text() else set()

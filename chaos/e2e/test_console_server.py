@@ -47,7 +47,7 @@ def cluster():
         live = cluster.root / "live"
         live.symlink_to(make_pair(cluster.root / "first", RSA_PKCS1))
         config = cluster.root / "holdfast.toml"
-        config.write_text(https_config(live, live) + "[api]\nheader_timeout_ms = 1000\n")
+        config.write_text(https_config(live, live))
         cluster.add_voters("--simulate", "1xh100", "--config", config)
         yield cluster
 
@@ -101,7 +101,10 @@ def test_http2_requests_are_relayed(cluster, lease):
 
 
 def test_an_idle_http2_connection_is_closed_and_a_silent_stream_is_not(cluster, lease):
-    node, context = cluster.nodes[0], trusting(cluster.nodes[0])
+    # This timeout also limits TLS handshakes, so the nodes of the other tests keep the default.
+    (config := cluster.root / "idle.toml").write_text("[api]\nheader_timeout_ms = 1000\n")
+    node = cluster.add("--simulate", "1xa100", "--config", config, role="worker")
+    context = trusting(node)
     context.set_alpn_protocols(["h2"])
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
     idle = []
@@ -113,9 +116,14 @@ def test_an_idle_http2_connection_is_closed_and_a_silent_stream_is_not(cluster, 
         )
         assert idle[-1].selected_alpn_protocol() == "h2"
         idle[-1].sendall(sent)
-    flags = ["--http2", "--oauth2-bearer", cluster.token("read-only"), "--max-time", "3.5"]
-    followed = curl(node, f"/v1/leases/{lease}/logs?follow=true", *flags)
-    assert (followed.returncode, followed.stdout) == (28, b"started\n"), "only curl's own timeout ends it"
+    flags = ["-sSN", "--http2", "--oauth2-bearer", cluster.token("read-only")]
+    flags += ["--cacert", node.data / "identity/ca.crt"]
+    followed = cluster.spawn(*flags, f"https://{node.address}/v1/leases/{lease}/logs?follow=true", binary="curl")
+    followed.expect("started\n")
+    with pytest.raises(subprocess.TimeoutExpired):
+        followed.process.wait(3.5)
+    assert followed.output() == "started\n"
+    followed.process.kill()
     for connection in idle:
         with connection:
             while connection.recv(4096):
