@@ -54,7 +54,9 @@ def registry(
     directory: Path, private: bool, tls: tuple[Path, Path] | None = None, port: int = 0, bind: str = HOST
 ) -> Iterator[Registry]:
     """With a certificate and its key, it serves HTTPS."""
-    port = port or next(free_ports())
+    # The port is reserved only while the iterator lives.
+    ports = free_ports()
+    port = port or next(ports)
     config: dict[str, object] = {
         "version": "0.1",
         "storage": {"filesystem": {"rootdirectory": str(directory / "storage")}},
