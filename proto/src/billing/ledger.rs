@@ -340,6 +340,15 @@ impl Entry {
         }
     }
 
+    /// Whether it changes the balance but no invoice total: a payment, a payout, trial credit or a rounding write-off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_settlement(&self) -> bool {
+        // Unlike an invoice's own rounding, a write-off has a reference.
+        matches!(self.kind, Kind::Payment | Kind::Payout | Kind::TrialCredit)
+            || (self.kind == Kind::Rounding && !self.reference.is_empty())
+    }
+
     /// Whether it is GPU time that nodes reported afterwards, which overlaps the unpaid parts of other entries.
     #[doc(hidden)]
     #[must_use]

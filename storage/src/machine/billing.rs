@@ -17,6 +17,7 @@ mod period;
 mod price;
 pub(super) mod reopen;
 pub(super) mod review;
+mod rounding;
 pub(super) mod runtime;
 pub(super) mod share;
 pub mod tally;
@@ -401,9 +402,7 @@ impl Books {
             match entry.kind {
                 Kind::Refund => add(&mut totals.refunds_micros, amount),
                 Kind::Tax => add(&mut totals.tax_micros, amount),
-                Kind::Payment | Kind::Payout | Kind::TrialCredit => {
-                    add(&mut totals.paid_micros, amount.saturating_neg())
-                }
+                _ if entry.is_settlement() => add(&mut totals.paid_micros, amount.saturating_neg()),
                 _ => {}
             }
         });

@@ -68,6 +68,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
     route(draft, envelope, command, fields)?;
     fields::store(draft, command, fields);
     owner::store(draft, &envelope.principal, command);
+    billing::write_off_rounding(draft);
     mail::queue(draft);
     Ok(())
 }

@@ -111,7 +111,7 @@ impl Source {
             false => sum(of(Kind::Tax).map(|entry| entry.amount_micros)),
         };
         let gross_micros = subtotal_micros.saturating_add(tax_micros);
-        let is_payment = |entry: &&Entry| matches!(entry.kind, Kind::Payment | Kind::Payout | Kind::TrialCredit);
+        let is_payment = |entry: &&Entry| entry.is_settlement();
         let payments: Vec<_> = self.entries.iter().filter(is_payment).map(payment).collect();
         let paid = sum(payments.iter().map(|payment| payment.amount_micros));
         let closing_balance_micros = sum([self.opening_balance_micros, paid, gross_micros.saturating_neg()]);

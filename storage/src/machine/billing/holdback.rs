@@ -13,9 +13,10 @@ use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::{ACCOUNTING, SELF_SERVICE};
+use holdfast_proto::version::{ACCOUNTING, RESILIENCE, SELF_SERVICE};
 
 use super::funds::{Funds, Gauge};
+use super::tally::Tally;
 use crate::machine::meter;
 use crate::machine::state::{Lease, State};
 
@@ -101,6 +102,7 @@ impl State {
     }
 
     /// Returns an upper bound on the extra tax from rounding when a charge is split across monthly invoices.
+    /// From cluster version 24 it is 0, because an overdraft from rounding is written off.
     pub(in crate::machine) fn tax_rounding(&self, tax: TaxRate, from: Timestamp, span: Span) -> u64 {
         let months = self
             .books
@@ -108,7 +110,7 @@ impl State {
             .0
             .saturating_sub(self.books.month_of(from).0);
         let half = minor_unit(self.currency(self.cluster.tariff)).unsigned_abs() / 2;
-        if tax.added_ppm() > 0 {
+        if tax.added_ppm() > 0 && self.cluster.level < RESILIENCE {
             u64::from(months) * half
         } else {
             0
@@ -128,10 +130,14 @@ impl State {
         let draft = drafts.entry((tenant.clone(), currency.to_owned())).or_default();
         let item = Item::account(tenant.clone(), currency.to_owned());
         let line = Entry::new(item, self.books.month_of(at), Kind::Reservation, at, 0, signed(micros));
-        draft.add(self.current_policy().tax_rate(tenant), &line);
-        line.rounded_micros > 0
-            && i128::from(draft.sums(currency).gross_micros())
-                <= self.books.settled(tenant, currency) + i128::from(limit)
+        let gross = |tally: &Tally| i128::from(tally.sums(currency).gross_micros());
+        let funds = self.books.settled(tenant, currency) + i128::from(limit);
+        // A quote rounds the charge and its tax as if the invoice had no other line.
+        let (rate, mut quote) = (self.current_policy().tax_rate(tenant), Tally::default());
+        quote.add(rate, &line);
+        let covers_quote = self.cluster.level >= RESILIENCE && gross(draft) + gross(&quote) <= funds;
+        draft.add(rate, &line);
+        line.rounded_micros > 0 && (covers_quote || gross(draft) <= funds)
     }
 
     /// Returns the total holdback for a tenant's leases, with tax; 0 without a credit limit.

@@ -122,18 +122,23 @@ impl Tally {
         })
     }
 
+    /// Returns the total with tax, before any rounding.
+    pub(super) fn exact_gross(&self) -> i128 {
+        let bands = self.0.iter();
+        bands.map(|band| band.rate.gross(band.exact_micros.into())).sum()
+    }
+
     /// Returns the amount that counts against a credit limit.
     ///
     /// Unlike the rounded total, the amount grows smoothly, so the time when funds run out can be computed. It is never
-    /// a whole minor unit below the total, so rounding cannot overdraw an account.
+    /// a whole minor unit below the total, so one invoice's rounding cannot overdraw funds of whole minor units.
     pub(super) fn exposure(&self, currency: &str) -> i128 {
         let unit = i128::from(minor_unit(currency));
-        let (mut exact, mut error) = (0, 0);
+        let mut error = 0_i128;
         for band in self.0.iter().filter(|band| band.exact_micros != 0) {
-            exact += band.rate.gross(band.exact_micros.into());
             error += band.rate.gross(unit * 9 / 10) + if band.rate.added_ppm() > 0 { unit / 2 } else { 0 };
         }
-        exact + (error - unit * 9 / 10).max(0)
+        self.exact_gross() + (error - unit * 9 / 10).max(0)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Decides billing commands and time-driven changes: month ends, price changes and exhausted limits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::billing::Action;
 use holdfast_proto::billing::ledger::{Entry, Import, Item, Kind};
@@ -8,7 +8,8 @@ use holdfast_proto::billing::money::tax;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::Event;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::version::BILLING;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::{BILLING, RESILIENCE};
 
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
@@ -66,6 +67,7 @@ fn close_months(draft: &mut Draft) {
         let started = state.live_leases().filter(|lease| lease.expires.is_some());
         let credits: Vec<Entry> = started.filter_map(|lease| state.sla_credit(lease, end)).collect();
         post(draft, credits);
+        write_off_rounding(draft);
         post(draft, closing_entries(draft, month, true));
         // Leases are not billed during a gap in the log, so only reservations and storage can have charges in the
         // intervening months.
@@ -76,6 +78,33 @@ fn close_months(draft: &mut Draft) {
             current
         };
         draft.emit(Event::MonthClosed { month, next });
+    }
+}
+
+/// Writes off any overdraft from rounding, for the tenants that this decision has charged for compute.
+pub(super) fn write_off_rounding(draft: &mut Draft) {
+    let state = draft.state();
+    let Some(month) = state.books.month().filter(|_| draft.level() >= RESILIENCE) else {
+        return;
+    };
+    let charged = draft.events().filter_map(|event| match event {
+        Event::LeaseCharged(line) => state.leases.get(&line.lease).map(|lease| &lease.requested.tenant),
+        Event::ReservationCharged(charge) => Some(&charge.tenant),
+        Event::LedgerPosted(entry) if matches!(entry.kind, Kind::Gpu | Kind::Reservation) => Some(&entry.item.tenant),
+        _ => None,
+    });
+    let overdrafts: BTreeMap<_, _> = charged
+        .filter_map(|tenant| state.rounding_overdraft(tenant).map(|micros| (tenant.clone(), micros)))
+        .collect();
+    for (tenant, micros) in overdrafts {
+        let state = draft.state();
+        let item = Item::account(tenant, state.currency(state.cluster.tariff).to_owned());
+        let last_moment = Timestamp(state.books.month_end(month).0.saturating_sub(1));
+        let entry = Entry {
+            reference: format!("rounding:{}", draft.cursor()),
+            ..Entry::new(item, month, Kind::Rounding, draft.at().min(last_moment), 0, -micros)
+        };
+        post(draft, [entry]);
     }
 }
 

@@ -282,8 +282,8 @@ fn cover_fee(draft: &Draft, reserved: &ReservationRecord, total_micros: u64) -> 
         .tax_at(&made.tenant, made.reservation.0)
         .gross(total_micros.saturating_sub(used).into());
     let mut gauges = state.funds_of(&made.tenant, draft.at()).gauges.into_iter();
-    // One micro-unit allows for the rounding of the two amounts.
-    let own = state.earmark(made, draft.at()) + 1;
+    // One micro-unit allows for the rounding of the two amounts. A shortfall within the allowance is written off.
+    let own = state.earmark(made, draft.at()) + state.rounding_allowance(&made.tenant).max(1);
     let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && i128::from(gauge.left_micros) + own < fee);
     match is_short && state.commitment_months(made.reservation).is_some() {
         true => Err(conflict(format!(

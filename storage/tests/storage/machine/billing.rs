@@ -157,7 +157,7 @@ pub(super) fn audit(state: &State) -> Result<(), String> {
         if let (Kind::Gpu | Kind::Grace | Kind::Minimum, Some(lease)) = (entry.kind, entry.item.lease()) {
             *leases.entry(lease).or_default() += entry.amount_micros;
         }
-        let is_invoiced = !matches!(entry.kind, Kind::Payment | Kind::Payout | Kind::TrialCredit);
+        let is_invoiced = !entry.is_settlement();
         if is_invoiced && state.books.is_closed(entry.month) {
             *months.entry((entry.month, entry.item.tenant)).or_insert(0) += entry.amount_micros;
         }
