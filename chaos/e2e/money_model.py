@@ -2,7 +2,8 @@
 
 Times are ticks of 10 ms on the boot clock, and a period is a set of ticks. Each result is a lower and an upper bound.
 They differ by the delays that were observed, and by the time that nobody can prove after a fault. The event log only
-tells how long a report took and when the cluster suspected a healthy node; it never tells what ran.
+tells how long a report took, when a stop was requested and when the cluster suspected a healthy node; it never tells
+what ran.
 """
 
 from collections.abc import Collection, Iterable
@@ -171,7 +172,12 @@ class History:
         faults = [fault for fault in self.faults_of([rank.node]) if fault.kind != "restart" and not rank.exited]
         return next((f for f in faults if f.began - self.slack(f.began) <= rank.last <= f.recovered), None)
 
-    def attempt(self, ranks: list[Rank], events: list[Event], keep: bool) -> Bounds:
+    def stalled_start(self, nodes: Collection[str], since: int, until: int) -> bool:
+        """Whether a gang's node restarted, was down or was suspected between these moments of its start."""
+        away = union(between(fault.began - self.lag, fault.recovered) for fault in self.faults_of(nodes))
+        return len(nodes) > 1 and not away.union(*map(self.false_alarms, nodes)).isdisjoint(range(since, until))
+
+    def attempt(self, ranks: list[Rank], events: list[Event], keep: bool, grace: int = FREE_STOP) -> Bounds:
         def logged(*types: str) -> list[int]:
             return [event.at for event in events if event.type in types]
 
@@ -197,6 +203,14 @@ class History:
             least = set()
         if not troubled.isdisjoint(range(stop.least, end.most)):
             least -= between(stop.least, end.most)
+        # After a stalled start, a gang is billed only once all ranks run.
+        activated = next((at for at in logged("lease-activated") if at >= start.least), end.most)
+        if self.stalled_start(nodes, min([start.least, *logged("start-accepted")]), activated):
+            least -= between(start.least, activated + self.slack(activated))
+        # The grace period counts from the request, however late SIGTERM comes. Only `keep` pays for time beyond it.
+        for requested in logged("attempt-ended", "lease-ending")[:1]:
+            since = max(requested, end.least - grace) if keep else requested
+            least, stop = least - between(since + grace, end.most), Bounds(min(since, stop.least), stop.most)
         # The quote bounds a lease whose SIGTERM comes late.
         for expires in (e.data["expires"] for e in events if e.type == "lease-activated"):
             if expires < stop.least:
@@ -210,7 +224,9 @@ class History:
             billed(running, {at for at in most if at >= stop.least}, most),
         )
 
-    def lease(self, lease: str, attempts: dict[tuple[int, int], list[Rank]], keep: bool, minimum: int) -> Bounds:
+    def lease(
+        self, lease: str, attempts: dict[tuple[int, int], list[Rank]], keep: bool, minimum: int, grace: int = FREE_STOP
+    ) -> Bounds:
         """The time to bill for a lease."""
         own = [event for event in self.events if event.data.get("lease") == lease]
         accepted = {(e.data["epoch"], e.data["attempt"]) for e in own if e.type == "allocation-started"}
@@ -218,7 +234,7 @@ class History:
         for epoch, number in accepted | set(attempts):
             events = [e for e in own if (e.data.get("epoch", epoch), e.data.get("attempt", number)) == (epoch, number)]
             if ranks := attempts.get((epoch, number)):
-                bounds = self.attempt(ranks, events, keep)
+                bounds = self.attempt(ranks, events, keep, grace)
                 least, most = least + bounds.least, most + bounds.most
             else:
                 # It was killed before it could write.

@@ -8,14 +8,16 @@ from fractions import Fraction
 
 import pytest
 
-from money_model import SECOND, Fault, History, Rank, read_journals
+from money_model import SECOND, Event, Fault, History, Rank, read_journals
 from money_scenario import COMMITTED, PRICES, scenario
 from test_promises import SEEDS
 
 # A debug build needs a third of a core for each.
 CONCURRENT = 3
 HOUR = 3600 * SECOND
-INSTANCE = {"tenant": "postpaid", "devices": 1, "plan": "on-demand", "isolation": "keep"}
+INSTANCE = {"tenant": "postpaid", "devices": 1, "plan": "on-demand", "isolation": "keep", "grace_ms": 10_000}
+# Each of two invoices rounds up by less than 1.5 cents, with tax.
+WRITE_OFF_MAX = 20_000
 
 
 def cents(micros):
@@ -25,7 +27,7 @@ def cents(micros):
 
 def invoices(run, tenant):
     months = sorted(row["month"] for row in run.get(f"invoices?tenant={tenant}")["invoices"])
-    return [run.get(f"invoices/{month}?tenant={tenant}") for month in months]
+    return [run.get(f"invoices/{month}?tenant={tenant}&explain=true") for month in months]
 
 
 def balance(run, tenant):
@@ -40,7 +42,7 @@ def ran_out(run, tenant):
 
 def rounded(lines):
     """What a lease's or a commitment's lines must add up to. A credit for an outage is rounded by itself."""
-    credits = [line["amount_micros"] for line in lines if line["kind"] == "sla-credit"]
+    credits = [entry["amount_micros"] for line in lines if line["kind"] == "sla-credit" for entry in line["entries"]]
     return cents(sum(line["amount_micros"] for line in lines) - sum(credits)) + sum(map(cents, credits))
 
 
@@ -129,7 +131,8 @@ def judge_leases(run, lines):
             yield f"{lease}: the bill is {total}, and its invoice lines are {invoiced}, exact and rounded"
         if rate := PRICES[order["plan"]] * order["devices"] * Fraction(order.get("share_milli", 1000), 1000):
             attempts = read_journals(run.journal, lease)
-            bounds = run.history.lease(lease, attempts, order.get("isolation") == "keep", run.minimum * SECOND)
+            keep, grace = order.get("isolation") == "keep", order["grace_ms"] * SECOND // 1000
+            bounds = run.history.lease(lease, attempts, keep, run.minimum * SECOND, grace)
             if "cap_micros" in order or ran_out(run, order["tenant"]):
                 bounds = bounds._replace(least=0)
             for finding in outside(f"{lease}: billed", total, bounds, rate):
@@ -168,17 +171,20 @@ def judge_commitments(run, lines):
 
 
 def judge_account(run, tenant):
-    left = run.paid[tenant]
+    left, written_off = run.paid[tenant], 0
     for invoice in invoices(run, tenant):
         subtotal = sum(line["rounded_micros"] for line in invoice["lines"])
         gross = subtotal + cents(subtotal * Fraction(run.tax) / 100)
-        left -= gross
+        waived = sum(one["amount_micros"] for one in invoice["payments"] if one["reference"].startswith("rounding:"))
+        left, written_off = left + waived - gross, written_off + waived
         if (shown := (invoice["gross_micros"], invoice["closing_balance_micros"])) != (gross, left):
             yield f"{tenant}: total and balance of {invoice['month']} are {shown}, expected {gross} and {left}"
     if cents(shown := balance(run, tenant)) != left:
         yield f"{tenant}: the balance is {shown}, and its invoices leave {left}"
     if tenant != "postpaid" and left < 0:
         yield f"{tenant}: overdrawn to {left}"
+    if not 0 <= written_off <= (0 if tenant == "postpaid" else WRITE_OFF_MAX):
+        yield f"{tenant}: {written_off} is written off"
 
 
 def judge_drafts(run):
@@ -243,3 +249,24 @@ def test_the_money_model_is_tight_on_an_idle_machine(term, last, gaps, fault, se
     rank = Rank("a", 0, 0, term and term * SECOND, last * SECOND, True, gaps)
     least, most = history.attempt([rank], [], keep=True)
     assert seconds - (1.5 if fault else 1) < least / SECOND <= seconds <= most / SECOND < seconds + 1
+
+
+def restart_from_10_to_20():
+    return History([Fault("restart", {"a"}, *(at * SECOND for at in (10, 10, 20, 21)))])
+
+
+@pytest.mark.parametrize(("first", "second", "seconds"), [(9, 21, 19), (1, 5, 39), (22, 26, 18)])
+def test_the_money_model_frees_a_gang_start_only_during_a_restart(first, second, seconds):
+    starts = {"b": first * SECOND, "a": second * SECOND}
+    ranks = [Rank(node, at, at, None, 40 * SECOND, True, []) for node, at in starts.items()]
+    events = [Event(second * SECOND, "lease-activated", {"expires": HOUR})]
+    least, most = restart_from_10_to_20().attempt(ranks, events, keep=False)
+    assert seconds - 1.5 < least / SECOND <= seconds <= most / SECOND
+
+
+@pytest.mark.parametrize(("keep", "grace", "seconds"), [(False, 4, 12), (False, 13, 15), (True, 4, 21), (True, 13, 24)])
+def test_the_money_model_counts_a_grace_period_from_the_request(keep, grace, seconds):
+    rank = Rank("a", 0, 0, 21 * SECOND, (21 + grace) * SECOND, True, [])
+    events = [Event(12 * SECOND, "lease-ending", {})]
+    least, most = restart_from_10_to_20().attempt([rank], events, keep, grace * SECOND)
+    assert seconds - 2.5 < least / SECOND <= seconds <= most / SECOND
