@@ -127,6 +127,9 @@ def test_a_node_kill_fails_only_its_own_requests_and_lost_quorum_fails_none(clus
             time.sleep(5)
             count = len(outcomes)
             wait(lambda: len(outcomes) > count + 20, "responses without a leader")
+            unknown = service.key[:-1] + "01"[service.key.endswith("0")]
+            for key, expected in ((unknown, (503, "gateway_stale")), ("malformed", (401, "invalid_api_key"))):
+                assert code(service.http.get(urls[0], headers={"authorization": f"Bearer {key}"})) == expected
         finally:
             survivors[1].daemon.process.send_signal(signal.SIGCONT)
     assert len(errors(outcomes)) <= 2 and errors(outcomes[count:]) == []
@@ -249,9 +252,7 @@ def test_a_sandboxed_tenant_serves_its_upload_from_a_job_file_up_to_a_cap(cluste
     wait(lambda: not cluster.json("service", "show", "web", env=env)["instances"], "no instances")
     cluster.ok("service", "scale", "web", "0-1", env=env)
     with httpx2.Client(verify=cluster.trust, headers={"authorization": f"Bearer {token}"}, timeout=TIMEOUT) as http:
-        # A gateway's routes follow the log asynchronously.
-        response = wait(lambda: "scaled to no instances" not in (got := http.get(url)).text and got, "the new limit")
-        assert response.is_success
+        assert http.get(url).is_success
         cap = cluster.json("service", "show", "web", env=env)["cost_micros"] + 5_000
         cluster.ok("service", "update", "web", "--cap", f"{cap / 1e6:.6f}", env=env)
         wait(lambda: "cost cap" in http.get(url).text, "the cap")

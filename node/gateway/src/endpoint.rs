@@ -44,7 +44,9 @@ pub(crate) enum Pick {
     Target(Target),
     /// Instances are ready, but all at their limit.
     Busy,
-    /// None is ready or reachable.
+    /// Instances are ready, but all are avoided after a connection failure or an admission timeout.
+    Unreachable,
+    /// None is ready.
     Unavailable,
 }
 
@@ -312,7 +314,11 @@ impl Ticket {
             _ => live.balancer.choose(&candidates, prefixes),
         };
         let Some(target) = live.targets.iter().find(|target| Some(target.lease) == chosen) else {
-            return if is_reachable { Pick::Busy } else { Pick::Unavailable };
+            return match is_reachable {
+                true => Pick::Busy,
+                false if live.targets.is_empty() => Pick::Unavailable,
+                false => Pick::Unreachable,
+            };
         };
         let (load, work) = (
             live.outstanding.entry(target.lease).or_default(),
@@ -449,8 +455,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    #[test]
-    fn open_responses_to_get_are_untimed_and_other_event_streams_are_timed_apart() {
+    fn endpoint() -> Arc<Endpoint> {
         let service = Service {
             project: None,
             created: Timestamp(0),
@@ -466,13 +471,36 @@ mod tests {
             options: Default::default(),
             vacancies: Default::default(),
         };
-        let endpoint = Arc::new(Endpoint::new(
+        Arc::new(Endpoint::new(
             ServiceName {
                 tenant: "team".parse().unwrap(),
                 name: "chat".parse().unwrap(),
             },
             Arc::new(service),
-        ));
+        ))
+    }
+
+    #[test]
+    fn an_avoided_instance_is_not_a_cold_start() {
+        let (endpoint, prefixes, lease) = (endpoint(), Prefixes::default(), LeaseId(1));
+        let mut ticket = Ticket::open(endpoint.clone(), Principal::Key(TokenId(1)), 0);
+        assert!(matches!(ticket.pick(&prefixes, &[]), Pick::Unavailable));
+        endpoint.update(
+            endpoint.service(),
+            vec![Target {
+                lease,
+                node: NodeId(1),
+                local: None,
+            }],
+        );
+        assert!(matches!(ticket.pick(&prefixes, &[lease]), Pick::Busy));
+        lock(&endpoint.live).outstanding.entry(lease).or_default().down_until_us = u64::MAX;
+        assert!(matches!(ticket.pick(&prefixes, &[]), Pick::Unreachable));
+    }
+
+    #[test]
+    fn open_responses_to_get_are_untimed_and_other_event_streams_are_timed_apart() {
+        let endpoint = endpoint();
         for (method, status, is_event_stream, expected) in [
             (Method::GET, StatusCode::SWITCHING_PROTOCOLS, false, (1, 0)),
             (Method::GET, StatusCode::OK, true, (1, 0)),

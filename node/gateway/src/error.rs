@@ -33,6 +33,10 @@ pub(crate) enum Error {
     BrokenBody,
     #[error("this gateway has no room for another large request; retry, or use another gateway")]
     SpoolFull,
+    #[error(
+        "this gateway cannot catch up with the cluster to look up the key or service; retry, or use another gateway"
+    )]
+    Stale,
     #[error("every instance is serving as many requests as it may")]
     Overloaded,
     #[error("this gateway has too many open requests without a key; retry, or send an API key")]
@@ -63,6 +67,7 @@ impl Error {
             Self::SlowBody => (StatusCode::REQUEST_TIMEOUT, "body_timeout", None),
             Self::BrokenBody => (StatusCode::BAD_REQUEST, "body_malformed", None),
             Self::SpoolFull => (StatusCode::SERVICE_UNAVAILABLE, "gateway_full", Some(5)),
+            Self::Stale => (StatusCode::SERVICE_UNAVAILABLE, "gateway_stale", Some(1)),
             Self::Overloaded | Self::AnonymousLimit => (StatusCode::TOO_MANY_REQUESTS, "overloaded", Some(1)),
             Self::QueueFull => (StatusCode::SERVICE_UNAVAILABLE, "queue_full", Some(5)),
             Self::QueueTimeout => (StatusCode::SERVICE_UNAVAILABLE, "queue_timeout", Some(5)),

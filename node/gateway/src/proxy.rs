@@ -33,7 +33,7 @@ use crate::upload::Upload;
 use crate::upstream::{Body, DispatchError, Slot};
 use crate::{headers, relay, response};
 
-/// How long a request waits for this replica to catch up when its key or service is unknown.
+/// How long a request waits for this replica to catch up when its key or service is unknown, or the service is stopped.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an instance that could not be reached is avoided. The log reports a dead node in about that time.
 const AVOID_US: u64 = 2_000_000;
@@ -166,7 +166,16 @@ async fn forward(
 
 async fn authenticate(context: &Context, headers: &HeaderMap) -> Result<Caller, Error> {
     let bearer = auth::bearer(headers)?;
-    find(context, |routes| identify(context, routes, &bearer)).await
+    let look = || identify(context, &context.routes(), &bearer);
+    match look() {
+        Err(Error::Unauthorized(_)) => {}
+        found => return found,
+    }
+    let is_current = catch_up(context).await;
+    match look() {
+        Err(Error::Unauthorized(_)) if !is_current => Err(Error::Stale),
+        found => found,
+    }
 }
 
 /// Admits a caller to the service `TENANT/NAME`. A public service treats a caller with an invalid key as anonymous.
@@ -198,9 +207,19 @@ async fn find<T>(context: &Context, look: impl Fn(&Routes) -> Result<T, Error>) 
         Err(Error::Unauthorized(_) | Error::Service | Error::Model(_)) => {}
         found => return found,
     }
-    drop(tokio::time::timeout(CATCH_UP_TIMEOUT, context.parts.linearize.linearize()).await);
+    let is_current = catch_up(context).await;
+    match look(&context.routes()) {
+        // `Unauthorized` stands: the request has no well-formed key, or `authenticate` rejected it on current state.
+        Err(Error::Service | Error::Model(_)) if !is_current => Err(Error::Stale),
+        found => found,
+    }
+}
+
+/// Refreshes the routes, and returns whether they include every write acknowledged before the call.
+async fn catch_up(context: &Context) -> bool {
+    let outcome = tokio::time::timeout(CATCH_UP_TIMEOUT, context.parts.linearize.linearize()).await;
     context.refresh();
-    look(&context.routes())
+    matches!(outcome, Ok(Ok(_)))
 }
 
 fn identify(context: &Context, routes: &Routes, bearer: &BearerToken) -> Result<Caller, Error> {
@@ -244,7 +263,8 @@ async fn dispatch(
     head: &Parts,
     payload: &Payload,
 ) -> Result<(Response<Incoming>, Option<Slot>), Error> {
-    let (mut busy, mut failures, mut has_waited) = (Vec::new(), 0, false);
+    let (mut busy, mut failures) = (Vec::new(), 0);
+    let (mut is_cold_start, mut may_catch_up) = (false, true);
     loop {
         // Subscribe before picking, so that no later change is missed.
         let changed = pin!(endpoint.changed.notified());
@@ -265,11 +285,18 @@ async fn dispatch(
                 }
             }
             // A request that has waited for a cold start stays queued.
-            Pick::Busy if !has_waited => return Err(Error::Overloaded),
-            Pick::Busy | Pick::Unavailable => {
-                ticket.wait()?;
+            Pick::Busy if !is_cold_start => return Err(Error::Overloaded),
+            pick @ (Pick::Busy | Pick::Unreachable | Pick::Unavailable) => {
+                let queued = ticket.wait();
+                // The service may just have been started through another node.
+                if may_catch_up && matches!(queued, Err(Error::NotRunning(_))) {
+                    may_catch_up = false;
+                    catch_up(context).await;
+                    continue;
+                }
+                queued?;
+                is_cold_start |= matches!(pick, Pick::Unavailable);
                 drop(tokio::time::timeout(POLL_EVERY, changed).await);
-                has_waited = true;
                 busy.clear();
             }
         }
