@@ -35,7 +35,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use self::follow::{LogFollower, LogPosition};
 use crate::auth::Caller;
 use crate::problem::Failure;
-use crate::read::{Reading, read, stale};
+use crate::read::{Reading, fresh, read, stale};
 use crate::{Api, archive, array};
 
 /// Lines buffered for the client before backpressure pauses reading.
@@ -104,22 +104,23 @@ pub async fn logs(
     Query(query): Query<LogQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let places = query
-        .after
-        .as_deref()
-        .map(parse_positions)
-        .transpose()?
-        .unwrap_or_default();
+    let places = query.after.as_deref().map(parse_positions).transpose()?;
     let permit = api.admit_stream(&caller.party())?;
     let forwarded = headers.contains_key(FORWARDED);
-    // The forwarding node has already looked up the lease, so a stale read is enough.
-    let reading = if forwarded {
+    // The forwarding node has already looked up the lease, so a stale read is enough if it finds the lease.
+    let mut reading = if forwarded {
         stale(&api)
     } else {
         read(&api, query.consistency.as_deref()).await?
     };
     let id: LeaseId = id.parse()?;
-    let (devices_max, split) = find(&api, &reading, &caller, id).await?;
+    let (devices_max, split) = match find(&api, &reading, &caller, id).await {
+        Err(_) if forwarded => {
+            reading = fresh(&api).await?;
+            find(&api, &reading, &caller, id).await?
+        }
+        found => found?,
+    };
     let lease = reading.state.leases.get(&id);
     if let Some(origin) = query.origin.as_deref().filter(|_| forwarded) {
         let origin = origin
@@ -151,7 +152,7 @@ pub async fn logs(
         lease: id,
         rank: query.rank,
         follow: query.follow && lease.is_some(),
-        places: std::sync::Mutex::new(places),
+        places: std::sync::Mutex::new(places.unwrap_or_default()),
         authorization: headers.get(AUTHORIZATION).cloned(),
         out,
     };
@@ -295,4 +296,25 @@ fn parse_positions(text: &str) -> Result<BTreeMap<u32, LogPosition>, Failure> {
             ))
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::atomic::Ordering;
+
+    use super::FORWARDED;
+    use crate::testing::{World, auth_header};
+
+    #[tokio::test]
+    async fn a_forwarded_request_reports_an_unknown_lease_only_after_catching_up() {
+        let world = World::start().await;
+        for (is_leaderless, status) in [(false, 404), (true, 503)] {
+            world.leaderless.store(is_leaderless, Ordering::SeqCst);
+            let request = world.http().get(world.url("/v1/leases/lease-999/logs"));
+            let request = request.header("authorization", auth_header(&world.operator));
+            let response = request.header(FORWARDED, "1").send().await.unwrap();
+            assert_eq!(response.status().as_u16(), status);
+        }
+    }
 }
