@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     fn an_avoided_instance_is_not_a_cold_start() {
-        let (endpoint, prefixes, lease) = (endpoint(), Prefixes::default(), LeaseId(1));
+        let (endpoint, prefixes, lease) = (endpoint(), Prefixes::default(), LeaseId::from_index(1));
         let mut ticket = Ticket::open(endpoint.clone(), Principal::Key(TokenId(1)), 0);
         assert!(matches!(ticket.pick(&prefixes, &[]), Pick::Unavailable));
         endpoint.update(
