@@ -456,6 +456,11 @@ pub fn remove_all(choice: GroupChoice, root: &str) {
     }
 }
 
+/// Whether `root` exists in any hierarchy.
+pub fn root_exists(choice: GroupChoice, root: &str) -> bool {
+    roots(choice, root).iter().any(|(_, _, dir)| dir.exists())
+}
+
 fn remove_below(dir: &Path) {
     for below in sub_groups(dir) {
         remove_below(&below);

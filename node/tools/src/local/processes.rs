@@ -14,6 +14,10 @@ use holdfast_executor::launch_config::LaunchConfig;
 use holdfast_executor::{cgroup, procfs};
 use rustix::process::Signal;
 
+/// Rounds of SIGKILL before giving up: about five seconds.
+const KILL_ROUNDS: u32 = 500;
+const KILL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Makes this process a child subreaper, which inherits its orphaned descendants.
 pub(super) fn adopt_orphans() {
     // Fails only before Linux 3.4, where init inherits the orphans and only the daemons can be found.
@@ -35,14 +39,28 @@ pub(super) fn send(pid: i32, signal: Signal) {
 pub(super) fn kill_cluster(scratch: &Path) {
     for root in cgroup_roots(scratch) {
         // A frozen workload holds SIGKILL back until it is thawed, which killing its group does.
-        cgroup::list_groups(GroupChoice::Auto, &root)
-            .values()
-            .for_each(Group::kill);
+        kill_groups(&root);
     }
     kill_and_reap(scratch);
-    for root in cgroup_roots(scratch) {
-        cgroup::remove_all(GroupChoice::Auto, &root);
+    // A dying process loses its arguments and environment before it leaves its cgroup, which is busy until then.
+    let mut roots = cgroup_roots(scratch);
+    for _ in 0..KILL_ROUNDS {
+        roots.retain(|root| {
+            kill_groups(root);
+            cgroup::remove_all(GroupChoice::Auto, root);
+            cgroup::root_exists(GroupChoice::Auto, root)
+        });
+        if roots.is_empty() {
+            return;
+        }
+        std::thread::sleep(KILL_INTERVAL);
     }
+}
+
+fn kill_groups(root: &str) {
+    cgroup::list_groups(GroupChoice::Auto, root)
+        .values()
+        .for_each(Group::kill);
 }
 
 /// Read from the data directories, because a node creates cgroups before it reports that it is ready.
@@ -62,7 +80,7 @@ fn cgroup_roots(scratch: &Path) -> Vec<String> {
 
 /// Kills and reaps the descendants started from `scratch`, retrying for about five seconds.
 fn kill_and_reap(scratch: &Path) {
-    for _ in 0..500 {
+    for _ in 0..KILL_ROUNDS {
         let left = processes_of(scratch);
         for pid in &left {
             kill(*pid);
@@ -74,7 +92,7 @@ fn kill_and_reap(scratch: &Path) {
         if left.is_empty() {
             return;
         }
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(KILL_INTERVAL);
     }
 }
 
