@@ -160,7 +160,7 @@ impl<P: Processes> Core<P> {
         journal.append(&exits)?;
         let ran = actual
             .iter()
-            .filter(|(_, actual)| proves_start(actual))
+            .filter(|(run, actual)| proves_start(actual) && !processes.is_starting(**run))
             .map(|(run, _)| *run)
             .collect();
         Ok(Self {
@@ -329,7 +329,7 @@ impl<P: Processes> Core<P> {
         if let ObservedState::Running { frozen_ms, .. } = observed {
             self.frozen_ms.insert(run, *frozen_ms);
         }
-        if proves_start(&actual_of(observed, false)) {
+        if proves_start(&actual_of(observed, false)) && !self.processes.is_starting(run) {
             self.ran.insert(run);
         }
         match observed {
@@ -414,6 +414,7 @@ impl<P: Processes> Core<P> {
                 });
                 Ok(true)
             }
+            Step::ReportStarted(run) if self.processes.is_starting(*run) => Ok(false),
             Step::ReportPrepared(_) | Step::ReportStarted(_) | Step::ReportExited(..) => {
                 if self.due(step, now_ms) {
                     turn.commands.extend(self.command(step));

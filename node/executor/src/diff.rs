@@ -205,8 +205,7 @@ impl Rank<'_> {
             }) => {
                 self.running(last, *frozen, *adopted, *ending, steps);
             }
-            Some(ActualState::Silent) if self.stop_grace_ms().is_some() => steps.push(Step::Stop(last, 0)),
-            Some(ActualState::Silent) => {}
+            Some(ActualState::Silent) => steps.extend(self.stop_grace_ms().map(|grace_ms| Step::Stop(last, grace_ms))),
             Some(ActualState::Ended(_)) => self.prepare(steps),
             None => self.absent(last, steps),
         }
@@ -228,6 +227,10 @@ impl Rank<'_> {
 
     fn running(&self, run: RunKey, frozen: bool, adopted: bool, ending: bool, steps: &mut Vec<Step>) {
         if let Some(grace_ms) = self.stop_grace_ms() {
+            if !adopted && !frozen && grace_ms > 0 {
+                // Without renewals, the fencing deadline would cut the grace period short.
+                steps.push(Step::Adopt(run));
+            }
             if !ending {
                 steps.push(Step::Stop(run, grace_ms));
             }

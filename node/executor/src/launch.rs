@@ -76,8 +76,8 @@ impl Launcher {
         !self.run_dir(run).join(CLAIM_FILE).exists()
     }
 
-    /// Launches a run and waits until its program has started or failed to. If it was already launched, returns its
-    /// state.
+    /// Launches a run and waits until its program has started or failed to, but only a second for runc. If it was
+    /// already launched, returns its state.
     pub fn launch(&self, spec: &Spec) -> Result<AttachOutcome, LaunchError> {
         spec.validate().map_err(LaunchError::Spec)?;
         let dir = self.run_dir(&spec.run);

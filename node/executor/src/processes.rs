@@ -51,6 +51,11 @@ pub trait Processes: Send {
     /// Returns the state changes since the last call that no request has returned.
     fn poll(&mut self, now_ms: u64) -> Vec<(RunKey, ObservedState)>;
 
+    /// Whether a run's container is still being created. It needs renewals, but its program has not started.
+    fn is_starting(&self, _run: RunKey) -> bool {
+        false
+    }
+
     /// Returns the names of orphans: live runs of this node that are not in `known`.
     fn unknown(&mut self, known: &BTreeSet<RunKey>) -> Vec<String>;
 

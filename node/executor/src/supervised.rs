@@ -30,7 +30,7 @@ use crate::processes::{ObservedState, Processes, exit_of, run_time_of, running};
 use crate::procfs;
 use crate::supervisor::clock;
 use crate::supervisor::control::{ControlError, Status};
-use crate::supervisor::lifecycle::RunRequest;
+use crate::supervisor::lifecycle::{Phase, RunRequest};
 use crate::supervisor::progress::Progress;
 use crate::supervisor::record::{
     self, CLAIM_FILE, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity, REQUEST_FILE, SOCKET_FILE,
@@ -92,6 +92,10 @@ pub struct SupervisedProcesses {
     unresolved: BTreeSet<RunKey>,
     /// When to next force-kill each run that could not receive a stop request.
     force_ms: BTreeMap<RunKey, u64>,
+    /// When each grace period ends, counted from the first attempt to deliver the stop.
+    grace_end_ms: BTreeMap<RunKey, u64>,
+    /// Runs whose supervisor responds, but whose program has not started yet.
+    starting: BTreeSet<RunKey>,
     /// Each [`RunRequest::Bound`] that its supervisor has not acknowledged. The core sends it only once.
     bounds: BTreeMap<RunKey, RunRequest>,
 }
@@ -109,6 +113,8 @@ impl SupervisedProcesses {
             launching: BTreeMap::new(),
             unresolved: BTreeSet::new(),
             force_ms: BTreeMap::new(),
+            grace_end_ms: BTreeMap::new(),
+            starting: BTreeSet::new(),
             bounds: BTreeMap::new(),
         }
     }
@@ -182,7 +188,7 @@ impl SupervisedProcesses {
                 self.bounds.remove(&run);
                 self.force_ms.remove(&run);
                 self.links.insert(run, SupervisorLink::Attached(attached));
-                observed(&status)
+                self.record_status(run, &status)
             }
             AttachOutcome::Silent(handle) => {
                 self.links.insert(run, SupervisorLink::Unresponsive(handle));
@@ -196,7 +202,18 @@ impl SupervisedProcesses {
         }
     }
 
+    fn record_status(&mut self, run: RunKey, status: &Status) -> ObservedState {
+        if status.phase == Phase::Launching {
+            self.starting.insert(run);
+        } else if matches!(status.phase, Phase::Running | Phase::Stopping { .. }) {
+            self.starting.remove(&run);
+        }
+        running(status.phase, status.frozen_ms)
+    }
+
     fn record_exit(&mut self, run: RunKey, exit: Exit) -> ObservedState {
+        self.starting.remove(&run);
+        self.grace_end_ms.remove(&run);
         self.links.remove(&run);
         self.force_ms.remove(&run);
         self.bounds.remove(&run);
@@ -240,10 +257,25 @@ impl SupervisedProcesses {
         }
     }
 
-    /// Kills a run whose supervisor is unresponsive. Its exit is then detected as usual.
-    fn force_kill(&mut self, run: RunKey) {
+    /// Shortens a repeated stop to the rest of its grace period.
+    fn with_remaining_grace(&mut self, run: RunKey, mut request: RunRequest) -> RunRequest {
+        if let RunRequest::Stop { grace_ms } = &mut request {
+            let now_ms = clock::boot_ms();
+            let end_ms = self.grace_end_ms.entry(run).or_insert(u64::MAX);
+            *end_ms = now_ms.saturating_add(*grace_ms).min(*end_ms);
+            *grace_ms = end_ms.saturating_sub(now_ms);
+        }
+        request
+    }
+
+    /// Kills a run whose supervisor is unresponsive, once its grace period is over. Its exit is then detected as usual.
+    fn force_kill(&mut self, run: RunKey, request: RunRequest) {
         let now_ms = clock::boot_ms();
         let is_busy = self.launching.contains_key(&run) || !self.has_file(run, SOCKET_FILE);
+        if !is_busy && matches!(request, RunRequest::Stop { grace_ms: 1.. }) {
+            // The core repeats the stop on every turn.
+            return;
+        }
         let first_ms = if is_busy { now_ms + FORCE_AFTER_MS } else { now_ms };
         if now_ms < *self.force_ms.entry(run).or_insert(first_ms) {
             return;
@@ -321,6 +353,7 @@ impl Processes for SupervisedProcesses {
     }
 
     fn order(&mut self, run: RunKey, request: RunRequest) -> ObservedState {
+        let request = self.with_remaining_grace(run, request);
         let is_launching = self.launching.contains_key(&run);
         if matches!(request, RunRequest::Bound { .. }) {
             self.queue_bound(run, request);
@@ -339,7 +372,7 @@ impl Processes for SupervisedProcesses {
             }
             Some(SupervisorLink::Unresponsive(_)) | None => {
                 if matches!(request, RunRequest::Stop { .. } | RunRequest::Kill) {
-                    self.force_kill(run);
+                    self.force_kill(run, request);
                 }
                 return ObservedState::Silent;
             }
@@ -347,7 +380,7 @@ impl Processes for SupervisedProcesses {
         match sent {
             Ok(status) => {
                 self.bounds.remove(&run);
-                observed(&status)
+                self.record_status(run, &status)
             }
             Err(ControlError::Refused(reason)) => {
                 tracing::debug!(%run, %reason, "supervisor rejected a request");
@@ -388,10 +421,24 @@ impl Processes for SupervisedProcesses {
         for run in changed {
             changes.extend(self.begin_refresh(run).map(|observed| (run, observed)));
         }
+        if retry {
+            // A supervisor reports the start only in a response. This request changes no deadline.
+            let query = RunRequest::Deadline {
+                until_boot_ms: 0,
+                run_until_boot_ms: None,
+            };
+            for run in self.starting.clone() {
+                changes.push((run, self.order(run, query)));
+            }
+        }
         for (run, outcome) in self.background.finished() {
             changes.push((run, self.record_outcome(run, outcome)));
         }
         changes
+    }
+
+    fn is_starting(&self, run: RunKey) -> bool {
+        self.starting.contains(&run)
     }
 
     fn unknown(&mut self, known: &BTreeSet<RunKey>) -> Vec<String> {
@@ -415,13 +462,17 @@ impl Processes for SupervisedProcesses {
     }
 
     fn run_time(&mut self, run: RunKey, now_ms: u64) -> Option<RunTime> {
+        if self.is_starting(run) {
+            return None;
+        }
         let directory = self.launcher.run_dir(&run.to_string());
         let Some(SupervisorLink::Attached(attached)) = self.links.get_mut(&run) else {
             return ended_run_time(&directory, self.unwatched_ms.get(&run).copied().unwrap_or(now_ms));
         };
-        // The guard starts the program at once. A supervisor of an earlier release reports no start time of its own.
+        // A supervisor of an earlier release records no start time, so that of its guard stands in.
         let identity: Identity = record::read(&directory, IDENTITY_FILE).ok()??;
-        let started_ms = identity.guard_start_ticks * 1_000 / ::procfs::ticks_per_second();
+        let guard_ms = identity.guard_start_ticks * 1_000 / ::procfs::ticks_per_second();
+        let started_ms = Progress::read(&directory).map_or(guard_ms, |progress| progress.started_ms);
         let frozen_ms = attached.send(None).ok()?.frozen_ms;
         Some(RunTime::new(Span(now_ms.saturating_sub(started_ms)), Span(frozen_ms)))
     }
@@ -474,10 +525,6 @@ fn remove(dir: &Path) -> std::io::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
-}
-
-fn observed(status: &Status) -> ObservedState {
-    running(status.phase, status.frozen_ms)
 }
 
 /// An error with its causes, for a log line.

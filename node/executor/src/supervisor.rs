@@ -355,6 +355,7 @@ impl Supervisor {
         let now = clock::boot_ms();
         for report in reports {
             match report {
+                FromGuard::Starting => self.ready(),
                 FromGuard::Started => {
                     self.started_boot_ms = Some(now);
                     self.lifecycle.launched();

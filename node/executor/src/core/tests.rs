@@ -47,6 +47,7 @@ pub(crate) struct FakeProcesses {
     pub(crate) calls: Vec<String>,
     /// A launch lasts until the test sets its result.
     is_slow: bool,
+    is_starting: bool,
 }
 
 impl FakeProcesses {
@@ -101,6 +102,10 @@ impl Processes for FakeProcesses {
             .into_iter()
             .map(|run| (run, self.runs[&run].clone()))
             .collect()
+    }
+
+    fn is_starting(&self, _: RunKey) -> bool {
+        self.is_starting
     }
 
     fn unknown(&mut self, _: &BTreeSet<RunKey>) -> Vec<String> {
@@ -573,12 +578,29 @@ fn a_launch_in_progress_is_renewed_and_then_stopped_with_its_grace() {
 
     fixture.assign(PlacementStatus::Ending, 1, RankStatus::Accepted(ME));
     assert_eq!(fixture.turn(), Turn::default(), "it may execute, so it keeps its GPUs");
-    assert_eq!(fixture.calls(), ["kill 0-42-e3-a1"]);
+    assert_eq!(fixture.calls(), ["stop 0-42-e3-a1 30000"]);
 
     // The program had started, so neither request reached it.
     fixture.core.processes().set(run(3, 1), RUNNING);
     assert_eq!(fixture.turn().commands, [started()]);
     assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4500", "stop 0-42-e3-a1 30000"]);
+}
+
+#[test]
+fn a_slow_container_is_renewed_but_not_reported_as_started() {
+    let failed = ObservedState::Ended(Exit::Code(127));
+    for (result, report) in [(RUNNING, started()), (failed, exited(Exit::Code(127)))] {
+        let mut fixture = Fixture::new();
+        fixture.core.processes().is_starting = true;
+        fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
+        assert_eq!(fixture.turn(), Turn::default());
+        fixture.permit.deadline_ms = Some(4_500);
+        assert_eq!(fixture.turn(), Turn::default());
+        assert_eq!(fixture.calls()[1], "deadline 0-42-e3-a1 4500");
+        fixture.core.processes().is_starting = false;
+        fixture.core.processes().set(run(3, 1), result);
+        assert_eq!(fixture.turn().commands, [report]);
+    }
 }
 
 #[test]

@@ -422,9 +422,19 @@ fn rank_is_stopped_only_when_superseded_or_ended_in_the_log() {
     Case::new(Ending, Started)
         .with(run(3, 2), ending())
         .check("the stop is sent once", &[]);
-    Case::new(Ending, Started)
-        .with(run(3, 2), ActualState::Silent)
-        .check("an unresponsive supervisor is killed", &[Step::Stop(run(3, 2), 0)]);
+    Case::new(Ending, Started).with(run(3, 2), ActualState::Silent).check(
+        "a missed response keeps the grace period",
+        &[Step::Stop(run(3, 2), GRACE)],
+    );
+    Case::new(Ending, Started).with(run(3, 2), unadopted()).check(
+        "renewals resume for the grace period",
+        &[Step::Adopt(run(3, 2)), Step::Stop(run(3, 2), GRACE)],
+    );
+    for actual in [ActualState::Silent, unadopted()] {
+        Case::new(Replaced, Started)
+            .with(run(3, 2), actual)
+            .check("a replaced run is killed at once", &[Step::Stop(run(3, 2), 0)]);
+    }
     for status in [Ending, Replaced, Waiting] {
         Case::new(status, Started)
             .with(run(3, 2), running())

@@ -33,8 +33,10 @@ pub(super) const NEVER: u64 = u64::MAX;
 
 /// How long the guard waits past the supervisor's deadlines. This plus a freeze stays within `STOP_BOUND_MS`.
 const GUARD_SLACK_MS: u64 = 100;
-/// A container that takes longer counts as started, because the daemon's executor waits for that report.
-const START_WAIT_MS: u64 = 1_000;
+/// How long a launch waits for runc. The daemon must then attach, to renew the fencing deadline.
+const ATTACH_WAIT_MS: u64 = 1_000;
+/// A container that takes longer counts as started, so that an image that stalls runc cannot hold GPUs unbilled.
+const START_WAIT_MS: u64 = 20_000;
 /// How often the cgroup is checked after a container's main process has exited.
 const EMPTY_CHECK_MS: u64 = 50;
 
@@ -53,6 +55,8 @@ pub(super) enum ToGuard {
 /// A message from the guard to the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FromGuard {
+    /// runc is still creating the container.
+    Starting,
     /// The program has started.
     Started,
     /// The program failed to start.
@@ -91,6 +95,7 @@ impl FromGuard {
             Self::Exited { signal, .. } => encode([3, 1, u64::from(signal.unwrap_or(0).cast_unsigned())]),
             Self::Froze => encode([4, 0, 0]),
             Self::Killed => encode([5, 0, 0]),
+            Self::Starting => encode([6, 0, 0]),
         }
     }
 
@@ -109,6 +114,7 @@ impl FromGuard {
             }),
             [4, ..] => Some(Self::Froze),
             [5, ..] => Some(Self::Killed),
+            [6, ..] => Some(Self::Starting),
             _ => None,
         }
     }
@@ -199,6 +205,8 @@ struct Watch {
     launcher: Option<Pid>,
     /// When the start is reported even though runc still runs.
     report_at: u64,
+    /// When [`FromGuard::Starting`] is reported.
+    attach_at: u64,
     exited: bool,
     froze: bool,
     /// It may have children that are not part of the workload.
@@ -213,6 +221,7 @@ impl Watch {
             main: None,
             launcher: None,
             report_at: NEVER,
+            attach_at: NEVER,
             exited: false,
             froze: false,
             has_helpers,
@@ -281,7 +290,8 @@ impl Guard<'_> {
             } else {
                 watch.freeze_at.min(watch.kill_at)
             };
-            timer.set(next.min(if lingers { now + EMPTY_CHECK_MS } else { watch.report_at }));
+            let report_at = watch.report_at.min(watch.attach_at);
+            timer.set(next.min(if lingers { now + EMPTY_CHECK_MS } else { report_at }));
             process::wait_readable(
                 &[self.requests.as_fd(), self.signals.as_fd(), timer.as_fd()],
                 PollTimeout::NONE,
@@ -337,6 +347,7 @@ impl Guard<'_> {
             std::process::exit(1);
         };
         (watch.launcher, watch.report_at) = (Some(launcher), now + START_WAIT_MS);
+        watch.attach_at = now + ATTACH_WAIT_MS;
         Ok(())
     }
 
@@ -361,8 +372,11 @@ impl Guard<'_> {
             None => {}
         }
         if watch.report_at != NEVER && (watch.main.is_some() || clock::boot_ms() >= watch.report_at) {
-            watch.report_at = NEVER;
+            (watch.report_at, watch.attach_at) = (NEVER, NEVER);
             self.report(FromGuard::Started);
+        } else if clock::boot_ms() >= watch.attach_at {
+            watch.attach_at = NEVER;
+            self.report(FromGuard::Starting);
         }
         false
     }
@@ -496,6 +510,7 @@ mod tests {
         let exited = |code, signal| FromGuard::Exited { code, signal };
         let failed = FromGuard::LaunchFailed { errno: 2 };
         for message in [
+            FromGuard::Starting,
             FromGuard::Started,
             failed,
             exited(Some(0), None),

@@ -206,7 +206,7 @@ impl Lifecycle {
 
     /// Records that the guard froze the workload because the supervisor was late.
     pub fn frozen_by_guard(&mut self, now: u64) {
-        if self.phase == Phase::Running {
+        if matches!(self.phase, Phase::Launching | Phase::Running) {
             self.phase = Phase::Frozen { since_boot_ms: now };
         }
     }

@@ -185,3 +185,27 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
     });
     assert_eq!(deadline_ms, until_boot_ms);
 }
+
+#[test]
+fn a_silent_supervisor_is_killed_only_without_a_grace_period() {
+    for last in [RunRequest::Kill, RunRequest::Stop { grace_ms: 50 }] {
+        let mut node = Node::new("grace");
+        node.start(7);
+        node.place("exec sleep 1000");
+        node.wait_started(1);
+        node.stop();
+        let dir = node.run_dir(first());
+        let identity: Identity = record::read(&dir, record::IDENTITY_FILE).unwrap().unwrap();
+        procfs::signal(identity.pid, identity.start_ticks, Signal::STOP);
+        let launcher = Launcher::new(env!("CARGO_BIN_EXE_holdfast").into(), node.dir.path()).unwrap();
+        let mut restarted = SupervisedProcesses::new(launcher, node.root.clone());
+        assert_eq!(restarted.recover()[&first()], ObservedState::Silent);
+
+        restarted.order(first(), RunRequest::Stop { grace_ms: TTL_MS });
+        assert!(matches!(attach(&dir).unwrap(), AttachOutcome::Silent(_)));
+        wait_until("the forced stop", || {
+            restarted.order(first(), last);
+            (node.strays() == 0).then_some(())
+        });
+    }
+}
