@@ -157,10 +157,11 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
         } else {
             Kind::Payment
         };
+        let write_off = payment.posted_at.map(|cursor| format!("rounding:{cursor}"));
         let what = match payment.reference.as_str() {
             // Only trial credit has no reference.
             "" => style.say(title(Kind::TrialCredit)).to_owned(),
-            reference if reference.starts_with("rounding:") => style.say(title(Kind::Rounding)).to_owned(),
+            reference if write_off.as_deref() == Some(reference) => style.say(title(Kind::Rounding)).to_owned(),
             reference => reversal(reference, &payment.note, style)
                 .unwrap_or_else(|| annotated(style.say(title(kind)), reference, &payment.note)),
         };
