@@ -104,7 +104,7 @@ fn a_minimum_charge_held_across_a_month_end_never_overdraws() {
 fn a_reservation_funded_as_quoted_never_overdraws() {
     for tax_ppm in TAXES_PPM {
         for seconds in 1..40 {
-            let length = 2 * seconds + 30;
+            let length = 2 * seconds + 60;
             let (mut sim, index) = reserve_as_quoted(seconds, tax_ppm, &format!("for={length}"));
             sim.wait(length);
             sim.apply(&format!("end-reservation reservation=reservation-{index}"));
