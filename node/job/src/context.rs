@@ -1,13 +1,11 @@
 //! The configuration, and the per-node state shared across this crate.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_checkpoint::Engine;
-use holdfast_checkpoint::platform::{Linux, Platform};
 use holdfast_checkpoint::volume::Volumes;
 use holdfast_consensus::Propose;
 use holdfast_executor::assignment::RunKey;
@@ -183,17 +181,6 @@ impl Parts {
         let mut runs: Vec<RunKey> = names.iter().filter_map(|name| name.parse().ok()).collect();
         runs.sort_unstable();
         runs
-    }
-
-    /// Fails if writing this much would use the space or inodes reserved for the Raft log.
-    pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
-        match Linux.room(&self.runs) {
-            room if room > bytes => crate::scratch::Disk::of(self).check_inodes(),
-            room => Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                format!("the node's disk has only {} left", size(room)),
-            )),
-        }
     }
 
     pub(crate) async fn blocking<T: Send + 'static>(

@@ -18,6 +18,7 @@ use std::sync::Weak;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_checkpoint::platform::{Linux, Platform};
 use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
@@ -105,7 +106,7 @@ impl Disk {
     }
 
     /// Fails if free inodes are below the hard threshold.
-    pub(crate) fn check_inodes(self) -> io::Result<()> {
+    fn check_inodes(self) -> io::Result<()> {
         match self.inode_bytes > 0 && self.free < self.floor() {
             true => Err(io::Error::new(
                 io::ErrorKind::StorageFull,
@@ -131,6 +132,19 @@ impl Disk {
     /// leave free.
     fn floor(self) -> u64 {
         (self.total / 25).min(800 << 20)
+    }
+}
+
+impl Parts {
+    /// Fails if writing this much would use the space or inodes reserved for the Raft log.
+    pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
+        match Linux.room(&self.runs) {
+            room if room > bytes => Disk::of(self).check_inodes(),
+            room => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("the node's disk has only {} left", size(room)),
+            )),
+        }
     }
 }
 
