@@ -353,6 +353,7 @@ impl Meter {
         }
         let with_cache = |usage: &Usage| Vec::from_iter(usage.runs.iter().map(|(run, own)| (*run, own + usage.cache)));
         let measured: BTreeMap<_, _> = tenants.values().flat_map(with_cache).collect();
+        self.seed_baseline(&measured);
         // Extrapolate from the space used during the measurement: a fast writer may hit the floor before the next
         // check.
         let free = Disk::of(parts).free;
@@ -383,6 +384,13 @@ impl Meter {
             .min(disk.free.saturating_sub(disk.margin()) / 2)
             .max(disk.floor().min(limit) / 32);
         (self.safe_above, self.next_ms) = (disk.free.saturating_sub(self.headroom), now_ms + MEASURE_EVERY_MS);
+    }
+
+    /// Takes the first measurement as the baseline, so that files from before a daemon restart do not count as growth.
+    fn seed_baseline(&mut self, measured: &BTreeMap<RunKey, u64>) {
+        if self.next_ms == 0 {
+            self.baseline.clone_from(measured);
+        }
     }
 
     /// Stops a writer while its volumes can still be saved: an unsaved one can be neither moved nor evicted. Returns how much
@@ -495,7 +503,9 @@ impl Meter {
         let tenant_of = |run: &RunKey| state.leases.get(&run.lease).map(|lease| &lease.requested.tenant);
         if let Some(run) = growing.filter(|run| self.critical_since_ms.is_some() || !is_evicting(parts, tenant_of(run)))
         {
-            return Some((run, "this workload was filling it".to_owned()));
+            let is_small = measured[&run] < disk.floor();
+            let verb = if is_small { "writing to" } else { "filling" };
+            return Some((run, format!("this workload was {verb} it")));
         }
         // Files can be hidden from every measurement, so the last resort is the newest sandbox.
         self.critical_since_ms

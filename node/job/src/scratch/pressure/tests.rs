@@ -49,3 +49,14 @@ fn a_disk_without_inodes_is_full_but_a_low_one_is_not() {
     let has_room = [0, 39, 40].map(|free| disk(free, 1).check_inodes().is_ok());
     assert_eq!(has_room, [false, false, true]);
 }
+
+#[test]
+fn files_from_before_a_daemon_restart_are_not_growth() {
+    let run: RunKey = "0-57-e3-a1".parse().unwrap();
+    let mut meter = Meter::default();
+    for bytes in [15, 40] {
+        meter.seed_baseline(&BTreeMap::from([(run, bytes)]));
+        meter.next_ms = MEASURE_EVERY_MS;
+        assert_eq!(meter.baseline[&run], 15);
+    }
+}
