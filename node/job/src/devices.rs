@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Mutex;
 
-use holdfast_proto::host::{GpuDetails, HostReport};
+use holdfast_proto::host::{Containers, GpuDetails, HostReport};
 use holdfast_proto::id::DeviceId;
 use tokio::sync::watch;
 
@@ -92,6 +92,14 @@ impl Devices {
             generation: Mutex::default(),
             ignored: Mutex::default(),
         }
+    }
+
+    /// The node's container support. Waits for the daemon's first probe; `None` if the daemon stops before that.
+    pub(crate) fn containers(&self, parts: &Parts) -> Option<Containers> {
+        let mut host = self.host.clone();
+        let probed = host.wait_for(|report| report.containers.is_some());
+        let report = parts.runtime.block_on(probed).ok()?;
+        report.containers.clone()
     }
 
     /// Verifies the node's own spec, after generating it if the layout has changed or it does not match.

@@ -173,8 +173,9 @@ impl RunRequirements {
     }
 
     fn volumes(&self, parts: &Parts) -> io::Result<Vec<Bind>> {
-        let state = (parts.state)();
-        let containers = state.host_of(parts.node).and_then(|host| host.containers.as_ref());
+        // The replicated report is empty for a moment after a daemon restart.
+        let probed = self.job.volumes.first().and_then(|_| self.devices.containers(parts));
+        let containers = probed.as_ref();
         let binds = self.job.volumes.iter().map(|volume| {
             let shared = containers.and_then(|containers| containers.shares(self.tenant(), volume));
             let shared = shared

@@ -63,9 +63,9 @@ impl RunRequirements {
         // Without nftables, the API is still reachable at the node's other addresses.
         let tried = attempt(api_port.filter(|_| api_port != port)).or_else(|_| attempt(None));
         // On a node that can run sandboxes the failure is temporary, and no reason to expose the port.
-        let containers = state.host_of(parts.node).and_then(|host| host.containers.as_ref());
+        let containers = || self.devices.containers(parts);
         tried.map_err(
-            |error| match containers.is_some_and(|found| found.sandbox_problem.is_some()) {
+            |error| match containers().is_some_and(|found| found.sandbox_problem.is_some()) {
                 true => io::Error::other(error),
                 false => io::Error::new(NODE_LACKS, error),
             },
