@@ -90,9 +90,7 @@ fn lease_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> Option<
                 named(*node)
             )
         }
-        Event::LeaseThawed { node, .. } => {
-            format!("{} is reachable again; workload and billing resumed", named(*node))
-        }
+        Event::LeaseThawed { node, .. } => format!("{} is reachable again", named(*node)),
         Event::LeaseMigrating { reason, .. } => format!("{INTERRUPTED}{}", wording::reason(reason)),
         Event::LeaseEnding { reason, .. } => ending(*reason).to_owned(),
         Event::LeaseEnded { reason, exit_code, .. } => match exit_code {
