@@ -111,6 +111,7 @@ def test_the_last_replica_stays_and_the_job_fails_over(cluster):
     lease = cluster.lease(script, "--zone=a")
     assert cluster.reaches(lease, "ended")["exit_code"] == 0
     assert "stored data has filled the disk of node n0" in cluster.ok("why", lease)
+    assert cluster.json("why", lease)["outages"]
     check()
 
 

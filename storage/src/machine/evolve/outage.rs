@@ -37,18 +37,16 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 }
             }
         }
+        // The `PlacementAbandoned` that follows a node's eviction looks like a requested migration.
+        Event::FieldsSet(set) if set.fields.disk_evictions.is_some() && state.cluster.level >= RESILIENCE => {
+            if let Some(lease) = set.lease() {
+                state.begin_outage(lease, at, OutageCause::Rescheduled);
+            }
+        }
         // The log had a gap: nothing was committed between `since` and now.
         Event::SilenceEnded { since } => fold_log_gap(state, *since, at, month_end),
         Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
-        Event::PlacementAbandoned { lease, avoid, .. } => {
-            // A requested migration, a price ceiling or the job's own stall is not an outage. A lost checkpoint or a
-            // GPU fault is.
-            let is_own = |lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none();
-            let found = state.leases.get(lease);
-            if !avoid.is_empty() || found.is_some_and(|lease| state.notice_of(lease).is_some() || is_own(lease)) {
-                excuse(state, *lease);
-            }
-        }
+        Event::PlacementAbandoned { lease, avoid, .. } => abandoned(state, *lease, avoid, at),
         Event::LeaseMigrating { lease, .. } => state.begin_outage(*lease, at, OutageCause::Rescheduled),
         Event::AllocationExited {
             lease,
@@ -89,6 +87,16 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
             state.books.change_tab(*lease, |tab| tab.excused = false);
         }
         event => overdue(state, event, at, month_end),
+    }
+}
+
+fn abandoned(state: &mut State, lease: LeaseId, avoid: &[NodeId], at: Timestamp) {
+    // A requested migration, a price ceiling or the job's own stall is not an outage. A lost checkpoint or a
+    // GPU fault is.
+    let is_own = |lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none();
+    let found = state.leases.get(&lease);
+    if !avoid.is_empty() || found.is_some_and(|lease| state.notice_of(lease).is_some() || is_own(lease)) {
+        excuse(state, lease);
     }
 }
 
