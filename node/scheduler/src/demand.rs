@@ -74,8 +74,15 @@ impl<'a> Demand<'a> {
         })
     }
 
-    /// Excludes the nodes that have failed to launch the lease, until its backoff ends.
+    /// Excludes the nodes that have failed to launch the lease, until its backoff ends and their disks have room.
+    ///
+    /// A full node gets one try, because a launch can reclaim space from a tenant that is over its share.
     pub(crate) fn backing_off(mut self, state: &State, lease: &Lease, now: Timestamp) -> Self {
+        let full = lease.failed_on.iter().filter(|node| state.is_disk_full(**node));
+        for node in full.filter_map(|node| state.nodes.get(node)) {
+            let text = format!("the disk of {} is too full to start workloads", node.spec.label);
+            self.unfit.entry(node.spec.node).or_insert(text);
+        }
         if state.launch_backoff(lease).is_some_and(|until| now < until) {
             for node in lease.failed_on.iter().filter_map(|node| state.nodes.get(node)) {
                 let failure = lease.launch_failures().find(|(failed, _)| *failed == node.spec.node);

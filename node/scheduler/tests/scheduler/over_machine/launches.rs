@@ -1,6 +1,6 @@
 //! Launch failures and their backoff.
 
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::*;
 
@@ -108,4 +108,28 @@ fn a_lease_whose_launches_keep_failing_preempts_nobody() {
             victims
         );
     }
+}
+
+#[test]
+fn a_lease_tries_a_full_disk_once_and_then_waits_for_space() {
+    let report_disk = |cluster: &mut Cluster, is_full: bool| {
+        let report = Command::ReportLabels {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            labels: Vec::new(),
+        };
+        let host = serde_json::json!({"host": {"disk_full": is_full}});
+        let report = report.with_fields(serde_json::from_value(host).unwrap());
+        cluster.apply(Principal::Node(NodeId(1)), report).unwrap();
+    };
+    let (mut cluster, mut scheduler) = (Cluster::at_version(&[(2, "a100")], RESILIENCE), Scheduler::new());
+    report_disk(&mut cluster, true);
+    let lease = cluster.request(1, None);
+    assert_eq!(fail_for(&mut cluster, &mut scheduler, lease, 60), [0]);
+    let reason = cluster.reason(lease).unwrap();
+    assert!(reason.ends_with("is too full to start workloads"), "{reason}");
+
+    report_disk(&mut cluster, false);
+    cluster.tick(&mut scheduler);
+    assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
