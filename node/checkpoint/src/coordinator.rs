@@ -18,7 +18,7 @@ use crate::metadata;
 use crate::names::printable;
 use crate::plan::{Older, Plan, Planner, Step, Warning};
 use crate::platform::{End, Kind};
-use crate::scan::Listing;
+use crate::scan::{Listing, Saved};
 use crate::wire::{Captured, MemberRequest, Reply, Round};
 
 /// Time between scans: normally, during the grace period, and for a lease without `--checkpoints`.
@@ -34,6 +34,8 @@ const FAILURES_MAX: u32 = 5;
 const OUTPACED_MAX: u32 = 3;
 /// How long checkpoints omit older steps after capturing them has failed.
 const OMIT_MS: u64 = 20_000;
+/// How long captures may fail before the tenant is warned, however few rounds have failed in a row.
+const FAILING_MS: u64 = 6_000;
 
 pub(crate) struct Coordinator {
     member: Arc<Member>,
@@ -48,6 +50,9 @@ pub(crate) struct Coordinator {
     scan_ms: u64,
     /// Rounds that have failed since the last commit, or since there was nothing to do.
     failures: u32,
+    /// Since when captures have failed, and the latest cause. Unlike `failures`, this outlasts the idle rounds in which
+    /// the job overwrites the save.
+    failing: Option<(u64, String)>,
     /// The last capture failed because a file changed. While set, idle rounds do not reset `failures`.
     outpaced: bool,
     /// Why the last plan with older steps failed.
@@ -69,6 +74,7 @@ impl Coordinator {
             digests: vec![None; ranks],
             scan_ms: 0,
             failures: 0,
+            failing: None,
             outpaced: false,
             older_error: None,
             omit_until_ms: 0,
@@ -100,6 +106,10 @@ impl Coordinator {
                     self.failures += 1;
                     if self.failures == FAILURES_MAX {
                         self.warn(Warning { step: 0, text }).await;
+                    } else if self.failures < FAILURES_MAX
+                        && let Some(warning) = self.overdue()
+                    {
+                        self.warn(warning).await;
                     }
                     if self.failures >= FAILURES_MAX {
                         self.release(true);
@@ -107,6 +117,15 @@ impl Coordinator {
                 }
             }
         }
+    }
+
+    /// The warning about captures that have been failing for too long.
+    fn overdue(&self) -> Option<Warning> {
+        let (since_ms, cause) = self.failing.as_ref()?;
+        (self.member.context.clock.boot_ms() >= since_ms + FAILING_MS).then(|| Warning {
+            step: 0,
+            text: format!("cannot replicate the checkpoint: {cause}"),
+        })
     }
 
     fn pause_ms(&self) -> u64 {
@@ -185,7 +204,16 @@ impl Coordinator {
         {
             warning.text = format!("older steps are not protected: {error}");
         }
-        self.warn(warning).await;
+        // The job may have deleted the save that failed.
+        self.failing.take_if(|_| {
+            let mut entries = self.listings.iter().flat_map(|listing| &listing.entries);
+            !entries.any(|entry| {
+                entry.stat.kind == Kind::File
+                    && !entry.incidental
+                    && matches!(entry.saved, Saved::Never | Saved::Outdated)
+            })
+        });
+        self.warn(self.overdue().unwrap_or(warning)).await;
         Ok(())
     }
 
@@ -240,6 +268,15 @@ impl Coordinator {
             })
             .collect();
         self.outpaced = matches!(captured, Err(Error::Changed(_)));
+        match &captured {
+            Ok(_) | Err(Error::Invalid(..)) => self.failing = None,
+            Err(Error::Changed(_)) => {}
+            Err(error) => {
+                let now_ms = member.context.clock.boot_ms();
+                let since_ms = self.failing.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
+                self.failing = Some((since_ms, chain(error)));
+            }
+        }
         captured
     }
 
