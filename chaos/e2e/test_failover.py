@@ -208,3 +208,28 @@ def test_a_full_receiver_is_reported_and_keeps_the_previous_checkpoint(cluster):
         assert download(cluster, lease) == {"w": "small"}
     finally:
         subprocess.run(["umount", "--lazy", *disks], check=False)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a small disk needs root")
+def test_a_full_writer_warns_between_overwrites_and_saves_to_nodes_with_room(cluster):
+    cluster.ok("tenant", "set", "direct", "--devices", 8, "--trusted")
+    disks = [node.data / "checkpoints/chunks/direct" for node in cluster.nodes]
+    stop = cluster.root / "stop-overwriting"
+    try:
+        for disk in disks:
+            disk.mkdir(parents=True)
+            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", disk], check=True)
+        # Each save is overwritten before five rounds can fail in a row.
+        script = f"{CD} until [ -e {stop} ]; do seq 90000 >w; date >>w; sleep 5; done; seq 100000 >w"
+        lease = cluster.lease(script, "--checkpoints", "--zone=a", "--tenant=direct")
+        wait(lambda: "not enough disk space" in (warning(cluster, lease) or ""), "the warning")
+        for disk in disks[1:]:
+            subprocess.run(["mount", "-o", "remount,size=32m", disk], check=True)
+        wait(lambda: not warning(cluster, lease), "a commit")
+        assert download(cluster, lease)["w"].startswith("1\n2\n")
+        stop.touch()
+        assert cluster.reaches(lease, "ended")["end_reason"] == "completed"
+        assert download(cluster, lease)["w"].split() == [str(line) for line in range(1, 100001)]
+        assert [any(disk.glob("*.pack")) for disk in disks] == [False, True, True]
+    finally:
+        subprocess.run(["umount", "--lazy", *disks], check=False)

@@ -26,6 +26,7 @@ use crate::record::Origin;
 use crate::scan::format::safetensors_start;
 use crate::scan::{Age, Entry, Saved};
 use crate::stage;
+use crate::store::direct::{Direct, Location};
 use crate::store::pack::PackWriter;
 use crate::store::source::Source;
 use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, Store, batches, chunk_of};
@@ -79,6 +80,8 @@ pub(crate) struct Capture {
     pub(crate) previous: Arc<Files>,
     /// Receives each pack as soon as it is stored, so that replication overlaps the capture.
     pub(crate) stage: Option<stage::Sender>,
+    /// If set, records where each chunk is instead of storing it.
+    pub(crate) direct: Option<Arc<Direct>>,
 }
 
 pub(crate) struct StoredShard {
@@ -301,6 +304,9 @@ impl Capture {
 
     /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
     fn store_pack(&self, pieces: &[Piece], held: &Held, is_large: bool, fresh_bytes: u64) -> Result<Copied> {
+        if self.direct.is_some() {
+            return self.copy(pieces, held).map(|(chunks, _)| chunks);
+        }
         self.context.check_capture(
             &self.store,
             &self.directory,
@@ -371,7 +377,13 @@ impl Capture {
                     break;
                 }
                 let chunk = chunk_of(data);
-                if self.store.needs(&self.pin, chunk) {
+                if let Some(direct) = &self.direct {
+                    let location = match held.get(&entry.stat.path) {
+                        Some(file) => Location::Held(file.clone(), piece.offset),
+                        None => Location::Path(self.directory.clone(), entry.stat.path.clone(), piece.offset),
+                    };
+                    lock(direct).insert(chunk, location);
+                } else if self.store.needs(&self.pin, chunk) {
                     writer.append_extents(
                         &[*fresh.push_mut(Extent {
                             offset: piece.offset,
@@ -425,11 +437,16 @@ impl Capture {
                 return Err(Error::Changed(path));
             } else if let Some(earlier) = self.earlier(&path) {
                 files.insert(path, earlier.clone());
+            } else if self.direct.is_some() && entry.saved != Saved::Never {
+                // Its last version is not on this node, and omitting the file would delete it.
+                return Err(Error::Changed(path));
             }
         }
         let manifest = manifest?;
-        // A collection may have removed a reused chunk just before it was pinned.
-        if let Some((_, file)) = files.values().find(|(_, file)| !self.store.has(&file.chunks)) {
+        // A collection may have removed a reused chunk just before it was pinned. In a direct capture, the transfer fails.
+        if self.direct.is_none()
+            && let Some((_, file)) = files.values().find(|(_, file)| !self.store.has(&file.chunks))
+        {
             return Err(Error::Changed(file.path.clone()));
         }
         let others = self
@@ -453,9 +470,13 @@ impl Capture {
 
     fn store_list(&self, files: &Files, metadata: Option<Metadata>) -> Result<Chunk> {
         let mut writer = PackWriter::new(&self.store);
-        let mut put = |chunk, data: &[u8]| match self.store.needs(&self.pin, chunk) {
-            true => writer.append(&[chunk], data),
-            false => Ok(()),
+        let mut put = |chunk, data: &[u8]| match &self.direct {
+            Some(direct) => {
+                lock(direct).insert(chunk, Location::Memory(data.to_vec()));
+                Ok(())
+            }
+            None if self.store.needs(&self.pin, chunk) => writer.append(&[chunk], data),
+            None => Ok(()),
         };
         let mut list: Vec<_> = files.values().map(|(_, file)| file.clone()).collect();
         if let Some(mut metadata) = metadata {

@@ -59,6 +59,15 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether this node's own disk lacks room.
+    pub(crate) fn is_full(&self) -> bool {
+        match self {
+            Self::Full(..) => true,
+            Self::Disk(_, error) => error.kind() == io::ErrorKind::StorageFull,
+            _ => false,
+        }
+    }
+
     pub(crate) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Disk(path.to_owned(), source)
     }

@@ -1,6 +1,7 @@
 //! This node's part in one attempt of a lease: it lists and captures its files at the coordinator's request.
 
 mod ahead;
+mod direct;
 mod recall;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -222,6 +223,17 @@ impl Member {
     }
 
     async fn capture(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
+        // With older steps, the coordinator first retries without them.
+        let has_older = entries
+            .iter()
+            .any(|entry| entry.saved == Saved::Superseded && entry.stat.bytes > 0);
+        match Box::pin(self.capture_stored(round, entries.clone())).await {
+            Err(error) if error.is_full() && !has_older => Box::pin(self.capture_direct(round, entries, error)).await,
+            captured => captured,
+        }
+    }
+
+    async fn capture_stored(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         let store = context.store(&self.tenant).await?;
         let older = entries.iter().filter(|entry| entry.saved == Saved::Superseded);
@@ -292,7 +304,11 @@ impl Member {
         };
         self.with_scanner(|scanner| {
             scanner.commit(stamps);
-            scanner.record.save(&*self.context.disk, &self.run)
+            match scanner.record.save(&*self.context.disk, &self.run) {
+                // The checkpoint is committed. The record stays stale, as after a crash at this point.
+                Err(error) if error.is_full() => Ok(()),
+                saved => saved,
+            }
         })
     }
 }

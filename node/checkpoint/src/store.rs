@@ -3,6 +3,7 @@
 //! Chunks live in [`pack`] files, and the index is rebuilt from their tables at start. All calls block.
 
 pub(crate) mod claim;
+pub(crate) mod direct;
 pub(crate) mod pack;
 pub(crate) mod source;
 
@@ -108,6 +109,7 @@ pub(crate) struct Store {
     pub(crate) directory: PathBuf,
     index: Mutex<Index>,
     sources: Mutex<Vec<Weak<source::Source>>>,
+    direct: Mutex<Vec<Weak<direct::Direct>>>,
 }
 
 fn pack_id(name: &str) -> Option<u32> {
@@ -131,6 +133,7 @@ impl Store {
             directory,
             index: Mutex::default(),
             sources: Mutex::default(),
+            direct: Mutex::default(),
         };
         // In order, so that a repaired chunk replaces its corrupt copy in an older pack.
         for name in store.names()? {

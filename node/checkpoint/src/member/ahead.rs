@@ -62,6 +62,7 @@ impl Member {
             entries,
             previous: lock(&self.captured).clone(),
             stage: None,
+            direct: None,
         }
     }
 

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::fetch::Fetcher;
 use crate::layout::Layout;
 use crate::scan::{Entry, Saved};
-use crate::store::Pin;
+use crate::store::{Pin, total};
 use crate::{lock, names, replicate, tree};
 
 impl Member {
@@ -41,6 +41,10 @@ impl Member {
                     tree::extents(merged.file.chunks.clone()).filter(|extent| fetcher.store.needs(&pin, extent.chunk)),
                 );
             }
+            let (store, bytes) = (fetcher.store.clone(), total(&tree::chunks_of(&missing)));
+            self.context
+                .blocking(move |context| context.check_room(&store, &store.directory, bytes))
+                .await?;
             replicate::pull_packs(&fetcher, &[&shard.holders[..], &[self.context.node]].concat(), missing).await?;
         }
         // No file has this stamp, so each is read again.

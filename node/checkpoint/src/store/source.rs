@@ -63,6 +63,9 @@ impl Store {
     pub(crate) fn read_to_send(&self, chunks: &[Chunk]) -> crate::error::Result<Vec<u8>> {
         let sources = lock(&self.sources).clone();
         let cached = sources.iter().find_map(|source| source.upgrade()?.read(chunks));
-        cached.map_or_else(|| self.read(chunks), Ok)
+        cached.map_or_else(|| self.read(chunks), Ok).or_else(|error| {
+            let parts: Option<Vec<Vec<u8>>> = chunks.iter().map(|chunk| self.read_direct(*chunk)).collect();
+            parts.map(|parts| parts.concat()).ok_or(error)
+        })
     }
 }

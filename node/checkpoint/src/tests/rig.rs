@@ -242,6 +242,7 @@ impl Rig {
             entries,
             previous: Arc::default(),
             stage: None,
+            direct: None,
         }
     }
 
