@@ -146,6 +146,17 @@ def test_outputs_of_an_earlier_attempt_are_named(cluster, tmp_path, ranks):
     assert "rank 0 are from an earlier attempt (epoch 1," in copy(cluster, f"{lease}:out", tmp_path)
 
 
+def test_a_migration_waits_for_the_outputs_of_the_slowest_rank(cluster, tmp_path):
+    script = """[ $HOLDFAST_EPOCH = 1 ] || exit 0; [ $NODE_RANK = 1 ] || { echo 1 >out; trap '' TERM; }
+        echo ready$NODE_RANK; exec sleep 1h"""
+    lease = cluster.lease(script, "--nodes=2", "--output=out", "--grace=8s", gpus="2xh100")
+    cluster.prints(lease, "ready0", "ready1")
+    cluster.ok("migrate", lease)
+    cluster.reaches(lease, "ended")
+    copy(cluster, f"{lease}:out", tmp_path, "--rank=0")
+    assert (tmp_path / "out").read_text() == "1\n"
+
+
 def test_outputs_of_a_rank_that_a_gang_has_lost_are_left_out(cluster, tmp_path):
     script = """mkdir out; echo $HOLDFAST_EPOCH >out/$NODE_RANK; echo ready$NODE_RANK
         [ $HOLDFAST_EPOCH != 1 ] || exec sleep 1h"""

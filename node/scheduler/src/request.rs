@@ -98,8 +98,9 @@ pub(crate) fn ready<'a>(
         false => member.may_run(),
     };
     let members = || lease.placement.iter().flat_map(|placement| &placement.members);
-    // A new placement would kill the ranks that are still writing their last checkpoint.
-    let saving = |placement: &Placement| lease.requested.workload.checkpoints && placement.given_up;
+    // A new placement would kill the ranks that are still writing their last checkpoint or their outputs.
+    let has_outputs = || state.job_of(lease.id()).is_some_and(|job| !job.outputs.is_empty());
+    let saving = |placement: &Placement| placement.given_up && (lease.requested.workload.checkpoints || has_outputs());
     let awaits_all = lease
         .placement
         .as_ref()
