@@ -1,5 +1,6 @@
 //! Drives an attempt's checkpoints from rank 0's node, in rounds: scan all ranks, plan, capture, commit.
 
+mod backoff;
 mod sizes;
 
 use std::sync::Arc;
@@ -18,14 +19,14 @@ use crate::metadata;
 use crate::names::printable;
 use crate::plan::{Older, Plan, Planner, Step, Warning};
 use crate::platform::{End, Kind};
-use crate::scan::{Listing, Saved};
+use crate::scan::{Age, Listing, Saved};
 use crate::wire::{Captured, MemberRequest, Reply, Round};
 
 /// Time between scans: normally, during the grace period, and for a lease without `--checkpoints`.
 const SCAN_MS: u64 = 200;
 const SCAN_STOPPING_MS: u64 = 50;
 const SCAN_MANUAL_MS: u64 = 1_000;
-/// Maximum scan interval. Below this limit, the interval grows so that scanning takes at most 20 % of the time.
+/// Maximum scan interval. Below this limit, the interval grows with the duration of a scan.
 const SCAN_MS_MAX: u64 = 5_000;
 /// Consecutive failed rounds (about 6 s of backoff) before the tenant is warned and exited ranks stop waiting.
 const FAILURES_MAX: u32 = 5;
@@ -48,6 +49,8 @@ pub(crate) struct Coordinator {
     digests: Vec<Option<Digest>>,
     /// How long the last scan and plan took.
     scan_ms: u64,
+    /// Scans in a row that have planned nothing while a closed file was still settling.
+    unsettled: u32,
     /// Rounds that have failed since the last commit, or since there was nothing to do.
     failures: u32,
     /// Since when captures have failed, and the latest cause. Unlike `failures`, this outlasts the idle rounds in which
@@ -73,6 +76,7 @@ impl Coordinator {
             listings: Arc::new(vec![Listing::default(); ranks]),
             digests: vec![None; ranks],
             scan_ms: 0,
+            unsettled: 0,
             failures: 0,
             failing: None,
             outpaced: false,
@@ -128,6 +132,13 @@ impl Coordinator {
         })
     }
 
+    fn is_settling(&self) -> bool {
+        let mut entries = self.listings.iter().flat_map(|listing| &listing.entries);
+        entries.any(|entry| {
+            matches!(entry.age, Age::Fresh | Age::Stable) && entry.saved != Saved::Current && !entry.incidental
+        })
+    }
+
     fn pause_ms(&self) -> u64 {
         let idle_gang = self.listings.len() > 1 && self.listings.iter().all(|listing| listing.entries.is_empty());
         let usual = match self.automatic {
@@ -137,7 +148,7 @@ impl Coordinator {
             false if idle_gang => SCAN_MS_MAX,
             false => SCAN_MANUAL_MS,
         };
-        usual.max(self.scan_ms * 4).min(SCAN_MS_MAX)
+        usual.max(backoff::after(self.scan_ms, self.unsettled)).min(SCAN_MS_MAX)
     }
 
     /// Lets exited ranks report their exits. In a planned stop they wait for each other, so that a draining node cannot
@@ -175,6 +186,8 @@ impl Coordinator {
             })
             .await;
         (self.planner, self.scan_ms) = (Some(planner), context.clock.boot_ms() - began_ms);
+        let waits = plan.is_none() && self.is_settling();
+        self.unsettled = if waits { self.unsettled.wrapping_add(1) } else { 0 };
         match plan {
             Some(plan) => {
                 self.outpaced = false;
