@@ -285,13 +285,17 @@ impl Member {
             shard.holders.push(replicate::to_any(context, targets, request).await?);
             shard.holders.sort_unstable();
         }
+        self.unless_vanished(Captured {
+            shard,
+            manifest: stored.manifest,
+        })
+    }
+
+    fn unless_vanished(&self, captured: Captured) -> Result<Captured> {
         // After a reboot, a scan can come before the executor has reported the loss.
         match self.end() {
             Some((End::Vanished, _)) => Err(Error::Fenced),
-            _ => Ok(Captured {
-                shard,
-                manifest: stored.manifest,
-            }),
+            _ => Ok(captured),
         }
     }
 

@@ -7,7 +7,6 @@ use holdfast_proto::checkpoint::Shard;
 
 use super::Member;
 use crate::error::{Error, Result};
-use crate::platform::End;
 use crate::scan::Entry;
 use crate::store::total;
 use crate::wire::{Captured, Request, Round};
@@ -61,12 +60,9 @@ impl Member {
         // The store lacks these versions, so the next capture must recall those that it may fall back on.
         *lock(&self.captured) = Arc::default();
         *lock(&self.stamps) = Some((round, stored.stamps));
-        match self.end() {
-            Some((End::Vanished, _)) => Err(Error::Fenced),
-            _ => Ok(Captured {
-                shard,
-                manifest: stored.manifest,
-            }),
-        }
+        self.unless_vanished(Captured {
+            shard,
+            manifest: stored.manifest,
+        })
     }
 }
