@@ -2,6 +2,7 @@
 
 mod backoff;
 mod sizes;
+mod write_order;
 
 use std::sync::Arc;
 
@@ -171,6 +172,7 @@ impl Coordinator {
         if self.listings.iter().any(|listing| listing.end == Some(End::Vanished)) {
             return Ok(());
         }
+        self.confirm_order().await;
         let (mut planner, listings) = (self.planner.take().unwrap_or_default(), self.listings.clone());
         let older = self.older();
         planner.older = Some(older).filter(|_| context.state().cluster.level >= metadata::VERSION);

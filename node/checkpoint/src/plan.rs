@@ -33,6 +33,7 @@ use self::series::{Gang, Series};
 use self::undecided::{Disposition, UndecidedSaves};
 pub(crate) use self::warning::Warning;
 use self::warning::{Patience, Warnings};
+pub(crate) use self::write_order::{early_optimizers, rewritten_early_optimizers};
 use crate::names;
 use crate::platform::{End, Kind};
 use crate::scan::{Age, Entry, Listing, Saved};
@@ -127,6 +128,8 @@ pub(crate) struct Planner {
     pub(crate) older: Option<Older>,
     /// The last checkpoint omits the older steps.
     pub(crate) is_partial: bool,
+    /// Whether the last checkpoint confirms that the job writes its optimizer first. `None` until the job is stopped.
+    pub(crate) order_confirmed: Option<bool>,
 }
 
 impl Planner {
@@ -152,6 +155,7 @@ impl Planner {
             ended: listings.iter().all(|listing| listing.end.is_some()),
             clean: listings.iter().all(|listing| listing.end == Some(End::Clean)),
             reviewed: self.automatic && self.older.is_some(),
+            order_confirmed: self.order_confirmed == Some(true),
             now_ms,
         };
         let (scanned, listings) = (listings, &*self.without_incomplete(listings));

@@ -25,6 +25,8 @@ pub(super) struct Gang {
     pub(super) clean: bool,
     /// Whether [`super::undecided`] reviews the saves that look incomplete.
     pub(super) reviewed: bool,
+    /// Each optimizer that was rewritten before its model also precedes it in the last checkpoint.
+    pub(super) order_confirmed: bool,
     pub(super) now_ms: u64,
 }
 
@@ -117,7 +119,7 @@ impl Series {
         // After a save that was never committed, both files are new although they are of different saves. If the
         // order is unknown, a stopped job keeps its previous checkpoint instead of a pair that may be mixed.
         let known_order = self.optimizer_last.or(self.restored_optimizer_last);
-        let expected_last = known_order.unwrap_or(gang.ended && key.step.is_none());
+        let expected_last = known_order.unwrap_or(gang.ended && key.step.is_none() && !gang.order_confirmed);
         let overtaken = optimizers(group).find(|(_, is_last)| !is_last && expected_last);
         let stale = group
             .files

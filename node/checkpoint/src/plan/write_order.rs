@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::group::{Group, Item};
 use crate::names;
 use crate::record::Origin;
+use crate::scan::{Listing, Saved};
 
 /// A rank and a directory. Clocks differ between ranks, and directories may belong to separate runs.
 type Place = (u32, String);
@@ -102,4 +103,26 @@ fn newest<'a>(group: &Group<'a>) -> BTreeMap<Place, BTreeMap<String, Item<'a>>> 
             .insert(names::without_digits(name), file);
     }
     places
+}
+
+/// Given one rank's paths and modification times, returns the optimizer files that are older than the model beside them.
+pub(crate) fn early_optimizers<'a>(files: impl Iterator<Item = (&'a str, u64)>) -> BTreeSet<String> {
+    let weights: BTreeMap<&str, u64> = files.filter(|(path, _)| names::is_weights(path)).collect();
+    let (mut models, mut early) = (BTreeMap::<&str, u64>::new(), BTreeSet::new());
+    // Within a directory, `model.*` sorts before `optim*`.
+    for (path, modified_ns) in weights {
+        let (directory, name) = names::split(path);
+        if name.starts_with("model.") {
+            models.insert(directory, modified_ns);
+        } else if name.starts_with("optim") && models.get(directory).is_some_and(|model_ns| modified_ns < *model_ns) {
+            early.insert(path.to_owned());
+        }
+    }
+    early
+}
+
+/// The [`early_optimizers`] among the files that were overwritten since the last checkpoint.
+pub(crate) fn rewritten_early_optimizers(listing: &Listing) -> BTreeSet<String> {
+    let rewritten = listing.entries.iter().filter(|entry| entry.saved == Saved::Outdated);
+    early_optimizers(rewritten.map(|entry| (entry.stat.path.as_str(), entry.stat.modified_ns)))
 }

@@ -51,3 +51,29 @@ fn a_restarted_daemon_expects_the_optimizer_last_from_a_stopped_job() {
         assert_eq!(stop_after(&mut job, written), committed);
     }
 }
+
+#[test]
+fn a_restarted_daemon_accepts_the_optimizer_first_if_the_last_checkpoint_confirms_it() {
+    let save = "0/optim.pt 0/model.pt";
+    for (confirmed, written, committed) in [(true, save, PAIR), (false, save, ""), (true, "0/model.pt", "")] {
+        let mut job = Job::new(1);
+        save_without_a_later_scan(&mut job, save);
+        job.planner = Planner::new(true, 1);
+        job.planner.order_confirmed = Some(confirmed);
+        assert_eq!(stop_after(&mut job, written), committed);
+    }
+}
+
+#[test]
+fn an_optimizer_is_early_only_if_it_is_older_than_the_model_beside_it() {
+    let files = [
+        ("alone/optim.pt", 1),
+        ("first/optim.pt", 1),
+        ("first/model.pt", 2),
+        ("last/model.pt", 1),
+        ("last/optim.pt", 2),
+        ("tie/model.pt", 1),
+        ("tie/optim.pt", 1),
+    ];
+    assert_eq!(Vec::from_iter(early_optimizers(files.into_iter())), ["first/optim.pt"]);
+}
