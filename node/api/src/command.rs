@@ -10,12 +10,15 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::problem::code;
 use holdfast_client::wire::{INDEX, REQUEST_ID};
 use holdfast_consensus::Outcome;
+use holdfast_proto::billing::account::{Cause, Scope};
+use holdfast_proto::billing::display;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{LeaseId, RequestId};
 use holdfast_proto::limits::COMMAND_BYTES_MAX;
 use holdfast_proto::origin;
+use holdfast_proto::rejection::Rejection;
 use holdfast_proto::setting::Setting;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::RequestName;
@@ -49,7 +52,29 @@ pub async fn issue(
         let detail = format!("command exceeds {COMMAND_BYTES_MAX} bytes");
         return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, code::TOO_LARGE, detail));
     }
-    propose(api, request, envelope).await
+    let result = propose(api, request, envelope).await;
+    result.map_err(|failure| with_funds(failure, caller, &api.parts().committed.state()))
+}
+
+/// Adds the amounts to a rejection for insufficient funds. Batches omit them, because each takes a pass over the
+/// running leases.
+fn with_funds(failure: Failure, caller: &Caller, state: &State) -> Failure {
+    let funds = match &failure.problem().rejection {
+        Some(Rejection::AccountBlocked {
+            tenant,
+            cause: Cause::Funds,
+        }) if caller.sees_common(tenant) => state.funds_of(tenant, state.applied.stamp),
+        _ => return failure,
+    };
+    let Some(gauge) = funds.gauges.iter().find(|gauge| gauge.scope == Scope::Funds) else {
+        return failure;
+    };
+    let currency = state.currency(state.cluster.tariff);
+    failure.append_detail(&format!(
+        " (balance {}, {} available); add funds with `holdfast top-up`, or ask an operator",
+        display::price(funds.balance_micros, currency),
+        display::price(gauge.left_micros.max(0), currency)
+    ))
 }
 
 /// Validates a command against `state` without proposing it.
@@ -68,7 +93,8 @@ pub(crate) fn simulate(api: &Api, caller: &Caller, state: &State, command: Comma
         .err();
     let currency = state.currency(state.cluster.tariff);
     rejected.map_or(Ok(machine), |rejection| {
-        Err(Failure::rejected_in(currency, rejection, None))
+        let failure = Failure::rejected_in(currency, rejection, None);
+        Err(with_funds(failure, caller, state))
     })
 }
 

@@ -5,6 +5,7 @@ use holdfast_client::Client;
 use holdfast_client::wire::account::{AccountList, AccountView, SpendLimitKind, SpendLimitView};
 use holdfast_proto::billing::account::{Level, Status};
 use holdfast_proto::billing::display;
+use holdfast_proto::billing::money::minor_unit;
 
 use super::{Tenant, payment};
 use crate::cli::error::CliError;
@@ -64,7 +65,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
         let limits = account.limits.iter().map(|limit| {
             let (name, left) = (
                 name(limit, &account.currency),
-                display::amount(limit.left_micros, &account.currency),
+                spendable(limit.left_micros, &account.currency),
             );
             format!("{name}: {left} left ({})", variant_name(&limit.level))
         });
@@ -110,7 +111,7 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
     let rows = account.limits.iter().map(|limit| {
         vec![
             name(limit, currency),
-            display::amount(limit.left_micros, currency),
+            spendable(limit.left_micros, currency),
             lasts(limit.lasts_ms),
             variant_name(&limit.level),
             if limit.stop { "stops workloads" } else { "warns" }.to_owned(),
@@ -135,11 +136,24 @@ fn lasts(ms: Option<u64>) -> String {
     ms.map(render::duration).unwrap_or_default()
 }
 
+/// Formats what is left of a limit, rounded down so that all of it can be spent.
+fn spendable(micros: i64, currency: &str) -> String {
+    display::amount(micros - micros.max(0) % minor_unit(currency), currency)
+}
+
+/// Rounds a balance as its invoice does, but never turns a fraction of a cent into a whole one.
+fn balance_amount(micros: i64, currency: &str) -> String {
+    if (0..minor_unit(currency)).contains(&micros) {
+        return display::price(micros, currency);
+    }
+    display::amount(micros, currency)
+}
+
 /// Formats the balance, followed by any balances in previous currencies.
 pub(super) fn balances(account: &AccountView) -> String {
     let all = std::iter::once((&account.currency, &account.balance_micros)).chain(&account.other_balances_micros);
     let amounts: Vec<_> = all
-        .map(|(currency, micros)| display::amount(*micros, currency))
+        .map(|(currency, micros)| balance_amount(*micros, currency))
         .collect();
     amounts.join(" and ")
 }
@@ -159,4 +173,23 @@ pub(super) fn obstacle(account: &AccountView) -> Option<String> {
         (Status::Active, None) => return None,
     };
     Some(format!("workloads cannot run until {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fraction_of_a_cent_is_not_shown_as_a_cent() {
+        for (micros, currency, balance, left) in [
+            (6_700, "USD", "0.0067 USD", "0.00 USD"),
+            (10_000, "USD", "0.01 USD", "0.01 USD"),
+            (1_006_700, "USD", "1.01 USD", "1.00 USD"),
+            (-6_700, "USD", "-0.01 USD", "-0.01 USD"),
+            (670_000, "JPY", "0.67 JPY", "0 JPY"),
+        ] {
+            assert_eq!(balance_amount(micros, currency), balance);
+            assert_eq!(spendable(micros, currency), left);
+        }
+    }
 }

@@ -21,6 +21,7 @@ async fn account_commands_report_their_effect_or_change_nothing() {
     let script = [
         ("credit limit blue prepaid", code::DONE, "cannot run until a payment"),
         (lease, code::ACCOUNT_BLOCKED, "funds are insufficient"),
+        (lease, code::ACCOUNT_BLOCKED, "(balance 0.00"),
         ("credit add blue 100 --reference a", code::DONE, "balance 100.00"),
         ("credit add --tenant blue 0.5 --reference b --note hello", code::DONE, "balance 100.50"),
         ("credit add blue 100 --reference a", code::REJECTED, "nothing was changed"),
