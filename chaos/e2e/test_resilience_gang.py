@@ -116,7 +116,7 @@ def test_a_standby_worker_prefetches_cleans_up_and_takes_over(tmp_path):
         victim.daemon.process.send_signal(signal.SIGCONT)
         assert cluster.reaches(lease, "active")["epoch"] == 1
         wait(lambda: stored() < SHARD_BYTES, "the prefetched chunks to be collected")
-        attached.expect("Resumed")
+        attached.expect("Reconnected")
         assert "Rescheduling" not in attached.output()
 
         victim.power_off()

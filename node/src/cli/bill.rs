@@ -7,6 +7,7 @@ use holdfast_client::wire::bill::{Bill, BillEntry, BillLine, FullBill};
 use holdfast_proto::billing::display;
 use holdfast_proto::billing::ledger::{DEVICE_TIME, GRACE_TIME, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::billing::money::{round, signed};
+use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::time::Span;
 
 use super::error::CliError;
@@ -39,9 +40,12 @@ pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) ->
             ));
         }
     }
-    if !console.json && matches!((&args.lease, &located), (LeaseRef::Label(_), LeaseTarget::Lease(_))) {
+    if !console.json
+        && let (LeaseRef::Label(name), LeaseTarget::Lease(_)) = (&args.lease, &located)
+        && may_share_name(lease, name, client).await
+    {
         console.note(&format!(
-            "note: this is {lease} only; `holdfast invoice show` includes other leases of that name"
+            "note: this is {lease} only; `holdfast invoice show` includes other leases named {name}"
         ));
     }
     let bill: FullBill = client
@@ -58,6 +62,14 @@ pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) ->
     console.show(&bill, |console, full| {
         format_bill(console, &full.bill, args.explain) + &other_entries(console, full, args.explain)
     })
+}
+
+/// Whether another ended lease has this name, or the lookup failed. Several live ones would make the name ambiguous.
+async fn may_share_name(lease: LeaseId, name: &Name, client: &Client) -> bool {
+    match lease_ref::labelled(name, None, true, client).await {
+        Ok(ended) => ended.iter().any(|other| other.id != lease),
+        Err(_) => true,
+    }
 }
 
 /// Rounds the running total instead of each line, as an invoice does, so that the lines add up.

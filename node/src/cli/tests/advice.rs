@@ -58,3 +58,15 @@ async fn spellings_from_other_clouds_work_or_name_the_command() {
         assert!(failed.err.contains(expected), "{failed:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bill_mentions_other_leases_only_if_the_name_was_reused() {
+    let (_world, user) = accounts::billing_operator().await;
+    for is_reused in [false, true] {
+        for change in ["lease 1xh100 --for 1h --yes --detach --name job -- true", "release job"] {
+            assert_eq!(user.run(change).await.code, code::DONE, "{change}");
+            let bill = user.run("lease bill job").await;
+            assert_eq!(bill.err.contains("other leases named job"), is_reused, "{bill:?}");
+        }
+    }
+}
