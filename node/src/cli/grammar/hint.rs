@@ -1,7 +1,20 @@
-//! Suggestions for the commands of other tools, where the most similar spelling would mislead.
+//! Suggestions for missing verbs and the commands of other tools, where the most similar spelling would mislead.
+
+use clap::error::ContextKind;
 
 /// Returns the usage error for a command line that starts with `words` and failed to parse.
-pub(super) fn for_words(words: &[&str]) -> Option<String> {
+pub(super) fn usage(words: &[&str], error: &clap::Error) -> String {
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    match (words, argument.as_deref()) {
+        (["ps" | "ls" | "leases"] | ["lease", "list" | "ls"], Some(flag @ ("--all" | "-a"))) => format!(
+            "error: unexpected argument '{flag}' found\n\n  tip: `holdfast ps` lists active leases, and \
+             `holdfast ps --ended` past ones; add `--limit all` for the whole list"
+        ),
+        _ => for_words(words).unwrap_or_else(|| error.to_string().trim_end().to_owned()),
+    }
+}
+
+fn for_words(words: &[&str]) -> Option<String> {
     const LIST: &str =
         "workloads run in leases: list them with `holdfast lease list`, or start one with `holdfast run`";
     const SHOW: &str = "use `holdfast lease show LEASE` or `holdfast lease list`; other nouns have the same verbs";
@@ -19,6 +32,23 @@ pub(super) fn for_words(words: &[&str]) -> Option<String> {
         ),
         ["lease", "describe" | "get" | "inspect", ..] => (2, SHOW),
         ["lease", "stop" | "kill", ..] => (2, STOP),
+        ["credit", "list" | "ls" | "show", ..] => (
+            2,
+            "`holdfast invoice show --tenant TENANT` lists a month's payments, and `holdfast balance` credit limits",
+        ),
+        ["credit", "create", ..] => (2, "record a payment with `holdfast credit add`"),
+        ["credit", "delete" | "rm" | "remove", ..] => (
+            2,
+            "reverse a payment with `holdfast credit withdraw`, or a charge with `holdfast credit refund`",
+        ),
+        ["payment", "show", ..] => (
+            2,
+            "`holdfast payment list --limit all` shows every online payment with its refunds and disputes",
+        ),
+        ["price", "delete" | "rm" | "remove", ..] => (
+            2,
+            "run `holdfast tariff apply FILE` on a file with the line `gpus.MODEL = \"none\"`",
+        ),
         _ => return None,
     };
     let command = words[..count].join(" ");

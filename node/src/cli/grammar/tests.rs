@@ -178,6 +178,12 @@ fn standard_verbs_and_a_positional_month_are_accepted() {
 fn commands_of_other_tools_point_to_the_equivalent() {
     for (line, expected) in [
         ("job list", "holdfast lease list"),
+        ("ps --all", "holdfast ps --ended"),
+        ("lease list --tenant a -a", "holdfast ps --ended"),
+        ("ps --endd", "Usage: holdfast ps"),
+        ("credit list", "holdfast invoice show"),
+        ("payment show a", "holdfast payment list"),
+        ("price delete h100", "holdfast tariff apply"),
         ("pod list", "holdfast lease list"),
         ("describe x", "holdfast lease show"),
         ("stop dev", "holdfast workspace stop"),
