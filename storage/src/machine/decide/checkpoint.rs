@@ -1,8 +1,8 @@
 //! Decides sharded checkpoints: commits, their holders, inheritance by a new lease, and deletion.
 
-use holdfast_proto::checkpoint::{
-    CheckpointChange, CheckpointSet, Chunk, INCOMPLETE_MAX, KEPT, Shard, ShardedCheckpoint,
-};
+mod retention;
+
+use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Chunk, INCOMPLETE_MAX, Shard, ShardedCheckpoint};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::gate::GateProblem;
@@ -289,11 +289,7 @@ fn commit(
     // Shards of an earlier checkpoint are in the other zones already.
     let is_new = |shard: &&Shard| set.shards().all(|kept| kept.root != shard.root);
     fees::transfer(draft, &found, added.iter().filter(is_new));
-    // A step that is committed again has gained files or shards, so its earlier version is not a usable fallback.
-    set.list
-        .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
-    set.list.push(checkpoint);
-    set.list.drain(..set.list.len().saturating_sub(KEPT));
+    retention::push(&mut set, checkpoint, draft.level());
     store(draft, lease, set);
     Ok(())
 }
