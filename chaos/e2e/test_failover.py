@@ -223,8 +223,10 @@ def test_a_full_writer_warns_between_overwrites_and_saves_to_nodes_with_room(clu
         script = f"{CD} until [ -e {stop} ]; do seq 90000 >w; date >>w; sleep 5; done; seq 100000 >w"
         lease = cluster.lease(script, "--checkpoints", "--zone=a", "--tenant=direct")
         wait(lambda: "not enough disk space" in (warning(cluster, lease) or ""), "the warning")
-        for disk in disks[1:]:
-            subprocess.run(["mount", "-o", "remount,size=32m", disk], check=True)
+        subprocess.run(["mount", "-o", "remount,size=32m", disks[1]], check=True)
+        wait(lambda: "has one replica" in (warning(cluster, lease) or ""), "a commit on one peer")
+        assert download(cluster, lease)["w"].startswith("1\n2\n")
+        subprocess.run(["mount", "-o", "remount,size=32m", disks[2]], check=True)
         wait(lambda: not warning(cluster, lease), "a commit")
         assert download(cluster, lease)["w"].startswith("1\n2\n")
         stop.touch()

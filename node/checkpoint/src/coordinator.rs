@@ -63,6 +63,8 @@ pub(crate) struct Coordinator {
     older_error: Option<String>,
     /// Older steps are omitted until this time on the boot clock.
     omit_until_ms: u64,
+    /// The last commit had a shard that only one peer of its writer accepted.
+    is_degraded: bool,
     unshared: sizes::Unshared,
 }
 
@@ -83,6 +85,7 @@ impl Coordinator {
             outpaced: false,
             older_error: None,
             omit_until_ms: 0,
+            is_degraded: false,
             unshared: sizes::Unshared::new(),
         }
     }
@@ -131,6 +134,19 @@ impl Coordinator {
             step: 0,
             text: format!("cannot replicate the checkpoint: {cause}"),
         })
+    }
+
+    /// Fills an empty warning while a full disk leaves the newest checkpoint with one replica.
+    fn or_degraded(&self, mut warning: Warning) -> Warning {
+        // Once the job has ended, nothing would clear the warning after a repair.
+        let is_running = self.listings.iter().any(|listing| listing.end.is_none());
+        let lacks_replica = |newest: ShardedCheckpoint| newest.shards.iter().any(|shard| shard.holders.len() == 1);
+        if self.is_degraded && is_running && warning.text.is_empty() && self.newest().is_some_and(lacks_replica) {
+            warning
+                .text
+                .push_str("the newest checkpoint has one replica: not enough disk space on the job's node");
+        }
+        warning
     }
 
     fn is_settling(&self) -> bool {
@@ -228,6 +244,7 @@ impl Coordinator {
                     && matches!(entry.saved, Saved::Never | Saved::Outdated)
             })
         });
+        let warning = self.or_degraded(warning);
         self.warn(self.overdue().unwrap_or(warning)).await;
         Ok(())
     }
@@ -336,6 +353,9 @@ impl Coordinator {
             tracing::info!(lease = %member.lease, name = checkpoint.name, "checkpoint committed");
             self.unshared = unshared;
         }
+        let is_on_one_peer =
+            |shard: &Shard| shard.holders.len() == 1 && shard.holders.first() != member.nodes.get(shard.rank as usize);
+        self.is_degraded = checkpoint.shards.iter().any(is_on_one_peer);
         let has_deleted = |listing: &Listing| {
             listing
                 .entries

@@ -29,6 +29,8 @@ struct CheckpointHistory {
     /// The single voter, if it was ever the only reachable node during this placement. A checkpoint may then have one
     /// replica.
     sole_node: Option<NodeId>,
+    /// The node of each rank in this placement.
+    writers: BTreeMap<u32, NodeId>,
 }
 
 impl CheckpointHistory {
@@ -81,13 +83,18 @@ impl CheckpointDurability {
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
             Event::PlacementCommitted {
-                lease, epoch, restore, ..
+                lease,
+                epoch,
+                restore,
+                allocations,
+                ..
             } => {
                 let history = self.leases.entry(*lease).or_default();
                 let step = restore.as_ref().map(|restore| restore.step);
                 history.committed.retain(|saved| Some(saved.step) <= step);
                 (history.epoch, history.restore, history.count_at_attempt_end) = (*epoch, restore.clone(), 0);
                 history.sole_node = None;
+                history.writers = allocations.iter().map(|placed| (placed.rank, placed.node)).collect();
             }
             Event::AttemptEnded { lease, .. } => {
                 let history = self.leases.entry(*lease).or_default();
@@ -96,7 +103,11 @@ impl CheckpointDurability {
             Event::CheckpointCommitted { lease, checkpoint, .. } => {
                 let history = self.leases.entry(*lease).or_default();
                 history.committed.push(checkpoint.clone());
+                // A writer with a full disk keeps no copy, and one on a peer survives the writer's loss.
+                let writer = history.writers.get(&checkpoint.rank);
+                let is_on_peer = writer.is_some_and(|writer| checkpoint.holders.iter().any(|node| node != writer));
                 if checkpoint.holders.len() < HOLDERS_MIN
+                    && !is_on_peer
                     && history.sole_node.is_none_or(|node| checkpoint.holders != [node])
                 {
                     let (step, holders) = (checkpoint.step, &checkpoint.holders);

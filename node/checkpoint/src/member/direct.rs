@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use holdfast_base::error::chain;
 use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::version;
 
 use super::Member;
 use crate::error::{Error, Result};
@@ -13,7 +14,7 @@ use crate::wire::{Captured, Request, Round};
 use crate::{lock, replicate};
 
 impl Member {
-    /// Gives the shard to two other nodes, or fails with `full`. One is enough once the workload has ended.
+    /// Gives the shard to two other nodes, or else to one. Fails with `full` if too few accept it.
     pub(super) async fn capture_direct(&self, round: Round, entries: Vec<Entry>, full: Error) -> Result<Captured> {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         if replicate::targets(&context.state(), lease, rank, &[context.node]).is_empty() {
@@ -50,6 +51,8 @@ impl Member {
                 Ok(node) => shard.holders = vec![node],
                 // The final save has no later chance.
                 Err(_) if is_second && self.end().is_some() => {}
+                // One copy survives the loss of this node, and the log retains the last fully replicated checkpoint.
+                Err(_) if is_second && context.state().cluster.level >= version::RESILIENCE => {}
                 Err(error) => {
                     tracing::debug!(%lease, error = chain(&error), "cannot send a shard without a local copy");
                     return Err(full);

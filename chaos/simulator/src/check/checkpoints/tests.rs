@@ -1,6 +1,7 @@
 //! Valid and invalid checkpoint histories.
 
 use holdfast_proto::id::{Cursor, Era, Fence, FencingToken};
+use holdfast_proto::placement::Allocation;
 use holdfast_proto::time::Timestamp;
 
 use super::super::Decision;
@@ -42,7 +43,13 @@ fn placed(epoch: u32, restore: Option<u64>) -> Observation {
         lease: LEASE,
         epoch: Epoch(epoch),
         token: FencingToken { era: Era(0), index: 1 },
-        allocations: Vec::new(),
+        allocations: vec![Allocation {
+            node: NodeId(1),
+            rank: 0,
+            devices: Vec::new(),
+            cpu_milli: 0,
+            memory_mib: 0,
+        }],
         micros_per_hour: 0,
         restore: restore.map(|step| checkpoint(step, 0)),
     })
@@ -174,4 +181,19 @@ fn checkpoint_with_one_replica_is_caught() {
         checkpoint: alone,
     };
     assert!(last(&[decided(event)]).is_err());
+}
+
+#[test]
+fn a_single_replica_must_be_on_a_peer_of_the_writer() {
+    for (holders, is_valid) in [(vec![NodeId(2)], true), (vec![NodeId(1)], false), (vec![], false)] {
+        let event = Event::CheckpointCommitted {
+            lease: LEASE,
+            fence: Fence::default(),
+            checkpoint: Checkpoint {
+                holders,
+                ..checkpoint(10, 0)
+            },
+        };
+        assert_eq!(last(&[placed(1, None), decided(event)]).is_ok(), is_valid);
+    }
 }
