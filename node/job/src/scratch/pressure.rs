@@ -383,7 +383,15 @@ impl Meter {
         self.headroom = headroom
             .min(disk.free.saturating_sub(disk.margin()) / 2)
             .max(disk.floor().min(limit) / 32);
-        (self.safe_above, self.next_ms) = (disk.free.saturating_sub(self.headroom), now_ms + MEASURE_EVERY_MS);
+        (self.safe_above, self.next_ms) = (disk.free.saturating_sub(self.headroom), self.due_ms(now_ms));
+    }
+
+    /// When to measure again. Free space cannot fall on a full disk, so the end of the grace period needs a timer.
+    fn due_ms(&self, now_ms: u64) -> u64 {
+        self.critical_since_ms
+            .map(|since_ms| since_ms + EVICTION_MS + 1)
+            .filter(|due_ms| *due_ms > now_ms)
+            .unwrap_or(now_ms + MEASURE_EVERY_MS)
     }
 
     /// Takes the first measurement as the baseline, so that files from before a daemon restart do not count as growth.

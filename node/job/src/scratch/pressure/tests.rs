@@ -60,3 +60,14 @@ fn files_from_before_a_daemon_restart_are_not_growth() {
         assert_eq!(meter.baseline[&run], 15);
     }
 }
+
+#[test]
+fn a_full_disk_is_measured_once_more_when_the_grace_period_ends() {
+    let mut meter = Meter::default();
+    assert_eq!(meter.due_ms(1_000), 61_000);
+    meter.critical_since_ms = Some(1_000);
+    assert_eq!(
+        [1_000, 16_000, 16_001].map(|now_ms| meter.due_ms(now_ms)),
+        [16_001, 16_001, 76_001]
+    );
+}
