@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use holdfast_proto::condition::{self, Condition, Only};
 use holdfast_proto::device::ModelName;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::frame;
 use holdfast_proto::id::{Attempt, FencingToken, Incarnation, LeaseId, NodeId, ProjectId, TenantId};
 use holdfast_proto::label::{Label, has_all};
@@ -158,7 +159,14 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn restarting_with_workloads(&self, time: Timestamp) -> Option<&Arc<Node>> {
+        // Every replica calls this after each state change, so avoid `quiet_of`'s two lookups per node.
+        let is_any_extended = self
+            .fields
+            .iter_from(&Entity::Node(NodeId(0)))
+            .take_while(|(entity, _)| matches!(entity, Entity::Node(_)))
+            .any(|(_, fields)| fields.extended_until > Some(time));
         self.present_nodes()
+            .filter(|node| is_any_extended || node.quiet_until > Some(time))
             .find(|node| self.quiet_of(node.spec.node) > Some(time) && !self.leases_on(node.spec.node).is_empty())
     }
 
