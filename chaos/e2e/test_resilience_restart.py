@@ -86,3 +86,19 @@ def test_a_failover_after_a_restart_does_not_wait_for_the_two_minutes(cluster):
     time.sleep(1)
     first, second = job.runs()
     assert first[-1] < second[0]
+
+
+def test_a_job_that_starts_while_its_daemon_stops_keeps_running():
+    with Cluster() as cluster:
+        local, _, gang = grow(cluster, 2)
+        local.finish()
+        gang.finish()
+        voter, other = cluster.nodes
+        # The idle voter delays its stop until the other node is unreachable, and the job starts meanwhile.
+        other.daemon.process.kill()
+        voter.daemon.process.terminate()
+        voter.daemon.expect("received a stop signal")
+        job = Heartbeat(cluster, "--zone", "a")
+        wait(lambda: not voter.daemon.alive(), "the daemon to exit")
+        time.sleep(DOWN)
+        assert job.longest_pause() < 2

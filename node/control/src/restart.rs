@@ -62,12 +62,19 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
     pub async fn announce(&self, has_work: bool) {
         self.progress().is_stopping = true;
         let own = async {
-            if has_work && self.take_quiet().await {
-                RT::sleep(SETTLE).await;
+            if has_work {
+                self.protect_workloads().await;
             }
         };
         let others = RT::timeout(ANNOUNCE_WITHIN, self.announce_voter());
         let ((), _timed_out) = futures_util::future::join(own, others).await;
+    }
+
+    /// Commits a stopping daemon's quiet period, and gives the executor time to extend its supervisors' deadlines.
+    pub async fn protect_workloads(&self) {
+        if self.take_quiet().await {
+            RT::sleep(SETTLE).await;
+        }
     }
 
     async fn announce_voter(&self) {

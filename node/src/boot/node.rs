@@ -289,9 +289,14 @@ async fn prepare_stop(
     let (failure, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
     if failure.is_none() {
         let metered = tokio::time::timeout(FLUSH_TIMEOUT, components.gateway.0.flush());
-        let announced = components.restarts.announce(!components.worker.live_runs().is_empty());
+        let was_idle = components.worker.live_runs().is_empty();
+        let announced = components.restarts.announce(!was_idle);
         let _ = tokio::join!(announced, incident::announce_stop(shared), metered);
         departure::resign(shared).await;
+        // The steps above can take seconds, during which the executor still launches workloads.
+        if was_idle && !components.worker.live_runs().is_empty() {
+            components.restarts.protect_workloads().await;
+        }
     }
     failure
 }
