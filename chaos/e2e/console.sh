@@ -4,7 +4,7 @@
 
 need_apt chromium fonts-wqy-microhei curl iproute2 nftables runc slirp4netns openssl python3
 need_venv console pytest==9.2.0 playwright==1.66.1 stripe==17.2.0 aiosmtpd==1.4.6
-npm ci --silent --ignore-scripts --prefix node/console
+need_console_packages
 # For the system's Python, because a sandbox hides one in a home directory.
 export JUPYTER=$CACHE/jupyter-system
 if [[ ! -f $JUPYTER/installed ]]; then

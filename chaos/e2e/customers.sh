@@ -3,6 +3,6 @@
 
 need_apt chromium fonts-wqy-microhei curl iproute2 nftables runc slirp4netns openssh-client openssl libfaketime
 need_venv customers pytest==9.2.0 playwright==1.66.1 stripe==17.2.0 aiosmtpd==1.4.6 jupyterlab
-npm ci --silent --ignore-scripts --prefix node/console
+need_console_packages
 tools_ready
 pytest -rs --durations=5 chaos/e2e/test_customers*.py

@@ -8,7 +8,7 @@ need_conda weed seaweedfs
 need_conda code-server code-server
 need_venv workspaces pytest==9.2.0 playwright==1.66.1 boto3
 need_debian workspace sudo,python3-venv,git,rsync,acl,attr,libcap2-bin,procps
-npm ci --silent --ignore-scripts --prefix node/console
+need_console_packages
 CODE_SERVER_BIN=$(dirname "$(command -v code-server)")
 export CODE_SERVER_BIN WHEELS=$CACHE/wheels-links HOLDFAST_PROMISES=${HOLDFAST_PROMISES:-4}
 if [[ ! -d $WHEELS ]]; then

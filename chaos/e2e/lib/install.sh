@@ -35,6 +35,16 @@ need_venv() {
     export PATH=$venv/bin:$PATH
 }
 
+# need_console_packages: installs the console's locked npm packages, unless they are current.
+# `npm ci` first deletes node_modules, which fails a build or another suite that is reading it.
+need_console_packages() (
+    flock 9
+    local lock=node/console/package-lock.json stamp=node/console/node_modules/.installed
+    cmp -s "$lock" "$stamp" && exit
+    npm ci --silent --ignore-scripts --prefix node/console
+    cp "$lock" "$stamp"
+) 9>"$CACHE/npm.lock"
+
 # need_conda PROGRAM PACKAGE [CONSTRAINT]: unless PROGRAM is on PATH, installs PACKAGE from conda-forge into $CACHE and adds it to PATH.
 need_conda() {
     local prefix=$CACHE/conda-$2
