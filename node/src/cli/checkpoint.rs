@@ -205,7 +205,9 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
             .map_err(&failed)?;
     }
     if !args.all {
-        console.note("any older steps of a framework are left out; --all includes them");
+        console.note(
+            "if the training framework saved several steps, only the newest was downloaded; --all includes the rest",
+        );
     }
     let mut done =
         json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });

@@ -242,7 +242,7 @@ async fn delete(target: &Target, yes: bool, client: &Client, console: &mut Conso
         .body;
     console.show(&done, |_, _| {
         format!(
-            "service {} is deleted once its open requests have finished",
+            "service {} will be deleted once its open requests have finished",
             target.service
         )
     })

@@ -11,6 +11,7 @@ use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberVie
 use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
+use holdfast_proto::volume::VolumeKind;
 use reqwest::Method;
 
 use super::error::CliError;
@@ -92,7 +93,7 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
             format_nodes(lease),
             format_cost(lease),
             lease.label.as_ref().map(Name::to_string).unwrap_or_default(),
-            render::command(&lease.command),
+            format_workload(lease),
         ]
     });
     render::owned_table(
@@ -105,6 +106,18 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
             .iter()
             .map(|lease| render::owner(lease.owner.as_deref(), lease.shared)),
     )
+}
+
+/// The command, or `(workspace)` for a workspace, whose main process usually only keeps it running.
+fn format_workload(lease: &LeaseView) -> String {
+    let is_workspace = lease
+        .mounts
+        .iter()
+        .any(|mount| mount.kind == VolumeKind::Workspace && mount.writable);
+    match is_workspace {
+        true => "(workspace)".to_owned(),
+        false => render::command(&lease.command),
+    }
 }
 
 /// Shows one lease.

@@ -10,6 +10,7 @@ mod template;
 mod tests;
 
 use holdfast_proto::billing::display::price;
+use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::volume::{VolumeKind, VolumeProblem};
 
@@ -64,6 +65,11 @@ pub fn rejection(stored: &Rejection, currency: &str) -> String {
             *holds = translate(&[STATES], holds);
             *next = translate(&[STATES], next);
         }
+        Rejection::LeaseState {
+            lease,
+            status: LeaseStatus::Ended(_),
+            needed,
+        } => return format!("{lease} has ended; {}", translate(&[STATES], needed)),
         Rejection::NodeState { needed: text, .. }
         | Rejection::LeaseState { needed: text, .. }
         | Rejection::DeviceConflict { problem: text, .. }

@@ -10,6 +10,13 @@ pub(super) fn usage(words: &[&str], error: &clap::Error) -> String {
             "error: unexpected argument '{flag}' found\n\n  tip: `holdfast ps` lists active leases, and \
              `holdfast ps --ended` past ones; add `--limit all` for the whole list"
         ),
+        (["run", ..] | ["lease", "create", ..], Some(flag @ ("--gpus" | "--gpu" | "--gres"))) => format!(
+            "error: unexpected argument '{flag}' found\n\n  tip: give the GPU count and model without a flag, as in \
+             `holdfast run 1xh100 --for 1h -- COMMAND`"
+        ),
+        (["ps" | "ls" | "leases"] | ["lease", "list" | "ls"], Some(flag @ ("-o" | "--output" | "--format"))) => {
+            format!("error: unexpected argument '{flag}' found\n\n  tip: for JSON, use `holdfast ps --json`")
+        }
         _ => for_words(words).unwrap_or_else(|| error.to_string().trim_end().to_owned()),
     }
 }
@@ -30,6 +37,25 @@ fn for_words(words: &[&str]) -> Option<String> {
             1,
             "`holdfast why LEASE` prints a lease's history, and `holdfast lease list --ended` past leases",
         ),
+        ["apply", ..] => (1, "run a job file, written in TOML, with `holdfast run -f job.toml`"),
+        ["config", ..] => (
+            1,
+            "list clusters with `holdfast context list`, and select one with `holdfast context use NAME`",
+        ),
+        ["whoami", ..] => (
+            1,
+            "`holdfast context list` shows the current cluster and your token's ID",
+        ),
+        ["workspace" | "workspaces", "restart" | "reboot", ..] => (
+            2,
+            "run `holdfast workspace stop NAME`, then `holdfast workspace start NAME`",
+        ),
+        ["service" | "services", "stop", ..] => (2, "stop all instances with `holdfast service scale NAME 0`"),
+        ["service" | "services", "start", ..] => (
+            2,
+            "start instances with `holdfast service scale NAME 1`, or a new service with `holdfast service create`",
+        ),
+        ["service" | "services", "restart", ..] => (2, "use `holdfast service update NAME --restart`"),
         ["lease", "describe" | "get" | "inspect", ..] => (2, SHOW),
         ["lease", "stop" | "kill", ..] => (2, STOP),
         ["credit", "list" | "ls" | "show", ..] => (
