@@ -264,6 +264,7 @@ fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
             127,
             "names an interpreter that does not exist",
         ),
+        ("echo a && echo b", None, 127, "use `sh -c 'COMMAND'`"),
         ("/etc/passwd", None, 126, "command /etc/passwd may not be executed"),
         ("/etc/passwd/x", None, 126, "may not be executed"),
         ("/etc", None, 126, "command /etc may not be executed"),

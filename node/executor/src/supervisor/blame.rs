@@ -39,12 +39,15 @@ pub(super) fn launch_fault(spec: &Spec, dir: &Path, errno: i32) -> (String, Opti
             Some(EXIT_NOT_FOUND),
         ),
         io::ErrorKind::NotFound if program.contains('/') => (
-            format!("command not found: {program} does not exist"),
+            format!("command not found: {program} does not exist{}", shell_hint(program)),
             Some(EXIT_NOT_FOUND),
         ),
         io::ErrorKind::NotFound => {
             let path = spec.env.get("PATH").map(String::as_str).unwrap_or_default();
-            let text = format!("command not found: {program} (searched in PATH={path})");
+            let text = format!(
+                "command not found: {program} (searched in PATH={path}){}",
+                shell_hint(program)
+            );
             (text, Some(EXIT_NOT_FOUND))
         }
         _ if is_tenant_error(errno) => (
@@ -59,7 +62,10 @@ pub(super) fn launch_fault(spec: &Spec, dir: &Path, errno: i32) -> (String, Opti
 /// decides with a trial container and a second launch whether those count against the node.
 pub(super) fn container_fault(spec: &Spec, errno: i32) -> (String, Option<i32>) {
     match errno {
-        nix::libc::ENOENT => (format!("command not found: {}", spec.argv[0]), Some(EXIT_NOT_FOUND)),
+        nix::libc::ENOENT => (
+            format!("command not found: {}{}", spec.argv[0], shell_hint(&spec.argv[0])),
+            Some(EXIT_NOT_FOUND),
+        ),
         nix::libc::EACCES => (
             "the container could not be started".to_owned(),
             Some(EXIT_NOT_EXECUTABLE),
@@ -68,6 +74,14 @@ pub(super) fn container_fault(spec: &Spec, errno: i32) -> (String, Option<i32>) 
             format!("cannot start a container: {}", io::Error::from_raw_os_error(errno)),
             None,
         ),
+    }
+}
+
+/// A suffix for a missing program whose name looks like a quoted command line.
+fn shell_hint(program: &str) -> &'static str {
+    match program.contains(char::is_whitespace) {
+        true => "; to run a shell command line, use `sh -c 'COMMAND'`",
+        false => "",
     }
 }
 
