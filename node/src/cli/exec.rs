@@ -235,7 +235,11 @@ async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Cons
 }
 
 pub(super) async fn exec(args: ExecArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    let (lease, mut interrupts) = (args.lease.find(client).await?, Interrupts::listen());
+    let lease = match args.as_ssh {
+        true => args.lease.find_workspace_first(client).await?,
+        false => args.lease.find(client).await?,
+    };
+    let mut interrupts = Interrupts::listen();
     tokio::select! {
         code = run(lease, args, client, console) => code,
         code = interrupts.next() => Err(interrupted(code, format!("the command was hung up; {lease} is unaffected"))),

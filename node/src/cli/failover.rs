@@ -4,7 +4,9 @@ use clap::Args;
 use holdfast_client::Client;
 use holdfast_client::wire::checkpoint::{Migration, TransferList};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::lease::LeaseView;
 use holdfast_proto::checkpoint::Transfer;
+use holdfast_proto::lease::LeaseKind;
 use reqwest::Method;
 
 use super::error::CliError;
@@ -12,7 +14,7 @@ use super::event::Labels;
 use super::lease_ref::{self, LeaseRef};
 use super::show::ShowArgs;
 use super::terminal::Console;
-use super::{page, render};
+use super::{array, page, render};
 
 /// A lease to move.
 #[derive(Debug, Args)]
@@ -41,6 +43,8 @@ pub(super) async fn migrate(args: MigrateArgs, client: &Client, console: &mut Co
         Some(name) => Some(Labels::fetch(client).await.find(&name)?),
         None => None,
     };
+    // Read first: a migrating lease may no longer report its progress.
+    let unsaved = array::lookup(lease, client).await?.as_ref().and_then(unsaved_ms);
     let done: Applied = client
         .command(
             Method::POST,
@@ -49,9 +53,22 @@ pub(super) async fn migrate(args: MigrateArgs, client: &Client, console: &mut Co
         )
         .await?
         .body;
+    if let Some(time) = unsaved.map(render::duration) {
+        console.note(&format!(
+            "warning: {lease} has no checkpoint; unless it saves one as it stops, it restarts from scratch and loses {time} of work"
+        ));
+    }
     console.show(&done, |_, _| {
         format!("{lease} is migrating; see `holdfast why {lease}` for progress")
     })
+}
+
+/// How long a job has run without any checkpoint. A workspace is saved as it stops, and a service has no progress.
+fn unsaved_ms(lease: &LeaseView) -> Option<u64> {
+    let is_workspace = lease.mounts.iter().any(|mount| mount.is_root() && mount.writable);
+    let failover = lease.failover.as_ref()?;
+    let restarts = failover.checkpoint.is_none() && !is_workspace && lease.kind != LeaseKind::Service;
+    failover.would_lose_ms.filter(|_| restarts)
 }
 
 pub(super) async fn transfers(args: TransfersArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {

@@ -129,13 +129,23 @@ impl LeaseRef {
         parse_lease(array).ok().zip(index.parse().ok())
     }
 
-    /// Resolves the lease ID. A name is looked up among the caller's workspaces, then live leases, then ended ones,
-    /// newest first.
+    /// Resolves the lease ID. A name means the only live lease that has it, or else the one that ended last.
     ///
     /// # Errors
     /// If a request fails, or the name is unknown or ambiguous.
     pub async fn find(&self, client: &Client) -> Result<LeaseId, CliError> {
         self.locate(client).await?.lease()
+    }
+
+    /// Like `find`, but a workspace hides other leases with its name, as it does for the SSH server.
+    pub(super) async fn find_workspace_first(&self, client: &Client) -> Result<LeaseId, CliError> {
+        if let Self::Label(label) = self
+            && self.as_task().is_none()
+            && let Some(own) = workspace(label, None, client).await?
+        {
+            return last_start(&own);
+        }
+        self.find(client).await
     }
 
     pub(super) async fn locate(&self, client: &Client) -> Result<LeaseTarget, CliError> {
@@ -152,21 +162,14 @@ impl LeaseRef {
             }
             Self::Label(label) => label,
         };
-        let query = tenant.map(|tenant| format!("?tenant={tenant}")).unwrap_or_default();
-        match client
-            .get::<VolumeView>(&format!("/v1/workspaces/{label}{query}"))
-            .await
-        {
-            Ok(own) => {
-                let advice = format!("workspace {label} is stopped; start it with `holdfast workspace start {label}`");
-                return own
-                    .body
-                    .last_lease
-                    .map(LeaseTarget::Lease)
-                    .ok_or(CliError::LeaseUnknown(advice));
-            }
-            Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => {}
-            Err(error) => return Err(error.into()),
+        if let Some(own) = workspace(label, tenant, client).await? {
+            // A workspace's leases carry its name, so they compete with the other leases of its tenant.
+            let found = named(label, Some(&own.tenant), client).await?;
+            // An older lease may belong to a deleted workspace.
+            return match found.filter(|lease| lease.status != "ended" || lease.since_ms > own.created_ms) {
+                Some(lease) => Ok(LeaseTarget::Lease(lease.id)),
+                None => last_start(&own).map(LeaseTarget::Lease),
+            };
         }
         let own = named(label, tenant, client).await?;
         if own
@@ -211,6 +214,20 @@ impl LeaseRef {
             None => Ok(None),
         }
     }
+}
+
+async fn workspace(name: &Name, tenant: Option<&Name>, client: &Client) -> Result<Option<VolumeView>, CliError> {
+    let query = tenant.map(|tenant| format!("?tenant={tenant}")).unwrap_or_default();
+    match client.get::<VolumeView>(&format!("/v1/workspaces/{name}{query}")).await {
+        Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => Ok(None),
+        view => Ok(Some(view?.body)),
+    }
+}
+
+fn last_start(workspace: &VolumeView) -> Result<LeaseId, CliError> {
+    let name = &workspace.name;
+    let advice = format!("workspace {name} is stopped; start it with `holdfast workspace start {name}`");
+    workspace.last_lease.ok_or(CliError::LeaseUnknown(advice))
 }
 
 /// Returns the live lease with this name, or else the one that ended last.

@@ -61,7 +61,7 @@ impl OpenArgs {
 }
 
 pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let lease = args.lease.find(client).await?;
+    let lease = args.lease.find_workspace_first(client).await?;
     if client
         .get::<LeaseView>(&format!("/v1/leases/{lease}"))
         .await?
@@ -89,7 +89,7 @@ pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<
             let carried = carry(stream, current.get(), port, client).await;
             if !matches!(carried, Ok(()) | Err(CliError::Io(_))) {
                 // Each start of a workspace is another lease.
-                current.set(args.lease.find(client).await.unwrap_or(current.get()));
+                current.set(args.lease.find_workspace_first(client).await.unwrap_or(current.get()));
             }
             carried
         };

@@ -2,10 +2,14 @@
 
 use clap::Args;
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::service::ServiceView;
 use holdfast_client::{Client, ClientError};
+use holdfast_proto::id::Name;
+use holdfast_proto::lease::LeaseKind;
 use reqwest::Method;
 use serde_json::json;
 
+use super::array;
 use super::error::{CliError, code};
 use super::lease_ref::{self, LeaseRef, LeaseTarget};
 use super::show::{self, ShowArgs};
@@ -37,7 +41,7 @@ pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Co
     for (which, found) in args.leases.iter().zip(found) {
         let released = match found {
             Ok(lease) if !seen.insert(lease.to_string()) => continue,
-            Ok(lease) => request(&lease, client).await.map(|done| (lease, done)),
+            Ok(lease) => request(&lease, client, console).await.map(|done| (lease, done)),
             Err(error) => Err(error),
         };
         match released {
@@ -65,12 +69,34 @@ fn is_unreachable(error: &CliError) -> bool {
     matches!(error, CliError::Client(ClientError::Unreachable { .. }))
 }
 
-pub(super) async fn request(lease: &LeaseTarget, client: &Client) -> Result<Applied, CliError> {
+pub(super) async fn request(
+    lease: &LeaseTarget,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<Applied, CliError> {
     let path = match lease {
         LeaseTarget::Lease(lease) => format!("/v1/leases/{lease}"),
         LeaseTarget::Task(array, task) => format!("/v1/leases/{array}/tasks/{}", task.index),
     };
-    Ok(client.command(Method::DELETE, &path, &json!({})).await?.body)
+    let done: Applied = client.command(Method::DELETE, &path, &json!({})).await?.body;
+    if !console.json
+        && let Some(name) = replacing_service(lease, client).await
+    {
+        console.note(&format!(
+            "warning: service {name} replaces released instances, so billing continues; \
+             stop it with `holdfast service scale {name} 0` or `holdfast service delete {name}`"
+        ));
+    }
+    Ok(done)
+}
+
+/// Returns the service that replaces a released instance. A failed lookup must not fail the release.
+async fn replacing_service(lease: &LeaseTarget, client: &Client) -> Option<Name> {
+    let view = array::lookup(lease.lease().ok()?, client).await.ok()??;
+    let name = view.label.as_ref().filter(|_| view.kind == LeaseKind::Service)?;
+    let path = format!("/v1/services/{name}?tenant={}", view.tenant);
+    let service: ServiceView = client.get(&path).await.ok()?.body;
+    (service.desired > 0).then_some(service.name)
 }
 
 pub(super) fn message(lease: &LeaseTarget) -> String {

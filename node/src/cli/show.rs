@@ -142,7 +142,7 @@ pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) ->
 /// If the cluster is unreachable or rejects the request.
 pub async fn release(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.locate(client).await?;
-    let done = release::request(&lease, client).await?;
+    let done = release::request(&lease, client, console).await?;
     console.show(&done, |_, _| release::message(&lease))
 }
 
