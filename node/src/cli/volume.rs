@@ -149,6 +149,16 @@ impl DeleteArgs {
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
         let view = self.target.view(kind, client).await?;
+        let is_started =
+            kind == VolumeKind::Workspace && view.lease.as_ref().is_some_and(|lease| lease.end_reason.is_none());
+        // With --yes there is no prompt, and the cluster rejects the request.
+        if is_started && !self.yes {
+            return Err(CliError::Usage(format!(
+                "cannot delete workspace {} until it has stopped; run `holdfast workspace stop {}`",
+                view.name,
+                self.target.words()
+            )));
+        }
         let what = format!("{kind} {} ({})", view.name, render::size(view.bytes));
         self.send(&self.target.path(kind, ""), &what, client, console).await
     }

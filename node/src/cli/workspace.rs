@@ -278,6 +278,19 @@ fn failure(exit_code: u8, reason: String) -> CliError {
     CliError::Daemon(DaemonError { reason, exit_code })
 }
 
+/// Names the command that every start repeats, if there is one.
+fn command_advice(target: &Target, view: &VolumeView) -> Option<String> {
+    let command = view.request.as_ref()?.0.get("command")?.as_array()?;
+    let words: Vec<_> = command.iter().filter_map(serde_json::Value::as_str).collect();
+    (!words.is_empty()).then(|| {
+        format!(
+            "; every start runs `{}`, which `holdfast workspace start {} --reset command` drops",
+            words.join(" "),
+            target.words()
+        )
+    })
+}
+
 /// Submits a start, waits until it runs, and prints how to connect.
 async fn launch(
     target: &Target,
@@ -318,7 +331,8 @@ async fn launch(
     else {
         let why = view.stopped_because.as_deref().unwrap_or("it was stopped");
         let text = format!("workspace {name} did not start ({why}); its files are kept; see `holdfast logs {id}`");
-        return Err(failure(code::LEASE_ENDED, text));
+        let advice = command_advice(target, &view).unwrap_or_default();
+        return Err(failure(code::LEASE_ENDED, format!("{text}{advice}")));
     };
     if flags.detach || console.json {
         return console.show(&view, |_, _| format!("workspace {name} is starting as {id}"));
