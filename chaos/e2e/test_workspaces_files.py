@@ -12,6 +12,7 @@ import pytest
 
 from cluster import Cluster, wait
 from tenancy import Tenant, await_sandboxes, configure, run_args
+from workspace import Workspace
 
 
 @pytest.fixture(scope="module")
@@ -180,3 +181,35 @@ def test_a_queued_workspace_can_be_copied_and_a_job_is_told_of_its_volumes(tenan
     tenant.ok("workspace", "start", "copy", f"{gpus}xh100", "--zone", zone, "--reset=volume", "--yes", "--detach")
     tenant.ok("cp", "copy:note", ".")
     assert (show(tenant, "copy", "workspace")["state"], (tenant.project / "note").read_text()) == ("queued", "kept\n")
+
+
+def copy_through_workspace_path(user, name):
+    """Downloads first, so that a wrong mapping fails before it writes to the host."""
+    file = uuid.uuid4().hex
+    user.ok("exec", name, "--", "sh", "-c", f"echo down >{file}")
+    user.ok("cp", f"{name}:/workspace/{file}", ".")
+    assert (user.project / file).read_text() == "down\n"
+    (user.project / file).write_text("up")
+    user.ok("cp", file, f"{name}:/workspace/")
+    assert user.ok("exec", name, "--", "cat", file) == "up"
+    assert not Path("/workspace", file).exists()
+    return file
+
+
+def test_a_plain_workspace_has_the_same_paths_running_and_stopped(cluster):
+    dev = Workspace(user := Tenant(cluster, "plain-workspace", "--trusted"))
+    dev.do("create", "1xh100")
+    file = copy_through_workspace_path(user, "dev")
+    assert "holdfast workspace stop dev" in user.fails("workspace", "delete", "dev")[1]
+    dev.do("stop")
+    user.ok("cp", f"dev:/workspace/{file}", "saved")
+    assert (user.project / "saved").read_text() == "up"
+
+
+@pytest.mark.skipif(Path("/workspace").exists(), reason="a job's /workspace is the host's own")
+def test_the_workspace_path_of_a_plain_job_is_its_working_directory(cluster):
+    user = Tenant(cluster, "plain-job", "--trusted")
+    lease = user.start("sleep 600")
+    wait(lambda: user.cli("exec", lease, "--", "true").returncode == 0, "the job to start")
+    copy_through_workspace_path(user, lease)
+    user.ok("release", lease)

@@ -57,6 +57,8 @@ struct View {
     inputs: Vec<PathBuf>,
     /// The root of its image, until that is evicted.
     image: Option<Dir>,
+    /// The directory that `/workspace` stands for, if the workload has no mount there.
+    workspace_alias: Option<PathBuf>,
 }
 
 fn whole(directory: PathBuf) -> Place {
@@ -99,6 +101,15 @@ fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -
         .then(|| ("/".into(), Some(whole(overlay(ROOT_MOUNT, upper)))));
     let mounts = mounts.map(|mount| (path(&mount["destination"]), on_node(path(&mount["source"]))));
     mounts.chain(image).collect()
+}
+
+/// Returns what `/workspace` means for a plain process, or `None` if it is the host's own directory.
+fn workspace_alias(directory: &Path, cwd: &Path) -> Option<PathBuf> {
+    // Only a workspace's layer is a symlink. Its paths must mean the same on every node, and while it is stopped.
+    if directory.join(LAYER_DIR).is_symlink() {
+        return Some(directory.join(WORK_DIR));
+    }
+    (!Path::new(oci::WORKSPACE).exists()).then(|| cwd.to_owned())
 }
 
 fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
@@ -151,6 +162,7 @@ fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
     };
     let inputs = roots.iter().filter(is_input).map(|(seen, _)| normal(seen)).collect();
     Ok(View {
+        workspace_alias: workspace_alias(&directory, &cwd).filter(|_| setup.container.is_none()),
         cwd,
         owner,
         roots,
@@ -163,7 +175,14 @@ fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
 
 impl View {
     fn absolute(&self, path: &str) -> PathBuf {
-        normal(&self.cwd.join(path.strip_prefix("~/").unwrap_or(path)))
+        let path = normal(&self.cwd.join(path.strip_prefix("~/").unwrap_or(path)));
+        // The run's own directories may be below the host's /workspace.
+        let mut roots = self.roots.iter();
+        let is_own = roots.any(|(seen, _)| seen.starts_with(oci::WORKSPACE) && path.starts_with(normal(seen)));
+        match (&self.workspace_alias, path.strip_prefix(oci::WORKSPACE)) {
+            (Some(alias), Ok(rest)) if !is_own => normal(&alias.join(rest)),
+            _ => path,
+        }
     }
 
     /// Resolves symlinks, looking in the workload's files and then the image. Targets are interpreted in the workload's
