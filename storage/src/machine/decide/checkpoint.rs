@@ -289,7 +289,8 @@ fn commit(
     // Shards of an earlier checkpoint are in the other zones already.
     let is_new = |shard: &&Shard| set.shards().all(|kept| kept.root != shard.root);
     fees::transfer(draft, &found, added.iter().filter(is_new));
-    retention::push(&mut set, checkpoint, draft.level());
+    let is_member = |node| draft.state().status_of(node) != NodeStatus::Removed;
+    retention::push(&mut set, checkpoint, draft.level(), is_member);
     store(draft, lease, set);
     Ok(())
 }
