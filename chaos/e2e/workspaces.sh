@@ -17,4 +17,4 @@ if [[ ! -d $WHEELS ]]; then
 fi
 tools_ready
 # The python suite has the client's tests.
-pytest -rs --durations=5 chaos/e2e/test_workspaces{,_api,_console,_data,_faults,_files,_links,_members,_mirrors,_money,_no_gpu,_snapshots,_ssh}.py
+pytest -rs --durations=5 chaos/e2e/test_workspaces{,_api,_console,_data,_faults,_files,_links,_members,_mirrors,_money,_names,_no_gpu,_snapshots,_ssh}.py

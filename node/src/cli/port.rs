@@ -50,7 +50,11 @@ fn ports(text: &str) -> Result<(u16, u16), &'static str> {
 }
 
 pub(super) async fn forward(args: PortArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let lease = args.lease.find(client).await?;
+    // As a ProxyCommand, it must select the same lease as `ssh`.
+    let lease = match args.stdio {
+        true => args.lease.find_workspace_first(client).await?,
+        false => args.lease.find(client).await?,
+    };
     match (args.stdio, &args.ports[..]) {
         (false, _) => listen(lease, &args, client, console).await,
         (true, [(_, port)]) => {
