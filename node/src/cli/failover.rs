@@ -44,7 +44,7 @@ pub(super) async fn migrate(args: MigrateArgs, client: &Client, console: &mut Co
         None => None,
     };
     // Read first: a migrating lease may no longer report its progress.
-    let unsaved = array::lookup(lease, client).await?.as_ref().and_then(unsaved_ms);
+    let view = array::lookup(lease, client).await.ok().flatten();
     let done: Applied = client
         .command(
             Method::POST,
@@ -53,7 +53,7 @@ pub(super) async fn migrate(args: MigrateArgs, client: &Client, console: &mut Co
         )
         .await?
         .body;
-    if let Some(time) = unsaved.map(render::duration) {
+    if let Some(time) = view.as_ref().and_then(unsaved_ms).map(render::duration) {
         console.note(&format!(
             "warning: {lease} has no checkpoint; unless it saves one as it stops, it restarts from scratch and loses {time} of work"
         ));
