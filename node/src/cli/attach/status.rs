@@ -148,9 +148,7 @@ impl Status {
                 self.labels.of(*node)
             )),
             // The workload may not have survived the outage.
-            Event::LeaseThawed { node, .. } => {
-                Some(format!("Reconnected: {} is reachable again", self.labels.of(*node)))
-            }
+            Event::LeaseThawed { node, .. } => Some(format!("Reconnected: {} is reachable", self.labels.of(*node))),
             Event::FieldsSet(set) if let Some(notice) = set.fields.notice => {
                 self.warned = notice.cause.is_some();
                 Some(format!("Notice: {}", self.labels.describe(event)))
