@@ -1,6 +1,6 @@
-//! Self-service: the storefront, sign-up, tenants' members, online payments and email.
+//! Self-service: the storefront, sign-up, tenants' users (members), online payments and email.
 //!
-//! Everything here is stored as JSON: append members only, and skip them while unset.
+//! Everything here is stored as JSON: only add fields, and omit them while unset.
 
 /// Declares types that are stored by name and public as JSON.
 macro_rules! named {
@@ -58,7 +58,7 @@ pub enum CustomerAction {
     MemberToken(String, AccessToken),
     /// An administrator removes a user, with their tokens and keys.
     RemoveMember(TenantId, String),
-    /// The owner or an administrator shares a resource with all members, or unshares it.
+    /// The owner or an administrator shares a resource with all of the tenant's users, or unshares it.
     Share(TenantId, Resource, bool),
     /// An administrator sets the name and address on invoices.
     SetAddress(TenantId, String),
@@ -77,6 +77,6 @@ pub enum CustomerAction {
         /// The provider's report.
         reversal: Reversal,
     },
-    /// A voter has delivered these messages, or has given them up.
+    /// A voter has delivered these messages, or has stopped retrying them.
     MailDone(Vec<MailId>),
 }

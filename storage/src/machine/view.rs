@@ -58,7 +58,7 @@ impl FreeResources {
 pub enum DesiredAction {
     /// Prepare the next attempt and report when it is ready.
     Prepare {
-        /// The preceding attempt.
+        /// The placement's latest attempt, which the one to prepare will follow.
         follows: Attempt,
     },
     /// Neither prepare nor run anything: the rank is ready, or is waiting for other ranks.
@@ -86,7 +86,7 @@ pub struct Assignment<'a> {
     pub placement: &'a Placement,
     /// The node's rank in the placement.
     pub member: &'a Member,
-    /// The action to take.
+    /// The desired action, which the node reconciles towards.
     pub want: DesiredAction,
 }
 
@@ -134,22 +134,25 @@ impl State {
             .collect()
     }
 
-    /// Whether a gap in the log from `since` to `until` implies that quorum was lost. A leader with a quorum writes
-    /// entries regularly while anything is metered or a deletion notice is running.
+    /// Whether a gap in the log from `since` to `until` implies a quorum outage (a "silence"). A leader with a quorum
+    /// writes entries regularly while anything is metered or a deletion notice is running.
     #[must_use]
     pub fn is_silence(&self, since: Timestamp, until: Timestamp) -> bool {
         // An idle cluster may write nothing. Compare the counts first to avoid scanning ended leases.
         let meters_leases = || {
+            // `books.tabs` is per-lease billing state; `stopping` marks a grace period that may still be billed.
             self.leases.len() > self.ended.len()
                 && (self.live_leases().any(|lease| lease.meter.runs())
                     || self.books.tabs.values().any(|tab| tab.stopping.is_some()))
         };
+        // `level` is the cluster version, and `silence::LEVEL` the first one that detects outages.
         until.since(since) >= Span(SILENCE_MS_MIN)
             && self.cluster.level >= silence::LEVEL
             && (self.meters_reservations(since, until) || meters_leases() || self.awaits_deletion())
     }
 
-    /// Whether a node has announced a daemon restart and is not back yet.
+    /// Whether a node has announced a daemon restart and is not back yet. `quiet_until` ends its restart grace
+    /// period ("quiet time"), in which workloads run without node lease renewals. It is unrelated to a silence.
     pub(super) fn is_restarting(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.quiet_until.is_some())
     }
@@ -159,6 +162,7 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn restarting_with_workloads(&self, time: Timestamp) -> Option<&Arc<Node>> {
+        // `quiet_of` is the end of the restart grace period, including any extension (`extended_until`).
         // Every replica calls this after each state change, so avoid `quiet_of`'s two lookups per node.
         let is_any_extended = self
             .fields
@@ -198,7 +202,8 @@ impl State {
         self.nodes.values().filter(|node| node.status != NodeStatus::Removed)
     }
 
-    /// Returns the highest cluster version that every node supports. It is 1 until all have reported their inventory.
+    /// Returns the highest cluster version that every node supports. It is 1 until all have reported their inventory,
+    /// and at most `LEVEL_MAX`, the highest that this build supports.
     #[must_use]
     pub fn supported_version(&self) -> u32 {
         let supported = |node: &Arc<Node>| {
@@ -362,7 +367,7 @@ impl State {
         models.into_iter().cloned().collect()
     }
 
-    /// Whether a model is a non-GPU device.
+    /// Whether a model is a device other than a GPU.
     #[must_use]
     pub fn is_other(&self, model: &ModelName) -> bool {
         let mut shapes = self.index.shapes.keys();
@@ -392,7 +397,7 @@ impl State {
         max_devices(shapes.iter().map(|shape| (shape, 1)), request)
     }
 
-    /// Like [`Self::most_that_fits`], on these nodes only.
+    /// Returns the most devices that a request could get on `nodes` if they were idle. See [`Self::most_that_fits`].
     #[doc(hidden)]
     #[must_use]
     pub fn most_on(&self, nodes: &[NodeId], request: &ResourceRequest, conditions: &[Condition]) -> u32 {
@@ -513,10 +518,10 @@ pub(super) fn host_device_limit(shape: &Shape, request: &ResourceRequest) -> Opt
 
 fn desired_action(lease: &Lease, placement: &Placement, member: &Member) -> DesiredAction {
     let current = placement.epoch == lease.epoch;
-    let ends = lease.end_reason();
-    let over = ends.is_some() || !current || placement.over || placement.given_up;
+    let reason = lease.end_reason();
+    let must_stop = reason.is_some() || !current || placement.over || placement.given_up;
     match &member.run {
-        Run::Accepted(_) | Run::Started(_) if over => DesiredAction::Stop { reason: ends },
+        Run::Accepted(_) | Run::Started(_) if must_stop => DesiredAction::Stop { reason },
         Run::Accepted(incarnation) => DesiredAction::Start {
             incarnation: *incarnation,
         },
