@@ -93,7 +93,7 @@ impl Writer {
         if self.store.needs(&self.pin, chunk) {
             if !self.is_cache {
                 self.context
-                    .check_room(&self.store, &self.store.directory, data.len() as u64)?;
+                    .check_free_space(&self.store, &self.store.directory, data.len() as u64)?;
             }
             self.pack.append(&[chunk], data)?;
             self.pack_bytes += data.len() as u64;
@@ -326,7 +326,7 @@ impl Engine {
     /// Copies a bundle to another node, in another zone if there is one. A cluster of one node keeps one copy.
     pub async fn replicate_bundle(&self, lease: Option<LeaseId>, tenant: &TenantId, mut shard: Shard) -> Result<Shard> {
         let (lease, state) = (lease.unwrap_or(NO_LEASE), self.context.state());
-        self.context.hold_until_named(lease, tenant, shard.root);
+        self.context.hold_until_committed(lease, tenant, shard.root);
         let mut targets = replicate::targets(&state, lease, shard.rank, &shard.holders);
         // If no other node is ready, keep a single replica. Maintenance adds the second later.
         targets.retain(|node| crate::context::is_ready(&state, *node));

@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::metadata::{self, Metadata};
 use crate::placeholder::Placeholder;
-use crate::placeholder::fill::DAEMON_PATIENCE_MS;
+use crate::placeholder::fill::DAEMON_TIMEOUT_MS;
 use crate::platform::{Access, Kind, Stat, as_placeholder, is_intact};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
@@ -29,7 +29,7 @@ use crate::stage;
 use crate::store::direct::{Direct, Location};
 use crate::store::pack::PackWriter;
 use crate::store::source::Source;
-use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, Store, batches, chunk_of};
+use crate::store::{PACK_BYTES, PACK_CONCURRENCY, Pin, Store, batches, chunk_of};
 use crate::tree::{self, CHUNK_BYTES_MAX, Extent, File, LARGE_FILE_BYTES};
 use crate::{layout, lock, names};
 
@@ -131,7 +131,7 @@ impl Capture {
             .collect();
         for (stat, placeholder) in placeholders {
             match verified.iter().any(|directory| stat.path.starts_with(directory)) {
-                true => placeholder.fill(&self.context, DAEMON_PATIENCE_MS).await?,
+                true => placeholder.fill(&self.context, DAEMON_TIMEOUT_MS).await?,
                 false => Box::pin(self.adopt(stat, placeholder)).await?,
             }
         }
@@ -159,7 +159,7 @@ impl Capture {
             );
         }
         let packs = stream::iter(packs);
-        let copied: Vec<_> = packs.map(copy).buffered(PACKS_AT_ONCE).try_concat().await?;
+        let copied: Vec<_> = packs.map(copy).buffered(PACK_CONCURRENCY).try_concat().await?;
         let this = capture.clone();
         runtime
             .blocking(move || this.finish(reused, copied, &held, metadata))
@@ -194,7 +194,7 @@ impl Capture {
                 Arc::make_mut(&mut self.previous).insert(stat.path, (stat.stamp, file));
                 Ok(())
             }
-            None => placeholder.fill(&self.context, DAEMON_PATIENCE_MS).await,
+            None => placeholder.fill(&self.context, DAEMON_TIMEOUT_MS).await,
         }
     }
 
@@ -208,7 +208,7 @@ impl Capture {
             0 => Ok(()),
             bytes => self
                 .context
-                .check_room(&self.store, &self.store.directory, fresh_bytes + 2 * bytes),
+                .check_free_space(&self.store, &self.store.directory, fresh_bytes + 2 * bytes),
         }
     }
 

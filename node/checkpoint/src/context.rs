@@ -41,7 +41,7 @@ pub(crate) const CHECK_MS: u64 = 200;
 /// Timeout of a control request. A longer operation responds with `Pending` first.
 pub(crate) const CALL_MS: u64 = 4_000;
 /// Maximum attempts per request after connection errors or timeouts.
-const TRIES: u32 = 3;
+const CALL_ATTEMPTS_MAX: u32 = 3;
 
 /// Maximum share of the disk that replication leaves free for workloads.
 const HEADROOM_PERCENT: u64 = 20;
@@ -188,7 +188,7 @@ impl Context {
 
     /// Checks that `directory` has `needed` bytes free, first trying to free space for the store's tenant if necessary.
     /// Blocks.
-    pub(crate) fn check_room(&self, store: &Store, directory: &Path, needed: u64) -> Result<()> {
+    pub(crate) fn check_free_space(&self, store: &Store, directory: &Path, needed: u64) -> Result<()> {
         if self.platform.room(directory) < needed
             && let Some(free_space) = self.free_space.get()
             && let Some(Ok(tenant)) = store
@@ -222,7 +222,7 @@ impl Context {
         let most = self.platform.capacity(&store.directory) / 100 * CAPTURE_HEADROOM_PERCENT;
         match self.check_headroom(store, needed, most.min(CAPTURE_HEADROOM_BYTES_MAX)) {
             Err(_) if !directory.parent().is_some_and(holdfast_executor::enter::is_running) => {
-                self.check_room(store, &store.directory, needed)
+                self.check_free_space(store, &store.directory, needed)
             }
             result => result,
         }
@@ -235,12 +235,12 @@ impl Context {
     }
 
     fn check_headroom(&self, store: &Store, needed: u64, most: u64) -> Result<()> {
-        self.check_room(store, &store.directory, needed)?;
+        self.check_free_space(store, &store.directory, needed)?;
         if needed == 0 || self.platform.room(&store.directory) >= needed + most {
             return Ok(());
         }
         let headroom = most.min(store.bytes() + needed);
-        match self.check_room(store, &store.directory, needed + headroom) {
+        match self.check_free_space(store, &store.directory, needed + headroom) {
             Err(Error::Full(_, room)) => Err(Error::Full(needed, room.saturating_sub(headroom))),
             result => result,
         }
@@ -248,13 +248,17 @@ impl Context {
 
     /// Protects a shard from garbage collection until the log records this node as its holder for `lease`. Lease index
     /// 0 matches any future lease.
-    pub(crate) fn hold_until_named(&self, lease: LeaseId, tenant: &TenantId, root: Chunk) {
+    pub(crate) fn hold_until_committed(&self, lease: LeaseId, tenant: &TenantId, root: Chunk) {
         self.holds
             .add_pending(&self.state(), lease, tenant, root, self.clock.boot_ms());
     }
 
     /// Runs `task` while the state satisfies `holds`. Otherwise cancels it and returns `None`.
-    pub(crate) async fn during<T>(&self, holds: impl Fn(&State) -> bool, task: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run_while<T>(
+        &self,
+        holds: impl Fn(&State) -> bool,
+        task: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut task = pin!(task);
         while holds(&self.state()) {
             if let Some(done) = self.runtime.timeout(CHECK_MS, &mut task).await {
@@ -280,12 +284,12 @@ impl Context {
     /// Sends a message. Fails as soon as the node is marked unreachable.
     pub(crate) async fn send(&self, to: NodeId, message: &Bytes, timeout_ms: u64) -> Result<Bytes> {
         let mut reason = String::new();
-        for _ in 0..TRIES {
+        for _ in 0..CALL_ATTEMPTS_MAX {
             let sent_ms = self.clock.boot_ms();
             let call = self
                 .runtime
                 .timeout(timeout_ms, self.transport.call(to, Class::Transfer, message.clone()));
-            reason = match self.during(|state| is_ready(state, to), call).await {
+            reason = match self.run_while(|state| is_ready(state, to), call).await {
                 Some(Some(Ok(response))) => {
                     let ms = self.clock.boot_ms() - sent_ms;
                     lock(&self.round_trips)

@@ -98,7 +98,7 @@ impl Coordinator {
             context.runtime.timeout(self.pause_ms(), member.wake.notified()).await;
             let reachable = context
                 .caught_up()
-                .filter(|state| member.is_whole(state) && is_ready(state, context.node));
+                .filter(|state| member.has_all_ranks(state) && is_ready(state, context.node));
             let Some(since) = reachable.map(|state| state.applied.index) else {
                 continue;
             };

@@ -39,7 +39,7 @@ use crate::wire::{Reply, Request};
 use crate::{exit, lock, restore};
 
 /// Concurrency and per-node timeout for listing transfers.
-const LISTED_AT_ONCE: usize = 64;
+const LIST_CONCURRENCY: usize = 64;
 const LIST_MS: u64 = 1_500;
 
 struct Running {
@@ -85,7 +85,7 @@ impl Engine {
         engine.repeat(|engine| {
             let runtime = engine.context.runtime.clone();
             let tidy = move || {
-                upkeep::tend_all(&engine.context);
+                upkeep::reconcile_all(&engine.context);
                 engine.jobs.prune();
                 engine.arrivals.prune(&engine.context);
                 engine.context.holds.prune(engine.context.clock.boot_ms());
@@ -257,7 +257,7 @@ impl Engine {
     /// When the data cannot be fetched.
     pub async fn fill_placeholder(&self, run: RunKey, file: &std::fs::Metadata) -> Result<()> {
         match Placeholder::of(&self.directory(run), file) {
-            Some(placeholder) => placeholder.fill(&self.context, fill::DAEMON_PATIENCE_MS).await,
+            Some(placeholder) => placeholder.fill(&self.context, fill::DAEMON_TIMEOUT_MS).await,
             None => Ok(()),
         }
     }
@@ -303,7 +303,7 @@ impl Engine {
         let nodes: Vec<_> = context.state().present_nodes().map(|node| node.spec.node).collect();
         stream::iter(nodes)
             .map(list)
-            .buffer_unordered(LISTED_AT_ONCE)
+            .buffer_unordered(LIST_CONCURRENCY)
             .concat()
             .boxed()
     }

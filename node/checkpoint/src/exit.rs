@@ -61,12 +61,12 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     }
     // Stop waiting if a peer is lost: no step can be complete without it, and the state machine attributes any failure
     // to that node.
-    let is_whole = |state: &State| member.is_whole(state);
-    context.during(is_whole, flush(&member)).await;
+    let has_all_ranks = |state: &State| member.has_all_ranks(state);
+    context.run_while(has_all_ranks, flush(&member)).await;
     if exit.implies_started() && !exit.is_success() && member.nodes.len() > 1 {
         context
-            .during(
-                |state| is_whole(state) && !member.is_stopping(state),
+            .run_while(
+                |state| has_all_ranks(state) && !member.is_stopping(state),
                 await_peers(&member),
             )
             .await;

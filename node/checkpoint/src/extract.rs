@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
 use crate::layout::{Batch, Part};
 use crate::rdma::READ_BYTES;
-use crate::store::{self, PACK_BYTES, PACKS_AT_ONCE, Store, total};
+use crate::store::{self, PACK_BYTES, PACK_CONCURRENCY, Store, total};
 
 /// Below this size, writing the data is faster than a reflink.
 const REFLINK_BYTES_MIN: usize = 256 << 10;
@@ -21,7 +21,7 @@ pub(crate) async fn extract(fetcher: &Fetcher, paths: Vec<PathBuf>, batches: Vec
     let paths = Arc::new(paths);
     stream::iter(store::batches(batches, PACK_BYTES, |_| READ_BYTES as u32))
         .map(|batches| extract_pack(fetcher, &paths, batches))
-        .buffer_unordered(PACKS_AT_ONCE)
+        .buffer_unordered(PACK_CONCURRENCY)
         .try_collect()
         .await
 }

@@ -14,13 +14,13 @@ use crate::context::{CALL_MS, Context};
 use crate::error::{Error, Result};
 use crate::lock;
 use crate::rdma::{QueuePair, READ_BYTES};
-use crate::store::{self, PACKS_AT_ONCE, Store, batches, total};
+use crate::store::{self, PACK_CONCURRENCY, Store, batches, total};
 use crate::tree::{self, File};
 use crate::window::{READS_MIN, Window};
 use crate::wire::{Reply, Request};
 
 /// Concurrent reads for operations that do not use the adaptive window.
-pub(crate) const READS_AT_ONCE: usize = READS_MIN;
+pub(crate) const READ_CONCURRENCY: usize = READS_MIN;
 /// A read times out below this many bytes per millisecond: its share of the pacer's lowest rate.
 const SLOWEST_BYTES_PER_MS: u64 = 32;
 /// Finished transfers that a node remembers.
@@ -93,7 +93,7 @@ impl Fetcher {
 
     /// Returns the read window divided among the packs that are fetched concurrently.
     pub(crate) fn reads_per_pack(&self) -> usize {
-        lock(&self.window).reads.div_ceil(PACKS_AT_ONCE)
+        lock(&self.window).reads.div_ceil(PACK_CONCURRENCY)
     }
 
     /// Measures the round trip to a holder while the link is idle.
@@ -243,7 +243,7 @@ impl Fetcher {
         let data = link.pair.received(total(chunks).min(READ_BYTES) as usize);
         if let Some(links) = &mut *lock(&self.links) {
             links.insert(0, link);
-            links.truncate(READS_AT_ONCE);
+            links.truncate(READ_CONCURRENCY);
         }
         let data = self.verified(holder, chunks, data.into()).await?;
         self.report(|transfer| transfer.rdma_bytes += data.len() as u64);

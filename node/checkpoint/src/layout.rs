@@ -8,7 +8,7 @@ use holdfast_proto::checkpoint::{Chunk, KEPT, Shard, ShardedCheckpoint};
 use holdfast_proto::id::NodeId;
 
 use crate::error::{Error, Result};
-use crate::fetch::{Fetcher, READS_AT_ONCE};
+use crate::fetch::{Fetcher, READ_CONCURRENCY};
 use crate::metadata::{self, Metadata, Row};
 use crate::names::{INCOMPLETE, is_within};
 use crate::rdma::READ_BYTES;
@@ -146,7 +146,7 @@ impl Layout {
         run: Option<&Path>,
     ) -> Result<Self> {
         let shards = stream::iter(checkpoint.shards.clone()).map(|shard| read_shard(fetcher, shard));
-        let mut shards: Vec<_> = shards.buffered(READS_AT_ONCE).try_collect().await?;
+        let mut shards: Vec<_> = shards.buffered(READ_CONCURRENCY).try_collect().await?;
         for (_, files, metadata) in &mut shards {
             set_aside(checkpoint.incomplete(), files, metadata);
         }

@@ -35,7 +35,7 @@ const ROOTS_PER_ROUND: u64 = 2_000;
 /// A backlog of at least this many under-replicated shards is rebuilt concurrently, because it is mostly the small
 /// outputs of a job array.
 const BACKLOG_MIN: usize = 64;
-const REBUILDS_AT_ONCE: usize = 8;
+const REBUILD_CONCURRENCY: usize = 8;
 
 /// A shard's root, and whether the log names this node as a holder. If not, the shard may still be arriving.
 type Root = (Chunk, bool);
@@ -253,7 +253,11 @@ pub(crate) async fn rebuild(context: &Context) {
     // Drains wait for the shards that have no replica on a node in service.
     let in_service = |node: &&NodeId| state.is_in_service(**node);
     own.sort_by_cached_key(|(.., shard)| shard.holders.iter().filter(in_service).count());
-    for batch in own.chunks(if own.len() < BACKLOG_MIN { 1 } else { REBUILDS_AT_ONCE }) {
+    for batch in own.chunks(if own.len() < BACKLOG_MIN {
+        1
+    } else {
+        REBUILD_CONCURRENCY
+    }) {
         let copies = Vec::from_iter(
             batch
                 .iter()

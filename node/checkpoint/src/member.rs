@@ -101,7 +101,7 @@ impl Member {
     }
 
     /// Whether every rank can still take part in a checkpoint. A lost one cannot, even if its node is back.
-    pub(crate) fn is_whole(&self, state: &State) -> bool {
+    pub(crate) fn has_all_ranks(&self, state: &State) -> bool {
         self.is_current(state)
             && self.placed(state).iter().all(|placed| placed.lost.is_none())
             && self

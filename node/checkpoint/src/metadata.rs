@@ -33,6 +33,7 @@ pub(crate) struct Metadata {
     pub(crate) rows: Vec<Row>,
 }
 
+/// The metadata of one file, directory or link.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(crate) struct Row {
     /// Directory paths end in `/`.

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_proto::checkpoint::INCOMPLETE_MAX;
 use holdfast_proto::time::Timestamp;
 
-use self::dates::Dates;
+use self::dates::WriteTimes;
 use self::framework::{Proof, declares};
 use self::group::{Group, Item, Key};
 use self::problem::Problem;
@@ -32,7 +32,7 @@ use self::rotation::Rotation;
 use self::series::{Gang, Series};
 use self::undecided::{Disposition, UndecidedSaves};
 pub(crate) use self::warning::Warning;
-use self::warning::{Patience, Warnings};
+use self::warning::{WarningDelay, Warnings};
 pub(crate) use self::write_order::{early_optimizers, rewritten_early_optimizers};
 use crate::names;
 use crate::platform::{End, Kind};
@@ -120,7 +120,7 @@ pub(crate) struct Planner {
     warnings: Warnings,
     undecided: UndecidedSaves,
     rotation: Rotation,
-    pub(crate) dates: Dates,
+    pub(crate) dates: WriteTimes,
     /// The directories that the last checkpoint has set aside.
     pub(crate) incomplete: Vec<String>,
     /// How to treat older steps. `None` until every node can store whole trees; until then, a checkpoint has only
@@ -160,7 +160,7 @@ impl Planner {
         };
         let (scanned, listings) = (listings, &*self.without_incomplete(listings));
         let statuses = self.evaluate_groups(group::groups(listings), gang);
-        let clash = clash(listings);
+        let clash = path_conflict(listings);
         let items = group::distinct(listings);
         let links: Vec<_> = items.iter().filter(|item| item.stat.kind == Kind::Link).collect();
         // Wait for an unfinished step that a symlink already points to. Otherwise the restored symlink would dangle.
@@ -183,15 +183,15 @@ impl Planner {
         };
         let mut problems = self.problems(&statuses, &selected, gang);
         if let Some(text) = self.omission(listings, clash) {
-            problems.insert("~".to_owned(), (Patience::None, Warning { step: 0, text }));
+            problems.insert("~".to_owned(), (WarningDelay::None, Warning { step: 0, text }));
         }
         let is_dropped = |step: &GroupStatus<'_>| step.superseded && self.series[&step.key.series].marked;
         if self.older.is_none() && statuses.iter().any(is_dropped) {
             let text = "older steps are not protected until every node is upgraded".to_owned();
-            problems.insert("~~".to_owned(), (Patience::Idle, Warning { step: 0, text }));
+            problems.insert("~~".to_owned(), (WarningDelay::Idle, Warning { step: 0, text }));
         }
         if !selected.is_empty() {
-            problems.extend(doubts(&statuses));
+            problems.extend(unverified_warnings(&statuses));
         }
         let incomplete = incomplete(&statuses);
         let sets_aside = group::items(scanned).any(|item| {
@@ -446,7 +446,7 @@ impl Planner {
         statuses: &[GroupStatus<'_>],
         selected: &[&GroupStatus<'_>],
         gang: Gang,
-    ) -> BTreeMap<String, (Patience, Warning)> {
+    ) -> BTreeMap<String, (WarningDelay, Warning)> {
         let advancing: BTreeSet<_> = selected
             .iter()
             .filter(|step| step.group.is_new())
@@ -480,9 +480,9 @@ impl Planner {
                 .chain(&group.temporary)
                 .any(|item| item.age == Age::Writing)
             {
-                _ if invalid || gang.ended || step.problem.is_none() => Patience::None,
-                true if !is_piling_up => Patience::Writing,
-                _ => Patience::Idle,
+                _ if invalid || gang.ended || step.problem.is_none() => WarningDelay::None,
+                true if !is_piling_up => WarningDelay::Writing,
+                _ => WarningDelay::Idle,
             };
             let warning = Warning {
                 step: step.key.step.unwrap_or(0),
@@ -521,7 +521,7 @@ fn incomplete(all: &[GroupStatus<'_>]) -> Vec<String> {
 }
 
 /// The warnings for saves that are stored without proof that they are complete.
-fn doubts(all: &[GroupStatus<'_>]) -> impl Iterator<Item = (String, (Patience, Warning))> {
+fn unverified_warnings(all: &[GroupStatus<'_>]) -> impl Iterator<Item = (String, (WarningDelay, Warning))> {
     let complete = all.iter().filter(|step| !step.superseded && step.problem.is_none());
     complete.chain(set_aside(all)).filter_map(|step| {
         let (subject, text) = match step.disposition.as_ref()? {
@@ -540,7 +540,7 @@ fn doubts(all: &[GroupStatus<'_>]) -> impl Iterator<Item = (String, (Patience, W
                 ),
             ),
         };
-        Some((subject, (Patience::None, Warning { step: 0, text })))
+        Some((subject, (WarningDelay::None, Warning { step: 0, text })))
     })
 }
 
@@ -561,7 +561,7 @@ fn follows_uncommitted(step: &GroupStatus<'_>, all: &[GroupStatus<'_>]) -> bool 
 }
 
 /// Finds a path that is a file on one rank and a directory on another, and so cannot be restored.
-fn clash(listings: &[Listing]) -> Option<&str> {
+fn path_conflict(listings: &[Listing]) -> Option<&str> {
     let paths = || group::items(listings).map(|item| item.path());
     let directories: BTreeSet<_> = paths().filter_map(|path| path.strip_suffix('/')).collect();
     paths().find(|path| directories.contains(path))

@@ -32,7 +32,7 @@ pub enum Origin {
 pub(crate) struct Record {
     pub(crate) restored: BTreeMap<String, (u64, Origin)>,
     pub(crate) committed: BTreeMap<String, u64>,
-    /// The older steps did not fit on the disk.
+    /// Superseded steps were omitted, because they did not fit on the disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_older: bool,
 }

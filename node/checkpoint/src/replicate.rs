@@ -19,7 +19,7 @@ use crate::pressure::Pressure;
 use crate::rdma::READ_BYTES;
 use crate::store::claim::Claim;
 use crate::store::pack::PackWriter;
-use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, batches, total};
+use crate::store::{PACK_BYTES, PACK_CONCURRENCY, Pin, batches, total};
 use crate::tree::{self, Extent, chunks_of};
 use crate::wire::{Request, Round};
 
@@ -134,9 +134,9 @@ pub(crate) async fn receive_rest(
         Some(fetcher) => fetcher,
         None => Arc::new(Fetcher::new(context, lease, tenant, purpose).await?),
     };
-    let result = context.during(wanted, pull(&fetcher, shard, claim)).await;
+    let result = context.run_while(wanted, pull(&fetcher, shard, claim)).await;
     if round.is_none() && matches!(result, Some(Ok(_))) {
-        context.hold_until_named(lease, tenant, shard.root);
+        context.hold_until_committed(lease, tenant, shard.root);
     }
     fetcher.finish(result.unwrap_or(Err(Error::Fenced)).map(drop))
 }
@@ -149,7 +149,7 @@ pub(crate) async fn hold(context: &Arc<Context>, lease: LeaseId, tenant: &Tenant
         context
             .holds
             .keep(&fetcher.store, tenant, &pin, context.clock.boot_ms());
-        context.hold_until_named(lease, tenant, shard.root);
+        context.hold_until_committed(lease, tenant, shard.root);
     }))
 }
 
@@ -167,7 +167,7 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
         let missing: Vec<_> = extents.filter(|extent| store.needs(&pinned, extent.chunk)).collect();
         let bytes = total(&chunks_of(&missing));
         match is_repair {
-            true => context.check_room(&store, &store.directory, bytes)?,
+            true => context.check_free_space(&store, &store.directory, bytes)?,
             false => context.check_budget(&store, bytes + headroom)?,
         }
         claim.map_or(Ok(()), |claim| store.claim(claim))?;
@@ -191,7 +191,7 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
 pub(crate) async fn pull_packs(fetcher: &Fetcher, holders: &[NodeId], extents: Vec<Extent>) -> Result<()> {
     stream::iter(batches(extents, PACK_BYTES, |extent| extent.chunk.bytes))
         .map(|extents| pull_pack(fetcher, holders, extents))
-        .buffer_unordered(PACKS_AT_ONCE)
+        .buffer_unordered(PACK_CONCURRENCY)
         .try_collect()
         .await
 }

@@ -1,5 +1,10 @@
 //! Writes the union of a checkpoint's shards into a run's directory, before its workload starts.
 //!
+//! - A *shard* is one rank's part of a checkpoint; its *holders* are the nodes that store a replica.
+//! - A *row* is the metadata of one file, directory or link in a shard, such as its mode and owner.
+//! - A *superseded* row belongs to an older training step, and may be omitted if disk space is short.
+//! - A *shortcut* avoids writing a large file: it is fetched on first open, or reused from this node's previous run.
+//!
 //! Nothing is fsynced or renamed: a run starts only if the daemon that restored it reports success.
 
 mod defer;
@@ -28,11 +33,13 @@ use crate::record::{Origin, Record};
 use crate::store::Store;
 use crate::tree::MergedFile;
 
-/// Tries, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
-const TRIES: u32 = 15;
+/// Attempts, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
+const RESTORE_ATTEMPTS_MAX: u32 = 15;
 
 /// Restores the lease's newest checkpoint. The state machine keeps that checkpoint fixed until all ranks have started.
 pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence, run: &Path) -> Result<()> {
+    // This node's rank and the number of ranks. `None` once the lease ends, or its placement is replaced or abandoned
+    // (`given_up`).
     let rank = |state: &State| {
         let placement = state
             .leases
@@ -56,9 +63,10 @@ pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence
         let fetcher = Fetcher::new(context, lease, &set.tenant, "restore").await?;
         fetcher.finish(write(&fetcher, checkpoint, rank, run).await)
     };
-    let tries = async {
-        for _ in 1..TRIES {
+    let with_retries = async {
+        for _ in 1..RESTORE_ATTEMPTS_MAX {
             match try_once().await {
+                // Transient: a replica may be repaired or come back. `Alone` means that no other node can supply one.
                 Err(Error::Missing(_) | Error::Corrupt(_) | Error::Peer(..) | Error::Alone) => {
                     context.runtime.sleep(1_000).await
                 }
@@ -68,11 +76,12 @@ pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence
         try_once().await
     };
     context
-        .during(|state| rank(state).is_some(), tries)
+        .run_while(|state| rank(state).is_some(), with_retries)
         .await
         .unwrap_or(Err(Error::Fenced))
 }
 
+/// Writes one rank's view of `checkpoint` into `run`: the directory tree, then file data, then metadata.
 pub(crate) async fn write(
     fetcher: &Fetcher,
     checkpoint: &ShardedCheckpoint,
@@ -82,20 +91,20 @@ pub(crate) async fn write(
     let context = &fetcher.context;
     let mut layout = Layout::read(fetcher, checkpoint, rank, Some(run)).await?;
     let mut shortcuts = Box::pin(Shortcuts::find(fetcher, checkpoint, &layout, (rank, ranks), run)).await;
-    let has_room = |bytes| {
+    let has_free_space = |bytes| {
         let (store, directory) = (fetcher.store.clone(), run.to_owned());
-        context.blocking(move |context| context.check_room(&store, &directory, bytes).is_ok())
+        context.blocking(move |context| context.check_free_space(&store, &directory, bytes).is_ok())
     };
-    let has_older = layout.rows.values().any(|(_, row)| row.superseded);
+    let has_superseded = layout.rows.values().any(|(_, row)| row.superseded);
     // Leave half of the free space for future steps. At least one rank keeps each older shard, and saves it again.
-    if has_older && !has_room(2 * shortcuts.room_needed(&layout, &fetcher.store)).await {
+    if has_superseded && !has_free_space(2 * shortcuts.space_needed(&layout, &fetcher.store)).await {
         layout.omit_superseded(|shard, row| shard % ranks == rank || !row.is_file());
     }
     let files = layout.files.len();
-    if !has_room(shortcuts.room_needed(&layout, &fetcher.store)).await {
+    if !has_free_space(shortcuts.space_needed(&layout, &fetcher.store)).await {
         layout.omit_superseded(|_, _| false);
     }
-    let lacks_older = layout.files.len() < files;
+    let omitted_superseded = layout.files.len() < files;
     let mut batches = layout.batches(fetcher, checkpoint);
     let target = Arc::new((run.join(CHECKPOINTS_DIR), layout));
     let (shared, store, directory, owned) = (target.clone(), fetcher.store.clone(), run.to_owned(), context.clone());
@@ -105,11 +114,11 @@ pub(crate) async fn write(
             &store,
             &shared.0,
             &shared.1,
-            shortcuts.room_needed(&shared.1, &store),
+            shortcuts.space_needed(&shared.1, &store),
         )?;
         if context.platform.is_native() {
             shortcuts
-                .take(&shared.1, &directory)
+                .apply(&shared.1, &directory)
                 .and_then(|()| fill::watch(&owned, &directory))
                 .map_err(Error::at(&directory))?;
         }
@@ -127,7 +136,7 @@ pub(crate) async fn write(
     context
         .blocking(move |context| {
             set_metadata(context, &target.0, &target.1, owner)?;
-            record(context, &run, origins(&target.1, rank, ranks), lacks_older)
+            record(context, &run, origins(&target.1, rank, ranks), omitted_superseded)
         })
         .await
 }
@@ -139,7 +148,7 @@ fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout, b
     emptied
         .and_then(|()| disk.create_dir(directory))
         .map_err(Error::at(directory))?;
-    context.check_room(store, directory, bytes)?;
+    context.check_free_space(store, directory, bytes)?;
     for (_, row) in layout.rows.values().filter(|(_, row)| !row.is_file()) {
         disk.create_dir(&row.directory(directory))
             .map_err(Error::at(row.path.as_ref()))?;
@@ -153,6 +162,7 @@ fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout, b
     Ok(())
 }
 
+/// Restores modification times, owners, links, modes and extended attributes.
 fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: Option<u32>) -> Result<()> {
     let platform = &context.platform;
     for MergedFile { file, .. } in &layout.files {
@@ -185,6 +195,7 @@ fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: O
         .map_err(Error::at(directory))
 }
 
+/// Classifies each restored path as specific to rank `own` or shared by all ranks.
 fn origins(layout: &Layout, own: u32, ranks: u32) -> BTreeMap<String, Origin> {
     let rows = layout.rows.iter().map(|(path, (rank, _))| (path, *rank, false));
     let files = layout
@@ -193,8 +204,8 @@ fn origins(layout: &Layout, own: u32, ranks: u32) -> BTreeMap<String, Origin> {
         .map(|merged| (&merged.file.path, merged.rank, merged.differs));
     let origin = |(path, rank, differs): (&String, u32, bool)| {
         // Other ranks may lack an older step without having deleted it.
-        let is_older = layout.rows.get(path).is_some_and(|(_, row)| row.superseded);
-        let is_own = (differs && rank == own) || (is_older && rank % ranks == own);
+        let is_superseded = layout.rows.get(path).is_some_and(|(_, row)| row.superseded);
+        let is_own = (differs && rank == own) || (is_superseded && rank % ranks == own);
         (path.clone(), if is_own { Origin::Own } else { Origin::Shared(rank) })
     };
     rows.chain(files).map(origin).collect()
@@ -205,10 +216,10 @@ pub(crate) fn record(
     context: &Context,
     run: &Path,
     mut origins: BTreeMap<String, Origin>,
-    lacks_older: bool,
+    omitted_superseded: bool,
 ) -> Result<()> {
     let (mut record, directory) = (Record::default(), run.join(CHECKPOINTS_DIR));
-    record.lacks_older = lacks_older;
+    record.lacks_older = omitted_superseded;
     // The scans report a directory that cannot be listed.
     for stat in context.platform.list(&directory).unwrap_or_default() {
         let origin = origins.remove(&stat.path).unwrap_or(Origin::Shared(0));

@@ -15,7 +15,7 @@ use holdfast_proto::id::{LeaseId, TenantId};
 use crate::bundle::{Writer, read_with_retries};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::fetch::{Fetcher, READS_AT_ONCE};
+use crate::fetch::{Fetcher, READ_CONCURRENCY};
 use crate::rdma::READ_BYTES;
 use crate::replicate;
 use crate::store::{Pin, batches, chunk_of, total};
@@ -258,7 +258,7 @@ impl Engine {
             reads.push(fetcher.read(&shard.holders, batch));
         }
         let data: Vec<Bytes> = stream::iter(reads)
-            .buffered(READS_AT_ONCE)
+            .buffered(READ_CONCURRENCY)
             .boxed()
             .try_collect()
             .await?;

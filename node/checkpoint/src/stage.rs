@@ -13,7 +13,7 @@ use crate::context::{Context, is_ready};
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
 use crate::store::source::Source;
-use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, Store, total};
+use crate::store::{PACK_BYTES, PACK_CONCURRENCY, Pin, Store, total};
 use crate::tree::{Extent, chunks_of};
 use crate::wire::{Request, Staging};
 use crate::{lock, replicate};
@@ -59,7 +59,7 @@ impl Stage {
             };
             let sent = stream::poll_fn(|task| packs.poll_recv(task))
                 .map(send)
-                .buffer_unordered(PACKS_AT_ONCE);
+                .buffer_unordered(PACK_CONCURRENCY);
             if let Err(error) = sent.try_collect::<()>().await {
                 tracing::debug!(%error, "cannot send a shard during its capture");
             }

@@ -24,7 +24,7 @@ use crate::{lock, reflink};
 /// Data in one pack. An interrupted transfer resumes after its last full packs.
 pub(crate) const PACK_BYTES: u64 = 32 << 20;
 /// Packs written at once, so that hashing and the network overlap with fsync.
-pub(crate) const PACKS_AT_ONCE: usize = 4;
+pub(crate) const PACK_CONCURRENCY: usize = 4;
 
 pub(crate) fn chunk_of(data: &[u8]) -> Chunk {
     Chunk {

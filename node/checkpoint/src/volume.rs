@@ -33,8 +33,8 @@ const EXIT_WAIT_MS: u64 = 30 * 60_000;
 /// a host shutdown.
 const STOP_WAIT_MS: u64 = 90_000;
 /// Maximum concurrent captures and restores, per node and per tenant. Each holds its file list in memory.
-const TURNS: usize = 24;
-const TENANT_TURNS: usize = 4;
+const CONCURRENCY_MAX: usize = 24;
+const TENANT_CONCURRENCY_MAX: usize = 4;
 const EXIT_POLL_MS: u64 = 20;
 /// How often the log is searched for working copies that no run has announced.
 const SEARCH_MS: u64 = 2_000;
@@ -102,8 +102,8 @@ pub struct Volumes {
     directories: Arc<dyn Directories>,
     interval_ms: u64,
     locals: Mutex<BTreeMap<LeaseId, Arc<Local>>>,
-    turns: Semaphore,
-    tenant_turns: Mutex<BTreeMap<TenantId, Arc<Semaphore>>>,
+    permits: Semaphore,
+    tenant_permits: Mutex<BTreeMap<TenantId, Arc<Semaphore>>>,
 }
 
 fn run_of(copy: WorkingCopy) -> RunKey {
@@ -139,8 +139,8 @@ impl Volumes {
             directories,
             interval_ms,
             locals: Mutex::default(),
-            turns: Semaphore::new(TURNS),
-            tenant_turns: Mutex::default(),
+            permits: Semaphore::new(CONCURRENCY_MAX),
+            tenant_permits: Mutex::default(),
         });
         let this = volumes.clone();
         volumes.engine.context.runtime.spawn(async move {
@@ -169,12 +169,12 @@ impl Volumes {
         lock(&self.locals).entry(volume).or_default().clone()
     }
 
-    async fn turn(&self, tenant: &TenantId) -> impl Send {
-        let own = lock(&self.tenant_turns)
+    async fn acquire_permits(&self, tenant: &TenantId) -> impl Send {
+        let own = lock(&self.tenant_permits)
             .entry(tenant.clone())
-            .or_insert_with(|| Arc::new(Semaphore::new(TENANT_TURNS)))
+            .or_insert_with(|| Arc::new(Semaphore::new(TENANT_CONCURRENCY_MAX)))
             .clone();
-        (own.acquire_owned().await, self.turns.acquire().await)
+        (own.acquire_owned().await, self.permits.acquire().await)
     }
 
     /// Wakes or starts the volume's save task, if this node has unsaved changes.
@@ -238,7 +238,7 @@ impl Volumes {
                 _ if is_usable && is_current => return Ok(()),
                 Some(copy) => self.save(id, copy, save::Mode::LastResort).await?,
                 None => {
-                    let _turn = self.turn(&volume.name.tenant).await;
+                    let _permits = self.acquire_permits(&volume.name.tenant).await;
                     let snapshot = self.read(run.lease, volume, volume.status.head).await?;
                     return self.directories.restore(run, self.directory(id), snapshot).await;
                 }
@@ -280,7 +280,7 @@ impl Volumes {
                 self.wake(volume);
             }
             let waited_ms = context.clock.boot_ms() - began_ms;
-            if failures.iter().all(|count| *count >= save::FINAL_TRIES) || waited_ms > EXIT_WAIT_MS {
+            if failures.iter().all(|count| *count >= save::FINAL_SAVE_ATTEMPTS_MAX) || waited_ms > EXIT_WAIT_MS {
                 return failures.is_empty();
             }
             if waited_ms > STOP_WAIT_MS

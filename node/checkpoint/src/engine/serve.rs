@@ -119,7 +119,7 @@ impl Engine {
             .filter(|member| member.fence == fence && member.nodes.contains(&from))
             .ok_or(Error::Fenced)?;
         self.context
-            .during(|state| member.is_current(state), member.handle(request))
+            .run_while(|state| member.is_current(state), member.handle(request))
             .await
             .unwrap_or(Err(Error::Fenced))
     }

@@ -14,7 +14,7 @@ use holdfast_proto::version;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::fetch::READS_AT_ONCE;
+use crate::fetch::READ_CONCURRENCY;
 use crate::maintenance::held;
 use crate::pressure::Pressure;
 use crate::rdma::READ_BYTES;
@@ -176,7 +176,7 @@ async fn verify(context: &Arc<Context>, holder: NodeId, tenant: &TenantId, root:
                 },
             )
         })
-        .buffer_unordered(READS_AT_ONCE)
+        .buffer_unordered(READ_CONCURRENCY)
         .map_ok(drop)
         .try_collect()
         .await

@@ -104,7 +104,7 @@ impl Member {
             self.context.runtime.spawn(async move {
                 // Ignore errors: the checkpoint's own capture reports any that persist.
                 this.context
-                    .during(|state| this.is_current(state), this.store_ahead(&mut ahead, entry))
+                    .run_while(|state| this.is_current(state), this.store_ahead(&mut ahead, entry))
                     .await;
             });
         }

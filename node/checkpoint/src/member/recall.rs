@@ -43,7 +43,7 @@ impl Member {
             }
             let (store, bytes) = (fetcher.store.clone(), total(&tree::chunks_of(&missing)));
             self.context
-                .blocking(move |context| context.check_room(&store, &store.directory, bytes))
+                .blocking(move |context| context.check_free_space(&store, &store.directory, bytes))
                 .await?;
             replicate::pull_packs(&fetcher, &[&shard.holders[..], &[self.context.node]].concat(), missing).await?;
         }

@@ -28,10 +28,10 @@ use crate::{lock, replicate};
 const POLL_MS: u64 = 20;
 /// How long to retry unavailable holders: for a workload's open, before the lease fails over, and for the daemon's own
 /// reads.
-const WORKLOAD_PATIENCE_MS: u64 = 30_000;
-pub(crate) const DAEMON_PATIENCE_MS: u64 = 15_000;
+const WORKLOAD_TIMEOUT_MS: u64 = 30_000;
+pub(crate) const DAEMON_TIMEOUT_MS: u64 = 15_000;
 /// Concurrent fills per run. Each buffers one read window.
-const FILLS_AT_ONCE: usize = 2;
+const FILL_CONCURRENCY: usize = 2;
 
 /// Serves a run's requests until it has ended, if it has placeholders. Blocks.
 pub(crate) fn watch(context: &Arc<Context>, run: &Path) -> io::Result<()> {
@@ -45,7 +45,7 @@ pub(crate) fn watch(context: &Arc<Context>, run: &Path) -> io::Result<()> {
 }
 
 async fn serve(context: Arc<Context>, run: PathBuf) {
-    let slots = Arc::new(Semaphore::new(FILLS_AT_ONCE));
+    let slots = Arc::new(Semaphore::new(FILL_CONCURRENCY));
     let serving: Arc<Mutex<BTreeSet<u64>>> = Arc::default();
     loop {
         context.runtime.sleep(POLL_MS).await;
@@ -60,7 +60,7 @@ async fn serve(context: Arc<Context>, run: PathBuf) {
             let placeholder = Placeholder::new(&run, inode);
             context.runtime.clone().spawn(async move {
                 let _slot = slots.acquire().await;
-                let filled = placeholder.fill(&context, WORKLOAD_PATIENCE_MS).await;
+                let filled = placeholder.fill(&context, WORKLOAD_TIMEOUT_MS).await;
                 // The open stays blocked until the workload is stopped, or it might start from scratch and save that.
                 if !matches!(filled, Ok(()) | Err(Error::Expired))
                     && fail_over(&context, &placeholder.run).await == Some(true)
@@ -181,7 +181,7 @@ impl Placeholder {
         let write = async {
             let (store, run) = (fetcher.store.clone(), self.run.clone());
             context
-                .blocking(move |context| context.check_room(&store, &run, bytes))
+                .blocking(move |context| context.check_free_space(&store, &run, bytes))
                 .await?;
             self.io(context, Self::begin_writing).await?;
             let written = extract(&fetcher, vec![self.paths.link.clone()], batches).await;
@@ -206,7 +206,7 @@ impl Placeholder {
         if !missing.is_empty() {
             let bytes = total(&chunks_of(&missing));
             context
-                .blocking(move |context| context.check_room(&store, &store.directory, bytes))
+                .blocking(move |context| context.check_free_space(&store, &store.directory, bytes))
                 .await?;
             let fetcher = Fetcher::new(context, description.lease, &description.tenant, "repair").await?;
             fetcher.report(|transfer| transfer.total_bytes = bytes);

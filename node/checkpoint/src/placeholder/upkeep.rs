@@ -14,7 +14,7 @@ use holdfast_executor::supervisor::record::{CLAIM_FILE, EXIT_FILE};
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::TenantId;
 
-use super::fill::{self, DAEMON_PATIENCE_MS};
+use super::fill::{self, DAEMON_TIMEOUT_MS};
 use super::{Description, Placeholder};
 use crate::context::Context;
 use crate::error::{Error, Result};
@@ -115,7 +115,7 @@ impl Placeholder {
         Ok(Some((description, is_moved)))
     }
 
-    async fn tend(&self, context: &Arc<Context>, is_live: bool, newest: &mut Option<Newest>) -> Result<()> {
+    async fn reconcile(&self, context: &Arc<Context>, is_live: bool, newest: &mut Option<Newest>) -> Result<()> {
         let Ok(lock) = context.fills.lock_of(&self.paths.link).try_lock_owned() else {
             return Ok(());
         };
@@ -154,7 +154,7 @@ fn runs(context: &Context) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Starts a round for each run that has none in progress, so that one run's transfers delay no other. Blocks.
-pub(crate) fn tend_all(context: &Arc<Context>) {
+pub(crate) fn reconcile_all(context: &Arc<Context>) {
     // Skip runs that have not been launched, because their restore may still be in progress.
     for run in runs(context).filter(|run| run.join(CLAIM_FILE).exists() && fill::watch(context, run).is_ok()) {
         let (is_live, placeholders) = (
@@ -168,7 +168,7 @@ pub(crate) fn tend_all(context: &Arc<Context>) {
         context.runtime.clone().spawn(async move {
             let mut newest = None;
             for placeholder in placeholders {
-                if let Err(error) = placeholder.tend(&context, is_live, &mut newest).await {
+                if let Err(error) = placeholder.reconcile(&context, is_live, &mut newest).await {
                     tracing::debug!(error = chain(&error), "cannot maintain a placeholder");
                 }
             }
@@ -183,7 +183,7 @@ pub(crate) async fn fill_moved(context: &Arc<Context>, run: &Path) -> Result<()>
     let all = context.runtime.blocking(move || Placeholder::all(&directory)).await;
     for placeholder in all.map_err(Error::at(run))? {
         if let Ok(Some((_, true))) = placeholder.io(context, Placeholder::inspect).await {
-            placeholder.fill(context, DAEMON_PATIENCE_MS).await?;
+            placeholder.fill(context, DAEMON_TIMEOUT_MS).await?;
         }
     }
     Ok(())

@@ -11,14 +11,14 @@ use crate::names;
 use crate::scan::Listing;
 
 #[derive(Default)]
-pub(crate) struct Dates {
+pub(crate) struct WriteTimes {
     /// When each version of a file was written, by rank and stamp.
     written_ms: BTreeMap<(u32, u64), u64>,
     /// When the previous scan began.
     scanned_ms: u64,
 }
 
-impl Dates {
+impl WriteTimes {
     /// Records the write times of a scan's files. `scan_ms` is the scan's wall-clock interval.
     pub(crate) fn observe(&mut self, listings: &[Listing], scan_ms: Range<u64>) {
         let date = |file: Item<'_>| {

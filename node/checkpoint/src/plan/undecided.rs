@@ -92,7 +92,7 @@ fn overwrites(group: &Group<'_>) -> bool {
 
 /// Whether a save's files have all settled. False if the job itself signals the save's status, with a temporary name or
 /// a declaration: those are never overridden.
-fn is_at_rest(key: &Key, group: &Group<'_>) -> bool {
+fn all_files_settled(key: &Key, group: &Group<'_>) -> bool {
     let is_closed =
         |file: &Item<'_>| file.age == Age::Settled && !declares(file) && !file.path().contains(ORBAX_TEMPORARY);
     group.files.iter().all(is_closed)
@@ -174,7 +174,7 @@ impl UndecidedSaves {
                 {
                     step.disposition = Some((Disposition::Accepted, problem.to_string()));
                 }
-                Some(problem) if is_at_rest(key, group) => {
+                Some(problem) if all_files_settled(key, group) => {
                     let disposition = self.rule(&mut save, key, group, gang);
                     step.disposition = disposition
                         .filter(|disposition| has_room || *disposition == Disposition::Accepted)

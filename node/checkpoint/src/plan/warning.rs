@@ -16,7 +16,7 @@ pub(crate) struct Warning {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Patience {
+pub(super) enum WarningDelay {
     None,
     Idle,
     Writing,
@@ -35,7 +35,7 @@ struct Pending {
 
 impl Warnings {
     /// Records the current problems and returns the warning to show. Warnings about a step take priority.
-    pub(super) fn update(&mut self, problems: BTreeMap<String, (Patience, Warning)>, now_ms: u64) -> Warning {
+    pub(super) fn update(&mut self, problems: BTreeMap<String, (WarningDelay, Warning)>, now_ms: u64) -> Warning {
         self.0.retain(|subject, _| problems.contains_key(subject));
         for (subject, (patience, warning)) in problems {
             let pending = self.0.entry(subject).or_insert(Pending {
@@ -47,9 +47,9 @@ impl Warnings {
             pending.idle_ms += now_ms.saturating_sub(pending.scanned_ms).min(GAP_MS_MAX);
             pending.scanned_ms = now_ms;
             match patience {
-                Patience::None => pending.due = Some(warning.clone()),
-                Patience::Writing => pending.idle_ms = 0,
-                Patience::Idle => {}
+                WarningDelay::None => pending.due = Some(warning.clone()),
+                WarningDelay::Writing => pending.idle_ms = 0,
+                WarningDelay::Idle => {}
             }
             if pending.idle_ms >= IDLE_MS || now_ms >= pending.since_ms + WRITING_MS {
                 pending.due.get_or_insert(warning);
@@ -71,7 +71,7 @@ mod tests {
                 step: 1,
                 text: "unsettled".to_owned(),
             };
-            let problems = BTreeMap::from([("step".to_owned(), (Patience::Idle, warning))]);
+            let problems = BTreeMap::from([("step".to_owned(), (WarningDelay::Idle, warning))]);
             warnings.update(problems, second * 1_000).step == 1
         })
     }

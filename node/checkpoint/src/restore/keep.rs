@@ -13,7 +13,7 @@ use holdfast_executor::supervisor::record::{CLAIM_FILE, EXIT_FILE};
 use holdfast_proto::id::LeaseId;
 
 use crate::context::Context;
-use crate::fetch::READS_AT_ONCE;
+use crate::fetch::READ_CONCURRENCY;
 use crate::placeholder::{Description, Placeholder};
 use crate::platform::{at_entry, describe, open_beneath};
 use crate::store::{PACK_BYTES, batches, chunk_of, total};
@@ -54,7 +54,7 @@ pub(super) async fn verify(context: &Context, run: &Path, wanted: &tree::File) -
     });
     let is_intact = stream::iter(parts)
         .map(check)
-        .buffer_unordered(READS_AT_ONCE)
+        .buffer_unordered(READ_CONCURRENCY)
         .all(std::future::ready);
     is_intact.await.then(|| describe(String::new(), &found).stamp)
 }

@@ -41,20 +41,20 @@ impl Prefetches {
 }
 
 async fn run(context: &Arc<Context>, id: LeaseId, rank: u32) {
-    let stands_by = |state: &State| state.standby_on(context.node).contains(&(id, rank));
+    let is_standby = |state: &State| state.standby_on(context.node).contains(&(id, rank));
     let is_needed = |state: &State| {
         let placed = state
             .leases
             .get(&id)
             .filter(|lease| lease.status == LeaseStatus::Placed);
-        stands_by(state) || placed.is_some_and(|lease| lease.nodes().any(|node| node == context.node))
+        is_standby(state) || placed.is_some_and(|lease| lease.nodes().any(|node| node == context.node))
     };
     let mut pin = None;
     // Once the lease is placed, the restore fetches whatever is still missing.
-    if let Some(Err(error)) = context.during(stands_by, fetch(context, id, rank, &mut pin)).await {
+    if let Some(Err(error)) = context.run_while(is_standby, fetch(context, id, rank, &mut pin)).await {
         tracing::info!(lease = %id, error = chain(&error), "cannot prefetch for a failover");
     }
-    context.during(is_needed, std::future::pending::<()>()).await;
+    context.run_while(is_needed, std::future::pending::<()>()).await;
     drop(pin);
 }
 

@@ -16,13 +16,15 @@ use crate::placeholder::{Description, Placeholder};
 use crate::store::{Store, total};
 use crate::tree::MergedFile;
 
+/// A way to restore a large file without writing its data now.
 enum Shortcut {
+    /// Create a placeholder, whose data is fetched on first open.
     Defer,
     /// Reuse the file. Holds the previous run's directory and the file's change stamp there.
-    Keep(PathBuf, u64),
+    Reuse(PathBuf, u64),
 }
 
-/// By path.
+/// The shortcut for each file that has one, by path.
 #[derive(Default)]
 pub(super) struct Shortcuts(BTreeMap<String, (Shortcut, Description)>);
 
@@ -52,7 +54,7 @@ impl Shortcuts {
             } else if let Some(last) = &last
                 && let Some(stamp) = keep::verify(context, last, &merged.file).await
             {
-                (Shortcut::Keep(last.clone(), stamp), false)
+                (Shortcut::Reuse(last.clone(), stamp), false)
             } else {
                 continue;
             };
@@ -86,7 +88,7 @@ impl Shortcuts {
     }
 
     /// [`Self::bytes_to_write`], plus this rank's deferred files that its store must still fetch and keep.
-    pub(super) fn room_needed(&self, layout: &Layout, store: &Store) -> u64 {
+    pub(super) fn space_needed(&self, layout: &Layout, store: &Store) -> u64 {
         let own = layout
             .files
             .iter()
@@ -98,14 +100,14 @@ impl Shortcuts {
     }
 
     /// Applies the shortcuts to a run's empty files. A file that cannot be reused falls back to a normal write. Blocks.
-    pub(super) fn take(&mut self, layout: &Layout, run: &Path) -> io::Result<()> {
+    pub(super) fn apply(&mut self, layout: &Layout, run: &Path) -> io::Result<()> {
         for MergedFile { file, .. } in &layout.files {
             let target = run.join(CHECKPOINTS_DIR).join(&file.path);
             match self.0.get(&file.path) {
                 Some((Shortcut::Defer, description)) => {
                     Placeholder::create(run, &File::create(target)?, description, &file.chunks)?
                 }
-                Some((Shortcut::Keep(last, stamp), description)) => {
+                Some((Shortcut::Reuse(last, stamp), description)) => {
                     if let Err(error) = keep::take(last, *stamp, &target, description, file) {
                         tracing::debug!(%error, "cannot keep a file of the last run");
                         fs::remove_file(&target).and_then(|()| File::create_new(&target))?;

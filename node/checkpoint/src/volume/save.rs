@@ -16,7 +16,7 @@ use crate::lock;
 use crate::snapshot::Written;
 
 /// Failed saves after which a lease may end without its final snapshot.
-pub(super) const FINAL_TRIES: u32 = 4;
+pub(super) const FINAL_SAVE_ATTEMPTS_MAX: u32 = 4;
 /// The first save comes early, because it makes a restored directory durable.
 const FIRST_SAVE_MS: u64 = 5_000;
 /// The first backoff after a failure.
@@ -68,7 +68,7 @@ impl Volumes {
             }
             let mode = match is_final {
                 false => Mode::Live,
-                true if failures < FINAL_TRIES / 2 => Mode::Final,
+                true if failures < FINAL_SAVE_ATTEMPTS_MAX / 2 => Mode::Final,
                 true => Mode::LastResort,
             };
             let Err(error) = self.save(id, copy, mode).await else {
@@ -94,7 +94,9 @@ impl Volumes {
     async fn report_failure(&self, volume: VolumeRef<'_>, copy: WorkingCopy, error: &Error, failures: u32) {
         let why = printable(&chain(error));
         tracing::warn!(volume = %volume.name, lease = %copy.lease, error = why, "cannot save a volume");
-        if failures >= FINAL_TRIES && volume.status.dirty == Some(copy) && volume.status.failure.as_ref() != Some(&why)
+        if failures >= FINAL_SAVE_ATTEMPTS_MAX
+            && volume.status.dirty == Some(copy)
+            && volume.status.failure.as_ref() != Some(&why)
         {
             let is_over_limit = matches!(error, Error::Read(cause) if cause.kind() == ErrorKind::FileTooLarge);
             let report = if is_over_limit {
@@ -134,7 +136,7 @@ impl Volumes {
             .name
             .tenant
             .clone();
-        let _turn = self.turn(&tenant).await;
+        let _permits = self.acquire_permits(&tenant).await;
         let state = context.state();
         let (volume, taken) = (
             state.volume_by_id(id).ok_or(Error::Fenced)?,
