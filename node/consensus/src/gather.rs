@@ -1,12 +1,12 @@
 //! Batches a gang's reports on the leader, so that each phase takes one log entry instead of one per node.
 //!
-//! To the state machine, a held report looks like one delayed by the network. The last report of a phase is never held,
-//! so batching does not change when a lease starts, ends or is metered. Batches are not durable: a node resends a
-//! report until it sees it applied.
+//! To the state machine, a buffered report looks like one delayed by the network. The last report of a phase is never
+//! delayed, so batching does not change when a lease starts, ends or is metered. Batches are not durable: a node
+//! resends a report until it sees it applied.
 
-mod demand;
 #[cfg(test)]
 mod tests;
+mod urgency;
 
 use std::collections::BTreeMap;
 use std::mem::discriminant;
@@ -25,16 +25,16 @@ use openraft_rt::mpsc::{Mpsc, MpscSender};
 use openraft_rt::oneshot::Oneshot;
 use tokio::sync::{mpsc, oneshot};
 
-use self::demand::{Demand, Gang};
+use self::urgency::{Gang, Urgency};
 use crate::proposer::{PendingGroup, QUEUE, STOPPED, SubmitResult};
 
 /// How long a batch waits for more reports: a base plus a time per rank. The cap is below the timeout of a forwarded
 /// command.
 const WINDOW_BASE: Duration = Duration::from_millis(250);
-const WINDOW_EACH: Duration = Duration::from_millis(25);
+const WINDOW_PER_RANK: Duration = Duration::from_millis(25);
 const WINDOW_MAX: Duration = Duration::from_secs(3);
 /// How often open batches are checked against the applied state, since other log entries may complete them.
-const REVIEW_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Approximate size of one encoded report.
 const REPORT_BYTES: usize = 128;
 
@@ -42,14 +42,14 @@ type Proposer<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<PendingGroup<RT
 type Arrival = (GangAttempt, NodeId, Report, oneshot::Sender<SubmitResult>);
 
 /// Handle for submitting reports to the batching task.
-pub(crate) struct Gatherer {
+pub(crate) struct ReportBatcher {
     me: NodeId,
     state: ReadState,
     inbox: mpsc::Sender<Arrival>,
 }
 
-impl Gatherer {
-    /// Also returns the task, which ends when the gatherer is dropped.
+impl ReportBatcher {
+    /// Also returns the task, which ends when the batcher is dropped.
     pub(crate) fn new<RT: AsyncRuntime>(
         me: NodeId,
         state: ReadState,
@@ -62,19 +62,19 @@ impl Gatherer {
 
     /// Returns the outcome of the report's batch, or `None` at once if the command needs an entry of its own.
     pub(crate) async fn submit(&self, envelope: &Envelope) -> Option<SubmitResult> {
-        let (named, node, report) = Report::of(&envelope.command)?;
+        let (gang_attempt, node, report) = Report::of(&envelope.command)?;
         // The leader proposes the batch as itself, so the state machine cannot check the report's sender.
         let is_own = envelope.origin == node && envelope.principal == Principal::Node(node);
-        let may_gather = |state: &State| {
+        let may_batch = |state: &State| {
             state.cluster.level >= RESILIENCE
                 && state.cluster.voters.contains(&self.me)
-                && Gang::find(state, named).is_some_and(|gang| !gang.is_urgent(node, &report))
+                && Gang::find(state, gang_attempt).is_some_and(|gang| !gang.is_urgent(node, &report))
         };
-        if !is_own || envelope.request.is_some() || !may_gather(&(self.state)()) {
+        if !is_own || envelope.request.is_some() || !may_batch(&(self.state)()) {
             return None;
         }
         let (responder, response) = oneshot::channel();
-        self.inbox.send((named, node, report, responder)).await.ok()?;
+        self.inbox.send((gang_attempt, node, report, responder)).await.ok()?;
         Some(response.await.unwrap_or_else(|_| SubmitResult::Unknown(STOPPED.into())))
     }
 }
@@ -98,39 +98,44 @@ impl PendingReport {
 struct Batch<RT: AsyncRuntime> {
     kind: Report,
     opened: RT::Instant,
-    held: BTreeMap<NodeId, PendingReport>,
+    buffered: BTreeMap<NodeId, PendingReport>,
 }
 
 impl<RT: AsyncRuntime> Batch<RT> {
-    /// Responds to duplicates, and returns whether the batch should stop waiting.
-    fn review(&mut self, state: &State, named: GangAttempt) -> bool {
-        let Some(gang) = Gang::find(state, named) else {
+    /// Responds to duplicates, and returns `true` if the batch should be flushed: it is complete, urgent, empty or
+    /// timed out, or its gang is gone.
+    fn poll_flush(&mut self, state: &State, gang_attempt: GangAttempt) -> bool {
+        let Some(gang) = Gang::find(state, gang_attempt) else {
             return true;
         };
         let (mut is_complete, mut is_urgent) = (true, false);
         for member in gang.members() {
             let node = member.allocation.node;
-            match self.held.get(&node).map(|held| gang.demand(member, &held.report)) {
+            match self
+                .buffered
+                .get(&node)
+                .map(|pending| gang.urgency(member, &pending.report))
+            {
                 None => is_complete = is_complete && !gang.expects(member, &self.kind),
-                Some(Demand::Urgent) => is_urgent = true,
-                Some(Demand::Duplicate) if let Some(held) = self.held.remove(&node) => {
-                    held.respond(&applied(state.applied.index));
+                Some(Urgency::Urgent) => is_urgent = true,
+                Some(Urgency::Duplicate) if let Some(pending) = self.buffered.remove(&node) => {
+                    pending.respond(&applied(state.applied.index));
                 }
                 Some(_) => {}
             }
         }
-        let window = (WINDOW_BASE + WINDOW_EACH * gang.members().len() as u32).min(WINDOW_MAX);
-        is_complete || is_urgent || self.held.is_empty() || self.opened.elapsed() >= window
+        let window = (WINDOW_BASE + WINDOW_PER_RANK * gang.members().len() as u32).min(WINDOW_MAX);
+        is_complete || is_urgent || self.buffered.is_empty() || self.opened.elapsed() >= window
     }
 
     /// Builds the batch's proposal, and responds to the callers once it is decided.
-    fn propose(self, me: NodeId, named: GangAttempt) -> PendingGroup<RT> {
-        let held = self.held;
-        let reports = held.iter().map(|(node, held)| (*node, held.report.clone()));
+    fn propose(self, me: NodeId, gang_attempt: GangAttempt) -> PendingGroup<RT> {
+        let buffered = self.buffered;
+        let reports = buffered.iter().map(|(node, pending)| (*node, pending.report.clone()));
         let (responder, decided) = RT::Oneshot::channel();
         let pending = PendingGroup::<RT> {
-            envelopes: vec![by_node(me, named.reports(reports.collect()))],
-            bytes: held.len() * REPORT_BYTES,
+            envelopes: vec![by_node(me, gang_attempt.reports(reports.collect()))],
+            bytes: buffered.len() * REPORT_BYTES,
             responder,
         };
         drop(RT::spawn(async move {
@@ -139,7 +144,7 @@ impl<RT: AsyncRuntime> Batch<RT> {
                 Some((other, _)) => other,
                 None => return,
             };
-            held.into_values().for_each(|held| held.respond(&submitted));
+            buffered.into_values().for_each(|pending| pending.respond(&submitted));
         }));
         pending
     }
@@ -151,8 +156,12 @@ fn applied(index: u64) -> SubmitResult {
     SubmitResult::Decided(Reply { index, outcome })
 }
 
-fn hold<RT: AsyncRuntime>(open: &mut BTreeMap<GangAttempt, Vec<Batch<RT>>>, (named, node, report, caller): Arrival) {
-    let batches = open.entry(named).or_default();
+/// Adds a report to the open batch of its kind. It replaces the node's earlier report and inherits its callers.
+fn enqueue<RT: AsyncRuntime>(
+    open: &mut BTreeMap<GangAttempt, Vec<Batch<RT>>>,
+    (gang_attempt, node, report, caller): Arrival,
+) {
+    let batches = open.entry(gang_attempt).or_default();
     let found = batches
         .iter()
         .position(|batch| discriminant(&batch.kind) == discriminant(&report));
@@ -160,14 +169,14 @@ fn hold<RT: AsyncRuntime>(open: &mut BTreeMap<GangAttempt, Vec<Batch<RT>>>, (nam
         batches.push(Batch {
             kind: report.clone(),
             opened: RT::Instant::now(),
-            held: BTreeMap::new(),
+            buffered: BTreeMap::new(),
         });
         batches.len() - 1
     });
-    let held = &mut batches[at].held;
-    let mut callers = held.remove(&node).map_or_else(Vec::new, |earlier| earlier.callers);
+    let buffered = &mut batches[at].buffered;
+    let mut callers = buffered.remove(&node).map_or_else(Vec::new, |earlier| earlier.callers);
     callers.push(caller);
-    held.insert(node, PendingReport { report, callers });
+    buffered.insert(node, PendingReport { report, callers });
 }
 
 async fn run<RT: AsyncRuntime>(
@@ -181,19 +190,19 @@ async fn run<RT: AsyncRuntime>(
         let next = arrivals.recv_many(&mut arrived, QUEUE);
         let count = match open.is_empty() {
             true => Some(next.await),
-            false => RT::timeout(REVIEW_EVERY, next).await.ok(),
+            false => RT::timeout(POLL_INTERVAL, next).await.ok(),
         };
         if count == Some(0) {
             return;
         }
-        arrived.drain(..).for_each(|arrival| hold::<RT>(&mut open, arrival));
+        arrived.drain(..).for_each(|arrival| enqueue::<RT>(&mut open, arrival));
         let (now, mut due) = (state(), Vec::new());
-        open.retain(|named, batches| {
-            let closed = batches.extract_if(.., |batch| batch.review(&now, *named));
+        open.retain(|gang_attempt, batches| {
+            let closed = batches.extract_if(.., |batch| batch.poll_flush(&now, *gang_attempt));
             due.extend(
                 closed
-                    .filter(|batch| !batch.held.is_empty())
-                    .map(|batch| batch.propose(me, *named)),
+                    .filter(|batch| !batch.buffered.is_empty())
+                    .map(|batch| batch.propose(me, *gang_attempt)),
             );
             !batches.is_empty()
         });

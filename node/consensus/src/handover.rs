@@ -21,11 +21,11 @@ use crate::voters::Departures;
 use crate::wire::{ControlRequest, ControlResponse};
 
 /// A slower node is treated as unreachable.
-const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Entries that a node may be behind and still count as caught up.
-const BEHIND_MAX: u64 = 1_000;
+const LAG_ENTRIES_MAX: u64 = 1_000;
 /// Longest wait for the successor's election.
-const ELECTED_WITHIN: Duration = Duration::from_secs(2);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<RT, SM> Replica<RT, SM>
 where
@@ -52,7 +52,7 @@ where
         for voter in voters {
             if voter != self.me
                 && let Ok(ControlResponse::AuthorityKey(key)) = self
-                    .call_with_timeout(RESPONSE_WITHIN, voter, &ControlRequest::PreviousKey)
+                    .call_with_timeout(RESPONSE_TIMEOUT, voter, &ControlRequest::PreviousKey)
                     .await
                 && !key.is_empty()
             {
@@ -72,7 +72,7 @@ where
         let mut probes = FuturesUnordered::from_iter(able.map(|node| async move {
             // `Wall` requests the peer's wall clock, and serves here as a ping.
             let response = self
-                .call_with_timeout(RESPONSE_WITHIN, node, &ControlRequest::Wall)
+                .call_with_timeout(RESPONSE_TIMEOUT, node, &ControlRequest::Wall)
                 .await;
             response.ok().map(|_| node)
         }));
@@ -81,13 +81,13 @@ where
             tracing::info!(%successor, "handing over leadership");
             if self.raft.trigger().transfer_leader(successor.0).await.is_ok() {
                 // After the timeout, an ordinary election settles it.
-                let _ = RT::timeout(ELECTED_WITHIN, self.until_succeeded(before)).await;
+                let _ = RT::timeout(SUCCESSOR_TIMEOUT, self.wait_for_successor(before)).await;
             }
             return;
         }
     }
 
-    async fn until_succeeded(&self, mut seen: Leadership) {
+    async fn wait_for_successor(&self, mut seen: Leadership) {
         while seen.leader.is_none_or(|leader| leader == self.me) {
             seen = self.changed(seen).await;
         }
@@ -100,7 +100,7 @@ where
         request: &ControlRequest,
     ) -> BTreeMap<NodeId, bool> {
         let probe = |node: NodeId| async move {
-            match self.call_with_timeout(RESPONSE_WITHIN, node, request).await {
+            match self.call_with_timeout(RESPONSE_TIMEOUT, node, request).await {
                 Ok(ControlResponse::AuthorityKey(key)) => Some((node, !Secret::new(key).expose().is_empty())),
                 Err(NetError::Refused { .. }) => Some((node, false)),
                 _ => None,
@@ -115,7 +115,7 @@ where
 pub(crate) fn is_caught_up<RT: AsyncRuntime>(node: NodeId, metrics: &RaftMetrics<Types<RT>>) -> bool {
     let committed = metrics.cluster_committed.map_or(0, |committed| committed.index);
     let matched = metrics.replication.as_ref().and_then(|all| *all.get(&node.0)?);
-    matched.is_some_and(|matched| matched.index + BEHIND_MAX >= committed)
+    matched.is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= committed)
 }
 
 /// Whether both halves of the joint configuration have a responding quorum, and no holder of the CA key is demoted before the

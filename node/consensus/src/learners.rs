@@ -13,13 +13,14 @@ use openraft::{AsyncRuntime, Instant as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The minimum interval between appends to a learner is this times the number of learners.
-const APPEND_GAP_EACH: Duration = Duration::from_millis(2);
+const APPEND_GAP_PER_LEARNER: Duration = Duration::from_millis(2);
 const APPEND_GAP_MAX: Duration = Duration::from_millis(250);
 /// The first entry after a pause waits for the append interval divided by this, so that it is batched with its commit
 /// and any follow-up entries.
 const LINGER_DIVISOR: u32 = 16;
-/// Like [`APPEND_GAP_EACH`], for heartbeats. After two seconds without one, a learner reports that it has no leader.
-const HEARTBEAT_GAP_EACH: Duration = Duration::from_millis(20);
+/// Like [`APPEND_GAP_PER_LEARNER`], for heartbeats. After two seconds without one, a learner reports that it has
+/// no leader.
+const HEARTBEAT_GAP_PER_LEARNER: Duration = Duration::from_millis(20);
 const HEARTBEAT_GAP_MAX: Duration = Duration::from_millis(900);
 /// With at least this many learners, heartbeat responses are passed to openraft together, [`ALIGNED_AFTER`] the round
 /// began.
@@ -65,7 +66,7 @@ impl<RT: AsyncRuntime> Learners<RT> {
     /// Whether a heartbeat is due. If so, records it as sent.
     pub(crate) fn is_heartbeat_due(&self, node: u64) -> bool {
         let mut all = self.all();
-        let gap = (HEARTBEAT_GAP_EACH * all.len() as u32).min(HEARTBEAT_GAP_MAX);
+        let gap = (HEARTBEAT_GAP_PER_LEARNER * all.len() as u32).min(HEARTBEAT_GAP_MAX);
         match all.get_mut(&node) {
             Some(Some(last)) if last.elapsed() < gap => false,
             Some(last) => {
@@ -100,7 +101,7 @@ impl<RT: AsyncRuntime> Learners<RT> {
     fn append_gap(&self, node: u64) -> Option<Duration> {
         let all = self.all();
         all.contains_key(&node)
-            .then(|| (APPEND_GAP_EACH * all.len() as u32).min(APPEND_GAP_MAX))
+            .then(|| (APPEND_GAP_PER_LEARNER * all.len() as u32).min(APPEND_GAP_MAX))
     }
 }
 

@@ -29,7 +29,7 @@ use openraft_rt::watch::WatchReceiver;
 use self::read_index::confirm_once;
 use crate::clock::ClusterClock;
 use crate::clock_skew::ClockSampler;
-use crate::gather::Gatherer;
+use crate::gather::ReportBatcher;
 use crate::leadership::{ConfirmedLeadership, Lead, LeaderContact, Leadership};
 use crate::proposer::{GroupResults, PendingGroup, Proposer, QUEUE, STOPPED, SubmitResult, Trims};
 use crate::quorum::Heartbeats;
@@ -73,13 +73,13 @@ where
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Arc<ClusterClock>,
     /// Time of the last message from a leader.
-    pub(crate) pulse: Arc<LeaderContact>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
     queue: Sender<RT>,
     rounds: Rounds,
     heartbeats: Arc<Heartbeats<RT>>,
     liveness: Arc<LeaderLiveness<RT>>,
     gate: OnceLock<Gate>,
-    gatherer: OnceLock<Gatherer>,
+    batcher: OnceLock<ReportBatcher>,
     pub(crate) departures: OnceLock<ReadDepartures>,
     pub(crate) previous_key: OnceLock<ReadKey>,
     pub(crate) stalled_since_ms: AtomicU64,
@@ -112,19 +112,19 @@ where
         };
         // Detach the tasks. They exit when the queue closes and when openraft stops, respectively.
         drop(RT::spawn(proposer.run(waiting)));
-        drop(RT::spawn(follow_time(raft.clone(), clock.clone())));
+        drop(RT::spawn(advance_clock(raft.clone(), clock.clone())));
         Arc::new(Self {
             raft,
             me,
             transport,
             clock,
-            pulse: Arc::default(),
+            leader_contact: Arc::default(),
             queue,
             rounds: Rounds::default(),
             heartbeats,
             liveness,
             gate: OnceLock::new(),
-            gatherer: OnceLock::new(),
+            batcher: OnceLock::new(),
             departures: OnceLock::new(),
             previous_key: OnceLock::new(),
             stalled_since_ms: AtomicU64::new(u64::MAX),
@@ -154,7 +154,7 @@ where
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if !Leadership::of(&metrics).is_self {
-            return self.pulse.silent_ms(self.clock.boot_ms());
+            return self.leader_contact.silent_ms(self.clock.boot_ms());
         }
         // A single voter is its own quorum.
         if metrics.membership_config.voter_ids().eq([self.me.0]) {
@@ -169,11 +169,11 @@ where
         assert!(self.gate.set(gate).is_ok(), "admission check is already set");
     }
 
-    /// Gathers gangs' reports whenever this replica leads. The caller spawns the returned task.
+    /// Batches gangs' reports whenever this replica leads. The caller spawns the returned task.
     #[doc(hidden)]
     pub fn gather_reports(&self, state: ReadState) -> BoxFuture<'static, ()> {
-        let (gatherer, task) = Gatherer::new::<RT>(self.me, state, self.queue.clone());
-        assert!(self.gatherer.set(gatherer).is_ok(), "a replica has one gatherer");
+        let (batcher, task) = ReportBatcher::new::<RT>(self.me, state, self.queue.clone());
+        assert!(self.batcher.set(batcher).is_ok(), "a replica has one batcher");
         Box::pin(task)
     }
 
@@ -187,8 +187,8 @@ where
 
     /// Submits a command of size `bytes` to the local openraft, without retries.
     pub(crate) async fn submit(&self, envelope: Envelope, bytes: usize) -> SubmitResult {
-        if let Some(gatherer) = self.gatherer.get().filter(|_| self.leadership().own_term_applied)
-            && let Some(submitted) = gatherer.submit(&envelope).await
+        if let Some(batcher) = self.batcher.get().filter(|_| self.leadership().own_term_applied)
+            && let Some(submitted) = batcher.submit(&envelope).await
         {
             return submitted;
         }
@@ -527,7 +527,7 @@ where
 }
 
 /// Advances the cluster clock as entries are applied.
-async fn follow_time<RT, SM>(raft: Raft<Types<RT>, SM>, clock: Arc<ClusterClock>)
+async fn advance_clock<RT, SM>(raft: Raft<Types<RT>, SM>, clock: Arc<ClusterClock>)
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,

@@ -186,7 +186,7 @@ where
     // The task exits when openraft stops.
     drop(RT::spawn(ticker::run(raft.clone(), liveness.clone(), election_ms)));
 
-    let (last_contact, cluster_clock) = (replica.pulse.clone(), replica.clock.clone());
+    let (last_contact, cluster_clock) = (replica.leader_contact.clone(), replica.clock.clone());
     let raft_service = RaftService {
         raft: raft.clone(),
         may_vote: parts.may_vote.clone(),

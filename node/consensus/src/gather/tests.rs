@@ -15,15 +15,17 @@ use super::*;
 
 type Rt = openraft_rt_tokio::TokioRuntime;
 
-const NAMED: GangAttempt = GangAttempt {
+/// The attempt under test. `Epoch` counts a lease's placements; it is not a Raft term.
+const GANG_ATTEMPT: GangAttempt = GangAttempt {
     lease: LeaseId { cell: 0, index: 7 },
     epoch: Epoch(1),
     attempt: Attempt(1),
 };
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-fn fold(state: &mut State, kind: &str, mut event: Value) {
-    (event["type"], event["lease"]) = (json!(kind), json!(NAMED.lease));
+/// Applies an event of `GANG_ATTEMPT` to the state.
+fn apply_event(state: &mut State, kind: &str, mut event: Value) {
+    (event["type"], event["lease"]) = (json!(kind), json!(GANG_ATTEMPT.lease));
     (event["epoch"], event["attempt"]) = (json!(1), json!(1));
     let event: Event = serde_json::from_value(event).unwrap();
     state.fold(&EventRecord {
@@ -51,22 +53,23 @@ fn starting() -> State {
         "terms": { "duration": 1, "plan": "on-demand", "isolation": "freeze", "priority": 0, "grace": 0 },
         "workload": { "command": [], "environment": [], "checkpoints": false },
     });
-    fold(&mut state, "lease-requested", lease);
+    apply_event(&mut state, "lease-requested", lease);
     let ranks = NODES.map(|node| json!({ "node": node, "rank": 0, "devices": [], "cpu_milli": 0, "memory_mib": 0 }));
+    // `Era` counts restores from a backup; it is unrelated to `Epoch` and to Raft terms.
     let token = FencingToken { era: Era(0), index: 8 };
     let placement = json!({ "token": token, "allocations": ranks, "micros_per_hour": 0 });
-    fold(&mut state, "placement-committed", placement);
+    apply_event(&mut state, "placement-committed", placement);
     for node in NODES {
         let spec = json!({
             "node": node, "label": "n", "zone": "a", "role": "replica", "key": Digest([0; 32]),
             "address": { "host": "n", "main_port": 1, "lease_port": 2, "bulk_port": 3 },
         });
-        fold(&mut state, "node-joined", json!({ "spec": spec }));
+        apply_event(&mut state, "node-joined", json!({ "spec": spec }));
         set_status(&mut state, node, NodeStatus::Ready);
         let prepared = json!({ "node": node, "follows": 0, "incarnation": "i-0000000000000001" });
-        fold(&mut state, "allocation-prepared", prepared);
+        apply_event(&mut state, "allocation-prepared", prepared);
     }
-    fold(&mut state, "start-accepted", json!({}));
+    apply_event(&mut state, "start-accepted", json!({}));
     state
 }
 
@@ -74,9 +77,12 @@ fn starting() -> State {
 fn batch(nodes: &[u64]) -> Batch<Rt> {
     let mut open = BTreeMap::new();
     for node in nodes {
-        hold::<Rt>(&mut open, (NAMED, NodeId(*node), Report::Started, oneshot::channel().0));
+        enqueue::<Rt>(
+            &mut open,
+            (GANG_ATTEMPT, NodeId(*node), Report::Started, oneshot::channel().0),
+        );
     }
-    let mut batch = open.remove(&NAMED).unwrap().remove(0);
+    let mut batch = open.remove(&GANG_ATTEMPT).unwrap().remove(0);
     batch.opened += Duration::from_secs(3_600);
     batch
 }
@@ -84,29 +90,29 @@ fn batch(nodes: &[u64]) -> Batch<Rt> {
 #[test]
 fn a_batch_waits_for_reachable_ranks_until_its_window_ends() {
     let mut state = starting();
-    assert!(batch(&[1, 2, 3]).review(&state, NAMED));
+    assert!(batch(&[1, 2, 3]).poll_flush(&state, GANG_ATTEMPT));
     let mut partial = batch(&[1, 2, 2]);
-    assert!(!partial.review(&state, NAMED));
+    assert!(!partial.poll_flush(&state, GANG_ATTEMPT));
     partial.opened -= Duration::from_secs(3_600) + WINDOW_MAX;
-    assert!(partial.review(&state, NAMED));
+    assert!(partial.poll_flush(&state, GANG_ATTEMPT));
     set_status(&mut state, NODES[2], NodeStatus::Unreachable);
-    assert!(batch(&[1, 2]).review(&state, NAMED));
+    assert!(batch(&[1, 2]).poll_flush(&state, GANG_ATTEMPT));
 }
 
 #[test]
 fn a_report_that_the_state_has_is_not_proposed_again() {
     let (mut state, mut batch) = (starting(), batch(&[1, 2, 3]));
-    fold(&mut state, "allocation-started", json!({ "node": NODES[0] }));
-    assert!(batch.review(&state, NAMED));
-    assert!(batch.held.keys().eq(&NODES[1..]));
+    apply_event(&mut state, "allocation-started", json!({ "node": NODES[0] }));
+    assert!(batch.poll_flush(&state, GANG_ATTEMPT));
+    assert!(batch.buffered.keys().eq(&NODES[1..]));
 }
 
 #[test]
-fn first_failures_node_faults_and_reports_for_another_node_are_never_held() {
-    let is_held = |state: &State, sender: NodeId, exit: Exit| {
+fn first_failures_node_faults_and_reports_for_another_node_are_never_batched() {
+    let is_batched = |state: &State, sender: NodeId, exit: Exit| {
         let (state, (proposer, _queue)) = (Arc::new(state.clone()), <Rt as AsyncRuntime>::Mpsc::channel(1));
-        let (gatherer, _task) = Gatherer::new::<Rt>(NODES[0], Arc::new(move || state.clone()), proposer);
-        let (GangAttempt { lease, epoch, attempt }, node) = (NAMED, NODES[1]);
+        let (batcher, _task) = ReportBatcher::new::<Rt>(NODES[0], Arc::new(move || state.clone()), proposer);
+        let (GangAttempt { lease, epoch, attempt }, node) = (GANG_ATTEMPT, NODES[1]);
         let envelope = by_node(
             sender,
             Command::ReportExited {
@@ -117,14 +123,15 @@ fn first_failures_node_faults_and_reports_for_another_node_are_never_held() {
                 exit,
             },
         );
-        gatherer.submit(&envelope).now_or_never().is_none()
+        // The task never runs, so a batched report stays pending, while any other returns at once.
+        batcher.submit(&envelope).now_or_never().is_none()
     };
     let exits =
-        |state: &State| [Exit::Code(0), Exit::Code(1), Exit::Vanished].map(|exit| is_held(state, NODES[1], exit));
+        |state: &State| [Exit::Code(0), Exit::Code(1), Exit::Vanished].map(|exit| is_batched(state, NODES[1], exit));
     let mut state = starting();
     assert_eq!(exits(&state), [true, false, false]);
-    assert!(!is_held(&state, NODES[2], Exit::Code(0)));
-    fold(&mut state, "attempt-ended", json!({}));
+    assert!(!is_batched(&state, NODES[2], Exit::Code(0)));
+    apply_event(&mut state, "attempt-ended", json!({}));
     assert_eq!(exits(&state), [true, true, false]);
     state.cluster.level = RESILIENCE - 1;
     assert_eq!(exits(&state), [false; 3]);

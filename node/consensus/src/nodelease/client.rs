@@ -22,7 +22,7 @@ const RENEWALS_MAX: usize = 64;
 const HINT_GAP_MS: u64 = 20;
 /// Each node of the cluster adds this to the time between two retries, up to the renewal period. Otherwise a slow leader of
 /// many nodes would get several times its usual load, and never catch up.
-const RETRY_GAP_EACH_MS: u64 = 4;
+const RETRY_GAP_PER_NODE_MS: u64 = 4;
 /// A voter that responds without renewing may be partitioned from the leader, so one in this many retries goes to the
 /// next voter.
 const RETRIES_PER_VOTER: u32 = 8;
@@ -124,10 +124,10 @@ pub struct LeaseClient {
     /// When a leader hint was last followed.
     hinted_ms: Option<u64>,
     /// Whether the current round has ended in a renewal or a final rejection.
-    settled: bool,
+    round_done: bool,
     renewals: VecDeque<Renewal>,
     deadline_ms: Option<u64>,
-    quiet_until_ms: Option<u64>,
+    restart_deadline_ms: Option<u64>,
     run_until: BTreeMap<LeaseId, RunUntil>,
     applied: LocalView,
     /// A generation learned from a response, which the local replica may not have applied yet.
@@ -169,10 +169,10 @@ impl LeaseClient {
             next_ms: 0,
             sent_ms: None,
             hinted_ms: None,
-            settled: false,
+            round_done: false,
             renewals: VecDeque::new(),
             deadline_ms: None,
-            quiet_until_ms: None,
+            restart_deadline_ms: None,
             run_until: BTreeMap::new(),
             applied: LocalView::default(),
             reported_generation: None,
@@ -186,7 +186,7 @@ impl LeaseClient {
     /// Updates the known voters and leader. Retries are more frequent while there is no leader.
     pub fn cluster(&mut self, voters: Vec<NodeId>, leader: Option<NodeId>) {
         // Retries are too far apart in a large cluster to wait for the next one.
-        if self.is_large() && !self.settled && leader.is_some() && leader != self.leader {
+        if self.is_large() && !self.round_done && leader.is_some() && leader != self.leader {
             (self.sent_ms, self.next_ms, self.responsive) = (None, 0, leader);
         }
         self.voters = voters;
@@ -196,7 +196,7 @@ impl LeaseClient {
     /// Sets the number of nodes in the cluster, which paces retries.
     #[doc(hidden)]
     pub fn set_nodes(&mut self, nodes: u64) {
-        self.retry_gap_ms = (nodes * RETRY_GAP_EACH_MS).min(self.timing.renew_every_ms);
+        self.retry_gap_ms = (nodes * RETRY_GAP_PER_NODE_MS).min(self.timing.renew_every_ms);
     }
 
     /// Adopts the timing setting from the local applied state.
@@ -272,7 +272,7 @@ impl LeaseClient {
             .proposed_ms
             .map_or(now_ms, |proposed| proposed + self.timing.renew_every_ms);
         let request_ms = match self.sent_ms {
-            Some(_) if self.settled => self.next_ms,
+            Some(_) if self.round_done => self.next_ms,
             Some(sent) => sent + self.retry_after_ms(),
             None => now_ms,
         };
@@ -319,7 +319,7 @@ impl LeaseClient {
             return false;
         }
         if self.round_ms.is_some_and(|round| sent_ms >= round) {
-            self.settled = true;
+            self.round_done = true;
             let period = self.timing.renew_every_ms;
             self.next_ms = now_ms + renewed.again_ms.clamp(period / 4, period + period / 4);
         }
@@ -360,7 +360,7 @@ impl LeaseClient {
                 let throttled = self.hinted_ms.is_some_and(|hinted| now_ms < hinted + HINT_GAP_MS);
                 if let Some(leader) = hint
                     && !throttled
-                    && !self.settled
+                    && !self.round_done
                 {
                     self.hinted_ms = Some(now_ms);
                     return vec![self.request(now_ms, leader)];
@@ -371,7 +371,7 @@ impl LeaseClient {
                     // Emit only on the first rejection of a generation; `tick` handles the retries.
                     let first = self.revoked.is_none_or(|(known, _)| known < generation);
                     self.revoked = Some((generation, challenge));
-                    self.settled = true;
+                    self.round_done = true;
                     if first {
                         self.proposed_ms = Some(now_ms);
                         return vec![Output::ReturnNeeded {
@@ -382,7 +382,7 @@ impl LeaseClient {
                 }
             }
             Refusal::Moved { generation } => self.observe_generation(generation),
-            Refusal::Unknown => self.settled = true,
+            Refusal::Unknown => self.round_done = true,
         }
         Vec::new()
     }
@@ -421,19 +421,19 @@ impl LeaseClient {
     /// incarnation's first renewal, in which case they keep their existing deadlines.
     #[must_use]
     pub fn deadline_ms(&self) -> Option<u64> {
-        self.deadline_ms.max(self.quiet_until_ms)
+        self.deadline_ms.max(self.restart_deadline_ms)
     }
 
     /// Extends the deadline by a committed quiet time (the grace period for a planned restart), measured from when it
     /// was requested. The leader ignores missed renewals until it ends.
     pub fn quiet(&mut self, sent_ms: u64, for_ms: u64) {
-        self.quiet_until_ms = self.quiet_until_ms.max(Some(sent_ms + for_ms));
+        self.restart_deadline_ms = self.restart_deadline_ms.max(Some(sent_ms + for_ms));
     }
 
     /// Cancels the quiet time and returns the deadline based on renewals alone.
     #[doc(hidden)]
     pub fn end_quiet(&mut self) -> Option<u64> {
-        self.quiet_until_ms = None;
+        self.restart_deadline_ms = None;
         self.deadline_ms
     }
 
@@ -499,13 +499,13 @@ impl LeaseClient {
     /// It tries the leader first, then each voter in turn.
     fn due_request(&mut self, now_ms: u64) -> Option<Output> {
         let round_due = now_ms >= self.next_ms;
-        let timed_out = !self.settled && self.sent_ms.is_some_and(|sent| now_ms >= sent + self.retry_after_ms());
-        if round_due && (self.settled || timed_out || self.sent_ms.is_none()) {
+        let timed_out = !self.round_done && self.sent_ms.is_some_and(|sent| now_ms >= sent + self.retry_after_ms());
+        if round_due && (self.round_done || timed_out || self.sent_ms.is_none()) {
             // After a failed round, keep rotating through the voters: the cached leader may be dead.
-            let last_round_failed = self.sent_ms.is_some() && !self.settled;
+            let last_round_failed = self.sent_ms.is_some() && !self.round_done;
             self.round_ms = Some(now_ms);
             self.next_ms = now_ms + self.timing.renew_every_ms;
-            self.settled = false;
+            self.round_done = false;
             let to = if last_round_failed {
                 self.retry_target()
             } else {

@@ -19,25 +19,25 @@ const MINUTE_MS: u64 = 60_000;
 #[derive(Debug, Default)]
 struct NodeObservation {
     unreachable: Option<(Generation, u64)>,
-    quiet: Option<(Timestamp, QuietDeadlines)>,
+    quiet: Option<(Timestamp, RestartDeadlines)>,
     lost: Option<Generation>,
 }
 
 /// The deadlines of a quiet time (the grace period for a planned restart), on the local boot clock.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct QuietDeadlines {
+pub(super) struct RestartDeadlines {
     /// Missed renewals are ignored until this time.
-    pub(super) over_ms: u64,
+    pub(super) grace_end_ms: u64,
     /// The node is not marked lost before this time.
     pub(super) stopped_ms: u64,
 }
 
-impl QuietDeadlines {
+impl RestartDeadlines {
     fn end_early((until, deadlines): (Timestamp, Self)) -> (Timestamp, Self) {
         (
             until,
             Self {
-                over_ms: 0,
+                grace_end_ms: 0,
                 ..deadlines
             },
         )
@@ -80,19 +80,25 @@ impl Observations {
                     observed.quiet = observed
                         .quiet
                         .take()
-                        .map(QuietDeadlines::end_early)
+                        .map(RestartDeadlines::end_early)
                         .filter(|quiet| now_ms < quiet.1.stopped_ms)
                 }
                 Some(quiet) if observed.quiet.is_none_or(|(until, _)| until != quiet.until) => {
-                    let over_ms = now_ms + timing.outlast_ms(quiet.left_ms);
+                    let grace_end_ms = now_ms + timing.outlast_ms(quiet.left_ms);
                     let before = observed.quiet.map_or(0, |(_, quiet)| quiet.stopped_ms);
                     let stopped_ms = before.max(now_ms + timing.outlast_ms(quiet.left_ms + timing.stop_bound_ms));
-                    observed.quiet = Some((quiet.until, QuietDeadlines { over_ms, stopped_ms }));
+                    observed.quiet = Some((
+                        quiet.until,
+                        RestartDeadlines {
+                            grace_end_ms,
+                            stopped_ms,
+                        },
+                    ));
                 }
                 Some(_) => {}
             }
             if observed.quiet.is_some() && view.is_back(node.node) {
-                observed.quiet = observed.quiet.map(QuietDeadlines::end_early);
+                observed.quiet = observed.quiet.map(RestartDeadlines::end_early);
             }
         });
         self.nodes.retain(|node, _| present.contains(node));
@@ -110,7 +116,7 @@ impl Observations {
     }
 
     /// Returns the deadlines of the node's quiet time, if any.
-    pub(super) fn quiet(&self, node: NodeId) -> Option<QuietDeadlines> {
+    pub(super) fn quiet(&self, node: NodeId) -> Option<RestartDeadlines> {
         self.nodes.get(&node)?.quiet.map(|(_, deadlines)| deadlines)
     }
 

@@ -43,7 +43,7 @@ impl LeaseServer {
             && self
                 .observations
                 .quiet(node.node)
-                .is_some_and(|quiet| now_ms < quiet.over_ms);
+                .is_some_and(|quiet| now_ms < quiet.grace_end_ms);
         let tracker = self.trackers.entry(node.node).or_default();
         if tracker.generation != node.generation {
             // A new generation resets the failure detector and invalidates older challenges.

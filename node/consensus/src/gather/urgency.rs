@@ -10,9 +10,9 @@ use holdfast_storage::machine::state::{Lease, Member, Placement, Run};
 
 /// How urgent a report is, given the applied state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Demand {
+pub(super) enum Urgency {
     /// The lease advances only once every rank has sent this kind of report.
-    Awaited,
+    Batchable,
     /// The report is already applied, but its sender has not applied that entry yet.
     Duplicate,
     /// It must be decided now.
@@ -24,18 +24,20 @@ pub(super) struct Gang<'a> {
     state: &'a State,
     lease: &'a Lease,
     placement: &'a Placement,
-    named: GangAttempt,
+    gang_attempt: GangAttempt,
 }
 
 impl<'a> Gang<'a> {
-    pub(super) fn find(state: &'a State, named: GangAttempt) -> Option<Self> {
-        let lease: &Lease = state.leases.get(&named.lease)?;
-        let placement = lease.placements().find(|placement| placement.epoch == named.epoch)?;
+    pub(super) fn find(state: &'a State, gang_attempt: GangAttempt) -> Option<Self> {
+        let lease: &Lease = state.leases.get(&gang_attempt.lease)?;
+        let placement = lease
+            .placements()
+            .find(|placement| placement.epoch == gang_attempt.epoch)?;
         (placement.members.len() > 1).then_some(Self {
             state,
             lease,
             placement,
-            named,
+            gang_attempt,
         })
     }
 
@@ -45,25 +47,25 @@ impl<'a> Gang<'a> {
 
     pub(super) fn is_urgent(&self, node: NodeId, report: &Report) -> bool {
         let member = self.placement.member(node);
-        member.is_none_or(|member| self.demand(member, report) == Demand::Urgent)
+        member.is_none_or(|member| self.urgency(member, report) == Urgency::Urgent)
     }
 
-    pub(super) fn demand(&self, member: &Member, report: &Report) -> Demand {
-        let is_named = self.placement.attempt == self.named.attempt;
-        let is_past = self.placement.attempt > self.named.attempt;
+    pub(super) fn urgency(&self, member: &Member, report: &Report) -> Urgency {
+        let is_current = self.placement.attempt == self.gang_attempt.attempt;
+        let is_past = self.placement.attempt > self.gang_attempt.attempt;
         let has_exited = matches!(member.run, Run::Exited(_));
         let (is_duplicate, may_wait) = match report {
             Report::Prepared(incarnation) => (
-                is_past || (is_named && member.prepared == Some(*incarnation)),
+                is_past || (is_current && member.prepared == Some(*incarnation)),
                 self.lease.status == LeaseStatus::Placed,
             ),
             Report::Started => (
-                is_past || (is_named && (has_exited || matches!(member.run, Run::Started(_)))),
+                is_past || (is_current && (has_exited || matches!(member.run, Run::Started(_)))),
                 self.lease.status == LeaseStatus::Starting,
             ),
-            Report::Running(_) => (is_named && !self.owes(member, report), true),
+            Report::Running(_) => (is_current && !self.is_outstanding(member, report), true),
             Report::Exited(exit, _) => (
-                is_named && has_exited && self.run_time_request(member).is_none(),
+                is_current && has_exited && self.run_time_request(member).is_none(),
                 match exit {
                     // These blame the node, and their time decides the bill.
                     Exit::Vanished | Exit::LaunchFailed(_) => false,
@@ -73,21 +75,21 @@ impl<'a> Gang<'a> {
             ),
         };
         if is_duplicate {
-            Demand::Duplicate
-        } else if may_wait && is_named && self.owes(member, report) {
-            Demand::Awaited
+            Urgency::Duplicate
+        } else if may_wait && is_current && self.is_outstanding(member, report) {
+            Urgency::Batchable
         } else {
-            Demand::Urgent
+            Urgency::Urgent
         }
     }
 
     /// Whether a report of this kind can be expected from this rank.
     pub(super) fn expects(&self, member: &Member, kind: &Report) -> bool {
         let node = || self.state.nodes.get(&member.allocation.node);
-        self.owes(member, kind) && node().is_some_and(|node| node.status == NodeStatus::Ready)
+        self.is_outstanding(member, kind) && node().is_some_and(|node| node.status == NodeStatus::Ready)
     }
 
-    fn owes(&self, member: &Member, kind: &Report) -> bool {
+    fn is_outstanding(&self, member: &Member, kind: &Report) -> bool {
         match kind {
             Report::Prepared(_) => member.prepared.is_none(),
             Report::Started => matches!(member.run, Run::Accepted(_)),
@@ -98,6 +100,6 @@ impl<'a> Gang<'a> {
 
     fn run_time_request(&self, member: &Member) -> Option<bool> {
         self.state
-            .requests_run_time(self.named.lease, self.named.epoch, member.allocation.node)
+            .requests_run_time(self.gang_attempt.lease, self.gang_attempt.epoch, member.allocation.node)
     }
 }
