@@ -80,9 +80,9 @@ fn publish(run_directory: &Path, notice: Notice, grace: Span) -> io::Result<()> 
         Err(Errno::NOENT) => return Ok(()),
         opened => opened?,
     };
-    allowing(Errno::EXIST, mkdirat(&run, DIRECTORY, Mode::from_raw_mode(0o755)))?;
+    ignore_errno(Errno::EXIST, mkdirat(&run, DIRECTORY, Mode::from_raw_mode(0o755)))?;
     let directory = open_directory(&run, DIRECTORY.as_ref())?;
-    let remove = |name| allowing(Errno::NOENT, unlinkat(&directory, name, AtFlags::empty()));
+    let remove = |name| ignore_errno(Errno::NOENT, unlinkat(&directory, name, AtFlags::empty()));
     let Some(cause) = notice.cause else {
         return remove(FILE);
     };
@@ -102,7 +102,7 @@ fn open_directory(parent: impl AsFd, path: &Path) -> Result<OwnedFd, Errno> {
     openat(parent, path, flags, Mode::empty())
 }
 
-fn allowing(harmless: Errno, result: Result<(), Errno>) -> io::Result<()> {
+fn ignore_errno(harmless: Errno, result: Result<(), Errno>) -> io::Result<()> {
     match result {
         Err(error) if error != harmless => Err(error.into()),
         _ => Ok(()),

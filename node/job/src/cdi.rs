@@ -94,18 +94,18 @@ impl Edits {
     }
 
     pub(crate) fn add(&mut self, more: &Self) {
-        fn unite<T: PartialEq + Clone>(all: &mut Vec<T>, more: &[T]) {
+        fn extend_unique<T: PartialEq + Clone>(all: &mut Vec<T>, more: &[T]) {
             for item in more {
                 if !all.contains(item) {
                     all.push(item.clone());
                 }
             }
         }
-        unite(&mut self.env, &more.env);
-        unite(&mut self.device_nodes, &more.device_nodes);
-        unite(&mut self.hooks, &more.hooks);
-        unite(&mut self.mounts, &more.mounts);
-        unite(&mut self.additional_gids, &more.additional_gids);
+        extend_unique(&mut self.env, &more.env);
+        extend_unique(&mut self.device_nodes, &more.device_nodes);
+        extend_unique(&mut self.hooks, &more.hooks);
+        extend_unique(&mut self.mounts, &more.mounts);
+        extend_unique(&mut self.additional_gids, &more.additional_gids);
     }
 }
 

@@ -122,8 +122,10 @@ pub(crate) const OWNER_FILE: &str = "owner";
 pub(crate) const CACHES_DIR: &str = "caches";
 /// Copies of downloads, beside the runs.
 pub(crate) const DOWNLOADS_DIR: &str = "downloads";
-/// In a run: symlinks to the image and the cache that it uses, which protect them from eviction.
-pub(crate) const USED_LINKS: [&str; 2] = ["image", "cache"];
+/// In a run: a symlink to its image, which pins the image against eviction.
+pub(crate) const IMAGE_LINK: &str = "image";
+/// In a run: a symlink to its cache, which pins the cache against eviction.
+pub(crate) const CACHE_LINK: &str = "cache";
 /// In a run: symlinks that protect its volumes' directories from eviction.
 pub(crate) const MOUNTS_DIR: &str = "mounts";
 /// In a run: its `/tmp`.
@@ -131,7 +133,7 @@ pub(crate) const TMP_DIR: &str = "tmp";
 /// In a run: the read-only `/holdfast` of its container.
 pub(crate) const PUBLIC_DIR: &str = "public";
 
-/// Held while an image or a cache is claimed or evicted.
+/// Held while an image or a cache is pinned or evicted.
 pub(crate) static EVICTION: Mutex<()> = Mutex::new(());
 
 impl Parts {

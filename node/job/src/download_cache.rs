@@ -193,7 +193,7 @@ fn load(parts: &Parts, directory: PathBuf) -> Option<CachedDownload> {
 }
 
 /// Deletes expired and surplus copies, and reports the rest.
-fn tidy(parts: &Parts) {
+fn prune(parts: &Parts) {
     let (state, mut all, mut counts) = ((parts.state)(), copies(parts), BTreeMap::new());
     all.sort_by_cached_key(|copy| std::cmp::Reverse(copy.used_ms()));
     // Rank copies round-robin by tenant, newest first, so that one tenant cannot crowd out the others.
@@ -235,7 +235,7 @@ pub(crate) fn start(parts: &Arc<Parts>) -> io::Result<()> {
                     None => drop(fs::remove_dir_all(directory)),
                 }
             }
-            tidy(&parts);
+            prune(&parts);
             drop(parts);
             std::thread::sleep(TICK);
         }

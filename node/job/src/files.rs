@@ -245,7 +245,10 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
 
 /// Returns a function that maps an ended run's path to the host, but only if the path does not exist and is in scratch
 /// space that a restart empties.
-pub(crate) fn vacancies(parts: &Parts, run: RunKey) -> io::Result<impl Fn(&Path) -> Option<(Dir, PathBuf)> + use<>> {
+pub(crate) fn missing_path_resolver(
+    parts: &Parts,
+    run: RunKey,
+) -> io::Result<impl Fn(&Path) -> Option<(Dir, PathBuf)> + use<>> {
     let (mut view, directory) = (view(parts, run, Layers::Written)?, parts.directory(run));
     for (_, place) in &mut view.roots {
         place.take_if(|(root, _)| !root.starts_with(&directory) || *root == directory.join(CHECKPOINTS_DIR));

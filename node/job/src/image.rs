@@ -19,7 +19,7 @@ use serde_json::Value;
 use self::layout::Layout;
 use self::staging::Staging;
 use crate::confine::{self, Role};
-use crate::context::{TENANTS_DIR, USED_LINKS, size};
+use crate::context::{IMAGE_LINK, TENANTS_DIR, size};
 use crate::oci::config::{Config, architecture};
 use crate::preparation::Preparation;
 use crate::registry::{self, Registry};
@@ -53,9 +53,9 @@ pub(crate) fn ensure(
 ) -> io::Result<UnpackedImage> {
     let parts = preparation.parts;
     let source = source_of(tenant, image);
-    let mut directory = claim(preparation, image, secrets, &source)?;
+    let mut directory = pin_and_pull(preparation, image, secrets, &source)?;
     if let Some(own) = parts.private_image(tenant, &source) {
-        directory = claim(preparation, image, secrets, &own)?;
+        directory = pin_and_pull(preparation, image, secrets, &own)?;
     }
     fs::create_dir_all(directory.join(TENANTS_DIR))?;
     fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
@@ -86,14 +86,14 @@ fn source_of(tenant: &TenantId, image: &Image) -> String {
 }
 
 /// Returns the directory of `source`, with the image in it and protected from eviction.
-fn claim(preparation: &Preparation<'_>, image: &Image, secrets: &Values, source: &str) -> io::Result<PathBuf> {
+fn pin_and_pull(preparation: &Preparation<'_>, image: &Image, secrets: &Values, source: &str) -> io::Result<PathBuf> {
     let parts = preparation.parts;
     let directory = parts.image_directory(source);
-    let link = parts.directory(preparation.run).join(USED_LINKS[0]);
-    if link.read_link().is_ok_and(|claimed| claimed != directory) {
+    let link = parts.directory(preparation.run).join(IMAGE_LINK);
+    if link.read_link().is_ok_and(|target| target != directory) {
         fs::remove_file(&link)?;
     }
-    scratch::claim(&directory, &link)?;
+    scratch::pin(&directory, &link)?;
     pull_once(preparation, image, secrets, &directory).map(|()| directory)
 }
 

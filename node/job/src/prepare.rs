@@ -234,7 +234,7 @@ impl RunRequirements {
             self.fill_workspace(preparation, &secrets, owner)?;
         }
         self.seed_checkpoints(preparation, plan.as_ref())?;
-        let cache = storage::claim_cache(parts, directory, self.tenant(), &preparation.scope, owner)?;
+        let cache = storage::pin_cache(parts, directory, self.tenant(), &preparation.scope, owner)?;
         self.prefetch_models(
             preparation,
             image.as_ref(),
@@ -249,7 +249,7 @@ impl RunRequirements {
         };
         let templates = self.template_wrapper(preparation, plan.as_mut())?;
         if let Some(plan) = plan {
-            self.contain(parts, plan, image.as_ref(), cache, &mut setup)?;
+            self.configure_container(parts, plan, image.as_ref(), cache, &mut setup)?;
             quota::limit_run(parts, directory)?;
         }
         self.add_program(parts, &mut setup);
@@ -312,7 +312,7 @@ impl RunRequirements {
         }
         for name in models(workload) {
             let fetched = model::prefetch(preparation, name, &variables, cache);
-            storage::changed(cache_path);
+            storage::invalidate_size(cache_path);
             let what = format!("cannot download {name:.200} before the start");
             match fetched {
                 Err(error) if error.kind() == model::LEFT_TO_WORKLOAD => {
@@ -356,7 +356,7 @@ impl RunRequirements {
         let restored_for = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());
         if owner.is_some_and(|uid| Some(uid) != restored_for) {
             // The checkpoint was written as another user, or has no owners.
-            run.create(CHECKPOINTS_DIR.as_ref())?.give_all()?;
+            run.create(CHECKPOINTS_DIR.as_ref())?.chown_all()?;
         }
         let from_leases = self.fields.lease_inputs.as_deref().unwrap_or_default();
         if let Some(upload) = &self.job.upload {

@@ -33,14 +33,16 @@ use holdfast_proto::id::{LeaseId, TenantId};
 use tokio::sync::watch::Sender;
 
 pub(crate) use self::pressure::{is_disk_to_blame, is_filled_by_others, watch};
-use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, USED_LINKS, size};
+use crate::context::{
+    CACHE_LINK, CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGE_LINK, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, size,
+};
 use crate::lock;
 
 /// Polling intervals for free space, with and without running workloads.
 const BUSY_TICK: Duration = Duration::from_millis(50);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Time between two rounds of housekeeping.
-const TIDY_EVERY_MS: u64 = 5_000;
+const HOUSEKEEPING_EVERY_MS: u64 = 5_000;
 /// Batch size for `du`. One process per ended run would cost more than a short job itself.
 const RUNS_PER_DU: usize = 32;
 /// The directories that a workload writes in its run, least valuable first.
@@ -156,7 +158,7 @@ pub(crate) fn file_bytes_max(parts: &Parts) -> u64 {
 }
 
 /// Protects an image or a cache from eviction for as long as the run that holds `link` is live, and marks it as recently used.
-pub(crate) fn claim(shared: &Path, link: &Path) -> io::Result<()> {
+pub(crate) fn pin(shared: &Path, link: &Path) -> io::Result<()> {
     let _eviction = lock(&EVICTION);
     // It may not exist yet.
     let _ = rustix::fs::utimensat(rustix::fs::CWD, shared, &NOW, rustix::fs::AtFlags::empty());
@@ -180,7 +182,7 @@ const NOW: rustix::fs::Timestamps = {
 
 /// Moves a file or directory to the trash, if it exists.
 pub(crate) fn discard(parts: &Parts, path: &Path) {
-    storage::changed(path);
+    storage::invalidate_size(path);
     let name = format!("{:016x}", parts.entropy.random_u64());
     // A full disk may have no room for the new name.
     if fs::rename(path, parts.runs.join(TRASH_DIR).join(name)).is_err() && path.exists() {
@@ -242,6 +244,7 @@ pub(crate) fn children(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Whether a path is an image that is still being pulled: its name starts with a dot.
 pub(crate) fn is_staging(path: &Path) -> bool {
     path.file_name()
         .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
@@ -288,7 +291,7 @@ fn empty_trash(parts: &Parts) {
 }
 
 /// Removes what is never needed again: runs that were prepared but not launched, and the secrets of a supervisor that was killed.
-fn tidy(parts: &Parts) {
+fn collect_garbage(parts: &Parts) {
     let (disk, mut evictable) = (Disk::of(parts), crate::download_cache::bytes(parts));
     let ended = runs(parts).into_iter().flat_map(|(_, ended)| ended);
     let ended: Vec<PathBuf> = ended.map(|run| parts.directory(run)).collect();
@@ -308,7 +311,7 @@ fn tidy(parts: &Parts) {
             evictable += storage::size_of_ended(parts, &written.filter(has_files).collect::<Vec<_>>());
         }
     }
-    evictable += volumes::tidy(parts)
+    evictable += volumes::prune(parts)
         .iter()
         .map(|path| storage::size_of(parts, path))
         .sum::<u64>();
@@ -369,10 +372,10 @@ fn images_and_caches(parts: &Parts) -> Vec<PathBuf> {
 
 /// Makes room for replicas: deletes stored logs, downloads, then unused images and caches, unless even all of them would not be enough.
 pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
-    let Some(claims) = claims(parts) else { return };
+    let Some(pins) = pins(parts) else { return };
     let mut unused = images_and_caches(parts);
-    unused.retain(|path| claims.iter().all(|(_, claimed)| claimed != path));
-    unused.splice(..0, volumes::tidy(parts));
+    unused.retain(|path| pins.iter().all(|(_, pinned)| pinned != path));
+    unused.splice(..0, volumes::prune(parts));
     let unused_bytes: u64 = unused.iter().map(|path| storage::size_of(parts, path)).sum();
     if !is_enough(unused_bytes + logs::bytes(parts) + crate::download_cache::bytes(parts)) {
         return;
@@ -427,12 +430,12 @@ fn evict(parts: &Parts, bytes: u64) {
 }
 
 /// The images, caches and volumes of live runs, each with the run. `None` while the state may be stale.
-pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
+pub(crate) fn pins(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
     let links = runs(parts)?.0.into_iter().flat_map(|run| {
         let directory = parts.directory(run);
         let links = children(&directory.join(MOUNTS_DIR))
             .into_iter()
-            .chain(USED_LINKS.map(|name| directory.join(name)));
+            .chain([IMAGE_LINK, CACHE_LINK].map(|name| directory.join(name)));
         links.map(move |link| (run, link))
     });
     Some(
@@ -442,10 +445,10 @@ pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
     )
 }
 
-/// Discards a path unless a live run claims it. Atomic with respect to `claim`.
+/// Discards a path unless a live run pins it. Atomic with respect to `pin`.
 pub(crate) fn discard_unused(parts: &Parts, path: &Path) -> bool {
     let _eviction = lock(&EVICTION);
-    let is_unused = claims(parts).is_some_and(|claims| claims.iter().all(|(_, claimed)| claimed != path));
+    let is_unused = pins(parts).is_some_and(|pins| pins.iter().all(|(_, pinned)| pinned != path));
     if is_unused {
         discard(parts, path);
     }
@@ -518,9 +521,9 @@ fn report_full(parts: &Parts, host: &Sender<HostReport>) {
 
 /// Housekeeping and eviction, on a thread of their own because deleting can take minutes. Ends with the node.
 pub(crate) fn collect(parts: &Weak<Parts>, host: &Sender<HostReport>) {
-    let (mut next_tidy_ms, mut evicted_at, mut unswept) = (0, u64::MAX, Vec::new());
+    let (mut next_housekeeping_ms, mut evicted_at, mut unswept) = (0, u64::MAX, Vec::new());
     while let Some(parts) = parts.upgrade() {
-        let (disk, due) = (Disk::of(&parts), parts.clock.boot_ms() >= next_tidy_ms);
+        let (disk, due) = (Disk::of(&parts), parts.clock.boot_ms() >= next_housekeeping_ms);
         // A disk that stays full of other data is not searched at every tick.
         if disk.is_under_pressure() && (due || disk.free != evicted_at) {
             evict(&parts, 0);
@@ -528,11 +531,11 @@ pub(crate) fn collect(parts: &Weak<Parts>, host: &Sender<HostReport>) {
             evicted_at = Disk::of(&parts).free;
         }
         if due {
-            storage::tidy(&parts);
-            logs::tidy(&parts, &mut unswept);
-            tidy(&parts);
+            storage::enforce_quotas(&parts);
+            logs::sweep(&parts, &mut unswept);
+            collect_garbage(&parts);
             report_full(&parts, host);
-            next_tidy_ms = parts.clock.boot_ms() + TIDY_EVERY_MS;
+            next_housekeeping_ms = parts.clock.boot_ms() + HOUSEKEEPING_EVERY_MS;
         }
         drop(parts);
         std::thread::sleep(if disk.is_under_pressure() {

@@ -99,9 +99,10 @@ impl Dir {
         }
     }
 
-    fn give(&self, fd: impl AsFd) -> io::Result<()> {
-        let give = |uid| fs::fchown(fd, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid)));
-        Ok(self.owner.map_or(Ok(()), give)?)
+    /// Sets the uid and gid of an open file to `owner`, if there is one.
+    fn chown(&self, fd: impl AsFd) -> io::Result<()> {
+        let chown = |uid| fs::fchown(fd, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid)));
+        Ok(self.owner.map_or(Ok(()), chown)?)
     }
 
     /// Opens a directory below this one.
@@ -122,7 +123,7 @@ impl Dir {
                 }
                 let child = dir.child(name)?;
                 match fs::fstat(&child.fd)?.st_uid {
-                    0 => child.give(&child.fd).map(|()| child),
+                    0 => child.chown(&child.fd).map(|()| child),
                     _ => Ok(child),
                 }
             })
@@ -209,7 +210,7 @@ impl Dir {
                 let mut file = parent.create_file(name, mode)?;
                 // Restore the mode bits that the umask cleared.
                 fs::fchmod(&file, mode)?;
-                copy(&mut Exact(content.take(*bytes)), &mut file)?;
+                copy(&mut ExactReader(content.take(*bytes)), &mut file)?;
                 let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.modified_s));
                 file.set_modified(modified.unwrap_or(UNIX_EPOCH))
             }),
@@ -242,8 +243,8 @@ impl Dir {
     }
 
     /// Recursively chowns this directory to `owner`.
-    pub(crate) fn give_all(&self) -> io::Result<()> {
-        self.for_each(&|fd| self.give(fd))
+    pub(crate) fn chown_all(&self) -> io::Result<()> {
+        self.for_each(&|fd| self.chown(fd))
     }
 
     /// Puts an empty file in the place of whatever is at `path`, and opens it.
@@ -262,7 +263,7 @@ impl Dir {
     fn create_file(&self, name: &OsStr, mode: Mode) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let fd = fs::openat(&self.fd, name, flags, mode)?;
-        self.give(&fd).map(|()| fd.into())
+        self.chown(&fd).map(|()| fd.into())
     }
 
     fn replace(&self, path: &Path, make: impl FnOnce(&Self, &OsStr) -> io::Result<()>) -> io::Result<()> {
@@ -476,15 +477,15 @@ pub(crate) fn append(archive: &mut tar::Builder<impl Write>, entry: &Entry, cont
     header.set_size(bytes);
     let appended = match &entry.kind {
         Kind::Link(target) => archive.append_link(&mut header, &entry.path, target),
-        _ => archive.append_data(&mut header, &entry.path, Exact(content.take(bytes))),
+        _ => archive.append_data(&mut header, &entry.path, ExactReader(content.take(bytes))),
     };
     appended.map_err(at(&entry.path))
 }
 
 /// Fails where the content is shorter than announced.
-struct Exact<R>(io::Take<R>);
+struct ExactReader<R>(io::Take<R>);
 
-impl<R: Read> Read for Exact<R> {
+impl<R: Read> Read for ExactReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer)? {
             0 if self.0.limit() > 0 && !buffer.is_empty() => Err(io::Error::other("the file was cut short")),

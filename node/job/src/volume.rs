@@ -208,7 +208,7 @@ pub(crate) fn shared_copy(
     link: &Path,
 ) -> io::Result<PathBuf> {
     let directory = scratch::volumes::shared_directory(preparation.parts, volume, snapshot);
-    scratch::claim(&directory, link)?;
+    scratch::pin(&directory, link)?;
     let mut restoring = lock(&RESTORING);
     restoring.retain(|_, turn| Arc::strong_count(turn) > 1);
     let turn = restoring.entry(directory.clone()).or_default().clone();

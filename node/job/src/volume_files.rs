@@ -35,7 +35,10 @@ fn busy() -> io::Result<()> {
 }
 
 /// Blocks until an upload or a restore may run, or `is_wanted` fails.
-pub(crate) fn take_turn(tenant: &TenantId, is_wanted: impl Fn() -> io::Result<()>) -> io::Result<Slot<'static>> {
+pub(crate) fn acquire_import_slot(
+    tenant: &TenantId,
+    is_wanted: impl Fn() -> io::Result<()>,
+) -> io::Result<Slot<'static>> {
     let _waiting = WAITING.take(tenant, busy)?;
     IMPORTS.take(tenant, is_wanted)
 }

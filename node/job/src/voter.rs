@@ -159,7 +159,7 @@ fn handle(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
         Request::Logs(message) => {
             logs::respond(parts, &state, from, message).map_err(|error| JobError::Invalid(error.to_string()))
         }
-        Request::Storage(tenant) => Ok(json!(storage::of_tenant(parts, &tenant, true))),
+        Request::Storage(tenant) => Ok(json!(storage::tenant_usage(parts, &tenant, true))),
         Request::Delete(tenant, files, lease) if state.may_vote(from) => {
             Ok(json!(storage::delete(parts, &tenant, files, lease)))
         }

@@ -81,11 +81,12 @@ pub fn establish(cpu: bool, memory: bool, previous: Protection) -> Protection {
     }
     // A cgroup's protection is capped by that of each ancestor below the root.
     found.memory_min =
-        own != mount && lineage(mount, own).all(|dir| !matches!(read(dir, "memory.min").trim(), "" | "0"));
+        own != mount && ancestors(mount, own).all(|dir| !matches!(read(dir, "memory.min").trim(), "" | "0"));
     found
 }
 
-fn lineage<'a>(mount: &'a Path, own: &'a Path) -> impl Iterator<Item = &'a Path> {
+/// The cgroup `own` and its ancestors, excluding the root at `mount`.
+fn ancestors<'a>(mount: &'a Path, own: &'a Path) -> impl Iterator<Item = &'a Path> {
     own.ancestors().take_while(move |dir| *dir != mount)
 }
 
@@ -114,7 +115,7 @@ fn configure_units(mount: &Path, own: &Path, limit: u64, previous: u64) -> io::R
     set_defaults(SLICE, &limits)?;
     // A login session, or another program's service, is not ours to configure.
     if own.ends_with("holdfast.service") && nix::unistd::geteuid().is_root() {
-        for unit in lineage(mount, own).filter_map(|dir| dir.file_name()?.to_str()) {
+        for unit in ancestors(mount, own).filter_map(|dir| dir.file_name()?.to_str()) {
             // Page cache fills whatever is protected, and the kernel needs its part of the reserve too.
             set_defaults(unit, &[("MemoryMin", daemon_bytes(total) / 2)])?;
         }

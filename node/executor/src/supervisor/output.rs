@@ -57,7 +57,7 @@ impl OutputWriter {
             let room = self.limits.segment_bytes.max(1).saturating_sub(self.open_bytes);
             if self.open.is_none() || room == 0 {
                 if self.next_segment().is_err() {
-                    return self.lose(bytes.len());
+                    return self.record_lost(bytes.len());
                 }
                 continue;
             }
@@ -69,7 +69,7 @@ impl OutputWriter {
             if !matches!(written, Some(Ok(()))) {
                 // Part of it may have been written. The next segment begins at the right offset again.
                 self.open = None;
-                return self.lose(bytes.len());
+                return self.record_lost(bytes.len());
             }
             self.open_bytes += now.len() as u64;
             self.end += now.len() as u64;
@@ -82,7 +82,7 @@ impl OutputWriter {
         self.lost
     }
 
-    fn lose(&mut self, bytes: usize) {
+    fn record_lost(&mut self, bytes: usize) {
         self.lost += bytes as u64;
         self.end += bytes as u64;
     }

@@ -23,7 +23,7 @@ type ProcessId = (i32, u64);
 
 /// Properties of a process that determine when it and its children are signalled.
 #[derive(Debug, Clone, Copy, Default)]
-struct Traits {
+struct SignalProfile {
     /// It catches its signal, or blocks it to wait for it.
     handles: bool,
     shell: bool,
@@ -33,7 +33,7 @@ struct Traits {
     filter: bool,
 }
 
-impl Traits {
+impl SignalProfile {
     fn read(pid: i32, stop: Signal) -> Self {
         let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
         let status = String::from_utf8_lossy(&status);
@@ -64,7 +64,7 @@ pub(super) struct Termination {
     began_ms: u64,
     halfway_ms: u64,
     /// The processes that existed when the stop began. Later ones are cleanup commands, signalled only as orphans.
-    original: BTreeMap<ProcessId, Traits>,
+    original: BTreeMap<ProcessId, SignalProfile>,
     /// Stop signals that replace SIGTERM, by pid.
     signals: BTreeMap<i32, Signal>,
     signalled: BTreeSet<ProcessId>,
@@ -86,7 +86,7 @@ impl Termination {
         let signals = BTreeMap::from_iter(oldest.zip(first));
         let describe = |(pid, stat): (&i32, &ProcessStat)| {
             let signal = signals.get(pid).copied().unwrap_or(Signal::TERM);
-            ((*pid, stat.start_ticks), Traits::read(*pid, signal))
+            ((*pid, stat.start_ticks), SignalProfile::read(*pid, signal))
         };
         Self {
             guard,
@@ -122,10 +122,10 @@ impl Termination {
                 .push((*pid, stat.start_ticks));
         }
         let mut due = Vec::new();
-        let mut parents = vec![(self.guard, Traits::default())];
+        let mut parents = vec![(self.guard, SignalProfile::default())];
         while let Some((pid, parent)) = parents.pop() {
             for id in children.remove(&pid).unwrap_or_default() {
-                let orphan = (pid == self.guard).then(Traits::default);
+                let orphan = (pid == self.guard).then(SignalProfile::default);
                 let child = self.original.get(&id).copied().or(orphan);
                 if let Some(child) = child.filter(|child| now_ms >= self.due_ms(parent, *child)) {
                     parents.push((id.0, child));
@@ -136,7 +136,7 @@ impl Termination {
         due
     }
 
-    fn due_ms(&self, parent: Traits, child: Traits) -> u64 {
+    fn due_ms(&self, parent: SignalProfile, child: SignalProfile) -> u64 {
         if child.filter {
             self.halfway_ms
         } else if !parent.handles {
@@ -161,7 +161,7 @@ mod tests {
     fn stop(tree: Tree<'_>) -> Termination {
         let mut stop = Termination::new(GUARD, None, &BTreeMap::new(), 0, 30_000);
         for (pid, _, words) in tree {
-            let traits = Traits {
+            let traits = SignalProfile {
                 handles: words.contains("handles"),
                 shell: words.contains("shell"),
                 background: words.contains("background"),

@@ -29,7 +29,7 @@ pub(super) fn ensure(preparation: &Preparation<'_>, image: &Path, ids: IdMap) ->
     })?;
     shift(&copy, ids)?;
     rustix::fs::syncfs(fs::File::open(&copy)?)?;
-    storage::changed(image);
+    storage::invalidate_size(image);
     match fs::rename(&copy, &shifted) {
         // Another of the tenant's runs was faster.
         Err(_) if shifted.exists() => Ok(shifted),

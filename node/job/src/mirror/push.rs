@@ -37,7 +37,7 @@ fn owner_of(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> io::Result<O
     })
 }
 
-fn taken(url: &str) -> io::Error {
+fn prefix_in_use(url: &str) -> io::Error {
     io::Error::other(format!(
         "{url} holds the mirror of another volume or cluster; restore it with `--from {url}`, or choose another prefix"
     ))
@@ -51,7 +51,7 @@ fn check_successor(state: &State, volume: VolumeRef<'_>, newest: &Manifest, url:
         .any(|shard| shard.root == newest.root && state.is_stored(shard));
     (has_it && newest.kind == volume.name.kind)
         .then_some(())
-        .ok_or_else(|| taken(url))
+        .ok_or_else(|| prefix_in_use(url))
 }
 
 /// Fails unless a volume, which need not exist yet, can be mirrored to `url`.
@@ -60,7 +60,7 @@ pub(crate) fn check(parts: &Parts, name: &VolumeName, user: Option<&str>, url: &
     let state = (parts.state)();
     let remote = Remote::open(parts, secret::Owner::new(&state, &name.tenant, user), url)?;
     if let Some(newest) = remote.manifests()?.pop() {
-        let volume = state.volume(name).map_err(|_| taken(url))?;
+        let volume = state.volume(name).map_err(|_| prefix_in_use(url))?;
         if newest.owner != owner_of(parts, &state, volume)? {
             check_successor(&state, volume, &remote.manifest(newest)?, url)?;
         }

@@ -23,7 +23,7 @@ use crate::context::{Parts, size};
 use crate::lock;
 use crate::secret::Owner;
 use crate::volume::into_io;
-use crate::volume_files::{admit, admit_list, take_turn};
+use crate::volume_files::{acquire_import_slot, admit, admit_list};
 
 /// Ample for the chunks of the largest upload.
 const ARCHIVE_LIST_BYTES_MAX: u64 = 4 << 20;
@@ -53,7 +53,7 @@ fn open(parts: &Parts, tenant: &TenantId, user: Option<&str>, url: &str) -> io::
 }
 
 pub(crate) fn describe(parts: &Parts, tenant: &TenantId, user: Option<&str>, url: &str) -> io::Result<MirrorCopy> {
-    let _turn = admit_check(tenant)?;
+    let _slot = admit_check(tenant)?;
     let (
         _,
         Manifest {
@@ -187,7 +187,7 @@ pub(crate) fn fetch(
             .then_some(())
             .ok_or(io::ErrorKind::BrokenPipe.into())
     };
-    let (_turn, (remote, manifest, _)) = (take_turn(tenant, permit)?, open(parts, tenant, user, url)?);
+    let (_import_slot, (remote, manifest, _)) = (acquire_import_slot(tenant, permit)?, open(parts, tenant, user, url)?);
     let table_bytes: u64 = manifest.packs.iter().map(|pack| pack.table_bytes() as u64).sum();
     let _memory = admit_list(
         tenant,

@@ -34,7 +34,7 @@ impl Member {
                 .iter()
                 .find_map(|(base, place)| Some(Path::new(place).join(path.strip_prefix(base).ok()?)))
         };
-        let vacancy = files::vacancies(parts, self.run)?;
+        let vacancy = files::missing_path_resolver(parts, self.run)?;
         let bundle = parts
             .runtime
             .block_on(parts.engine.read_bundle(lease, &self.requested.tenant, earlier));

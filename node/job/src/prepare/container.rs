@@ -115,7 +115,7 @@ impl RunRequirements {
     }
 
     /// Completes the plan, and writes the container into the setup.
-    pub(super) fn contain(
+    pub(super) fn configure_container(
         &self,
         parts: &Parts,
         mut plan: Plan,

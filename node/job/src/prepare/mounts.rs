@@ -100,7 +100,7 @@ impl RunRequirements {
                     .map(|()| None);
             }
         };
-        scratch::claim(&directory, &link)?;
+        scratch::pin(&directory, &link)?;
         if mount.writable {
             fs::write(run.join(pause::MARKER_FILE), "")?;
         }

@@ -52,7 +52,7 @@ pub(super) fn store_retired(parts: &Parts) {
 }
 
 /// Stores new logs, and deletes the expired ones of a single bucket. `unswept` holds the other buckets of this pass.
-pub(super) fn tidy(parts: &Parts, unswept: &mut Vec<PathBuf>) {
+pub(super) fn sweep(parts: &Parts, unswept: &mut Vec<PathBuf>) {
     if super::runs(parts).is_none() {
         return;
     }

@@ -17,7 +17,7 @@ use holdfast_storage::machine::State;
 
 use super::volumes::{self, MountUsage};
 use super::{BUSY_TICK, Disk, IDLE_TICK, children, storage};
-use crate::context::{Parts, USED_LINKS, size};
+use crate::context::{CACHE_LINK, IMAGE_LINK, Parts, size};
 use crate::lock;
 
 /// The longest time between two measurements of the runs.
@@ -58,13 +58,13 @@ impl Usage {
     }
 
     /// Whether the tenant uses too little to be blamed for a full disk.
-    fn is_modest(&self, disk: Disk) -> bool {
+    fn is_small(&self, disk: Disk) -> bool {
         self.total() <= self.allowance(disk.total / 2).max(disk.floor())
     }
 
-    /// Whether it is modest, and other data takes more than half of the disk.
+    /// Whether its usage is small, and other data takes more than half of the disk.
     fn is_displaced(&self, disk: Disk) -> bool {
-        self.is_modest(disk) && disk.free.saturating_add(self.total()) < disk.total / 2
+        self.is_small(disk) && disk.free.saturating_add(self.total()) < disk.total / 2
     }
 
     fn largest_run(&self) -> Option<RunKey> {
@@ -107,7 +107,7 @@ fn measure(parts: &Parts, disk: Disk, with_exited: bool) -> Tenants {
             .insert(run, disk.usage(&directory) + unlinked(&directory) + mounted.bytes);
         usage.volumes.insert(run, mounted);
         usage.share += share_of(&state, parts, run).unwrap_or(0);
-        let [image, cache] = USED_LINKS.map(|name| {
+        let [image, cache] = [IMAGE_LINK, CACHE_LINK].map(|name| {
             let path = directory
                 .join(name)
                 .read_link()
@@ -220,7 +220,7 @@ pub(crate) fn is_disk_to_blame(parts: &Parts, run: RunKey) -> bool {
     let tenants = measure(parts, disk, true);
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
     // The tenant's cache may have been emptied during the measurement.
-    usage.is_some_and(|usage| usage.is_modest(disk)) && Disk::of(parts).free < disk.floor()
+    usage.is_some_and(|usage| usage.is_small(disk)) && Disk::of(parts).free < disk.floor()
 }
 
 /// Whether a preparation that ran out of room should move to another node. Blocks.
@@ -271,7 +271,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
     while let Some(parts) = parts.upgrade() {
         let busy = !(parts.state)().assignments(parts.node).is_empty();
         match busy {
-            true => meter.look(&parts),
+            true => meter.poll(&parts),
             false => meter = Meter::default(),
         }
         drop(parts);
@@ -301,7 +301,7 @@ fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
     for (tenant, usage) in tenants {
         for (run, own) in &usage.runs {
             let directory = parts.directory(*run);
-            let shares_cache = directory.join(USED_LINKS[1]).is_symlink();
+            let shares_cache = directory.join(CACHE_LINK).is_symlink();
             let quota = state.storage_quota(tenant).filter(|_| shares_cache).unwrap_or(u64::MAX);
             // The quota may have been lowered to nothing since the start.
             let cache = if usage.cache < storage::CACHE_BYTES_MIN {
@@ -334,7 +334,7 @@ fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
 }
 
 impl Meter {
-    fn look(&mut self, parts: &Arc<Parts>) {
+    fn poll(&mut self, parts: &Arc<Parts>) {
         let (disk, now_ms) = (Disk::of(parts), parts.clock.boot_ms());
         // Raise the threshold when a deletion frees space, because a run could consume that space unnoticed.
         self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
@@ -526,16 +526,16 @@ impl Meter {
 
 /// The cache of a killed run, if deleting it would relieve the disk and its tenant is to blame.
 fn large_cache(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey) -> Option<PathBuf> {
-    let ([_, link], stored) = (USED_LINKS, other_space(parts, disk) - disk.free);
+    let stored = other_space(parts, disk) - disk.free;
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run))?;
-    let cache = parts.directory(run).join(link).read_link().ok();
+    let cache = parts.directory(run).join(CACHE_LINK).read_link().ok();
     cache.filter(|_| usage.cache >= disk.floor() && !is_crowded_out(tenants, usage, stored, disk))
 }
 
 /// Empties a cache in place. Its tenant's other workloads may have it mounted, and would otherwise keep the disk full.
 fn empty_cache(cache: &Path) {
     children(cache).chunks(256).for_each(super::delete);
-    storage::changed(cache);
+    storage::invalidate_size(cache);
 }
 
 /// Empties a cache now. Ordinary eviction waits for the run's exit to commit, and another writer could be killed

@@ -1,6 +1,7 @@
 //! The files that one node keeps for a tenant beside its runs: caches, unpacked images and uploads that no lease uses yet.
 //!
 //! They count towards the tenant's storage quota together with its replicated files.
+//! A live run pins its image and cache with a symlink, which protects them from eviction; see [`scratch::pin`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +15,7 @@ use holdfast_executor::supervisor::setup::LAYER_DIR;
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::id::{LeaseId, TenantId};
 
-use crate::context::{CACHES_DIR, IMAGES_DIR, Parts, TENANTS_DIR, USED_LINKS, size};
+use crate::context::{CACHE_LINK, CACHES_DIR, IMAGES_DIR, Parts, TENANTS_DIR, size};
 use crate::lock;
 use crate::scratch::{self, children, quota};
 use crate::tree::Dir;
@@ -28,13 +29,15 @@ pub(super) const CACHE_BYTES_MIN: u64 = 1 << 20;
 /// The size of each cache and image, and when it was measured if a workload could still change it.
 static SIZES: Mutex<BTreeMap<PathBuf, (u64, Option<u64>)>> = Mutex::new(BTreeMap::new());
 
-fn is_written(parts: &Parts, path: &Path) -> bool {
-    let is_unused = |claims: Vec<(_, PathBuf)>| claims.iter().all(|(_, claimed)| claimed != path);
-    path.starts_with(parts.runs.join(CACHES_DIR)) && !scratch::claims(parts).is_some_and(is_unused)
+/// Whether `path` is a cache that a live run pins. While the state may be stale, every cache counts as in use.
+fn is_cache_in_use(parts: &Parts, path: &Path) -> bool {
+    let is_unused = |pins: Vec<(_, PathBuf)>| pins.iter().all(|(_, pinned)| pinned != path);
+    path.starts_with(parts.runs.join(CACHES_DIR)) && !scratch::pins(parts).is_some_and(is_unused)
 }
 
+/// Measures a directory's disk usage in bytes, and records it in `SIZES`. Blocks.
 fn measure(parts: &Parts, path: &Path) -> u64 {
-    let at_ms = is_written(parts, path).then(|| parts.clock.boot_ms());
+    let at_ms = is_cache_in_use(parts, path).then(|| parts.clock.boot_ms());
     let bytes = scratch::usage(path);
     lock(&SIZES).insert(path.to_owned(), (bytes, at_ms));
     bytes
@@ -59,20 +62,20 @@ pub(super) fn size_of_ended(parts: &Parts, paths: &[PathBuf]) -> u64 {
 
 /// As [`size_of`], but a cache that nothing writes any more is measured once more.
 fn settled_size(parts: &Parts, path: &Path) -> u64 {
-    let was_written = lock(&SIZES).get(path).is_some_and(|(_, at_ms)| at_ms.is_some());
-    match was_written && !is_written(parts, path) {
+    let was_in_use = lock(&SIZES).get(path).is_some_and(|(_, at_ms)| at_ms.is_some());
+    match was_in_use && !is_cache_in_use(parts, path) {
         true => measure(parts, path),
         false => size_of(parts, path),
     }
 }
 
 /// Invalidates the recorded size of a cache or an image.
-pub(crate) fn changed(path: &Path) {
+pub(crate) fn invalidate_size(path: &Path) {
     lock(&SIZES).remove(path);
 }
 
-/// Returns the cache of one of a tenant's scopes and uids for a run, creating it if necessary.
-pub(crate) fn claim_cache(
+/// Pins and returns a run's cache, creating it if necessary. There is one per tenant, uid and scope.
+pub(crate) fn pin_cache(
     parts: &Parts,
     run: &Path,
     tenant: &TenantId,
@@ -96,7 +99,7 @@ pub(crate) fn claim_cache(
     if quota.is_some_and(|quota| quota < scratch::Disk::of(parts).total && settled_size(parts, &path) >= quota) {
         scratch::discard_unused(parts, &path);
     }
-    scratch::claim(&path, &run.join(USED_LINKS[1]))?;
+    scratch::pin(&path, &run.join(CACHE_LINK))?;
     Dir::open(&caches, owner)?.create(name.as_ref())?;
     quota::limit_cache(&path, quota)?;
     if let Some((_, at_ms)) = lock(&SIZES).get_mut(&path) {
@@ -106,7 +109,7 @@ pub(crate) fn claim_cache(
 }
 
 /// Every tenant's caches and images.
-fn files(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)>> {
+fn files_by_tenant(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)>> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let mut add = |tenant: &str, kind, path: &PathBuf| {
@@ -133,7 +136,7 @@ fn files(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)>> {
 }
 
 /// Returns what this node keeps for a tenant. With `exact`, its caches are measured now. Blocks.
-pub(crate) fn of_tenant(parts: &Parts, tenant: &TenantId, exact: bool) -> NodeStorage {
+pub(crate) fn tenant_usage(parts: &Parts, tenant: &TenantId, exact: bool) -> NodeStorage {
     let mut storage = NodeStorage::default();
     storage.node = (parts.state)()
         .nodes
@@ -141,7 +144,7 @@ pub(crate) fn of_tenant(parts: &Parts, tenant: &TenantId, exact: bool) -> NodeSt
         .map(|node| node.spec.label.to_string())
         .unwrap_or_default();
     storage.unused_upload_bytes = parts.engine.unused_upload_bytes(tenant);
-    for (kind, path) in files(parts).remove(tenant).unwrap_or_default() {
+    for (kind, path) in files_by_tenant(parts).remove(tenant).unwrap_or_default() {
         match kind {
             NodeFiles::Cache if exact => storage.cache_bytes += measure(parts, &path),
             NodeFiles::Cache => storage.cache_bytes += settled_size(parts, &path),
@@ -160,7 +163,7 @@ pub(crate) fn check_quota(parts: &Parts, tenant: &TenantId, what: &str, bytes: u
     let used = state
         .stored_by(tenant)
         .total()
-        .saturating_add(of_tenant(parts, tenant, false).total());
+        .saturating_add(tenant_usage(parts, tenant, false).total());
     match used.saturating_add(bytes) > quota {
         true => Err(JobError::OverQuota(format!(
             "tenant {tenant} uses {} of its storage quota of {}, and the {what} needs {} more; see `holdfast storage show`",
@@ -197,13 +200,10 @@ fn release_files(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path)
             .get(lease)
             .is_some_and(|lease| lease.requested.tenant == *tenant)
     };
-    let Some(claims) = scratch::claims(parts) else {
+    let Some(pins) = scratch::pins(parts) else {
         return false;
     };
-    if claims
-        .iter()
-        .any(|(run, claimed)| claimed == path && is_own(&run.lease))
-    {
+    if pins.iter().any(|(run, pinned)| pinned == path && is_own(&run.lease)) {
         return false;
     }
     // It is gone already if the image was evicted.
@@ -221,7 +221,7 @@ pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles, lease: O
         NodeFiles::Scratch => return scratch::discard_ended(parts, tenant, lease),
         _ => crate::download_cache::delete_files(parts, tenant, kind),
     }
-    let own = files(parts).remove(tenant).unwrap_or_default();
+    let own = files_by_tenant(parts).remove(tenant).unwrap_or_default();
     let chosen = own.iter().filter(|(other, _)| *other == kind);
     chosen
         .filter(|(_, path)| !release_files(parts, tenant, kind, path))
@@ -230,9 +230,9 @@ pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles, lease: O
 }
 
 /// Keeps the sizes current, and evicts the unused files of a tenant that is closed or over its quota, oldest first.
-pub(crate) fn tidy(parts: &Parts) {
-    let (state, all, now_ms) = ((parts.state)(), files(parts), parts.clock.boot_ms());
-    let is_current = |path: &Path, at_ms: u64| now_ms < at_ms + REMEASURE_MS && is_written(parts, path);
+pub(crate) fn enforce_quotas(parts: &Parts) {
+    let (state, all, now_ms) = ((parts.state)(), files_by_tenant(parts), parts.clock.boot_ms());
+    let is_current = |path: &Path, at_ms: u64| now_ms < at_ms + REMEASURE_MS && is_cache_in_use(parts, path);
     lock(&SIZES).retain(|path, (_, at_ms)| path.exists() && at_ms.is_none_or(|at_ms| is_current(path, at_ms)));
     let stored = state.stored(&|tenant| all.contains_key(tenant));
     for (tenant, mut own) in all {

@@ -9,7 +9,7 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_proto::id::LeaseId;
 use holdfast_storage::machine::volume::VolumeRef;
 
-use super::{Disk, children, claims, discard, discard_unused, oldest_first, storage};
+use super::{Disk, children, discard, discard_unused, oldest_first, pins, storage};
 use crate::context::{MOUNTS_DIR, Parts};
 use crate::lock;
 
@@ -22,7 +22,7 @@ static STORED: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn set_stored(directory: &Path, bytes: u64) {
     lock(&STORED).insert(directory.to_owned(), bytes);
-    storage::changed(directory);
+    storage::invalidate_size(directory);
 }
 
 /// Where the read-only copy of a snapshot is.
@@ -111,14 +111,14 @@ pub(crate) fn discard_for(parts: &Parts, volume: LeaseId, run: RunKey) -> bool {
 }
 
 /// Discards the directories that no start can use any more, and returns the others that may be evicted.
-pub(super) fn tidy(parts: &Parts) -> Vec<PathBuf> {
+pub(super) fn prune(parts: &Parts) -> Vec<PathBuf> {
     let mut unused = directories(parts);
-    let Some(claims) = unused.first().and_then(|_| claims(parts)) else {
+    let Some(pins) = unused.first().and_then(|_| pins(parts)) else {
         return Vec::new();
     };
     let state = (parts.state)();
     let is_current = |directory: &PathBuf| {
-        let id = volume_of(directory).filter(|_| claims.iter().all(|(_, claimed)| claimed != directory))?;
+        let id = volume_of(directory).filter(|_| pins.iter().all(|(_, pinned)| pinned != directory))?;
         if directory.extension().is_none() {
             return Some(parts.volumes().lock_unused(id)?.1);
         }

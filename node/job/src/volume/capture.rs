@@ -24,7 +24,7 @@ use rustix::io::Errno;
 use super::index::{self, Index, Rows};
 use super::into_io;
 use super::owners::Owners;
-use super::path::{Cursor, at, shown};
+use super::path::{Cursor, at, display_path};
 use super::scan::{self, Entry, Listing, Stamp, Stat};
 use crate::scratch::volumes::set_stored;
 
@@ -149,12 +149,12 @@ impl Capturer<'_> {
                 .iter()
                 .filter(|entry| entry.stat.stamp.changed < began)
                 .count();
-            let resting = (!self.pass.needs_pause).then(|| Vec::from_iter(self.resting(listing)));
+            let resting = (!self.pass.needs_pause).then(|| Vec::from_iter(self.stable_stamps(listing)));
             // An appended line may refer to a file written after the scan, so rescan to confirm that nothing else
             // changed.
             if let Some(resting) = resting {
                 listing.refresh(self.root)?;
-                if self.resting(listing).eq(resting) {
+                if self.stable_stamps(listing).eq(resting) {
                     return Ok((rows, true));
                 }
             }
@@ -174,7 +174,8 @@ impl Capturer<'_> {
         }
     }
 
-    fn resting<'a>(&'a self, listing: &'a Listing) -> impl Iterator<Item = Stamp> + 'a {
+    /// The stamps of all entries except the file that is known to be growing.
+    fn stable_stamps<'a>(&'a self, listing: &'a Listing) -> impl Iterator<Item = Stamp> + 'a {
         let stamps = listing.entries.iter().map(|entry| entry.stat.stamp);
         stamps.filter(|stamp| self.pass.growing != Some(stamp.inode))
     }
@@ -335,7 +336,7 @@ impl Capturer<'_> {
         // Invalidate the stamp. It is restored below if the file did not change while it was read.
         entry.stat.stamp.changed = (0, 0);
         if let Some(earlier) = earlier.as_ref().filter(|_| self.busy.contains(&before.inode)) {
-            self.pass.outdated.push(shown(&entry.path));
+            self.pass.outdated.push(display_path(&entry.path));
             return Ok(earlier.clone());
         }
         match self.pause {
@@ -362,7 +363,9 @@ impl Capturer<'_> {
             return Ok(row);
         }
         self.busy.extend(is_large.then_some(before.inode));
-        self.pass.outdated.extend((!is_append).then(|| shown(&entry.path)));
+        self.pass
+            .outdated
+            .extend((!is_append).then(|| display_path(&entry.path)));
         Ok(earlier.filter(|_| !is_append).unwrap_or(row))
     }
 

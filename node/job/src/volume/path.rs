@@ -19,7 +19,7 @@ pub(super) fn open_directory(parent: impl AsFd, name: &[u8]) -> rustix::io::Resu
 }
 
 /// A path as its workload sees it, or relative to the working directory or the volume.
-pub(super) fn shown(path: &[u8]) -> String {
+pub(super) fn display_path(path: &[u8]) -> String {
     let path = String::from_utf8_lossy(path);
     let inside = path.strip_prefix("work/").or(path.strip_prefix(TOPS[0].0));
     inside.map_or_else(|| format!("/{path:.200}"), |inside| format!("{inside:.200}"))
@@ -28,7 +28,7 @@ pub(super) fn shown(path: &[u8]) -> String {
 pub(super) fn at<E: Into<io::Error>>(path: &[u8]) -> impl Fn(E) -> io::Error {
     move |error| {
         let error = error.into();
-        io::Error::new(error.kind(), format!("{}: {error}", shown(path)))
+        io::Error::new(error.kind(), format!("{}: {error}", display_path(path)))
     }
 }
 

@@ -31,7 +31,7 @@ struct Target {
 
 /// Whether a row is a directory in `TOPS` or lies below one. The daemon trusts those paths, and keeps its own files
 /// beside them.
-fn belongs(row: &Row) -> bool {
+fn is_in_top_directory(row: &Row) -> bool {
     TOPS.iter().any(|(top, _)| match row.path.strip_prefix(top.as_bytes()) {
         Some([]) => row.content == Content::Directory,
         rest => rest.is_some_and(|rest| rest.starts_with(b"/")),
@@ -47,10 +47,9 @@ pub(super) fn run(
     progress: &dyn Fn(u64) -> io::Result<()>,
 ) -> io::Result<()> {
     let rows = &snapshot.rows;
-    if let Some(row) = rows
-        .iter()
-        .find(|row| !belongs(row) && (row.path != LAYER_DIR.as_bytes() || row.content != Content::Directory))
-    {
+    if let Some(row) = rows.iter().find(|row| {
+        !is_in_top_directory(row) && (row.path != LAYER_DIR.as_bytes() || row.content != Content::Directory)
+    }) {
         return Err(at(&row.path)(io::Error::other(
             "the snapshot has an entry outside its volume",
         )));
@@ -75,7 +74,7 @@ pub(super) fn run(
         .enumerate()
         .flat_map(|(at, row)| (0..row.extents().len()).map(move |extent| (at, extent)));
     let batches = read_batches(pieces, |(row, extent)| rows[*row].extents()[*extent].1.bytes);
-    let tasks = stream::iter(spread(batches)).map(|pieces| runtime.spawn(target.clone().fetch(pieces)));
+    let tasks = stream::iter(interleave(batches)).map(|pieces| runtime.spawn(target.clone().fetch(pieces)));
     let (mut tasks, mut done) = (tasks.buffer_unordered(BATCHES_AT_ONCE), 0);
     while let Some(bytes) = runtime.block_on(tasks.next()) {
         done += bytes??;
@@ -85,7 +84,7 @@ pub(super) fn run(
     let others = rows
         .iter()
         .filter(|row| row.content != Content::Directory && row.extents().len() != 1);
-    for row in others.chain(directories.rev().filter(|row| belongs(row))) {
+    for row in others.chain(directories.rev().filter(|row| is_in_top_directory(row))) {
         target.finish(&mut cursor, row).map_err(at(&row.path))?;
     }
     snapshot.finish();
@@ -93,7 +92,7 @@ pub(super) fn run(
 }
 
 /// Interleaves distant batches. Neighbours would wait for each other's lock on one file or directory.
-fn spread(batches: Vec<Vec<Piece>>) -> impl Iterator<Item = Vec<Piece>> {
+fn interleave(batches: Vec<Vec<Piece>>) -> impl Iterator<Item = Vec<Piece>> {
     let lane = batches.len().div_ceil(BATCHES_AT_ONCE);
     let mut numbered: Vec<_> = batches.into_iter().enumerate().collect();
     numbered.sort_by_key(|(at, _)| at % lane);

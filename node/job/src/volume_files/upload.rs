@@ -19,7 +19,7 @@ use holdfast_storage::machine::volume::VolumeRef;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use super::tree::{Layout, Merge, bytes_of};
-use super::{admit, find, take_turn};
+use super::{acquire_import_slot, admit, find};
 use crate::context::Parts;
 use crate::tree::{self, Kind};
 use crate::volume::into_io;
@@ -188,7 +188,7 @@ pub(crate) fn run(
             .then_some(())
             .ok_or(io::ErrorKind::BrokenPipe.into())
     };
-    let (_turn, state) = (take_turn(&tenant, is_wanted)?, (parts.state)());
+    let (_import_slot, state) = (acquire_import_slot(&tenant, is_wanted)?, (parts.state)());
     let volume = find(&state, id)?;
     // A lower bound on the new data, assuming that the upload duplicates everything in the volume.
     let least = bytes.saturating_sub(volume.head().map_or(0, |head| head.bytes));

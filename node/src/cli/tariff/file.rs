@@ -15,7 +15,7 @@ use holdfast_proto::tariff::{Price, Tariff};
 use serde::Serialize;
 use toml::de::{DeTable, DeValue};
 
-use super::settings::{is_none, price, printable, quoted, settings, share, within};
+use super::settings::{is_none, price, printable, quoted, settings, share as parse_percent, within};
 use crate::cli::amount::percent;
 use crate::cli::job::text::scalar;
 use crate::cli::{render, resource};
@@ -90,11 +90,11 @@ impl fmt::Display for Change {
 type Leaf = (Vec<String>, String, usize);
 
 /// Applies a tariff file to `old`, and returns the resulting terms and the file's effective date. With `replace`,
-/// starts from the default settings, without prices or commitments.
+/// starts from the default settings, without prices or commitments. `cluster_models` are the cluster's GPU models.
 pub(super) fn read(
     source: &str,
     old: &Terms,
-    present: &[Name],
+    cluster_models: &[Name],
     replace: bool,
 ) -> Result<(Terms, Option<Moment>), Error> {
     let table = DeTable::parse(source).map_err(|error| Error::of_toml(source, &error))?;
@@ -104,19 +104,19 @@ pub(super) fn read(
         return Err(Error::at(source, 0, "the file sets no key"));
     }
     // The currency comes first, because amounts are checked against it.
-    leaves.sort_by_key(|(path, _, offset)| (normal(&path[0]) != "currency", *offset));
+    leaves.sort_by_key(|(path, _, offset)| (normalize_key(&path[0]) != "currency", *offset));
     let mut terms = old.clone();
     if replace {
         (terms.prices, terms.policy) = Default::default();
         terms.policy.commitments.clear();
     }
-    let known: BTreeSet<Name> = present.iter().chain(old.models()).cloned().collect();
+    let known: BTreeSet<Name> = cluster_models.iter().chain(old.models()).cloned().collect();
     let (known, mut seen, mut effective) = (Vec::from_iter(known), BTreeSet::new(), None);
     for (path, text, offset) in leaves {
         let keys = match &path[..] {
-            [key] if normal(key) == "effective" => moment::parse(&text).map(|moment| {
+            [key] if normalize_key(key) == "effective" => moment::parse(&text).map(|moment| {
                 effective = Some(moment);
-                vec![normal(key)]
+                vec![normalize_key(key)]
             }),
             _ => terms.set(&path, &text, &known),
         };
@@ -124,21 +124,22 @@ pub(super) fn read(
             Some(key) => Err(format!("{key} is set twice")),
             None => Ok(()),
         });
-        once.map_err(|what| located(source, &path, offset, what))?;
+        once.map_err(|what| error_at_key(source, &path, offset, what))?;
     }
     Ok((terms, effective))
 }
 
-fn flatten(source: &str, table: &DeTable<'_>, above: &[String], leaves: &mut Vec<Leaf>) -> Result<(), Error> {
+/// Appends every scalar in `table` and its nested tables to `leaves`.
+fn flatten(source: &str, table: &DeTable<'_>, parent_path: &[String], leaves: &mut Vec<Leaf>) -> Result<(), Error> {
     for (key, value) in table {
-        let (path, offset) = ([above, &[key.get_ref().to_string()]].concat(), key.span().start);
+        let (path, offset) = ([parent_path, &[key.get_ref().to_string()]].concat(), key.span().start);
         match value.get_ref() {
-            DeValue::Table(inner) if path.len() > 1 || TABLES.contains(&&*normal(&path[0])) => {
+            DeValue::Table(inner) if path.len() > 1 || TABLES.contains(&&*normalize_key(&path[0])) => {
                 flatten(source, inner, &path, leaves)?;
             }
-            DeValue::Table(_) => return Err(located(source, &path, offset, unknown(&path))),
+            DeValue::Table(_) => return Err(error_at_key(source, &path, offset, unknown_key(&path))),
             other => {
-                let text = scalar(other).map_err(|what| located(source, &path, offset, what))?;
+                let text = scalar(other).map_err(|what| error_at_key(source, &path, offset, what))?;
                 leaves.push((path, text, offset));
             }
         }
@@ -146,15 +147,17 @@ fn flatten(source: &str, table: &DeTable<'_>, above: &[String], leaves: &mut Vec
     Ok(())
 }
 
-fn located(source: &str, path: &[String], offset: usize, what: String) -> Error {
+/// Builds an error that names a key and its position in the file.
+fn error_at_key(source: &str, path: &[String], offset: usize, what: String) -> Error {
     Error {
         key: Some(format!("{:.200}", path.join("."))),
         ..Error::at(source, offset, what)
     }
 }
 
-fn unknown(path: &[String]) -> String {
-    let (table, mut policy) = (normal(&path[0]), Policy::default());
+/// The message for an unknown key, with the keys that are valid there.
+fn unknown_key(path: &[String]) -> String {
+    let (table, mut policy) = (normalize_key(&path[0]), Policy::default());
     let own = settings(&mut policy).into_iter().filter(|(of, ..)| *of == table);
     let expected = match own.map(|(_, key, _)| key).collect::<Vec<_>>().join(", ") {
         _ if table == "gpus" => "MODEL = { on_demand = 2.90, reserved = 2.50, spot = 1.16 }".to_owned(),
@@ -165,12 +168,12 @@ fn unknown(path: &[String]) -> String {
 }
 
 /// Keys may be in any case, with dashes or underscores.
-fn normal(key: &str) -> String {
+fn normalize_key(key: &str) -> String {
     key.to_lowercase().replace('-', "_")
 }
 
 /// Returns a name as a TOML key.
-fn bare(name: &Name) -> String {
+fn toml_key(name: &Name) -> String {
     let is_bare = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     match name.as_str().bytes().all(is_bare) {
         true => name.to_string(),
@@ -179,21 +182,22 @@ fn bare(name: &Name) -> String {
 }
 
 /// Sets or removes a tenant's percentage, and returns the tenant.
-fn set_share(shares: &mut BTreeMap<TenantId, u32>, tenant: &str, text: &str) -> Result<TenantId, String> {
+fn set_tenant_rate(rates: &mut BTreeMap<TenantId, u32>, tenant: &str, text: &str) -> Result<TenantId, String> {
     let tenant = tenant.parse::<TenantId>().map_err(|error| error.to_string())?;
     match is_none(text) {
-        true => shares.remove(&tenant),
-        false => shares.insert(tenant.clone(), share(text, 0..=WHOLE_PPM)?),
+        true => rates.remove(&tenant),
+        false => rates.insert(tenant.clone(), parse_percent(text, 0..=WHOLE_PPM)?),
     };
     Ok(tenant)
 }
 
 /// Sets or removes the SLA credit for availability under `below`, and returns that threshold as a percentage.
 fn set_tier(tiers: &mut Vec<SlaTier>, below: &str, text: &str) -> Result<String, String> {
-    let below_ppm = share(below, 1..=WHOLE_PPM).map_err(|_| "expected an availability such as \"99.5%\" as the key")?;
+    let below_ppm =
+        parse_percent(below, 1..=WHOLE_PPM).map_err(|_| "expected an availability such as \"99.5%\" as the key")?;
     tiers.retain(|tier| tier.below_ppm != below_ppm);
     if !is_none(text) {
-        let credit_ppm = share(text, 0..=WHOLE_PPM)?;
+        let credit_ppm = parse_percent(text, 0..=WHOLE_PPM)?;
         tiers.push(SlaTier { below_ppm, credit_ppm });
         tiers.sort_by_key(|tier| tier.below_ppm);
     }
@@ -256,34 +260,40 @@ impl Terms {
 
     /// Sets one value, and returns the canonical names of the affected keys.
     fn set(&mut self, path: &[String], text: &str, known: &[Name]) -> Result<Vec<String>, String> {
-        let (normal, policy) = (path.iter().map(|key| normal(key)).collect::<Vec<_>>(), &mut self.policy);
-        let key = match normal.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        let (normalized, policy) = (
+            path.iter().map(|key| normalize_key(key)).collect::<Vec<_>>(),
+            &mut self.policy,
+        );
+        let key = match normalized.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["currency"] => {
                 self.currency = text.trim().to_ascii_uppercase();
                 let is_code = self.currency.len() == 3 && self.currency.bytes().all(|byte| byte.is_ascii_uppercase());
                 is_code
-                    .then(|| normal.concat())
+                    .then(|| normalized.concat())
                     .ok_or("expected a three-letter code such as USD")?
             }
             ["gpus", _] if is_none(text) => return self.set_prices(&path[1], &PLANS, text, known),
             ["gpus", _] => return self.set_prices(&path[1], &PLANS[..1], text, known),
             ["gpus", _, plan] => {
                 let plan = PLANS.into_iter().find(|(key, _)| *key == plan);
-                return self.set_prices(&path[1], &[plan.ok_or_else(|| unknown(path))?], text, known);
+                return self.set_prices(&path[1], &[plan.ok_or_else(|| unknown_key(path))?], text, known);
             }
             ["commitments", months] => {
                 let months = months.parse().map_err(|_| "expected a number of months as the key")?;
                 let months = within(months, 1..=COMMITMENT_MONTHS_MAX).map_err(|why| format!("the months {why}"))?;
                 policy.commitments.retain(|term| term.months != months);
                 if !is_none(text) {
-                    let discount_ppm = share(text, 0..=WHOLE_PPM)?;
+                    let discount_ppm = parse_percent(text, 0..=WHOLE_PPM)?;
                     policy.commitments.push(CommitmentTerm { months, discount_ppm });
                     policy.commitments.sort_by_key(|term| term.months);
                 }
                 format!("commitments.{months}")
             }
-            ["discounts", _] => format!("discounts.{}", set_share(&mut policy.discounts, &path[1], text)?),
-            ["tax", "tenants", _] => format!("tax.tenants.{}", set_share(&mut policy.tenant_tax, &path[2], text)?),
+            ["discounts", _] => format!("discounts.{}", set_tenant_rate(&mut policy.discounts, &path[1], text)?),
+            ["tax", "tenants", _] => format!(
+                "tax.tenants.{}",
+                set_tenant_rate(&mut policy.tenant_tax, &path[2], text)?
+            ),
             ["tax", "ids", _] => {
                 let tenant = path[2].parse::<TenantId>().map_err(|error| error.to_string())?;
                 match is_none(text) || text.trim().is_empty() {
@@ -302,14 +312,15 @@ impl Terms {
                 let found = settings(policy)
                     .into_iter()
                     .find(|(of, name, _)| (*of, *name) == (table, key));
-                found.ok_or_else(|| unknown(path))?.2.set(text, &self.currency)?;
-                normal.join(".")
+                found.ok_or_else(|| unknown_key(path))?.2.set(text, &self.currency)?;
+                normalized.join(".")
             }
-            _ => return Err(unknown(path)),
+            _ => return Err(unknown_key(path)),
         };
         Ok(vec![key])
     }
 
+    /// Sets or removes a model's price in each of `plans`, and returns the affected keys.
     fn set_prices(
         &mut self,
         model: &str,
@@ -334,15 +345,15 @@ impl Terms {
     fn entries(&self) -> Vec<(&'static str, String, String)> {
         let (policy, mut copy) = (&self.policy, self.policy.clone());
         let mut entries = Vec::from(settings(&mut copy).map(|(table, key, one)| (table, key.to_owned(), one.value())));
-        for (table, shares) in [("tax.tenants", &policy.tenant_tax), ("discounts", &policy.discounts)] {
+        for (table, rates) in [("tax.tenants", &policy.tenant_tax), ("discounts", &policy.discounts)] {
             entries.extend(
-                shares
+                rates
                     .iter()
-                    .map(|(tenant, ppm)| (table, bare(tenant), quoted(percent(*ppm)))),
+                    .map(|(tenant, ppm)| (table, toml_key(tenant), quoted(percent(*ppm)))),
             );
         }
         for (tenant, id) in &policy.tenant_tax_ids {
-            entries.push(("tax.ids", bare(tenant), quoted(id)));
+            entries.push(("tax.ids", toml_key(tenant), quoted(id)));
         }
         for tier in policy.sla_tiers.iter().rev() {
             entries.push((
@@ -361,7 +372,7 @@ impl Terms {
         entries.extend(policy.commitments.iter().map(term));
         for ((model, plan), amount) in &self.prices {
             let keys = PLANS.iter().filter(|(_, of)| of == plan);
-            entries.extend(keys.map(|(key, _)| ("gpus", format!("{}.{key}", bare(model)), micros(*amount))));
+            entries.extend(keys.map(|(key, _)| ("gpus", format!("{}.{key}", toml_key(model)), micros(*amount))));
         }
         entries
     }
