@@ -76,7 +76,7 @@ positional! {
         pub tenant: TenantId,
         /// The limit.
         pub scope: Scope,
-        /// The level.
+        /// How close the limit is to being exhausted.
         pub level: Level,
         /// The remaining amount; negative when overdrawn.
         pub left_micros: i64,

@@ -13,20 +13,20 @@ pub fn resolve(typed: &Name, present: &[Name]) -> Name {
     if present.contains(typed) {
         return typed.clone();
     }
-    let usual = usual(typed);
-    if present.contains(&usual) {
-        return usual;
+    let canonical = canonical(typed);
+    if present.contains(&canonical) {
+        return canonical;
     }
-    let wanted = key(&usual);
-    let mut alike = present.iter().filter(|model| key(&self::usual(model)) == wanted);
+    let wanted = key(&canonical);
+    let mut alike = present.iter().filter(|model| key(&self::canonical(model)) == wanted);
     match (alike.next(), alike.next()) {
         (Some(only), None) => only.clone(),
-        _ => usual,
+        _ => canonical,
     }
 }
 
 /// The name under which a node would report this product.
-fn usual(typed: &Name) -> Name {
+fn canonical(typed: &Name) -> Name {
     if MODELS.iter().any(|model| model.name == typed.as_str()) {
         return typed.clone();
     }
@@ -46,7 +46,7 @@ fn usual(typed: &Name) -> Name {
     let name = model_of(&words.join(" "), 0);
     // The CLI and the API both resolve, so a second pass must find nothing more to remove.
     match name.as_str().len() < typed.as_str().len() {
-        true => usual(&name),
+        true => canonical(&name),
         false => name,
     }
 }
