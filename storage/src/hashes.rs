@@ -1,7 +1,8 @@
 //! Retains the state at fixed log indexes, so that replicas can compare hashes to detect divergence.
 //!
 //! By the time the leader's hash is committed, every replica has applied later entries. Each replica therefore keeps a
-//! copy-on-write clone of the state every [`HASH_EVERY`] entries. The clones are hashed on demand, off the apply path.
+//! copy-on-write clone of the state every [`HASH_INTERVAL`] entries. The clones are hashed on demand, off the apply
+//! path.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,7 @@ use holdfast_proto::id::{Cursor, Digest};
 use crate::machine::State;
 
 /// Entries between hash points.
-const HASH_EVERY: u64 = 1_024;
+const HASH_INTERVAL: u64 = 1_024;
 
 /// Enough points to outlast a proposal in flight.
 const POINTS_MAX: usize = 16;
@@ -78,7 +79,7 @@ impl Point {
 impl HashPoints {
     /// Retains the state if `index` is a hash point.
     pub(crate) fn on_applied(&self, index: u64, state: &State) {
-        if !index.is_multiple_of(HASH_EVERY) {
+        if !index.is_multiple_of(HASH_INTERVAL) {
             return;
         }
         let mut inner = lock(&self.inner);

@@ -165,7 +165,7 @@ impl Index {
                 reason: "index is not open".into(),
             });
         };
-        let result = guarded(|| {
+        let result = catch_sled_failure(|| {
             store.fold.write(&store.db)?;
             operation(store)
         });
@@ -192,7 +192,7 @@ impl Index {
             }
             other => other?,
         };
-        guarded(|| {
+        catch_sled_failure(|| {
             events.iter().try_for_each(|event| store.fold.apply(&store.db, event))?;
             match store.fold.buffered < UNWRITTEN_MAX {
                 true => Ok(()),
@@ -203,7 +203,7 @@ impl Index {
         if let Some(newest) = events.last()
             && std::mem::replace(&mut store.pruned, expired) < expired
         {
-            guarded(|| store.fold.prune(&store.db, expired, newest.at))?;
+            catch_sled_failure(|| store.fold.prune(&store.db, expired, newest.at))?;
         }
         let progress = IndexProgress {
             events: events.len(),
@@ -243,7 +243,7 @@ impl Index {
             source,
         };
         fs::create_dir_all(&self.dir).map_err(failed)?;
-        let (db, position) = guarded(|| {
+        let (db, position) = catch_sled_failure(|| {
             let config = sled::Config::new()
                 .path(&self.dir)
                 .cache_capacity(CACHE_BYTES)
@@ -277,7 +277,7 @@ impl Index {
 }
 
 /// Converts both sled errors and sled panics to [`IndexError::Damaged`].
-fn guarded<T>(operation: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
+fn catch_sled_failure<T>(operation: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
     match catch_unwind(AssertUnwindSafe(operation)) {
         Ok(result) => result.map_err(|error| IndexError::Damaged {
             reason: error.to_string(),

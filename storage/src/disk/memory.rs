@@ -279,7 +279,7 @@ impl Shared {
     fn admit(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.trace_call(call, path, offset, bytes);
         self.calls += 1;
-        self.powered()?;
+        self.check_power()?;
         if self.faults.fail_call == Some(self.calls) {
             return Err(io::Error::other(format!(
                 "injected fault in {call} of {}",
@@ -289,7 +289,7 @@ impl Shared {
         Ok(())
     }
 
-    fn powered(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         match self.faults.power_off_after {
             Some(limit) if self.calls > limit => Err(io::Error::other("the power is off")),
             _ => Ok(()),
@@ -342,7 +342,7 @@ fn missing(path: &Path) -> io::Error {
 impl Disk for MemoryDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let mut shared = lock(&self.shared);
-        shared.powered()?;
+        shared.check_power()?;
         let existing = shared.namespace.current.get(path).cloned();
         let content = match (how, existing) {
             (Open::Create, _) | (Open::Ensure, None) => {
@@ -366,14 +366,14 @@ impl Disk for MemoryDisk {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut shared = lock(&self.shared);
-        shared.powered()?;
+        shared.check_power()?;
         shared.namespace.dirs.extend(path.ancestors().map(Path::to_owned));
         Ok(())
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let shared = lock(&self.shared);
-        shared.powered()?;
+        shared.check_power()?;
         shared.namespace.list(path).ok_or_else(|| missing(path))
     }
 
@@ -438,7 +438,7 @@ impl Disk for MemoryDisk {
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         let mut shared = lock(&self.shared);
-        shared.powered()?;
+        shared.check_power()?;
         if !shared.locks.insert(path.to_owned()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -456,7 +456,7 @@ impl MemoryFile {
         if shared.generation != self.generation {
             return Err(io::Error::other("stale file handle: opened before the last crash"));
         }
-        shared.powered()
+        shared.check_power()
     }
 
     fn put(&self, shared: &Shared, bytes: Vec<u8>, offset: usize) -> io::Result<()> {

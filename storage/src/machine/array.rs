@@ -20,7 +20,7 @@ use super::State;
 use super::state::{ENDED_LEASES_MAX, Lease};
 
 /// Minimum retention of an ended array's record: long enough to check it against the month's invoice.
-const RECORD_KEPT: Span = Span::seconds(45 * 86_400);
+const RECORD_RETENTION: Span = Span::seconds(45 * 86_400);
 
 /// Sorts before every lease.
 pub(super) const FIRST: LeaseId = LeaseId { cell: 0, index: 0 };
@@ -347,7 +347,7 @@ impl State {
         let mut leases = array.runs.iter().copied().chain(tasks);
         array
             .ended
-            .is_some_and(|(_, at)| array.is_purged || at.plus(RECORD_KEPT.max(array.retention())) <= now)
+            .is_some_and(|(_, at)| array.is_purged || at.plus(RECORD_RETENTION.max(array.retention())) <= now)
             && self.direct_reader(array.id).is_none()
             && leases.all(|lease| self.checkpoints_of(lease).is_none())
     }

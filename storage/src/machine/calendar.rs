@@ -200,12 +200,14 @@ impl State {
     pub fn left_within(&self, node: &Node, except: Option<LeaseId>, within: Window, now: Timestamp) -> FreeResources {
         let reserved = self.reserved_on(node.spec.node, within);
         let begins = reserved.map(|one| one.made.window.from).filter(|at| *at > within.from);
-        let first = self.left_at(node, except, within.from, now);
+        let first = self.free_resources_at(node, except, within.from, now);
         // Existing leases only release resources, so capacity can only drop when a reservation starts.
-        begins.fold(first, |least, at| least.min(self.left_at(node, except, at, now)))
+        begins.fold(first, |least, at| {
+            least.min(self.free_resources_at(node, except, at, now))
+        })
     }
 
-    fn left_at(&self, node: &Node, except: Option<LeaseId>, at: Timestamp, now: Timestamp) -> FreeResources {
+    fn free_resources_at(&self, node: &Node, except: Option<LeaseId>, at: Timestamp, now: Timestamp) -> FreeResources {
         let id = node.spec.node;
         let moment = Window {
             from: at,

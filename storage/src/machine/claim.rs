@@ -33,7 +33,7 @@ impl State {
         let current = |one: &&ReservationRecord| one.made.window.has(now) && one.made.window.until > earliest_end;
         let own = self.reservations_of(tenant).map(|one| &**one).filter(current);
         let best = own
-            .filter(|one| has_room(self, one, request, conditions))
+            .filter(|one| fits_reservation(self, one, request, conditions))
             .min_by_key(|one| {
                 let until = one.made.window.until;
                 let is_degraded = self.available_to(one).len() < one.made.request.devices_min as usize;
@@ -55,7 +55,12 @@ impl State {
 }
 
 /// Whether a request fits beside the leases that claim the reservation, waiting ones included.
-fn has_room(state: &State, reserved: &ReservationRecord, request: &ResourceRequest, conditions: &[Condition]) -> bool {
+fn fits_reservation(
+    state: &State,
+    reserved: &ReservationRecord,
+    request: &ResourceRequest,
+    conditions: &[Condition],
+) -> bool {
     let allocations = &reserved.made.allocations;
     let nodes: Vec<_> = allocations.iter().map(|part| part.node).collect();
     // Waiting for a briefly unreachable node is better than paying overage. Lost and cordoned nodes count too if no

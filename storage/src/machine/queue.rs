@@ -28,7 +28,7 @@ pub const HALF_LIFE_MS: u64 = 6 * 3_600_000;
 pub const AGED_MS: u64 = 3_600_000;
 
 /// Usage added for each device that a tenant currently holds: 1 hour.
-const HELD_MS: u128 = 3_600_000;
+const HELD_PENALTY_MS: u128 = 3_600_000;
 
 /// The half-life divided by ln 2. The usage of a device that is held forever converges to this.
 const MEAN_LIFE_MS: u128 = 31_162_212;
@@ -77,7 +77,7 @@ impl Usage {
 
     /// Returns the fair-share weight at `now`. The lowest weight goes first.
     fn weight(&self, now: Timestamp) -> u128 {
-        self.decayed(now) + u128::from(self.devices) * HELD_MS
+        self.decayed(now) + u128::from(self.devices) * HELD_PENALTY_MS
     }
 }
 
@@ -219,7 +219,7 @@ impl State {
             let user = self.owner_of(id.index);
             let weight = weights.entry(user).or_insert_with(|| user.map_or(0, weight_of));
             turns.push((*weight, *id));
-            *weight += u128::from(self.leases.get(id).map_or(0, |lease| lease.devices)) * HELD_MS;
+            *weight += u128::from(self.leases.get(id).map_or(0, |lease| lease.devices)) * HELD_PENALTY_MS;
         }
         turns.sort_unstable();
         Some(turns.into_iter().map(|(_, id)| id).collect())
@@ -270,7 +270,7 @@ impl State {
                 index: id.index.saturating_add(1),
                 ..id
             };
-            candidates.extend(candidate(weight + u128::from(devices) * HELD_MS, tenant, after));
+            candidates.extend(candidate(weight + u128::from(devices) * HELD_PENALTY_MS, tenant, after));
         }
         true
     }

@@ -47,10 +47,10 @@ impl State {
     /// Whether the voters that are up would be a quorum with every departing node powered off.
     #[must_use]
     pub fn has_lasting_quorum(&self) -> bool {
-        self.is_quorum_of_staying(|node| self.is_up(node))
+        self.has_remaining_quorum(|node| self.is_up(node))
     }
 
-    fn is_quorum_of_staying(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+    fn has_remaining_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let voters = &self.cluster.voters;
         let staying = voters
             .iter()
@@ -71,7 +71,7 @@ impl State {
             && self.successors().next().is_some()
             && (self.is_leaving(node)
                 || self.successors().take(FAULT_TOLERANT_VOTERS).count() == FAULT_TOLERANT_VOTERS
-                || !self.is_quorum_of_staying(|other| self.can_copy(other)))
+                || !self.has_remaining_quorum(|other| self.can_copy(other)))
     }
 
     /// Whether a node's drain must wait for its leadership or its vote to move, or for an unreachable successor to return or be lost.

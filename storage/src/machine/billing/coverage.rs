@@ -57,7 +57,7 @@ impl Downtime {
         }
     }
 
-    fn lose(&mut self, gpu_ms: u64) {
+    fn add_downtime(&mut self, gpu_ms: u64) {
         self.outages += u32::from(gpu_ms > 0 && self.latest == 0);
         self.total += gpu_ms;
         self.latest += gpu_ms;
@@ -124,8 +124,8 @@ impl Coverage {
         self.served += elapsed * u64::from(self.up);
         let [early, late] = self.by_month(u64::from(self.gpus - self.up), self.counted, at);
         self.lost += early + late;
-        self.months[0].lose(early);
-        self.months[1].lose(late);
+        self.months[0].add_downtime(early);
+        self.months[1].add_downtime(late);
         self.counted = self.counted.max(at);
         self
     }
@@ -199,7 +199,7 @@ impl Coverage {
         if self.months[1].from < end {
             let (mut ended, mut next) = (self.months[1], Downtime::new(end));
             // Time after `end` is already counted only if the cluster was down across several month ends.
-            next.lose(ended.recover(self.within(end, self.counted) * u64::from(self.gpus)));
+            next.add_downtime(ended.recover(self.within(end, self.counted) * u64::from(self.gpus)));
             self.months = [ended, next];
         }
     }

@@ -95,7 +95,7 @@ struct Flow {
 
 type Flows = BTreeMap<(TenantId, Scope), Flow>;
 
-fn narrow(micros: i128) -> i64 {
+fn saturating_i64(micros: i128) -> i64 {
     i64::try_from(micros).unwrap_or(if micros < 0 { i64::MIN } else { i64::MAX })
 }
 
@@ -142,7 +142,7 @@ impl State {
             let flow = flows.get(&(tenant.clone(), Scope::Member(user.to_owned())));
             (
                 user.to_owned(),
-                narrow(i128::from(posted.copied().unwrap_or(0)) + flow.map_or(0, |flow| flow.accrued)),
+                saturating_i64(i128::from(posted.copied().unwrap_or(0)) + flow.map_or(0, |flow| flow.accrued)),
             )
         });
         spent.collect()
@@ -232,8 +232,8 @@ impl State {
         let gauge = |scope, limit_micros: u64, used: i128, rate: i128, stops| Gauge {
             scope,
             limit_micros,
-            left_micros: narrow(i128::from(signed(limit_micros)) - used),
-            micros_per_hour: narrow(rate).unsigned_abs(),
+            left_micros: saturating_i64(i128::from(signed(limit_micros)) - used),
+            micros_per_hour: saturating_i64(rate).unsigned_abs(),
             stops,
         };
         let funds = account
@@ -265,9 +265,9 @@ impl State {
             gauge(scope, micros, used, flow.rate, stops)
         });
         Funds {
-            balance_micros: narrow(settled - invoiced),
-            spent_micros: narrow(spent),
-            micros_per_hour: narrow(flow.rate).unsigned_abs(),
+            balance_micros: saturating_i64(settled - invoiced),
+            spent_micros: saturating_i64(spent),
+            micros_per_hour: saturating_i64(flow.rate).unsigned_abs(),
             gauges: funds.into_iter().chain(budget).chain(parts).collect(),
         }
     }

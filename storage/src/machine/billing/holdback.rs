@@ -26,7 +26,7 @@ pub(in crate::machine) const FUNDED_MIN: Span = Span::seconds(1);
 
 impl State {
     /// Returns the time that a lease must still pay for to reach the minimum charge.
-    pub(super) fn short_of_minimum(&self, lease: &Lease, at: Timestamp) -> Span {
+    pub(super) fn minimum_shortfall(&self, lease: &Lease, at: Timestamp) -> Span {
         let minimum = self.policy(lease.requested.tariff).minimum;
         if minimum == Span(0) || self.cluster.level < ACCOUNTING || lease.status.is_ended() {
             return Span(0);
@@ -55,7 +55,7 @@ impl State {
             .filter(|_| lease.holds_gpus())
             .map_or(0, |placement| placement.micros_per_hour);
         let last_rate = lease.meter.lines.last().map_or(0, |line| line.micros_per_hour);
-        let minimum = cost(self.short_of_minimum(lease, at), rate.max(last_rate));
+        let minimum = cost(self.minimum_shortfall(lease, at), rate.max(last_rate));
         let minimum = minimum.min(Self::cap_left(lease, at).unwrap_or(u64::MAX));
         cost(self.billed_grace(lease), rate).max(minimum)
     }
@@ -213,7 +213,7 @@ impl State {
             affordable(self.headroom(lease, &funds, 0)?.0, rates.fold(0, u64::saturating_add))
         };
         let span = self.funds_of(tenant, at).gauges.into_iter().filter_map(span_of).min()?;
-        let held = self.billed_grace(lease).max(self.short_of_minimum(lease, at));
+        let held = self.billed_grace(lease).max(self.minimum_shortfall(lease, at));
         Some(Span(span.0.saturating_add(held.0)))
     }
 
@@ -257,7 +257,7 @@ impl State {
         let gauges = self.funds_of(tenant, at).gauges;
         let binding = gauges.iter().filter(|gauge| gauge.binds(self.spender(lease)));
         let runway = binding.filter_map(Gauge::runway).min()?;
-        Some(Span(runway.0.saturating_add(self.short_of_minimum(lease, at).0)))
+        Some(Span(runway.0.saturating_add(self.minimum_shortfall(lease, at).0)))
     }
 
     /// Removes from a closing charge line the time between the tenant's funds running out and the account review
@@ -307,7 +307,7 @@ impl State {
             .filter(|account| account.is_limited() && self.cluster.level >= ACCOUNTING)?;
         let span = self
             .billed_grace(lease)
-            .max(self.short_of_minimum(lease, at))
+            .max(self.minimum_shortfall(lease, at))
             .max(FUNDED_MIN);
         let (left, cause) = self.headroom(lease, &funds(), self.holdback(lease, at))?;
         let is_capped_below = Self::cap_left(lease, at).is_some_and(|cap| cap < left);

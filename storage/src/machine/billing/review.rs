@@ -41,7 +41,7 @@ pub(in crate::machine) fn metered_at(due: Timestamp, now: Timestamp) -> Timestam
 }
 
 /// Returns when a limit was or will be exhausted.
-fn runs_out(gauge: &Gauge, now: Timestamp) -> Option<Timestamp> {
+fn exhausted_at(gauge: &Gauge, now: Timestamp) -> Option<Timestamp> {
     if gauge.left_micros > 0 {
         return gauge.runway().map(|runway| now.plus(runway.max(Span(1))));
     }
@@ -176,13 +176,13 @@ impl State {
         };
         // Until it reaches the minimum charge, running costs no more than stopping.
         let paid = Span(
-            self.short_of_minimum(lease, now)
+            self.minimum_shortfall(lease, now)
                 .0
                 .saturating_sub(self.billed_grace(lease).0),
         );
         let paid_until = (paid > Span(0) && lease.expires.is_some()).then(|| now.plus(paid));
         let stops = gauges.filter_map(|gauge| {
-            let at = runs_out(gauge, now)?;
+            let at = exhausted_at(gauge, now)?;
             Some((paid_until.map_or(at, |paid| paid.max(at)), cause(gauge)))
         });
         let horizon = now.plus(self.current_policy().stop_notice);

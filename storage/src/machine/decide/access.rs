@@ -22,7 +22,7 @@ pub(super) fn check(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection>
         check_principal(draft, envelope)?;
     }
     let voters = &draft.state().cluster.voters;
-    let may_lead = |node: NodeId| voters.contains(&node) || records_itself(draft, &envelope.command, node);
+    let may_lead = |node: NodeId| voters.contains(&node) || records_self_as_voter(draft, &envelope.command, node);
     match origin::permits(&envelope.command, &envelope.principal, envelope.origin, may_lead) {
         true => Ok(()),
         false => Err(not_allowed(envelope)),
@@ -40,7 +40,7 @@ fn starts_new_era(draft: &Draft, envelope: &Envelope) -> bool {
 
 /// Whether a node is recording a voter set that includes itself. A new voter can be elected leader before that set is
 /// recorded, and then no other node could record it.
-fn records_itself(draft: &Draft, command: &Command, node: NodeId) -> bool {
+fn records_self_as_voter(draft: &Draft, command: &Command, node: NodeId) -> bool {
     let Command::RecordVoters { voters } = command else {
         return false;
     };

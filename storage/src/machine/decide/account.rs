@@ -25,7 +25,7 @@ use super::{checkpoint, fees, refund, settle, validate};
 const BALANCE_MICROS_MAX: i128 = 100 * CAP_MICROS_MAX as i128;
 
 /// Writes micro-units as an amount, for a rejection.
-pub(super) fn shown(micros: i128, currency: &str) -> String {
+pub(super) fn format_amount(micros: i128, currency: &str) -> String {
     let exact = format!("{}.{:06}", micros.abs() / 1_000_000, micros.abs() % 1_000_000);
     let kept = exact.trim_end_matches('0').len().max(exact.len() - 4);
     format!("{}{} {currency}", if micros < 0 { "-" } else { "" }, &exact[..kept])
@@ -171,10 +171,10 @@ pub(super) fn transact(draft: &mut Draft, transaction: &Transaction, tax_ppm: Op
     let paid = paid.map(|micros| (micros.into(), "which is what the tenant has paid"));
     let (most, what) = paid.into_iter().fold(max_amount(draft, transaction, tax_ppm), Ord::min);
     if i128::from(transaction.micros) > most {
-        let allowed = format!("at most {}, {what}", shown(most.max(0), currency));
+        let allowed = format!("at most {}, {what}", format_amount(most.max(0), currency));
         return Err(validate::out_of_range(
             "amount",
-            shown(transaction.micros.into(), currency),
+            format_amount(transaction.micros.into(), currency),
             &allowed,
         ));
     }

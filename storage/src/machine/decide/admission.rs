@@ -15,7 +15,7 @@ use holdfast_proto::version::ACCOUNTING;
 
 use super::super::billing::holdback::FUNDED_MIN;
 use super::super::draft::Draft;
-use super::account::shown;
+use super::account::format_amount;
 use super::validate;
 
 /// Checks a new lease's grace period against the policy and its cap, and that the account can pay for it.
@@ -59,13 +59,13 @@ pub(super) fn admit_lease(
             .min(terms.cap_micros.unwrap_or(u64::MAX));
     }
     if let Some(cap) = terms.cap_micros.filter(|cap| *cap <= grace_micros) {
-        let shown = |micros: u64| shown(micros.into(), state.currency(tariff));
+        let format_amount = |micros: u64| format_amount(micros.into(), state.currency(tariff));
         let allowed = format!(
             "above {}, which a grace period of {} can cost",
-            shown(grace_micros),
+            format_amount(grace_micros),
             terms.grace
         );
-        return Err(validate::out_of_range("cap", shown(cap), &allowed));
+        return Err(validate::out_of_range("cap", format_amount(cap), &allowed));
     }
     admit(draft, &create.tenant, project, Some(grace_micros.max(minimum_micros)))
 }

@@ -45,7 +45,7 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
                 .filter(|old| old.revision == result.revision)
                 .and_then(|old| old.passed),
         };
-        if !had_failed && awaits_pass(&result) && fails_too_widely(draft.state(), node, &result) {
+        if !had_failed && awaits_pass(&result) && is_widespread_failure(draft.state(), node, &result) {
             let detail = format!("the command fails on too many nodes; {}", result.detail);
             result.set(CheckOutcome::Inconclusive, &detail);
         }
@@ -74,7 +74,7 @@ fn is_excused(state: &State, node: NodeId, result: &CheckResult) -> bool {
 }
 
 /// Whether a check command fails on so many nodes that the command is more likely broken than the GPU.
-fn fails_too_widely(state: &State, node: NodeId, result: &CheckResult) -> bool {
+fn is_widespread_failure(state: &State, node: NodeId, result: &CheckResult) -> bool {
     let nodes_with = |test: &dyn Fn(&CheckResult) -> bool| -> Vec<NodeId> {
         let matches = |other: &CheckResult| other.check == result.check && test(other);
         let nodes = state.present_nodes().map(|known| known.spec.node);

@@ -229,7 +229,7 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
             fields.uid = Some(job::next_uid(draft.state()));
         }
         if let Some(host) = &fields.host {
-            note_lapses(draft, &entity, host);
+            record_lapsed_features(draft, &entity, host);
         }
         let has_dependencies = fields.dependencies().next().is_some();
         if let Some((mounts, lease)) = fields.mounts.as_mut().zip(draft.state().leases.get(&lease)) {
@@ -252,7 +252,7 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
 }
 
 /// Records the features that a node stops offering. That is a fault, unlike the lack of a feature that it never had.
-fn note_lapses(draft: &mut Draft, node: &Entity, host: &HostReport) {
+fn record_lapsed_features(draft: &mut Draft, node: &Entity, host: &HostReport) {
     let stored = draft.state().fields_of(node);
     let mut known = stored.lapsed_features.clone().unwrap_or_default();
     let mut lapsed = stored.host.as_deref().map(HostReport::features).unwrap_or_default();

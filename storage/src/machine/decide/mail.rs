@@ -21,7 +21,7 @@ use super::{fields, validate};
 /// RFC 5321's limit.
 const ADDRESS_BYTES_MAX: usize = 254;
 /// A tenant that pays in small amounts is always low on funds. Only an imminent stop is reported more often.
-const LOW_INTERVAL: Span = Span::seconds(24 * 3_600);
+const LOW_BALANCE_INTERVAL: Span = Span::seconds(24 * 3_600);
 
 pub(super) fn check_contact(contact: &Contact) -> Result<(), Rejection> {
     contact.email.iter().try_for_each(|email| {
@@ -85,7 +85,7 @@ impl Batch {
             Event::SpendAlerted(alert) if alert.scope == Scope::Funds && needs_warning(state, alert) => {
                 self.add(
                     &alert.tenant,
-                    unwarned(state, &alert.tenant),
+                    administrators_to_warn(state, &alert.tenant),
                     &low_balance(state, alert),
                 );
             }
@@ -194,7 +194,7 @@ fn needs_warning(state: &State, alert: &Alert) -> bool {
         Level::Low => state
             .tenant_fields(tenant)
             .warned
-            .is_none_or(|last| last.plus(LOW_INTERVAL) <= state.applied.stamp),
+            .is_none_or(|last| last.plus(LOW_BALANCE_INTERVAL) <= state.applied.stamp),
         Level::Critical => true,
         Level::Exhausted => {
             state.volumes().any(|volume| volume.name.tenant == *tenant)
@@ -205,7 +205,7 @@ fn needs_warning(state: &State, alert: &Alert) -> bool {
 
 /// Returns the administrators with no low-balance warning queued. One per address bounds the outbox while the mail
 /// server is down.
-fn unwarned<'a>(state: &'a State, tenant: &'a TenantId) -> Vec<&'a Contact> {
+fn administrators_to_warn<'a>(state: &'a State, tenant: &'a TenantId) -> Vec<&'a Contact> {
     let mut recipients = state.administrators_of(tenant);
     for (_, mail) in state.outbox_of(tenant) {
         if matches!(mail.topic, MailTopic::LowBalance { .. }) {

@@ -13,7 +13,7 @@ use holdfast_proto::version::{ACCOUNTING, FLEETS};
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, Node};
-use super::node_lease::carry_quiet;
+use super::node_lease::keep_announced_downtime;
 use super::settle::{migrate, settle};
 use super::{fields, removal, validate};
 
@@ -202,7 +202,7 @@ fn register(
         boot,
         address: address.clone(),
     });
-    carry_quiet(draft, &known);
+    keep_announced_downtime(draft, &known);
     Ok(())
 }
 
@@ -321,7 +321,7 @@ fn mark_returned(
         generation: generation.next(),
         work: resumed,
     });
-    carry_quiet(draft, &known);
+    keep_announced_downtime(draft, &known);
     for lease in draft.state().leases_on(node) {
         if draft
             .state()

@@ -46,7 +46,7 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
 }
 
 /// Keeps leaders honouring a returned node's announced downtime until the node has shortened its workloads' deadlines.
-pub(super) fn carry_quiet(draft: &mut Draft, before: &Node) {
+pub(super) fn keep_announced_downtime(draft: &mut Draft, before: &Node) {
     if draft.level() >= RESILIENCE {
         let node = Entity::Node(before.spec.node);
         fields::change(draft, node, |fields| fields.extended_until = before.quiet_until);

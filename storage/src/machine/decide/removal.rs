@@ -14,7 +14,7 @@ use super::settle::migrate;
 use super::{fields, validate};
 
 /// If the removal does not follow within this time, the node may vote again.
-const LEAVING_FOR: Span = Span(60_000);
+const REMOVAL_TIMEOUT: Span = Span(60_000);
 
 /// Cordons a voter that is otherwise removable, and marks it for the leader to demote.
 pub(super) fn demote(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
@@ -32,7 +32,7 @@ pub(super) fn demote(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Res
             reason: "for removal".to_owned(),
         });
     }
-    let until = draft.at().plus(LEAVING_FOR);
+    let until = draft.at().plus(REMOVAL_TIMEOUT);
     fields::change(draft, Entity::Node(node), |fields| fields.leaving_until = Some(until));
     Ok(())
 }

@@ -21,7 +21,7 @@ use super::super::state::{Lease, Run, State};
 use super::{fees, settle};
 
 /// Maximum time that the meter can run after an exit: an outage too short to detect, plus a daemon's startup.
-const UNNOTICED_MAX: Span = Span(2 * SILENCE_MS_MIN);
+const DETECTION_DELAY_MAX: Span = Span(2 * SILENCE_MS_MIN);
 
 /// A rank whose exit is not reported yet. Holds a copy of the attempt's billing state, because the last exit removes
 /// the original.
@@ -96,8 +96,8 @@ impl Unsettled {
         if let Ok(lease) = draft.lease(self.lease) {
             fees::post(draft, draft.state().accrued_while_dead(&lease, &self.tab));
         }
-        if *exit == Exit::Stopped && self.is_spent(draft) {
-            self.note_cause(draft);
+        if *exit == Exit::Stopped && self.is_budget_exhausted(draft) {
+            self.record_stop_cause(draft);
             return settle::end(draft, self.lease, EndReason::Capped);
         }
         let state = draft.state();
@@ -135,7 +135,7 @@ impl Unsettled {
     }
 
     /// Whether the node stopped the workload autonomously, because the lease's cap or the tenant's funds ran out.
-    fn is_spent(&self, draft: &Draft) -> bool {
+    fn is_budget_exhausted(&self, draft: &Draft) -> bool {
         let (state, at) = (draft.state(), draft.at());
         let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap) else {
             return false;
@@ -151,7 +151,7 @@ impl Unsettled {
     }
 
     /// Records which limit stopped a workload during an outage, unless it was the lease's own cap.
-    fn note_cause(&self, draft: &mut Draft) {
+    fn record_stop_cause(&self, draft: &mut Draft) {
         let (state, at) = (draft.state(), draft.at());
         if let Ok(lease) = draft.lease(self.lease)
             && draft.level() >= holdfast_proto::version::SELF_SERVICE
@@ -184,7 +184,7 @@ impl Unsettled {
             .from
             .plus(open.unpaid)
             .plus(state.books.tab(self.lease).accrued.span);
-        let exited = exited.max(before(UNNOTICED_MAX));
+        let exited = exited.max(before(DETECTION_DELAY_MAX));
         let (until, credit) = (exited.max(posted.plus(Span(1))), state.accrued_after(&lease, exited));
         let (until, line) = state.cut(&lease, until.min(draft.at()));
         if let Some(line) = line.and_then(|line| state.within_funds(&lease, line, until)) {
@@ -350,7 +350,7 @@ impl Unsettled {
             .zip(died)
             .filter(|(line, _)| lease.end_reason().is_some() && line.meter.as_str() == DEVICE_TIME)
             .map_or(Span(0), |(line, died)| line.until.since(died).min(meter::charged(line)))
-            .min(UNNOTICED_MAX);
+            .min(DETECTION_DELAY_MAX);
         let billed: u64 = lease.meter.lines.iter().map(|line| meter::charged(line).0).sum();
         dead.min(Span(
             billed.saturating_sub(state.policy(lease.requested.tariff).minimum.0),

@@ -26,7 +26,7 @@ const HOUR: Span = Span::seconds(3_600);
 const DAY: Span = Span::seconds(86_400);
 
 /// How far ahead a tariff can be scheduled.
-const AHEAD_MAX: Span = Span(400 * DAY.0);
+const LEAD_TIME_MAX: Span = Span(400 * DAY.0);
 
 pub(super) fn set(draft: &mut Draft, change: &TariffChange) -> Result<(), Rejection> {
     check_tariff(&change.tariff)?;
@@ -38,7 +38,7 @@ pub(super) fn set(draft: &mut Draft, change: &TariffChange) -> Result<(), Reject
         apply(draft, change);
         return Ok(());
     };
-    validate::within("effective date", effective, draft.at()..=draft.at().plus(AHEAD_MAX))?;
+    validate::within("effective date", effective, draft.at()..=draft.at().plus(LEAD_TIME_MAX))?;
     check_currency(draft, &change.tariff, true)?;
     let change = Some(Box::new(change.clone()));
     draft.emit(Event::TariffScheduled { change });

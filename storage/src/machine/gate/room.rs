@@ -27,19 +27,19 @@ pub struct Room<'a> {
 impl<'a> Room<'a> {
     #[must_use]
     pub fn of(state: &'a State, tenant: &'a TenantId) -> Self {
-        Self::beside(state, tenant, |lease| state.gate(lease).is_none())
+        Self::with_leases(state, tenant, |lease| state.gate(lease).is_none())
     }
 
     /// Returns the headroom once all leases that were ever gated, and all array tasks, have ended.
     #[must_use]
     pub fn eventual(state: &'a State, tenant: &'a TenantId) -> Self {
-        Self::beside(state, tenant, |lease| {
+        Self::with_leases(state, tenant, |lease| {
             let fields = state.lease_fields(lease.id());
             !fields.is_gated() && fields.task.is_none()
         })
     }
 
-    fn beside(state: &'a State, tenant: &'a TenantId, counts: impl Fn(&Lease) -> bool) -> Self {
+    fn with_leases(state: &'a State, tenant: &'a TenantId, counts: impl Fn(&Lease) -> bool) -> Self {
         let open = state
             .reservations_of(tenant)
             .filter(|one| one.made.window.has(state.applied.stamp));

@@ -21,13 +21,13 @@ use super::{InstanceRef, Phase};
 /// Failures after which a revision is abandoned, during its rollout or its probation.
 const FAILURES_MAX: u32 = 3;
 /// How long a new instance must be healthy before it replaces an old one.
-const SETTLE: Span = Span::seconds(3);
+const READY_TIME_MIN: Span = Span::seconds(3);
 /// How long a new instance must be healthy before earlier failures are forgotten.
-const RECOVERY: Span = Span::seconds(30);
+const FAILURE_RESET_DELAY: Span = Span::seconds(30);
 /// How long an instance that was healthy may fail its checks before it is replaced.
 const UNHEALTHY_MAX: Span = Span::seconds(60);
 /// How long a rolling update waits for free GPUs before it takes those of an old instance.
-const ROOM_WAIT: Span = Span::seconds(30);
+const SURGE_TIMEOUT: Span = Span::seconds(30);
 /// A service stops this long before it would reach its cap, because the leader only checks periodically.
 const CAP_MARGIN: Span = Span::seconds(2);
 
@@ -79,7 +79,7 @@ impl State {
             let drain = live.map(|member| Step::Drain(member.id, "the service is stopping"));
             return drain.or((service.status.deleting && all.is_empty()).then_some(Step::Remove));
         };
-        if let Some(member) = all.iter().find(|member| self.is_priced_out(member, now)) {
+        if let Some(member) = all.iter().find(|member| self.is_near_ceiling_stop(member, now)) {
             return Some(Step::Drain(member.id, "the spot price will pass its ceiling"));
         }
         let live = all.iter().copied().filter(|member| member.phase() > Phase::Draining);
@@ -99,7 +99,7 @@ impl State {
             .or_else(|| instance_set.shrink())
     }
 
-    fn is_priced_out(&self, member: &InstanceRef<'_>, now: Timestamp) -> bool {
+    fn is_near_ceiling_stop(&self, member: &InstanceRef<'_>, now: Timestamp) -> bool {
         let is_near =
             |notice: Notice| notice.cause == Some(Cause::PriceCeiling) && notice.stop <= now.plus(EVICTION_DRAIN);
         let lease = member
@@ -205,7 +205,7 @@ impl InstanceSet<'_> {
             // The first revision replaces nothing, so there is nothing to wait for.
             if is_alone
                 && self
-                    .ready_for(status.stable.map_or(Span(0), |_| SETTLE))
+                    .ready_for(status.stable.map_or(Span(0), |_| READY_TIME_MIN))
                     .next()
                     .is_some()
             {
@@ -217,7 +217,7 @@ impl InstanceSet<'_> {
         }
         let is_later =
             |member: &InstanceRef<'_>| member.lease.is_some_and(|lease| lease.requested_at >= status.retry_at);
-        let recovered = status.failures > 0 && !status.blocked && self.ready_for(RECOVERY).any(is_later);
+        let recovered = status.failures > 0 && !status.blocked && self.ready_for(FAILURE_RESET_DELAY).any(is_later);
         recovered.then_some(Step::Recover)
     }
 
@@ -239,12 +239,12 @@ impl InstanceSet<'_> {
             true => "its GPUs are needed elsewhere",
             false => "its revision is replaced",
         };
-        let available = self.old.len() + self.ready_for(SETTLE).count();
+        let available = self.old.len() + self.ready_for(READY_TIME_MIN).count();
         let waits = |member: &InstanceRef<'_>| {
             member.phase() == Phase::Queued
                 && member
                     .lease
-                    .is_some_and(|lease| self.now.since(lease.since) >= ROOM_WAIT)
+                    .is_some_and(|lease| self.now.since(lease.since) >= SURGE_TIMEOUT)
         };
         let is_stuck = self.service.status.blocked || self.current.iter().any(waits);
         // The last instance keeps serving, unless its revision was abandoned and the fallback waits for such GPUs.

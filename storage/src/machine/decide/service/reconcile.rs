@@ -27,7 +27,7 @@ const BLOCKED_BACKOFF_MAX: Span = Span::seconds(60);
 
 /// Why a service lacks an instance. Only `Failed` counts in a probation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Setback {
+enum BackoffCause {
     Rejected,
     NotStarted,
     Failed,
@@ -146,10 +146,10 @@ impl Subject<'_> {
         // The stable revision has started before, so a failure to start is blamed on a node, registry or model hub.
         let is_excused = self.service.status.stable == Some(instance.revision)
             && lease.as_ref().is_some_and(|lease| lease.expires.is_none());
-        let setback = if is_excused {
-            Setback::NotStarted
+        let cause = if is_excused {
+            BackoffCause::NotStarted
         } else {
-            Setback::Failed
+            BackoffCause::Failed
         };
         let crashed =
             lease.filter(|lease| matches!(lease.end_reason(), Some(EndReason::Failed | EndReason::Completed)));
@@ -167,7 +167,7 @@ impl Subject<'_> {
             .serving()
             .is_some_and(|revision| revision.number == instance.revision);
         match failure {
-            Some(failure) if is_current => self.back_off(draft, format!("{id} {failure}"), setback),
+            Some(failure) if is_current => self.back_off(draft, format!("{id} {failure}"), cause),
             // The ended instance has freed quota, so retry a blocked launch now.
             _ if self.service.status.blocked => {
                 let status = ServiceStatus {
@@ -180,8 +180,8 @@ impl Subject<'_> {
         }
     }
 
-    fn back_off(&self, draft: &mut Draft, problem: String, setback: Setback) {
-        let blocked = setback == Setback::Rejected;
+    fn back_off(&self, draft: &mut Draft, problem: String, cause: BackoffCause) {
+        let blocked = cause == BackoffCause::Rejected;
         let mut status = self.service.status.clone();
         // Rejected launches say nothing about the revision, so they are counted apart.
         status.failures = if status.blocked == blocked {
@@ -195,7 +195,7 @@ impl Subject<'_> {
             BACKOFF_MAX
         });
         (status.blocked, status.retry_at) = (blocked, draft.at().plus(delay));
-        let counts = setback == Setback::Failed && draft.level() >= UNATTENDED && self.service.fallback().is_some();
+        let counts = cause == BackoffCause::Failed && draft.level() >= UNATTENDED && self.service.fallback().is_some();
         if counts {
             probation::count_failure(&mut status.probation, draft.at());
         }
@@ -213,7 +213,7 @@ impl Subject<'_> {
             return self.back_off(
                 draft,
                 "the cluster has no port left for an instance".to_owned(),
-                Setback::Rejected,
+                BackoffCause::Rejected,
             );
         };
         if fixed.is_none() {
@@ -234,7 +234,7 @@ impl Subject<'_> {
             return self.back_off(
                 draft,
                 format!("cannot launch an instance: {rejection}"),
-                Setback::Rejected,
+                BackoffCause::Rejected,
             );
         }
         fields::set(draft, Entity::Lease(LeaseId::from_index(draft.index())), inherited);
