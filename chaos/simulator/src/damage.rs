@@ -76,14 +76,14 @@ async fn run_scenario(damage: Damage) -> Outcome {
         Damage::Misdirected => misdirected(&cluster).await,
         Damage::Stalled => stalled(&cluster).await,
         Damage::Failing => {
-            broken(&cluster, |_| Faults {
+            fail_leader_disk(&cluster, |_| Faults {
                 fail_syncs: true,
                 ..Faults::default()
             })
             .await
         }
         Damage::Full => {
-            broken(&cluster, |used| Faults {
+            fail_leader_disk(&cluster, |used| Faults {
                 capacity_bytes: Some(used),
                 ..Faults::default()
             })
@@ -246,7 +246,7 @@ async fn stalled(cluster: &Cluster) {
 }
 
 /// Fails the leader's disk. Its replica must stop, be replaced as leader, and restart once the disk is repaired.
-async fn broken(cluster: &Cluster, faults: impl Fn(u64) -> Faults) {
+async fn fail_leader_disk(cluster: &Cluster, faults: impl Fn(u64) -> Faults) {
     let index = leader(cluster).await;
     let machine = &cluster.machines[index];
     machine.disk.set_faults(faults(machine.disk.used()));

@@ -22,7 +22,7 @@ pub fn hunt(mutant: Mutant, seeds_max: u64, stopped: &dyn Fn() -> bool) -> Optio
         if stopped() {
             return None;
         }
-        if let Some(checker) = mutant.caught(seed) {
+        if let Some(checker) = mutant.first_failing_checker(seed) {
             return Some(MutantResult {
                 mutant,
                 seeds: Some(seed),
@@ -61,7 +61,7 @@ impl Mutant {
     }
 
     /// Runs one seed and returns the first checker that fires, if any.
-    fn caught(self, seed: u64) -> Option<&'static str> {
+    fn first_failing_checker(self, seed: u64) -> Option<&'static str> {
         let options = Options {
             mutant: Some(self),
             replicas: self.replicas(),

@@ -292,13 +292,13 @@ async fn run_lease_client(shared: Arc<Shared>, cluster: Cluster, node: NodeId, i
         if let Ok(Some((from, reply))) = arrived {
             let before = lease_client.deadline_ms();
             let outputs = lease_client.reply(boot_ms(), from, &reply);
-            note_margin(&shared, before, lease_client.deadline_ms());
+            record_margin(&shared, before, lease_client.deadline_ms());
             send(&shared, &cluster, node, outputs, &sender);
         }
     }
 }
 
-fn note_margin(shared: &Shared, before: Option<u64>, after: Option<u64>) {
+fn record_margin(shared: &Shared, before: Option<u64>, after: Option<u64>) {
     if after <= before {
         return;
     }

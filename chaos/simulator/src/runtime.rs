@@ -88,7 +88,7 @@ pub fn log_context() -> Option<(Host, u64)> {
 
 /// Waits on the current host's clock.
 pub fn sleep(duration: Duration) -> Sleep {
-    Sleep::lasting(duration)
+    Sleep::from_duration(duration)
 }
 
 /// Waits until the current host's clock reaches `deadline`.
@@ -103,7 +103,7 @@ pub fn sleep_until_of(host: Host, boot_ms: u64) -> Sleep {
 
 /// Gives a future a deadline on the current host's clock.
 pub fn timeout<F: Future>(duration: Duration, future: F) -> Timeout<F> {
-    Timeout::new(Sleep::lasting(duration), future)
+    Timeout::new(Sleep::from_duration(duration), future)
 }
 
 /// Starts a task on a host.
@@ -111,7 +111,7 @@ pub fn spawn_on<T: Send + 'static>(host: Host, future: impl Future<Output = T> +
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let body = async move {
         let outcome = AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| {
-            executor::with(|sim| sim.note_panic(panic_text(panic.as_ref())));
+            executor::with(|sim| sim.record_panic(panic_text(panic.as_ref())));
             JoinError::Panicked
         });
         // The join handle may have been dropped.

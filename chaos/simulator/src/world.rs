@@ -268,7 +268,7 @@ async fn run_world(options: Options, plan: Plan, judge: Judge) -> WorldResult {
 /// Starts the clients and subscribers. Returns the tasks that end after [`Cluster::close`].
 fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> {
     // The job array client replaces the last regular client, so that these runs take no longer.
-    let has_sweeps = count > 0 && sweeps::is_drawn(cluster);
+    let has_sweeps = count > 0 && sweeps::is_enabled(cluster);
     let mut clients: Vec<_> = (1..=count - u64::from(has_sweeps))
         .map(|number| {
             runtime::spawn_on(

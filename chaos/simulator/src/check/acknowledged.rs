@@ -20,7 +20,7 @@ pub struct Acknowledgements {
 }
 
 impl Acknowledgements {
-    fn decided(&mut self, index: u64, request: RequestKey, decision: Decision) -> Result<(), String> {
+    fn record_decision(&mut self, index: u64, request: RequestKey, decision: Decision) -> Result<(), String> {
         if decision != Decision::Refused {
             self.entries.insert((request, index));
         }
@@ -67,7 +67,7 @@ impl Checker for Acknowledgements {
                 request: Some(request),
                 decision,
                 ..
-            } => self.decided(*index, *request, *decision),
+            } => self.record_decision(*index, *request, *decision),
             _ => Ok(()),
         }
     }

@@ -35,7 +35,7 @@ struct CheckpointHistory {
 
 impl CheckpointHistory {
     /// Returns the oldest step that a rank may resume from: the newer of its own latest checkpoint and the placement's.
-    fn floor(&self, rank: u32) -> Option<u64> {
+    fn min_resume_step(&self, rank: u32) -> Option<u64> {
         let own = self.committed[..self.count_at_attempt_end]
             .iter()
             .filter(|saved| saved.rank == rank);
@@ -51,7 +51,7 @@ impl CheckpointHistory {
                 .chain(&self.restore)
                 .any(|saved| named(saved) == found)
         });
-        let floor = self.floor(rank);
+        let floor = self.min_resume_step(rank);
         let step = found.map(|(step, _)| step);
         match (is_committed, self.restore.as_ref().map(named)) {
             (false, _) => Err(format!(
@@ -131,7 +131,7 @@ impl CheckpointDurability {
         Ok(())
     }
 
-    fn began(&self, run: RunKey, rank: u32, found: Option<(u64, Digest)>) -> Result<(), String> {
+    fn check_start(&self, run: RunKey, rank: u32, found: Option<(u64, Digest)>) -> Result<(), String> {
         // The `one-copy` checker covers attempts of a superseded placement.
         match self.leases.get(&run.lease).filter(|history| history.epoch == run.epoch) {
             Some(history) => history
@@ -164,7 +164,7 @@ impl Checker for CheckpointDurability {
                 self.lost.insert(*node);
                 Ok(())
             }
-            Observation::Began { run, rank, found } => self.began(*run, *rank, *found),
+            Observation::Began { run, rank, found } => self.check_start(*run, *rank, *found),
             _ => Ok(()),
         }
     }

@@ -40,7 +40,7 @@ pub(crate) struct Commitments {
     unhealthy: BTreeSet<DeviceId>,
 }
 
-fn mark<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
+fn set_membership<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
     if is_in {
         set.insert(member);
     } else {
@@ -165,20 +165,22 @@ impl Commitments {
             } => held.for_each(|term| term.failed_on = Some(*node)),
             Event::PlacementCommitted { .. } => held.for_each(|term| term.failed_on = None),
             Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => {
-                mark(&mut self.unreachable, *node, true)
+                set_membership(&mut self.unreachable, *node, true)
             }
             // `NodeQuieted` announces a daemon restart.
-            Event::NodeQuieted { node, .. } => mark(&mut self.restarting, *node, true),
-            Event::NodeRegistered { node, .. } => mark(&mut self.restarting, *node, false),
-            _ if let Some(node) = event.reconnected() => mark(&mut self.restarting, node, false),
+            Event::NodeQuieted { node, .. } => set_membership(&mut self.restarting, *node, true),
+            Event::NodeRegistered { node, .. } => set_membership(&mut self.restarting, *node, false),
+            _ if let Some(node) = event.reconnected() => set_membership(&mut self.restarting, node, false),
             Event::FieldsSet(set) if let Some(timing) = set.fields.lease_timing => self.timing = timing,
             Event::NodeReturned { node, .. } => {
                 self.unreachable.remove(node);
                 self.restarting.remove(node);
             }
-            Event::NodeCordoned { node, cordoned, .. } => mark(&mut self.cordoned, *node, *cordoned),
+            Event::NodeCordoned { node, cordoned, .. } => set_membership(&mut self.cordoned, *node, *cordoned),
             // `edge` is a change in one GPU's health grade.
-            Event::DeviceGraded { edge, .. } => mark(&mut self.unhealthy, edge.device, edge.grade != Grade::Healthy),
+            Event::DeviceGraded { edge, .. } => {
+                set_membership(&mut self.unhealthy, edge.device, edge.grade != Grade::Healthy)
+            }
             _ => {}
         }
     }

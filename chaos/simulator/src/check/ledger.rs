@@ -81,7 +81,7 @@ fn price(ms: u64, rate: u128) -> u128 {
 }
 
 impl Account {
-    fn due(&self, at_ms: u64) -> Option<ExpectedCharge> {
+    fn accrued_charge(&self, at_ms: u64) -> Option<ExpectedCharge> {
         let interval = self.interval?;
         let until_ms = interval
             .paused_since_ms
@@ -125,7 +125,7 @@ impl Account {
     }
 
     fn running_time(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
-        let due = self.due(at_ms);
+        let due = self.accrued_charge(at_ms);
         let unnoticed_ms = self.interval.map_or(0, |interval| interval.unnoticed_ms) + self.overdraft_ms;
         let from_ms = self.interval.take().map(|interval| interval.from_ms);
         let length_ms = line.until.0.saturating_sub(line.from.0);
@@ -159,7 +159,7 @@ impl Account {
 
     /// Closes the billing interval. Fails if it has billable time that was not charged.
     fn close(&mut self, lease: LeaseId, at_ms: u64) -> Result<(), String> {
-        let due = self.due(at_ms);
+        let due = self.accrued_charge(at_ms);
         let unnoticed_ms = self.interval.take().map_or(0, |interval| interval.unnoticed_ms) + self.overdraft_ms;
         match due.filter(|(_, paid_ms, _)| *paid_ms > unnoticed_ms) {
             Some((_, paid_ms, amount)) => Err(format!("{paid_ms} ms of {lease}, worth {amount}, were not billed")),

@@ -148,7 +148,7 @@ fn candidates<O>(history: &[TimedOperation<O>], placed: &LinearizedSet) -> Vec<u
 }
 
 /// Maximum number of operations listed in a failure message.
-const NAMED_MAX: usize = 6;
+const LISTED_OPERATIONS_MAX: usize = 6;
 
 fn describe_failure<O: Debug, S: Debug>(
     history: &[TimedOperation<O>],
@@ -162,7 +162,7 @@ fn describe_failure<O: Debug, S: Debug>(
         let until = timed.returned_ns.map_or("no response".to_owned(), ms);
         format!("{:?} from {} ms to {until}", timed.operation, ms(timed.called_ns))
     };
-    let named: Vec<String> = next.iter().take(NAMED_MAX).map(name).collect();
+    let named: Vec<String> = next.iter().take(LISTED_OPERATIONS_MAX).map(name).collect();
     format!(
         "after {done} operations the object is {state:?}, and none of these fits next: {}",
         named.join("; ")

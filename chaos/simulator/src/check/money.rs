@@ -22,7 +22,7 @@ pub(crate) const PREPAID: &str = "prepaid";
 /// Tolerance: intervals under a second are not charged separately, and a freeze is not instantaneous.
 const SLACK_MS: u64 = 1_600;
 /// Failure detection delay, during which a workload may be billed although it has ended.
-const UNNOTICED_MS: u64 = 5_000;
+const DETECTION_DELAY_MS: u64 = 5_000;
 /// A workload that waits out interruptions, and fails within this time after one, counts as failed by its node.
 const ATTRIBUTION_MS: u64 = 30_000;
 
@@ -302,8 +302,8 @@ impl Money {
             .max()
             .unwrap_or(0)
             + slack_ms;
-        if run.reported_ms > most_ms + UNNOTICED_MS * run.freezes
-            || run.billed_ms > most_ms + UNNOTICED_MS * (run.freezes + 2)
+        if run.reported_ms > most_ms + DETECTION_DELAY_MS * run.freezes
+            || run.billed_ms > most_ms + DETECTION_DELAY_MS * (run.freezes + 2)
         {
             return Err(format!("ran {longest_ms} ms and is billed {} ms", run.billed_ms));
         }
@@ -319,7 +319,7 @@ impl Money {
             .started_ms
             .or(run.stopped_ms)
             .map_or(0, |started_ms| started_ms.saturating_sub(run.accepted_ms))
-            .min(UNNOTICED_MS);
+            .min(DETECTION_DELAY_MS);
         // Log time can fall behind in an election. A tenant does not pay for a stop request that arrives late.
         let is_partitioned = lease.terms.isolation == Isolation::Keep && run.partitioned;
         let killed_ms = run

@@ -161,7 +161,7 @@ impl Simulation {
         self.panics.borrow().clone()
     }
 
-    pub(crate) fn note_panic(&self, text: String) {
+    pub(crate) fn record_panic(&self, text: String) {
         self.panics.borrow_mut().push(Panic {
             host: self.host(),
             text,

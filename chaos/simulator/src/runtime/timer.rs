@@ -34,7 +34,7 @@ impl Sleep {
         }
     }
 
-    pub(crate) fn lasting(duration: Duration) -> Self {
+    pub(crate) fn from_duration(duration: Duration) -> Self {
         let (host, now) = executor::with(|sim| (sim.host(), sim.local_now(sim.host())));
         Self {
             host,

@@ -159,12 +159,12 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> 
 }
 
 /// A position in the wait queue, released when the waiting future is dropped.
-struct Ticket<'a, T> {
+struct WaiterGuard<'a, T> {
     shared: &'a Shared<T>,
     number: u64,
 }
 
-impl<T> Drop for Ticket<'_, T> {
+impl<T> Drop for WaiterGuard<'_, T> {
     fn drop(&mut self) {
         let waiting = self
             .shared
@@ -179,7 +179,7 @@ impl<T> Drop for Ticket<'_, T> {
 impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         let Self { shared, seen } = self;
-        let ticket = Ticket {
+        let ticket = WaiterGuard {
             shared,
             number: shared.tickets.fetch_add(1, SeqCst),
         };

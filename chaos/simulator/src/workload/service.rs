@@ -9,7 +9,7 @@ use holdfast_proto::service::{HealthCheck, InstanceTemplate, ServiceAction, Serv
 use super::setup;
 
 /// First service key ID, high enough not to collide with access token IDs.
-const KEYS_FROM: u64 = 1 << 55;
+const KEY_ID_BASE: u64 = 1 << 55;
 
 /// Maps a random number to a command.
 pub(super) fn command(number: u64, mut lease: CreateLease) -> Command {
@@ -34,7 +34,7 @@ pub(super) fn command(number: u64, mut lease: CreateLease) -> Command {
         cap_micros: (digit(2) == 1).then_some(number + 1),
         ..ServiceSettings::default()
     };
-    let key = TokenId(KEYS_FROM + digit(3) % 2);
+    let key = TokenId(KEY_ID_BASE + digit(3) % 2);
     let action = match digit(1) {
         0..=3 => ServiceAction::Create { settings, template },
         4 => ServiceAction::Update {

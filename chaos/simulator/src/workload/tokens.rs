@@ -14,11 +14,11 @@ use holdfast_proto::webhook::{CreateWebhook, RotateWebhook};
 use super::setup;
 
 /// Far from the ids that the setup and its nodes use.
-const TOKENS_FROM: u64 = 1 << 50;
+const TOKEN_ID_BASE: u64 = 1 << 50;
 
 /// Maps a random number to a command.
 pub(super) fn command(number: u64) -> Command {
-    let (token, secret) = (TokenId(TOKENS_FROM + number), Digest([number.to_le_bytes()[0]; 32]));
+    let (token, secret) = (TokenId(TOKEN_ID_BASE + number), Digest([number.to_le_bytes()[0]; 32]));
     let key = SubscriptionKey {
         tenant: Some(setup::name(setup::TENANT)),
         subscription: setup::name("账单_v1.0"),
@@ -69,7 +69,7 @@ pub(super) fn command(number: u64) -> Command {
 
 /// Returns a command by which a tenant creates or revokes one of a few tokens.
 pub(super) fn own_token(number: u64) -> Command {
-    let token = TokenId(2 * TOKENS_FROM + number % 8);
+    let token = TokenId(2 * TOKEN_ID_BASE + number % 8);
     let setting = match number % 3 {
         0 => Setting::RevokeOwn(token),
         kind => Setting::OwnToken(AccessToken {

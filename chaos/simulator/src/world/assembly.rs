@@ -52,7 +52,7 @@ fn segment_bytes() -> u32 {
 }
 
 /// Entries between snapshots. So few that a follower needs a snapshot after a second or two of downtime.
-const SNAPSHOT_EVERY: u64 = 40;
+const ENTRIES_PER_SNAPSHOT: u64 = 40;
 
 /// A production replica on the simulated runtime.
 pub type SimulatedReplica = Replica<Simulated, ObservedMachine<MutantMachine<Adapter<Simulated>>>>;
@@ -188,7 +188,7 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
     };
     let RunningReplica { replica, questions, .. } =
         consensus::start(parts).await.map_err(|error| error_chain(&error))?;
-    super::demote::follow(&replica, source.clone(), mutant);
+    super::demote::watch_departures(&replica, source.clone(), mutant);
     if mutant == Some(Mutant::WrongClockTrusted) {
         replica.clock().anchor(u64::MAX);
     }
@@ -233,8 +233,8 @@ fn open_log(host: Host, disk: SimulatedDisk, mut rng: Stream) -> Result<RaftLog<
 fn settings(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
     let product = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| error_chain(&error))?;
     let config = Config {
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        replication_lag_threshold: 2 * SNAPSHOT_EVERY,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
+        replication_lag_threshold: 2 * ENTRIES_PER_SNAPSHOT,
         enable_leader_restore: match mutant {
             Some(Mutant::LeaderRestored) => Some(true),
             _ => product.enable_leader_restore,

@@ -50,7 +50,7 @@ pub(super) fn start(
             propose
         },
         transport: match cluster.mutant {
-            Some(mutant @ (Mutant::HeldUnsent | Mutant::DamagedHeld)) => Arc::new(Lying(transport, mutant)),
+            Some(mutant @ (Mutant::HeldUnsent | Mutant::DamagedHeld)) => Arc::new(FalseAckTransport(transport, mutant)),
             _ => transport,
         },
         clock: Arc::new(machine.clock.clone()),
@@ -121,9 +121,9 @@ impl Platform for Files {
 }
 
 /// Reports replication as done, although it was never requested or its data was damaged.
-struct Lying(Arc<dyn Transport>, Mutant);
+struct FalseAckTransport(Arc<dyn Transport>, Mutant);
 
-impl Transport for Lying {
+impl Transport for FalseAckTransport {
     fn call(&self, to: NodeId, class: Class, message: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
         let (inner, unsent) = (self.0.clone(), self.1 == Mutant::HeldUnsent);
         Box::pin(async move {

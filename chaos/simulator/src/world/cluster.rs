@@ -268,7 +268,7 @@ impl Cluster {
             staying.count() >= 3
         };
         let views = self.members().filter_map(Machine::live).map(is_tolerant);
-        (!super::demote::moves_votes(self.mutant) || views.min() == Some(true))
+        (!super::demote::is_enabled(self.mutant) || views.min() == Some(true))
             && !self.damage_permit_taken.swap(true, SeqCst)
     }
 

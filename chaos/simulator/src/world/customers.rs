@@ -29,7 +29,7 @@ const USERS: [&str; 2] = ["a", "b"];
 /// Each member's GPU limit.
 const DEVICES_MAX: u32 = 2;
 /// First token ID, high enough not to collide with other tokens.
-const TOKENS_FROM: u64 = 1 << 55;
+const TOKEN_ID_BASE: u64 = 1 << 55;
 /// The amount of every payment and reversal.
 const MICROS: u64 = 100_000;
 
@@ -133,7 +133,7 @@ fn as_member(state: &State, node: NodeId, user: String, draws: &mut Stream) -> O
         .find(|(id, access)| !access.revoked && state.user_of(**id) == Some(&user))
     else {
         let token = AccessToken {
-            token: TokenId(TOKENS_FROM + state.applied.index),
+            token: TokenId(TOKEN_ID_BASE + state.applied.index),
             secret: Digest([3; 32]),
             role,
             tenant: Some(tenant),

@@ -20,13 +20,13 @@ const WORLDS_PER_1000: u64 = 150;
 /// Lets drains demote voters, in runs with this operator or with maintenance.
 ///
 /// Clients drain so often that every cluster would otherwise shrink to one voter, which tests little of consensus.
-pub(super) fn follow(replica: &SimulatedReplica, source: Arc<dyn CommittedSource>, mutant: Option<Mutant>) {
-    if moves_votes(mutant) {
+pub(super) fn watch_departures(replica: &SimulatedReplica, source: Arc<dyn CommittedSource>, mutant: Option<Mutant>) {
+    if is_enabled(mutant) {
         replica.follow_departures(move || departures(&source.state()));
     }
 }
 
-pub(super) fn moves_votes(mutant: Option<Mutant>) -> bool {
+pub(super) fn is_enabled(mutant: Option<Mutant>) -> bool {
     mutant.is_none() && (runtime::stream("demotion", &[]).chance(WORLDS_PER_1000) || setup::has_fleet_health())
 }
 

@@ -20,7 +20,7 @@ use crate::runtime;
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Moves one of the node's leases, for each cause in turn.
-fn move_away(state: &State, node: NodeId) -> Option<Command> {
+fn migration_command(state: &State, node: NodeId) -> Option<Command> {
     let (lease, fence) = state
         .live_leases()
         .filter(|lease| lease.requested.workload.checkpoints && lease.nodes().any(|member| member == node))
@@ -93,7 +93,7 @@ pub(super) async fn run(node: NodeId, live: LiveReplica, propose: Arc<dyn Propos
                 continue;
             }
             None if state.cluster.level >= version::ACCOUNTING && state.applied.index % 64 == 1 => {
-                if let Some(command) = move_away(&state, node) {
+                if let Some(command) = migration_command(&state, node) {
                     propose.propose(by_node(node, command)).await;
                 }
                 continue;

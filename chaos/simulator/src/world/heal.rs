@@ -143,7 +143,7 @@ pub(super) async fn check_recovery(cluster: &Cluster) {
     if !released {
         return;
     }
-    renter::rewind(cluster).await;
+    renter::jump_and_rewind_clock(cluster).await;
     let devices = u32::from(setup::devices_per_node()) * u32::try_from(cluster.members().count()).unwrap_or(1);
     // Five large nodes have more devices than one lease may take.
     let lease = client::lease(devices.min(LEASE_DEVICES_MAX), FINAL_WORKLOAD_MS, 0, false);
@@ -164,14 +164,14 @@ pub(super) async fn check_recovery(cluster: &Cluster) {
         }
     };
     if eventually(cluster, "does not run a lease over all its devices", done).await
-        && release_late(cluster, &emptied).await
+        && release_late_leases(cluster, &emptied).await
     {
         cluster.judge.observe(&Observation::GivenBack);
     }
 }
 
 /// Releases leases created by requests that were still in flight when their clients timed out.
-async fn release_late(cluster: &Cluster, emptied: &AtomicBool) -> bool {
+async fn release_late_leases(cluster: &Cluster, emptied: &AtomicBool) -> bool {
     let ended = || {
         let state = leader(cluster).ok_or("no leader")?.1.state();
         let open = state.live_leases().next();

@@ -92,7 +92,7 @@ fn inject(cluster: &Cluster, fault: Fault) {
         Fault::Storm { weather, span_ms } => {
             cluster.network.set_conditions(weather);
             let network = cluster.network.clone();
-            later(span_ms, move || network.set_conditions(LinkConditions::FAIR));
+            undo_after(span_ms, move || network.set_conditions(LinkConditions::FAIR));
         }
         Fault::SlowDisk {
             target,
@@ -101,7 +101,7 @@ fn inject(cluster: &Cluster, fault: Fault) {
         } => {
             let disk = cluster.machines[resolve(cluster, target)].disk.clone();
             disk.set_sync_us_max(Some(sync_us_max));
-            later(span_ms, move || disk.set_sync_us_max(None));
+            undo_after(span_ms, move || disk.set_sync_us_max(None));
         }
         Fault::BrokenDisk { target, error, span_ms } => break_disk(cluster, resolve(cluster, target), error, span_ms),
         Fault::RottenSnapshot { target, down_ms } => corrupt_snapshot(cluster, resolve(cluster, target), down_ms),
@@ -142,7 +142,7 @@ fn break_disk(cluster: &Cluster, index: usize, error: DiskError, span_ms: u64) {
             ..Faults::default()
         },
     });
-    later(span_ms, move || disk.clear_faults());
+    undo_after(span_ms, move || disk.clear_faults());
 }
 
 /// Powers a machine off and corrupts its newest snapshot. The damage permit is released once it restarts or is
@@ -161,7 +161,7 @@ fn suspend(cluster: &Cluster, index: usize, span_ms: u64) {
     cluster.judge.observe(&Observation::Suspended { node: machine.id });
     runtime::set_rate(host, STOPPED_RATE_PPM);
     runtime::pause(host, Duration::from_millis(span_ms));
-    later(span_ms, move || runtime::set_rate(host, TRUE_RATE_PPM));
+    undo_after(span_ms, move || runtime::set_rate(host, TRUE_RATE_PPM));
 }
 
 /// Returns the links between `size` consecutive machines, starting at `first` and wrapping around, and the rest.
@@ -197,12 +197,12 @@ fn links(cluster: &Cluster, index: usize, direction: Direction) -> Vec<(Host, Ho
 fn partition(cluster: &Cluster, links: Vec<(Host, Host)>, span_ms: u64) {
     links.iter().for_each(|(from, to)| cluster.network.cut(*from, *to));
     let network = cluster.network.clone();
-    later(span_ms, move || {
+    undo_after(span_ms, move || {
         links.iter().for_each(|(from, to)| network.heal(*from, *to))
     });
 }
 
-fn later(after_ms: u64, undo: impl FnOnce() + Send + 'static) {
+fn undo_after(after_ms: u64, undo: impl FnOnce() + Send + 'static) {
     runtime::spawn_on(Host::WORLD, async move {
         runtime::sleep(Duration::from_millis(after_ms)).await;
         undo();

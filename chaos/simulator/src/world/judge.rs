@@ -111,7 +111,7 @@ impl Judge {
     pub(super) fn accessed(&self, node: NodeId, volume: LeaseId, access: Access) {
         let mut inner = self.inner();
         inner.checkers.check(|checker| checker.accessed(node, volume, access));
-        inner.keep_events();
+        inner.capture_violation_trace();
     }
 
     pub(super) fn froze(&self, node: NodeId, run: RunKey) {
@@ -145,7 +145,7 @@ impl Judge {
     pub fn violate(&self, checker: &'static str, text: String) {
         let mut inner = self.inner();
         inner.checkers.violate(checker, text);
-        inner.keep_events();
+        inner.capture_violation_trace();
     }
 
     /// Records injected data loss on a replica, which the cluster is expected to detect.
@@ -218,7 +218,7 @@ impl Judge {
             let broke_ns = inner.checkers.finish();
             inner.broke_after = inner.event_at(broke_ns);
         }
-        inner.keep_events();
+        inner.capture_violation_trace();
         let mut counts = inner.counts;
         counts.observations = inner.checkers.observations();
         Findings {
@@ -242,11 +242,11 @@ impl Inner {
             _ => {}
         }
         self.checkers.observe(observation);
-        self.keep_events();
+        self.capture_violation_trace();
     }
 
     /// Captures the recent trace events at the first violation, before later ones displace them.
-    fn keep_events(&mut self) {
+    fn capture_violation_trace(&mut self) {
         if self.broke_after.is_none() && !self.checkers.violations().is_empty() {
             if self.log.is_none() {
                 self.at_first_violation = runtime::recent_events();

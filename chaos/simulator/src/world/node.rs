@@ -49,7 +49,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval while the node has no running or assigned workloads.
 const IDLE_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between state hashes in the log. Short, because a run lasts only seconds.
-const HASH_EVERY_MS: u64 = 2_000;
+const HASH_INTERVAL_MS: u64 = 2_000;
 /// Share of preparations that fail.
 const FAILS_PER_1000: u64 = 15;
 /// Share of preparations that fail if the previous one did.
@@ -140,7 +140,7 @@ pub fn start(cluster: &Cluster, index: usize, live: &LiveReplica) -> DaemonHandl
         }
     };
     // As in production, start the executor before anything can register this incarnation.
-    match executor.cycle(starts, runtime::stream("prepare", &[node.0, restart_count.into()])) {
+    match executor.build_reconciler(starts, runtime::stream("prepare", &[node.0, restart_count.into()])) {
         Ok(cycle) => drop(runtime::spawn_on(host, executor.run(cycle))),
         Err(error) => {
             executor.on_storage_error(&error);
@@ -159,13 +159,18 @@ pub fn start(cluster: &Cluster, index: usize, live: &LiveReplica) -> DaemonHandl
     };
     runtime::spawn_on(host, task.run_with::<Simulated>(actions, last_contact));
     devices::start(machine, incarnation, live, &propose, cluster.has_volumes());
-    start_stand_ins(node, (host, restart_count), live, &propose);
+    start_fake_controllers(node, (host, restart_count), live, &propose);
     schedule(node, host, live, propose);
     running
 }
 
 /// Starts random stand-ins for the gateway and the fleet health monitor.
-fn start_stand_ins(node: NodeId, (host, restart_count): (Host, u32), live: &LiveReplica, propose: &Arc<dyn Propose>) {
+fn start_fake_controllers(
+    node: NodeId,
+    (host, restart_count): (Host, u32),
+    live: &LiveReplica,
+    propose: &Arc<dyn Propose>,
+) {
     if setup::has_services() {
         let rng = runtime::stream("gateway", &[node.0, restart_count.into()]);
         runtime::spawn_on(host, super::gateway::run(node, live.clone(), propose.clone(), rng));
@@ -184,7 +189,7 @@ fn schedule(node: NodeId, host: Host, live: &LiveReplica, propose: Arc<dyn Propo
         lead: live.replica.clone(),
         propose,
         clock: live.replica.clock().clone(),
-        hash_every_ms: HASH_EVERY_MS,
+        hash_every_ms: HASH_INTERVAL_MS,
     };
     let mut applied = live.source.applied();
     let replica = live.clone();
@@ -258,7 +263,7 @@ impl Executor {
         }
     }
 
-    fn cycle(
+    fn build_reconciler(
         &self,
         starts: RunTransfers<Simulated>,
         rng: Stream,

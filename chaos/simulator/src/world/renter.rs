@@ -45,7 +45,11 @@ pub(super) async fn open(cluster: &Cluster) {
             .map(|(_, live)| live.state())
             .filter(|state| ready(state))
         {
-            for command in accounts().into_iter().chain(commitment(&state)).chain(missing(&state)) {
+            for command in accounts()
+                .into_iter()
+                .chain(commitment(&state))
+                .chain(missing_lease_commands(&state))
+            {
                 propose(cluster, command).await;
             }
             if let Some((_, live)) = heal::leader(cluster) {
@@ -62,7 +66,7 @@ pub(super) async fn run(cluster: Cluster) {
     while !cluster.is_closed() {
         let mut wait = POLL_INTERVAL;
         if let Some(state) = heal::leader(&cluster).map(|(_, live)| live.state()) {
-            let mut commands = missing(&state);
+            let mut commands = missing_lease_commands(&state);
             let gang = state
                 .live_leases()
                 .find(|lease| lease.requested.label == Some(setup::name(IMPATIENT)) && lease.keeps_placement());
@@ -174,7 +178,7 @@ fn overage(state: &State, mutant: Option<Mutant>) -> Command {
 }
 
 /// Sets the time 70 days ahead, and rewinds it once the months have closed. A replica is down meanwhile.
-pub(super) async fn rewind(cluster: &Cluster) {
+pub(super) async fn jump_and_rewind_clock(cluster: &Cluster) {
     let Some((leader, live)) = heal::leader(cluster) else {
         return;
     };
@@ -213,7 +217,7 @@ pub(super) async fn rewind(cluster: &Cluster) {
         .violate("time", "a rewind does not reopen the real month".to_owned());
 }
 
-fn missing(state: &State) -> Vec<Command> {
+fn missing_lease_commands(state: &State) -> Vec<Command> {
     let [mut committed, mut isolated, mut impatient] =
         ["committed", "isolated", IMPATIENT].map(|label| lease(state, RENTER, label));
     committed.terms.plan = Plan::Reserved;

@@ -130,7 +130,7 @@ impl Run {
     }
 
     /// Returns the total execution time at `now_ms`, or `None` while it is not executing.
-    fn worked_until(&self, now_ms: u64) -> Option<u64> {
+    fn execution_time_ms(&self, now_ms: u64) -> Option<u64> {
         Some(self.worked_ms + now_ms.saturating_sub(self.since_ms?))
     }
 
@@ -322,7 +322,7 @@ impl Supervisors {
             self.reap(key, run, at_ms);
         }
         let done = run
-            .worked_until(at_ms)
+            .execution_time_ms(at_ms)
             .is_some_and(|worked| worked >= run.program.work_ms);
         let exits = run.exit_at_ms.take_if(|exits| *exits <= at_ms).is_some();
         if done || exits {
@@ -343,7 +343,9 @@ impl Supervisors {
 
     /// Uploads to the fenced external store. If that is accepted and the program uses checkpoints, writes one.
     fn save(&self, key: RunKey, run: &mut Run, at_ms: u64) {
-        let Some(step) = run.worked_until(at_ms) else { return };
+        let Some(step) = run.execution_time_ms(at_ms) else {
+            return;
+        };
         run.checkpoint_at_ms = Some(at_ms + CHECKPOINT_INTERVAL_MS);
         self.copies().write(key);
         if !self.0.fenced_store.accepts(key.lease, run.program.fence) {
@@ -413,7 +415,7 @@ impl Supervisors {
     }
 
     fn halt(&self, key: RunKey, run: &mut Run, at_ms: u64) {
-        if let Some(worked_ms) = run.worked_until(at_ms) {
+        if let Some(worked_ms) = run.execution_time_ms(at_ms) {
             (run.worked_ms, run.since_ms) = (worked_ms, None);
             (run.checkpoint_at_ms, run.exit_at_ms, run.halt_at_ms) = (None, None, None);
             // Only a final snapshot can have this last write.

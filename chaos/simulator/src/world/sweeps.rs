@@ -30,10 +30,10 @@ const GATED_MAX: usize = 4;
 const TASKS_MAX: u64 = 6;
 /// This client is slow to simulate, so it stops early in long runs.
 const ACTIVE_NS: u64 = 12_000_000_000;
-const RESPONSE_WAIT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether this simulation run includes the tenant.
-pub(super) fn is_drawn(cluster: &Cluster) -> bool {
+pub(super) fn is_enabled(cluster: &Cluster) -> bool {
     let drawn = || runtime::stream("with-task", &[]).chance(WORLDS_PER_1000);
     cluster.mutant.map_or_else(drawn, Mutant::needs_sweeps)
 }
@@ -52,7 +52,7 @@ pub(super) async fn run(cluster: Cluster) {
             let origin = *rng.pick(&cluster.nodes()).expect("a cluster has a node");
             let envelope = setup::of_operator(origin, command);
             // Ignore the result: the next iteration reads the state again.
-            let _ = runtime::timeout(RESPONSE_WAIT, clients::propose_at_origin(&cluster, &envelope)).await;
+            let _ = runtime::timeout(RESPONSE_TIMEOUT, clients::propose_at_origin(&cluster, &envelope)).await;
         }
         runtime::sleep(Duration::from_millis(rng.between(10, 120))).await;
     }

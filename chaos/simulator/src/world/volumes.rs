@@ -25,7 +25,7 @@ use crate::runtime;
 const SNAPSHOT_INTERVAL_MS: u64 = 1_000;
 /// The duration of a restore, during which the directory is incomplete.
 const RESTORE: Duration = Duration::from_millis(30);
-const EVICT_EVERY: Duration = Duration::from_millis(100);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 /// Rare enough that warm starts and stale directories occur too.
 const EVICTIONS_PER_1000: u64 = 30;
 
@@ -52,7 +52,7 @@ impl Mounter {
 
     async fn evict(self, mut rng: Stream) {
         loop {
-            runtime::sleep(EVICT_EVERY).await;
+            runtime::sleep(EVICTION_INTERVAL).await;
             let mut files = self.supervisors.copies().files();
             files
                 .directories

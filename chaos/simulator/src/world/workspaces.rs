@@ -31,7 +31,7 @@ const VOLUMES: [(&str, VolumeKind, &str); 4] = [
     (STUDIO, VolumeKind::Volume, "data"),
     (setup::TENANT, VolumeKind::Workspace, "lab"),
 ];
-const RESPONSE_WAIT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs one client for each volume, until the clients are stopped.
 pub(super) async fn run(cluster: Cluster) {
@@ -58,7 +58,7 @@ async fn operate(cluster: &Cluster, name: VolumeName, mut rng: Stream) {
             let origin = *rng.pick(&cluster.nodes()).expect("a cluster has a node");
             let envelope = setup::of_operator(origin, command);
             requests.push(async move {
-                runtime::timeout(RESPONSE_WAIT, clients::propose_at_origin(cluster, &envelope))
+                runtime::timeout(RESPONSE_TIMEOUT, clients::propose_at_origin(cluster, &envelope))
                     .await
                     .is_ok()
             });

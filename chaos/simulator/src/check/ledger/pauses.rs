@@ -41,7 +41,7 @@ impl Ledger {
         let follow = |account: &mut Account| {
             let is_limited = self.reports && self.credit_limits.get(&account.tenant) == Some(&true);
             account.overdraft_ms = SILENCE_MS_MIN * u64::from(is_limited);
-            account.follow(record, &self.restarting, self.reports, self.timing);
+            account.replay_pause_event(record, &self.restarting, self.reports, self.timing);
         };
         match record.event.lease() {
             Some(lease) => self.accounts.get_mut(&lease).into_iter().for_each(follow),
@@ -51,7 +51,13 @@ impl Ledger {
 }
 
 impl Account {
-    fn follow(&mut self, record: &EventRecord, restarting: &BTreeSet<NodeId>, reports: bool, timing: LeaseTiming) {
+    fn replay_pause_event(
+        &mut self,
+        record: &EventRecord,
+        restarting: &BTreeSet<NodeId>,
+        reports: bool,
+        timing: LeaseTiming,
+    ) {
         let (at_ms, ranks) = (record.at.0, &mut self.ranks);
         let restarts = !ranks.running.is_disjoint(restarting);
         match (&record.event, &mut self.interval) {
