@@ -93,7 +93,7 @@ pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 pub(crate) type EndTime<'a> = &'a dyn Fn(&Lease, Timestamp) -> Timestamp;
 
 /// Returns the view during a window: leases that end before it are removed, and reservations are marked.
-fn during(state: &State, window: Window, now: Timestamp, end: EndTime<'_>) -> ClusterView {
+fn view_during(state: &State, window: Window, now: Timestamp, end: EndTime<'_>) -> ClusterView {
     let mut view = ClusterView::of(state);
     let over = |lease: &LeaseId| {
         let lease = state.leases.get(lease);
@@ -127,7 +127,7 @@ pub fn book(
     now: Timestamp,
 ) -> Result<Vec<Allocation>, Alternatives> {
     let demand = request::of_new(state, request, Plan::OnDemand);
-    let view = during(state, window, now, &Lease::lasts_until);
+    let view = view_during(state, window, now, &Lease::lasts_until);
     find(&view, None, &demand).ok_or_else(|| Alternatives {
         devices: max_fit_now(&view, &demand),
         from: later_start(state, &demand, window, now, &Lease::lasts_until),
@@ -150,7 +150,7 @@ pub(crate) fn later_start(
     let fits = |from: &Timestamp| {
         let from = *from;
         let until = from.plus(window.length());
-        find(&during(state, Window { from, until }, now, end), None, demand).is_some()
+        find(&view_during(state, Window { from, until }, now, end), None, demand).is_some()
     };
     let mut tried = starts.iter().step_by(stride).chain(starts.last()).copied();
     tried.find(fits)

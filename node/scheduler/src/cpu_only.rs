@@ -92,12 +92,12 @@ pub(crate) fn search(
         cpu_milli: request.cpu_milli_per_device,
         memory_mib: request.memory_mib_per_device,
     });
-    let found = found.ok_or_else(|| why(demand, &rejected));
+    let found = found.ok_or_else(|| diagnose(demand, &rejected));
     Search { found, removed }
 }
 
 /// Explains why no node was found. `unfit` are the nodes that have room but cannot run the lease.
-fn why(demand: &Demand<'_>, unfit: &[&Node]) -> Reason {
+fn diagnose(demand: &Demand<'_>, unfit: &[&Node]) -> Reason {
     let (cpu_milli, memory_mib) = (
         demand.request.cpu_milli_per_device,
         demand.request.memory_mib_per_device,

@@ -31,7 +31,7 @@ const GAIN_RATIO_MIN: u64 = 4;
 
 /// Returns the commands that displace leases for `demand`, or none if the cost is too high. `starts` is its expected start
 /// time without them.
-pub(crate) fn make_room(
+pub(crate) fn plan_migrations(
     state: &State,
     view: &ClusterView,
     demand: &Demand<'_>,

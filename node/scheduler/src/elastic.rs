@@ -55,7 +55,7 @@ impl Elastic {
             let (current, devices) = (placement.devices(), size(state, view, lease));
             let wanted = match state.most_devices(lease) < current {
                 true => devices < current,
-                false => devices > current && (requested || is_worth_it(lease, current, devices, stamp)),
+                false => devices > current && (requested || gain_justifies_resize(lease, current, devices, stamp)),
             };
             if wanted && devices > 0 {
                 return Some(Command::DisplaceLease {
@@ -90,7 +90,7 @@ fn size(state: &State, view: &ClusterView, lease: &Lease) -> u32 {
     count(found.iter().flat_map(|part| &part.devices))
 }
 
-fn is_worth_it(lease: &Lease, current: u32, devices: u32, now: Timestamp) -> bool {
+fn gain_justifies_resize(lease: &Lease, current: u32, devices: u32, now: Timestamp) -> bool {
     let left_ms = lease.expires.map_or(0, |expires| expires.since(now).0);
     let gained = left_ms.saturating_mul(devices.saturating_sub(current).into());
     let lost = RESUME_COST_MS.saturating_mul(current.into());

@@ -232,7 +232,7 @@ fn explain(
             (None, _) if position.ahead.iter().any(|ahead| competes(state, ahead, demand, claim)) => {
                 let is_free = limited.is_none() && claim.is_none();
                 is_free
-                    .then(|| forecast::behind(state, now, &position.ahead, demand))
+                    .then(|| forecast::start_time_behind(state, now, &position.ahead, demand))
                     .flatten()
             }
             // Other tenants' leases ending would not unblock it.

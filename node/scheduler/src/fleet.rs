@@ -42,7 +42,7 @@ impl Fleet {
             if state.is_idle_too_long(lease, stamp) {
                 actions.push(FleetAction::ReleaseIdle(lease.id()));
             } else if state.evacuates(lease).is_some()
-                && hold_safe_place(
+                && hold_safe_placement(
                     state,
                     view.get_or_insert_with(|| calendar::unreserved(state, stamp)),
                     lease,
@@ -57,7 +57,7 @@ impl Fleet {
 
 /// Whether a lease fits without any GPU at risk. If so, records the placement in the view so that no other lease counts
 /// on it.
-fn hold_safe_place(state: &State, view: &mut ClusterView, lease: &Lease) -> bool {
+fn hold_safe_placement(state: &State, view: &mut ClusterView, lease: &Lease) -> bool {
     let mut demand = request::of(state, lease);
     // A reservation's lease has no other GPUs to go to.
     if state.claim_of(lease.id()).is_some() || Limits::default().narrow(state, lease, &mut demand).is_err() {

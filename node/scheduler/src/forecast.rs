@@ -17,7 +17,7 @@ use crate::calendar::NEVER;
 use crate::cluster_view::ClusterView;
 use crate::demand::Demand;
 use crate::limits::Limits;
-use crate::reserve::{after, end_for, ends, fewest_ends};
+use crate::reserve::{after, earliest_fit, end_for, ends};
 use crate::{calendar, request};
 
 /// Maximum leases simulated. Each costs about a dozen scans of all nodes.
@@ -38,9 +38,14 @@ pub fn start(state: &State, now: Timestamp, lease: LeaseId) -> Option<Timestamp>
 }
 
 /// Returns the latest expected start time of a request queued behind `ahead`, unless those are too many to simulate.
-pub(crate) fn behind(state: &State, now: Timestamp, ahead: &[&Arc<Lease>], demand: &Demand<'_>) -> Option<Timestamp> {
+pub(crate) fn start_time_behind(
+    state: &State,
+    now: Timestamp,
+    ahead: &[&Arc<Lease>],
+    demand: &Demand<'_>,
+) -> Option<Timestamp> {
     let after = (ahead.len() < FORECAST_MAX).then(|| simulate(state, now, ahead))?;
-    let (ended, _) = fewest_ends(&after.view, &after.ends, demand)?;
+    let (ended, _) = earliest_fit(&after.view, &after.ends, demand)?;
     Some(
         ended
             .checked_sub(1)
@@ -81,7 +86,7 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
         if limits.narrow(state, lease, &mut demand).is_err() || demand.devices_max < demand.request.devices_min {
             continue;
         }
-        let Some((ended, allocations)) = fewest_ends(&view, &ends, &demand) else {
+        let Some((ended, allocations)) = earliest_fit(&view, &ends, &demand) else {
             let until = now.plus(lease.duration);
             let window = Window { from: now, until };
             let later = (position == 0).then(|| calendar::later_start(state, &demand, window, now, end));

@@ -31,7 +31,7 @@ struct Gpus {
 }
 
 /// Returns the bucket's level after a time. It counts the tenant's time, not that of each GPU, so a gang's size is irrelevant.
-fn filled(level_ms: u64, elapsed_ms: u64, Gpus { preparing, running }: Gpus) -> u64 {
+fn bucket_level_after(level_ms: u64, elapsed_ms: u64, Gpus { preparing, running }: Gpus) -> u64 {
     match preparing + running {
         0 => level_ms.saturating_sub(elapsed_ms / IDLE_SLOWDOWN),
         all => {
@@ -77,7 +77,7 @@ impl Holds {
         for tenant in state.tenants.keys() {
             let own = gpus.get(tenant).filter(|_| state.sandbox_uid(tenant).is_some());
             let before_ms = self.unbilled_ms.remove(tenant).unwrap_or(0);
-            let level_ms = filled(before_ms, elapsed_ms.unwrap_or(0), own.copied().unwrap_or_default());
+            let level_ms = bucket_level_after(before_ms, elapsed_ms.unwrap_or(0), own.copied().unwrap_or_default());
             self.unbilled_ms
                 .extend((level_ms > 0).then(|| (tenant.clone(), level_ms)));
             let usage = stored.get(tenant).zip(state.storage_quota(tenant));
@@ -115,7 +115,7 @@ mod tests {
             (0, 0, 7 * HOUR_MS / 8),
         ] {
             assert_eq!(
-                filled(HOUR_MS, HOUR_MS, Gpus { preparing, running }),
+                bucket_level_after(HOUR_MS, HOUR_MS, Gpus { preparing, running }),
                 level_ms,
                 "{preparing} and {running}"
             );

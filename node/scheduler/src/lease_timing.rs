@@ -6,7 +6,7 @@ use holdfast_storage::machine::State;
 
 /// Every long node lease has expired this long after the leader stopped granting them, with room for clock drift.
 const SHORTEN_MS: u64 = WAN_TTL_MS + WAN_TTL_MS / 10;
-const CHECK_EVERY_MS: u64 = 500;
+const CHECK_INTERVAL_MS: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimer {
@@ -20,7 +20,7 @@ impl LeaseTimer {
         if now_ms < self.check_ms {
             return None;
         }
-        self.check_ms = now_ms + CHECK_EVERY_MS;
+        self.check_ms = now_ms + CHECK_INTERVAL_MS;
         let timing = state.lease_timing();
         if timing != self.seen.0 {
             self.seen = (timing, now_ms);

@@ -75,7 +75,7 @@ use self::packing::mix_request;
 use self::pass::{HeldCapacity, Outcome, Pass};
 use self::plan::find;
 use self::preempt::{Scope, evict, priority_victims, victims};
-use self::reason::{Reason, why};
+use self::reason::{Reason, diagnose};
 use self::reservations::Reservations;
 use self::reserve::{BackfillHold, earliest_for};
 use self::retention::Retention;
@@ -300,7 +300,7 @@ impl Scheduler {
         let services = state.services.values();
         let mut vacancies = Vec::from_iter(services.flat_map(|service| state.vacancies(service, stamp)));
         for &lease in &waiting {
-            for vacancy in vacancies.extract_if(.., |vacancy| services::goes_before(state, vacancy, lease)) {
+            for vacancy in vacancies.extract_if(.., |vacancy| services::is_queued_ahead(state, vacancy, lease)) {
                 pass.hold(state, vacancy);
                 self.stale.extend(vacancy.nodes());
                 self.replan_at(now_ms + REPLAN_MS);
@@ -444,7 +444,7 @@ impl Scheduler {
         add_in_flight(&mut view, state, &self.placing);
         calendar::restrict_to(&mut view, state, reserved);
         // Unreserved capacity cannot help it, so it gets no backfill hold.
-        find(&view, None, &demand).map_or_else(|| Outcome::Waits(why(&view, &demand)), Outcome::Placed)
+        find(&view, None, &demand).map_or_else(|| Outcome::Waits(diagnose(&view, &demand)), Outcome::Placed)
     }
 
     /// Adds new leases to the request mix.
@@ -530,7 +530,7 @@ impl Scheduler {
         let spot = victims(state, &free.view, demand, (right, Scope::Spot), stamp);
         let mut evictions = evict(state, &spot, demand.lease);
         if evictions.is_empty() && moves {
-            evictions = defrag::make_room(state, &free.view, demand, starts, stamp);
+            evictions = defrag::plan_migrations(state, &free.view, demand, starts, stamp);
         }
         if evictions.is_empty() && first && state.preemption.is_some() {
             let lower = priority_victims(state, &free.view, demand, right, stamp);

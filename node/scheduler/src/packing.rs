@@ -119,7 +119,9 @@ impl Packing {
         let number = u32::try_from(self.nodes.binary_search(&node).ok()?).ok()?;
         let at = *self.packer.pick(number, &request)?.first()?;
         let node = view.nodes.get(&node)?;
-        self.in_order(node).get(usize::from(at)).map(|(_, device)| device.id)
+        self.sorted_devices(node)
+            .get(usize::from(at))
+            .map(|(_, device)| device.id)
     }
 
     fn request(&self, demand: &BaseDemand<'_>, devices: u32, models: &[ModelName]) -> Option<Request> {
@@ -140,7 +142,7 @@ impl Packing {
 
     fn kind(&self, node: &NodeView) -> Kind {
         let zone = self.zones.iter().position(|zone| *zone == node.zone);
-        let groups = self.in_order(node);
+        let groups = self.sorted_devices(node);
         let group = |devices: &[((u8, u16), &DeviceView)]| Group {
             model: devices[0].0.0,
             devices: u16::try_from(devices.len()).unwrap_or(u16::MAX),
@@ -154,7 +156,7 @@ impl Packing {
     }
 
     /// Returns a node's devices in packer order, by model and island. Omits those beyond the index limits.
-    fn in_order<'a>(&self, node: &'a NodeView) -> Vec<((u8, u16), &'a DeviceView)> {
+    fn sorted_devices<'a>(&self, node: &'a NodeView) -> Vec<((u8, u16), &'a DeviceView)> {
         let keyed = |device: &'a DeviceView| Some(((index_of(&self.models, &device.model)?, device.island), device));
         let mut devices: Vec<_> = node.devices.iter().filter_map(keyed).collect();
         devices.sort_by_key(|(group, _)| *group);
@@ -176,7 +178,7 @@ impl Packing {
         };
         let left = |device: &DeviceView| if open { device.left(no_lease) } else { 0 };
         let free = self
-            .in_order(node)
+            .sorted_devices(node)
             .into_iter()
             .map(|(_, device)| left(device))
             .collect();

@@ -32,7 +32,7 @@ use crate::gang::{GangSpec, Offer, distribute_evenly};
 use crate::pack::WHOLE;
 use crate::pack::mix::Mix;
 use crate::packing::Packing;
-use crate::reason::{Reason, why};
+use crate::reason::{Reason, diagnose};
 
 /// Plans one lease.
 ///
@@ -41,7 +41,7 @@ use crate::reason::{Reason, why};
 pub fn plan(view: &ClusterView, demand: &BaseDemand<'_>) -> Result<Vec<Allocation>, Reason> {
     let demand = &Demand::from(demand.clone());
     let mut packing = Packing::of(view, &Mix::new());
-    find(view, Some(&mut packing), demand).ok_or_else(|| why(view, demand))
+    find(view, Some(&mut packing), demand).ok_or_else(|| diagnose(view, demand))
 }
 
 /// Finds a complete placement: on the cheapest single node if one fits, or else across several.

@@ -235,7 +235,7 @@ impl fmt::Display for Reason {
             ),
             Self::Reserved { reservation, from } => write!(out, "{reservation} starts at {from}"),
             Self::GivesWay { lease } => write!(out, "preempted by {lease}, which is placed first"),
-            Self::Awaits { leases } => out.write_str(&awaits(leases)),
+            Self::Awaits { leases } => out.write_str(&describe_preemption(leases)),
             Self::Limited {
                 tenant,
                 asked,
@@ -282,7 +282,7 @@ fn unfit(first: &str, more: usize, rest: Option<&Reason>) -> String {
     }
 }
 
-fn awaits(leases: &[LeaseId]) -> String {
+fn describe_preemption(leases: &[LeaseId]) -> String {
     let leases: Vec<String> = leases.iter().map(ToString::to_string).collect();
     format!("preempting {}; it starts when the GPUs are free", leases.join(" and "))
 }
@@ -339,13 +339,13 @@ fn list(models: &[ModelName]) -> String {
 }
 
 /// Diagnoses a request that does not fit.
-pub(crate) fn why(view: &ClusterView, demand: &Demand<'_>) -> Reason {
+pub(crate) fn diagnose(view: &ClusterView, demand: &Demand<'_>) -> Reason {
     let matches = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
     let mut unfit = demand
         .unfit
         .iter()
         .filter(|(node, _)| view.nodes.get(*node).is_some_and(matches));
-    let rest = why_on_fit_nodes(view, demand);
+    let rest = diagnose_feasible_nodes(view, demand);
     let devices = nodes(view, demand).flat_map(|(_, node)| &node.devices);
     let out = count(devices.filter(|device| device.hold == Hold::Out && demand.models.contains(&device.model)));
     match unfit.next() {
@@ -385,7 +385,7 @@ fn missing_nodes(view: &ClusterView, demand: &Demand<'_>) -> Option<Reason> {
     })
 }
 
-fn why_on_fit_nodes(view: &ClusterView, demand: &Demand<'_>) -> Reason {
+fn diagnose_feasible_nodes(view: &ClusterView, demand: &Demand<'_>) -> Reason {
     let Some(fabrics) = &demand.fabrics else {
         return obstacle(view, demand);
     };

@@ -18,7 +18,7 @@ use holdfast_storage::machine::state::{Lease, Member, Placement};
 use crate::cluster_view::ClusterView;
 use crate::demand::{BaseDemand, Demand};
 use crate::limits::Limits;
-use crate::reason::{Reason, why};
+use crate::reason::{Reason, diagnose};
 
 /// How long after its grace period a displaced lease waits for the preempting lease to be placed.
 const YIELD_MS: u64 = 60_000;
@@ -185,7 +185,7 @@ pub(crate) fn wait_reason(state: &State, view: &ClusterView, demand: &Demand<'_>
     let displaced = state.displaced.iter();
     let victims = displaced.filter(|(lease, cause)| cause.by() == Some(demand.lease) && holds(lease));
     match victims.map(|(lease, _)| *lease).collect::<Vec<_>>() {
-        leases if leases.is_empty() => why(view, demand),
+        leases if leases.is_empty() => diagnose(view, demand),
         leases => Reason::Awaits { leases },
     }
 }

@@ -63,7 +63,7 @@ pub(crate) fn earliest_for(
     now: Timestamp,
 ) -> Option<BackfillHold> {
     let ends = ends(state, now, &end_for(state, demand.lease));
-    let (ended, allocations) = fewest_ends(view, &ends, demand)?;
+    let (ended, allocations) = earliest_fit(view, &ends, demand)?;
     let from = ended.checked_sub(1).map_or(now, |last| ends[last].0);
     Some(BackfillHold {
         lease: demand.lease,
@@ -74,7 +74,7 @@ pub(crate) fn earliest_for(
 
 /// Returns the length of the shortest prefix of `ends` after which a lease fits, and its placement then. Returns `None`
 /// if it does not fit after all of them.
-pub(crate) fn fewest_ends(
+pub(crate) fn earliest_fit(
     view: &ClusterView,
     ends: &[(Timestamp, LeaseId)],
     demand: &Demand<'_>,

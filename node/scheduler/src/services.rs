@@ -12,7 +12,7 @@ use holdfast_storage::machine::state::{Lease, queue_class};
 use crate::REPROPOSE_MS;
 
 /// Whether the replacement of an ended instance will be queued ahead of a waiting lease.
-pub(crate) fn goes_before(state: &State, ended: &Lease, waiting: &Lease) -> bool {
+pub(crate) fn is_queued_ahead(state: &State, ended: &Lease, waiting: &Lease) -> bool {
     let class = |lease: &Lease| {
         queue_class(
             lease.precedence().plan,

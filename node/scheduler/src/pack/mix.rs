@@ -97,15 +97,15 @@ impl Need {
         Self {
             models: request.models,
             devices: request.devices,
-            cpu_milli: coarse(request.cpu_milli),
-            memory_mib: coarse(request.memory_mib),
+            cpu_milli: quantize(request.cpu_milli),
+            memory_mib: quantize(request.memory_mib),
         }
     }
 }
 
 /// Keeps the four most significant bits, to group similar requests. Rounds down, so a node that can serve a request is
 /// never considered too small.
-fn coarse(number: u32) -> u32 {
+fn quantize(number: u32) -> u32 {
     let low = (u32::BITS - number.leading_zeros()).saturating_sub(4);
     number >> low << low
 }
