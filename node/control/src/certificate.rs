@@ -39,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Timeout of a signing request to one voter.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// An operator may add the previous CA key to a voter at any time, and that voter's removal waits until it has spread.
-const PREVIOUS_KEY_EVERY: Duration = Duration::from_secs(3);
+const PREVIOUS_KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Frame kinds.
 pub mod kind {
@@ -184,7 +184,7 @@ impl Signer {
         let hosts = state
             .present_nodes()
             .map(|node| (node.spec.node, node.spec.role, &*node.spec.address.host));
-        if !may_have(from, &request.host, hosts) {
+        if !is_authorized_for_host(from, &request.host, hosts) {
             tracing::warn!(%from, host = ?request.host, "rejected a request to sign for another host");
             return Err(Refusal(
                 "a node may request a certificate only for its own recorded host".into(),
@@ -197,7 +197,11 @@ impl Signer {
 
 /// Whether a node may have a certificate for a host. A node reports its own address, so a worker must not share a voter's, unless
 /// it is loopback, which names no machine to anyone else.
-fn may_have<'a>(node: NodeId, host: &str, nodes: impl Iterator<Item = (NodeId, NodeRole, &'a str)>) -> bool {
+fn is_authorized_for_host<'a>(
+    node: NodeId,
+    host: &str,
+    nodes: impl Iterator<Item = (NodeId, NodeRole, &'a str)>,
+) -> bool {
     let name = |host: &str| host.trim_end_matches('.').to_ascii_lowercase();
     let address = |host: &str| {
         host.trim_matches(['[', ']'])
@@ -283,7 +287,7 @@ pub fn keep_previous_key(parts: &Shared, path: PathBuf) {
             {
                 tracing::warn!(%error, "cannot store the previous CA key");
             }
-            tokio::time::sleep(aligned(PREVIOUS_KEY_EVERY)).await;
+            tokio::time::sleep(aligned(PREVIOUS_KEY_POLL_INTERVAL)).await;
         }
     });
 }
@@ -319,7 +323,7 @@ mod tests {
         ] {
             let nodes = [(voter, NodeRole::Replica, voters), (worker, NodeRole::Worker, workers)];
             assert_eq!(
-                may_have(requester, host, nodes.into_iter()),
+                is_authorized_for_host(requester, host, nodes.into_iter()),
                 allowed,
                 "{host} of {workers}"
             );

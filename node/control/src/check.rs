@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_millis(250);
 /// Longest wait for a check to stop. The driver takes seconds to free a large context.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// A passed pre-launch check is recorded at most this often, so that short jobs do not fill the log.
-const PASS_RECORDED_EVERY: Span = Span::seconds(60);
+const PASS_RECORD_INTERVAL: Span = Span::seconds(60);
 
 type Finished = (Check, Vec<DeviceId>, Option<Verdict>);
 
@@ -114,7 +114,7 @@ impl Checks {
         let is_recent = |device| {
             state
                 .checks_passed([device])
-                .is_some_and(|at| state.applied.stamp.since(at) < PASS_RECORDED_EVERY)
+                .is_some_and(|at| state.applied.stamp.since(at) < PASS_RECORD_INTERVAL)
         };
         let recent: Vec<_> = devices.iter().copied().filter(|device| is_recent(*device)).collect();
         drop(state);

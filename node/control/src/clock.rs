@@ -16,9 +16,9 @@ use holdfast_proto::time::Timestamp;
 
 use crate::context::NodeReplica;
 
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two warnings about the same difference.
-const WARN_EVERY_MS: u64 = 600_000;
+const WARN_INTERVAL_MS: u64 = 600_000;
 
 /// Loads and maintains the anchor at `path`. `founds` means that this node bootstraps the cluster, possibly from a
 /// backup, and so trusts its own wall clock.
@@ -40,7 +40,7 @@ fn parse_anchor(text: &str, boot: &str) -> Option<u64> {
 async fn save_anchors(clock: Arc<ClusterClock>, path: PathBuf, boot: String) {
     let mut saved_ms = 0;
     loop {
-        tokio::time::sleep(aligned(CHECK_EVERY)).await;
+        tokio::time::sleep(aligned(CHECK_INTERVAL)).await;
         let anchor_ms = clock.live_time().map(|time| time.0.saturating_sub(clock.boot_ms()));
         let Some(anchor_ms) = anchor_ms.filter(|anchor_ms| anchor_ms.abs_diff(saved_ms) > TRUST_MS) else {
             continue;
@@ -56,7 +56,7 @@ async fn save_anchors(clock: Arc<ClusterClock>, path: PathBuf, boot: String) {
 async fn log_skew(replica: Weak<NodeReplica>) {
     let mut warned_ms = None;
     loop {
-        tokio::time::sleep(aligned(CHECK_EVERY)).await;
+        tokio::time::sleep(aligned(CHECK_INTERVAL)).await;
         let Some(replica) = replica.upgrade() else { return };
         let clock = replica.clock();
         let Some(time) = clock.live_time() else { continue };
@@ -65,7 +65,7 @@ async fn log_skew(replica: Weak<NodeReplica>) {
             if warned_ms.take().is_some() {
                 tracing::info!("cluster time agrees with this node's clock again");
             }
-        } else if warned_ms.is_none_or(|at| clock.boot_ms() >= at + WARN_EVERY_MS)
+        } else if warned_ms.is_none_or(|at| clock.boot_ms() >= at + WARN_INTERVAL_MS)
             // A replica that is catching up knows only an old time.
             && replica.linearize().await.is_ok()
             && let Some(wall) = replica.wall_time().await

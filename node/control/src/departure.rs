@@ -17,7 +17,7 @@ use crate::discovery::has_leader;
 /// Why a removed node stops.
 pub const REMOVED: &str = "this node was removed from the cluster; move its data directory away before rejoining";
 /// Time between two probes of a node that has no leader.
-const PROBE_EVERY: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the drains and removals that membership changes must account for.
 pub fn departures(state: &State) -> Option<Departures> {
@@ -69,7 +69,7 @@ pub fn stop_when_revoked(shared: &Shared, quic: Arc<Quic>) {
                 peers.extend(trusted.map(|node| node.spec.node).filter(|node| *node != me));
                 peers.sort_by_key(|node| state.cluster.voters.contains(node));
             }
-            tokio::time::sleep(aligned(PROBE_EVERY)).await;
+            tokio::time::sleep(aligned(PROBE_INTERVAL)).await;
         }
     });
 }

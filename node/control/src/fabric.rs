@@ -9,7 +9,7 @@ use holdfast_proto::host::Fabric;
 
 use crate::context::Shared;
 
-const EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Without a configured `name`, the nodes of one zone and link layer count as one fabric.
 pub fn watch(shared: &Shared, name: Option<String>, trusted: bool, devices: Vec<String>) {
@@ -27,7 +27,7 @@ pub fn watch(shared: &Shared, name: Option<String>, trusted: bool, devices: Vec<
     tokio::spawn(async move {
         // Reading a port's state queries the adapter's firmware, which may take a while.
         while tokio::task::spawn_blocking(probe.clone()).await.is_ok() {
-            tokio::time::sleep(aligned(EVERY)).await;
+            tokio::time::sleep(aligned(POLL_INTERVAL)).await;
         }
     });
 }

@@ -36,11 +36,11 @@ struct GpuTracker {
 }
 
 #[derive(Default)]
-struct Watch(BTreeMap<DeviceId, GpuTracker>);
+struct HealthMonitor(BTreeMap<DeviceId, GpuTracker>);
 
 /// Runs until it is dropped.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bool) {
-    let (mut watch, mut last) = (Watch::default(), Timestamp(0));
+    let (mut watch, mut last) = (HealthMonitor::default(), Timestamp(0));
     loop {
         let (state, now, now_ms) = ((shared.state)(), shared.replica.clock().time(), telemetry.now_ms());
         // A step of cluster time is not idle time.
@@ -84,7 +84,7 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
     }
 }
 
-impl Watch {
+impl HealthMonitor {
     fn observe(&mut self, state: &State, node: NodeId, telemetry: &Telemetry, (now, now_ms): (Timestamp, u64)) {
         let fresh = |slot: &Slot| {
             telemetry

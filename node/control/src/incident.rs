@@ -33,7 +33,7 @@ const RECHECK_MS: u64 = 250;
 /// An event that is applied later than this, as after a partition, is logged with its own time.
 const LATE_MS: u64 = 5_000;
 /// How long shutdown waits to commit its announcement, which only affects logging.
-const ANNOUNCE_WITHIN: Duration = Duration::from_millis(500);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Nodes or leases named in one line.
 const NAMED_MAX: usize = 8;
 
@@ -72,7 +72,7 @@ pub async fn announce_stop(shared: &Shared) {
             shared.me,
             NodeLeaseAction::Stopping(shared.me, shared.incarnation).into(),
         );
-        let _ = tokio::time::timeout(ANNOUNCE_WITHIN, shared.propose.propose(stopping)).await;
+        let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, shared.propose.propose(stopping)).await;
     }
 }
 

@@ -21,7 +21,7 @@ use crate::check::Checks;
 use crate::context::Shared;
 use crate::script;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The `[maintenance]` table of the node's configuration. Commands run in `sh`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -62,12 +62,14 @@ impl Task {
     pub async fn run_with(self, checks: Option<Checks>) {
         let checks = checks.as_ref();
         loop {
-            tokio::time::sleep(aligned(LOOK_EVERY)).await;
+            tokio::time::sleep(aligned(POLL_INTERVAL)).await;
             // After a start, the applied state may be one from long ago.
-            if self.turn().is_none() || self.shared.replica.linearize().await.is_err() {
+            if self.active_run().is_none() || self.shared.replica.linearize().await.is_err() {
                 continue;
             }
-            let Some((run, limit)) = self.turn() else { continue };
+            let Some((run, limit)) = self.active_run() else {
+                continue;
+            };
             let marked = std::fs::read(&self.marker)
                 .ok()
                 .and_then(|bytes| serde_json::from_slice::<(u64, Stage)>(&bytes).ok());
@@ -80,7 +82,7 @@ impl Task {
                 let why = text::plain(&why);
                 why[..why.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
             });
-            drop(self.mark(run, &Stage::Finished(problem.clone())));
+            drop(self.write_marker(run, &Stage::Finished(problem.clone())));
             let finish = FleetAction::Finish(self.shared.me, run, problem);
             let outcome = self
                 .shared
@@ -92,7 +94,7 @@ impl Task {
     }
 
     /// The run and its time limit, if it is this node's turn.
-    fn turn(&self) -> Option<(u64, Duration)> {
+    fn active_run(&self) -> Option<(u64, Duration)> {
         let state = (self.shared.state)();
         let run = state.maintenance()?;
         let is_turn = run
@@ -102,7 +104,7 @@ impl Task {
         is_turn.then(|| (run.run, Duration::from_millis(run.terms.timeout_ms)))
     }
 
-    fn mark(&self, run: u64, stage: &Stage) -> Result<(), String> {
+    fn write_marker(&self, run: u64, stage: &Stage) -> Result<(), String> {
         let text = serde_json::json!((run, stage)).to_string();
         write_durably(&self.marker, text.as_bytes(), 0o600)
             .map_err(|error| format!("cannot record the progress: {error}"))
@@ -111,7 +113,7 @@ impl Task {
     async fn perform(&self, run: u64, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
         let command = self.config.command.as_ref().ok_or("it has no maintenance command")?;
         drop(std::fs::remove_file(self.exit_file()));
-        self.mark(run, &Stage::Begun)?;
+        self.write_marker(run, &Stage::Begun)?;
         for (name, script) in [("command", command)]
             .into_iter()
             .chain(self.config.reboot.iter().map(|script| ("reboot", script)))
@@ -125,7 +127,7 @@ impl Task {
             tracing::info!(failure = ?failure.as_ref().map(ToString::to_string), output, "maintenance: {name} ended");
             // A shutdown ends the command with a signal, and this process a moment later.
             if failure.as_ref().is_some_and(script::Failure::is_signal) {
-                tokio::time::sleep(30 * LOOK_EVERY).await;
+                tokio::time::sleep(30 * POLL_INTERVAL).await;
             }
             if let Some(why) = failure {
                 let last = output
@@ -168,7 +170,7 @@ impl Task {
                 node.status == holdfast_proto::node::NodeStatus::Ready
                     && node.inventory_by == Some(self.shared.incarnation)
             }) {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             return Ok(());
         };

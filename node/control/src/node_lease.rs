@@ -242,7 +242,7 @@ impl HostActionTask {
         let (propose, envelope, busy) = (self.propose.clone(), by_node(self.me, command), busy.clone());
         drop(RT::spawn(async move {
             let outcome = propose.propose(envelope).await;
-            busy.note(&outcome);
+            busy.record_outcome(&outcome);
             log(outcome);
             busy.in_flight.store(false, Ordering::SeqCst);
         }));
@@ -278,7 +278,7 @@ struct SingleFlight {
 }
 
 impl SingleFlight {
-    fn note(&self, outcome: &Outcome) {
+    fn record_outcome(&self, outcome: &Outcome) {
         let stale = |rejection: &Rejection| matches!(rejection, Rejection::IncarnationStale { .. });
         let rejections = match outcome {
             Outcome::Refused { rejection, .. } if stale(rejection) => {

@@ -22,7 +22,7 @@ use holdfast_storage::source::ReadState;
 use openraft::AsyncRuntime;
 
 /// Timeout for the log and for other nodes. Without a quorum the announcement cannot commit anyway.
-const ANNOUNCE_WITHIN: Duration = Duration::from_secs(3);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Two iterations of the executor, which passes a new deadline on to the supervisors.
 const SETTLE: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(25);
@@ -66,7 +66,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
                 self.protect_workloads().await;
             }
         };
-        let others = RT::timeout(ANNOUNCE_WITHIN, self.announce_voter());
+        let others = RT::timeout(ANNOUNCE_TIMEOUT, self.announce_voter());
         let ((), _timed_out) = futures_util::future::join(own, others).await;
     }
 
@@ -147,6 +147,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
         }));
     }
 
+    /// Requests a quiet period (announced downtime) for this node, and returns whether it was granted.
     async fn take_quiet(&self) -> bool {
         let requested_ms = self.clock.boot_ms();
         let (node, incarnation, span) = (self.me, self.incarnation, Span(NODE_QUIET_MS_MAX));
@@ -167,7 +168,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
         let Some(propose) = self.propose.upgrade() else {
             return false;
         };
-        let outcome = RT::timeout(ANNOUNCE_WITHIN, propose.propose(by_node(self.me, command))).await;
+        let outcome = RT::timeout(ANNOUNCE_TIMEOUT, propose.propose(by_node(self.me, command))).await;
         matches!(outcome, Ok(Outcome::Applied { .. }))
     }
 

@@ -9,7 +9,7 @@ use holdfast_storage::source::ReadState;
 use tokio::task::spawn_blocking;
 
 /// The interval between retention passes.
-const RETAIN_EVERY: Duration = Duration::from_secs(60);
+const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Deletes whole segments of events that are older than `days` or exceed `mib` in total. Runs until dropped.
 pub async fn run(events: EventLog, state: ReadState, days: u32, mib: u64) {
@@ -25,7 +25,7 @@ pub async fn run_with_telemetry(
     (telemetry_days, telemetry_mib): (Option<u32>, Option<u64>),
 ) {
     loop {
-        tokio::time::sleep(RETAIN_EVERY).await;
+        tokio::time::sleep(RETENTION_INTERVAL).await;
         let now = state().applied.stamp;
         let limit = |days: u32, mib: u64| Retention {
             bytes_max: mib.saturating_mul(1 << 20),

@@ -38,7 +38,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 const COMMAND_BYTES: usize = 128;
 const ALLOCATION_BYTES: usize = 32;
 /// Time between two state hashes in the log, on the boot clock.
-const HASH_EVERY_MS: u64 = 60_000;
+const HASH_INTERVAL_MS: u64 = 60_000;
 
 /// Time between two attempts to import old charges.
 const IMPORT_RETRY_MS: u64 = 10_000;
@@ -73,13 +73,13 @@ pub fn start_with(shared: &Shared, awaits_logs: impl Fn(NodeId) -> bool + Send +
         lead: shared.replica.clone(),
         propose: shared.propose.clone(),
         clock: shared.replica.clock().clone(),
-        hash_every_ms: HASH_EVERY_MS,
+        hash_every_ms: HASH_INTERVAL_MS,
     };
     tokio::spawn(leader_loop.run_with::<TokioRuntime>(awaits_logs));
 }
 
 /// Whether a node has a daemon, unlike a modelled host.
-fn is_real(state: &State, node: NodeId) -> bool {
+fn has_daemon(state: &State, node: NodeId) -> bool {
     let known = state.nodes.get(&node);
     known.is_some_and(|node| node.spec.address.host != MODELLED_HOST)
 }
@@ -130,10 +130,10 @@ impl LeaderLoop {
                 && !now.awaits_deletion();
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
-            let held = scheduler.hold_drains(&mut commands, &|node| is_real(&now, node) && awaits_logs(node));
+            let held = scheduler.hold_drains(&mut commands, &|node| has_daemon(&now, node) && awaits_logs(node));
             commands.retain(|one| !matches!(one, Command::FinishDrain { node } if now.awaits_handover(*node, self.me)));
             if clock.awaits_jump() {
-                commands.retain_mut(|command| hold_start(command, &now, inherited));
+                commands.retain_mut(|command| defer_first_placement(command, &now, inherited));
             }
             if !idle && needs_heartbeat(&now, clock.time()) && began_ms >= heartbeat_ms + KEEP_TIME_MS {
                 heartbeat_ms = began_ms;
@@ -209,7 +209,7 @@ impl LeaderLoop {
 
 /// Defers the first placement of a lease that was queued up to log index `inherited`: a jump would end it at once. Later requests come
 /// from clients whose clocks agree with cluster time. Returns whether anything is left to propose.
-fn hold_start(command: &mut Command, state: &State, inherited: u64) -> bool {
+fn defer_first_placement(command: &mut Command, state: &State, inherited: u64) -> bool {
     const REASON: &str = "cluster time is not confirmed yet; see `holdfast cluster status`";
     let &mut Command::CommitPlacement { lease, .. } = command else {
         return true;

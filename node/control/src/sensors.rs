@@ -11,8 +11,8 @@ use tokio::process::Command;
 use crate::script;
 
 /// Reading an optical module takes its slow bus for up to a second.
-const POLL_EVERY: Duration = Duration::from_secs(30);
-const COMMAND_WITHIN: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The `[sensors]` table of the node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -46,10 +46,10 @@ pub async fn poll(config: Config, telemetry: SharedTelemetry) {
         for interface in config.interfaces.as_ref().unwrap_or(&found) {
             let mut ethtool = Command::new("ethtool");
             ethtool.args(["-m", interface]);
-            ambient.add_module(&script::run(ethtool, COMMAND_WITHIN).await.1);
+            ambient.add_module(&script::run(ethtool, COMMAND_TIMEOUT).await.1);
         }
         if let Some(command) = &config.command {
-            let (failure, output) = script::run(script::shell(command), COMMAND_WITHIN).await;
+            let (failure, output) = script::run(script::shell(command), COMMAND_TIMEOUT).await;
             match &failure {
                 None => ambient.add_report(&output),
                 Some(why) if failure != last_failure => {
@@ -63,6 +63,6 @@ pub async fn poll(config: Config, telemetry: SharedTelemetry) {
             last_failure = failure;
         }
         telemetry.lock().ambient = ambient;
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -25,19 +25,19 @@ use holdfast_storage::machine::state::Lease;
 use self::window::{GAP_MS, Gpu, Sign, Window};
 use crate::context::Shared;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times per stall timeout the files of a rank without progress are scanned. Scans are at most a minute apart,
 /// or small writes could add up and look like a save.
 const WALKS: u64 = 20;
-const WALK_EVERY_MS_MAX: u64 = 60_000;
+const WALK_INTERVAL_MS_MAX: u64 = 60_000;
 /// A walk is followed by a pause of this many times its duration, so that one large tree cannot occupy the daemon.
-const WALK_REST: u64 = 20;
+const WALK_PAUSE_FACTOR: u64 = 20;
 
 /// Runs until it is dropped. `runs` is the executor's directory.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
     let mut ranks: BTreeMap<RunKey, Rank> = BTreeMap::new();
     loop {
-        tokio::time::sleep(aligned(LOOK_EVERY)).await;
+        tokio::time::sleep(aligned(POLL_INTERVAL)).await;
         let (state, mut earlier) = ((shared.state)(), std::mem::take(&mut ranks));
         if state.cluster.level < version::ACCOUNTING {
             continue;
@@ -59,9 +59,9 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
             let mut sign = rank.gpus(&state, lease, &assigned.member.allocation.devices, &telemetry);
             let may_walk = now_ms >= rank.rested_ms;
             if sign == Sign::Quiet && may_walk && (now_ms >= rank.walk_ms || rank.window.is_due(now_ms, timeout)) {
-                rank.walk_ms = now_ms + (timeout.0 / WALKS).min(WALK_EVERY_MS_MAX);
+                rank.walk_ms = now_ms + (timeout.0 / WALKS).min(WALK_INTERVAL_MS_MAX);
                 sign = rank.files(&directory).await;
-                rank.rested_ms = now_ms + (telemetry.now_ms() - now_ms) * WALK_REST;
+                rank.rested_ms = now_ms + (telemetry.now_ms() - now_ms) * WALK_PAUSE_FACTOR;
             }
             sign = sign.max(rank.counters(&state, lease, read(&directory, Counters::read).await.flatten(), now_ms));
             rank.window.observe(sign, now_ms, stalled.is_some());
