@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// A client that sends nothing for this long has finished.
-const SILENCE: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limits the time spent on a client that never stops sending.
 const LINGER_MAX: Duration = Duration::from_secs(10);
 
@@ -40,7 +40,7 @@ impl Lingering {
 async fn close(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await?;
     let mut discarded = vec![0; 16 << 10];
-    let discard = async { while let Ok(Ok(1..)) = timeout(SILENCE, stream.read(&mut discarded)).await {} };
+    let discard = async { while let Ok(Ok(1..)) = timeout(IDLE_TIMEOUT, stream.read(&mut discarded)).await {} };
     let _ = timeout(LINGER_MAX, discard).await;
     Ok(())
 }

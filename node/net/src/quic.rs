@@ -193,12 +193,12 @@ fn bind_lane(
         tls.alpn_protocols.push(probe::ALPN.to_vec());
     }
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
-    server.transport_config(Arc::new(tune::accepting(lane)));
+    server.transport_config(Arc::new(tune::inbound_config(lane)));
     let mut clients = std::collections::BTreeMap::new();
     for class in classes {
         let tls = peer_client(setup.identity, setup.admission.clone(), class)?;
         let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
-        client.transport_config(Arc::new(tune::dialling(class)));
+        client.transport_config(Arc::new(tune::outbound_config(class)));
         clients.insert(class, client);
     }
 

@@ -15,7 +15,7 @@ use crate::tls::web_client;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A pooled connection is closed after this long without a request.
-const IDLE: Duration = Duration::from_secs(30);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a client for URLs that tenants choose. It connects only to names that the policy permits, and follows no redirect. Check
 /// each URL with [`EgressPolicy::check_url`] too, because an IP address is not looked up, and with [`permit`](super::proxy::permit),
@@ -31,7 +31,7 @@ pub fn guarded(
     Ok(Proxy::apply(proxy, Client::builder())
         .redirect(Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
-        .pool_idle_timeout(IDLE)
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
         .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
         .dns_resolver(FilteringResolver {
             policy,

@@ -41,7 +41,7 @@ impl Prober {
         let mut tls = peer_client(identity, admission, Class::Control)?;
         tls.alpn_protocols = vec![ALPN.to_vec()];
         let mut config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
-        config.transport_config(Arc::new(tune::dialling(Class::Control)));
+        config.transport_config(Arc::new(tune::outbound_config(Class::Control)));
         Ok(Self {
             me: identity.node,
             process: RandomState::new().hash_one(()),

@@ -128,7 +128,7 @@ impl Affinity {
 
     /// Spawns a task with this affinity; `home` is the lane's runtime.
     pub(super) fn spawn(&self, home: &Handle, task: Task) {
-        let away = self.away();
+        let away = self.runtime_override();
         away.as_ref().unwrap_or(home).spawn(MigratingTask {
             task: Some(task),
             affinity: self.clone(),
@@ -137,7 +137,7 @@ impl Affinity {
         });
     }
 
-    fn away(&self) -> Option<Handle> {
+    fn runtime_override(&self) -> Option<Handle> {
         match &*self.route() {
             Route::Home => None,
             Route::Fixed(runtime) => Some(runtime.clone()),
@@ -164,7 +164,7 @@ impl Future for MigratingTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.affinity.away().is_some() != self.is_away
+        if self.affinity.runtime_override().is_some() != self.is_away
             && let Some(task) = self.task.take()
         {
             self.affinity.spawn(&self.home, task);

@@ -77,14 +77,14 @@ pub(super) fn endpoint_config(identity: &Identity, lane: Lane) -> EndpointConfig
 }
 
 /// Settings for incoming connections. The idle timeout is an upper bound, which the dialling side lowers.
-pub(super) fn accepting(lane: Lane) -> TransportConfig {
+pub(super) fn inbound_config(lane: Lane) -> TransportConfig {
     let mut config = base(lane);
     config.max_idle_timeout(Some(idle(Duration::from_secs(30))));
     config
 }
 
 /// Settings for outgoing connections of a class.
-pub(super) fn dialling(class: Class) -> TransportConfig {
+pub(super) fn outbound_config(class: Class) -> TransportConfig {
     let mut config = base(class.lane());
     // The idle timeout detects a dead peer that sends no reset. Traffic or keep-alives hold a healthy connection open.
     let (idle_ms, keep_alive_ms) = match class {

@@ -17,7 +17,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{Error, NamedGroup};
 
 /// How often the files are read. Comparing contents notices renames and symlink swaps, which a file watch misses.
-const RELOAD_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The cipher suites that Holdfast's own clients offer, in their order. Released clients cannot be changed to send a marker.
 const OWN_SUITES: [u16; 10] = [
     0x1302, 0x1301, 0x1303, 0xc02c, 0xc02b, 0xcca9, 0xc030, 0xc02f, 0xcca8, 0x00ff,
@@ -79,7 +79,7 @@ impl CustomCertificate {
     pub async fn follow(self: Arc<Self>) {
         let mut reported = None;
         loop {
-            tokio::time::sleep(RELOAD_EVERY).await;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
             let this = self.clone();
             let Ok(result) = tokio::task::spawn_blocking(move || this.reload()).await else {
                 return;
