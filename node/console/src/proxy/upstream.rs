@@ -15,7 +15,7 @@ use holdfast_client::wire::{FORWARDED, NODES, REQUEST_ID};
 use rustls::ClientConfig;
 
 /// How often a node that keeps a request waiting is probed, and how long a probe may take.
-const PROBE_EVERY: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of node addresses to remember.
 const ADDRESSES_MAX: usize = 16;
 
@@ -48,7 +48,7 @@ impl Upstream {
         for address in &addresses {
             let result = tokio::select! {
                 result = self.request(address, head, body.clone()).send() => Some(result),
-                () = self.hangs(address) => None,
+                () = self.wait_until_unresponsive(address) => None,
             };
             match result {
                 // One node may be partitioned from the quorum. A second 503 means that the cluster is unavailable.
@@ -113,11 +113,11 @@ impl Upstream {
     }
 
     /// Completes when a node stops responding. A timeout would also cut off a slow request to a healthy node.
-    async fn hangs(&self, address: &str) {
+    async fn wait_until_unresponsive(&self, address: &str) {
         loop {
-            tokio::time::sleep(PROBE_EVERY).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
             let probe = self.http.get(format!("https://{address}/healthz"));
-            if probe.timeout(PROBE_EVERY).send().await.is_err() {
+            if probe.timeout(PROBE_INTERVAL).send().await.is_err() {
                 return;
             }
         }
