@@ -39,7 +39,7 @@ const EDGE_RETRY_MS: u64 = 5000;
 /// Burst size and refill interval of the rate limit on health transitions. A flapping GPU, or a node that loses all its
 /// GPUs, must not flood the log.
 const EDGE_BURST: u64 = 50;
-const EDGE_EVERY_MS: u64 = 100;
+const EDGE_INTERVAL_MS: u64 = 100;
 
 #[derive(Debug)]
 struct GpuTelemetry {
@@ -228,10 +228,10 @@ impl GpuTelemetry {
 /// Takes a token from the bucket, if one is available. The only state is the time at which it is full again (GCRA).
 fn allow(full_ms: &mut u64, now_ms: u64) -> bool {
     let from_ms = (*full_ms).max(now_ms);
-    if from_ms - now_ms > (EDGE_BURST - 1) * EDGE_EVERY_MS {
+    if from_ms - now_ms > (EDGE_BURST - 1) * EDGE_INTERVAL_MS {
         return false;
     }
-    *full_ms = from_ms + EDGE_EVERY_MS;
+    *full_ms = from_ms + EDGE_INTERVAL_MS;
     true
 }
 

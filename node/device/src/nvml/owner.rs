@@ -65,7 +65,7 @@ pub(crate) fn owner_of(pid: u32, data: &Path, allowed: &[PathBuf]) -> Owner {
         _ if Process::new(pid).is_ok_and(|process| is_from_lease(&process)) => Owner::Leftover,
         Some(program) if !program.is_empty() => {
             let file = Process::new(pid).and_then(|process| process.exe());
-            outsider(&String::from_utf8_lossy(program), &file.unwrap_or_default(), allowed)
+            non_lease_owner(&String::from_utf8_lossy(program), &file.unwrap_or_default(), allowed)
         }
         _ => Owner::Unknown,
     }
@@ -84,7 +84,7 @@ fn is_from_lease(process: &Process) -> bool {
             .is_ok_and(|variables| variables.contains_key(OsStr::new("HOLDFAST_LEASE")))
 }
 
-fn outsider(title: &str, file: &Path, allowed: &[PathBuf]) -> Owner {
+fn non_lease_owner(title: &str, file: &Path, allowed: &[PathBuf]) -> Owner {
     // Some programs put their arguments, which may be private, into the title.
     let program = title.split_whitespace().next().unwrap_or_default();
     let name = program.rsplit('/').next().unwrap_or_default().chars();

@@ -16,7 +16,7 @@ use super::{SAMPLE_PERIOD_MS, Telemetry};
 use crate::DeviceProbe;
 
 /// Sampling rounds between inventory refreshes.
-const INVENTORY_EVERY: u32 = 60;
+const INVENTORY_INTERVAL_ROUNDS: u32 = 60;
 
 /// A node's telemetry, shared by the sampling thread, the reporting task and the API.
 #[derive(Clone)]
@@ -117,7 +117,7 @@ pub fn sample_once(
     let samples = probe.sample(now_ms);
     let events = probe.events(now_ms);
     // An Xid may mean that a GPU is gone, so refresh the inventory immediately.
-    if round.is_multiple_of(INVENTORY_EVERY) || !events.is_empty() {
+    if round.is_multiple_of(INVENTORY_INTERVAL_ROUNDS) || !events.is_empty() {
         let present = probe.inventory(now_ms);
         shared.lock().set_inventory(&present);
         updates.send_if_modified(|before| {
