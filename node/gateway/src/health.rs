@@ -15,15 +15,15 @@ use crate::context::Context;
 use crate::upstream::Local;
 
 /// Polling interval until a health check passes, and while an instance drains.
-const QUICK: Duration = Duration::from_millis(250);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two checks of a healthy instance.
-const STEADY_MS: u64 = 2_000;
+const HEALTHY_INTERVAL_MS: u64 = 2_000;
 /// A saturated engine responds slowly, and replacing it would make the overload worse.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Failed checks in a row that make a healthy instance unhealthy.
 const FAILURES_MAX: u32 = 3;
 /// The cause of a failure goes into the log at most this often.
-const PROBLEM_EVERY_MS: u64 = 5_000;
+const PROBLEM_REPORT_INTERVAL_MS: u64 = 5_000;
 
 pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
     let (mut failures, mut check_ms, mut problem_ms) = (0, 0, OsClock.boot_ms() + 1_000);
@@ -42,12 +42,12 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
                 reported.as_ref().is_some_and(|health| health.has_passed),
             );
             failures = if problem.is_some() { failures + 1 } else { 0 };
-            check_ms = if has_passed { now_ms + STEADY_MS } else { 0 };
+            check_ms = if has_passed { now_ms + HEALTHY_INTERVAL_MS } else { 0 };
             match problem {
                 _ if reported.is_some_and(|health| health.problem == problem) => None,
                 None => Some(Finding::Healthy),
                 Some(problem) if failures >= FAILURES_MAX && now_ms >= problem_ms => {
-                    problem_ms = now_ms + PROBLEM_EVERY_MS;
+                    problem_ms = now_ms + PROBLEM_REPORT_INTERVAL_MS;
                     Some(Finding::Unhealthy(problem))
                 }
                 Some(_) => None,
@@ -69,7 +69,7 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
                 )
                 .await;
         }
-        tokio::time::sleep(QUICK).await;
+        tokio::time::sleep(FAST_POLL_INTERVAL).await;
     }
 }
 

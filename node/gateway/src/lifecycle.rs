@@ -10,11 +10,11 @@ use tokio_util::sync::CancellationToken;
 use crate::activity::{Activity, Open};
 
 /// A gateway without a request for this long stops at once.
-const TRAFFIC_WITHIN: Duration = Duration::from_secs(10);
+const RECENT_TRAFFIC_WINDOW: Duration = Duration::from_secs(10);
 /// A health check this recent shows that there is a load balancer.
-const PROBE_WITHIN: Duration = Duration::from_secs(30);
+const RECENT_PROBE_WINDOW: Duration = Duration::from_secs(30);
 /// Time for a load balancer to see `/healthz` fail. HAProxy's defaults take 6 s.
-const NOTICE: Duration = Duration::from_secs(7);
+const SHUTDOWN_DELAY: Duration = Duration::from_secs(7);
 
 #[derive(Default)]
 pub(crate) struct Lifecycle {
@@ -55,14 +55,14 @@ impl Lifecycle {
     /// Returns once nothing is open, or after `limit`.
     pub(crate) async fn stop(&self, limit: Duration) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        let has_clients = !self.requests.is_idle(TRAFFIC_WITHIN);
+        let has_clients = !self.requests.is_idle(RECENT_TRAFFIC_WINDOW);
         if !has_clients && self.relayed.is_idle(Duration::ZERO) {
             return self.closing.cancel();
         }
         tracing::info!("finishing the gateway's open requests, for up to {limit:?}; signal again to skip this");
         let earlier = async {
-            if has_clients && !self.probes.is_idle(PROBE_WITHIN) {
-                sleep(NOTICE).await;
+            if has_clients && !self.probes.is_idle(RECENT_PROBE_WINDOW) {
+                sleep(SHUTDOWN_DELAY).await;
             }
             self.requests.idle(Duration::ZERO).await;
             self.relayed.idle(Duration::ZERO).await;

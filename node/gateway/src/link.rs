@@ -48,7 +48,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for another node to connect to the port.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often an open connection checks its token and its lease.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A link and its caller's credentials. Also the first frame sent to the lease's node.
 #[derive(Clone, Serialize, Deserialize)]
@@ -116,7 +116,7 @@ impl Visit {
 }
 
 /// Returns the label of the link or service host that a request is for, if it is for one.
-pub(crate) fn addressed(context: &Context, headers: &HeaderMap) -> Option<String> {
+pub(crate) fn host_label(context: &Context, headers: &HeaderMap) -> Option<String> {
     Domain::of(&context.parts.config)?.label_in(headers.get(HOST)?.to_str().ok()?)
 }
 
@@ -187,11 +187,11 @@ async fn handle(context: &Arc<Context>, label: String, request: Request<Upload>)
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
     if target.node == context.parts.node {
         let workload = dial(context, &target).await?;
-        tokio::spawn(carry(context.clone(), visit, (target, slot), theirs, workload));
+        tokio::spawn(bridge(context.clone(), visit, (target, slot), theirs, workload));
     } else {
         let opened = tokio::time::timeout(RELAY_TIMEOUT, relay(context, visit.clone(), target.node)).await;
         let workload = tunnel::open(opened.ok().flatten().ok_or(Page::Waiting)??);
-        tokio::spawn(carry(context.clone(), visit, (target, slot), theirs, workload));
+        tokio::spawn(bridge(context.clone(), visit, (target, slot), theirs, workload));
     }
     let mut sender = handshake(ours).await.map_err(|_| Page::Failed)?;
     forward::exchange(&mut sender, request, "https", public).await
@@ -242,13 +242,13 @@ pub(crate) async fn accept(context: &Arc<Context>, from: NodeId, first: &[u8], m
     let Ok((admitted, workload)) = connected else {
         return channel.sink.finish().await.ok();
     };
-    carry(context.clone(), visit, admitted, tunnel::open(channel), workload).await;
+    bridge(context.clone(), visit, admitted, tunnel::open(channel), workload).await;
     Some(())
 }
 
 /// Copies bytes while the caller stays authorized and the target is unchanged, so that a revocation or migration ends
 /// streams and WebSockets.
-async fn carry(
+async fn bridge(
     context: Arc<Context>,
     visit: Visit,
     (target, _slot): (Target, OwnedSemaphorePermit),
@@ -257,7 +257,7 @@ async fn carry(
 ) {
     let ended = async {
         while visit.target(&context.parts.source.state()).as_ref() == Ok(&target) {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
         }
     };
     tokio::select! {

@@ -14,13 +14,13 @@ use crate::endpoint::{Endpoint, Totals};
 use crate::lock;
 
 /// Bounds the usage that a crash of this node can leave unmetered.
-const ROLLUP_EVERY: Duration = Duration::from_secs(10);
+const ROLLUP_INTERVAL: Duration = Duration::from_secs(10);
 /// Keys in one rollup, so that it fits in a command. The rest go into the next.
 const KEYS_MAX: usize = 1_000;
 
 pub(crate) async fn run(context: Arc<Context>) {
     loop {
-        tokio::time::sleep(ROLLUP_EVERY).await;
+        tokio::time::sleep(ROLLUP_INTERVAL).await;
         commit(&context).await;
     }
 }

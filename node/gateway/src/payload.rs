@@ -31,7 +31,7 @@ use crate::upstream::{Body, blocking};
 /// A body stays in memory up to this size, and is written and read in such pieces beyond it.
 const MEMORY_BYTES: usize = 128 << 10;
 /// A client may pause this long, and fall this far behind the minimum rate.
-const PATIENCE_MS: u64 = 10_000;
+const READ_TIMEOUT_MS: u64 = 10_000;
 /// The minimum rate: 16 KB/s.
 const BYTES_PER_MS_MIN: u64 = 16;
 /// Large bodies that are parsed at once. The parser buffers a whole key, which a client can make as long as the body.
@@ -82,8 +82,9 @@ impl Spool {
         }
         let (mut buffer, mut spooled, mut payload) = (BytesMut::new(), None, Payload::default());
         while !body.is_end_stream() {
-            let left_ms = (began_ms + PATIENCE_MS + payload.bytes / BYTES_PER_MS_MIN).saturating_sub(OsClock.boot_ms());
-            let frame = tokio::time::timeout(Duration::from_millis(left_ms.min(PATIENCE_MS)), body.frame()).await;
+            let left_ms =
+                (began_ms + READ_TIMEOUT_MS + payload.bytes / BYTES_PER_MS_MIN).saturating_sub(OsClock.boot_ms());
+            let frame = tokio::time::timeout(Duration::from_millis(left_ms.min(READ_TIMEOUT_MS)), body.frame()).await;
             let Some(frame) = frame.map_err(|_| Error::SlowBody)? else {
                 break;
             };

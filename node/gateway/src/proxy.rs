@@ -39,7 +39,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const AVOID_US: u64 = 2_000_000;
 /// Polling interval of a queued request, for changes that send no notification: deadlines, and other gateways'
 /// requests.
-const POLL_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An idempotent request is abandoned after failing on this many instances, because it may be what crashes them.
 const FAILURES_MAX: u32 = 2;
 
@@ -161,7 +161,7 @@ async fn forward(
             .any(|instance| instance.port == port)
     };
     headers::restore_origin(response.headers_mut(), "https", headers::host(&head.headers), is_own);
-    Ok((response::pass_on(response, upgrade, slot, Some(ticket)), instance))
+    Ok((response::to_client(response, upgrade, slot, Some(ticket)), instance))
 }
 
 async fn authenticate(context: &Context, headers: &HeaderMap) -> Result<Caller, Error> {
@@ -296,7 +296,7 @@ async fn dispatch(
                 }
                 queued?;
                 is_cold_start |= matches!(pick, Pick::Unavailable);
-                drop(tokio::time::timeout(POLL_EVERY, changed).await);
+                drop(tokio::time::timeout(POLL_INTERVAL, changed).await);
                 busy.clear();
             }
         }

@@ -122,7 +122,7 @@ async fn serve(context: &Arc<Context>, from: NodeId, mut channel: Channel) -> Op
             let response = slot
                 .send(request.map(|body| body.map_err(io::Error::other).boxed_unsync()))
                 .await?;
-            io::Result::Ok(response::pass_on(response, upgrade, Some(slot), None))
+            io::Result::Ok(response::to_client(response, upgrade, Some(slot), None))
         }
     });
     let connection = Builder::new()

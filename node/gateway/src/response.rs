@@ -20,7 +20,7 @@ use crate::upstream::{Body, Slot};
 
 /// Streams an instance's response to the client. `slot` is set on the instance's node, and `ticket` on the client's
 /// gateway.
-pub(crate) fn pass_on(
+pub(crate) fn to_client(
     mut response: Response<Incoming>,
     upgrade: Option<OnUpgrade>,
     slot: Option<Slot>,

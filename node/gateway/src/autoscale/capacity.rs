@@ -27,7 +27,7 @@ const MEAN_SHARE: f64 = 0.5;
 const BATCH_SHARE: f64 = 0.4;
 /// An instance below this share of its concurrency at the latency goal has spare capacity, regardless of the work
 /// estimate.
-const ROOM_SHARE: f64 = 0.8;
+const SPARE_CAPACITY_THRESHOLD: f64 = 0.8;
 /// More instances cannot beat an idle one, so the goal is at least this multiple of its latency.
 const IDLE_FACTOR: f64 = 2.0;
 /// A capacity is valid until the goal has risen by this factor.
@@ -291,7 +291,8 @@ impl Estimator {
         };
         while !is_enough(periods * PERIOD_MS as f64, sum.all.responses) {
             let sample = samples.next().filter(|sample| sample.ready == ready && ready > 0)?;
-            let is_throttling = sample.timing.throttled > 0 && sample.load.concurrency > ROOM_SHARE * f64::from(ready);
+            let is_throttling =
+                sample.timing.throttled > 0 && sample.load.concurrency > SPARE_CAPACITY_THRESHOLD * f64::from(ready);
             let is_queueing = sample.timing.pending > 0 && sample.load.concurrency > f64::from(ready);
             if !is_queueing && !is_throttling {
                 return None;
@@ -440,7 +441,7 @@ impl Estimator {
     fn late_share(&self, first: usize, size: u32, capacity: Capacity, headroom: f64) -> f64 {
         let (size, period_s) = (f64::from(size), PERIOD_MS as f64 / 1e3);
         let rate = size * capacity.throughput / headroom;
-        let room = size * ROOM_SHARE * capacity.concurrency.max(1.0) / headroom.powi(2);
+        let room = size * SPARE_CAPACITY_THRESHOLD * capacity.concurrency.max(1.0) / headroom.powi(2);
         // Long responses share a batch, which absorbs a backlog without delaying first bytes.
         let goal_s = self.goal_ms / 1e3;
         let slack_s = (QUEUE_SHARE * goal_s).max(BATCH_SHARE * (capacity.streaming_s - goal_s));

@@ -29,7 +29,7 @@ impl Client {
     /// The request must have the form of HTTP/1.1.
     pub(super) async fn respond(&self, request: Request<Upload>) -> Response<CountedBody> {
         let (context, own) = (&self.context, self.requests.open());
-        let link = link::addressed(context, request.headers());
+        let link = link::host_label(context, request.headers());
         if link.is_none() && request.uri().path() == "/healthz" {
             return health(context).map(CountedBody::from);
         }

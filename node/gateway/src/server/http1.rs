@@ -16,7 +16,7 @@ use crate::upload::Upload;
 use crate::upstream::BUFFER_BYTES;
 
 /// A busy client sends its next request within this time. Closing sooner would race with that request.
-const REUSE_WITHIN: Duration = Duration::from_secs(1);
+const REUSE_WINDOW: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(stream: Stream, client: &Client) {
     let lifecycle = &client.context.lifecycle;
@@ -38,7 +38,7 @@ pub(super) async fn serve(stream: Stream, client: &Client) {
     let closing = async {
         // Each poll locks the token, so every connection has its own.
         lifecycle.closing.child_token().cancelled().await;
-        client.requests.idle(REUSE_WITHIN).await;
+        client.requests.idle(REUSE_WINDOW).await;
     };
     tokio::select! {
         biased;
