@@ -88,7 +88,7 @@ fn groups(config: &Value) -> impl Iterator<Item = &Value> {
         .flat_map(|groups| groups.values())
 }
 
-fn commonest(modules: &[(Part, Quant)], part: Part) -> Option<Quant> {
+fn most_common_quant(modules: &[(Part, Quant)], part: Part) -> Option<Quant> {
     let count = |quant: &Quant| modules.iter().filter(|module| **module == (part, *quant)).count();
     // Of equally common formats the last wins, which is the widest.
     [Quant::Int4, Quant::Mxfp4, Quant::Nvfp4, Quant::Int8, Quant::Fp8]
@@ -110,7 +110,7 @@ pub(super) fn read(root: &Value, text: &Value) -> Result<(Quant, Exceptions), Co
     };
     let config = config.get("quantization").unwrap_or(config);
     let modules = modules(config);
-    let of = |part| commonest(&modules, part);
+    let of = |part| most_common_quant(&modules, part);
     let unnamed = of(Part::All).or(stated(config));
     let quant = of(Part::Experts)
         .or((text["expert_dtype"] == "fp4").then_some(Quant::Mxfp4))

@@ -13,7 +13,7 @@ impl Architecture {
     pub fn from_similar(root: &Value) -> Option<Self> {
         let mut text = config::language_model(root);
         let kind = text["model_type"].as_str()?.to_owned();
-        for (key, value) in restated(&kind, &text)?.as_object()? {
+        for (key, value) in config_overrides(&kind, &text)?.as_object()? {
             text[key] = value.clone();
         }
         let config = Config(&text);
@@ -108,7 +108,7 @@ fn blocks(text: &Value) -> Option<String> {
 }
 
 /// The values to replace in a family's config.
-fn restated(kind: &str, text: &Value) -> Option<Value> {
+fn config_overrides(kind: &str, text: &Value) -> Option<Value> {
     let layers = text["num_hidden_layers"].as_u64().unwrap_or(0).min(LAYERS_MAX as u64) as usize;
     let layer_types = |slides: &dyn Fn(usize) -> bool| {
         Vec::from_iter((0..layers).map(|layer| {

@@ -135,7 +135,7 @@ impl<'a> Layer<'a> {
         for _ in 0..layer.slots.len() * 2 {
             let mut busy: Vec<usize> = (0..topology.gpus).filter(|gpu| layer.gpu_loads[*gpu] > limit).collect();
             busy.sort_by_key(|gpu| Reverse(ordered(layer.gpu_loads[*gpu])));
-            if !busy.into_iter().take(PARTNERS).any(|gpu| layer.relieve(gpu, limit)) {
+            if !busy.into_iter().take(PARTNERS).any(|gpu| layer.offload(gpu, limit)) {
                 break;
             }
         }
@@ -242,7 +242,7 @@ impl<'a> Layer<'a> {
     }
 
     /// Applies the swap or copy with the best gain per changed slot. Returns whether there was one.
-    fn relieve(&mut self, gpu: usize, limit: f64) -> bool {
+    fn offload(&mut self, gpu: usize, limit: f64) -> bool {
         let partners: Vec<usize> = self.pool(gpu).into_iter().take(4 * PARTNERS).collect();
         match (self.best_swap(gpu, &partners, limit), self.best_copy(gpu, limit)) {
             (Some((gain, from, to)), copy) if copy.is_none_or(|(other, ..)| gain > 2.0 * other) => {
