@@ -16,7 +16,7 @@ use crate::backend::Login;
 /// Maximum channels per connection. A browser behind `ssh -D` opens dozens.
 pub(crate) const CHANNELS_MAX: usize = 128;
 /// Frames buffered in each direction. Beyond that, the SSH channel window applies backpressure.
-const QUEUED: usize = 4;
+const QUEUED_FRAMES_MAX: usize = 4;
 /// Largest frame; a node accepts messages of 1 MiB.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 /// `SSH_EXTENDED_DATA_STDERR`.
@@ -24,7 +24,7 @@ const STDERR: u32 = 1;
 /// The exit code of `ssh` when the failure is not the command's.
 const FAILED: u8 = 255;
 /// Timeout for flushing a closed channel's remaining data to the forwarded port.
-const FLUSH_WITHIN: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of the error message for a failed connection.
 const REASON_BYTES_MAX: usize = 1_024;
 
@@ -36,7 +36,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn open(login: Arc<dyn Login>, request: SshRequest) -> Self {
-        let ((input, received), (sent, output)) = (mpsc::channel(QUEUED), mpsc::channel(QUEUED));
+        let ((input, received), (sent, output)) = (mpsc::channel(QUEUED_FRAMES_MAX), mpsc::channel(QUEUED_FRAMES_MAX));
         input
             .try_send(Frame::Control(Control::Ssh(request)))
             .expect("the queue is new");
@@ -180,7 +180,7 @@ async fn splice(Connection { input, mut output }: Connection, channel: Channel<M
         to.close().await
     };
     tokio::select! {
-        () = async { feed(from, &input).await; tokio::time::sleep(FLUSH_WITHIN).await } => {}
+        () = async { feed(from, &input).await; tokio::time::sleep(FLUSH_TIMEOUT).await } => {}
         _ = respond => {}
     }
 }
@@ -210,5 +210,5 @@ pub(crate) async fn listen(login: Arc<dyn Login>, mut listener: Connection, addr
 async fn reject(mut connection: Connection) {
     drop(connection.input.send(Frame::Stdin(Bytes::new())).await);
     let closed = async { while connection.output.recv().await.is_some() {} };
-    drop(tokio::time::timeout(FLUSH_WITHIN, closed).await);
+    drop(tokio::time::timeout(FLUSH_TIMEOUT, closed).await);
 }

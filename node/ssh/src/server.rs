@@ -27,7 +27,7 @@ const UNAUTHENTICATED_MAX: usize = 256;
 /// Maximum connections that this node proxies. One client address may use half of them.
 const PROXIED_MAX: usize = 2_048;
 /// Time to log in, which includes confirming the host key and typing a passphrase.
-const LOGIN_WITHIN: Duration = Duration::from_secs(60);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum authentication attempts. Generous, because an SSH agent offers its keys one by one.
 const AUTH_ATTEMPTS_MAX: usize = 20;
 /// Maximum messages queued behind input that a command has not read. russh queues every window adjustment, and blocks
@@ -36,11 +36,11 @@ const QUEUED_MESSAGES_MAX: usize = 16_384;
 /// An idle client is probed this often, and dropped after three probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Timeout for delivering the disconnect reason to a client.
-const DISCONNECT_WITHIN: Duration = Duration::from_secs(1);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before also trying the next server.
-const NEXT_SERVER_AFTER: Duration = Duration::from_millis(250);
+const NEXT_SERVER_DELAY: Duration = Duration::from_millis(250);
 /// Time for a server to send its first byte.
-const GREETING_WITHIN: Duration = Duration::from_secs(5);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -137,7 +137,7 @@ impl Server {
         let supervise = async {
             let (login, handle) = tokio::select! {
                 Ok(logged_in) = login => logged_in,
-                _ = timeout(LOGIN_WITHIN, evicted) => return,
+                _ = timeout(LOGIN_TIMEOUT, evicted) => return,
             };
             let reason = login.ended().await;
             let disconnect = async {
@@ -148,7 +148,7 @@ impl Server {
                 );
                 std::future::pending::<()>().await;
             };
-            drop(timeout(DISCONNECT_WITHIN, disconnect).await);
+            drop(timeout(DISCONNECT_TIMEOUT, disconnect).await);
         };
         tokio::select! {
             ended = session => ended,
@@ -184,8 +184,8 @@ pub async fn connect(servers: Vec<(String, u16)>) -> io::Result<TcpStream> {
     let mut attempts = FuturesUnordered::new();
     for (server, position) in servers.into_iter().zip(0..) {
         attempts.push(async move {
-            sleep(NEXT_SERVER_AFTER * position).await;
-            timeout(GREETING_WITHIN, greet(server)).await?
+            sleep(NEXT_SERVER_DELAY * position).await;
+            timeout(GREETING_TIMEOUT, greet(server)).await?
         });
     }
     let mut outcome = Err(io::Error::other("no node serves SSH"));
