@@ -24,7 +24,7 @@ const CONNECTIONS: u32 = 64;
 const ROUNDS: u32 = 5;
 /// Connections and request interval of the latency test: 500 requests a second in total.
 const PACED: (u32, Duration) = (10, Duration::from_millis(20));
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Flags of `holdfast bench gateway`.
 #[derive(Debug, Clone, clap::Args)]
@@ -137,7 +137,7 @@ pub(super) async fn measure(program: &Path, flags: &GatewayFlags) -> Result<Valu
     let key = cluster.json(&["service", "key", "create", "bench"]).await?;
     // The responding node lists its own URL first, and node 0 has the instance's GPU model.
     let show = ["--address", &cluster.nodes()[0].address, "service", "show", "bench"];
-    let service = poll_until(&cluster, &show, "three gateways", WITHIN, |shown| {
+    let service = poll_until(&cluster, &show, "three gateways", TIMEOUT, |shown| {
         shown["urls"][2].is_string().then(|| shown.clone())
     })
     .await?;
@@ -261,7 +261,7 @@ async fn burst(cluster: &LocalCluster, target: &Target) -> Result<u64, BenchErro
         cluster,
         &["service", "show", "bench"],
         "a second instance",
-        WITHIN,
+        TIMEOUT,
         second,
     )
     .await?;

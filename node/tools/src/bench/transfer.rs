@@ -26,8 +26,8 @@ const SMALL_FILES: u64 = 5_000;
 /// The large file is treated as this many tensors, of which every twentieth changes.
 const TENSORS: u64 = 300;
 /// rsync options that match the durability of checkpoint replication.
-const DURABLY: &[&str] = &["-rt", "--fsync"];
-const WITHIN_S: f64 = 900.0;
+const FSYNC_ARGS: &[&str] = &["-rt", "--fsync"];
+const TIMEOUT_S: f64 = 900.0;
 
 pub(super) type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -115,7 +115,7 @@ pub(super) fn seconds_since(began_us: u64) -> f64 {
 async fn wait(what: &str, done: impl Fn() -> bool) -> Result<()> {
     let began_us = OsClock.boot_us();
     while !done() {
-        if seconds_since(began_us) > WITHIN_S {
+        if seconds_since(began_us) > TIMEOUT_S {
             return Err(format!("timed out waiting for {what}").into());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -219,7 +219,7 @@ async fn one(program: &Path, case: Case, mib: u64) -> Result<Figures> {
     let (seconds, cpu_s, transfer) = job.commit(1).await?;
     Ok(match case {
         Case::Large => {
-            let (rsync_s, tensor) = (data::rsync(&job.staged, DURABLY).await?, mib * MIB / TENSORS);
+            let (rsync_s, tensor) = (data::rsync(&job.staged, FSYNC_ARGS).await?, mib * MIB / TENSORS);
             data::fill(&large, 1, (0..TENSORS).step_by(20).map(|at| (at * tensor, tensor)))?;
             let (delta_s, _, delta) = job.commit(2).await?;
             let overhead = number(&delta, "quic_bytes")? / (tensor * TENSORS / 20) as f64;
@@ -234,7 +234,7 @@ async fn one(program: &Path, case: Case, mib: u64) -> Result<Figures> {
             ]
         }
         Case::Small => {
-            let rsync_s = data::rsync(&job.staged, DURABLY).await?;
+            let rsync_s = data::rsync(&job.staged, FSYNC_ARGS).await?;
             vec![
                 ("small_s", seconds),
                 ("small_rsync_s", rsync_s),

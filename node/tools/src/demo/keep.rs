@@ -23,7 +23,7 @@ const NODES: [[&str; 3]; 3] = [
 /// The node that fails once.
 const FAILING: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(60);
-const ARRIVAL_EVERY: Duration = Duration::from_secs(20);
+const ARRIVAL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Tenants are trusted, so that their jobs need no container runtime.
 const SETUP: [&str; 8] = [
@@ -134,7 +134,7 @@ async fn keep_busy(cluster: &mut LocalCluster, trainer: &str, printer: &Printer)
             printer.print(&format!("Skipped a job: {error}"));
         }
         if index >= 2 {
-            tokio::time::sleep(ARRIVAL_EVERY).await;
+            tokio::time::sleep(ARRIVAL_INTERVAL).await;
         }
     }
     Ok(())

@@ -228,7 +228,7 @@ impl<'a> Churn<'a> {
             }
         }
         self.reserve();
-        self.make_room();
+        self.migrate_for_queue_head();
     }
 
     fn try_start(&mut self, waiting: QueuedRequest) -> bool {

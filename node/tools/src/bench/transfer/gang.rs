@@ -8,7 +8,7 @@ use holdfast_base::env::OsClock;
 use holdfast_checkpoint::explicit::Declared;
 use procfs::process::Process;
 
-use super::{Figures, MIB, Result, WITHIN_S, data, seconds_since, wait};
+use super::{Figures, MIB, Result, TIMEOUT_S, data, seconds_since, wait};
 use crate::demo::poll_until;
 use crate::local::{LocalCluster, LocalSpec};
 
@@ -34,7 +34,7 @@ pub(super) async fn failover(program: &Path, mib: u64) -> Result<Figures> {
         &cluster,
         &["nodes"],
         "all nodes ready",
-        Duration::from_secs_f64(WITHIN_S),
+        Duration::from_secs_f64(TIMEOUT_S),
         |nodes| {
             let nodes = nodes["nodes"].as_array()?.iter();
             let voters = nodes.clone().filter(|node| node["voter"] == true).count();

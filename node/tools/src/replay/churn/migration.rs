@@ -25,7 +25,7 @@ const INTERVAL_US: u64 = us(1);
 
 impl Churn<'_> {
     /// Migrates requests so that the head of the queue can start, if the gain justifies the cost.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn migrate_for_queue_head(&mut self) {
         let Some(reservation) = self.reservation.filter(|_| self.now_us >= self.next_migration_us) else {
             return;
         };
