@@ -76,7 +76,7 @@ impl Daemon for RealDaemon {
             Origin::Join(address, token) => join::join(&config, address, token)?,
             Origin::Existing => bootstrap::resume(&config)?,
         };
-        disk::make_room(setup.data_dir.root());
+        disk::release_reserves_if_full(setup.data_dir.root());
         raft_directory::place(&setup.config, setup.file.node)?;
         setup.save_settings()?;
         Ok(StartupSummary {

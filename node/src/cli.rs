@@ -444,7 +444,7 @@ fn execute(invocation: Invocation, daemon: &dyn Daemon, console: &mut Console<'_
         Command::Bench(_) | Command::Chaos(_) if named.is_some() => Err(CliError::Usage(
             "set HOLDFAST_CONTEXT instead of --context for this command".to_owned(),
         )),
-        other => context::within(named, console, |console| {
+        other => context::with_context(named, console, |console| {
             amount::check_currencies(&invocation.parser, &matches, console)?;
             verb::run(invocation.spelling, other, &matches, daemon, console)
         }),

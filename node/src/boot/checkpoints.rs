@@ -28,7 +28,7 @@ use openraft_rt_tokio::TokioRuntime;
 use super::bootstrap::NodeSetup;
 
 /// Bandwidth limit for the transfer protocol used before cluster version 10, which has no backoff.
-const OLDER_BYTES_PER_S: u64 = 1 << 30;
+const LEGACY_BYTES_PER_S: u64 = 1 << 30;
 
 /// The directory of the tenants' chunk stores.
 pub(super) fn chunk_stores(data: &DataDir) -> PathBuf {
@@ -50,7 +50,7 @@ pub(super) fn start(
         store.clone(),
         transport.clone(),
         clock.clone(),
-        OLDER_BYTES_PER_S,
+        LEGACY_BYTES_PER_S,
     );
     let replica = Arc::new(Replica::new(shared.me, shared.state.clone(), shared.propose.clone()));
     tokio::spawn(RunTransfers::collect_garbage(replicator.clone(), replica.clone()));

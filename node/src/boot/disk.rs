@@ -56,14 +56,14 @@ pub(super) fn release_reserve(directory: &Path) {
 }
 
 /// Releases the reserve of each disk that is full. Call it before writing anything.
-pub(super) fn make_room(data: &Path) {
-    make_room_in(data);
+pub(super) fn release_reserves_if_full(data: &Path) {
+    release_reserve_if_full_in(data);
     if let Some(log) = log_disk(data) {
-        tracing::warn_span!("raft_log", directory = ?log).in_scope(|| make_room_in(&log));
+        tracing::warn_span!("raft_log", directory = ?log).in_scope(|| release_reserve_if_full_in(&log));
     }
 }
 
-fn make_room_in(data: &Path) {
+fn release_reserve_if_full_in(data: &Path) {
     if free_inodes(data).is_some_and(|free| free < RESERVE_INODES) {
         let released = fs::remove_dir_all(inode_reserve(data)).is_ok();
         tracing::warn!(released, "disk is out of inodes, or nearly; delete some files now");
@@ -169,7 +169,7 @@ mod tests {
             assert_eq!(made.len(), RESERVE_BYTES);
         }
         create_reserve(data.path(), RESERVE_BYTES);
-        make_room(data.path());
+        release_reserves_if_full(data.path());
         assert_eq!(directory_bytes(data.path()) % RESERVE_BYTES, 0);
     }
 }

@@ -14,7 +14,7 @@ const EPOCH_MS: u64 = 1_735_689_600_000;
 /// Room for 100,000 entries a second. Indexes have 13 digits until 2028, and stay below 2^53 for 2,800 years.
 const INDEXES_PER_MS: u64 = 100;
 /// Minimum index gap if the clock is wrong: a day at that rate.
-const BLIND_STEP: u64 = 86_400_000 * INDEXES_PER_MS;
+const FALLBACK_INDEX_GAP: u64 = 86_400_000 * INDEXES_PER_MS;
 /// Half of the largest integer that a JSON number holds exactly; only a broken clock reaches this limit.
 const INDEX_MAX: u64 = 1 << 52;
 
@@ -26,7 +26,7 @@ fn restart_index(last: u64, wall_ms: u64) -> u64 {
     }
     // The clock is wrong now, or was wrong at an earlier restore. Even a wrong clock advances, so repeated restores
     // still get different indexes.
-    last + BLIND_STEP + wall_ms.wrapping_mul(INDEXES_PER_MS) % BLIND_STEP
+    last + FALLBACK_INDEX_GAP + wall_ms.wrapping_mul(INDEXES_PER_MS) % FALLBACK_INDEX_GAP
 }
 
 /// Writes `state` as the snapshot that node `me` starts from, beyond every index issued so far.
@@ -73,7 +73,10 @@ mod tests {
         let last = restart_index(0, NOW_MS);
         for wall_ms in [0, EPOCH_MS, NOW_MS - 1, u64::MAX] {
             let index = restart_index(last, wall_ms);
-            assert!((last + BLIND_STEP..1 << 53).contains(&index), "{wall_ms}: {index}");
+            assert!(
+                (last + FALLBACK_INDEX_GAP..1 << 53).contains(&index),
+                "{wall_ms}: {index}"
+            );
         }
         assert_ne!(restart_index(last, 0), restart_index(last, 1_000));
     }

@@ -40,7 +40,7 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
     if let Some(url) = &setup.config.proxy {
         holdfast_net::egress::proxy::Proxy::configure(url, &setup.config.no_proxy);
     }
-    super::disk::make_room(setup.data_dir.root());
+    super::disk::release_reserves_if_full(setup.data_dir.root());
     let _log_lock = super::raft_directory::place(&setup.config, setup.file.node)?;
     crate::cli::systemd::require_raft_mount(super::raft_directory::external(setup.data_dir.root()).as_deref());
     if let Err(error) = holdfast_executor::priority::protect_daemon() {

@@ -51,7 +51,7 @@ pub(super) fn recover(config: &Config, dry_run: bool) -> Result<Recovery, Daemon
             file.node
         )));
     }
-    disk::make_room(data_dir.root());
+    disk::release_reserves_if_full(data_dir.root());
     let _log_lock = super::raft_directory::claim(data_dir.root())?;
     super::block_on(recover_in(&data_dir, &file, dry_run))?
 }

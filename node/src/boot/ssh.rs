@@ -18,7 +18,7 @@ use crate::config::MAIN_PORT;
 
 const SSH_PORT: u16 = 7_422;
 /// A node gets the CA key when it becomes a voter, which may be at any time.
-const KEY_CHECK_EVERY: Duration = Duration::from_secs(1);
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Never fails: without a listener, the node's leases are reachable through other nodes.
 pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, api: &Api) {
@@ -46,7 +46,7 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, api: 
                 server.set_host_key(key);
             }
             host.send_if_modified(|host| host.ssh.replace(report.clone()) != host.ssh);
-            tokio::time::sleep(aligned(KEY_CHECK_EVERY)).await;
+            tokio::time::sleep(aligned(KEY_CHECK_INTERVAL)).await;
         }
     });
 }

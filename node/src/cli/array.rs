@@ -15,7 +15,7 @@ use holdfast_proto::id::LeaseId;
 
 use super::error::CliError;
 use super::lease_ref::LeaseRef;
-use super::page::grouped;
+use super::page::format_thousands;
 
 /// Poll interval while waiting for a lease or task.
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -134,8 +134,12 @@ pub(super) async fn retry_during_outage<T, F: Future<Output = Result<T, CliError
 }
 
 /// Such as `1,000 tasks`.
-pub(super) fn counted(tasks: u32) -> String {
-    format!("{} task{}", grouped(tasks.into()), if tasks == 1 { "" } else { "s" })
+pub(super) fn format_task_count(tasks: u32) -> String {
+    format!(
+        "{} task{}",
+        format_thousands(tasks.into()),
+        if tasks == 1 { "" } else { "s" }
+    )
 }
 
 /// Such as `3 of 10 succeeded, 1 failed, 6 running`.
@@ -148,14 +152,14 @@ pub(super) fn counts(progress: &ArrayProgress) -> String {
     ];
     let mut text = format!(
         "{} of {} succeeded",
-        grouped(progress.succeeded.into()),
-        grouped(progress.tasks.into())
+        format_thousands(progress.succeeded.into()),
+        format_thousands(progress.tasks.into())
     );
     text.extend(
         others
             .iter()
             .filter(|(count, _)| *count > 0)
-            .map(|(count, word)| format!(", {} {word}", grouped((*count).into()))),
+            .map(|(count, word)| format!(", {} {word}", format_thousands((*count).into()))),
     );
     text
 }

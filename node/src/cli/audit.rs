@@ -43,7 +43,7 @@ pub(super) async fn audit(args: AuditArgs, client: &Client, console: &mut Consol
                 render::timestamp(entry.event.time_ms, &console.zone),
                 actor.and_then(name).unwrap_or_default(),
                 actor.map(|actor| actor.token.to_string()).unwrap_or_default(),
-                sentence(entry, &labels),
+                describe_entry(entry, &labels),
             ]
         });
         render::table(console.width, &["time", "actor", "token", "event"], rows)
@@ -62,7 +62,7 @@ fn name(actor: &Actor) -> Option<String> {
     })
 }
 
-fn sentence(entry: &LogEntry, labels: &Labels) -> String {
+fn describe_entry(entry: &LogEntry, labels: &Labels) -> String {
     let event = &entry.event.data;
     match event.lease() {
         _ if entry.sign_in => "signed in".to_owned(),

@@ -56,7 +56,7 @@ pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) ->
         && !console.json
         && let Some(tasks) = super::array::lookup(lease, client).await?.and_then(|view| view.array)
     {
-        let count = super::array::counted(tasks.progress.tasks);
+        let count = super::array::format_task_count(tasks.progress.tasks);
         console.note(&format!("the sum of {count}; --task INDEX shows the lines of one"));
     }
     console.show(&bill, |console, full| {

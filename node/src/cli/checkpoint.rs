@@ -17,7 +17,7 @@ use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
-use super::copy::{name_differing, read_report};
+use super::copy::{read_report, warn_of_conflicts};
 use super::error::{CliError, code};
 use super::interrupt::interrupted;
 use super::render;
@@ -212,7 +212,7 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
     let mut done =
         json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });
     if let Some(report) = report.filter(|report| report.differing_count > 0) {
-        name_differing(
+        warn_of_conflicts(
             &report,
             &format!("the version that rank {} resumes with", args.rank),
             console,

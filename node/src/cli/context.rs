@@ -56,7 +56,7 @@ pub(super) fn flag() -> Arg {
 
 /// Runs `command` in the context named by `--context`, ignoring environment variables that may point to another
 /// cluster.
-pub(super) fn within<T>(
+pub(super) fn with_context<T>(
     name: Option<&str>,
     console: &mut Console<'_>,
     command: impl FnOnce(&mut Console<'_>) -> T,

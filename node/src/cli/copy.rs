@@ -176,7 +176,7 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
                 Remote::Lease(lease) => {
                     let report = download(lease, *rank, path, destination, client, console).await?;
                     if report.is_none() && rank.is_none() {
-                        name_other_ranks(lease, client, console).await;
+                        warn_of_skipped_ranks(lease, client, console).await;
                     }
                     Ok(report)
                 }
@@ -214,7 +214,7 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
         code = interrupts.next() => return Err(interrupted(code, "the copy is incomplete; no file was left half written")),
     };
     if let Some(report) = report {
-        name_differing(&report, "the lowest rank's version", console);
+        warn_of_conflicts(&report, "the lowest rank's version", console);
         if report.incomplete {
             let message = format!("the copy is incomplete; {}", report.missing.join("; "));
             return Err(CliError::Interrupted {
@@ -228,7 +228,7 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
     console.show(&done, |_, _| String::new())
 }
 
-pub(super) fn name_differing(report: &CopyReport, taken: &str, console: &mut Console<'_>) {
+pub(super) fn warn_of_conflicts(report: &CopyReport, taken: &str, console: &mut Console<'_>) {
     let named = &report.differing[..report.differing.len().min(NAMED_MAX)];
     let more = match report.differing_count.saturating_sub(named.len()) {
         0 => String::new(),
@@ -250,7 +250,7 @@ pub(super) fn read_report(rest: impl Read) -> io::Result<Option<CopyReport>> {
 }
 
 /// Warns that only rank 0 was copied: below cluster version 19, the files of a gang are not merged.
-async fn name_other_ranks(lease: LeaseId, client: &Client, console: &mut Console<'_>) {
+async fn warn_of_skipped_ranks(lease: LeaseId, client: &Client, console: &mut Console<'_>) {
     let found = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await;
     let nodes = found.ok().map_or(0, |found| found.body.members.len());
     if nodes > 1 {

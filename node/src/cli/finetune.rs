@@ -171,7 +171,7 @@ impl FinetuneArgs {
             .map_err(CliError::Usage)?;
         let is_one_node = self.lease.shape.nodes.is_none_or(|nodes| nodes == 1);
         let can_spread = |choice: &Choice<'_>| choice.nodes() == 1 && is_one_node;
-        choices.retain(|choice| is_whole(choice.case) || can_spread(choice));
+        choices.retain(|choice| fits_one_gpu(choice.case) || can_spread(choice));
         let choice = market::first_allowed(choices, &self.lease, client).await?;
         let choice = choice.ok_or_else(|| {
             CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit MODEL --task lora`".to_owned())
@@ -183,7 +183,7 @@ impl FinetuneArgs {
             _ => None,
         };
         // If the model's size is unknown, spread it over the GPUs, which works for any size.
-        let spreads = !is_whole(choice.case) || (found.architecture.basis == Basis::Unknown && can_spread(&choice));
+        let spreads = !fits_one_gpu(choice.case) || (found.architecture.basis == Basis::Unknown && can_spread(&choice));
         let settings = [
             ("MODEL", Some(name)),
             ("BASE_MODEL", base),
@@ -209,7 +209,7 @@ impl FinetuneArgs {
 }
 
 /// Whether one GPU holds the whole model.
-fn is_whole(mut case: Case<'_>) -> bool {
+fn fits_one_gpu(mut case: Case<'_>) -> bool {
     case.layout = Layout::SINGLE;
     case.estimate().verdict != Verdict::No
 }

@@ -237,7 +237,7 @@ fn rewrite(parser: &Command, arguments: &mut Vec<OsString>) -> Result<Option<&'s
 
 /// Parses a command line. A request for help is returned as [`CliError::Help`].
 pub(super) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation, CliError> {
-    model::respell_context(&mut arguments);
+    model::rewrite_context_flag(&mut arguments);
     let mut parser = parser();
     let prefix = Prefix::of(&parser, &arguments);
     accept_standard_verb(&prefix, &mut arguments);

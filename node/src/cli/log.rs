@@ -24,7 +24,7 @@ use super::lease_ref::{self, LeaseRef, LeaseTarget};
 use super::terminal::Console;
 
 /// How long one rank's partial line holds back the live output of the others.
-const HOLD: Duration = Duration::from_millis(500);
+const PARTIAL_LINE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A piece of a line this large is bulk data rather than a progress update.
 const BULK_BYTES: usize = 32 * 1_024;
 
@@ -207,7 +207,7 @@ impl Printer {
         self.write(&merged, console)?;
         // A long line that is still in transit is no reason to break it.
         if self.merge.blocker() != blocker || merged.len() >= BULK_BYTES {
-            self.hold = self.merge.blocker().map(|_| Box::pin(sleep(HOLD)));
+            self.hold = self.merge.blocker().map(|_| Box::pin(sleep(PARTIAL_LINE_TIMEOUT)));
         }
         Ok(())
     }

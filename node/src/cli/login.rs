@@ -58,12 +58,12 @@ fn block_on(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliE
 /// Signs in. A context that `--context` names becomes the current one.
 pub(super) fn login(args: &LoginArgs, named: Option<&str>, console: &mut Console<'_>) -> Result<(), CliError> {
     if args.print_invitation {
-        return context::within(named, console, |console| block_on(print_invitation(console)));
+        return context::with_context(named, console, |console| block_on(print_invitation(console)));
     }
     let contexts = Contexts::locate(console.env)?;
     let name = named.map_or_else(|| contexts.selected(console.env), |name| Ok(name.to_owned()))?;
     let mut credentials = match (args.sso || args.tenant.is_some()) && args.invitation.is_empty() {
-        true => context::within(named, console, |console| console.credentials())?,
+        true => context::with_context(named, console, |console| console.credentials())?,
         false => accept(read_invitation(&args.invitation, console)?, console)?,
     };
     credentials

@@ -70,7 +70,7 @@ pub(super) fn tokens(text: &str) -> Result<u32, String> {
 
 /// In commands that size a model, rewrites `--context NUMBER` to `--context-length`, so that it is not parsed as the
 /// global flag that selects a cluster.
-pub(super) fn respell_context(arguments: &mut [OsString]) {
+pub(super) fn rewrite_context_flag(arguments: &mut [OsString]) {
     let words: Vec<String> = arguments
         .iter()
         .map(|word| word.to_string_lossy().into_owned())
@@ -402,7 +402,7 @@ mod tests {
             ("service list --context 2", "service list --context 2"),
         ] {
             let mut words: Vec<OsString> = typed.split(' ').map(Into::into).collect();
-            respell_context(&mut words);
+            rewrite_context_flag(&mut words);
             assert_eq!(words.join(" ".as_ref()), meant);
         }
     }

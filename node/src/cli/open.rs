@@ -86,7 +86,7 @@ pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<
     let Some(ticket) = ticket.filter(|_| args.local_port.is_none()) else {
         let current = Cell::new(lease);
         let connect = async |stream| {
-            let carried = carry(stream, current.get(), port, client).await;
+            let carried = tunnel(stream, current.get(), port, client).await;
             if !matches!(carried, Ok(()) | Err(CliError::Io(_))) {
                 // Each start of a workspace is another lease.
                 current.set(args.lease.find_workspace_first(client).await.unwrap_or(current.get()));
@@ -139,6 +139,6 @@ pub(super) async fn serve(
     }
 }
 
-pub(super) async fn carry(stream: DuplexStream, lease: LeaseId, port: u16, client: &Client) -> Result<(), CliError> {
+pub(super) async fn tunnel(stream: DuplexStream, lease: LeaseId, port: u16, client: &Client) -> Result<(), CliError> {
     port::splice(stream, client.connect(lease, 0, Control::Port(port)).await?).await
 }

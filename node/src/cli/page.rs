@@ -98,7 +98,7 @@ pub(super) fn report_rest<T>(console: &mut Console<'_>, page: &Page<T>, shown: u
         .filter(|total| *total > shown as u64 || page.total_is_partial)
     {
         let bound = if page.total_is_partial { "at least " } else { "" };
-        let (shown, total) = (grouped(shown as u64), grouped(total));
+        let (shown, total) = (format_thousands(shown as u64), format_thousands(total));
         console.note(&format!(
             "{shown} of {bound}{total} {noun}; `--limit all` lists the rest"
         ));
@@ -106,9 +106,9 @@ pub(super) fn report_rest<T>(console: &mut Console<'_>, page: &Page<T>, shown: u
 }
 
 /// A number with thousands separators.
-pub(super) fn grouped(number: u64) -> String {
+pub(super) fn format_thousands(number: u64) -> String {
     match number {
         ..1_000 => number.to_string(),
-        _ => format!("{},{:03}", grouped(number / 1_000), number % 1_000),
+        _ => format!("{},{:03}", format_thousands(number / 1_000), number % 1_000),
     }
 }

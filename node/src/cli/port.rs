@@ -100,7 +100,7 @@ async fn listen(lease: LeaseId, args: &PortArgs, client: &Client, console: &mut 
     let (mut accepted, mut open) = (select_all(listeners), FuturesUnordered::new());
     loop {
         tokio::select! {
-            Some((socket, port)) = accepted.next() => open.push(carry(socket.map_err(CliError::Io)?.0, lease, args.rank, port, client)),
+            Some((socket, port)) = accepted.next() => open.push(tunnel(socket.map_err(CliError::Io)?.0, lease, args.rank, port, client)),
             Some(carried) = open.next() => match carried {
                 Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status < 500) => return Err(error.into()),
                 // A browser drops connections all the time.
@@ -111,7 +111,7 @@ async fn listen(lease: LeaseId, args: &PortArgs, client: &Client, console: &mut 
     }
 }
 
-async fn carry(socket: TcpStream, lease: LeaseId, rank: u32, port: u16, client: &Client) -> Result<(), CliError> {
+async fn tunnel(socket: TcpStream, lease: LeaseId, rank: u32, port: u16, client: &Client) -> Result<(), CliError> {
     socket.set_nodelay(true).map_err(CliError::Io)?;
     let connection = connect(client, lease, rank, Control::Port(port), |_| {}).await?;
     splice(socket, connection).await

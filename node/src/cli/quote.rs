@@ -277,7 +277,7 @@ pub(super) fn priced(quote: &Quote, request: &LeaseOrder) -> Vec<String> {
 
 /// As [`priced`], for the tasks of an array.
 pub(super) fn priced_tasks(quote: &Quote, tasks: u32, devices: u32, length: Span) -> Vec<String> {
-    let (currency, tasks) = (&quote.currency, super::array::counted(tasks));
+    let (currency, tasks) = (&quote.currency, super::array::format_task_count(tasks));
     let mut lines = Vec::from_iter(quote.offers.iter().map(|offer| {
         let shape = match devices {
             0 => "without a GPU".to_owned(),

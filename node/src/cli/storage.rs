@@ -72,7 +72,7 @@ pub(super) async fn storage(
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
     match command {
-        StorageCommand::Show(of) => console.show(&client.get::<StorageView>(&of.path("")).await?.body, shown),
+        StorageCommand::Show(of) => console.show(&client.get::<StorageView>(&of.path("")).await?.body, format_storage),
         StorageCommand::Delete(args) => delete(args, client, console).await,
     }
 }
@@ -81,7 +81,7 @@ fn names(nodes: &[Name]) -> String {
     nodes.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
 }
 
-fn shown(console: &Console<'_>, view: &StorageView) -> String {
+fn format_storage(console: &Console<'_>, view: &StorageView) -> String {
     let quota = view
         .quota_bytes
         .map_or("; no quota".to_owned(), |quota| format!(" of {}", size(quota)));

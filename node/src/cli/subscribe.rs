@@ -30,7 +30,7 @@ use super::terminal::Console;
 /// Events per page.
 const PAGE: usize = 1_000;
 /// Minimum interval between acknowledgements, because each costs a Raft log entry.
-const ACKNOWLEDGE_EVERY: Duration = Duration::from_secs(1);
+const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// The cursor is acknowledged after this many log entries without a matching event, so that it stays ahead of
 /// compaction, which removes far more at once.
 const SKIPPED_ENTRIES_MAX: u64 = 4_096;
@@ -318,7 +318,7 @@ impl<'a> Acks<'a> {
         });
         let (through, result) = in_flight.await;
         self.in_flight = None;
-        self.throttle = Box::pin(sleep(ACKNOWLEDGE_EVERY));
+        self.throttle = Box::pin(sleep(ACK_INTERVAL));
         match result {
             Ok(()) => self.acknowledged = self.acknowledged.max(through),
             // Another reader of this subscription is ahead.

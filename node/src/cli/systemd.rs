@@ -29,8 +29,8 @@ const RAFT_DROP_IN: &str = "/etc/systemd/system/holdfast.service.d/20-raft.conf"
 /// The service's configuration, if it exists and `--config` names no other.
 const CONFIG: &str = "/etc/holdfast/holdfast.toml";
 /// Longer than a new node waits to be registered.
-const READY_WITHIN_MS: u64 = 150_000;
-const POLL_EVERY: Duration = Duration::from_millis(250);
+const READY_TIMEOUT_MS: u64 = 150_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Prepares the node that `origin` finds for the data directory, starts the service and waits until it serves.
 pub(super) fn install<'a>(
@@ -184,7 +184,7 @@ fn client(credentials: Credentials, address: &str, console: &Console<'_>) -> Res
     let (clock, entropy) = (console.clock.clone(), console.entropy.clone());
     let (tls, bearer) = (credentials.tls()?, credentials.bearer.as_ref());
     let client = Client::new(vec![address.to_owned()], tls, bearer, clock, entropy)?;
-    Ok(client.without_discovery().with_timeout(POLL_EVERY))
+    Ok(client.without_discovery().with_timeout(POLL_INTERVAL))
 }
 
 /// Waits for the service. Returns the join command of a new cluster.
@@ -204,7 +204,7 @@ async fn wait_ready(client: &Client, origin: Origin<'_>, founds: bool) -> Result
         };
         let Err(error) = ready else { return Ok(ready?) };
         let restarted = systemctl(&["show", "--value", "--property=NRestarts", SERVICE])?.trim() != "0";
-        if restarted || OsClock.boot_ms() - began > READY_WITHIN_MS {
+        if restarted || OsClock.boot_ms() - began > READY_TIMEOUT_MS {
             let log = Command::new("journalctl")
                 .args(["-u", SERVICE, "-t", "holdfast", "-n1", "-o", "cat"])
                 .output();
@@ -216,7 +216,7 @@ async fn wait_ready(client: &Client, origin: Origin<'_>, founds: bool) -> Result
             let reason = format!("{SERVICE} is installed but does not serve: {why}; see `journalctl -u holdfast`");
             return Err(failure(code::FAILED, reason));
         }
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -175,7 +175,9 @@ pub(super) fn tco(args: &TcoArgs, console: &mut Console<'_>) -> Result<(), CliEr
         owning,
         renting,
     };
-    console.show(&report, |console, report| table(console, report) + &assumed(report))
+    console.show(&report, |console, report| {
+        table(console, report) + &format_assumptions(report)
+    })
 }
 
 /// Returns `None` if the catalog is to be used instead.
@@ -327,7 +329,7 @@ fn table(console: &Console<'_>, report: &Report) -> String {
     )
 }
 
-fn assumed(report: &Report) -> String {
+fn format_assumptions(report: &Report) -> String {
     let (assumed, price) = (&report.assumptions, |micros| money(micros, &report.rates.currency));
     let rows = [
         ("--years", assumed.years.to_string()),

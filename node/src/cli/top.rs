@@ -27,7 +27,7 @@ use super::terminal::Console;
 /// Time from one response to the next request.
 const REFRESH: Duration = Duration::from_secs(2);
 /// A refresh that takes longer is reported on the screen, and tried again.
-const FETCH_WITHIN: Duration = Duration::from_secs(8);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) async fn top(client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     let snapshot = Snapshot::fetch(client).await?;
@@ -71,7 +71,7 @@ async fn watch(
     std::thread::spawn(move || while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {});
     let mut refreshes = pin!(futures_util::stream::repeat(()).then(|()| async {
         tokio::time::sleep(REFRESH).await;
-        tokio::time::timeout(FETCH_WITHIN, Snapshot::fetch(client)).await
+        tokio::time::timeout(FETCH_TIMEOUT, Snapshot::fetch(client)).await
     }));
     loop {
         terminal.draw(|frame| screen.draw(frame)).map_err(CliError::Io)?;

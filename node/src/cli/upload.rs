@@ -27,7 +27,7 @@ use super::render;
 use super::terminal::Console;
 
 /// The file and offset of each chunk.
-type Places<'a> = BTreeMap<Chunk, (&'a Path, u64)>;
+type ChunkLocations<'a> = BTreeMap<Chunk, (&'a Path, u64)>;
 
 const IGNORE_FILE: &str = ".holdfastignore";
 /// Bytes in one request: enough to amortize its fsync, and few enough for a slow uplink to send them in time.
@@ -142,7 +142,7 @@ impl Upload {
     }
 
     /// Hashes the files. Returns the file list to send to the node, and the local position of each chunk.
-    fn hash(&self, console: &mut Console<'_>) -> Result<(UploadOrder, Places<'_>), CliError> {
+    fn hash(&self, console: &mut Console<'_>) -> Result<(UploadOrder, ChunkLocations<'_>), CliError> {
         let (mut order, mut places, mut data) = (UploadOrder::default(), BTreeMap::new(), Vec::new());
         let (total, mut done) = (self.bytes() / CHUNK_BYTES as u64, 0);
         for (local, entry) in &self.files {

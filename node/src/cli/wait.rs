@@ -25,9 +25,9 @@ use super::{attach, render};
 /// The exit code of timeout(1).
 const TIMED_OUT: u8 = 124;
 /// How long requests may outlast `--timeout`.
-const OVERTIME_MS: u64 = 3_000;
+const GRACE_MS: u64 = 3_000;
 /// Without a terminal, a changed status is printed at each tenth of the tasks, or after this long.
-const LINE_EVERY_MS: u64 = 30_000;
+const STATUS_INTERVAL_MS: u64 = 30_000;
 const BAR_CELLS: usize = 20;
 
 const HELP: &str = "\
@@ -67,7 +67,7 @@ pub(super) async fn wait(args: WaitArgs, client: &Client, console: &mut Console<
         Ok(failure.unwrap_or(code::DONE))
     };
     let result = tokio::select! {
-        ended = timeout(Duration::from_millis(limit_ms.saturating_add(OVERTIME_MS)), all) => ended.unwrap_or_else(|_| Err(timed_out("the cluster"))),
+        ended = timeout(Duration::from_millis(limit_ms.saturating_add(GRACE_MS)), all) => ended.unwrap_or_else(|_| Err(timed_out("the cluster"))),
         exit_code = interrupts.next() => Err(interrupted(exit_code, "stopped waiting; nothing was released")),
     };
     watch.clear(console);
@@ -273,7 +273,7 @@ impl Watch {
                 .err
                 .write_all(line.as_bytes())
                 .and_then(|()| console.err.flush());
-        } else if is_due || now_ms >= self.printed.1 + LINE_EVERY_MS {
+        } else if is_due || now_ms >= self.printed.1 + STATUS_INTERVAL_MS {
             console.note(&text);
         } else {
             return;

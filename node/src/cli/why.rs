@@ -111,7 +111,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
         lines.extend(array::show::failures(view, &array::failed(lease, client).await?, client).await);
         return console.print(&String::from_iter(lines.iter().map(|line| render::plain(line) + "\n")));
     }
-    if let Some(text) = shown.and_then(|shown| impending(console, &shown)) {
+    if let Some(text) = shown.and_then(|shown| disruption_notice(console, &shown)) {
         return console.print(&format!("now: {text}\n"));
     }
     // Only a queued lease has a preview, and older nodes lack the endpoint, so errors are ignored.
@@ -122,7 +122,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
 }
 
 /// Describes the stop or the failover that a live lease is heading for.
-fn impending(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<String> {
+fn disruption_notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<String> {
     let lease = &shown.lease;
     let notice = show::notice(console, shown).filter(|_| lease.end_reason.is_none());
     let wait = lease.failover_at_ms.and(lease.waits_because.as_ref());

@@ -103,7 +103,7 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
         ("rate", format!("{} per hour", money(account.micros_per_hour, currency))),
         ("lasts", lasts(account.lasts_ms)),
         ("limits", if account.limits.is_empty() { "none" } else { "" }.to_owned()),
-        ("warning", obstacle(account).unwrap_or_default()),
+        ("warning", blocked_reason(account).unwrap_or_default()),
     ]);
     if account.limits.is_empty() {
         return text;
@@ -159,7 +159,7 @@ pub(super) fn balances(account: &AccountView) -> String {
 }
 
 /// Why the tenant cannot run workloads, if it cannot.
-pub(super) fn obstacle(account: &AccountView) -> Option<String> {
+pub(super) fn blocked_reason(account: &AccountView) -> Option<String> {
     let blocks = |limit: &&SpendLimitView| {
         limit.stop && limit.project.is_none() && limit.user.is_none() && limit.level == Level::Exhausted
     };

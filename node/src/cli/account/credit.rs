@@ -149,7 +149,7 @@ async fn report(
         && let Ok(account) = client.get::<AccountView>(&tenant.path("account")).await
     {
         text += &format!("; balance {}", balance::balances(&account.body));
-        text.extend(balance::obstacle(&account.body).map(|obstacle| format!("\n{obstacle}")));
+        text.extend(balance::blocked_reason(&account.body).map(|obstacle| format!("\n{obstacle}")));
     }
     console.show(done, |_, _| text)
 }

@@ -125,7 +125,7 @@ fn grid(tasks: &[TaskView], has_more: bool) -> String {
         text += &format!("{:>width$}  {}\n", row[0].index, tens.join(" "));
     }
     text += "# succeeded  F failed  - cancelled  > running  . waiting";
-    text.extend(has_more.then(|| format!("  (the first {})", super::counted(tasks.len() as u32))));
+    text.extend(has_more.then(|| format!("  (the first {})", super::format_task_count(tasks.len() as u32))));
     text + "\n"
 }
 
@@ -181,7 +181,7 @@ pub(in crate::cli) async fn failures(view: &LeaseView, failed: &[TaskView], clie
             .first()
             .map(|task| format!("`holdfast logs {id}_{}` prints a task's output", task.index)),
     );
-    let left = super::counted(progress.tasks - progress.succeeded);
+    let left = super::format_task_count(progress.tasks - progress.succeeded);
     match (view.end_reason, view.cap_micros) {
         _ if progress.succeeded == progress.tasks => {}
         (Some(EndReason::Capped), Some(cap)) => lines.push(format!(

@@ -26,7 +26,7 @@ use crate::cli::terminal::Console;
 use crate::cli::volume::Target;
 
 const FRAME_BYTES: usize = 256 << 10;
-const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A volume or a workspace.
 pub(super) struct StoredVolume {
@@ -170,7 +170,7 @@ impl StoredVolume {
         });
         let progress = async {
             loop {
-                tokio::time::sleep(PROGRESS_EVERY).await;
+                tokio::time::sleep(PROGRESS_INTERVAL).await;
                 let done = sent.load(Relaxed).min(all);
                 let verb = if done < all { "Uploading" } else { "Replicating" };
                 console.progress(

@@ -12,7 +12,7 @@ use holdfast_job::tree::{Dir, top_name};
 use holdfast_proto::id::LeaseId;
 use serde_json::{Value, json};
 
-use super::{CopyArgs, files_url, name_differing, read_report, unpack};
+use super::{CopyArgs, files_url, read_report, unpack, warn_of_conflicts};
 use crate::cli::array::{self, named};
 use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
@@ -40,7 +40,7 @@ pub(super) async fn download(
             Ok(report) => {
                 copied += 1;
                 unfinished.extend((task.status != TaskStatus::Succeeded).then_some(task.index));
-                name_differing(
+                warn_of_conflicts(
                     &report,
                     &format!("the lowest rank's version in task {}", task.index),
                     console,
@@ -66,7 +66,7 @@ pub(super) async fn download(
     if let Some(cause) = cause {
         let message = format!(
             "copied {copied} of {}; the copy lacks {} ({cause})",
-            array::counted(count),
+            array::format_task_count(count),
             named(&mut missing)
         );
         return Err(interrupted(code::UNAVAILABLE, message));

@@ -18,7 +18,7 @@ use crate::cli::render;
 use crate::cli::terminal::Console;
 
 const PATH: &str = "/v1/maintenance";
-const POLL_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `holdfast maintenance`.
 #[derive(Debug, Subcommand)]
@@ -133,7 +133,7 @@ async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliErr
             Err(error) if error.problem().is_some_and(|problem| problem.status >= 500) => {}
             Err(error) => return Err(error.into()),
         }
-        if let Ok(exit_code) = tokio::time::timeout(POLL_EVERY, interrupts.next()).await {
+        if let Ok(exit_code) = tokio::time::timeout(POLL_INTERVAL, interrupts.next()).await {
             return Err(interrupted(
                 exit_code,
                 "maintenance continues; see `holdfast maintenance show` and `stop`",

@@ -31,7 +31,7 @@ pub(in crate::cli) fn from_offers(list: OfferList) -> Market {
     Market::of_cluster(list.currency, stocks.collect())
 }
 
-fn shaped(choice: &Choice<'_>, mut shape: ShapeArgs) -> ShapeArgs {
+fn shape_for(choice: &Choice<'_>, mut shape: ShapeArgs) -> ShapeArgs {
     let devices = &mut shape.place.devices;
     (devices.count, devices.models) = (choice.gpus(), vec![choice.stock.model.clone()]);
     shape.nodes = shape.nodes.or(Some(choice.nodes()));
@@ -47,7 +47,7 @@ pub(in crate::cli) async fn first_allowed<'a>(
     let mut rejection = None;
     for choice in choices {
         let preview = async {
-            let request = shaped(&choice, lease.shape.clone()).order(PREVIEW_MS, vec!["true".to_owned()])?;
+            let request = shape_for(&choice, lease.shape.clone()).order(PREVIEW_MS, vec!["true".to_owned()])?;
             Ok::<_, CliError>(client.query::<Preview>("/v1/previews", &request).await?)
         };
         match preview.await {
@@ -63,7 +63,7 @@ pub(in crate::cli) fn apply(choice: &Choice<'_>, lease: &mut LeaseArgs) -> Resul
     let estimate = choice.case.estimate();
     let (needed, usable) = (estimate.memory.total() / GIB, estimate.usable_bytes as f64 / GIB);
     let line = format!("{}: needs {needed:.1} of {usable:.1} GiB on each GPU", choice.devices());
-    lease.shape = shaped(choice, lease.shape.clone());
+    lease.shape = shape_for(choice, lease.shape.clone());
     let basis = choice.case.model.basis;
     if let Some(caveat) = basis.caveat() {
         let doubt = if estimate.verdict == Verdict::Fits {

@@ -44,7 +44,7 @@ fn bare_words(source: &str, value: &Spanned<Value<'_>>, found: &mut Vec<Range<us
     }
 }
 
-fn typed<'a>(source: &'a str, value: &'a Spanned<Value<'_>>) -> &'a str {
+fn source_text<'a>(source: &'a str, value: &'a Spanned<Value<'_>>) -> &'a str {
     match (value.get_ref(), &source[value.span()]) {
         (Value::String(text), written) if written.starts_with(['"', '\'']) => text,
         (_, written) => written,
@@ -53,8 +53,8 @@ fn typed<'a>(source: &'a str, value: &'a Spanned<Value<'_>>) -> &'a str {
 
 fn items<'a>(source: &'a str, value: &'a Spanned<Value<'_>>) -> Vec<&'a str> {
     match value.get_ref() {
-        Value::Array(items) => items.iter().map(|item| typed(source, item)).collect(),
-        _ => vec![typed(source, value)],
+        Value::Array(items) => items.iter().map(|item| source_text(source, item)).collect(),
+        _ => vec![source_text(source, value)],
     }
 }
 
@@ -89,7 +89,7 @@ fn axis(source: &str, name: &str, values: &Spanned<Value<'_>>) -> Result<String,
             Vec::from_iter(items(source, values).into_iter().map(quote)).join(",")
         }
         Value::Array(_) | Value::Table(_) => return Err(format!("{name} needs a list of values, such as [1, 2]")),
-        _ => typed(source, values).to_owned(),
+        _ => source_text(source, values).to_owned(),
     };
     Ok(format!("{name}={list}"))
 }

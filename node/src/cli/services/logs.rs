@@ -20,7 +20,7 @@ use super::super::terminal::Console;
 use super::Target;
 
 /// How often `--follow` looks for new instances.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Arguments of `holdfast service logs`.
 #[derive(Debug, Args)]
@@ -67,7 +67,7 @@ pub(super) async fn logs(args: LogsArgs, client: &Client, console: &mut Console<
         ..LogOptions::default()
     };
     let (mut interrupts, mut seen, mut streams) = (Interrupts::listen(), BTreeSet::new(), SelectAll::new());
-    let mut looks = tokio::time::interval(LOOK_EVERY);
+    let mut looks = tokio::time::interval(POLL_INTERVAL);
     for looked in 0.. {
         let is_looking = args.follow || looked == 0;
         if !is_looking && streams.is_empty() {

@@ -43,7 +43,7 @@ async fn serve(args: &OpenArgs, client: &Client, console: &mut Console<'_>) -> R
     instance(&args.target, client).await?;
     let connect = async |stream| {
         let (lease, port) = instance(&args.target, client).await?;
-        open::carry(stream, lease, port, client).await
+        open::tunnel(stream, lease, port, client).await
     };
     open::serve(args.local_port, args.no_open, connect, console).await
 }

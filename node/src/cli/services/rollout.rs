@@ -11,7 +11,7 @@ use crate::cli::error::{CliError, code};
 use crate::cli::interrupt::interrupted;
 use crate::cli::terminal::Console;
 
-const POLL_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Reports on the instances until the rollout is over, and prints the service's URL.
 pub(super) async fn follow(
@@ -62,7 +62,7 @@ pub(super) async fn follow(
             }
             return Ok(if has_failed { code::LEASE_ENDED } else { code::DONE });
         }
-        if let Ok(exit_code) = tokio::time::timeout(POLL_EVERY, interrupts.next()).await {
+        if let Ok(exit_code) = tokio::time::timeout(POLL_INTERVAL, interrupts.next()).await {
             return Err(interrupted(
                 exit_code,
                 format!("the rollout continues; see `holdfast service show {}`", view.name),

@@ -15,7 +15,7 @@ use holdfast_proto::tariff::{Price, Tariff};
 use serde::Serialize;
 use toml::de::{DeTable, DeValue};
 
-use super::settings::{is_none, price, printable, quoted, settings, share as parse_percent, within};
+use super::settings::{check_range, is_none, parse_percent, price, printable, quoted, settings};
 use crate::cli::amount::percent;
 use crate::cli::job::text::scalar;
 use crate::cli::{render, resource};
@@ -280,7 +280,8 @@ impl Terms {
             }
             ["commitments", months] => {
                 let months = months.parse().map_err(|_| "expected a number of months as the key")?;
-                let months = within(months, 1..=COMMITMENT_MONTHS_MAX).map_err(|why| format!("the months {why}"))?;
+                let months =
+                    check_range(months, 1..=COMMITMENT_MONTHS_MAX).map_err(|why| format!("the months {why}"))?;
                 policy.commitments.retain(|term| term.months != months);
                 if !is_none(text) {
                     let discount_ppm = parse_percent(text, 0..=WHOLE_PPM)?;

@@ -97,8 +97,10 @@ impl Setting<'_> {
                 let most = text.trim().parse().map_err(|_| "expected a number of leases")?;
                 *member = Some(most).filter(|most| *most != LEASES_DEFAULT);
             }
-            Self::Duration(member, range) => *member = span(text, range)?,
-            Self::LostWork(member) => *member = Some(span(text, Span(0)..=LOST_WORK_MAX)?).filter(|most| most.0 > 0),
+            Self::Duration(member, range) => *member = parse_duration(text, range)?,
+            Self::LostWork(member) => {
+                *member = Some(parse_duration(text, Span(0)..=LOST_WORK_MAX)?).filter(|most| most.0 > 0)
+            }
             Self::Retention(member) => *member = retention(text)?,
             Self::Percent(member) => *member = tax_rate(text)?,
             Self::Switch(member) => {
@@ -121,7 +123,7 @@ impl Setting<'_> {
                 let number = ["days", "day", "d"].iter().find_map(|unit| lower.strip_suffix(unit));
                 let days = number.unwrap_or(&lower).trim_start_matches("net").trim().parse();
                 let days = days.map_err(|_| "expected a number of days, or \"none\"")?;
-                *member = Some(within(days, 0..=DUE_DAYS_MAX)?);
+                *member = Some(check_range(days, 0..=DUE_DAYS_MAX)?);
             }
             Self::Quota(member) if is_unlimited(text) => *member = None,
             Self::Quota(member) => {
@@ -139,7 +141,7 @@ impl Setting<'_> {
                 *member = Some(amount(text, currency, CAP_MICROS_MAX)?).filter(|micros| *micros > 0)
             }
             Self::Objective(member) => {
-                *member = Some(share(text, 0..=WHOLE_PPM)?).filter(|ppm| *ppm != SLA_OBJECTIVE_PPM)
+                *member = Some(parse_percent(text, 0..=WHOLE_PPM)?).filter(|ppm| *ppm != SLA_OBJECTIVE_PPM)
             }
             Self::Zone(member) => *member = zone(text)?.iana_name().filter(|name| *name != "UTC").map(str::to_owned),
             Self::Locale(member) => *member = Some(language(text)?).filter(|chosen| *chosen != Language::En),
@@ -190,10 +192,10 @@ pub(super) fn is_none(text: &str) -> bool {
     text.trim().eq_ignore_ascii_case("none")
 }
 
-fn span(text: &str, range: RangeInclusive<Span>) -> Result<Span, String> {
+fn parse_duration(text: &str, range: RangeInclusive<Span>) -> Result<Span, String> {
     match text == "0" || is_none(text) {
-        true => within(Span(0), range),
-        false => within(duration::parse(unsigned(text)?)?, range),
+        true => check_range(Span(0), range),
+        false => check_range(duration::parse(reject_negative(text)?)?, range),
     }
 }
 
@@ -202,7 +204,7 @@ fn retention(text: &str) -> Result<Option<Span>, String> {
         return Ok(None);
     }
     // Require at least a day, although the API accepts less: "3m" may have been meant as months.
-    span(text, DAY..=*KEEP_UNPAID.end())
+    parse_duration(text, DAY..=*KEEP_UNPAID.end())
         .map(Some)
         .map_err(|error| format!("{error}; for example \"30d\" or \"forever\""))
 }
@@ -245,7 +247,7 @@ fn cpu_price(text: &str, currency: &str) -> Result<Option<u64>, String> {
 }
 
 fn amount(text: &str, currency: &str, most: u64) -> Result<u64, String> {
-    let money: Money = unsigned(text)?.parse()?;
+    let money: Money = reject_negative(text)?.parse()?;
     money.check(currency)?;
     match money.micros > most {
         true => Err(format!("must be at most {}", micros(most))),
@@ -253,16 +255,16 @@ fn amount(text: &str, currency: &str, most: u64) -> Result<u64, String> {
     }
 }
 
-pub(super) fn share(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
-    let share = Some(ppm(unsigned(text)?)?).filter(|share| range.contains(share));
+pub(super) fn parse_percent(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
+    let share = Some(ppm(reject_negative(text)?)?).filter(|share| range.contains(share));
     share.ok_or_else(|| format!("must be {} to {}", percent(*range.start()), percent(*range.end())))
 }
 
 pub(in crate::cli) fn tax_rate(text: &str) -> Result<u32, String> {
-    share(text, 0..=WHOLE_PPM)
+    parse_percent(text, 0..=WHOLE_PPM)
 }
 
-fn unsigned(text: &str) -> Result<&str, String> {
+fn reject_negative(text: &str) -> Result<&str, String> {
     let mut before_digits = text.chars().take_while(|letter| !letter.is_ascii_digit());
     match before_digits.any(|letter| "-−".contains(letter)) {
         true => Err("must not be negative".to_owned()),
@@ -270,7 +272,7 @@ fn unsigned(text: &str) -> Result<&str, String> {
     }
 }
 
-pub(super) fn within<T: PartialOrd + Display>(value: T, range: RangeInclusive<T>) -> Result<T, String> {
+pub(super) fn check_range<T: PartialOrd + Display>(value: T, range: RangeInclusive<T>) -> Result<T, String> {
     match range.contains(&value) {
         true => Ok(value),
         false => Err(format!("must be {} to {}", range.start(), range.end())),

@@ -18,19 +18,19 @@ fn writer(view: &VolumeView) -> Option<&LeaseView> {
 
 /// Returns the writing lease if it is placed. Checks the status, because a requeued lease still lists its last
 /// placement.
-fn placed(view: &VolumeView) -> Option<&LeaseView> {
+fn placed_writer(view: &VolumeView) -> Option<&LeaseView> {
     writer(view).filter(|lease| !matches!(&*lease.status, "pending" | "migrating"))
 }
 
 pub(in crate::cli) fn node(view: &VolumeView) -> String {
-    let members = placed(view).into_iter().flat_map(|lease| &lease.members);
+    let members = placed_writer(view).into_iter().flat_map(|lease| &lease.members);
     join(members.map(|member| format!("{} in zone {}", member.label, member.zone)))
 }
 
 pub(in crate::cli) fn price(view: &VolumeView) -> String {
     let price = |lease: &LeaseView| Some(format!("{}/h", display::price(lease.micros_per_hour?, &lease.currency)));
     join(
-        placed(view)
+        placed_writer(view)
             .filter(|_| view.kind == VolumeKind::Workspace)
             .and_then(price),
     )
@@ -39,7 +39,7 @@ pub(in crate::cli) fn price(view: &VolumeView) -> String {
 /// Describes the wait reason or current activity of the volume's lease.
 pub(in crate::cli) fn activity(view: &VolumeView) -> Option<String> {
     let lease = writer(view).filter(|lease| lease.status != "active")?;
-    let text = if placed(view).is_some() {
+    let text = if placed_writer(view).is_some() {
         &lease.progress
     } else {
         &lease.waits_because
@@ -90,7 +90,7 @@ pub(super) fn workspaces(console: &Console<'_>, views: &[VolumeView]) -> String 
         "note",
     ];
     let row = |view: &VolumeView| {
-        let node = join(placed(view).and_then(|lease| Some(&lease.members.first()?.label)));
+        let node = join(placed_writer(view).and_then(|lease| Some(&lease.members.first()?.label)));
         vec![
             view.name.to_string(),
             view.tenant.to_string(),
@@ -157,7 +157,7 @@ pub(super) fn snapshots(console: &Console<'_>, list: &SnapshotList) -> String {
 }
 
 /// The variables, secrets and volumes that a workspace's next start repeats.
-fn remembered(view: &VolumeView) -> [(&'static str, String); 3] {
+fn saved_option_rows(view: &VolumeView) -> [(&'static str, String); 3] {
     let request = serde_json::json!(view.request);
     let job: holdfast_proto::job::Job = serde_json::from_value(request["job"].clone()).unwrap_or_default();
     let variables = request["environment"]
@@ -210,7 +210,7 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
         let access = if link.public { " (public)" } else { "" };
         (link.title.as_str(), link.url.clone().unwrap_or_else(command) + access)
     }));
-    rows.extend(remembered(view));
+    rows.extend(saved_option_rows(view));
     rows.extend([
         ("readers", join(&view.readers)),
         ("size", size(view.bytes)),

@@ -11,7 +11,7 @@ use crate::cli::terminal::Console;
 use crate::cli::volume::{Target, show};
 
 /// How long to wait before printing any status.
-const QUIET_MS: u64 = 1_000;
+const STATUS_DELAY_MS: u64 = 1_000;
 /// How long to tolerate a save failure. It may come from a periodic save, and the final save may still succeed.
 const RETRY_MS: u64 = 3_000;
 
@@ -41,7 +41,7 @@ pub(super) async fn until(
             return Ok(view);
         }
         let (waited, line) = (console.clock.boot_ms().saturating_sub(began), status(&view));
-        if waited >= QUIET_MS && line != printed {
+        if waited >= STATUS_DELAY_MS && line != printed {
             console.note(&line);
             printed = line;
         }
