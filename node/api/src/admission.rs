@@ -26,7 +26,7 @@ use crate::problem::Failure;
 use crate::read::fresh;
 
 /// Divisor for the share of the node's requests and streams that tenants cannot use.
-const RESERVED_PART: usize = 8;
+const RESERVE_DIVISOR: usize = 8;
 /// Per-tenant limit on concurrent uploads, and separately on downloads: half of the node's limit.
 const TRANSFERS_MAX: usize = crate::DOWNLOADS_MAX / 2;
 /// A tenant may send this many seconds' worth of requests at once.
@@ -155,7 +155,7 @@ fn take(pool: &Arc<Semaphore>, wanted: usize, reserve: usize) -> Option<OwnedSem
 fn reserve(party: &Party, capacity: usize) -> usize {
     match party {
         Party::Operator | Party::Probe => 0,
-        Party::Tenant(_) | Party::Anonymous => capacity / RESERVED_PART,
+        Party::Tenant(_) | Party::Anonymous => capacity / RESERVE_DIVISOR,
     }
 }
 

@@ -226,7 +226,7 @@ impl<'a> Search<'a> {
             {
                 self.work += LOOKUP_WORK;
                 if let Some(ended) = self.log.ended_lease(lease).await? {
-                    self.filter.learn(lease, &ended.tenant);
+                    self.filter.record_tenant(lease, &ended.tenant);
                 }
             }
         }

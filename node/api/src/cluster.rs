@@ -60,7 +60,7 @@ pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
 const NAMED_MAX: usize = 5;
 
 /// Names the first few and counts the rest. `None` if there are none.
-fn name_some(all: impl IntoIterator<Item: ToString>) -> Option<String> {
+fn abbreviated_list(all: impl IntoIterator<Item: ToString>) -> Option<String> {
     let mut all = all.into_iter().fuse();
     let named = Vec::from_iter(all.by_ref().take(NAMED_MAX).map(|one| one.to_string())).join(", ");
     match all.count() {
@@ -90,7 +90,7 @@ fn replica_warnings(state: &Machine) -> impl Iterator<Item = ClusterWarning> {
             .map(|id| crate::volume::describe(state, id).unwrap_or_else(|| id.to_string()));
         Some(ClusterWarning {
             code: code.to_owned(),
-            message: format!("stored data of {} {problem}", name_some(leases)?),
+            message: format!("stored data of {} {problem}", abbreviated_list(leases)?),
         })
     })
 }
@@ -99,7 +99,7 @@ fn restart_warning(state: &Machine) -> Option<ClusterWarning> {
     let stopped = state
         .present_nodes()
         .filter(|node| node.status == NodeStatus::Ready && state.is_stopping(node.spec.node));
-    let nodes = name_some(stopped.map(|node| &node.spec.label))?;
+    let nodes = abbreviated_list(stopped.map(|node| &node.spec.label))?;
     Some(ClusterWarning {
         code: "nodes-restarting".to_owned(),
         message: format!("the daemon is stopped or restarting on {nodes}, which stays `ready` for up to two minutes"),
@@ -110,7 +110,7 @@ fn launch_warning(state: &Machine) -> Option<ClusterWarning> {
     let failing = state
         .present_nodes()
         .filter(|node| state.fails_launches(node.spec.node));
-    let nodes = name_some(failing.map(|node| &node.spec.label))?;
+    let nodes = abbreviated_list(failing.map(|node| &node.spec.label))?;
     Some(ClusterWarning {
         code: "launches-failing".to_owned(),
         message: format!(
@@ -122,7 +122,7 @@ fn launch_warning(state: &Machine) -> Option<ClusterWarning> {
 fn drained_quorum_warning(state: &Machine) -> Option<ClusterWarning> {
     let voters = state.cluster.voters.iter();
     let drained = voters.filter(|node| state.drains.contains_key(node) && state.is_up(**node));
-    let nodes = name_some(drained.filter_map(|node| Some(&state.nodes.get(node)?.spec.label)))?;
+    let nodes = abbreviated_list(drained.filter_map(|node| Some(&state.nodes.get(node)?.spec.label)))?;
     (!state.has_lasting_quorum()).then(|| ClusterWarning {
         code: "quorum-draining".to_owned(),
         message: format!("the quorum depends on draining or drained nodes: {nodes}"),
@@ -136,7 +136,7 @@ fn backup_warning(state: &Machine) -> Option<ClusterWarning> {
     let continues = backup_nodes.iter().any(|node| {
         matches!(node.status, NodeStatus::Ready | NodeStatus::Unreachable) && !state.is_departing(node.spec.node)
     });
-    let nodes = name_some(backup_nodes.iter().map(|node| &node.spec.label))?;
+    let nodes = abbreviated_list(backup_nodes.iter().map(|node| &node.spec.label))?;
     (!continues).then(|| ClusterWarning {
         code: "backups-stopping".to_owned(),
         message: format!(
@@ -147,7 +147,7 @@ fn backup_warning(state: &Machine) -> Option<ClusterWarning> {
 
 fn disk_warning(state: &Machine) -> Option<ClusterWarning> {
     let full = state.present_nodes().filter(|node| state.is_disk_full(node.spec.node));
-    let nodes = name_some(full.map(|node| &node.spec.label))?;
+    let nodes = abbreviated_list(full.map(|node| &node.spec.label))?;
     Some(ClusterWarning {
         code: "disk-full".to_owned(),
         message: format!("the disk is too full to start workloads on {nodes}; free space there"),

@@ -25,7 +25,7 @@ use crate::revocation::Subject;
 use crate::{Api, revocation};
 
 /// Time between two pings.
-const PING_EVERY: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// Largest message from a client.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Channel capacity in each direction, in messages.
@@ -131,7 +131,7 @@ pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::
             // anyway.
             let revoked = async {
                 revocation::ended(&api, &caller, &subject).await;
-                tokio::time::sleep(2 * revocation::CHECK_EVERY).await;
+                tokio::time::sleep(2 * revocation::CHECK_INTERVAL).await;
             };
             let mut client = TokioIo::new(client);
             tokio::select! {
@@ -178,7 +178,7 @@ async fn serve<F: Future<Output = Result<u8, Failure>>>(
     };
     let write = async {
         loop {
-            let message = match tokio::time::timeout(PING_EVERY, outgoing.recv()).await {
+            let message = match tokio::time::timeout(PING_INTERVAL, outgoing.recv()).await {
                 Ok(Some(frame)) => frame.encode(),
                 Ok(None) => return,
                 Err(_) => Message::Ping(Default::default()),

@@ -13,7 +13,7 @@ use crate::Api;
 use crate::read::Reading;
 
 /// Time that one request may spend reading a long history. The next request resumes where it stopped.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_EVENTS: usize = 500;
 const CACHED_MAX: usize = 1_024;
 
@@ -49,7 +49,7 @@ pub(crate) async fn of_lease(api: &Api, reading: &Reading, lease: LeaseId) -> Op
         }
         Some(())
     };
-    let is_complete = tokio::time::timeout(READ_WITHIN, catch_up).await == Ok(Some(()));
+    let is_complete = tokio::time::timeout(READ_TIMEOUT, catch_up).await == Ok(Some(()));
     let goodput = timeline.goodput(reading.now.0).filter(|_| is_complete);
     let mut cache = api.goodput.0.lock().await;
     cache.retain(|(id, ..)| *id != lease);

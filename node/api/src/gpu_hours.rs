@@ -19,8 +19,8 @@ use crate::problem::Failure;
 use crate::read::{Reading, read};
 
 /// Time that one request, or one scrape, may spend reading the log.
-const READ_WITHIN: Duration = Duration::from_secs(2);
-const SCRAPE_WITHIN: Duration = Duration::from_millis(200);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const SCRAPE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The tally, and how far the log has been read into it.
 #[derive(Default)]
@@ -63,12 +63,12 @@ pub(crate) async fn utilization(
 ) -> Result<Response, Failure> {
     let reading = read(&api, query.consistency.as_deref()).await?;
     let since_ms = query.since_ms.unwrap_or(reading.now.0.saturating_sub(24 * HOUR_MS));
-    Ok(reading.respond(&report(&api, &reading, since_ms, READ_WITHIN).await))
+    Ok(reading.respond(&report(&api, &reading, since_ms, READ_TIMEOUT).await))
 }
 
 /// Writes the utilization metrics. Only the leader exports them, so that other nodes need not scan their logs.
 pub(crate) async fn write_metrics(api: &Api, reading: &Reading, out: &mut Exposition) {
-    let day = report(api, reading, reading.now.0.saturating_sub(24 * HOUR_MS), SCRAPE_WITHIN).await;
+    let day = report(api, reading, reading.now.0.saturating_sub(24 * HOUR_MS), SCRAPE_TIMEOUT).await;
     out.family(
         "holdfast_day_utilization_ratio",
         Kind::Gauge,

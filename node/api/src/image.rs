@@ -148,7 +148,7 @@ pub(crate) async fn admit_in(
         .map_err(|detail| mismatch("image-mismatch", format!("{built_for}, but {detail}")))?;
     let require_cuda = pinned.require_cuda.clone();
     if state.cluster.level >= version::TENANCY {
-        fields.merge(&steer(api, tenant, request, order, pinned).await?);
+        fields.merge(&constrain_placement(api, tenant, request, order, pinned).await?);
     }
     Ok((fields, require_cuda))
 }
@@ -234,7 +234,7 @@ async fn resolve(api: &Api, tenant: &TenantId, user: Option<String>, image: &Ima
 
 /// Restricts a lease to nodes whose driver supports its image and, during a registry outage, to nodes that have the
 /// image cached.
-async fn steer(
+async fn constrain_placement(
     api: &Api,
     tenant: &TenantId,
     request: Request<'_>,

@@ -49,7 +49,7 @@ pub(crate) struct Support {
 }
 
 /// Utilization in thousandths, temperature in °C, power in milliwatts and memory in MiB.
-pub(crate) type Figures = [Option<i64>; 4];
+pub(crate) type GpuMetrics = [Option<i64>; 4];
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Request {
@@ -128,7 +128,7 @@ pub(crate) struct GpuReport {
     /// The leases that hold the GPU according to its own node; the requesting replica may lag.
     pub(crate) leases: Vec<LeaseId>,
     /// Oldest first, each with its age in milliseconds, which needs no agreement between clocks.
-    pub(crate) samples: Vec<(u64, Figures)>,
+    pub(crate) samples: Vec<(u64, GpuMetrics)>,
 }
 
 /// Proof that a node is reachable.
@@ -259,7 +259,7 @@ fn report(api: &Api, request: &Request) -> Report {
     let of_gpu = |gpu: DeviceId| {
         let shared = api.peers.telemetry.get()?;
         let (telemetry, now_ms) = (shared.lock(), shared.now_ms());
-        let aged = |(at_ms, sample): (u64, &Sample)| (now_ms.saturating_sub(at_ms), figures(sample));
+        let aged = |(at_ms, sample): (u64, &Sample)| (now_ms.saturating_sub(at_ms), gpu_metrics(sample));
         let samples = match request.gpus.is_empty() {
             true => vec![aged(telemetry.newest(gpu)?)],
             false if request.gpus.contains(&gpu) => {
@@ -281,7 +281,7 @@ fn report(api: &Api, request: &Request) -> Report {
     }
 }
 
-fn figures(sample: &Sample) -> Figures {
+fn gpu_metrics(sample: &Sample) -> GpuMetrics {
     let number = |reading: &holdfast_device::Reading<u32>| reading.as_ref().ok().copied().map(i64::from);
     [
         number(&sample.utilisation_percent).map(|percent| percent.min(100) * 10),

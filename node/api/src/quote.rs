@@ -106,7 +106,7 @@ pub(crate) fn price_tasks(state: &Machine, order: LeaseOrder, tasks: u32) -> Res
         ] {
             *total = total
                 .checked_mul(tasks.into())
-                .ok_or_else(|| Failure::rejected(too_costly(), None))?;
+                .ok_or_else(|| Failure::rejected(cost_overflow(), None))?;
         }
     }
     quote.most_micros = quote.most_micros.saturating_mul(tasks.into()).min(cap);
@@ -356,7 +356,7 @@ pub(crate) fn within<T: PartialOrd + Display>(
     }
 }
 
-fn too_costly() -> Rejection {
+fn cost_overflow() -> Rejection {
     out_of_range(
         "cost",
         "too large to represent",
@@ -454,7 +454,7 @@ fn offer(
     };
     let ((micros_per_hour, time), (most_micros_per_hour, most)) = priced(price, *billed.start())
         .zip(priced(highest, *billed.end()))
-        .ok_or_else(too_costly)?;
+        .ok_or_else(cost_overflow)?;
     // The cap stops the workload early enough to pay for its grace period.
     let reserve = billed_grace(Span(order.grace_ms)).min(Span(fees.billed_grace_ms));
     let reserve_micros = amount_micros(reserve, micros_per_hour).unwrap_or(u64::MAX);

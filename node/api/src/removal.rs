@@ -19,7 +19,7 @@ use crate::problem::Failure;
 use crate::{Api, node, voter, worker};
 
 /// Shorter than a client's request timeout.
-const DEMOTED_WITHIN: Duration = Duration::from_secs(12);
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Serves both routes that remove a node.
@@ -90,7 +90,7 @@ async fn demote(
         }
         Ok(())
     };
-    timeout(DEMOTED_WITHIN, steps).await.unwrap_or_else(|_| {
+    timeout(DEMOTION_TIMEOUT, steps).await.unwrap_or_else(|_| {
         let holds = "is needed for the quorum".to_owned();
         let next =
             "check in `holdfast node list` that the others are ready, then try again, or cancel with `holdfast node uncordon NODE`"

@@ -16,7 +16,7 @@ use crate::auth::{Caller, remaining_validity, token_time};
 use crate::volume::kind_in;
 
 /// How often an idle stream checks its token. Waking every stream for every commit would cost more.
-pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lease or volume that a member's request accesses. The request is aborted once the resource is no longer shared.
 #[derive(Clone, Default)]
@@ -59,7 +59,7 @@ fn check(api: &Api, caller: &Caller, subject: &Subject) -> Result<(), &'static s
 pub(crate) async fn ended(api: &Api, caller: &Caller, subject: &Subject) -> &'static str {
     loop {
         match check(api, caller, subject) {
-            Ok(()) => tokio::time::sleep(CHECK_EVERY).await,
+            Ok(()) => tokio::time::sleep(CHECK_INTERVAL).await,
             Err(reason) => return reason,
         }
     }

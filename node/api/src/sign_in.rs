@@ -40,7 +40,7 @@ use crate::voter::is_voter;
 use crate::{Api, body, invitation};
 
 /// Time allowed for signing in at the identity provider.
-const SIGN_IN_WITHIN_S: u64 = 900;
+const SIGN_IN_TIMEOUT_S: u64 = 900;
 
 /// Lists the ways to sign in besides an access token.
 #[utoipa::path(get, path = "/v1/sign-in", tag = "sign-in",
@@ -83,7 +83,7 @@ pub async fn start_device(State(api): State<Api>, request: Request) -> Result<Re
     if !is_voter(&api) {
         return relay::to_voter(&api, request).await;
     }
-    let seed = Seed::draw(api.parts().entropy.as_ref());
+    let seed = Seed::generate(api.parts().entropy.as_ref());
     Ok(Json(provider(&api)?.start_device(&seed).await?).into_response())
 }
 
@@ -117,10 +117,10 @@ async fn start_in_browser(api: &Api, request: Request) -> Result<Response, Failu
     if !is_voter(api) {
         return relay::to_voter(api, request).await;
     }
-    let seed = Seed::draw(api.parts().entropy.as_ref()).with(&intent(&request)?);
+    let seed = Seed::generate(api.parts().entropy.as_ref()).with(&intent(&request)?);
     let redirect_uri = redirect_uri(&request);
     let url = provider(api)?.authorization_url(&seed, &redirect_uri).await?;
-    let cookie = Cookie::SignIn.set(api, seed.0.expose(), Some(SIGN_IN_WITHIN_S));
+    let cookie = Cookie::SignIn.set(api, seed.0.expose(), Some(SIGN_IN_TIMEOUT_S));
     Ok(redirect(url.as_str(), vec![cookie]))
 }
 

@@ -21,7 +21,7 @@ use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::peer::{self, Figures};
+use crate::peer::{self, GpuMetrics};
 use crate::problem::Failure;
 use crate::read::read;
 
@@ -30,7 +30,7 @@ const SAMPLE_AGE_MS_MAX: u64 = 10 * SAMPLE_PERIOD_MS;
 /// Maximum age of a rollup that substitutes for a missing sample.
 const ROLLUP_AGE_MS_MAX: u64 = 2 * ROLLUP_PERIOD_MS;
 /// Time that one request may spend on reading rollups that are not cached.
-const READ_WITHIN: Duration = Duration::from_millis(250);
+const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Deserialize)]
 pub(crate) struct TelemetryQuery {
@@ -118,7 +118,7 @@ async fn rolled_up(api: &Api, watched: &[VisibleGpu]) -> Result<Vec<GpuReading>,
     let oldest_ms = now_ms.saturating_sub(ROLLUP_AGE_MS_MAX);
     let gpus: Vec<DeviceId> = watched.iter().map(|one| one.gpu).collect();
     let log = &*api.parts().committed;
-    let found = api.rollups.find(log, &gpus, oldest_ms..now_ms, READ_WITHIN).await?;
+    let found = api.rollups.find(log, &gpus, oldest_ms..now_ms, READ_TIMEOUT).await?;
     let last = |one: &VisibleGpu| {
         let (span, figures) = found.by_gpu.get(&one.gpu)?.iter().max_by_key(|(span, _)| span.end)?;
         (span.end >= oldest_ms && span.start >= one.since_ms).then(|| view(one.gpu, span.end, *figures))
@@ -126,7 +126,7 @@ async fn rolled_up(api: &Api, watched: &[VisibleGpu]) -> Result<Vec<GpuReading>,
     Ok(watched.iter().filter_map(last).collect())
 }
 
-fn view(gpu: DeviceId, at_ms: u64, figures: Figures) -> GpuReading {
+fn view(gpu: DeviceId, at_ms: u64, figures: GpuMetrics) -> GpuReading {
     let [utilisation_permille, temperature_c, power_mw, memory_used_mib] = figures;
     GpuReading {
         gpu,

@@ -136,7 +136,7 @@ fn find_if<'a>(state: &'a State, name: &VolumeName, is_visible: bool) -> Result<
     find(state, name)
 }
 
-pub(crate) async fn act(
+pub(crate) async fn propose_action(
     api: &Api,
     caller: &Caller,
     request: RequestId,
@@ -198,7 +198,9 @@ pub(crate) async fn sync(
     if (before.status.dirty.is_none() && !is_retry) || outcome(&reading.state, caller, request).is_some() {
         return Ok(reading.state.clone());
     }
-    let index = act(api, caller, step, name, VolumeAction::RequestSnapshot).await?.index;
+    let index = propose_action(api, caller, step, name, VolumeAction::RequestSnapshot)
+        .await?
+        .index;
     let failed = |why: &str| {
         Failure::new(
             StatusCode::CONFLICT,

@@ -24,7 +24,7 @@ use crate::command::{AppliedCommand, dry_run};
 use crate::connect::{accept, splice};
 use crate::problem::Failure;
 use crate::read::Reading;
-use crate::volume::{act, find_for, unsaved};
+use crate::volume::{find_for, propose_action, unsaved};
 use crate::workspace::Target;
 use crate::{Api, worker};
 
@@ -228,7 +228,7 @@ impl Import {
             random: parts.entropy.random_u64(),
         };
         loop {
-            match act(&self.api, &self.caller, request, &self.name, action.clone()).await {
+            match propose_action(&self.api, &self.caller, request, &self.name, action.clone()).await {
                 Err(failure) if failure.problem().code == code::OUTCOME_UNKNOWN && tries.next().is_some() => {
                     tokio::time::sleep(COMMIT_PAUSE).await
                 }

@@ -24,7 +24,7 @@ use crate::command::AppliedCommand;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
-use crate::volume::{Defaults, act, find_for, kind_in, name_of, sync};
+use crate::volume::{Defaults, find_for, kind_in, name_of, propose_action, sync};
 
 /// The volume named by a request's path and `tenant` parameter.
 pub(crate) struct Target(pub(crate) VolumeName);
@@ -111,7 +111,7 @@ pub(crate) async fn create_volume(
         request: String::new(),
         source: None,
     };
-    Ok(created(&act(&api, &caller, request, &name, action).await?))
+    Ok(created(&propose_action(&api, &caller, request, &name, action).await?))
 }
 
 /// Copies a workspace into a new, stopped one.
@@ -187,7 +187,7 @@ async fn copy(
         request: defaults.encode(),
         source,
     };
-    Ok(created(&act(api, caller, request, &name, action).await?))
+    Ok(created(&propose_action(api, caller, request, &name, action).await?))
 }
 
 /// Shows a workspace, volume or saved image.
@@ -217,7 +217,7 @@ pub(crate) async fn delete(
     IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
 ) -> Result<Response, Failure> {
-    Ok(act(&api, &caller, request, &name, VolumeAction::Delete)
+    Ok(propose_action(&api, &caller, request, &name, VolumeAction::Delete)
         .await?
         .applied())
 }
@@ -264,7 +264,7 @@ pub(crate) async fn delete_snapshots(
     Target(name): Target,
 ) -> Result<Response, Failure> {
     let action = VolumeAction::DeleteSnapshots(None);
-    Ok(act(&api, &caller, request, &name, action).await?.applied())
+    Ok(propose_action(&api, &caller, request, &name, action).await?.applied())
 }
 
 #[derive(Deserialize)]
@@ -285,7 +285,7 @@ pub(crate) async fn delete_snapshot(
     Path(path): Path<SnapshotPath>,
 ) -> Result<Response, Failure> {
     let action = VolumeAction::DeleteSnapshots(Some(path.snapshot));
-    Ok(act(&api, &caller, request, &name, action).await?.applied())
+    Ok(propose_action(&api, &caller, request, &name, action).await?.applied())
 }
 
 /// Makes a snapshot current, unless a lease writes. The files that it replaces remain as a snapshot.
@@ -301,5 +301,5 @@ pub(crate) async fn restore(
     JsonBody(order): JsonBody<RestoreOrder>,
 ) -> Result<Response, Failure> {
     let action = VolumeAction::Restore(order.snapshot);
-    Ok(act(&api, &caller, request, &name, action).await?.applied())
+    Ok(propose_action(&api, &caller, request, &name, action).await?.applied())
 }

@@ -9,10 +9,11 @@ use holdfast_storage::machine::State;
 
 /// Memory overhead per string.
 const STRING_BYTES: usize = size_of::<String>();
-/// Recount the queue after admitting `limit / PARTS` bytes, which bounds the overshoot from other nodes' admissions.
-const PARTS: u64 = 64;
+/// Recount the queue after admitting `limit / RECOUNT_DIVISOR` bytes, which bounds the overshoot from other nodes'
+/// admissions.
+const RECOUNT_DIVISOR: u64 = 64;
 /// Minimum interval between recounts of a full queue.
-const FULL_COUNT_MS: u64 = 500;
+const FULL_RECOUNT_INTERVAL_MS: u64 = 500;
 
 fn of_lease(workload: &Workload, conditions: &[Condition], fields: &Fields) -> u64 {
     let variables = workload.environment.iter().flat_map(|(name, value)| [name, value]);
@@ -51,8 +52,8 @@ pub(super) struct QueuedBytes {
 impl QueuedBytes {
     pub(super) fn admit(&mut self, now_ms: u64, bytes: u64, limit: u64, count: impl FnOnce() -> u64) -> bool {
         let fits = |queued: &Self| queued.counted + queued.admitted_since + bytes <= limit;
-        let is_old = |at_ms: u64| !fits(self) && now_ms >= at_ms + FULL_COUNT_MS;
-        if self.admitted_since > limit / PARTS || self.counted_ms.is_none_or(is_old) {
+        let is_old = |at_ms: u64| !fits(self) && now_ms >= at_ms + FULL_RECOUNT_INTERVAL_MS;
+        if self.admitted_since > limit / RECOUNT_DIVISOR || self.counted_ms.is_none_or(is_old) {
             (self.counted, self.counted_ms, self.admitted_since) = (count(), Some(now_ms), 0);
         }
         let admitted = fits(self);
@@ -80,8 +81,8 @@ mod tests {
             admitted
         };
         assert_eq!((0..10_000).filter(|_| submit(0)).count(), 6_400);
-        assert!(counts.get() <= PARTS);
+        assert!(counts.get() <= RECOUNT_DIVISOR);
         queued.set(0);
-        assert!(submit(FULL_COUNT_MS));
+        assert!(submit(FULL_RECOUNT_INTERVAL_MS));
     }
 }

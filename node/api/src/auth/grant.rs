@@ -29,7 +29,7 @@ pub const KIND: u16 = frame::kind::NODE + 0xb1;
 
 const SCHEME: &str = "Grant ";
 /// Lifetime of an unused grant. A stream opened with it lasts as long as the caller's token.
-const LIFE_MS: u64 = 30_000;
+const TTL_MS: u64 = 30_000;
 /// Time for one node to respond.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -113,7 +113,7 @@ async fn issue(api: &Api, authorization: &HeaderValue, node: NodeId, lease: Leas
 
 /// Like [`exchange`], for a caller that this node has authenticated by an SSH key. The lease's node rejects the request
 /// if it comes from a worker.
-pub(crate) async fn vouch(api: &Api, token: TokenId, node: NodeId, lease: LeaseId) -> Option<HeaderValue> {
+pub(crate) async fn issue_header(api: &Api, token: TokenId, node: NodeId, lease: LeaseId) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{SCHEME}{}", issue_for(api, token, node, lease).await?)).ok()
 }
 
@@ -132,7 +132,7 @@ async fn issue_for(api: &Api, token: TokenId, node: NodeId, lease: LeaseId) -> O
 fn store(api: &Api, token: TokenId, lease: LeaseId) -> String {
     let (entropy, now_ms) = (&api.parts().entropy, api.parts().clock.boot_ms());
     let secret = format!("{:016x}{:016x}", entropy.random_u64(), entropy.random_u64());
-    let until_ms = now_ms + LIFE_MS;
+    let until_ms = now_ms + TTL_MS;
     api.grants
         .current(now_ms)
         .insert(secret.clone(), Grant { token, lease, until_ms });

@@ -146,7 +146,7 @@ impl Filter {
 
     /// Whether the subscriber is shown this event.
     pub fn passes(&mut self, state: &Machine, record: &EventRecord) -> bool {
-        self.remember(&record.event);
+        self.track_new_lease(&record.event);
         self.may_see(state, record)
             && self.wants(state, record)
             && (!self.caller.is_member() || super::member::sees(&self.caller, state, record))
@@ -260,14 +260,14 @@ impl Filter {
         self.selected_tenant().is_some() && self.lease.is_none_or(|wanted| wanted == lease)
     }
 
-    fn remember(&mut self, event: &Event) {
+    fn track_new_lease(&mut self, event: &Event) {
         if let Event::LeaseRequested(requested) = event {
-            self.learn(requested.lease, &requested.tenant);
+            self.record_tenant(requested.lease, &requested.tenant);
         }
     }
 
     /// Records the tenant of a lease, which may be archived.
-    pub(crate) fn learn(&mut self, lease: LeaseId, tenant: &TenantId) {
+    pub(crate) fn record_tenant(&mut self, lease: LeaseId, tenant: &TenantId) {
         if self.selected_tenant() == Some(tenant) {
             self.tenant_leases.insert(lease);
             if self.tenant_leases.len() > OWN_LEASES_MAX {

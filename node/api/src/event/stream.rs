@@ -228,11 +228,11 @@ impl Feed {
         let bookmark_every = self.api.limits().bookmark_every;
         let mut last_sent_ms = clock.boot_ms();
         loop {
-            let Some(token_left) = self.token_left() else {
+            let Some(token_ttl) = self.token_ttl() else {
                 return Stop::TokenEnded;
             };
             let left = bookmark_every.saturating_sub(idle_time(&*clock, last_sent_ms));
-            match self.step(&*clock, left.min(token_left)).await {
+            match self.step(&*clock, left.min(token_ttl)).await {
                 Ok(true) => last_sent_ms = clock.boot_ms(),
                 Ok(false) if idle_time(&*clock, last_sent_ms) >= bookmark_every => {
                     if let Err(stop) = self.send(self.note(Note::Bookmark, self.after)).await {
@@ -289,7 +289,7 @@ impl Feed {
     }
 
     /// Returns how long the stream's token remains valid, or `None` if it no longer is.
-    fn token_left(&self) -> Option<Duration> {
+    fn token_ttl(&self) -> Option<Duration> {
         let state = self.api.parts().committed.state();
         remaining_validity(&state, self.filter.caller(), token_time(&self.api))
     }

@@ -21,7 +21,7 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 /// Hours that are kept: 90 days.
 const HOURS_MAX: u64 = 90 * 24;
 /// Minimum interval between accounting updates. It bounds both the CPU cost and the error per change.
-const GRAIN_MS: u64 = 100;
+const UPDATE_INTERVAL_MS: u64 = 100;
 const MILLIJOULES_PER_KWH: f64 = 3.6e9;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,7 +140,7 @@ impl Tally {
 
     pub(super) fn add(&mut self, record: &EventRecord) {
         let at_ms = record.at.0;
-        self.advance(at_ms, GRAIN_MS);
+        self.advance(at_ms, UPDATE_INTERVAL_MS);
         self.trace(at_ms, &record.event);
         match &record.event {
             Event::InventoryReported { node, inventory } => self.set_gpus(*node, inventory.devices.iter()),

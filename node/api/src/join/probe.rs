@@ -17,7 +17,7 @@ use crate::problem::Failure;
 use crate::read::fresh;
 
 /// Time for every port to respond.
-const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which a datagram counts as lost.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 
@@ -60,7 +60,7 @@ async fn closed_ports(spec: &NodeSpec) -> Vec<String> {
         .into_iter()
         .chain([("TCP", address.main_port)])
         .map(|(protocol, port)| async move {
-            let reached = timeout(RESPONSE_WITHIN, reach(spec, protocol, port)).await;
+            let reached = timeout(RESPONSE_TIMEOUT, reach(spec, protocol, port)).await;
             (!matches!(reached, Ok(Ok(())))).then(|| format!("{protocol} {port}"))
         });
     join_all(probes).await.into_iter().flatten().collect()

@@ -12,7 +12,7 @@ use lettre::{Address, Message};
 
 use super::config::{Config, mailbox};
 use super::smtp::{Fault, SendError};
-use super::text::{Letter, Writer};
+use super::text::{RenderedMail, Writer};
 
 /// Keeps text from starting another header, and from being decoded as an RFC 2047 encoded word.
 fn header_text(text: &str) -> String {
@@ -24,7 +24,7 @@ pub(super) fn of_mail(config: &Config, state: &State, id: &MailId, mail: &Mail) 
         .to
         .parse::<Address>()
         .map_err(|error| Fault::Recipient.error(&mail.to, error))?;
-    let letter = Writer::new(state, mail.language).letter(&id.tenant, mail);
+    let letter = Writer::new(state, mail.language).render(&id.tenant, mail);
     // Hashed, because a log position reveals how busy the cluster is.
     let key = blake3::hash(format!("{} {} {} {}", id.tenant, id.cursor, mail.created.0, mail.to).as_bytes());
     build(config, state, &key.to_hex()[..32], to, letter)
@@ -36,7 +36,7 @@ pub(super) fn build(
     state: &State,
     key: &str,
     to: Address,
-    letter: Letter,
+    letter: RenderedMail,
 ) -> Result<Message, SendError> {
     let failed = |error: lettre::error::Error| Fault::Message.error("cannot build a message", error);
     let from = &config.from.email;

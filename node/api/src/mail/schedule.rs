@@ -12,7 +12,7 @@ const BATCH_MAX: usize = 20;
 const SERVER_BACKOFF_MS_MAX: u64 = 5 * 60_000;
 const MESSAGE_BACKOFF_MS_MAX: u64 = 30 * 60_000;
 /// How long a recipient must be rejected without a clear reason; RFC 5321 suggests giving up after four to five days.
-const UNCLEAR_MS_MAX: u64 = 5 * 86_400_000;
+const AMBIGUOUS_REJECTION_MS_MAX: u64 = 5 * 86_400_000;
 
 #[derive(Default)]
 struct Backoff {
@@ -82,7 +82,7 @@ impl Schedule {
         match fault {
             None => (self.server, self.accepted_ms) = (Backoff::default(), now_ms),
             Some(Fault::Recipient) => {}
-            Some(Fault::Unclear | Fault::Message) if age_ms > UNCLEAR_MS_MAX && others_pass => {}
+            Some(Fault::Unclear | Fault::Message) if age_ms > AMBIGUOUS_REJECTION_MS_MAX && others_pass => {}
             Some(fault) => {
                 if fault == Fault::Server {
                     self.server_failed(now_ms);
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn an_unclear_rejection_is_final_only_after_days_and_while_other_messages_pass() {
-        let (mut schedule, rejected, old) = (Schedule::default(), id("blue", 1), UNCLEAR_MS_MAX + 1);
+        let (mut schedule, rejected, old) = (Schedule::default(), id("blue", 1), AMBIGUOUS_REJECTION_MS_MAX + 1);
         assert!(!schedule.attempted(&rejected, Some(Fault::Unclear), old, 1));
         assert!(!schedule.attempted(&rejected, Some(Fault::Unclear), old, 2));
         for (now_ms, fault, age_ms, is_last) in [

@@ -13,7 +13,7 @@ use holdfast_proto::volume::{UnpaidNotice, UnpaidStage, VolumeKind};
 use holdfast_storage::machine::State;
 
 /// Formats the text in a writer's language.
-macro_rules! say {
+macro_rules! localized {
     ($writer:expr, $english:literal, $chinese:literal) => {
         match $writer.language {
             Language::En => std::fmt::format(format_args!($english)),
@@ -25,7 +25,7 @@ macro_rules! say {
 /// A subject, and paragraphs of which the empty ones are left out.
 type Content = (String, Vec<String>);
 
-pub(super) struct Letter {
+pub(super) struct RenderedMail {
     pub(super) operator: String,
     pub(super) subject: String,
     pub(super) body: String,
@@ -48,7 +48,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    pub(super) fn letter(mut self, tenant: &TenantId, mail: &Mail) -> Letter {
+    pub(super) fn render(mut self, tenant: &TenantId, mail: &Mail) -> RenderedMail {
         let at = mail.created;
         let is_reader = |contact: &Contact| contact.email.as_ref() == Some(&mail.to);
         self.may_pay = self.state.administrators_of(tenant).into_iter().any(is_reader);
@@ -69,31 +69,31 @@ impl<'a> Writer<'a> {
                 exit_code,
             } => self.ended(at, *lease, label.as_ref(), *reason, *exit_code),
             MailTopic::Approved => (
-                say!(self, "Your account is ready", "您的账户已开通"),
+                localized!(self, "Your account is ready", "您的账户已开通"),
                 vec![
-                    say!(
+                    localized!(
                         self,
                         "Your sign-up was approved. You can now sign in to the account {tenant}.",
                         "您的注册申请已通过，现在可以登录账户 {tenant}。"
                     ),
-                    self.link(say!(self, "Sign in:", "登录："), ""),
+                    self.link(localized!(self, "Sign in:", "登录："), ""),
                 ],
             ),
         };
         self.sign(content, at)
     }
 
-    pub(super) fn test(&self, node: &str, at: Timestamp) -> Letter {
+    pub(super) fn test(&self, node: &str, at: Timestamp) -> RenderedMail {
         let time = self.time(at);
         let paragraphs = vec![
-            say!(
+            localized!(
                 self,
                 "Node {node} sent this test at {time}.",
                 "这是节点 {node} 于 {time} 发送的测试邮件。"
             ),
-            self.link(say!(self, "Console:", "控制台："), ""),
+            self.link(localized!(self, "Console:", "控制台："), ""),
         ];
-        self.sign((say!(self, "Test message", "测试邮件"), paragraphs), at)
+        self.sign((localized!(self, "Test message", "测试邮件"), paragraphs), at)
     }
 
     fn low_balance(&self, tenant: &TenantId, at: Timestamp, micros: i64, per_hour: u64, currency: &str) -> Content {
@@ -102,20 +102,20 @@ impl<'a> Writer<'a> {
         // Omit forecasts beyond 49 days (`u32::MAX` ms), which are not useful.
         let forecast = lasts_ms.and_then(|ms| u32::try_from(ms).ok()).map(|ms| {
             let end = self.time(Timestamp(at.0 + u64::from(ms)));
-            say!(
+            localized!(
                 self,
                 "At {rate} an hour, that lasts until about {end}.",
                 "按每小时 {rate} 计算，预计可用至 {end}。"
             )
         });
         let paragraphs = vec![
-            say!(
+            localized!(
                 self,
                 "The account {tenant} had {left} left to spend at {time}.",
                 "截至 {time}，账户 {tenant} 的可用金额为 {left}。"
             ),
             forecast.unwrap_or_default(),
-            say!(
+            localized!(
                 self,
                 "When the funds run out, its workloads are stopped.",
                 "余额用尽后，运行中的任务将被停止。"
@@ -123,7 +123,7 @@ impl<'a> Writer<'a> {
             self.top_up(),
         ];
         (
-            say!(self, "Low balance: {left} left", "余额不足：剩余 {left}"),
+            localized!(self, "Low balance: {left} left", "余额不足：剩余 {left}"),
             paragraphs,
         )
     }
@@ -131,13 +131,13 @@ impl<'a> Writer<'a> {
     fn stopped(&self, tenant: &TenantId, at: Timestamp, names: &[String], more: u32) -> Content {
         let time = self.time(at);
         let paragraphs = vec![
-            say!(
+            localized!(
                 self,
                 "The account {tenant} ran out of funds, so these workloads were stopped at {time}:",
                 "账户 {tenant} 的余额已用尽，以下任务已于 {time} 停止："
             ),
             self.list(names.iter().cloned(), more),
-            say!(
+            localized!(
                 self,
                 "Stopping a workspace keeps its files. After a top-up, you can start it again.",
                 "停止工作空间不会删除其中的文件，充值后即可重新启动。"
@@ -145,7 +145,7 @@ impl<'a> Writer<'a> {
             self.top_up(),
         ];
         (
-            say!(self, "Workloads stopped for lack of funds", "余额用尽，任务已停止"),
+            localized!(self, "Workloads stopped for lack of funds", "余额用尽，任务已停止"),
             paragraphs,
         )
     }
@@ -153,21 +153,21 @@ impl<'a> Writer<'a> {
     fn over_budget(&self, tenant: &TenantId, at: Timestamp, names: &[String], more: u32) -> Content {
         let time = self.time(at);
         let paragraphs = vec![
-            say!(
+            localized!(
                 self,
                 "A monthly budget in the account {tenant} is spent, so these workloads were stopped at {time}:",
                 "账户 {tenant} 的一项月度预算已用尽，以下任务已于 {time} 停止："
             ),
             self.list(names.iter().cloned(), more),
-            say!(
+            localized!(
                 self,
                 "Stopping a workspace keeps its files. You can start it again next month, or once the budget is raised.",
                 "停止工作空间不会删除其中的文件，提高预算后或下个月即可重新启动。"
             ),
-            self.link(say!(self, "Console:", "控制台："), ""),
+            self.link(localized!(self, "Console:", "控制台："), ""),
         ];
         (
-            say!(self, "Workloads stopped by a budget", "预算用尽，任务已停止"),
+            localized!(self, "Workloads stopped by a budget", "预算用尽，任务已停止"),
             paragraphs,
         )
     }
@@ -178,27 +178,27 @@ impl<'a> Writer<'a> {
         let lines = volumes.iter().map(|notice| {
             let (name, time) = (&notice.volume.name, self.time(notice.deadline));
             match notice.volume.kind {
-                VolumeKind::Workspace => say!(self, "Workspace {name}: {time}", "工作空间 {name}：{time}"),
-                VolumeKind::Image => say!(self, "Saved image {name}: {time}", "镜像 {name}：{time}"),
-                _ => say!(self, "Volume {name}: {time}", "数据卷 {name}：{time}"),
+                VolumeKind::Workspace => localized!(self, "Workspace {name}: {time}", "工作空间 {name}：{time}"),
+                VolumeKind::Image => localized!(self, "Saved image {name}: {time}", "镜像 {name}：{time}"),
+                _ => localized!(self, "Volume {name}: {time}", "数据卷 {name}：{time}"),
             }
         });
         let subject = match stage {
-            Some(UnpaidStage::Deleted) => say!(self, "Your unpaid files were deleted", "您的文件已因欠费被删除"),
-            Some(UnpaidStage::LastWarning) => say!(
+            Some(UnpaidStage::Deleted) => localized!(self, "Your unpaid files were deleted", "您的文件已因欠费被删除"),
+            Some(UnpaidStage::LastWarning) => localized!(
                 self,
                 "Last notice: your files will be deleted",
                 "最后通知：您的文件即将被删除"
             ),
-            _ => say!(self, "Top up to keep your files", "请充值以保留您的文件"),
+            _ => localized!(self, "Top up to keep your files", "请充值以保留您的文件"),
         };
         let opening = match stage {
-            Some(UnpaidStage::Deleted) => say!(
+            Some(UnpaidStage::Deleted) => localized!(
                 self,
                 "The account {tenant} was not topped up by the deadline, so these were deleted:",
                 "账户 {tenant} 未在期限前充值，以下内容已被删除："
             ),
-            _ => say!(
+            _ => localized!(
                 self,
                 "The account {tenant} has no funds for its storage. Without a top-up, these will be permanently deleted:",
                 "账户 {tenant} 的余额不足以支付存储费用。如不充值，以下内容将在所列时间被永久删除："
@@ -213,14 +213,17 @@ impl<'a> Writer<'a> {
             segment(tenant.as_str())
         );
         let paragraphs = vec![
-            say!(
+            localized!(
                 self,
                 "The {currency} invoice of the account {tenant} for {month} is ready.",
                 "账户 {tenant} 的 {month} 账单（{currency}）已出账。"
             ),
-            self.link(say!(self, "View or download it:", "查看或下载："), &page),
+            self.link(localized!(self, "View or download it:", "查看或下载："), &page),
         ];
-        (say!(self, "Your invoice for {month}", "您的 {month} 账单"), paragraphs)
+        (
+            localized!(self, "Your invoice for {month}", "您的 {month} 账单"),
+            paragraphs,
+        )
     }
 
     fn ended(
@@ -234,30 +237,33 @@ impl<'a> Writer<'a> {
         let name = label.map_or_else(|| lease.to_string(), |label| format!("{label} ({lease})"));
         let failure = self.state.lease_fields(lease).gate_failure.as_deref();
         let subject = match reason {
-            EndReason::Completed => say!(self, "Job {name} completed", "任务 {name} 已完成"),
-            EndReason::Failed => say!(self, "Job {name} failed", "任务 {name} 运行失败"),
-            EndReason::Released => say!(self, "Job {name} was released", "任务 {name} 已释放"),
-            EndReason::Expired => say!(self, "Job {name} reached its time limit", "任务 {name} 已到期"),
-            EndReason::Preempted => say!(self, "Job {name} was preempted", "任务 {name} 已被抢占"),
-            EndReason::Capped => say!(
+            EndReason::Completed => localized!(self, "Job {name} completed", "任务 {name} 已完成"),
+            EndReason::Failed => localized!(self, "Job {name} failed", "任务 {name} 运行失败"),
+            EndReason::Released => localized!(self, "Job {name} was released", "任务 {name} 已释放"),
+            EndReason::Expired => localized!(self, "Job {name} reached its time limit", "任务 {name} 已到期"),
+            EndReason::Preempted => localized!(self, "Job {name} was preempted", "任务 {name} 已被抢占"),
+            EndReason::Capped => localized!(
                 self,
                 "Job {name} reached a spending limit",
                 "任务 {name} 已达到费用上限"
             ),
             // A pruned lease no longer shows whether a deadline was the cause.
             EndReason::NotStarted if failure.is_some() || !self.state.leases.contains_key(&lease) => {
-                say!(self, "Job {name} did not start", "任务 {name} 未能启动")
+                localized!(self, "Job {name} did not start", "任务 {name} 未能启动")
             }
-            EndReason::NotStarted => say!(self, "Job {name} did not start in time", "任务 {name} 未能按时启动"),
+            EndReason::NotStarted => localized!(self, "Job {name} did not start in time", "任务 {name} 未能按时启动"),
         };
         let time = self.time(at);
         let paragraphs = vec![
-            say!(self, "{subject}. It ended at {time}.", "{subject}，结束时间为 {time}。"),
+            localized!(self, "{subject}. It ended at {time}.", "{subject}，结束时间为 {time}。"),
             failure.map(|failure| self.gate_failure(failure)).unwrap_or_default(),
             self.tasks(lease, at)
-                .or(code.map(|code| say!(self, "Exit code: {code}", "退出码：{code}")))
+                .or(code.map(|code| localized!(self, "Exit code: {code}", "退出码：{code}")))
                 .unwrap_or_default(),
-            self.link(say!(self, "Logs and cost:", "日志与费用："), &format!("leases/{lease}")),
+            self.link(
+                localized!(self, "Logs and cost:", "日志与费用："),
+                &format!("leases/{lease}"),
+            ),
         ];
         (subject, paragraphs)
     }
@@ -265,13 +271,15 @@ impl<'a> Writer<'a> {
     fn gate_failure(&self, failure: &GateFailure) -> String {
         match failure {
             GateFailure::Dependency { lease, .. } => {
-                say!(self, "Cause: {failure}.", "原因：依赖的任务 {lease} 未成功完成。")
+                localized!(self, "Cause: {failure}.", "原因：依赖的任务 {lease} 未成功完成。")
             }
             GateFailure::NoCheckpoint(lease) => {
-                say!(self, "Cause: {failure}.", "原因：{lease} 没有留下可恢复的检查点。")
+                localized!(self, "Cause: {failure}.", "原因：{lease} 没有留下可恢复的检查点。")
             }
-            GateFailure::TariffChanged => say!(self, "Cause: {failure}.", "原因：币种或计税方式已变更，报价失效。"),
-            _ => say!(self, "Cause: {failure}.", "原因：{failure}。"),
+            GateFailure::TariffChanged => {
+                localized!(self, "Cause: {failure}.", "原因：币种或计税方式已变更，报价失效。")
+            }
+            _ => localized!(self, "Cause: {failure}.", "原因：{failure}。"),
         }
     }
 
@@ -280,24 +288,24 @@ impl<'a> Writer<'a> {
         let result = self.state.lease_fields(lease).array_result.as_deref().cloned();
         let result = result.or_else(|| Some(self.state.array_progress(array?, at)))?;
         let (succeeded, failed, cancelled) = (result.succeeded, result.failed, result.cancelled);
-        Some(say!(
+        Some(localized!(
             self,
             "Tasks: {succeeded} succeeded, {failed} failed, {cancelled} cancelled",
             "子任务：{succeeded} 个成功，{failed} 个失败，{cancelled} 个已取消"
         ))
     }
 
-    fn sign(&self, (subject, mut paragraphs): Content, date: Timestamp) -> Letter {
+    fn sign(&self, (subject, mut paragraphs): Content, date: Timestamp) -> RenderedMail {
         let settings = self.state.storefront();
         let name = settings
             .map(|settings| settings.name.trim())
             .filter(|name| !name.is_empty());
         let operator = name.unwrap_or("Holdfast").to_owned();
         let support = settings.and_then(|settings| settings.support.as_ref());
-        let support = support.map(|address| say!(self, "Support: {address}\n", "客服邮箱：{address}\n"));
+        let support = support.map(|address| localized!(self, "Support: {address}\n", "客服邮箱：{address}\n"));
         paragraphs.retain(|paragraph| !paragraph.is_empty());
         paragraphs.push(format!("-- \n{operator}\n{}", support.unwrap_or_default()));
-        Letter {
+        RenderedMail {
             subject: format!("[{operator}] {subject}"),
             body: paragraphs.join("\n\n"),
             operator,
@@ -306,14 +314,14 @@ impl<'a> Writer<'a> {
     }
 
     fn list(&self, items: impl Iterator<Item = String>, more: u32) -> String {
-        let rest = (more > 0).then(|| say!(self, "and {more} more", "另有 {more} 项"));
+        let rest = (more > 0).then(|| localized!(self, "and {more} more", "另有 {more} 项"));
         Vec::from_iter(items.chain(rest).map(|item| format!("- {item}"))).join("\n")
     }
 
     fn top_up(&self) -> String {
         match self.may_pay {
-            true => self.link(say!(self, "Top up:", "充值："), "top-up"),
-            false => say!(
+            true => self.link(localized!(self, "Top up:", "充值："), "top-up"),
+            false => localized!(
                 self,
                 "Ask an administrator of the account to top up.",
                 "请联系账户管理员充值。"

@@ -25,7 +25,7 @@ const QUEUE_SECONDS: [f64; 11] = [
 const FAILOVER_SECONDS: [f64; 11] = [1.0, 2.5, 5.0, 7.5, 10.0, 15.0, 30.0, 60.0, 120.0, 600.0, 3_600.0];
 
 /// Delay between state comparisons, which batches the updates of a busy log.
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 
 type Labelled<const N: usize> = Family<[(&'static str, String); N], Histogram, fn() -> Histogram>;
 
@@ -133,7 +133,7 @@ fn interruption(before: &Lease, now: &Lease) -> Interruption {
 pub(crate) async fn follow(api: Api) {
     // Skip the entries that the node replays at startup.
     while fresh(&api).await.is_err() {
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_DELAY).await;
     }
     let committed = &api.parts().committed;
     let (mut before, mut interrupted) = (committed.state(), BTreeMap::new());
@@ -142,6 +142,6 @@ pub(crate) async fn follow(api: Api) {
         let now = committed.state();
         api.histograms.observe_leases(&before, &now, &mut interrupted);
         before = now;
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_DELAY).await;
     }
 }

@@ -73,7 +73,7 @@ impl ReportedPayment {
 
     /// Whether this payment is the rejected one stored under `slot`. Ignores the currency, which the provider may have
     /// corrected since.
-    fn is_kept_as(&self, state: &State, slot: &str) -> bool {
+    fn matches_uncredited(&self, state: &State, slot: &str) -> bool {
         let mut kept = find(state, &format!("{UNCREDITED}:{slot}"))
             .into_iter()
             .flat_map(|payment| &payment.reversals);
@@ -84,7 +84,7 @@ impl ReportedPayment {
 
     /// Returns the first slot, after `skipped` ones, that is free or holds this payment.
     fn slot(&self, state: &State, skipped: usize) -> String {
-        let fits = |slot: &String| state.rejected_payment(slot).is_none() || self.is_kept_as(state, slot);
+        let fits = |slot: &String| state.rejected_payment(slot).is_none() || self.matches_uncredited(state, slot);
         slots(&self.reference)
             .skip(skipped)
             .find(fits)
@@ -95,7 +95,7 @@ impl ReportedPayment {
     fn is_credited(&self, state: &State) -> bool {
         let is_same =
             |known: &Receipt| self.is_for(known) && (known.micros, &known.currency) == (self.micros, &self.currency);
-        let is_settled = |slot: &String| self.is_kept_as(state, slot) && receipt(state, slot).is_some();
+        let is_settled = |slot: &String| self.matches_uncredited(state, slot) && receipt(state, slot).is_some();
         receipt(state, &self.reference).is_some_and(is_same)
             || is_settled(&self.reference)
             || is_settled(&self.slot(state, 1))

@@ -27,7 +27,7 @@ use holdfast_proto::time::Span;
 use holdfast_storage::machine::state::State as Machine;
 
 use super::cost::{TimeCost, fees, unit_prices};
-use super::{check, models_to_price, quote_failure, too_costly, within};
+use super::{check, cost_overflow, models_to_price, quote_failure, within};
 use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
@@ -173,7 +173,7 @@ impl Usage<'_> {
         let (now, highest) = unit_prices(state, self.lease, model, plan)?;
         let (now, highest) = (rate(now, least), rate(highest, most));
         let time = |rate| TimeCost::of_lease(rate, Span(order.duration_ms), &self.fees);
-        let times = time(now).zip(time(highest)).ok_or_else(too_costly);
+        let times = time(now).zip(time(highest)).ok_or_else(cost_overflow);
         Some(times.and_then(|times| self.cost(model, (plan, None), (now, highest), times)))
     }
 
@@ -212,7 +212,7 @@ impl Usage<'_> {
                 ..TimeCost::default()
             })
         };
-        let times = time(rate).zip(time(highest)).ok_or_else(too_costly);
+        let times = time(rate).zip(time(highest)).ok_or_else(cost_overflow);
         Some(times.and_then(|times| self.cost(model, (Plan::Reserved, months), (rate, highest), times)))
     }
 
@@ -236,7 +236,7 @@ impl Usage<'_> {
             Some((tax.unsigned_abs(), total.unsigned_abs()))
         };
         let ((tax_micros, total_micros), (_, most_micros)) =
-            invoice(time).zip(invoice(highest)).ok_or_else(too_costly)?;
+            invoice(time).zip(invoice(highest)).ok_or_else(cost_overflow)?;
         Ok(PlanCost {
             model: model.clone(),
             plan,

@@ -165,7 +165,7 @@ pub(crate) async fn invoices(
         let list = totals::list(
             &ledger,
             &scope,
-            query.month.map(|month| ledger.begun(month)).transpose()?,
+            query.month.map(|month| ledger.resolve_started(month)).transpose()?,
         );
         let (columns, rows) = totals::sheet(&list);
         let (format, text) = match query.format {
@@ -214,7 +214,7 @@ pub(crate) async fn usage(
     let scope = scope(&caller, &reading.state, Scope { tenant, project })?;
     off_runtime(move || {
         let ledger = Ledger::open(&reading.state, reading.now)?;
-        let first = ledger.begun(query.month)?;
+        let first = ledger.resolve_started(query.month)?;
         let last = query
             .through
             .map_or(first, |last| ledger.resolve(last).min(ledger.month));
@@ -264,7 +264,7 @@ pub(crate) async fn sla(caller: Caller, reading: Reading, Query(query): Query<Sl
     let scope = scope(&caller, &reading.state, Scope { tenant, project })?;
     off_runtime(move || {
         let ledger = Ledger::open(&reading.state, reading.now)?;
-        let month = query.month.map(|month| ledger.begun(month)).transpose()?;
+        let month = query.month.map(|month| ledger.resolve_started(month)).transpose()?;
         let report = match query.lease {
             Some(lease) => sla::of_lease(&ledger, &scope, lease, month)?,
             None => sla::of_month(&ledger, &scope, month.unwrap_or(ledger.month))?,

@@ -51,7 +51,11 @@ fn month_from(start_ms: u64) -> Month {
 impl Source {
     /// Reads the invoice's data from the ledger. Blocks on the disk.
     pub(super) fn read(ledger: &Ledger<'_>, request: &InvoiceRequest) -> Result<Self, Failure> {
-        let (tenant, month, books) = (&request.tenant, ledger.begun(request.period)?, &ledger.state.books);
+        let (tenant, month, books) = (
+            &request.tenant,
+            ledger.resolve_started(request.period)?,
+            &ledger.state.books,
+        );
         let scope = Scope {
             tenant: Some(tenant.clone()),
             project: None,

@@ -73,7 +73,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// Like [`Self::resolve`], but rejects a future month.
-    pub(super) fn begun(&self, period: Period) -> Result<Month, Failure> {
+    pub(super) fn resolve_started(&self, period: Period) -> Result<Month, Failure> {
         let month = self.resolve(period);
         if month > self.month {
             let detail = format!("{month} has not begun; the current month is {}", self.month);

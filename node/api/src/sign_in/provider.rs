@@ -40,7 +40,7 @@ const POLL_INTERVAL_S: u64 = 5;
 pub(super) struct Seed(pub Secret<String>);
 
 impl Seed {
-    pub(super) fn draw(entropy: &dyn Entropy) -> Self {
+    pub(super) fn generate(entropy: &dyn Entropy) -> Self {
         let mut bytes = [0; 32];
         entropy.fill(&mut bytes);
         Self(Secret::new(BASE64.encode(bytes)))

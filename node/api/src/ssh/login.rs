@@ -169,7 +169,7 @@ impl KeyLogin {
             // connection.
             let is_denied = |caller: Caller| !caller.sees_lease(&api.parts().committed.state(), &self.tenant, target.0);
             while !self.caller().is_ok_and(is_denied) {
-                tokio::time::sleep(revocation::CHECK_EVERY).await;
+                tokio::time::sleep(revocation::CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -200,7 +200,7 @@ impl KeyLogin {
         let headers = HeaderMap::from_iter(handshake.map(|(name, value)| (name, HeaderValue::from_static(value))));
         let (path, grant) = (
             format!("/v1/leases/{lease}/connect?rank={rank}"),
-            grant::vouch(api, token, node, lease),
+            grant::issue_header(api, token, node, lease),
         );
         let response = forward::get_with(api, node, grant, &path, &headers, None).await;
         relay(node, response.map_err(detail)?, input, output).await
@@ -242,7 +242,7 @@ impl Login for KeyLogin {
         Box::pin(async {
             loop {
                 match self.caller() {
-                    Ok(_) => tokio::time::sleep(revocation::CHECK_EVERY).await,
+                    Ok(_) => tokio::time::sleep(revocation::CHECK_INTERVAL).await,
                     Err(reason) => return reason,
                 }
             }

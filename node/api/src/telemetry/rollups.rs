@@ -14,7 +14,7 @@ use holdfast_proto::telemetry::Rollup;
 
 use crate::backend::{CommittedState, HistoryError};
 use crate::event::scan;
-use crate::peer::Figures;
+use crate::peer::GpuMetrics;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Cache capacity in hours: the last day, plus room for leases that ended earlier.
@@ -25,7 +25,7 @@ const ROLLUP: u16 = 36;
 const POWER_UNIT_MW: i64 = 100;
 
 /// Mean figures over a period of cluster time.
-pub(super) type Measured = (Range<u64>, Figures);
+pub(super) type Measured = (Range<u64>, GpuMetrics);
 
 /// A compact rollup. The maximum of a field's type encodes a missing value.
 #[derive(Debug, Clone, Copy)]

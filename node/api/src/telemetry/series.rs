@@ -27,7 +27,7 @@ use crate::{Api, peer};
 /// Maximum series per response. More would make a chart unreadable.
 const SERIES_MAX: usize = 8;
 /// Time that one request may spend on reading rollups that are not cached.
-const READ_WITHIN: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 pub(crate) struct SeriesQuery {
@@ -142,7 +142,7 @@ async fn chart(
     let gpus: Vec<DeviceId> = subjects.iter().map(|subject| subject.gpu).collect();
     let rollups = api
         .rollups
-        .find(&*api.parts().committed, &gpus, period.clone(), READ_WITHIN);
+        .find(&*api.parts().committed, &gpus, period.clone(), READ_TIMEOUT);
     let (rollups, mut samples) = tokio::join!(rollups, samples(api, state, subjects, &period, lease));
     let (mut rollups, grid) = (rollups?, Grid::covering(&period));
     let series = subjects.iter().map(|subject| {

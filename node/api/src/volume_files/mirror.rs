@@ -23,7 +23,7 @@ use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::dry_run;
 use crate::problem::Failure;
 use crate::read::fresh;
-use crate::volume::{Defaults, act, find};
+use crate::volume::{Defaults, find, propose_action};
 use crate::workspace::Target;
 use crate::workspace::lifecycle::FIXED;
 use crate::{Api, image, secret};
@@ -76,9 +76,11 @@ pub(crate) async fn set(
     if let Some(url) = &order.url {
         check_unused(&api, &caller, &name, url).await?;
     }
-    Ok(act(&api, &caller, request, &name, VolumeAction::SetMirror(order.url))
-        .await?
-        .applied())
+    Ok(
+        propose_action(&api, &caller, request, &name, VolumeAction::SetMirror(order.url))
+            .await?
+            .applied(),
+    )
 }
 
 /// Checks that the owner's secrets can write to a prefix, and that it holds no other mirror. The name need not exist yet.

@@ -17,7 +17,7 @@ use crate::problem::Failure;
 /// succeeded.
 const MERGES_MAX: usize = 100;
 
-fn broken() -> Failure {
+fn connection_lost() -> Failure {
     JobError::Unavailable("lost the connection to the node that holds the volume; nothing was changed".to_owned())
         .into()
 }
@@ -38,7 +38,7 @@ impl Import {
         let build = async {
             let ended = self.build(volume, bytes, &headers, input, output.clone()).await;
             // Queue the builder's error instead of returning it, so that it cannot cancel a commit in progress.
-            let why = ended.err().unwrap_or_else(broken).problem().detail.clone();
+            let why = ended.err().unwrap_or_else(connection_lost).problem().detail.clone();
             let _ = output.send(Frame::Control(Control::Error(why))).await;
         };
         let feed = async {
@@ -53,9 +53,9 @@ impl Import {
             let mut merges = 1..MERGES_MAX;
             loop {
                 let snapshot = match built.recv().await {
-                    Some(Frame::Stdout(json)) => serde_json::from_slice(&json).map_err(|_| broken())?,
+                    Some(Frame::Stdout(json)) => serde_json::from_slice(&json).map_err(|_| connection_lost())?,
                     Some(Frame::Control(Control::Error(why))) => return Err(JobError::Invalid(why).into()),
-                    _ => return Err(broken()),
+                    _ => return Err(connection_lost()),
                 };
                 match self.commit(VolumeAction::Import(volume, snapshot)).await {
                     Err(failure) if is_superseded(&failure) && merges.next().is_some() => {

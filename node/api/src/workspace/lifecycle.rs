@@ -31,7 +31,7 @@ use crate::order::{self, OfTenant, conditions, resources, shares, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{check_rack_power, explain_constraints};
 use crate::read::fresh;
-use crate::volume::{Defaults, Step, act, find_for, outcome, sync_mounts};
+use crate::volume::{Defaults, Step, find_for, outcome, propose_action, sync_mounts};
 use crate::{Api, image, link, upload};
 
 /// Lease request fields that a workspace does not accept.
@@ -254,13 +254,13 @@ pub(crate) async fn create(
     let started = launch(&api, &caller, request, &state, &name, &first).await;
     // The start can still be rejected if the state changed after the dry run. If so, undo the creation.
     if started.as_ref().is_err_and(|failure| failure.problem().status < 500) && is_new(&fresh(&api).await?.state) {
-        act(&api, &caller, Step::Undo.of(request), &name, VolumeAction::Delete).await?;
+        propose_action(&api, &caller, Step::Undo.of(request), &name, VolumeAction::Delete).await?;
     }
     Ok(accepted(&started?))
 }
 
 /// Stores the defaults for the next start. Retries once in case of an election.
-async fn remember(
+async fn save_defaults(
     api: Api,
     caller: Caller,
     request: RequestId,
@@ -268,8 +268,8 @@ async fn remember(
     defaults: String,
 ) -> Result<AppliedCommand, Failure> {
     let (step, action) = (Step::Remember.of(request), VolumeAction::SetRequest(defaults));
-    match act(&api, &caller, step, &name, action.clone()).await {
-        Err(failure) if failure.problem().status >= 500 => act(&api, &caller, step, &name, action).await,
+    match propose_action(&api, &caller, step, &name, action.clone()).await {
+        Err(failure) if failure.problem().status >= 500 => propose_action(&api, &caller, step, &name, action).await,
         decided => decided,
     }
 }
@@ -305,7 +305,7 @@ pub(crate) async fn start(
     if is_owner && next != volume.record.request && volume.status.writer.is_none_or(|last| last.index <= done.index) {
         let lease = LeaseId::from_index(done.index);
         // Spawned, so that a client disconnect cannot cancel the update.
-        if let Ok(Err(failure)) = tokio::spawn(remember(api, caller, request, name, next)).await {
+        if let Ok(Err(failure)) = tokio::spawn(save_defaults(api, caller, request, name, next)).await {
             return Err(failure.append_detail(&format!(
                 "; the workspace starts as {lease}, but may not remember these options"
             )));

@@ -61,12 +61,14 @@ pub(in crate::report) fn page(invoice: &Invoice, style: &Style) -> String {
         &invoice.currency,
     );
     let [seller, buyer] = text::parties(invoice, style);
-    let fact = |name, value: &str| format!("\n{} {value}", style.say(name));
+    let fact = |name, value: &str| format!("\n{} {value}", style.translate(name));
     let mut period = text::period(invoice, style) + &fact("Tenant", invoice.tenant.as_str());
     period.extend(invoice.is_final.then(|| fact("Issued", &style.day(style.end_ms))));
     period.extend(invoice.due.as_ref().map(|due| fact("Due", &due.date)));
     let parties = [("From", seller), ("Bill to", buyer), ("Period", period)];
-    let parties = parties.map(|(role, lines)| party(style.say(role), &lines)).concat();
+    let parties = parties
+        .map(|(role, lines)| party(style.translate(role), &lines))
+        .concat();
     let paid = optional(text::paid_mark(invoice, style).map(|mark| format!("<mark>{mark}</mark> ")));
     let paid_style = if paid.is_empty() { "" } else { PAID_STYLE };
     let (language, language_style) = if style.is_chinese() {
@@ -74,8 +76,8 @@ pub(in crate::report) fn page(invoice: &Invoice, style: &Style) -> String {
     } else {
         ("en", "")
     };
-    let account_title = style.say("Account");
-    let head = row("th", COLUMNS.map(|column| style.say(column.title())));
+    let account_title = style.translate("Account");
+    let head = row("th", COLUMNS.map(|column| style.translate(column.title())));
     let lines = text::cells(invoice, style).map(|cells| row("td", cells));
     let mut lines: String = lines.collect();
     if style.policy.gpu_hours || !invoice.taxes.is_empty() {

@@ -46,7 +46,7 @@ pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[En
             words::storage_title(volume.kind)
         });
         let what = reversal(&entry.reference, &entry.note, style)
-            .unwrap_or_else(|| annotated(style.say(title_for), &entry.reference, &entry.note));
+            .unwrap_or_else(|| annotated(style.translate(title_for), &entry.reference, &entry.note));
         // A semicolon would start a comment, in which text can become tags.
         let what = plain(&what).replace(';', ",");
         let mark = if invoice.is_final || entry.posted_at.is_some() {

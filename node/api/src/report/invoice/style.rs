@@ -62,7 +62,7 @@ impl Style {
     }
 
     /// Translates a phrase.
-    pub(super) fn say<'a>(&self, english: &'a str) -> &'a str {
+    pub(super) fn translate<'a>(&self, english: &'a str) -> &'a str {
         let phrases = if self.is_chinese() { CHINESE } else { &[] };
         let found = phrases.iter().find(|(phrase, _)| *phrase == english);
         found.map_or(english, |(_, chinese)| chinese)
@@ -70,7 +70,7 @@ impl Style {
 
     /// Translates a phrase, and puts a value in the place of each `{}`.
     pub(super) fn fill(&self, english: &str, values: &[&str]) -> String {
-        let parts = self.say(english).split("{}").zip(values.iter().chain(&[""]));
+        let parts = self.translate(english).split("{}").zip(values.iter().chain(&[""]));
         parts.flat_map(|(text, value)| [text, value]).collect()
     }
 

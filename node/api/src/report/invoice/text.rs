@@ -29,9 +29,9 @@ pub(super) fn subject(line: &InvoiceLine) -> String {
 
 pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) -> String {
     let what = match line.kind {
-        Kind::Storage if let Some(kind) = line.volume => style.say(words::storage_title(kind)).to_owned(),
+        Kind::Storage if let Some(kind) = line.volume => style.translate(words::storage_title(kind)).to_owned(),
         Kind::Refund if line.lease.is_none() => style.fill("Refund for {}", &[&month_from(line.from_ms).to_string()]),
-        kind => style.say(words::title_for(kind, line.gpu_milli)).to_owned(),
+        kind => style.translate(words::title_for(kind, line.gpu_milli)).to_owned(),
     };
     let mut parts = vec![annotated(&what, &line.reference, &line.note)];
     if matches!(line.kind, Kind::Gpu | Kind::Reservation) {
@@ -39,7 +39,7 @@ pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) 
         let (count, models) = (decimal(line.gpu_milli, 3, 0), models.as_deref().unwrap_or("GPU"));
         parts.extend((line.gpu_milli > 0).then(|| format!("{count} × {models}")));
         if line.kind == Kind::Gpu {
-            parts.push(style.say(words::plan(line.plan)).to_owned());
+            parts.push(style.translate(words::plan(line.plan)).to_owned());
         }
         if line.discount_ppm > 0 && line.unit_micros > 0 {
             let (discount, kept) = (percent(line.discount_ppm), WHOLE_PPM - line.discount_ppm);
@@ -55,14 +55,14 @@ pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) 
     }
     parts.extend(line.corrects.iter().map(|number| style.fill("corrects {}", &[number])));
     if let Some(ppm) = line.tax_ppm {
-        let tax = format!("{} {}", style.say(&invoice.tax_name), percent(ppm));
+        let tax = format!("{} {}", style.translate(&invoice.tax_name), percent(ppm));
         parts.push(if line.tax_included {
             style.fill("{} included", &[&tax])
         } else {
             tax
         });
     }
-    parts.join(style.say(", "))
+    parts.join(style.translate(", "))
 }
 
 /// Returns a line's quantity, unit and rate, if it is metered.
@@ -83,7 +83,7 @@ pub(super) fn cells(invoice: &Invoice, style: &Style) -> impl Iterator<Item = Ve
     let printed = invoice.lines.iter().filter(|line| line.kind != Kind::IncludedTax);
     printed.map(|line| {
         let metered = measure(line, &invoice.currency).map(|[quantity, unit, rate]| {
-            let unit = style.say(&unit);
+            let unit = style.translate(&unit);
             [format!("{quantity} {unit}"), format!("{rate}/{unit}")]
         });
         let [quantity, rate] = metered.unwrap_or_default();
@@ -108,7 +108,7 @@ pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax
         tax_micros: invoice.tax_micros,
     });
     let titled = |tax: InvoiceTax| {
-        let title = format!("{} ({})", style.say(&invoice.tax_name), percent(tax.ppm));
+        let title = format!("{} ({})", style.translate(&invoice.tax_name), percent(tax.ppm));
         match invoice.taxes.len() {
             ..=1 => (title, tax),
             _ => (
@@ -123,7 +123,7 @@ pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax
 /// Returns the subtotal and the taxes, if there are any, the total, and what is due of it.
 pub(super) fn totals(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
     let (row, taxes) = (
-        |name, micros| (style.say(name).to_owned(), micros),
+        |name, micros| (style.translate(name).to_owned(), micros),
         taxes(invoice, style),
     );
     let subtotal = match taxes.iter().any(|(_, tax)| tax.included) {
@@ -160,10 +160,10 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
         let write_off = payment.posted_at.map(|cursor| format!("rounding:{cursor}"));
         let what = match payment.reference.as_str() {
             // Only trial credit has no reference.
-            "" => style.say(title(Kind::TrialCredit)).to_owned(),
-            reference if write_off.as_deref() == Some(reference) => style.say(title(Kind::Rounding)).to_owned(),
+            "" => style.translate(title(Kind::TrialCredit)).to_owned(),
+            reference if write_off.as_deref() == Some(reference) => style.translate(title(Kind::Rounding)).to_owned(),
             reference => reversal(reference, &payment.note, style)
-                .unwrap_or_else(|| annotated(style.say(title(kind)), reference, &payment.note)),
+                .unwrap_or_else(|| annotated(style.translate(title(kind)), reference, &payment.note)),
         };
         (format!("{} {what}", style.day(payment.at_ms)), payment.amount_micros)
     });
@@ -176,16 +176,19 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
     } else {
         "This invoice"
     };
-    let mut rows = vec![(style.say("Opening balance").to_owned(), invoice.opening_balance_micros)];
+    let mut rows = vec![(
+        style.translate("Opening balance").to_owned(),
+        invoice.opening_balance_micros,
+    )];
     rows.extend(payments);
-    rows.push((style.say(this).to_owned(), invoice.gross_micros.saturating_neg()));
-    rows.push((style.say(closing).to_owned(), invoice.closing_balance_micros));
+    rows.push((style.translate(this).to_owned(), invoice.gross_micros.saturating_neg()));
+    rows.push((style.translate(closing).to_owned(), invoice.closing_balance_micros));
     rows
 }
 
 pub(super) fn heading(invoice: &Invoice, style: &Style) -> &'static str {
     let is_unnumbered = invoice.lines.is_empty() && style.policy.first_invoice_number.is_some();
-    style.say(match (invoice.is_final, invoice.is_credit_note) {
+    style.translate(match (invoice.is_final, invoice.is_credit_note) {
         (true, _) if is_unnumbered => "Statement",
         (true, false) => "Invoice",
         (true, true) => "Credit note",
@@ -216,7 +219,7 @@ pub(super) fn parties(invoice: &Invoice, style: &Style) -> [String; 2] {
     ]
     .map(|party| match party {
         (address, "") => address.to_owned(),
-        (address, id) => format!("{}\n{} {id}", address.trim_end(), style.say("Tax ID"))
+        (address, id) => format!("{}\n{} {id}", address.trim_end(), style.translate("Tax ID"))
             .trim_start()
             .to_owned(),
     })
@@ -224,7 +227,7 @@ pub(super) fn parties(invoice: &Invoice, style: &Style) -> [String; 2] {
 
 /// Returns the paid mark of an invoice that the tenant's balance covered when it was issued.
 pub(super) fn paid_mark(invoice: &Invoice, style: &Style) -> Option<&'static str> {
-    (invoice.due.as_ref()?.amount_micros == 0).then(|| style.say("Paid"))
+    (invoice.due.as_ref()?.amount_micros == 0).then(|| style.translate("Paid"))
 }
 
 /// Returns the invoice's footnotes.
@@ -232,7 +235,7 @@ pub(super) fn notes(invoice: &Invoice, style: &Style) -> Vec<String> {
     let draft = |at| style.fill("This draft is as of {} and can still change.", &[&style.moment(at)]);
     let mut notes = Vec::from_iter(invoice.as_of_ms.map(draft));
     if matches!(&invoice.taxes[..], [only] if only.included) {
-        notes.push(style.say("Prices include tax.").to_owned());
+        notes.push(style.translate("Prices include tax.").to_owned());
     }
     if invoice.is_rebuilt {
         notes.push("This month precedes the ledger: it is rebuilt from retained events and has no tax.".to_owned());
@@ -262,7 +265,7 @@ fn head(invoice: &Invoice, style: &Style) -> String {
         ("To", buyer),
     ] {
         for (at, line) in value.lines().enumerate() {
-            let name = if at == 0 { style.say(name) } else { "" };
+            let name = if at == 0 { style.translate(name) } else { "" };
             text += &format!("{name}{}{}\n", " ".repeat(width - name.width()), plain(line));
         }
     }
@@ -277,10 +280,10 @@ pub(in crate::report) fn table(invoice: &Invoice, style: &Style) -> String {
         row
     };
     let rows = cells(invoice, style).chain([vec![String::new(); COLUMNS.len()]]);
-    let in_currency = format!("{} {currency}", style.say("Amount"));
+    let in_currency = format!("{} {currency}", style.translate("Amount"));
     let mut columns = COLUMNS.map(|column| match column {
-        Text(title) => Text(style.say(title)),
-        Number(title) => Number(style.say(title)),
+        Text(title) => Text(style.translate(title)),
+        Number(title) => Number(style.translate(title)),
     });
     columns[5] = Number(in_currency.trim_end());
     text += "\n";
@@ -288,7 +291,7 @@ pub(in crate::report) fn table(invoice: &Invoice, style: &Style) -> String {
     let rows = account(invoice, style).into_iter();
     let rows = rows.map(|(name, micros)| vec![name, amount(micros, currency)]);
     text += "\n";
-    text += &sheet::table(&[Text(style.say("Account")), columns[5]], rows);
+    text += &sheet::table(&[Text(style.translate("Account")), columns[5]], rows);
     if invoice.lines.iter().any(|line| !line.entries.is_empty()) {
         text += "\n";
         text += &explanation(invoice);
