@@ -72,7 +72,7 @@ pub async fn upgrade(address: String, response: reqwest::Response) -> Result<(Se
 
 impl Client {
     /// Tries one node; `None` if its headers do not arrive in time.
-    pub(crate) async fn attempt_within(
+    pub(crate) async fn attempt_with_timeout(
         &self,
         address: &str,
         call: &Call<'_>,

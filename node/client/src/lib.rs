@@ -405,12 +405,12 @@ impl Client {
             }
             let mut wrong_ca = 0;
             for address in &addresses {
-                let Some(tried) = self.attempt_within(address, call, limit, scope).await else {
+                let Some(tried) = self.attempt_with_timeout(address, call, limit, scope).await else {
                     continue;
                 };
                 match tried {
                     Attempt::Done(response) => {
-                        self.learn(address, response.headers());
+                        self.discover_addresses(address, response.headers());
                         return Ok((address.clone(), response));
                     }
                     Attempt::Rejected(problem) => {
@@ -522,7 +522,7 @@ impl Client {
     }
 
     /// Learns the addresses advertised in a response's headers.
-    fn learn(&self, responder: &str, headers: &HeaderMap) {
+    fn discover_addresses(&self, responder: &str, headers: &HeaderMap) {
         if let Some(named) = headers.get(NODES).and_then(|value| value.to_str().ok()) {
             self.merge_addresses(responder, named.split(',').map(str::to_owned));
         }

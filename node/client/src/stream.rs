@@ -136,7 +136,7 @@ impl Client {
                 };
                 match sent {
                     Ok(response) if response.status().is_success() => {
-                        self.learn(&address, response.headers());
+                        self.discover_addresses(&address, response.headers());
                         return Ok(Lines::new(address, response));
                     }
                     Ok(response) => match classify(response).await {

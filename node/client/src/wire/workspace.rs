@@ -17,7 +17,7 @@ pub const SNAPSHOT_PENDING: &str = "snapshot-pending";
 pub(crate) const SNAPSHOT_TIMEOUT: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Members that describe the GPUs. A start that has `devices` replaces them all.
-const GPUS: [&str; 12] = [
+const GPU_FIELDS: [&str; 12] = [
     "devices",
     "devices_max",
     "share_milli",
@@ -32,9 +32,9 @@ const GPUS: [&str; 12] = [
     "memory_mib_per_device",
 ];
 /// Members that describe how GPUs are paid for, and on which nodes. A start without GPUs does not inherit them.
-const TERMS: [&str; 4] = ["plan", "spot_ceiling_micros", "labels", "rdma"];
+const GPU_TERMS_FIELDS: [&str; 4] = ["plan", "spot_ceiling_micros", "labels", "rdma"];
 /// Members that apply to one start only.
-const ONCE: [&str; 6] = [
+const SINGLE_START_FIELDS: [&str; 6] = [
     "duration_ms",
     "start_by_ms",
     "zones",
@@ -58,8 +58,8 @@ impl WorkspaceStart {
     pub fn merged(&self, start: &Self) -> Self {
         let mut merged = self.0.clone();
         let is_replaced = |name: &str| {
-            (GPUS.contains(&name) && start.0.contains_key("devices"))
-                || (TERMS.contains(&name) && start.has_no_gpus())
+            (GPU_FIELDS.contains(&name) && start.0.contains_key("devices"))
+                || (GPU_TERMS_FIELDS.contains(&name) && start.has_no_gpus())
                 // Naming a port as private must not leave it public.
                 || (name == "public_ports" && start.0.get("ports").is_some_and(Value::is_array))
                 || (name == "spot_ceiling_micros" && start.0.contains_key("plan"))
@@ -88,8 +88,10 @@ impl WorkspaceStart {
     pub fn after(&self, start: &Self) -> Self {
         let mut lasting = start.clone();
         let keeps_gpus = start.has_no_gpus() && self.0.contains_key("devices") && !self.has_no_gpus();
-        let is_once =
-            |name: &str| ONCE.contains(&name) || (keeps_gpus && (GPUS.contains(&name) || TERMS.contains(&name)));
+        let is_once = |name: &str| {
+            SINGLE_START_FIELDS.contains(&name)
+                || (keeps_gpus && (GPU_FIELDS.contains(&name) || GPU_TERMS_FIELDS.contains(&name)))
+        };
         lasting.0.retain(|name, _| !is_once(name));
         self.merged(&lasting)
     }
