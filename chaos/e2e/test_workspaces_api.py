@@ -50,8 +50,12 @@ def test_a_start_repeats_the_last_one_and_flags_override_it(user, image_archive)
     assert dev.do("stop") == dev.do("stop")
     assert "workspace dev is stopped" in user.fails("exec", "dev", "--", "true")[1]
     user.ok("logs", "dev")
-    user.start("sleep 600", "--name", "dev")
     assert json.loads(user.ok("--json", "show", "dev"))["id"] == dev.view()["last_lease"]
+    job = user.start("sleep 600", "--name", "dev")
+    assert json.loads(user.ok("--json", "show", "dev"))["id"] == job
+    assert "workspace dev is stopped" in user.fails("ssh", "dev", "true")[1]
+    user.ok("release", job)
+    wait(lambda: json.loads(user.ok("--json", "show", job))["status"] == "ended", "the job to end")
 
     assert "no GPU" in dev.do("start", "--no-gpu", "-e", "B=2")
     dev.do("stop", "--detach")
