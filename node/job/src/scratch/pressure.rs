@@ -1,9 +1,10 @@
 //! Stops workloads that exceed their disk limits and, under disk pressure, those of the tenant that is furthest over
 //! its share.
 
+mod procfs;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
@@ -15,6 +16,7 @@ use holdfast_proto::billing::account::Cause;
 use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::State;
 
+use self::procfs::{unlinked, written};
 use super::volumes::{self, MountUsage};
 use super::{BUSY_TICK, Disk, IDLE_TICK, children, storage};
 use crate::context::{CACHE_LINK, IMAGE_LINK, Parts, size};
@@ -119,23 +121,6 @@ fn measure(parts: &Parts, disk: Disk, with_exited: bool) -> Tenants {
         usage.cache += cache.map_or(0, |cache| disk.usage(&cache));
     }
     tenants
-}
-
-/// The disk space of files that a run has deleted but keeps open or mapped.
-fn unlinked(directory: &Path) -> u64 {
-    let device = directory.metadata().map_or(0, |found| found.dev());
-    let open = enter::pids(directory)
-        .into_iter()
-        .flat_map(|pid| ["fd", "map_files"].map(|list| children(format!("/proc/{pid}/{list}").as_ref())))
-        .flatten();
-    let files = open
-        .filter_map(|fd| fd.metadata().ok())
-        .filter(|file| file.nlink() == 0 && file.dev() == device);
-    files
-        .map(|file| (file.ino(), file.blocks() * 512))
-        .collect::<BTreeMap<_, _>>()
-        .values()
-        .sum()
 }
 
 /// Free space plus all tenants' stored data. The latter counts so that one tenant's uploads shrink no other's
@@ -550,17 +535,6 @@ fn evict_cache(parts: &Parts, cache: PathBuf) {
     {
         std::thread::sleep(BUSY_TICK / 10);
     }
-}
-
-/// The bytes that a run's processes and their ended children have passed to `write`.
-fn written(directory: &Path) -> u64 {
-    let of = |pid| {
-        let counters = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        counters
-            .lines()
-            .find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok())
-    };
-    enter::pids(directory).into_iter().filter_map(of).sum()
 }
 
 /// Whether a workload runs that has not been measured, and whose volumes or tenant's quota may be the nearest limit.

@@ -1,0 +1,37 @@
+//! Reads a run's disk activity from `/proc`.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use holdfast_executor::enter;
+
+use crate::scratch::children;
+
+/// The disk space of files that a run has deleted but keeps open or mapped.
+pub(super) fn unlinked(directory: &Path) -> u64 {
+    let device = directory.metadata().map_or(0, |found| found.dev());
+    let open = enter::pids(directory)
+        .into_iter()
+        .flat_map(|pid| ["fd", "map_files"].map(|list| children(format!("/proc/{pid}/{list}").as_ref())))
+        .flatten();
+    let files = open
+        .filter_map(|fd| fd.metadata().ok())
+        .filter(|file| file.nlink() == 0 && file.dev() == device);
+    files
+        .map(|file| (file.ino(), file.blocks() * 512))
+        .collect::<BTreeMap<_, _>>()
+        .values()
+        .sum()
+}
+
+/// The bytes that a run's processes and their ended children have passed to `write`.
+pub(super) fn written(directory: &Path) -> u64 {
+    let of = |pid| {
+        let counters = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        counters
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok())
+    };
+    enter::pids(directory).into_iter().filter_map(of).sum()
+}
