@@ -14,8 +14,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Weak;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, Weak};
 use std::time::Duration;
 
 use holdfast_checkpoint::platform::{Linux, Platform};
@@ -51,6 +51,8 @@ const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
 /// Disk usage of stored logs, downloads and ended runs, as of the last housekeeping. It is counted only as far as a run
 /// could need it.
 static EVICTABLE: AtomicU64 = AtomicU64::new(0);
+/// When disk pressure last evicted a file, on the boot clock.
+static LAST_EVICTED_MS: Mutex<Option<u64>> = Mutex::new(None);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Disk {
@@ -194,6 +196,11 @@ pub(crate) fn discard(parts: &Parts, path: &Path) {
 }
 
 pub(crate) fn delete(paths: &[PathBuf]) {
+    // Most directories of ended runs are empty, and a process for each would let a writer outrun eviction.
+    let paths = Vec::from_iter(paths.iter().filter(|path| fs::remove_dir(path).is_err()));
+    if paths.is_empty() {
+        return;
+    }
     let status = Command::new("rm")
         .args(["-rf", "--one-file-system", "--"])
         .args(paths)
@@ -411,6 +418,7 @@ fn evict(parts: &Parts, bytes: u64) {
     let remove = |path: PathBuf| {
         if volumes::discard_saved(parts, &path) {
             tracing::info!(path = %path.display(), "evicted to free disk space");
+            *lock(&LAST_EVICTED_MS) = Some(parts.clock.boot_ms());
             empty_trash(parts);
         }
     };

@@ -69,6 +69,11 @@ impl Usage {
         self.is_small(disk) && disk.free.saturating_add(self.total()) < disk.total / 2
     }
 
+    /// Whether its usage is small, and the node last evicted an old file so recently that more space may follow.
+    fn awaits_eviction(&self, disk: Disk, evicted_ago_ms: Option<u64>) -> bool {
+        self.is_small(disk) && evicted_ago_ms.is_some_and(|ago_ms| ago_ms < EVICTION_MS)
+    }
+
     fn largest_run(&self) -> Option<RunKey> {
         self.runs
             .iter()
@@ -152,6 +157,13 @@ fn is_evicting(parts: &Parts, except: Option<&TenantId>) -> bool {
     lock(&STOPPED).as_ref().is_some_and(recent)
 }
 
+/// Whether a run lacks space only because eviction has not caught up.
+fn awaits_eviction(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey) -> bool {
+    let ago_ms = lock(&super::LAST_EVICTED_MS).map(|at_ms| parts.clock.boot_ms().saturating_sub(at_ms));
+    let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
+    usage.is_some_and(|usage| usage.awaits_eviction(disk, ago_ms))
+}
+
 /// Returns the run to kill of a tenant that is over its allowance, and why.
 fn choose_victim(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId, u64)) -> Option<(RunKey, String)> {
     let run = tenants
@@ -180,7 +192,7 @@ fn is_crowded_out(tenants: &Tenants, usage: &Usage, stored: u64, disk: Disk) -> 
     stored >= disk.floor() && usage.total() <= stored.max(usage.allowance(space).saturating_sub(disk.margin()))
 }
 
-/// Returns the reason for killing a run. If stored data filled the disk, also makes the lease fail over.
+/// Returns the reason for killing a run. If stored data or old files filled the disk, also makes the lease fail over.
 fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: &str) -> String {
     let stored = other_space(parts, disk) - disk.free;
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
@@ -190,6 +202,10 @@ fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: 
             "evicted: the node's disk is nearly full, and {} of stored data could not be moved",
             size(stored)
         );
+    }
+    if awaits_eviction(parts, disk, tenants, run) {
+        parts.engine.evict(run);
+        return "evicted: the node's disk is nearly full, and old files could not be deleted in time".to_owned();
     }
     format!("killed: the node's disk is nearly full, and {why}")
 }
@@ -494,8 +510,8 @@ impl Meter {
         }
         let state = (parts.state)();
         let tenant_of = |run: &RunKey| state.leases.get(&run.lease).map(|lease| &lease.requested.tenant);
-        if let Some(run) = growing.filter(|run| self.critical_since_ms.is_some() || !is_evicting(parts, tenant_of(run)))
-        {
+        let can_wait = |run: &RunKey| is_evicting(parts, tenant_of(run)) || awaits_eviction(parts, disk, tenants, *run);
+        if let Some(run) = growing.filter(|run| self.critical_since_ms.is_some() || !can_wait(run)) {
             let is_small = measured[&run] < disk.floor();
             let verb = if is_small { "writing to" } else { "filling" };
             return Some((run, format!("this workload was {verb} it")));

@@ -45,6 +45,27 @@ fn a_launch_without_room_moves_only_if_other_data_took_it() {
 }
 
 #[test]
+fn a_small_tenant_waits_for_an_eviction_in_progress() {
+    for (cache, evicted_ago_ms, expected) in [
+        (30, Some(40), true),
+        (251, Some(40), false),
+        (30, Some(EVICTION_MS), false),
+        (30, None, false),
+    ] {
+        let usage = Usage {
+            cache,
+            share: WHOLE / 2,
+            ..Usage::default()
+        };
+        assert_eq!(
+            usage.awaits_eviction(disk(20, 0), evicted_ago_ms),
+            expected,
+            "{cache} {evicted_ago_ms:?}"
+        );
+    }
+}
+
+#[test]
 fn a_disk_without_inodes_is_full_but_a_low_one_is_not() {
     let has_room = [0, 39, 40].map(|free| disk(free, 1).check_inodes().is_ok());
     assert_eq!(has_room, [false, false, true]);
