@@ -75,6 +75,16 @@ fn latest_has_passed(group: &Group<'_>) -> bool {
         })
 }
 
+/// Checks that `save_pretrained` has finished a step. It starts with a model card or configuration, and PEFT may then wait
+/// for the Hub.
+fn check_pretrained(group: &Group<'_>) -> Result<(), String> {
+    let names: BTreeSet<&str> = group.files.iter().map(Item::name).collect();
+    let is_preamble = |name: &&str| matches!(*name, "README.md" | "config.json" | "generation_config.json");
+    require(names.is_empty() || !names.iter().all(is_preamble), "the weights file")?;
+    let is_peft = names.contains("README.md") && names.iter().any(|name| name.starts_with("adapter_model."));
+    require(!is_peft || names.contains("adapter_config.json"), "adapter_config.json")
+}
+
 /// Returns the proof, or what the framework has yet to write.
 pub(super) fn check(key: &Key, group: &Group<'_>) -> Result<Proof, String> {
     if key.directory.is_none() {
@@ -82,6 +92,9 @@ pub(super) fn check(key: &Key, group: &Group<'_>) -> Result<Proof, String> {
     }
     if group.files.iter().any(declares) {
         return Ok(Proof::Declared);
+    }
+    if key.step.is_some() {
+        check_pretrained(group)?;
     }
     let by_path: BTreeMap<&str, &Item<'_>> = group.files.iter().map(|file| (file.path(), file)).collect();
     let has = |name: &str| group.files.iter().any(|file| file.name() == name);

@@ -156,3 +156,18 @@ fn a_change_to_an_earlier_save_holds_back_no_later_step() {
         }
     }
 }
+
+#[test]
+fn a_first_save_pretrained_that_pauses_is_not_a_checkpoint() {
+    for names in [
+        ["README.md", "adapter_model.bin", "adapter_config.json"],
+        ["config.json", "generation_config.json", "pytorch_model.bin"],
+    ] {
+        let mut job = whole(1);
+        let is_committed = names.map(|name| {
+            job.write(&format!("0/checkpoint-1/{name}<{{}}"));
+            !job.after(9).is_empty()
+        });
+        assert_eq!(is_committed, [false, false, true], "{names:?}");
+    }
+}
