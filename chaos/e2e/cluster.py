@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import socket
@@ -160,6 +161,11 @@ class Node:
             with suppress(OSError, ValueError):
                 cgroups |= {Path(seat["dir"]) for seat in json.loads(record.read_text())["group"]["seats"].values()}
         pids = self.workload_pids(trials=True)
+        for pid in pids:
+            # The records are gone if the node's disk has been unmounted.
+            with suppress(OSError):
+                names = re.findall(r":freezer:/(.*holdfast-.*-e\d+-a\d+)\n", Path(f"/proc/{pid}/cgroup").read_text())
+                cgroups |= {Path("/sys/fs/cgroup/freezer", name) for name in names}
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
