@@ -7,12 +7,12 @@ from tenancy import Tenant, rental_cluster
 from workspace import Workspace
 
 
-def test_a_workspace_does_not_hide_a_job_with_its_name(debian):
+def test_a_workspace_does_not_hide_a_job_with_its_name():
     with rental_cluster() as cluster:
         pod = Workspace(tenant := Tenant(cluster, "stranger"), "pod")
-        pod.do("create", "1xh100", "--image", debian)
+        pod.do("create", "1xh100")
         pod.sh("echo workspace >/tmp/owner")
-        job = tenant.start("sleep 600", "--name=pod", "--image", debian)
+        job = tenant.start("sleep 600", "--name=pod")
 
         def show(which):
             return json.loads(tenant.ok("show", which, "--json"))
