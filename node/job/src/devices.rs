@@ -193,7 +193,7 @@ impl Devices {
         }
         let host = self.host.borrow().clone();
         let specs = Specs::load(&parts.config.cdi_directories);
-        let lacks = |error| io::Error::new(tool::NODE_LACKS, error);
+        let lacks = |error| io::Error::new(tool::NODE_MISCONFIGURED, error);
         let mut edits = self.edits(parts, &host, &specs, devices).map_err(lacks)?;
         if has_rdma {
             edits.add(&rdma::edits(&host, &specs).map_err(lacks)?);

@@ -22,7 +22,7 @@ use self::sources::{Source, Sources, Writer};
 use crate::bucket::summary;
 use crate::context::size;
 use crate::preparation::Preparation;
-use crate::tool::NODE_LACKS;
+use crate::tool::NODE_MISCONFIGURED;
 use crate::tree::{Dir, top_name};
 use crate::{failed, scratch, upload};
 
@@ -93,7 +93,7 @@ fn blame(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -
     let has_run = lease.is_some_and(|lease| lease.expires.is_some());
     let described = failed(format!("cannot read {}", name(input)), error);
     match moves(error.kind(), has_run) {
-        true => io::Error::new(NODE_LACKS, described),
+        true => io::Error::new(NODE_MISCONFIGURED, described),
         false => described,
     }
 }

@@ -31,7 +31,7 @@ use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
 use crate::scratch::{is_filled_by_others, quota, storage};
 use crate::secret::Values;
-use crate::tool::NODE_LACKS;
+use crate::tool::NODE_MISCONFIGURED;
 use crate::tree::Dir;
 use crate::{failed, fpga, image, lease_input, model, mpi, trial, upload, voter};
 
@@ -137,7 +137,7 @@ impl RunRequirements {
             let is_full = || preparation.is_disk_full.get() || parts.check_room(0).is_err();
             match filled {
                 // Another node may do better.
-                Err(error) if error.kind() == NODE_LACKS || (is_full() && may_move()) => {
+                Err(error) if error.kind() == NODE_MISCONFIGURED || (is_full() && may_move()) => {
                     return Err(error);
                 }
                 // Move a service instance rather than fail it: its replacement would be placed here again.
@@ -185,7 +185,7 @@ impl RunRequirements {
         };
         let is_full = error.kind() == io::ErrorKind::StorageFull || parts.check_room(0).is_err();
         let described = failed(format!("cannot load bitstream {path}"), &error);
-        match error.kind() == NODE_LACKS || (is_full && may_move()) {
+        match error.kind() == NODE_MISCONFIGURED || (is_full && may_move()) {
             true => Err(described),
             false => Ok(Some(described)),
         }
@@ -268,7 +268,7 @@ impl RunRequirements {
     /// tries.
     fn move_once(&self, parts: &Parts, error: io::Error) -> io::Error {
         match self.is_first_node(parts) {
-            true => io::Error::new(NODE_LACKS, error),
+            true => io::Error::new(NODE_MISCONFIGURED, error),
             false => error,
         }
     }

@@ -19,7 +19,7 @@ use crate::network::{self, Network};
 use crate::oci::{self, Bind, Plan};
 use crate::scratch;
 use crate::secret::Values;
-use crate::tool::NODE_LACKS;
+use crate::tool::NODE_MISCONFIGURED;
 use crate::tree::{Dir, normal};
 
 /// Variables that select a library's network interface. The default is the outbound one, whose address is the same on
@@ -178,8 +178,12 @@ impl RunRequirements {
         let containers = probed.as_ref();
         let binds = self.job.volumes.iter().map(|volume| {
             let shared = containers.and_then(|containers| containers.shares(self.tenant(), volume));
-            let shared = shared
-                .ok_or_else(|| io::Error::new(NODE_LACKS, format!("this node no longer shares {}", volume.source)))?;
+            let shared = shared.ok_or_else(|| {
+                io::Error::new(
+                    NODE_MISCONFIGURED,
+                    format!("this node no longer shares {}", volume.source),
+                )
+            })?;
             Ok(Bind::new(
                 &shared.path,
                 &volume.target,

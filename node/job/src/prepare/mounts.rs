@@ -16,7 +16,7 @@ use super::RunRequirements;
 use crate::context::{MOUNTS_DIR, Parts, TMP_DIR};
 use crate::oci::{Bind, Plan};
 use crate::preparation::Preparation;
-use crate::tool::NODE_LACKS;
+use crate::tool::NODE_MISCONFIGURED;
 use crate::tree::Dir;
 use crate::{failed, scratch, volume};
 
@@ -38,7 +38,7 @@ impl RunRequirements {
         };
         let (is_lost, state) = (matches!(error, Error::SnapshotLost(..)), (parts.state)());
         let error = self.blame(parts, &volume::into_io(error));
-        if error.kind() == NODE_LACKS && !is_lost {
+        if error.kind() == NODE_MISCONFIGURED && !is_lost {
             return Err(error);
         }
         // Volumes are saved after a failed attempt too, so a stale directory left here would become the newest
@@ -68,7 +68,7 @@ impl RunRequirements {
         let kind = if self.first && self.has_failed_here(parts) {
             io::ErrorKind::Other
         } else {
-            NODE_LACKS
+            NODE_MISCONFIGURED
         };
         io::Error::new(kind, failed("cannot restore its files", error))
     }

@@ -243,7 +243,7 @@ impl Registry<'_> {
             .arg(format!("docker://{}/{}{version}", source.host, source.path));
         source.run(self.parts, &mut skopeo, in_time).map_err(|error| {
             let text = error.to_string();
-            if error.kind() == tool::NODE_LACKS {
+            if error.kind() == tool::NODE_MISCONFIGURED {
                 return JobError::Unavailable(text);
             }
             let advice = match ["unauthorized", "denied"].iter().any(|word| text.contains(word)) {
