@@ -49,6 +49,13 @@ def reaches(cluster, name, *outcomes):
     wait(lambda: results(cluster, name) == list(outcomes), f"{name} {outcomes}")
 
 
+def kernel_check(node):
+    """The process ID of the one kernel check that is running."""
+    daemon = node.daemon.process.pid
+    (pid,) = [pid for pid, (parent, args) in processes().items() if parent == daemon and "gpu-check" in args]
+    return pid
+
+
 def test_a_host_on_which_cuda_cannot_start_is_not_sold_until_it_can(cluster, driver):
     driver.inject("driver cuda_init !802")
     start(cluster, "", env=driver.env)
@@ -197,15 +204,24 @@ def test_a_hang_holds_one_gpu_without_making_it_dirty(cluster, driver):
     driver.inject("gpu1 cuda_kernel hang")
     node = start(cluster, "checks.kernel.timeout = '20s'", env=driver.env)
     reaches(cluster, "kernel", "passed", "pending")
-    daemon = node.daemon.process.pid
-    (pid,) = [pid for pid, (parent, args) in processes().items() if parent == daemon and "gpu-check" in args]
-    driver.inject(f"gpu1 compute {pid}:900")
+    driver.inject(f"gpu1 compute {kernel_check(node)}:900")
     assert cluster.run("sleep 4").returncode == 0
     assert grades(cluster) == ["healthy", "suspect"]
     driver.inject("gpu1 compute none")
     wait(lambda: "timed out after 20s" in gpus(cluster)[1]["reason"], "the timeout")
     node.stop()
     driver.inject("gpu1 cuda_kernel ok")
+
+
+def test_a_restart_ends_the_hung_check_of_a_killed_daemon(cluster, driver):
+    driver.inject("gpu1 cuda_kernel hang")
+    node = start(cluster, "", env=driver.env)
+    reaches(cluster, "kernel", "passed", "pending")
+    pid = kernel_check(node)
+    node.stop(signal.SIGKILL)
+    node.start()
+    wait(lambda: pid not in processes(), "the end of the orphaned check", 20)
+    node.stop()
 
 
 def test_a_restart_checks_only_idle_gpus(cluster, driver):

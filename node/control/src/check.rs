@@ -133,10 +133,10 @@ impl Checks {
         result
     }
 
-    /// Kills what the previous daemon's commands left behind, once.
+    /// Kills what the previous daemon's checks left behind, once.
     async fn kill_orphans(&self) {
         let kill = async || {
-            if !self.checks.iter().all(Check::is_kernel) {
+            if !self.checks.is_empty() {
                 drop(timeout(STOP_TIMEOUT, process::kill_tagged(self.shared.me.to_string())).await);
             }
         };
