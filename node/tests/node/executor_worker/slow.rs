@@ -202,7 +202,9 @@ fn a_silent_supervisor_is_killed_only_without_a_grace_period() {
         assert_eq!(restarted.recover()[&first()], ObservedState::Silent);
 
         restarted.order(first(), RunRequest::Stop { grace_ms: TTL_MS });
-        assert!(matches!(attach(&dir).unwrap(), AttachOutcome::Silent(_)));
+        // No response will come, so the tests' long timeout would only be waited out.
+        let found = holdfast_executor::attach::attach(&dir).unwrap();
+        assert!(matches!(found, AttachOutcome::Silent(_)));
         wait_until("the forced stop", || {
             restarted.order(first(), last);
             (node.strays() == 0).then_some(())
