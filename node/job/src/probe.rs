@@ -1,4 +1,5 @@
-//! Finds out whether this node can sandbox workloads and run images, and reports what is broken as a placement condition.
+//! Probes whether this node can sandbox workloads and run images, using self-tests (trials) such as starting a
+//! container. Failures go into the [`HostReport`], so that the scheduler places affected leases elsewhere.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,7 @@ use crate::{diagnosis, network, oci, tool};
 
 /// How soon a change to a program, a CDI spec or a device node is noticed.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
-/// Time until a failed trial is repeated although nothing seems to have changed.
+/// Retry interval for a failed self-test whose inputs have not changed.
 const RETRY_MS: u64 = 15_000;
 
 /// Keeps the host report current.
@@ -100,18 +101,18 @@ fn update(parts: &Parts, devices: &Devices, host: &watch::Sender<HostReport>, tr
 }
 
 struct Outcome {
-    /// The devices, and the stamps of the programs and hooks.
+    /// The cache key: the CDI container edits, and the inode and ctime of each hook and program.
     inputs: (Edits, Vec<Option<tool::Stamp>>),
     ended_ms: u64,
     problem: Option<String>,
 }
 
-/// The last outcome of each trial. One that has passed is repeated when its inputs change, or after a launch has failed.
+/// The last outcome of each self-test. A passing test is rerun when its inputs change or a launch fails.
 #[derive(Default)]
 struct Trials(BTreeMap<&'static str, Outcome>);
 
 impl Trials {
-    /// Runs a trial unless its cached outcome is still valid. Returns the failure message, if any.
+    /// Runs a self-test unless its cached outcome is still valid. Returns the failure message, if any.
     fn check(
         &mut self,
         parts: &Parts,

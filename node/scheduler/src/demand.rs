@@ -1,4 +1,4 @@
-//! The planner's input: a request together with its optional fields.
+//! The planner's input: a lease's resource request and placement constraints.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -18,7 +18,7 @@ use holdfast_storage::machine::{HostNeeds, State};
 /// Length to which a node's error is cut, so that the whole reason fits the log's text limit.
 const CAUSE_BYTES_MAX: usize = holdfast_proto::limits::TEXT_BYTES_MAX / 2;
 
-/// An [`BaseDemand`] and the lease's optional fields.
+/// A [`BaseDemand`] plus the constraints from the lease's optional [`Fields`], such as RDMA or a fixed node count.
 #[derive(Debug, Clone)]
 pub(crate) struct Demand<'a> {
     pub(crate) base: BaseDemand<'a>,
@@ -33,7 +33,7 @@ pub(crate) struct Demand<'a> {
     pub(crate) context: Option<LeaseContext<'a>>,
 }
 
-/// A lease and the state, queried GPU by GPU: listing all GPUs at risk would scan every node for every lease.
+/// A lease and the state, queried GPU by GPU: listing all GPUs to avoid would scan every node for every lease.
 #[derive(Clone, Copy)]
 pub(crate) struct LeaseContext<'a>(pub(crate) &'a State, pub(crate) &'a Lease);
 
@@ -64,6 +64,8 @@ impl<'a> Demand<'a> {
         }
     }
 
+    /// Whether to avoid a GPU: it has a health warning and the lease is long, or its node keeps failing launches or
+    /// has a full disk.
     pub(crate) fn avoids(&self, device: DeviceId) -> bool {
         self.context.is_some_and(|LeaseContext(state, lease)| {
             state.avoids(lease, device)
@@ -98,6 +100,7 @@ impl<'a> Demand<'a> {
         self
     }
 
+    /// Whether the plan uses a GPU that the lease should avoid.
     pub(crate) fn is_risky(&self, plan: &[Allocation]) -> bool {
         plan.iter()
             .flat_map(|member| &member.devices)
@@ -147,16 +150,16 @@ impl<'a> DerefMut for Demand<'a> {
     }
 }
 
-/// The placement requirements of a waiting lease, without its optional fields.
+/// The placement requirements of a waiting lease, without its optional [`Fields`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseDemand<'a> {
-    /// The lease. Resources held by its earlier epoch count as free.
+    /// The lease. Resources held by its previous placement count as free.
     pub lease: LeaseId,
     /// The requested resources.
     pub request: &'a ResourceRequest,
     /// Acceptable models, best first: those in the request, or else all priced models, cheapest first.
     pub models: Vec<ModelName>,
-    /// How many leading `models` tie on price, leaving the choice to the packer. 1 if there is no tie.
+    /// How many leading `models` tie on price, leaving the choice to bin packing. 1 if there is no tie.
     pub alike: usize,
     /// The request's maximum device count, capped by the remaining quota.
     pub devices_max: u32,

@@ -1,6 +1,6 @@
 //! A supervisor's control socket, with one line of JSON per request and response.
 //!
-//! Each request must carry the nonce from the identity record, so access to the socket alone grants no control. Clients
+//! Each request must carry the nonce from `supervisor.json`, so access to the socket alone grants no control. Clients
 //! use a timeout, because a supervisor can stall.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -25,13 +25,13 @@ const CONNECTIONS_MAX: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RequestEnvelope {
-    /// From the identity record.
+    /// The nonce from `supervisor.json` in the run's directory.
     pub nonce: String,
     /// The request, or `None` to query the status.
     pub order: Option<RunRequest>,
 }
 
-/// A run's status, as reported by its supervisor.
+/// The status of a run (one execution of a workload on this node), as reported by its supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The run's name.

@@ -1,4 +1,4 @@
-//! The objects of a mirror. This is a stored format.
+//! The persistent format of a mirror: a copy of a volume's snapshot in an object storage bucket.
 //!
 //! `manifests/` has a [`Manifest`] in JSON for each complete copy. `packs/` has the chunks: a table of 32-byte BLAKE3 digests, each
 //! with a big-endian 32-bit length, and then their data. Every name contains a digest, so no object ever changes.
@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 pub(super) const VERSION: u32 = 1;
 pub(super) const MANIFESTS: &str = "manifests";
 pub(super) const PACKS: &str = "packs";
-/// Most bytes of a pack, with its table.
+/// Maximum size of a pack, including its table.
 pub(super) const PACK_BYTES_MAX: u64 = 16 << 20;
-/// Enough for the packs of 10 TiB.
+/// Maximum size of a manifest: enough to list the packs for 10 TiB of data.
 pub(super) const MANIFEST_BYTES_MAX: usize = 64 << 20;
-/// Most chunks in the packs of a manifest, whose tables are held in memory.
+/// Maximum number of chunks in a manifest's packs, because their tables are held in memory.
 const CHUNKS_MAX: u64 = 12_000_000;
 const ENTRY_BYTES: usize = 36;
 
@@ -53,7 +53,7 @@ pub(super) fn packed_bytes<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> u
 pub(super) struct Owner {
     /// Differs after every restore or recovery of the cluster.
     pub(super) cluster: u64,
-    /// The log index of its creation.
+    /// The Raft log index at which the volume was created.
     pub(super) volume: u64,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Owner {
 pub(super) struct ManifestName {
     /// One more than that of the newest manifest when the copy began.
     pub(super) generation: u64,
-    /// A log index at which its snapshot was current.
+    /// A Raft log index at which its snapshot was current.
     pub(super) index: u64,
     pub(super) owner: Owner,
     pub(super) digest: u128,
@@ -186,21 +186,21 @@ impl PackName {
     }
 }
 
-/// One complete copy.
+/// Describes one complete copy of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) version: u32,
     pub(super) kind: VolumeKind,
     /// The files are as they were at this time.
     pub(super) saved_ms: Timestamp,
-    /// The snapshot's root, which a restored copy has too.
+    /// The root of the snapshot's hash tree. A restored copy has the same root.
     pub(super) root: Chunk,
     pub(super) image: Option<Image>,
-    /// The defaults of a workspace's next start.
+    /// The default settings for the next time a workspace is started, as JSON that only the API reads.
     pub(super) request: String,
     /// The chunks of each segment of the snapshot's file list.
     pub(super) rows: Vec<Vec<Chunk>>,
-    /// The chunks of an uploaded image's file list, in bundle format.
+    /// The chunks of an uploaded image's file list, in the format of `holdfast_checkpoint::bundle`.
     pub(super) archive: Vec<Chunk>,
     /// The packs that hold both file lists and every chunk that they reference.
     pub(super) packs: Vec<PackName>,

@@ -17,15 +17,15 @@ use crate::tool;
 
 /// Timeout of each of the two requests that pin an image, so that both fit in a client's timeout.
 const INSPECT_TIMEOUT: &str = "--command-timeout=6s";
-/// Timeout of a whole lookup, whatever skopeo does. A node that calls a voter waits a little longer.
+/// Timeout of a whole lookup, whatever skopeo does. A node that forwards it to a Raft voter waits a little longer.
 const LOOKUP_MS_MAX: u64 = 12_500;
-/// Lookups that run at once. Each is a process of some 50 MiB.
+/// Limits concurrent lookups. Each is a process of about 50 MiB.
 static LOOKUPS: Slots = Slots::new(32, 8);
-/// How long a lookup waits for its turn. Clients retry after that.
+/// How long a lookup waits for a free slot. Clients retry after that.
 const LOOKUP_WAIT_MS: u64 = 2_000;
 /// Backoff for a registry that is down, or whose digest lookups count as pulls.
 const PAUSE_MS: u64 = 30_000;
-/// More than any `NVIDIA_REQUIRE_CUDA` of NVIDIA's.
+/// Maximum length kept of `NVIDIA_REQUIRE_CUDA`. NVIDIA's own images stay below it.
 const REQUIREMENT_CHARS_MAX: usize = 4_096;
 
 type Check<'a> = &'a dyn Fn() -> io::Result<()>;
@@ -107,12 +107,12 @@ impl Registry<'_> {
         Ok((head, pinned))
     }
 
-    /// Returns the pin of the owner's newest lease of this reference, which another voter may have resolved.
+    /// Returns the digest that the owner's newest lease of this image uses. Another Raft voter may have resolved it.
     fn pinned_by_a_lease(&self, owner: Owner<'_>) -> Option<PinnedImage> {
         let (state, wanted) = ((self.parts.state)(), format!("{}{}", self.repository, self.version));
         let login = |user: Option<&str>| state.credential_for(owner.tenant, user, REGISTRY_AUTH);
         let member = owner.user.filter(|user| state.is_restricted(owner.tenant, user));
-        // An outage must not give anyone an image that a colleague's login has pulled.
+        // An outage must not give anyone an image that was pulled with another user's registry credentials.
         let own = state.leases.values().filter(|lease| {
             let user = state.owner_of(lease.id().index);
             lease.requested.tenant == *owner.tenant
@@ -132,7 +132,7 @@ impl Registry<'_> {
         })
     }
 
-    /// Falls back to the next source if a mirror lacks the image or is down.
+    /// Sends a HEAD request for the manifest. Falls back to the next source if a mirror lacks the image or is down.
     fn head(&self) -> Head {
         let version = self.version.get(1..).unwrap_or("latest");
         let result = self.first(|source| {

@@ -26,6 +26,7 @@ use super::service::evict::drain_first;
 use super::settle::{migrate, preempt};
 use super::{fees, lease, validate};
 
+/// Validates the scheduler's request to move a lease off its GPUs, and records the resulting events in `draft`.
 pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cause) -> Result<(), Rejection> {
     validate::cluster_version(draft.state().cluster.level, cause.level(), "displacement")?;
     let lease = draft.lease(id)?;
@@ -43,6 +44,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let has = |part: &Allocation| reserved.has_any(part.node, &part.devices);
             let claims = draft.state().claim_of(id) == Some(reservation);
             let conflicts = !claims && members.map(|member| &member.allocation).any(has);
+            // A service instance may drain first, unless the reservation requires immediate preemption.
             let has_time = !lease.outstays(reserved.made.window.from, draft.at());
             eviction = has_time.then_some(Eviction::Reserved(reservation));
             if !conflicts || !draft.state().must_leave(&lease, reserved.made.window.from, draft.at()) {
@@ -50,6 +52,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             }
             format!("its devices are reserved from {} on", reserved.made.window.from)
         }
+        // Defragmentation, so that a queued lease fits.
         Cause::Room(room) => {
             let queued = draft.lease(room.by)?;
             if queued.requested.terms.plan == Plan::Spot || queued.queue_key().is_none() {
@@ -61,6 +64,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             check_movable(draft, &lease)?;
             format!("it makes room for {}", room.by)
         }
+        // Priority preemption.
         Cause::Outranked(cause) => {
             let queued = draft.lease(cause.by)?;
             let needed = "only a lease that waits and has a higher priority takes devices, where operators let it";
@@ -88,6 +92,7 @@ fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, evictio
     let (id, epoch) = (lease.id(), lease.epoch);
     let reclaims = lease.requested.terms.plan == Plan::Spot && !matches!(cause, Cause::Resized(_));
     if reclaims {
+        // Send the workload its spot interruption notice.
         fees::warn(draft, lease, account::Cause::Reclaimed, draft.at());
     }
     if eviction.is_some_and(|eviction| drain_first(draft, lease, eviction)) {
@@ -106,6 +111,7 @@ fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, evictio
     });
     leave(draft, id, reason);
     if reclaims {
+        // Credit a spot placement that is reclaimed in its first hour, if the billing policy offers that.
         fees::first_hour(draft, id);
     }
 }

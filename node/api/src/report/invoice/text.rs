@@ -99,7 +99,7 @@ pub(super) fn cells(invoice: &Invoice, style: &Style) -> impl Iterator<Item = Ve
     })
 }
 
-/// Returns the title and the figures of the tax at each rate.
+/// Returns the label and the amounts for each tax rate.
 pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax)> {
     let only = (invoice.taxes.is_empty() && invoice.tax_ppm > 0).then_some(InvoiceTax {
         ppm: invoice.tax_ppm,
@@ -120,7 +120,7 @@ pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax
     invoice.taxes.iter().cloned().chain(only).map(titled).collect()
 }
 
-/// Returns the subtotal and the taxes, if there are any, the total, and what is due of it.
+/// Returns the subtotal and the taxes, if there are any, the total, and the amount due.
 pub(super) fn totals(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
     let (row, taxes) = (
         |name, micros| (style.translate(name).to_owned(), micros),
@@ -207,7 +207,7 @@ pub(super) fn period(invoice: &Invoice, style: &Style) -> String {
     )
 }
 
-/// Returns the lines of the seller and of the buyer: the address, or else the tenant's name, and any tax ID.
+/// Returns the seller's and the buyer's address, each with any tax ID. The buyer defaults to the tenant's name.
 pub(super) fn parties(invoice: &Invoice, style: &Style) -> [String; 2] {
     let buyer = match invoice.buyer.as_str() {
         "" => invoice.tenant.as_str(),
@@ -225,7 +225,7 @@ pub(super) fn parties(invoice: &Invoice, style: &Style) -> [String; 2] {
     })
 }
 
-/// Returns the paid mark of an invoice that the tenant's balance covered when it was issued.
+/// Returns the "Paid" label if the tenant's balance covered the invoice when it was issued.
 pub(super) fn paid_mark(invoice: &Invoice, style: &Style) -> Option<&'static str> {
     (invoice.due.as_ref()?.amount_micros == 0).then(|| style.translate("Paid"))
 }
@@ -303,7 +303,7 @@ pub(in crate::report) fn table(invoice: &Invoice, style: &Style) -> String {
     text
 }
 
-/// Lists every entry with the positions of its events.
+/// Lists the ledger entries behind each line, with the event log positions at which they were opened and posted.
 fn explanation(invoice: &Invoice) -> String {
     let columns = [
         Text("Item"),
