@@ -2,6 +2,7 @@
 
 from importlib import import_module
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pacing
@@ -29,6 +30,10 @@ def main() -> None:
         # As in Megatron-LM, the shard begins with an archive of several tensors.
         generators = [torch.get_rng_state() for _ in range(3)]
         return {"tensors": shards, "rng": sharded_object("rng", generators, (ranks,), (rank,)), "iteration": iteration}
+
+    # The first save pauses while its helper process imports PyTorch. After 10 s, Holdfast would rightly warn.
+    with TemporaryDirectory() as scratch:
+        dist_checkpointing.save(state(0), scratch)
 
     first = 0
     if tracker.exists():
