@@ -3,8 +3,8 @@
 # passes, so an interrupted run resumes; delete the directory to start over.
 # usage: chaos/nightly.sh [DIRECTORY]
 # A shorter run: KILLS=20 POWER_LOSSES=5 FULL_DISKS=3 STRIKES=5 SEEDS=50 TWICE=20 PROFILE=dev chaos/nightly.sh DIRECTORY
-# It also runs the tutorials, promises, isolation, clock, downloads, workspaces, resilience and soak suites of chaos/e2e.sh,
-# and upgrade and api, which build each release once.
+# It also runs the tutorials, clients, promises, isolation, clock, downloads, workspaces, resilience and soak suites of
+# chaos/e2e.sh, and upgrade and api, which build each release once.
 # STRIKES is the number of faults that each profile of `holdfast-chaos real` injects; those need root and network namespaces.
 # TWICE is the number of seeds in the determinism check.
 # The power-loss and full-disk tests need root, a loop device and mkfs.ext4, and are reported as skipped without them.
@@ -52,6 +52,7 @@ cargo build --quiet --profile "$PROFILE" --bin holdfast
 HOLDFAST=$programs/holdfast part upgrade chaos/e2e.sh upgrade
 HOLDFAST=$programs/holdfast part api chaos/e2e.sh api
 HOLDFAST=$programs/holdfast part tutorials chaos/e2e.sh tutorials
+HOLDFAST=$programs/holdfast part clients chaos/e2e.sh clients
 HOLDFAST=$programs/holdfast part promises chaos/e2e.sh promises isolation clock downloads workspaces resilience soak
 if ((EUID == 0)); then
     cargo build --quiet --profile "$PROFILE" --bins

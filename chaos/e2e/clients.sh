@@ -10,4 +10,7 @@ cp chaos/e2e/cloudevents/package*.json "$CACHE/cloudevents"
 npm ci --silent --ignore-scripts --prefix "$CACHE/cloudevents"
 tools_ready
 env -C chaos/e2e/cloudevents "$CACHE/cloudevents/node_modules/.bin/biome" lint --error-on-warnings
-NODE_PATH=$CACHE/cloudevents/node_modules pytest -rs --durations=5 chaos/e2e/test_{openapi,cloudevents,limits,prometheus,alerts}.py
+tests=(chaos/e2e/test_{cloudevents,limits,prometheus,alerts}.py)
+# Generating its requests takes five minutes of CPU.
+[[ -n ${HOLDFAST_QUICK-} ]] || tests+=(chaos/e2e/test_openapi.py)
+NODE_PATH=$CACHE/cloudevents/node_modules pytest -rs --durations=5 "${tests[@]}"
