@@ -24,7 +24,8 @@ pub(in crate::machine) struct Coverage {
     /// The number of GPUs available since `counted`, the time up to which the totals are accumulated.
     up: u32,
     counted: Timestamp,
-    /// `counted` and `up` before the last change.
+    /// `counted` and `up` before the last change. If that `up` is 0, the time is the start of the skipped interval that
+    /// may still be excused.
     before: (Timestamp, u32),
     /// GPU-milliseconds up to `counted`: `served` is the total available time, and `lost` the downtime of the latest
     /// outage.
@@ -132,6 +133,15 @@ impl Coverage {
 
     /// Notes that `up` GPUs are available from `at` on.
     pub(in crate::machine) fn set(&mut self, up: u32, at: Timestamp) {
+        let was_down = self.up == 0;
+        self.change(up, at);
+        if was_down && self.up > 0 {
+            // The nodes themselves were away, so each one's return decides whether its time is excused.
+            self.before.0 = self.counted;
+        }
+    }
+
+    fn change(&mut self, up: u32, at: Timestamp) {
         let (up, before) = (up.min(self.gpus), (self.counted, self.up));
         if up == self.up {
             return;
@@ -151,8 +161,8 @@ impl Coverage {
     /// Marks all GPUs unavailable from `since` to `at`, while the whole cluster was down.
     pub(in crate::machine) fn skip(&mut self, since: Timestamp, at: Timestamp) {
         let up = self.up;
-        self.set(0, since);
-        self.set(up, at);
+        self.change(0, since);
+        self.change(up, at);
     }
 
     /// Backdates a loss of GPUs from its detection time `at` to the time of the `fault`.

@@ -11,6 +11,7 @@ use super::billing::{TestCluster, audit, records};
 
 const JANUARY: Month = Month(57 * 12);
 const ANNOUNCE: &str = "quiet-node node=n2 span=120";
+const STOP_VOTER: &str = "set value={'node-lease':{'stopping':['n-1','i-0000000000000001']}} as=n1";
 const REGISTER: &str = "register-node node=n2 incarnation=2 replaces=1";
 
 /// Starts 100 s before February. One GPU costs a cent a second.
@@ -83,12 +84,37 @@ fn an_announced_loss_of_quorum_is_no_outage_in_either_month() {
     for (first, second) in [("tick", register), (register, "tick")] {
         let mut sim = reserved();
         sim.wait(90);
-        sim.apply("set value={'node-lease':{'stopping':['n-1','i-0000000000000001']}} as=n1");
+        sim.apply(STOP_VOTER);
         sim.0.now_ms += 30_000;
         sim.apply(first);
         sim.apply(second);
         sim.wait(10);
         assert_eq!(months(&sim), [(90_000, 0, 0), (10_000, 0, 0)], "{first}");
+    }
+}
+
+#[test]
+fn a_restart_of_the_cluster_hides_no_outage_in_any_order_of_return() {
+    for order in [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]] {
+        // Half of the GPUs are down for 10 s, and in a reboot for 30 s more.
+        for (rebooted, expected) in [(None, (30_000, 5_000, 1)), (Some(2), (45_000, 20_000, 1))] {
+            let mut sim = reserved();
+            sim.wait(10);
+            sim.apply("mark-node-unreachable node=n2");
+            sim.wait(10);
+            sim.apply("return-node node=n2 generation=1");
+            sim.wait(2);
+            for command in [STOP_VOTER, ANNOUNCE, "quiet-node node=n3 span=120"] {
+                sim.apply(command);
+            }
+            sim.0.now_ms += 30_000;
+            for node in order {
+                let boot = if rebooted == Some(node) { " boot=2" } else { "" };
+                sim.apply(&format!("register-node node=n{node} incarnation=2 replaces=1{boot}"));
+            }
+            sim.wait(8);
+            assert_eq!(months(&sim), [expected], "{order:?}, rebooted: {rebooted:?}");
+        }
     }
 }
 
