@@ -165,6 +165,7 @@ with_scratch_limit() { sh -c "${1/ --data/ --config /etc/quotas.toml --data}"; }
 
 # quotas_on MKFS...: the kernel rejects a write that polling would find only afterwards, and files still enter and leave a project.
 quotas_on() {
+    forget_node
     mkdir -p /srv/disk /srv/project
     truncate -s 4G /srv/disk.img
     "$@" /srv/disk.img
