@@ -31,7 +31,9 @@ def test_lammps_resumes_from_its_restart_file_and_syncs_with_a_bucket(tenant, tm
         saved = wait(lambda: cluster.checkpoints(lease), "a restart file")[0]
         assert saved["name"] == f"step-{saved['step']}.restart"
         cluster.node_of(lease, 1).power_off()
-        assert cluster.reaches(lease, "ended")["exit_code"] == 0, cluster.ok("logs", lease)
+        # The rest of the simulation needs both cores of a slow machine for most of the default timeout.
+        wait(lambda: cluster.json("show", lease)["status"] == "ended", "the end of the simulation", 600)
+        assert cluster.json("show", lease)["exit_code"] == 0, cluster.ok("logs", lease)
         logs = cluster.ok("logs", lease)
         starts = re.findall(r"starting at step (\d+)", logs)
         assert len(starts) == 2, cluster.ok("why", lease) + logs
