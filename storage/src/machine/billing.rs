@@ -82,6 +82,7 @@ macro_rules! book_maps {
         $each!(30, obsolete);
         // Offset 31 is taken by `SEGMENT_KIND`.
         $each!(32, tombstones);
+        $each!(33, gaps);
     };
 }
 pub(super) use book_maps;
@@ -111,6 +112,7 @@ pub struct Books {
     pub(super) attempts: Map<(LeaseId, Epoch), Arc<runtime::AttemptTab>>,
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
     pub(super) coverage: Map<ReservationId, coverage::Coverage>,
+    pub(super) gaps: Map<(NodeId, ReservationId), coverage::Gap>,
     pub(super) unconfirmed: Map<(NodeId, ReservationId), unconfirmed::Unconfirmed>,
     /// Storage meters, only for leases and volumes whose tariff bills storage or transfer.
     pub(super) stores: Map<LeaseId, Arc<Store>>,

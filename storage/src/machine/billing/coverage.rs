@@ -7,7 +7,6 @@ use holdfast_proto::billing::money::scale;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::{DeviceId, ReservationId};
-use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::Window;
 use holdfast_proto::silence::SILENCE_MS_MIN;
@@ -24,8 +23,7 @@ pub(in crate::machine) struct Coverage {
     /// The number of GPUs available since `counted`, the time up to which the totals are accumulated.
     up: u32,
     counted: Timestamp,
-    /// `counted` and `up` before the last change. If that `up` is 0, the time is the start of the skipped interval that
-    /// may still be excused.
+    /// `counted` and `up` before the last change.
     before: (Timestamp, u32),
     /// GPU-milliseconds up to `counted`: `served` is the total available time, and `lost` the downtime of the latest
     /// outage.
@@ -48,6 +46,16 @@ pub(in crate::machine) struct Downtime {
     /// Time that counts as neither available nor down.
     excused: u64,
     outages: u32,
+}
+
+/// The time that one node's idle reserved GPUs spent without a quorum. It is kept while the nodes return, which shows
+/// whether it was an outage. Its layout is frozen once released.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(in crate::machine) struct Gap {
+    pub from: Timestamp,
+    pub until: Timestamp,
+    pub gpus: u64,
+    pub is_excused: bool,
 }
 
 impl Downtime {
@@ -133,15 +141,6 @@ impl Coverage {
 
     /// Notes that `up` GPUs are available from `at` on.
     pub(in crate::machine) fn set(&mut self, up: u32, at: Timestamp) {
-        let was_down = self.up == 0;
-        self.change(up, at);
-        if was_down && self.up > 0 {
-            // The nodes themselves were away, so each one's return decides whether its time is excused.
-            self.before.0 = self.counted;
-        }
-    }
-
-    fn change(&mut self, up: u32, at: Timestamp) {
         let (up, before) = (up.min(self.gpus), (self.counted, self.up));
         if up == self.up {
             return;
@@ -161,8 +160,8 @@ impl Coverage {
     /// Marks all GPUs unavailable from `since` to `at`, while the whole cluster was down.
     pub(in crate::machine) fn skip(&mut self, since: Timestamp, at: Timestamp) {
         let up = self.up;
-        self.change(0, since);
-        self.change(up, at);
+        self.set(0, since);
+        self.set(up, at);
     }
 
     /// Backdates a loss of GPUs from its detection time `at` to the time of the `fault`.
@@ -194,13 +193,14 @@ impl Coverage {
         self.months[1].excused += late;
     }
 
-    /// Excuses the interval that was just [skipped](Self::skip), at most once, unless it exceeded the maximum announced
-    /// downtime.
-    pub(in crate::machine) fn excuse_skipped(&mut self, gpus: u64, at: Timestamp) {
-        let ((from, up), until) = (self.before, self.counted);
-        if up == 0 && at.since(until).0 < SILENCE_MS_MIN && at.since(from).0 <= NODE_QUIET_MS_MAX {
-            self.excuse(gpus, from, until);
-            self.before.0 = until;
+    /// Counts a gap that was [excused](Self::excuse) as downtime again.
+    pub(in crate::machine) fn revoke_excuse(&mut self, gap: Gap) {
+        let parts = self.by_month(gap.gpus, gap.from, gap.until);
+        for (month, gpu_ms) in self.months.iter_mut().zip(parts) {
+            let gpu_ms = gpu_ms.min(month.excused);
+            month.excused -= gpu_ms;
+            month.add_downtime(gpu_ms);
+            self.lost += gpu_ms;
         }
     }
 

@@ -1,14 +1,18 @@
 //! Folds the availability of reserved GPUs.
 
+use std::collections::BTreeMap;
+
 use holdfast_proto::billing::ledger::{REPORTED_TIME, Record, Subject};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{NodeId, ReservationId};
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
-use super::super::billing::coverage::Coverage;
+use super::super::billing::coverage::{Coverage, Gap};
 use super::super::meter;
 use super::super::state::{Placement, State};
 
@@ -43,12 +47,12 @@ pub(super) fn close(state: &mut State, record: &EventRecord) {
 /// Excludes an announced restart from downtime if it ended on time and without a reboot. Must run before the event
 /// updates the node.
 pub(super) fn excuse_restart(state: &mut State, record: &EventRecord) {
+    settle_gaps(state, record);
     if state.cluster.level < RESILIENCE || state.reservations.is_empty() {
         return;
     }
-    let last_boot = |node: &NodeId| Some(state.nodes.get(node)?.boot?.boot);
     let returned = match &record.event {
-        Event::NodeRegistered { node, boot, .. } if last_boot(node) == Some(boot.boot) => Some(*node),
+        Event::NodeRegistered { node, .. } if !reports_reboot(state, &record.event, *node) => Some(*node),
         event => event.reconnected(),
     };
     let (Some(node), at) = (returned, record.at) else {
@@ -56,29 +60,88 @@ pub(super) fn excuse_restart(state: &mut State, record: &EventRecord) {
     };
     // Nodes without workloads announce no downtime, so they have lost only the time without a quorum.
     if state.is_stopping(node) && state.is_quorum_stopping() {
-        change_idle(state, None, |coverage, gpus| coverage.excuse_skipped(gpus, at));
+        excuse_gaps(state, at);
     }
     let quiet = state.nodes.get(&node).and_then(|node| node.quiet_until);
     if let Some(until) = quiet.filter(|until| at <= *until) {
         let from = Timestamp(until.0.saturating_sub(NODE_QUIET_MS_MAX));
         state.change_node(node, |node| node.quiet_until = None);
         state.count_reserved(at);
-        change_idle(state, Some(node), |coverage, gpus| coverage.excuse(gpus, from, at));
+        for ((_, id), gpus) in idle_gpus(state).into_iter().filter(|((on, _), _)| *on == node) {
+            revise(state, id, |coverage| coverage.excuse(gpus, from, at));
+        }
     }
 }
 
-/// Calls `change` with each reservation's coverage and its number of available idle GPUs, on one node or on all. Busy
-/// GPUs are settled from run time reports.
-fn change_idle(state: &mut State, on: Option<NodeId>, change: impl Fn(&mut Coverage, u64)) {
-    for (id, reserved) in &state.reservations.clone() {
+/// Whether `event`, which is not applied yet, registers the node `of` with a new boot ID.
+fn reports_reboot(state: &State, event: &Event, of: NodeId) -> bool {
+    let last_boot = || Some(state.nodes.get(&of)?.boot?.boot);
+    matches!(event, Event::NodeRegistered { node, boot, .. } if *node == of && last_boot() != Some(boot.boot))
+}
+
+/// Counts the available idle GPUs of each reservation on each node. Busy GPUs are settled from run time reports.
+fn idle_gpus(state: &State) -> BTreeMap<(NodeId, ReservationId), u64> {
+    let mut counts = BTreeMap::new();
+    for (id, reserved) in &state.reservations {
         let mut idle = state.available_to(reserved);
         for placement in state.claimants(*id).flat_map(|lease| &lease.placement) {
             for member in placement.members.iter().filter(|member| member.may_run()) {
                 idle.retain(|device| !member.allocation.devices.contains(device));
             }
         }
-        idle.retain(|device| on.is_none() || state.devices.get(device).map(|slot| slot.node) == on);
-        revise(state, *id, |coverage| change(coverage, idle.len() as u64));
+        for slot in idle.iter().filter_map(|device| state.devices.get(device)) {
+            *counts.entry((slot.node, *id)).or_default() += 1;
+        }
+    }
+    counts
+}
+
+/// Records the idle GPUs during a loss of quorum. Those of a node with announced downtime are already unavailable, so
+/// no GPU is excused twice.
+fn open_gaps(state: &mut State, from: Timestamp, until: Timestamp) {
+    for (key, gpus) in idle_gpus(state) {
+        let gap = Gap {
+            from,
+            until,
+            gpus,
+            is_excused: false,
+        };
+        state.books.gaps.insert(key, gap);
+    }
+    // A long node lease outlasts a short loss of quorum.
+    if until.since(from).0 <= state.lease_timing().ttl_ms() {
+        excuse_gaps(state, until);
+    }
+}
+
+/// Excuses the loss of quorum that just ended, unless it exceeded the maximum announced downtime.
+fn excuse_gaps(state: &mut State, at: Timestamp) {
+    for (&(node, id), &gap) in &state.books.gaps.clone() {
+        let is_on_time = at.since(gap.until).0 < SILENCE_MS_MIN && at.since(gap.from).0 <= NODE_QUIET_MS_MAX;
+        if is_on_time && !gap.is_excused && state.status_of(node) == NodeStatus::Ready {
+            revise(state, id, |coverage| coverage.excuse(gap.gpus, gap.from, gap.until));
+            state.books.gaps.insert(
+                (node, id),
+                Gap {
+                    is_excused: true,
+                    ..gap
+                },
+            );
+        }
+    }
+}
+
+/// Counts the gap of a node that rebooted as downtime, and drops old gaps.
+fn settle_gaps(state: &mut State, record: &EventRecord) {
+    for (&(node, id), &gap) in &state.books.gaps.clone() {
+        // By then, a node that has not returned is marked unreachable, which starts an outage of its own.
+        let is_old = record.at.0.abs_diff(gap.until.0) >= 2 * state.detection_ms();
+        if is_old || reports_reboot(state, &record.event, node) {
+            state.books.gaps.remove(&(node, id));
+            if gap.is_excused && !is_old {
+                revise(state, id, |coverage| coverage.revoke_excuse(gap));
+            }
+        }
     }
 }
 
@@ -114,9 +177,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         // The log had a gap: nothing was committed between `since` and now.
         Event::SilenceEnded { since } => {
             change_all(state, |coverage| coverage.skip(*since, at));
-            // A long node lease outlasts a short loss of quorum.
-            if state.cluster.level >= RESILIENCE && at.since(*since).0 <= state.lease_timing().ttl_ms() {
-                change_idle(state, None, |coverage, gpus| coverage.excuse_skipped(gpus, at));
+            if state.cluster.level >= RESILIENCE {
+                open_gaps(state, *since, at);
             }
         }
         Event::FieldsSet(set) if let Some(last_contact) = set.fields.last_heard => {

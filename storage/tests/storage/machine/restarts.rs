@@ -95,7 +95,13 @@ fn an_announced_loss_of_quorum_is_no_outage_in_either_month() {
 
 #[test]
 fn a_restart_of_the_cluster_hides_no_outage_in_any_order_of_return() {
-    for order in [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]] {
+    let orders = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+    // Only nodes with workloads announce downtime.
+    let announcers: [&[u32]; 4] = [&[], &[2], &[3], &[2, 3]];
+    for (order, announced) in orders
+        .into_iter()
+        .flat_map(|order| announcers.map(|nodes| (order, nodes)))
+    {
         // Half of the GPUs are down for 10 s, and in a reboot for 30 s more.
         for (rebooted, expected) in [(None, (30_000, 5_000, 1)), (Some(2), (45_000, 20_000, 1))] {
             let mut sim = reserved();
@@ -104,8 +110,9 @@ fn a_restart_of_the_cluster_hides_no_outage_in_any_order_of_return() {
             sim.wait(10);
             sim.apply("return-node node=n2 generation=1");
             sim.wait(2);
-            for command in [STOP_VOTER, ANNOUNCE, "quiet-node node=n3 span=120"] {
-                sim.apply(command);
+            sim.apply(STOP_VOTER);
+            for node in announced {
+                sim.apply(&format!("quiet-node node=n{node} span=120"));
             }
             sim.0.now_ms += 30_000;
             for node in order {
@@ -113,9 +120,25 @@ fn a_restart_of_the_cluster_hides_no_outage_in_any_order_of_return() {
                 sim.apply(&format!("register-node node=n{node} incarnation=2 replaces=1{boot}"));
             }
             sim.wait(8);
-            assert_eq!(months(&sim), [expected], "{order:?}, rebooted: {rebooted:?}");
+            assert_eq!(
+                months(&sim),
+                [expected],
+                "{order:?}, {announced:?}, rebooted: {rebooted:?}"
+            );
         }
     }
+}
+
+#[test]
+fn a_later_reboot_leaves_a_restart_of_the_cluster_excused() {
+    let mut sim = reserved();
+    sim.wait(10);
+    sim.apply(STOP_VOTER);
+    sim.0.now_ms += 30_000;
+    sim.apply("register-node node=n1 incarnation=2 replaces=1");
+    sim.wait(40);
+    sim.apply(&format!("{REGISTER} boot=2"));
+    assert_eq!(months(&sim), [(50_000, 0, 0)]);
 }
 
 #[test]
