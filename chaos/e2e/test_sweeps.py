@@ -165,6 +165,8 @@ def test_an_operator_names_dependencies_within_the_paying_tenant(user, cluster):
 def test_waiting_for_quota_and_tasks_that_have_not_started(user):
     user.do("run 4xh100 --for 1h -y -d --name hold", "sleep 600")
     assert "--wait-for-quota" in user.do(RUN, "true", code=65)
+    said = user.do("run 8xh100 --for 1h -y", "true", code=65)
+    assert "the entire quota is 4" in said and "release a lease" not in said
     said = user.do("run 8xh100 --for 1h -y --wait-for-quota", "true", code=65)
     assert "request less" in said and "release a lease" not in said
     user.do(f"{RUN} -d --name one --wait-for-quota", "true")

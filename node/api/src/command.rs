@@ -27,6 +27,7 @@ use serde::Serialize;
 
 use crate::Api;
 use crate::auth::Caller;
+use crate::payment::top_up;
 use crate::problem::Failure;
 
 /// A command that took effect.
@@ -53,17 +54,26 @@ pub async fn issue(
         return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, code::TOO_LARGE, detail));
     }
     let result = propose(api, request, envelope).await;
-    result.map_err(|failure| with_funds(failure, caller, &api.parts().committed.state()))
+    result.map_err(|failure| with_advice(api, failure, caller, &api.parts().committed.state()))
 }
 
-/// Adds the amounts to a rejection for insufficient funds. Batches omit them, because each takes a pass over the
-/// running leases.
-fn with_funds(failure: Failure, caller: &Caller, state: &State) -> Failure {
+/// Adds the amounts and the next step to a rejection for insufficient funds or quota. Batches omit them, because
+/// computing funds takes a pass over the running leases.
+fn with_advice(api: &Api, failure: Failure, caller: &Caller, state: &State) -> Failure {
     let funds = match &failure.problem().rejection {
         Some(Rejection::AccountBlocked {
             tenant,
             cause: Cause::Funds,
         }) if caller.sees_common(tenant) => state.funds_of(tenant, state.applied.stamp),
+        Some(Rejection::QuotaExceeded { tenant, asked, .. }) if caller.sees_common(tenant) => {
+            let quota = state.tenants.get(tenant).map(|known| known.quota.devices_max);
+            let Some(quota) = quota.filter(|quota| quota < asked) else {
+                return failure;
+            };
+            return failure.replace_advice(&format!(
+                "the entire quota is {quota}, so request less, or ask an operator for more"
+            ));
+        }
         _ => return failure,
     };
     let Some(gauge) = funds.gauges.iter().find(|gauge| gauge.scope == Scope::Funds) else {
@@ -71,9 +81,10 @@ fn with_funds(failure: Failure, caller: &Caller, state: &State) -> Failure {
     };
     let currency = state.currency(state.cluster.tariff);
     failure.append_detail(&format!(
-        " (balance {}, {} available); add funds with `holdfast top-up`, or ask an operator",
+        " (balance {}, {} available); {}",
         display::price(funds.balance_micros, currency),
-        display::price(gauge.left_micros.max(0), currency)
+        display::price(gauge.left_micros.max(0), currency),
+        top_up::advice(api, state)
     ))
 }
 
@@ -94,7 +105,7 @@ pub(crate) fn simulate(api: &Api, caller: &Caller, state: &State, command: Comma
     let currency = state.currency(state.cluster.tariff);
     rejected.map_or(Ok(machine), |rejection| {
         let failure = Failure::rejected_in(currency, rejection, None);
-        Err(with_funds(failure, caller, state))
+        Err(with_advice(api, failure, caller, state))
     })
 }
 

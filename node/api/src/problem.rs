@@ -97,6 +97,13 @@ impl Failure {
         self
     }
 
+    /// Replaces the advice, which follows the first `; ` of a rejection's detail.
+    pub(crate) fn replace_advice(mut self, advice: &str) -> Self {
+        let cause = self.0.detail.split("; ").next().unwrap_or_default();
+        self.0.detail = format!("{cause}; {advice}");
+        self
+    }
+
     /// Prepends text to the detail.
     pub(crate) fn prepend_detail(mut self, text: &str) -> Self {
         self.0.detail.insert_str(0, text);

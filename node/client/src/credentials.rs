@@ -29,8 +29,8 @@ use toml::Spanned;
 pub enum CredentialsError {
     /// No cluster is configured.
     #[error(
-        "no cluster configured: run `holdfast init` or `holdfast join`, sign in with `holdfast login`, or set \
-         HOLDFAST_ADDRESS (host:port), HOLDFAST_TOKEN (from `holdfast token create`) and HOLDFAST_CA (path or contents of `identity/ca.crt` from any \
+        "no cluster configured: sign in with `holdfast login`, set up a node with `holdfast init` or `holdfast join`, \
+         or set HOLDFAST_ADDRESS (host:port), HOLDFAST_TOKEN (from `holdfast token create`) and HOLDFAST_CA (path or contents of `identity/ca.crt` from any \
          node's data directory)"
     )]
     Absent,

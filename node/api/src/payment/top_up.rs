@@ -123,6 +123,18 @@ pub(super) fn check_amount(micros: u64, currency: &str, limits: &RangeInclusive<
     )))
 }
 
+/// Returns the next step for a tenant with insufficient funds.
+pub(crate) fn advice(api: &Api, state: &Machine) -> &'static str {
+    if offered(&api.payments.config.0, state).is_ok() {
+        "add funds with `holdfast top-up`, or ask an operator"
+    } else if is_voter(api) {
+        "ask an operator to add funds"
+    } else {
+        // Other nodes relay top-ups, and may lack the voters' payment settings.
+        "ask an operator to add funds, or use `holdfast top-up` if online payments are on"
+    }
+}
+
 /// Lists the ways to add funds, and the limits on a top-up.
 #[utoipa::path(get, path = "/v1/top-ups/methods", tag = "payments",
     responses((status = 200, description = "Payment methods", body = TopUpMethods)))]

@@ -1,6 +1,6 @@
 //! Suggestions for missing verbs and the commands of other tools, where the most similar spelling would mislead.
 
-use clap::error::ContextKind;
+use clap::error::{ContextKind, ErrorKind};
 
 /// Returns the usage error for a command line that starts with `words` and failed to parse.
 pub(super) fn usage(words: &[&str], error: &clap::Error) -> String {
@@ -16,6 +16,17 @@ pub(super) fn usage(words: &[&str], error: &clap::Error) -> String {
         ),
         (["ps" | "ls" | "leases"] | ["lease", "list" | "ls"], Some(flag @ ("-o" | "--output" | "--format"))) => {
             format!("error: unexpected argument '{flag}' found\n\n  tip: for JSON, use `holdfast ps --json`")
+        }
+        (["run", ..] | ["lease", "create", ..], Some(flag @ "--time")) => {
+            format!("error: unexpected argument '{flag}' found\n\n  tip: set the lease's duration with `--for 1h`")
+        }
+        (["run", ..] | ["lease", "create", ..], Some(word))
+            if error.kind() == ErrorKind::UnknownArgument && !word.starts_with('-') =>
+        {
+            format!(
+                "error: unexpected argument '{word}' found\n\n  tip: put `--` before the command, as in \
+                 `holdfast run 1xh100 --for 1h -- COMMAND`"
+            )
         }
         _ => for_words(words).unwrap_or_else(|| error.to_string().trim_end().to_owned()),
     }
@@ -75,8 +86,20 @@ fn for_words(words: &[&str]) -> Option<String> {
             2,
             "run `holdfast tariff apply FILE` on a file with the line `gpus.MODEL = \"none\"`",
         ),
-        _ => return None,
+        [command, ..] => (1, for_slurm(command)?),
+        [] => return None,
     };
     let command = words[..count].join(" ");
     Some(format!("error: unrecognized subcommand '{command}'\n\n  tip: {tip}"))
+}
+
+fn for_slurm(command: &str) -> Option<&'static str> {
+    Some(match command {
+        "sbatch" => "submit a job with `holdfast run 1xh100 --for 1h --detach -- bash job.sh`",
+        "srun" => "run a command with `holdfast run 1xh100 --for 1h -- COMMAND`",
+        "squeue" => "`holdfast ps` lists active leases, and `holdfast queue` waiting ones in order",
+        "scancel" => "end a lease with `holdfast release LEASE`",
+        "sinfo" => "list GPUs with `holdfast gpu list`",
+        _ => return None,
+    })
 }

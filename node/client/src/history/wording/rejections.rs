@@ -62,7 +62,7 @@ pub(super) const MESSAGES: Table = &[
     ),
     (
         "there is no tenant {tenant}; an operator makes one with `holdfast tenant set {tenant}`",
-        "there is no tenant {tenant}; an operator can create it with `holdfast tenant set {tenant}`",
+        "there is no tenant {tenant}; an operator can create it with `holdfast tenant create {tenant}`",
     ),
     (
         "{asked#} asked, {left} left of the quota of tenant {tenant}; release some, or ask an operator for more",
@@ -280,7 +280,7 @@ pub(super) const STATES: Table = &[
     ("it need not leave its GPUs", "its GPUs do not require a migration"),
     (
         "only a lease that goes on can be changed",
-        "it can no longer be changed, so request a new lease",
+        "it holds no GPUs and can no longer be changed",
     ),
     (
         "its time was up before this renewal",
