@@ -45,6 +45,8 @@ def test_freeze_thaw_reattach_and_graceful_stop(tenant, rental, mode):
     node.start()
     assert tenant.ok("exec", lease, "echo", "attached") == "attached\n"
 
+    # Until the daemon has ended its restart grace period, the workload would run on for two minutes.
+    time.sleep(2)
     # Without a quorum the node lease expires, but nobody can move the workload.
     for each in rental.nodes:
         each.daemon.process.send_signal(signal.SIGSTOP)
