@@ -66,6 +66,13 @@ pub(super) fn container_fault(spec: &Spec, errno: i32) -> (String, Option<i32>) 
             format!("command not found: {}{}", spec.argv[0], shell_hint(&spec.argv[0])),
             Some(EXIT_NOT_FOUND),
         ),
+        nix::libc::ENOEXEC => (
+            format!(
+                "command {} is not executable; use `chmod +x`, or name its interpreter",
+                spec.argv[0]
+            ),
+            Some(EXIT_NOT_EXECUTABLE),
+        ),
         nix::libc::EACCES => (
             "the container could not be started".to_owned(),
             Some(EXIT_NOT_EXECUTABLE),

@@ -96,6 +96,7 @@ pub(super) fn outcome(run_dir: &Path) -> Result<Pid, i32> {
     Err(match read(LOG_FILE) {
         log if is_missing(&log) => libc::ENOENT,
         _ if is_disk_full => libc::ENOSPC,
+        log if exec_error(&log).is_some_and(|line| line.contains("permission denied")) => libc::ENOEXEC,
         log if log.is_empty() && !bundle.join(FULL_FILE).exists() => libc::EIO,
         log if !is_about_hook(&log) => libc::EACCES,
         _ => {
@@ -113,7 +114,14 @@ fn is_about_hook(log: &str) -> bool {
 
 /// Whether runc's log says that the program does not exist.
 pub(crate) fn is_missing(log: &str) -> bool {
-    !is_about_hook(log) && log.contains("exec: ") && (log.contains("not found") || log.contains("no such file"))
+    exec_error(log).is_some_and(|line| line.contains("not found") || line.contains("no such file"))
+}
+
+/// Returns the line of runc's log about the program. Other lines may warn of missing files, such as cgroups.
+fn exec_error(log: &str) -> Option<&str> {
+    log.lines()
+        .find(|line| line.contains("exec: "))
+        .filter(|_| !is_about_hook(log))
 }
 
 /// Mounts the bundle in the run's directory, and at [`STAGE`], which becomes the current directory.
@@ -136,6 +144,12 @@ mod tests {
             ("mkdir /data: no space left on device", true, libc::ENOSPC),
             ("mkdir /data: no space left on device", false, libc::EACCES),
             ("exec: pyhton: not found", true, libc::ENOENT),
+            (
+                "cgroup: no such file\nexec: ./a: permission denied",
+                false,
+                libc::ENOEXEC,
+            ),
+            ("cgroup: no such file\nexec: ./a: is a directory", false, libc::EACCES),
         ] {
             let run = tempfile::tempdir().unwrap();
             let bundle = run.path().join(BUNDLE_DIR);
