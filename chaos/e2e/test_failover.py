@@ -137,6 +137,20 @@ def test_checkpoints_outlive_the_lease_until_deleted_or_expired(cluster):
     wait(lambda: not any(pack.exists() for pack in packs), "the data to be deleted")
 
 
+def test_a_resumed_program_finds_its_checkpoint_where_it_saved(cluster):
+    script = "echo step >>out/state; echo steps=$(wc -l <out/state)"
+    lease = cluster.lease(script, "--checkpoint-dir", "out")
+    for steps in (2, 3):
+        cluster.reaches(lease, "ended")
+        lease = cluster.lease(script, "--resume-from", lease)
+        cluster.prints(lease, f"steps={steps}")
+    cluster.reaches(lease, "ended")
+
+    flags = ["--for=1m", "--yes", "--no-upload", f"--resume-from={lease}"]
+    other = cluster.cli("run", "1xany", *flags, "--", "sh", "-c", "sleep 1; test ! -e out")
+    assert other.returncode == 0 and "add --checkpoint-dir out" in other.stderr, other.stderr
+
+
 def test_checkpoint_dir_gives_each_run_its_own_view_of_the_path(cluster):
     project = cluster.root / "project"
     (project / "out").mkdir(parents=True)

@@ -79,6 +79,9 @@ pub(crate) async fn create_with_options(
     }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, spec.tenant.clone())?;
+    if spec.resume_from.is_some() && spec.checkpoint_dir.is_none() {
+        spec.checkpoint_dir = crate::order::resume::inherited_dir(&fresh(&api).await?.state, &tenant, &spec);
+    }
     let optional = gate::admit(&api, &caller, Some(request), &tenant, &options).await?;
     let user = crate::secret::user_for(&api, &caller, None);
     let mut fields = crate::image::admit(&api, &tenant, user, &mut spec, volume::copied_root(&options)).await?;

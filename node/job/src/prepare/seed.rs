@@ -26,7 +26,22 @@ impl RunRequirements {
         covered.file_name().map(|_| covered.to_owned())
     }
 
+    /// Warns if the checkpoint of `--resume-from` is not at the path where its lease saved it.
+    fn warn_of_moved_checkpoint(&self, preparation: &Preparation<'_>) {
+        let state = (preparation.parts.state)();
+        if self.fields.checkpoint_dir.is_none()
+            && let Some(source) = self.fields.resume_from
+            && let Some(path) = &state.lease_fields(source).checkpoint_dir
+        {
+            preparation.warn(format!(
+                "the checkpoint of {source} is in $HOLDFAST_CHECKPOINT_DIR, and {path} is not protected; \
+                 to resume there, add --checkpoint-dir {path}"
+            ));
+        }
+    }
+
     pub(super) fn seed_checkpoints(&self, preparation: &Preparation<'_>, plan: Option<&Plan>) -> io::Result<()> {
+        self.warn_of_moved_checkpoint(preparation);
         let (parts, run, lease) = (preparation.parts, &self.request.folder, self.request.run.lease);
         let cwd = plan.map_or(&self.request.work.requested.workload.folder, |plan| &plan.cwd);
         let work = Dir::open(&run.join(WORK_DIR), plan.and_then(Plan::owner))?;
