@@ -390,8 +390,18 @@ impl LogFollower {
                 return;
             };
             if !notified {
+                let status = self
+                    .api
+                    .parts()
+                    .committed
+                    .state()
+                    .nodes
+                    .get(&node)
+                    .map(|known| known.status);
                 let consequence = if follow {
                     "waiting for it"
+                } else if status.is_some_and(|status| status != NodeStatus::Removed) {
+                    "that part is unavailable until the node returns"
                 } else {
                     "that part is missing"
                 };

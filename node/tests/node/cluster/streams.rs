@@ -351,7 +351,7 @@ async fn logs_label_each_epoch_and_report_a_lost_nodes_output_as_missing() {
     for expected in [
         format!("— epoch 1 on {first} —"),
         format!("the output of epoch 1 is on {first}, which has been unreachable since 20"),
-        "that part is missing".to_owned(),
+        "that part is unavailable until the node returns".to_owned(),
         format!("— epoch 2 on {second} —"),
     ] {
         assert!(err.contains(&expected), "{expected}: {err}");
