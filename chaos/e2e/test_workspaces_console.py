@@ -189,7 +189,7 @@ def test_a_lost_node_shows_as_a_rollback_and_a_failed_gpu_as_a_restart(page, ten
     page.get_by_role("link", name="dev").click()
     expect(page.get_by_role("region", name="Snapshots")).to_contain_text("While running")
     cluster.nodes[1].power_off()
-    expect(page.get_by_text("Warning: node n1 lost; files are from")).to_be_visible()
+    expect(page.get_by_text("Warning: node n1 was lost; files were rolled back to")).to_be_visible()
     expect(page.get_by_text("after the loss of n1")).to_be_visible()
     reaches(page, "dev", "running")
     assert inspect(page, "workspace-rollback") == []

@@ -78,7 +78,7 @@ def test_a_stale_writer_cannot_replace_newer_files():
         dev.sh("echo stale >note")
         network.connect((old := dev.node()).machine, False)
         assert dev.leaves(old)["rollback"]["node"] == old.name
-        assert "files are from" in dev.do("show")
+        assert "files were rolled back to" in dev.do("show")
         assert dev.sh("cat note; echo newer >note") == "first\n"
         dev.do("stop")
         network.connect(old.machine, True)

@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
+use crate::account::notice::cause_suffix;
 use crate::admission::Slot;
 use crate::auth::Caller;
 use crate::forward::{node_of, relay};
@@ -48,8 +49,10 @@ fn check_running(state: &holdfast_storage::machine::State, lease: &Lease) -> Res
             (
                 "lease-ended",
                 format!(
-                    "{} is stopped; start it with `holdfast workspace start {}`",
-                    own.name, own.name.name
+                    "{} is stopped{}; start it with `holdfast workspace start {}`",
+                    own.name,
+                    cause_suffix(state, lease),
+                    own.name.name
                 ),
             )
         }

@@ -64,6 +64,13 @@ pub(crate) fn end_cause(history: &[Arc<EventRecord>]) -> Option<Cause> {
     None
 }
 
+/// Formats the cause from [`ended_by`] in parentheses after a space; empty if there is none.
+pub(crate) fn cause_suffix(state: &Machine, lease: &Lease) -> String {
+    ended_by(state, lease)
+        .map(|cause| format!(" ({cause})"))
+        .unwrap_or_default()
+}
+
 /// Describes the events that end a lease for `cause`.
 pub(crate) fn end_sentence(event: &Event, cause: Option<Cause>) -> Option<String> {
     match event {

@@ -21,6 +21,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 use tokio::sync::mpsc::{Receiver, Sender};
 
+use crate::account::notice::cause_suffix;
 use crate::admission::{Party, Slot};
 use crate::auth::{Caller, grant, token_time};
 use crate::problem::Failure;
@@ -100,8 +101,11 @@ fn find_lease<'a>(state: &'a State, caller: &Caller, tenant: &TenantId, name: &N
         let lease = state
             .writer_of(workspace)
             .filter(|lease| !matches!(lease.status, LeaseStatus::Ending(_)));
-        return lease
-            .ok_or_else(|| format!("workspace {name} is stopped; start it with `holdfast workspace start {name}`"));
+        return lease.ok_or_else(|| {
+            let last = workspace.status.writer.and_then(|id| state.leases.get(&id));
+            let cause = last.map(|last| cause_suffix(state, last)).unwrap_or_default();
+            format!("workspace {name} is stopped{cause}; start it with `holdfast workspace start {name}`")
+        });
     }
     let id = name.as_str().parse::<LeaseId>().ok();
     let mut found = state.live_leases().filter(|lease| {

@@ -250,7 +250,7 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     warnings.extend(volume.status.rollback.map(|lost| {
         let (node, age) = (node_name(state, lost.node), age(lost.files_from, lost.at));
         format!(
-            "node {node} lost; files are from {}, {age} before it was declared lost",
+            "node {node} was lost; files were rolled back to {}, {age} before it was declared lost",
             lost.files_from
         )
     }));

@@ -68,13 +68,9 @@ fn age(view: &VolumeView) -> String {
 }
 
 fn note(view: &VolumeView) -> String {
-    join(
-        view.warnings
-            .first()
-            .cloned()
-            .or_else(|| activity(view))
-            .or_else(|| view.stopped_because.clone()),
-    )
+    let mut notes = Vec::from_iter(activity(view).or_else(|| view.stopped_because.clone()));
+    notes.extend(view.warnings.first().cloned());
+    notes.join("; ")
 }
 
 pub(super) fn workspaces(console: &Console<'_>, views: &[VolumeView]) -> String {
