@@ -8,9 +8,10 @@ use holdfast_client::wire::cluster::{Applied, ClusterStatus};
 use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
 use holdfast_client::{Client, ClientError, segment};
 use holdfast_proto::check::CheckOutcome;
+use holdfast_proto::device::Grade;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::label::Label;
-use holdfast_proto::node::NodeRole;
+use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::rejection::Rejection;
 use reqwest::Method;
 use serde_json::json;
@@ -177,13 +178,26 @@ fn row(node: &NodeView) -> Vec<String> {
 /// Fails if the cluster is unreachable or rejects the request.
 pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let list: GpuList = client.get("/v1/gpus").await?.body;
+    if console.json {
+        return console.print_json(&list);
+    }
+    let mut down = client.get::<NodeList>("/v1/nodes").await?.body.nodes;
+    down.retain(|node| matches!(node.status, NodeStatus::Unreachable | NodeStatus::Lost));
     console.show(&list, |console, list| {
         let rows = list.gpus.iter().map(|gpu| {
             let holder = |lease: Option<LeaseId>| lease.map_or("leased".to_owned(), |lease| lease.to_string());
             let part = |part: &PartView| format!("{} {}", percent(part.milli), holder(part.lease));
             let running = gpu.checks.iter().find(|check| check.outcome == CheckOutcome::Running);
+            let outage = down.iter().find(|node| node.id == gpu.node);
+            // An unreachable node cannot report a fault, so its last `healthy` is stale.
+            let grade = if outage.is_some() && gpu.grade == Grade::Healthy {
+                "unknown".to_owned()
+            } else {
+                variant_name(&gpu.grade)
+            };
             let held = match (gpu.parts.as_slice(), gpu.leased) {
                 ([], true) => holder(gpu.lease),
+                ([], false) if outage.is_some() => "unavailable".to_owned(),
                 ([], false) => running.map_or("free".to_owned(), |check| format!("free (check {})", check.name)),
                 (parts, _) => parts.iter().map(part).collect::<Vec<_>>().join(", "),
             };
@@ -191,7 +205,8 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
             let fault = xid.map(|xid| format!("Xid {xid} ")).unwrap_or_default();
             let passed_ms = gpu.checks.iter().filter_map(|check| check.passed_ms).max();
             let age = passed_ms.map(|at_ms| render::duration(console.clock.wall_ms().saturating_sub(at_ms)));
-            let mut notes = vec![format!("{fault}{}", gpu.reason)];
+            let mut notes = Vec::from_iter(outage.map(|node| format!("node {}", variant_name(&node.status))));
+            notes.push(format!("{fault}{}", gpu.reason));
             notes.extend(age.map(|age| format!("last passed a check {age} ago")));
             let doubtful = gpu
                 .checks
@@ -204,7 +219,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
                 gpu.zone.clone(),
                 gpu.model.to_string(),
                 format!("{} MiB", gpu.memory_mib),
-                variant_name(&gpu.grade),
+                grade,
                 held,
                 gpu.uuid.clone().unwrap_or_else(|| gpu.id.to_string()),
                 notes.join("; "),
