@@ -115,6 +115,10 @@ pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<
         )));
     }
     let list: CheckpointList = client.get(&format!("/v1/leases/{lease}/checkpoints")).await?.body;
+    if list.checkpoints.is_empty() {
+        console.note(&format!("{lease} has no checkpoints"));
+        return console.show(&list, |_, _| String::new());
+    }
     console.show(&list, |console, list| {
         let rows = list.checkpoints.iter().map(
             |CheckpointView {
@@ -142,8 +146,6 @@ pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<
     })?;
     if let Some(expires_ms) = list.expires_ms {
         console.note(&format!("kept until {}", render::timestamp(expires_ms, &console.zone)));
-    } else if list.checkpoints.is_empty() {
-        console.note(&format!("{lease} has no checkpoints"));
     }
     Ok(())
 }

@@ -171,6 +171,9 @@ pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mu
                 list.owned.retain(|view| view.personal && view.owner == of.user);
                 list.secrets = list.owned.iter().map(|view| view.name.clone()).collect();
             }
+            if list.secrets.is_empty() && list.owned.is_empty() {
+                console.note("no secrets; add one with `holdfast secret set NAME`");
+            }
             console.show(&list, |_, list| describe(list))
         }
         SecretCommand::Remove { name, of } => {

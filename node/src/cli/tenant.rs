@@ -153,7 +153,10 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                 .await?
                 .body;
             console.show(&done, |_, _| match devices {
-                Some(DeviceLimit(max)) => format!("tenant {tenant} quota set to {}", allowance(max)),
+                Some(DeviceLimit(max)) => {
+                    let quota = allowance(max).replace("device", "GPU");
+                    format!("tenant {tenant} configured; quota set to {quota}; see `holdfast tenant show {tenant}`")
+                }
                 None if trusted == Some(true) => {
                     format!("tenant {tenant} is trusted; its workloads start without a sandbox")
                 }

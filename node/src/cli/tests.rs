@@ -543,7 +543,7 @@ async fn tokens_and_tenants_keep_their_settings() {
         user.run("tenant set blue --devices 4")
             .await
             .out
-            .contains("quota set to 4 devices")
+            .contains("configured; quota set to 4 GPUs")
     );
     assert!(user.run("tenant set blue").await.out.contains("quota unchanged"));
     assert!(user.run("tenant list").await.out.contains("4 devices"));
