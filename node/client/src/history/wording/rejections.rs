@@ -280,7 +280,7 @@ pub(super) const STATES: Table = &[
     ("it need not leave its GPUs", "its GPUs do not require a migration"),
     (
         "only a lease that goes on can be changed",
-        "it holds no GPUs and can no longer be changed",
+        "it can no longer be changed and needs no release",
     ),
     (
         "its time was up before this renewal",

@@ -139,7 +139,7 @@ fn rejections_show_the_value_and_the_next_step() {
     };
     assert_eq!(
         rejection(&ended, ""),
-        "lease-4 has ended; it holds no GPUs and can no longer be changed"
+        "lease-4 has ended; it can no longer be changed and needs no release"
     );
 }
 
