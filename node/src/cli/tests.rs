@@ -363,7 +363,7 @@ async fn commands_print_text_and_json() {
             "holdfast join",
             "/join_line",
         ),
-        ("tenant set blue --devices 4".to_owned(), "4 devices", "/index"),
+        ("tenant set blue --devices 4".to_owned(), "4 GPUs", "/index"),
         ("tenant list".to_owned(), "default", "/tenants/0/tenant"),
         ("cordon n1 -m fan".to_owned(), "n1 cordoned", "/index"),
         ("uncordon n1".to_owned(), "n1 uncordoned", "/index"),
