@@ -19,16 +19,18 @@ pub(crate) fn inherited_dir(state: &Machine, tenant: &TenantId, order: &LeaseOrd
         .filter(|_| is_same)
 }
 
-/// The words that identify a command's program: all up to its script, or else up to its first argument. Flags and
-/// numbers are skipped, because a resumed job often changes them.
+/// The words that identify a command's program: all up to its script or module, or else up to its first argument.
+/// Launchers' verbs are skipped, and so are flags and numbers, which a resumed job often changes.
 fn program(command: &[String]) -> impl Iterator<Item = &String> {
-    let words = command
-        .iter()
-        .filter(|word| !word.starts_with('-') && word.parse::<f64>().is_err());
+    let module = command.iter().skip_while(|word| *word != "-m").nth(1);
+    let words = command.iter().filter(|word| {
+        !word.starts_with('-') && word.parse::<f64>().is_err() && !matches!(word.as_str(), "run" | "launch" | "exec")
+    });
     let script = words
         .clone()
         .position(|word| matches!(word.rsplit_once('.'), Some((_, "py" | "sh"))));
-    words.take(script.unwrap_or(1) + 1)
+    let last = script.or_else(|| words.clone().position(|word| Some(word) == module));
+    words.take(last.unwrap_or(1) + 1)
 }
 
 #[cfg(test)]
@@ -44,6 +46,8 @@ mod tests {
             ("./train.sh small", "./train.sh large", true),
             ("python -m train a", "python -m train b", true),
             ("python -m train", "python -m eval", false),
+            ("uv run train", "uv run eval", false),
+            ("uv run python -m train", "uv run python -m eval", false),
             ("accelerate launch train.py", "accelerate launch eval.py", false),
         ] {
             assert_eq!(program(&words(first)).eq(program(&words(second))), is_same, "{second}");
