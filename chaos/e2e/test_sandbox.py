@@ -79,8 +79,9 @@ def test_exit_codes_and_the_memory_limit(tenant, mode):
     assert tenant.fails(*run_args("kill -TERM $$", *mode))[0] == 143
     code, error = tenant.fails(*run_args("true", *mode)[:-3], "no-such-program")
     assert code == 127 and "command not found: no-such-program" in error
-    code, error = tenant.fails(*run_args("true", *mode)[:-3], "/etc/passwd")
-    assert code == 126 and "command /etc/passwd" in error
+    plain_file = "/marker" if "--image" in mode else "/etc/passwd"
+    code, error = tenant.fails(*run_args("true", *mode)[:-3], plain_file)
+    assert code == 126 and f"command {plain_file}" in error
     code, error = tenant.fails(*run_args("exec dd if=/dev/zero of=/dev/null bs=200M count=1", "--memory=64MiB", *mode))
     assert code == 137 and "limit 64 MiB" in error
 
