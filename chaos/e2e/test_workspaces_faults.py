@@ -79,7 +79,7 @@ def test_a_stale_writer_cannot_replace_newer_files():
         network.connect((old := dev.node()).machine, False)
         assert dev.leaves(old)["rollback"]["node"] == old.name
         assert "files were rolled back to" in dev.do("show")
-        lost = [row.split() for row in dev.tenant.ok("gpu", "list").splitlines() if row.startswith(old.name)]
+        lost = [row.split() for row in dev.tenant.ok("gpu", "list").splitlines() if f" {old.name} " in row]
         assert lost and all("unknown" in row and "free" not in row for row in lost)
         assert dev.sh("cat note; echo newer >note") == "first\n"
         dev.do("stop")
