@@ -91,7 +91,8 @@ def assert_readable(cluster, lease, output, old=OLD):
     for binary in (old, NEW):
         for node in cluster.nodes:
             via = {"binary": binary, "env": {"HOLDFAST_ADDRESS": node.address}}
-            assert output in cluster.ok("logs", lease, **via)
+            logs = cluster.cli("logs", lease, **via)
+            assert logs.returncode == 0 and output in logs.stdout, logs.stderr
             assert lease in cluster.ok("show", lease, **via)
             assert "h100" in cluster.ok("why", lease, **via).lower()
             assert cluster.json("bill", lease, **via)["lease"] == lease
