@@ -96,7 +96,8 @@ def test_logs_wait_for_a_node_that_pauses_within_its_lease(cluster):
     lease = cluster.lease("echo kept; exec sleep 600", "--zone", cluster.view()[holder.name]["zone"])
     cluster.prints(lease, "kept")
     holder.daemon.process.send_signal(signal.SIGSTOP)
-    resume = threading.Timer(3.5, holder.daemon.process.send_signal, [signal.SIGCONT])
+    # Longer than the timeout of one request between nodes.
+    resume = threading.Timer(6.5, holder.daemon.process.send_signal, [signal.SIGCONT])
     resume.start()
     result = cluster.cli("logs", lease, "--address", via.address)
     resume.join()
