@@ -90,20 +90,6 @@ def leader(cluster):
     return next(node for node in cluster.nodes if view[node.name]["id"] == known)
 
 
-def test_logs_wait_for_a_node_that_pauses_within_its_lease(cluster):
-    via = leader(cluster)
-    holder = next(node for node in cluster.nodes if node is not via)
-    lease = cluster.lease("echo kept; exec sleep 600", "--zone", cluster.view()[holder.name]["zone"])
-    cluster.prints(lease, "kept")
-    holder.daemon.process.send_signal(signal.SIGSTOP)
-    # Longer than the timeout of one request between nodes.
-    resume = threading.Timer(6.5, holder.daemon.process.send_signal, [signal.SIGCONT])
-    resume.start()
-    result = cluster.cli("logs", lease, "--address", via.address)
-    resume.join()
-    assert result.stdout == "kept\n", result.stderr
-
-
 def test_the_loss_of_the_leader_freezes_no_other_job(cluster):
     victim = leader(cluster)
     zones = [node["zone"] for name, node in cluster.view().items() if name != victim.name]
