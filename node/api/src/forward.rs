@@ -28,6 +28,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Idle time before, and between, TCP keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(5);
+/// How long an idle connection is reused. By default the other node closes it after 10 s, which fails a request that is
+/// sent at that moment.
+const REUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Failed keepalive probes after which a connection is dropped.
 const PROBES_MAX: u32 = 3;
@@ -42,6 +45,7 @@ pub fn peers(tls: ClientConfig) -> Result<reqwest::Client, reqwest::Error> {
         .https_only(true)
         .no_proxy()
         .connect_timeout(CONNECT_TIMEOUT)
+        .pool_idle_timeout(REUSE_TIMEOUT)
         .tcp_keepalive(KEEPALIVE)
         .tcp_keepalive_interval(KEEPALIVE)
         .tcp_keepalive_retries(PROBES_MAX)

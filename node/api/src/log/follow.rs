@@ -28,6 +28,8 @@ use crate::forward::member_log;
 const READ_BYTES: usize = 64 * 1_024;
 /// Delay before retrying an empty read or an unreachable node.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Requests to a node that is up before its output is reported as unavailable.
+const TRIES: u32 = 3;
 /// How long to keep following after the lease ends. The remaining output is then read without a time limit.
 const FOLLOW_GRACE: Duration = Duration::from_secs(5);
 
@@ -484,10 +486,16 @@ impl LogFollower {
         if !is_up && let Some(response) = copy().await {
             return Some(response);
         }
-        match self.send(rank, node, epoch, follow, more).await {
-            None if is_up => copy().await,
-            response => response,
+        for _ in 0..TRIES {
+            if let Some(response) = self.send(rank, node, epoch, follow, more).await {
+                return Some(response);
+            }
+            if !self.api.parts().committed.state().is_up(node) {
+                break;
+            }
+            sleep(RETRY_DELAY).await;
         }
+        if is_up { copy().await } else { None }
     }
 
     /// Sends a log request to a node, with `more` query parameters.
