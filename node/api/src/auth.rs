@@ -267,4 +267,24 @@ pub fn remaining_validity(state: &Machine, caller: &Caller, now: Timestamp) -> O
     }
 }
 
+/// The `?tenant=` query parameter.
+#[derive(Debug, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct OfTenant {
+    pub(crate) tenant: Option<TenantId>,
+}
+
+/// Resolves a request's tenant: the named one, else the token's, else `default`. Only an operator may override its
+/// token's tenant.
+pub fn tenant_of(caller: &Caller, named: Option<TenantId>) -> Result<TenantId, Failure> {
+    match (&caller.tenant, named) {
+        (Some(own), Some(named)) if *own != named && caller.role != Role::Operator => Err(Failure::not_allowed(
+            format!("this token belongs to tenant {own} and cannot make requests for {named}"),
+        )),
+        (_, Some(named)) => Ok(named),
+        (Some(own), None) => Ok(own.clone()),
+        (None, None) => "default".parse().map_err(Failure::from),
+    }
+}
+
 released_names!(auth);

@@ -36,6 +36,7 @@ use serde::Deserialize;
 pub use self::list::ListQuery;
 use crate::account::notice;
 use crate::auth::Caller;
+pub use crate::auth::tenant_of;
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::checkpoint::failover;
 use crate::cluster::currency_of;
@@ -46,7 +47,7 @@ use crate::order::alias::Resolved;
 use crate::order::claim::claim;
 use crate::order::{accepted, shares};
 #[doc(hidden)]
-pub use crate::order::{command, conditions, resources, tenant_of};
+pub use crate::order::{command, conditions, resources};
 use crate::problem::Failure;
 use crate::quote::{check_rack_power, explain_constraints};
 use crate::read::{Reading, fresh};

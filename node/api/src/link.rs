@@ -17,8 +17,7 @@ use holdfast_proto::service::{Access, ServiceName};
 use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::volume::VolumeRef;
 
-use crate::auth::{Caller, cookie};
-use crate::order::{OfTenant, tenant_of};
+use crate::auth::{Caller, OfTenant, cookie, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 use crate::{Api, middleware, template, worker};

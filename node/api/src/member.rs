@@ -23,10 +23,9 @@ use holdfast_proto::volume::VolumeKind;
 use holdfast_storage::machine::State as Machine;
 
 use self::wire::{MemberList, MemberOrder, MemberRole, MemberTokenOrder, ShareKind, ShareOrder, TenantMember};
-use crate::auth::{Caller, cookie, token_time};
+use crate::auth::{Caller, OfTenant, cookie, tenant_of, token_time};
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
-use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh, off_runtime};
 use crate::secret::ListQuery;

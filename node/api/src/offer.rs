@@ -16,8 +16,7 @@ use holdfast_storage::machine::calendar::START_MS;
 use holdfast_storage::machine::state::State as Machine;
 use serde::Deserialize;
 
-use crate::auth::Caller;
-use crate::order::tenant_of;
+use crate::auth::{Caller, tenant_of};
 use crate::problem::Failure;
 use crate::read::Reading;
 

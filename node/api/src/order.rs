@@ -16,14 +16,13 @@ use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::job::Job;
 use holdfast_proto::lease::{ResourceRequest, Terms};
-use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
 use holdfast_proto::workload::Workload;
 
-use crate::auth::Caller;
+#[doc(hidden)]
+pub use crate::auth::tenant_of;
 use crate::command::AppliedCommand;
-use crate::problem::Failure;
 
 /// Converts a lease request into a state machine command.
 pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
@@ -164,25 +163,5 @@ pub fn resources(order: LeaseOrder) -> ResourceRequest {
         memory_mib_per_device,
         zones: order.zones,
         spread: order.spread,
-    }
-}
-
-/// The `?tenant=` query parameter.
-#[derive(Debug, serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct OfTenant {
-    pub(crate) tenant: Option<TenantId>,
-}
-
-/// Resolves a request's tenant: the named one, else the token's, else `default`. Only an operator may override its
-/// token's tenant.
-pub fn tenant_of(caller: &Caller, named: Option<TenantId>) -> Result<TenantId, Failure> {
-    match (&caller.tenant, named) {
-        (Some(own), Some(named)) if *own != named && caller.role != Role::Operator => Err(Failure::not_allowed(
-            format!("this token belongs to tenant {own} and cannot make requests for {named}"),
-        )),
-        (_, Some(named)) => Ok(named),
-        (Some(own), None) => Ok(own.clone()),
-        (None, None) => "default".parse().map_err(Failure::from),
     }
 }

@@ -19,11 +19,11 @@ use holdfast_storage::machine::Precedence;
 use holdfast_storage::machine::gate::{Room, Step, Wait};
 use holdfast_storage::machine::state::{Lease, State as Machine};
 
-use crate::auth::Caller;
+use crate::auth::{Caller, tenant_of};
 use crate::command::simulate;
 use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim_with};
-use crate::order::{command, conditions, fields, resources, tenant_of};
+use crate::order::{command, conditions, fields, resources};
 use crate::problem::Failure;
 use crate::quote::{check_rack_power, explain_constraints};
 use crate::read::{Reading, off_runtime};

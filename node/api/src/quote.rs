@@ -33,10 +33,10 @@ use holdfast_scheduler::request::default_models;
 use holdfast_storage::machine::state::State as Machine;
 
 use self::cost::{TimeCost, fees, unit_prices};
-use crate::auth::Caller;
+use crate::auth::{Caller, tenant_of};
 use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim_with};
-use crate::order::{conditions, fields, resources, tenant_of};
+use crate::order::{conditions, fields, resources};
 use crate::pricing::require_billing;
 use crate::problem::Failure;
 use crate::read::fresh;

@@ -28,11 +28,11 @@ use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::{RequestName, State as Machine};
 
 use crate::Api;
-use crate::auth::Caller;
+use crate::auth::{Caller, tenant_of};
 use crate::body::IdempotencyKey;
 use crate::command::issue;
 use crate::order::alias::Resolved;
-use crate::order::{conditions, resources, tenant_of};
+use crate::order::{conditions, resources};
 use crate::preview::member;
 use crate::pricing::require_billing;
 use crate::problem::Failure;

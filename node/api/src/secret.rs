@@ -16,10 +16,9 @@ use holdfast_storage::machine::State as Machine;
 use serde::Deserialize;
 
 use crate::Api;
-use crate::auth::Caller;
+use crate::auth::{Caller, tenant_of};
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
-use crate::order::tenant_of;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 

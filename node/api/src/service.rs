@@ -21,11 +21,10 @@ use holdfast_proto::service::{ServiceAction, ServiceName, ServiceOptions, Servic
 use serde::Deserialize;
 
 use crate::Api;
-use crate::auth::Caller;
+use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
 use crate::order::alias::Resolved;
-use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::Reading;
 

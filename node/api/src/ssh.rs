@@ -19,10 +19,9 @@ use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::state::Node;
 
 use crate::Api;
-use crate::auth::{Caller, token_time};
+use crate::auth::{Caller, OfTenant, tenant_of, token_time};
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::issue;
-use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{self, Reading};
 use crate::secret::ListQuery;

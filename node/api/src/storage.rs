@@ -17,10 +17,9 @@ use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::array::Array;
 
 use crate::Api;
-use crate::auth::Caller;
+use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::body::IdempotencyKey;
 use crate::command::issue;
-use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::fresh;
 

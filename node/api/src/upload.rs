@@ -13,8 +13,7 @@ use holdfast_proto::version;
 
 use crate::Api;
 use crate::admission::{Slot, require_active};
-use crate::auth::Caller;
-use crate::order::{OfTenant, tenant_of};
+use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::problem::Failure;
 
 /// Maximum size of the file list. Fits `FILES_MAX` files with 200-byte paths.

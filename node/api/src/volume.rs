@@ -22,9 +22,8 @@ use holdfast_storage::machine::volume::VolumeRef;
 use serde::{Deserialize, Serialize};
 
 use crate::Api;
-use crate::auth::Caller;
+use crate::auth::{Caller, tenant_of};
 use crate::command::{AppliedCommand, issue};
-use crate::order::tenant_of;
 use crate::problem::Failure;
 use crate::read::fresh;
 

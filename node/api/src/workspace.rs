@@ -18,10 +18,9 @@ use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName, VolumeSource}
 use serde::Deserialize;
 
 use crate::Api;
-use crate::auth::Caller;
+use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::command::AppliedCommand;
-use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 use crate::volume::{Defaults, find_for, kind_in, name_of, propose_action, sync};

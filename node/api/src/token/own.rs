@@ -7,8 +7,7 @@ use holdfast_proto::setting::{PERSONAL_TOKEN_LIFE_MAX, Setting};
 use holdfast_proto::tenant::{AccessToken, Role};
 use holdfast_proto::time::{Span, Timestamp};
 
-use crate::auth::Caller;
-use crate::order::tenant_of;
+use crate::auth::{Caller, tenant_of};
 use crate::problem::Failure;
 use crate::{Api, peer};
 

@@ -22,12 +22,12 @@ use serde_json::{Value, json};
 
 use super::{Target, unchanged};
 use crate::admission::require_active;
-use crate::auth::Caller;
+use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::body::{self, IdempotencyKey, JsonBody};
 use crate::command::{AppliedCommand, issue, simulate};
 use crate::order::alias::NamesModels;
 use crate::order::claim::billed_plan;
-use crate::order::{self, OfTenant, conditions, resources, shares, tenant_of};
+use crate::order::{self, conditions, resources, shares};
 use crate::problem::Failure;
 use crate::quote::{check_rack_power, explain_constraints};
 use crate::read::fresh;
