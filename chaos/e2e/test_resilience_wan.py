@@ -15,6 +15,7 @@ import pytest
 from cluster import Cluster, wait
 from heartbeat import Heartbeat
 from lab import ip, lab
+from services import call
 
 RTT = int(os.environ.get("HOLDFAST_RTT_MS", "60")) / 1000
 TUNSETIFF, IFF_TAP_NO_PI = 0x400454CA, 0x1002
@@ -130,3 +131,16 @@ def test_the_timing_changes_under_a_job(cluster):
         await_lease(cluster, seconds)
     assert job.longest_pause() < 2
     assert job.downtime() == (0, 0)
+
+
+def test_logs_survive_a_connection_reset_between_nodes(cluster):
+    via, holder = cluster.nodes[:2]
+    lease = cluster.lease("echo kept; exec sleep 600", "--zone", cluster.view()[holder.name]["zone"])
+    cluster.prints(lease, "kept")
+    nft = (*holder.machine.enter, "nft")
+    once = "limit rate 1/day burst 1 packets counter reject with tcp reset"
+    rule = f"ip saddr {via.machine.host} tcp flags & psh != 0 {once}"
+    call(*nft, f"table ip fault {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}")
+    result = cluster.cli("logs", lease, "--address", via.address)
+    assert "counter packets 1 " in call(*nft, "list table ip fault")
+    assert result.stdout == "kept\n", result.stderr
