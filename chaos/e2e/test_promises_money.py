@@ -129,6 +129,7 @@ def judge_leases(run, lines):
         invoiced = [sum(line[amount] for line in own) for amount in ("amount_micros", "rounded_micros")]
         if invoiced != [total, rounded(own)]:
             yield f"{lease}: the bill is {total}, and its invoice lines are {invoiced}, exact and rounded"
+            yield f"  bill: {bill}\n  invoice lines: {own}{evidence(run, lease, {})}"
         if rate := PRICES[order["plan"]] * order["devices"] * Fraction(order.get("share_milli", 1000), 1000):
             attempts = read_journals(run.journal, lease)
             keep, grace = order.get("isolation") == "keep", order["grace_ms"] * SECOND // 1000
@@ -201,13 +202,31 @@ def judge_drafts(run):
             yield f"{tenant}: the balance differs from the draft invoice"
 
 
+def invoice_lines(run):
+    return [line for tenant in run.paid for invoice in invoices(run, tenant) for line in invoice["lines"]]
+
+
+def judge_ledger(run):
+    """Compares readings of one ledger state. A returning node's report can adjust an ended lease between them."""
+
+    def postings():
+        return len(run.events("--type=ledger-posted,lease-charged"))
+
+    for _ in range(3):
+        before, lines = postings(), invoice_lines(run)
+        findings = [*judge_leases(run, lines), *judge_sweeps(run, lines), *judge_commitments(run, lines)]
+        findings += [finding for tenant in run.paid for finding in judge_account(run, tenant)]
+        if postings() == before > 0:
+            return findings
+        run.note("an entry was posted between the readings")
+    return ["the ledger keeps changing after every lease has ended"]
+
+
 def judge(seed):
     with scenario(seed) as run:
         findings = []
         run.play(lambda: findings.extend(judge_drafts(run)))
-        lines = [line for tenant in run.paid for invoice in invoices(run, tenant) for line in invoice["lines"]]
-        findings += [*judge_leases(run, lines), *judge_sweeps(run, lines), *judge_commitments(run, lines)]
-        findings += [finding for tenant in run.paid for finding in judge_account(run, tenant)]
+        findings += judge_ledger(run)
         nodes = [e for e in run.history.events if e.type.startswith(("node-", "silence-", "month-"))]
         logged = [f"{(e.at - run.began) / SECOND:6.2f} log: {e.type} {e.data.get('node', '')}" for e in nodes]
         return findings, sorted(run.steps + logged)
