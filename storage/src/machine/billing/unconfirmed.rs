@@ -32,12 +32,18 @@ impl State {
         let (made, available) = (&reserved.made, self.available_to(reserved));
         for part in &made.allocations {
             let gpus = part.devices.iter().filter(|device| available.contains(device)).count();
-            let posted = Unconfirmed {
+            let mut posted = Unconfirmed {
                 item: booking.item.clone(),
                 micros_per_hour: scale(made.micros_per_hour, gpus as u64, made.request.devices_min.into()),
                 from: coverage.unchanged_since(),
                 until: until.min(made.window.until),
             };
+            // A reservation may end while the time posted at the month's end is still unconfirmed.
+            match self.books.unconfirmed.get(&(part.node, id)) {
+                Some(_) if gpus == 0 => continue,
+                Some(earlier) if posted.micros_per_hour <= earlier.micros_per_hour => posted.from = earlier.from,
+                _ => {}
+            }
             self.books.unconfirmed.insert((part.node, id), posted);
         }
     }
