@@ -36,6 +36,7 @@ use serde::Deserialize;
 pub use self::list::ListQuery;
 use crate::account::notice;
 use crate::auth::Caller;
+#[doc(hidden)]
 pub use crate::auth::tenant_of;
 use crate::body::{IdempotencyKey, JsonBody};
 use crate::checkpoint::failover;
