@@ -68,7 +68,6 @@ macro_rules! book_maps {
         $each!(14, segments);
         $each!(15, coverage);
         $each!(16, attempts);
-        $each!(17, unconfirmed);
         $each!(20, month_starts);
         $each!(21, policy_starts);
         $each!(22, tallies);
@@ -83,6 +82,7 @@ macro_rules! book_maps {
         // Offset 31 is taken by `SEGMENT_KIND`.
         $each!(32, tombstones);
         $each!(33, gaps);
+        $each!(34, unconfirmed);
     };
 }
 pub(super) use book_maps;
@@ -113,7 +113,7 @@ pub struct Books {
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
     pub(super) coverage: Map<ReservationId, coverage::Coverage>,
     pub(super) gaps: Map<(NodeId, ReservationId), coverage::Gap>,
-    pub(super) unconfirmed: Map<(NodeId, ReservationId), unconfirmed::Unconfirmed>,
+    pub(super) unconfirmed: Map<ReservationId, Arc<unconfirmed::Unconfirmed>>,
     /// Storage meters, only for leases and volumes whose tariff bills storage or transfer.
     pub(super) stores: Map<LeaseId, Arc<Store>>,
     /// Records that are not sealed yet, in order.

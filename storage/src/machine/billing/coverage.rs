@@ -98,11 +98,6 @@ impl Coverage {
         }
     }
 
-    /// Returns when the number of billed GPUs last changed.
-    pub(in crate::machine) fn unchanged_since(&self) -> Timestamp {
-        self.counted.max(self.window.from)
-    }
-
     fn within(&self, from: Timestamp, until: Timestamp) -> u64 {
         self.window
             .overlap(&Window { from, until })
@@ -128,13 +123,17 @@ impl Coverage {
         [self.months[0].recover(gpu_ms - late), late]
     }
 
-    fn advanced(mut self, at: Timestamp) -> Self {
-        let elapsed = self.within(self.counted, at);
-        self.served += elapsed * u64::from(self.up);
-        let [early, late] = self.by_month(u64::from(self.gpus - self.up), self.counted, at);
+    fn add_downtime(&mut self, gpus: u64, from: Timestamp, until: Timestamp) {
+        let [early, late] = self.by_month(gpus, from, until);
         self.lost += early + late;
         self.months[0].add_downtime(early);
         self.months[1].add_downtime(late);
+    }
+
+    fn advanced(mut self, at: Timestamp) -> Self {
+        let elapsed = self.within(self.counted, at);
+        self.served += elapsed * u64::from(self.up);
+        self.add_downtime(u64::from(self.gpus - self.up), self.counted, at);
         self.counted = self.counted.max(at);
         self
     }
@@ -152,7 +151,7 @@ impl Coverage {
         };
         // After a cluster outage, it takes a moment to detect nodes that are still down. Count a new outage only after
         // full availability for `SILENCE_MS_MIN`, the shortest gap that counts as a cluster outage.
-        if before.1 == self.gpus && at.since(before.0) >= Span(SILENCE_MS_MIN) {
+        if self.before.1 == self.gpus && at.since(self.before.0) >= Span(SILENCE_MS_MIN) {
             (self.lost, self.months[0].latest, self.months[1].latest) = (0, 0, 0);
         }
     }
@@ -164,15 +163,14 @@ impl Coverage {
         self.set(up, at);
     }
 
-    /// Backdates a loss of GPUs from its detection time `at` to the time of the `fault`.
-    pub(in crate::machine) fn backdate(&mut self, at: Timestamp, fault: Timestamp) {
-        if self.counted == at && self.before.1 > self.up {
-            let fault = fault.max(self.before.0).max(self.posted).min(at);
-            let elapsed = self.within(fault, at);
-            self.served = self.served.saturating_sub(elapsed * u64::from(self.before.1));
-            let [early, late] = self.by_month(u64::from(self.gpus - self.before.1), fault, at);
-            self.recover(early + late, early);
-            self.counted = fault;
+    /// Reclassifies billed time of `gpus` GPUs as downtime, because their node had already failed. Posted time is
+    /// credited instead.
+    pub(in crate::machine) fn backdate(&mut self, gpus: u64, from: Timestamp, until: Timestamp) {
+        let from = from.max(self.posted);
+        if from < until {
+            *self = self.advanced(until);
+            self.served = self.served.saturating_sub(self.within(from, until) * gpus);
+            self.add_downtime(gpus, from, until);
         }
     }
 

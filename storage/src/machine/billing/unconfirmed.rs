@@ -1,61 +1,152 @@
-//! Time that was posted at the end of a month or a reservation, before a failure of its node could have been detected.
+//! Time that was billed before a failure of its node could have been detected. It is taken off the meter, or credited
+//! if the end of a month or a reservation has already posted it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::{scale, signed};
 use holdfast_proto::fields::Entity;
-use holdfast_proto::id::{NodeId, ReservationId};
+use holdfast_proto::id::{DeviceId, NodeId, ReservationId};
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Timestamp;
 
 use super::runtime::AttemptTab;
 use crate::machine::state::{Lease, State};
 
-/// The latest posted time of a reservation's GPUs on one node. Its layout is frozen once released.
-#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+/// The time of one reservation that a node failure can still affect. Its layout is frozen once released.
+#[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct Unconfirmed {
+    intervals: Vec<Interval>,
+    /// The posted time at the full rate, and the number of GPUs that this rate covers.
+    posted: Option<(Posted, u32)>,
+}
+
+/// An interval in which a constant number of one node's GPUs is billed. Its layout is frozen once released.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+struct Interval {
+    node: NodeId,
+    gpus: u64,
+    from: Timestamp,
+    until: Option<Timestamp>,
+}
+
+/// Time that is already in the ledger. Its layout is frozen once released.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+struct Posted {
     item: Item,
     micros_per_hour: u64,
     from: Timestamp,
-    pub until: Timestamp,
+    until: Timestamp,
+}
+
+impl Unconfirmed {
+    /// Returns when the number of billed GPUs on a node last changed, unless none is billed.
+    pub(in crate::machine) fn unchanged_since(&self, node: NodeId) -> Option<Timestamp> {
+        let mut open = self.intervals.iter().filter(|interval| interval.until.is_none());
+        Some(open.find(|interval| interval.node == node)?.from)
+    }
+
+    /// Returns the posted part of each of a node's intervals.
+    fn posted_on(&self, node: NodeId) -> impl Iterator<Item = Posted> {
+        let intervals = self.intervals.iter().filter(move |interval| interval.node == node);
+        intervals.filter_map(|interval| {
+            let (posted, gpus) = self.posted.as_ref()?;
+            Some(Posted {
+                item: posted.item.clone(),
+                micros_per_hour: scale(posted.micros_per_hour, interval.gpus, (*gpus).into()),
+                from: interval.from.max(posted.from),
+                until: interval.until.unwrap_or(posted.until).min(posted.until),
+            })
+        })
+    }
 }
 
 impl State {
+    /// Notes which GPUs a reservation pays for from `at` on, and drops intervals that are too old to be affected.
+    pub(in crate::machine) fn note_billed(&mut self, id: ReservationId, billed: &BTreeSet<DeviceId>, at: Timestamp) {
+        let mut counts = BTreeMap::<NodeId, u64>::new();
+        for slot in billed.iter().filter_map(|device| self.devices.get(device)) {
+            *counts.entry(slot.node).or_default() += 1;
+        }
+        let mut unconfirmed = self.books.unconfirmed.get(&id).cloned().unwrap_or_default();
+        let intervals = &mut Arc::make_mut(&mut unconfirmed).intervals;
+        for open in intervals.iter_mut().filter(|interval| interval.until.is_none()) {
+            if counts.get(&open.node) == Some(&open.gpus) {
+                counts.remove(&open.node);
+            } else {
+                open.until = Some(at);
+            }
+        }
+        intervals.retain(|interval| !self.is_confirmed(interval, at));
+        intervals.extend(counts.into_iter().map(|(node, gpus)| Interval {
+            node,
+            gpus,
+            from: at,
+            until: None,
+        }));
+        self.books.unconfirmed.insert(id, unconfirmed);
+    }
+
+    fn is_confirmed(&self, interval: &Interval, at: Timestamp) -> bool {
+        // After a clock rewind, `until` may lie far ahead.
+        let age = interval.until.map(|until| at.0.abs_diff(until.0));
+        age.is_some_and(|age| age >= self.detection_ms())
+    }
+
+    /// Drops the records of ended reservations once no failure can affect them.
+    pub(in crate::machine) fn drop_confirmed(&mut self, at: Timestamp) {
+        // Each reservation has one record, so most events skip the scan.
+        if self.books.unconfirmed.len() == self.reservations.len() {
+            return;
+        }
+        for (id, ended) in &self.books.unconfirmed.clone() {
+            if !self.reservations.contains_key(id) && ended.intervals.iter().all(|one| self.is_confirmed(one, at)) {
+                self.books.unconfirmed.remove(id);
+            }
+        }
+    }
+
     /// Notes that a reservation's time is posted up to `until`.
     pub(in crate::machine) fn note_posted(&mut self, id: ReservationId, until: Timestamp) {
-        let (Some(reserved), Some(booking), Some(coverage)) = (
-            self.reservations.get(&id),
-            self.books.bookings.get(&id),
-            self.books.coverage.get(&id),
-        ) else {
-            return;
-        };
-        let (made, available) = (&reserved.made, self.available_to(reserved));
-        for part in &made.allocations {
-            let gpus = part.devices.iter().filter(|device| available.contains(device)).count();
-            let mut posted = Unconfirmed {
+        if let Some(made) = self.reservations.get(&id).map(|reserved| &reserved.made)
+            && let Some(booking) = self.books.bookings.get(&id)
+            && let Some(unconfirmed) = self.books.unconfirmed.get_mut(&id)
+        {
+            let posted = Posted {
                 item: booking.item.clone(),
-                micros_per_hour: scale(made.micros_per_hour, gpus as u64, made.request.devices_min.into()),
-                from: coverage.unchanged_since(),
+                micros_per_hour: made.micros_per_hour,
+                from: made.window.from,
                 until: until.min(made.window.until),
             };
-            // A reservation may end while the time posted at the month's end is still unconfirmed.
-            match self.books.unconfirmed.get(&(part.node, id)) {
-                Some(_) if gpus == 0 => continue,
-                Some(earlier) if posted.micros_per_hour <= earlier.micros_per_hour => posted.from = earlier.from,
-                _ => {}
+            Arc::make_mut(unconfirmed).posted = Some((posted, made.request.devices_min));
+        }
+    }
+
+    /// Takes a node's time after it `failed` off the meters of all reservations. Its intervals are removed, so that no
+    /// time is returned twice.
+    pub(in crate::machine) fn backdate_reserved(&mut self, node: NodeId, failed: Timestamp, at: Timestamp) {
+        for (id, known) in &self.books.unconfirmed.clone() {
+            let mut unconfirmed = Unconfirmed::clone(known);
+            for lost in unconfirmed.intervals.extract_if(.., |interval| interval.node == node) {
+                if let Some(coverage) = self.books.coverage.get_mut(id) {
+                    coverage.backdate(lost.gpus, lost.from.max(failed), lost.until.unwrap_or(at));
+                }
             }
-            self.books.unconfirmed.insert((part.node, id), posted);
+            if unconfirmed != **known {
+                self.books.unconfirmed.insert(*id, Arc::new(unconfirmed));
+            }
         }
     }
 
     /// Returns the credits for a node's posted time after it `failed`.
     pub(in crate::machine) fn posted_after(&self, node: NodeId, failed: Timestamp) -> Vec<Entry> {
-        let reservations = self.books.unconfirmed.iter().filter(|((of, _), _)| *of == node);
+        let reservations = self.books.unconfirmed.values().flat_map(|one| one.posted_on(node));
         let leases = self.leases_on(node).into_iter().filter_map(|id| self.leases.get(&id));
         // A lease that keeps running while partitioned is settled from its node's report: see `accrued_while_dead`.
         let stopped = leases.filter(|lease| lease.awaits(node) && !lease.runs_when_isolated());
         reservations
-            .filter_map(|(_, posted)| self.credit_from(posted.clone(), failed))
+            .filter_map(|posted| self.credit_from(posted, failed))
             .chain(stopped.filter_map(|lease| self.accrued_after(lease, failed)))
             .collect()
     }
@@ -67,7 +158,7 @@ impl State {
             .meter
             .open
             .filter(|_| lease.meter.runs() && stopped < tab.accrued.until)?;
-        let posted = Unconfirmed {
+        let posted = Posted {
             item: self.lease_item(lease),
             micros_per_hour: open.micros_per_hour,
             from: open.from.plus(open.unpaid).max(tab.up_since),
@@ -89,7 +180,7 @@ impl State {
             .ranks
             .keys()
             .filter_map(|node| self.fields_of(&Entity::Node(*node)).last_heard);
-        let posted = Unconfirmed {
+        let posted = Posted {
             item: self.lease_item(lease),
             micros_per_hour: tab.micros_per_hour,
             from: self.failed_at(responses.filter(|last_contact| *last_contact < until).max()?, until),
@@ -98,7 +189,7 @@ impl State {
         self.credit_from(posted, tab.started?.plus(tab.alive()))
     }
 
-    fn credit_from(&self, posted: Unconfirmed, failed: Timestamp) -> Option<Entry> {
+    fn credit_from(&self, posted: Posted, failed: Timestamp) -> Option<Entry> {
         let (from, month) = (posted.from.max(failed), self.books.month()?);
         let micros = amount_micros(posted.until.since(from), posted.micros_per_hour).filter(|micros| *micros > 0)?;
         let entry = Entry::new(posted.item, month, Kind::SlaCredit, posted.until, 0, -signed(micros));

@@ -1,6 +1,6 @@
 //! Folds the availability of reserved GPUs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::billing::ledger::{REPORTED_TIME, Record, Subject};
 use holdfast_proto::billing::month::Month;
@@ -163,27 +163,29 @@ fn revise(state: &mut State, id: ReservationId, change: impl FnOnce(&mut Coverag
 /// Runs after the other folds, so it sees nodes and leases as the event left them.
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let at = record.at;
-    for (key, posted) in &state.books.unconfirmed.clone() {
-        let is_credited = matches!(record.event, Event::NodeUnreachable { node, .. } if node == key.0);
-        if is_credited || at.0.abs_diff(posted.until.0) >= state.detection_ms() {
-            state.books.unconfirmed.remove(key);
-        }
-    }
+    state.drop_confirmed(at);
     match &record.event {
-        Event::ReservationEnded { reservation, .. } => drop(state.books.coverage.remove(reservation)),
+        Event::ReservationEnded { reservation, .. } => {
+            if state.books.coverage.remove(reservation).is_some() {
+                state.note_billed(*reservation, &BTreeSet::new(), at);
+            }
+        }
+        Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
+            state.backdate_reserved(node, state.failed_at(last_contact, at), at);
+        }
         _ if state.reservations.is_empty() => {}
         Event::ReservationMade(made) => count(state, made.reservation, at),
         Event::ReservationMoved { reservation, .. } => count(state, *reservation, at),
         // The log had a gap: nothing was committed between `since` and now.
         Event::SilenceEnded { since } => {
             change_all(state, |coverage| coverage.skip(*since, at));
+            for id in state.books.coverage.clone().keys() {
+                state.note_billed(*id, &BTreeSet::new(), *since);
+                count(state, *id, at);
+            }
             if state.cluster.level >= RESILIENCE {
                 open_gaps(state, *since, at);
             }
-        }
-        Event::FieldsSet(set) if let Some(last_contact) = set.fields.last_heard => {
-            let fault = state.failed_at(last_contact, at);
-            change_all(state, |coverage| coverage.backdate(at, fault));
         }
         Event::FieldsSet(set) if set.fields.host.is_some() || set.fields.reconnected.is_some() => {
             state.count_reserved(at)
@@ -233,11 +235,10 @@ fn count(state: &mut State, id: ReservationId, at: Timestamp) {
     {
         let known = state.books.coverage.get(&id).copied();
         let mut coverage = known.unwrap_or_else(|| Coverage::new(reserved, at));
-        coverage.set(
-            u32::try_from(state.available_to(reserved).len()).unwrap_or(u32::MAX),
-            at,
-        );
+        let available = state.available_to(reserved);
+        coverage.set(u32::try_from(available.len()).unwrap_or(u32::MAX), at);
         state.books.coverage.insert(id, coverage);
+        state.note_billed(id, &available, at);
     }
 }
 

@@ -155,6 +155,7 @@ impl Rewind {
         }
         // Coverage is recomputed from the time served.
         state.books.coverage.remove(&id);
+        state.books.unconfirmed.remove(&id);
         state.reservations.insert(id, Arc::new(reserved));
     }
 

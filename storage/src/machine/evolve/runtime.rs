@@ -87,9 +87,12 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
 /// the gap counts as billed when a reservation paid for it. Otherwise the exit report would deduct it from the outage.
 fn end_start(state: &mut State, key: Key, at: Timestamp, record: impl FnOnce(&mut AttemptTab)) {
     let claim = state.claim_of(key.0).filter(|_| state.cluster.level >= RESILIENCE);
-    let coverage = claim.and_then(|id| state.books.coverage.get(&id));
+    let billed = claim.and_then(|id| state.books.unconfirmed.get(&id));
     let is_up = !awaits_restart(state, key) && !awaits_return(state, key);
-    let up_since = coverage.map(|coverage| if is_up { coverage.unchanged_since() } else { at });
+    let up_since = billed.zip(state.books.attempts.get(&key)).map(|(billed, tab)| {
+        let changes = tab.ranks.keys().map(|node| billed.unchanged_since(*node).unwrap_or(at));
+        changes.max().filter(|_| is_up).unwrap_or(at)
+    });
     change(state, key, |tab| {
         let was_starting = tab.started.is_none() && tab.stopped.is_none();
         record(tab);
