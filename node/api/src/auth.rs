@@ -276,6 +276,7 @@ pub(crate) struct OfTenant {
 
 /// Resolves a request's tenant: the named one, else the token's, else `default`. Only an operator may override its
 /// token's tenant.
+#[doc(hidden)]
 pub fn tenant_of(caller: &Caller, named: Option<TenantId>) -> Result<TenantId, Failure> {
     match (&caller.tenant, named) {
         (Some(own), Some(named)) if *own != named && caller.role != Role::Operator => Err(Failure::not_allowed(
