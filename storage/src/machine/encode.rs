@@ -48,7 +48,7 @@ mod kind {
     pub(super) const SERVICES: u16 = DISK + 0x127;
     /// The first map of the gates; up to seven follow.
     pub(super) const GATES: u16 = DISK + 0x128;
-    /// The header of the billing state. Its maps follow, up to [`super::SEGMENT_KIND`].
+    /// The header of the billing state. Its maps follow, skipping [`super::SEGMENT_KIND`].
     pub(super) const BOOKS: u16 = DISK + 0x130;
     pub(super) const END: u16 = DISK + 0x10f;
     pub(super) const WEBHOOKS: u16 = DISK + 0x118;

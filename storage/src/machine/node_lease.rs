@@ -35,10 +35,14 @@ impl State {
         self.lease_timing().ttl_ms().max(SILENCE_MS_MIN)
     }
 
+    pub(super) fn earliest_failure(&self, detected: Timestamp) -> Timestamp {
+        Timestamp(detected.0.saturating_sub(self.detection_ms()))
+    }
+
     /// Returns when billing stops for a node that is marked unreachable at `at`. The last contact is clamped, because a
     /// new leader's record of it may be much older.
     pub(super) fn failed_at(&self, last_contact: Timestamp, at: Timestamp) -> Timestamp {
-        let failed = last_contact.clamp(Timestamp(at.0.saturating_sub(self.detection_ms())), at);
+        let failed = last_contact.clamp(self.earliest_failure(at), at);
         // The meters already exclude the time without a quorum.
         let metered = self.fields_of(&Entity::Cluster).quorum_since;
         failed.max(metered.filter(|since| *since <= at).unwrap_or_default())

@@ -98,6 +98,11 @@ impl Coverage {
         }
     }
 
+    /// Returns the end of the time that [`Self::served`] includes. It is later than `at` if a change followed `at`.
+    pub(super) fn served_until(&self, at: Timestamp) -> Timestamp {
+        self.counted.max(at).min(self.window.until)
+    }
+
     fn within(&self, from: Timestamp, until: Timestamp) -> u64 {
         self.window
             .overlap(&Window { from, until })
@@ -163,10 +168,8 @@ impl Coverage {
         self.set(up, at);
     }
 
-    /// Reclassifies billed time of `gpus` GPUs as downtime, because their node had already failed. Posted time is
-    /// credited instead.
+    /// Reclassifies billed time of `gpus` GPUs as downtime, because their node had already failed.
     pub(in crate::machine) fn backdate(&mut self, gpus: u64, from: Timestamp, until: Timestamp) {
-        let from = from.max(self.posted);
         if from < until {
             *self = self.advanced(until);
             self.served = self.served.saturating_sub(self.within(from, until) * gpus);

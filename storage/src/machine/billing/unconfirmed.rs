@@ -8,8 +8,9 @@ use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::{scale, signed};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{DeviceId, NodeId, ReservationId};
+use holdfast_proto::reservation::{CANCELLATION_DIVISOR, ReservationCharge};
 use holdfast_proto::tariff::amount_micros;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::time::{Span, Timestamp};
 
 use super::runtime::AttemptTab;
 use crate::machine::state::{Lease, State};
@@ -29,6 +30,8 @@ struct Interval {
     gpus: u64,
     from: Timestamp,
     until: Option<Timestamp>,
+    /// The time without a quorum since `until`, in which no failure could be detected.
+    skipped: Span,
 }
 
 /// Time that is already in the ledger. Its layout is frozen once released.
@@ -40,6 +43,16 @@ struct Posted {
     until: Timestamp,
 }
 
+impl Interval {
+    /// Returns the start of the part after a node's `last_contact`. Like [`State::failed_at`], it goes back no further
+    /// than `earliest`, not counting time without a quorum.
+    fn failed_from(&self, last_contact: Timestamp, earliest: Timestamp) -> Timestamp {
+        self.from
+            .max(last_contact)
+            .max(Timestamp(earliest.0.saturating_sub(self.skipped.0)))
+    }
+}
+
 impl Unconfirmed {
     /// Returns when the number of billed GPUs on a node last changed, unless none is billed.
     pub(in crate::machine) fn unchanged_since(&self, node: NodeId) -> Option<Timestamp> {
@@ -47,15 +60,25 @@ impl Unconfirmed {
         Some(open.find(|interval| interval.node == node)?.from)
     }
 
-    /// Returns the posted part of each of a node's intervals.
-    fn posted_on(&self, node: NodeId) -> impl Iterator<Item = Posted> {
+    /// Follows a clock rewind, which settles posted time itself.
+    pub(in crate::machine) fn rewind(&mut self, by: Span) {
+        self.posted = None;
+        for interval in &mut self.intervals {
+            for time in interval.until.iter_mut().chain([&mut interval.from]) {
+                time.0 = time.0.saturating_sub(by.0);
+            }
+        }
+    }
+
+    /// Returns the posted part of each of a node's intervals after its failure.
+    fn posted_on(&self, node: NodeId, last_contact: Timestamp, earliest: Timestamp) -> impl Iterator<Item = Posted> {
         let intervals = self.intervals.iter().filter(move |interval| interval.node == node);
-        intervals.filter_map(|interval| {
+        intervals.filter_map(move |interval| {
             let (posted, gpus) = self.posted.as_ref()?;
             Some(Posted {
                 item: posted.item.clone(),
                 micros_per_hour: scale(posted.micros_per_hour, interval.gpus, (*gpus).into()),
-                from: interval.from.max(posted.from),
+                from: interval.failed_from(last_contact, earliest).max(posted.from),
                 until: interval.until.unwrap_or(posted.until).min(posted.until),
             })
         })
@@ -78,19 +101,33 @@ impl State {
                 open.until = Some(at);
             }
         }
-        intervals.retain(|interval| !self.is_confirmed(interval, at));
+        intervals.retain(|interval| interval.until != Some(interval.from) && !self.is_confirmed(interval, at));
         intervals.extend(counts.into_iter().map(|(node, gpus)| Interval {
             node,
             gpus,
             from: at,
             until: None,
+            skipped: Span(0),
         }));
         self.books.unconfirmed.insert(id, unconfirmed);
     }
 
+    /// Ends all intervals at the start of a gap in the log, and keeps them for that much longer.
+    pub(in crate::machine) fn note_log_gap(&mut self, since: Timestamp, at: Timestamp) {
+        for id in self.books.unconfirmed.clone().keys() {
+            let unconfirmed = self.books.unconfirmed.get_mut(id).map(Arc::make_mut);
+            for interval in unconfirmed.into_iter().flat_map(|one| &mut one.intervals) {
+                interval.until.get_or_insert(since);
+                interval.skipped.0 += at.since(since).0;
+            }
+        }
+    }
+
     fn is_confirmed(&self, interval: &Interval, at: Timestamp) -> bool {
         // After a clock rewind, `until` may lie far ahead.
-        let age = interval.until.map(|until| at.0.abs_diff(until.0));
+        let age = interval
+            .until
+            .map(|until| at.0.abs_diff(until.plus(interval.skipped).0));
         age.is_some_and(|age| age >= self.detection_ms())
     }
 
@@ -107,30 +144,47 @@ impl State {
         }
     }
 
-    /// Notes that a reservation's time is posted up to `until`.
-    pub(in crate::machine) fn note_posted(&mut self, id: ReservationId, until: Timestamp) {
+    /// Notes that a reservation's meter was read at `at` and posted, at a month's end or with its final `charge`.
+    pub(in crate::machine) fn note_posted(
+        &mut self,
+        id: ReservationId,
+        at: Timestamp,
+        charge: Option<&ReservationCharge>,
+    ) {
+        // The minimum charge of a cancellation includes only a share of the elapsed time.
+        let is_minimum = self.commitment_months(id).is_none()
+            && charge
+                .is_some_and(|charge| Some(charge.amount_micros) > amount_micros(charge.had, charge.micros_per_hour));
         if let Some(made) = self.reservations.get(&id).map(|reserved| &reserved.made)
             && let Some(booking) = self.books.bookings.get(&id)
+            && let Some(coverage) = self.books.coverage.get(&id)
             && let Some(unconfirmed) = self.books.unconfirmed.get_mut(&id)
         {
             let posted = Posted {
                 item: booking.item.clone(),
-                micros_per_hour: made.micros_per_hour,
+                micros_per_hour: made.micros_per_hour / if is_minimum { CANCELLATION_DIVISOR } else { 1 },
                 from: made.window.from,
-                until: until.min(made.window.until),
+                until: coverage.served_until(at),
             };
             Arc::make_mut(unconfirmed).posted = Some((posted, made.request.devices_min));
         }
     }
 
-    /// Takes a node's time after it `failed` off the meters of all reservations. Its intervals are removed, so that no
+    /// Takes a failed node's unposted time off the meters of all reservations. Its intervals are removed, so that no
     /// time is returned twice.
-    pub(in crate::machine) fn backdate_reserved(&mut self, node: NodeId, failed: Timestamp, at: Timestamp) {
+    pub(in crate::machine) fn backdate_reserved(&mut self, node: NodeId, last_contact: Timestamp, at: Timestamp) {
+        let earliest = self.earliest_failure(at);
         for (id, known) in &self.books.unconfirmed.clone() {
             let mut unconfirmed = Unconfirmed::clone(known);
+            let posted = known
+                .posted
+                .as_ref()
+                .map(|(posted, _)| posted.until)
+                .unwrap_or_default();
             for lost in unconfirmed.intervals.extract_if(.., |interval| interval.node == node) {
                 if let Some(coverage) = self.books.coverage.get_mut(id) {
-                    coverage.backdate(lost.gpus, lost.from.max(failed), lost.until.unwrap_or(at));
+                    let from = lost.failed_from(last_contact, earliest).max(posted);
+                    coverage.backdate(lost.gpus, from, lost.until.unwrap_or(at));
                 }
             }
             if unconfirmed != **known {
@@ -139,14 +193,16 @@ impl State {
         }
     }
 
-    /// Returns the credits for a node's posted time after it `failed`.
-    pub(in crate::machine) fn posted_after(&self, node: NodeId, failed: Timestamp) -> Vec<Entry> {
-        let reservations = self.books.unconfirmed.values().flat_map(|one| one.posted_on(node));
+    /// Returns the credits for a node's posted time after its failure, which is detected at `at`.
+    pub(in crate::machine) fn posted_after(&self, node: NodeId, last_contact: Timestamp, at: Timestamp) -> Vec<Entry> {
+        let (earliest, failed) = (self.earliest_failure(at), self.failed_at(last_contact, at));
+        let reservations = self.books.unconfirmed.values();
         let leases = self.leases_on(node).into_iter().filter_map(|id| self.leases.get(&id));
         // A lease that keeps running while partitioned is settled from its node's report: see `accrued_while_dead`.
         let stopped = leases.filter(|lease| lease.awaits(node) && !lease.runs_when_isolated());
         reservations
-            .filter_map(|posted| self.credit_from(posted, failed))
+            .flat_map(|one| one.posted_on(node, last_contact, earliest))
+            .filter_map(|posted| self.credit_from(posted, last_contact))
             .chain(stopped.filter_map(|lease| self.accrued_after(lease, failed)))
             .collect()
     }

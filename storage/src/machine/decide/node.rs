@@ -258,8 +258,7 @@ fn mark_unreachable(
     }
     let credits = last_heard
         .filter(|_| draft.level() >= ACCOUNTING)
-        .map(|last_contact| draft.state().failed_at(last_contact, draft.at()))
-        .map(|failed| draft.state().posted_after(node, failed));
+        .map(|last_contact| draft.state().posted_after(node, last_contact, draft.at()));
     draft.emit(Event::NodeUnreachable { node, generation });
     super::fees::post(draft, credits.unwrap_or_default());
     for lease in draft.state().leases_on(node) {

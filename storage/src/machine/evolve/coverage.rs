@@ -13,6 +13,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::super::billing::coverage::{Coverage, Gap};
+use super::super::billing::review::metered_at;
 use super::super::meter;
 use super::super::state::{Placement, State};
 
@@ -26,17 +27,23 @@ pub(super) fn close(state: &mut State, record: &EventRecord) {
         }
     }
     let (end, only) = match &record.event {
-        Event::MonthClosed { month, .. } => (state.books.month_end(*month), None),
-        Event::ReservationCharged(charge) => (record.at, Some(Subject::Reservation(charge.reservation))),
+        Event::MonthClosed { month, .. } => {
+            let end = state.books.month_end(*month);
+            for id in state.reservations.clone().keys() {
+                state.note_posted(*id, metered_at(end, record.at), None);
+            }
+            (end, None)
+        }
+        Event::ReservationCharged(charge) => {
+            state.note_posted(charge.reservation, record.at, Some(charge));
+            (record.at, Some(Subject::Reservation(charge.reservation)))
+        }
         _ => return,
     };
     let ended = state
         .reservation_months(end)
         .filter(|month| only.is_none_or(|only| only == month.item.subject));
     for month in ended.collect::<Vec<_>>() {
-        if let Subject::Reservation(id) = month.item.subject {
-            state.note_posted(id, end);
-        }
         state.books.post(Record::Lease(month));
     }
     if only.is_none() {
@@ -163,15 +170,17 @@ fn revise(state: &mut State, id: ReservationId, change: impl FnOnce(&mut Coverag
 /// Runs after the other folds, so it sees nodes and leases as the event left them.
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let at = record.at;
+    if let Event::SilenceEnded { since } = record.event {
+        state.note_log_gap(since, at);
+    }
     state.drop_confirmed(at);
     match &record.event {
-        Event::ReservationEnded { reservation, .. } => {
-            if state.books.coverage.remove(reservation).is_some() {
-                state.note_billed(*reservation, &BTreeSet::new(), at);
-            }
+        Event::ReservationEnded { reservation, .. } if state.cluster.level >= ACCOUNTING => {
+            state.books.coverage.remove(reservation);
+            state.note_billed(*reservation, &BTreeSet::new(), at);
         }
         Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
-            state.backdate_reserved(node, state.failed_at(last_contact, at), at);
+            state.backdate_reserved(node, last_contact, at);
         }
         _ if state.reservations.is_empty() => {}
         Event::ReservationMade(made) => count(state, made.reservation, at),
@@ -179,10 +188,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         // The log had a gap: nothing was committed between `since` and now.
         Event::SilenceEnded { since } => {
             change_all(state, |coverage| coverage.skip(*since, at));
-            for id in state.books.coverage.clone().keys() {
-                state.note_billed(*id, &BTreeSet::new(), *since);
-                count(state, *id, at);
-            }
+            state.count_reserved(at);
             if state.cluster.level >= RESILIENCE {
                 open_gaps(state, *since, at);
             }

@@ -155,7 +155,9 @@ impl Rewind {
         }
         // Coverage is recomputed from the time served.
         state.books.coverage.remove(&id);
-        state.books.unconfirmed.remove(&id);
+        if let Some(unconfirmed) = state.books.unconfirmed.get_mut(&id) {
+            Arc::make_mut(unconfirmed).rewind(self.by);
+        }
         state.reservations.insert(id, Arc::new(reserved));
     }
 
