@@ -140,7 +140,15 @@ pub fn last_heard<S: LeaseHost, RT: AsyncRuntime>(
 ) -> impl Fn(NodeId) -> Option<Timestamp> + Send + Sync {
     move |node| {
         let driver = driver.upgrade().filter(|_| state().cluster.level >= version::BILLING)?;
-        driver.last_heard(node)
+        // After a restart of the whole cluster, the leader has had no contact with a node that stays down.
+        driver.last_heard(node).or_else(|| {
+            let state = state();
+            let known = state
+                .nodes
+                .get(&node)
+                .filter(|_| state.cluster.level >= version::RESILIENCE)?;
+            Some(driver.registered_at()?.max(known.since))
+        })
     }
 }
 

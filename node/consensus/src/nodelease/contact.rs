@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 
 use holdfast_proto::id::NodeId;
+use holdfast_proto::time::Timestamp;
+
+use super::server::Now;
 
 /// Last contact times on this replica's boot clock, kept across terms.
 #[derive(Debug, Default)]
@@ -11,7 +14,7 @@ pub(super) struct Contacts {
     leader_ms: Option<u64>,
     /// Renewal requests received since then.
     nodes: BTreeMap<NodeId, u64>,
-    registered: bool,
+    pub(super) registered_ms: Option<u64>,
 }
 
 impl Contacts {
@@ -30,15 +33,21 @@ impl Contacts {
     /// Records this daemon's registration; only the first call counts. It may win an election before its first renewal, and then the
     /// registration is its only contact with the old leader.
     pub(super) fn registered(&mut self, now_ms: u64, leads: bool) {
-        if !std::mem::replace(&mut self.registered, true) && !leads {
+        if self.registered_ms.is_none() && !leads {
             self.leader_ms.get_or_insert(now_ms);
         }
+        self.registered_ms.get_or_insert(now_ms);
     }
 
     /// `None` if this daemon has had no contact with the node or with another leader.
     pub(super) fn last_ms(&self, node: NodeId) -> Option<u64> {
         self.nodes.get(&node).copied().or(self.leader_ms)
     }
+}
+
+/// Converts a past reading of the boot clock to cluster time.
+pub(super) fn cluster_time(now: Now, boot_ms: u64) -> Timestamp {
+    Timestamp(now.stamp.0.saturating_sub(now.boot_ms.saturating_sub(boot_ms)))
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::client::{LeaseClient, LeaseClientConfig, LocalView, Permit};
-use super::contact::Contacts;
+use super::contact::{Contacts, cluster_time};
 use super::server::{ClusterView, LeaseServer, Now, Verdict};
 use super::wire::{Message, Renew, Reply, decode, encode};
 use super::{Rules, Timing, client, server};
@@ -299,10 +299,14 @@ impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
     /// another leader last registered or renewed the local node.
     pub fn last_heard(&self, node: NodeId) -> Option<Timestamp> {
         let contact_ms = self.lock().contacts.last_ms(node)?;
-        let now = self.now();
-        Some(Timestamp(
-            now.stamp.0.saturating_sub(now.boot_ms.saturating_sub(contact_ms)),
-        ))
+        Some(cluster_time(self.now(), contact_ms))
+    }
+
+    /// Returns the cluster time of this daemon's registration.
+    #[doc(hidden)]
+    pub fn registered_at(&self) -> Option<Timestamp> {
+        let registered_ms = self.lock().contacts.registered_ms?;
+        Some(cluster_time(self.now(), registered_ms))
     }
 
     /// Whether this leader issued `nonce` in its current term, and so may propose `ReturnNode` with it.

@@ -284,6 +284,7 @@ fn registration_counts_as_contact_with_the_old_leader() {
         None,
         "the leader's own registration is not a contact"
     );
+    assert!(fixture.drivers[0].registered_at().is_some());
 
     *fixture.cluster.leader.lock().unwrap() = Some(new);
     until("the new leader's permit", || fixture.drivers[1].permit().is_some());
