@@ -486,11 +486,14 @@ impl LogFollower {
         if !is_up && let Some(response) = copy().await {
             return Some(response);
         }
-        for _ in 0..TRIES {
+        let clock = &self.api.parts().clock;
+        let started_ms = clock.boot_ms();
+        for tried in 1..=TRIES {
             if let Some(response) = self.send(rank, node, epoch, follow, more).await {
                 return Some(response);
             }
-            if !self.api.parts().committed.state().is_up(node) {
+            let timed_out = Duration::from_millis(clock.boot_ms() - started_ms) >= RESPONSE_TIMEOUT;
+            if tried == TRIES || timed_out || !self.api.parts().committed.state().is_up(node) {
                 break;
             }
             sleep(RETRY_DELAY).await;
