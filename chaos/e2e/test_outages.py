@@ -2,10 +2,11 @@
 
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cluster import wait
+from cluster import Node, wait
 from money_model import SECOND, read_journals
 from money_scenario import FOREVER, PRICES, scenario
 
@@ -81,3 +82,25 @@ def test_a_lease_whose_funds_run_out_in_a_restart_is_not_started_again():
         wait(lambda: run.get(f"leases/{lease}")["status"] == "ended", "the end")
         assert len(ranks(run, lease)) == 1
         assert all(row["down_ms"] == 0 for row in run.get("sla")["leases"])
+
+
+def test_a_reserved_gpu_is_free_if_its_node_misses_a_cluster_restart():
+    with scenario(THREE_NODES) as run:
+        *others, dead = run.cluster.nodes
+        wait(lambda: all(node["voter"] for node in run.get("nodes")["nodes"]), "the voters")
+        # After the month's end, no part of the time is settled by a credit.
+        wait(lambda: any(event.type == "month-closed" for event in run.events()), "the end of the month", 120)
+        run.commit([next(gpu for gpu in run.get("gpus")["gpus"] if gpu["label"] == dead.name)])
+        for node in run.cluster.nodes:
+            node.power_off()
+        time.sleep(6)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(Node.start, others))
+        wait(lambda: run.cluster.view()[dead.name]["status"] != "ready", "the detection")
+        run.cluster.ok("reservation", "delete", run.commitments[0].id, "--waive-fee", "--yes")
+
+        own = run.ids[dead.name]
+        last = {event.type: event for event in run.events() if event.data.get("node", own) == own}
+        before = last["silence-ended"].data["since"] - last["reservation-made"].at
+        undetected = last["node-unreachable"].at - last["silence-ended"].at
+        assert last["reservation-charged"].data["had"] * SECOND / 1000 < before + undetected / 2
