@@ -30,9 +30,10 @@ pub(crate) struct Drains {
     /// When each in-flight command was proposed, by node and, for evictions, by lease.
     in_flight: BTreeMap<(NodeId, Option<LeaseId>), u64>,
     checked_ms: Option<u64>,
-    /// When each node was last found to hold needed replicas. The check reads every shard, so it is not made at each step.
+    /// When each node was last found to hold data that no other node in service has. The check reads every shard, so it
+    /// does not run at every step.
     copying: BTreeMap<NodeId, u64>,
-    /// Nodes whose `FinishDrain` was withheld.
+    /// Nodes whose `FinishDrain` was deferred by `hold`.
     held: BTreeSet<NodeId>,
 }
 
@@ -114,6 +115,8 @@ impl Drains {
         commands
     }
 
+    /// Defers `FinishDrain` for each node where `waits` is true, by removing it from `commands`. Returns whether any
+    /// deferred command remains for a later step.
     pub(crate) fn hold(&mut self, commands: &mut Vec<Command>, waits: &dyn Fn(NodeId) -> bool) -> bool {
         let mut earlier = std::mem::take(&mut self.held);
         commands.retain(|command| {
@@ -128,7 +131,7 @@ impl Drains {
             if waits(*node) {
                 self.held.insert(*node);
             } else {
-                // Nothing was proposed, so the next step need not wait for it.
+                // The deferred command was never proposed, so the next step need not wait for its retry timeout.
                 self.in_flight.remove(&(*node, None));
             }
         }
@@ -145,7 +148,7 @@ impl Drains {
 
 /// Whether a drain waits for the node's data to be copied.
 fn awaits_replicas(state: &State, node: NodeId, is_overdue: bool) -> bool {
-    // Rolling maintenance returns the node with its disk, so full disks elsewhere must not stop it.
+    // After rolling maintenance the node rejoins with its data, so full disks elsewhere must not block the drain.
     let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
     if is_overdue && steps.any(|step| step.node == node && step.phase == StepPhase::Draining) {
         return false;

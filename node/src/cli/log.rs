@@ -25,7 +25,7 @@ use super::terminal::Console;
 
 /// How long one rank's partial line holds back the live output of the others.
 const PARTIAL_LINE_TIMEOUT: Duration = Duration::from_millis(500);
-/// A piece of a line this large is bulk data rather than a progress update.
+/// A chunk of output at least this large is bulk data rather than a progress update.
 const BULK_BYTES: usize = 32 * 1_024;
 
 /// Arguments of `holdfast logs`.
@@ -131,7 +131,7 @@ pub struct Printer {
     to_stderr: bool,
     epoch: u32,
     merge: Merge,
-    /// Runs while a partial line holds other ranks back.
+    /// The timer that runs while one rank's partial line blocks the output of the others.
     hold: Option<Pin<Box<Sleep>>>,
     /// Standard output does not end with a newline.
     line_open: bool,
@@ -205,7 +205,7 @@ impl Printer {
         let blocker = self.merge.blocker();
         let merged = self.merge.push(line.rank, &line.bytes());
         self.write(&merged, console)?;
-        // A long line that is still in transit is no reason to break it.
+        // Bulk data also restarts the timer, so that a long line is not split while it is still arriving.
         if self.merge.blocker() != blocker || merged.len() >= BULK_BYTES {
             self.hold = self.merge.blocker().map(|_| Box::pin(sleep(PARTIAL_LINE_TIMEOUT)));
         }
@@ -227,7 +227,7 @@ impl Printer {
         self.write(&held, console)
     }
 
-    /// Ends the output. Nothing is added to that of a single rank, which may be binary data in a pipe.
+    /// Ends the output. A single rank's output gets no trailing newline, because it may be binary data in a pipe.
     pub(super) fn finish(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {
         if self.gang == Some(true) {
             self.end_lines(console)?;

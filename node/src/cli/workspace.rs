@@ -1,4 +1,4 @@
-//! `holdfast workspace`: a machine that keeps its files, and starts on any node.
+//! `holdfast workspace`: manages workspaces, machines with persistent storage that can start on any node.
 
 mod flags;
 mod wait;
@@ -263,7 +263,7 @@ pub(super) async fn warn_unmounted(
         name,
         tenant: order.tenant.clone(),
     };
-    // The submission reports any error.
+    // Ignore errors here; submitting the job reports them.
     let Ok(view) = target.view(KIND, client).await else {
         return;
     };
@@ -278,7 +278,7 @@ fn failure(exit_code: u8, reason: String) -> CliError {
     CliError::Daemon(DaemonError { reason, exit_code })
 }
 
-/// Names the command that every start repeats, if there is one.
+/// Returns a hint on how to clear the saved command that the workspace runs at every start, if it has one.
 fn command_advice(target: &Target, view: &VolumeView) -> Option<String> {
     let command = view.request.as_ref()?.0.get("command")?.as_array()?;
     let words: Vec<_> = command.iter().filter_map(serde_json::Value::as_str).collect();
@@ -291,7 +291,7 @@ fn command_advice(target: &Target, view: &VolumeView) -> Option<String> {
     })
 }
 
-/// Submits a start, waits until it runs, and prints how to connect.
+/// Submits a start request, waits until the workspace is running, and prints how to connect.
 async fn launch(
     target: &Target,
     path: &str,

@@ -14,7 +14,8 @@ use crate::scratch;
 use crate::tree::{Dir, normal};
 
 impl RunRequirements {
-    /// Returns the directory of the workspace that `--checkpoint-dir` covers, for a workload that starts in `cwd`.
+    /// Returns the workspace subdirectory that `--checkpoint-dir` refers to, as a relative path, for a workload that
+    /// starts in `cwd`.
     pub(super) fn covered_by_checkpoints(&self, cwd: &Path) -> Option<PathBuf> {
         let target = normal(&cwd.join(self.fields.checkpoint_dir.as_ref()?));
         // Inputs also appear below an image's own WORKDIR.
@@ -66,7 +67,7 @@ impl RunRequirements {
                 );
                 preparation.warn(text);
             }
-            // Otherwise the checkpoint has these files, unless the job has deleted them.
+            // A restart needs no warning: its checkpoint already has the seed files, unless the job deleted them.
             scratch::discard(parts, &given);
         } else {
             scratch::discard(parts, &checkpoints);

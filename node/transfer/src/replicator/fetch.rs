@@ -1,7 +1,7 @@
-//! Fetches a checkpoint from a holder into the local store.
+//! Fetches a checkpoint from a peer that holds a replica into the local store.
 //!
-//! Partial data stays in `incoming/`, so a retry or the next holder sends only the rest. The manifest is verified
-//! against the digest in the log, and the files against the manifest.
+//! Partial data stays in `incoming/`, so a retry or the next peer sends only the rest. The manifest is verified
+//! against the digest in the Raft log, and the files against the manifest.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::store::{CommitOutcome, OfferOutcome, WriteOutcome};
 use crate::threads::Threads;
 use crate::wire::{CheckpointName, MissingFile, PIECE_BYTES, Reply, Request};
 
-/// A holder is abandoned after its data fails verification this many times.
+/// The fetch from a peer fails after its data has failed verification this many times.
 const ROUNDS_MAX: u32 = 3;
 
 impl<RT: Threads> Replicator<RT> {

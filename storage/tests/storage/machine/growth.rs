@@ -12,10 +12,10 @@ use holdfast_storage::machine::{LEVEL_MAX, State, invariant};
 use super::billing::TestCluster;
 
 const DAY_MS: u64 = 86_400_000;
-/// The frames of billing records, whose compressed size varies.
+/// The frame kind of billing records, whose compressed size varies.
 const RECORDS: u16 = frame::kind::DISK + 0x14f;
 
-/// Creates and ends one of everything.
+/// Simulates a day of churn: creates and then removes a node, tokens, a webhook, a workspace, leases and so on.
 fn churn(sim: &mut TestCluster, day: u64) {
     let (token, now) = (1_000 + 10 * day, sim.0.now_ms / 1_000);
     let meter = format!(
@@ -77,7 +77,9 @@ fn sizes(state: &State) -> BTreeMap<u16, i64> {
     sizes
 }
 
-/// Returns what grew from 1 August to 1 January. Both follow three months of 92 days.
+/// Runs a year of churn at cluster version `level`. Returns the final state and the snapshot's growth from 1 August to
+/// 1 January, in bytes per frame kind. Obsolete entities are retained for three months, and the three months before
+/// each date total 92 days, so the two snapshots are comparable.
 fn growth(level: u32) -> (State, BTreeMap<u16, i64>) {
     let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", level);
     sim.apply("import");
@@ -123,7 +125,7 @@ fn leases_whose_lines_exceed_a_frame_together_are_read_back() {
     leases.iter().for_each(|lease| sim.exit(*lease, "code:0"));
     let mut state = sim.state().clone();
     for lease in leases {
-        // As large as half a million lines, and quicker to encode.
+        // As large as half a million billing line items, and quicker to encode.
         Arc::make_mut(state.leases.get_mut(&lease).unwrap()).reason = Some("x".repeat(FRAME_BYTES_MAX / 2));
     }
     assert!(State::decode(&state.encode()).unwrap() == state);
