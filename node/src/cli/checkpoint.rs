@@ -45,7 +45,7 @@ pub enum CheckpointCommand {
 /// A directory to commit.
 #[derive(Debug, Args)]
 pub struct CommitArgs {
-    /// The checkpoint; copied into HOLDFAST_CHECKPOINT_DIR first if it is elsewhere.
+    /// Directory that holds the checkpoint; copied into HOLDFAST_CHECKPOINT_DIR first if it is elsewhere.
     directory: PathBuf,
     /// Return at once; the directory must then stay unchanged until it has been copied.
     #[arg(long)]
@@ -65,10 +65,10 @@ pub struct DownloadArgs {
     /// Checkpoint ID from `holdfast checkpoint list` [default: the newest].
     #[arg(long)]
     id: Option<u64>,
-    /// Whose file to take where several ranks wrote the same path.
+    /// If several ranks wrote the same path, download this rank's version.
     #[arg(long, default_value_t = 0)]
     rank: u32,
-    /// Include the steps that a framework saved before its newest.
+    /// Also download the older training steps in the checkpoint, not only the newest one.
     #[arg(long)]
     all: bool,
 }

@@ -38,7 +38,8 @@ pub struct DrainArgs {
     /// How long leases may keep running on the node.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "30m")]
     pub deadline: Span,
-    /// Act on a provider's interruption notice: stop all leases now, and record how long before this time that was.
+    /// Termination time from a cloud provider's interruption notice: stop all leases on the node now, and record how
+    /// much time was left.
     #[arg(long, value_name = "WHEN", value_parser = moment::parse, conflicts_with_all = ["deadline", "watch"])]
     pub terminates_at: Option<Moment>,
     /// Reason to record.

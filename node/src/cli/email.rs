@@ -23,7 +23,7 @@ pub enum EmailCommand {
         /// The recipient.
         #[arg(value_name = "ADDRESS")]
         to: String,
-        /// Its language: en or zh.
+        /// Language of the message: en or zh.
         #[arg(long, value_parser = language, default_value = "en")]
         language: Language,
     },
@@ -34,7 +34,7 @@ pub enum EmailCommand {
         /// The new address, or `none` to remove it.
         #[arg(value_name = "ADDRESS")]
         email: Option<String>,
-        /// Its language: en or zh [default: unchanged, and at first that of invoices].
+        /// Language of the tenant's email: en or zh [default: unchanged; initially the language of invoices].
         #[arg(long, value_parser = language, requires = "email")]
         language: Option<Language>,
     },

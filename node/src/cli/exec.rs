@@ -36,7 +36,7 @@ pub struct ExecArgs {
     /// Lease ID or name.
     #[arg(value_parser = lease_ref::parse)]
     lease: LeaseRef,
-    /// Node rank.
+    /// Rank of the node to run on, in a multi-node lease.
     #[arg(long, default_value_t = 0)]
     rank: u32,
     /// Use a terminal; the default when stdin and stdout are terminals.

@@ -42,10 +42,10 @@ pub struct PlanArgs {
     /// Keep each of this many groups of experts on one node, for group-limited routing as in DeepSeek-V3.
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     groups: Option<u16>,
-    /// Take the GPUs and nodes from this running lease.
+    /// Plan for as many GPUs and nodes as this running lease has.
     #[arg(long, conflicts_with_all = ["gpus", "nodes"], value_parser = lease_ref::parse)]
     lease: Option<LeaseRef>,
-    /// Change this earlier plan (the output of --json) as little as possible.
+    /// Start from this earlier plan (a file with the output of --json), and move as few experts as possible.
     #[arg(long, value_name = "PLAN")]
     from: Option<PathBuf>,
     /// A GPU of the earlier plan that is gone, numbered from 0; repeatable [default: the last ones].
@@ -57,7 +57,8 @@ pub struct PlanArgs {
         value_delimiter = ','
     )]
     lost: Vec<usize>,
-    /// Stop moving experts at this balance [default: 0.95].
+    /// With --from, stop moving a layer's experts once its mean GPU load is this fraction of the highest
+    /// [default: 0.95].
     #[arg(long, value_name = "BALANCE", requires = "from", value_parser = fraction)]
     goal: Option<f64>,
     /// Also write this file for SGLang's --init-expert-location.

@@ -21,7 +21,7 @@ use super::{array, page, render};
 pub struct MigrateArgs {
     #[command(flatten)]
     of: ShowArgs,
-    /// Leave only this node; the lease may keep its others.
+    /// Move the lease off this node; it may stay on its other nodes.
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
 }
@@ -29,7 +29,7 @@ pub struct MigrateArgs {
 /// Arguments of `holdfast checkpoint transfers`.
 #[derive(Debug, Args)]
 pub struct TransfersArgs {
-    /// Only those of this lease.
+    /// List only this lease's checkpoint transfers.
     #[arg(value_parser = lease_ref::parse)]
     lease: Option<LeaseRef>,
     /// Maximum number of transfers to list, or `all`.

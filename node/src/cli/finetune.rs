@@ -58,10 +58,10 @@ pub struct FinetuneArgs {
     /// Rank of the adapter.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u32).range(1..=512))]
     lora_rank: u32,
-    /// Fraction of the examples, at most 500, that is held back to measure the loss [default: 0.1].
+    /// Fraction of the examples held out to measure validation loss, up to 500 examples [default: 0.1].
     #[arg(long, value_name = "FRACTION", value_parser = holdout)]
     holdout: Option<f64>,
-    /// Validate and size, but lease nothing.
+    /// Validate the data and work out which GPUs are needed, but lease nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

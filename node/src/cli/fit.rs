@@ -53,7 +53,7 @@ pub(super) struct EngineArgs {
     /// Context parallelism.
     #[arg(long, alias = "dcp", value_name = "N", value_parser = value_parser!(u32).range(RANKS))]
     cp: Option<u32>,
-    /// Expert parallelism over N ranks, which is --tp × --dp [default N: all of a stage].
+    /// Expert parallelism over N ranks; N must equal --tp × --dp [default N: all ranks of a pipeline stage].
     #[arg(long, value_name = "N", num_args = 0..=1, value_parser = value_parser!(u32).range(RANKS))]
     ep: Option<Option<u32>>,
 }
@@ -109,7 +109,7 @@ pub struct FitArgs {
     /// Look for the model as if this volume were mounted; repeatable.
     #[arg(long, short, value_name = "NAME:PATH", value_parser = super::job::volume)]
     volume: Vec<Volume>,
-    /// What is done with the model.
+    /// Workload to size the GPUs for.
     #[arg(long, alias = "mode", value_enum, ignore_case = true, default_value = "inference")]
     task: Task,
     /// Evaluate these GPUs, such as 8xh200; for a model outside the catalog, append its memory: 2xrtx5070ti-16gb.

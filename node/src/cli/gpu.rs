@@ -34,7 +34,7 @@ pub struct ClearArgs {
 pub struct QuarantineArgs {
     /// The GPU's UUID, as `holdfast gpu list` lists it.
     uuid: DeviceId,
-    /// The fault, which tenants can read.
+    /// Description of the fault; tenants can read it.
     #[arg(short = 'm', long, default_value = "quarantined by an operator")]
     reason: String,
 }

@@ -20,16 +20,16 @@ pub enum ImageCommand {
     /// List catalog images and their variants, best first, and saved images.
     #[command(alias = "ls")]
     List,
-    /// Make this the only variant of an image (operator).
+    /// Point a catalog name at one registry image, replacing all its variants (operator).
     Set(VariantArgs),
-    /// Add a variant ahead of an image's others (operator).
+    /// Add a registry image as a catalog name's first variant; a lease gets the first that fits its GPUs (operator).
     Add(VariantArgs),
     /// Remove an image, or one of its variants (operator).
     #[command(alias = "rm")]
     Remove {
         /// Catalog name.
         name: Name,
-        /// Only this variant.
+        /// Remove only the variant with this registry reference.
         reference: Option<String>,
     },
     /// Save a workspace's files as an image of its tenant, for use with --image.

@@ -57,7 +57,7 @@ pub struct NodeFlags {
     /// Inject faults into the simulated devices, one per line, such as `10s gpu3 xid 79`.
     #[arg(long, value_name = "FILE")]
     pub simulate_script: Option<PathBuf>,
-    /// Simulate the hosts in this node list, for benchmarks.
+    /// Simulate the hosts listed in this file, for benchmarks.
     #[arg(long, value_name = "FILE", hide = true)]
     pub model_hosts: Option<PathBuf>,
     /// Address to listen on [default: 0.0.0.0].

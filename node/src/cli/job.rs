@@ -29,8 +29,8 @@ pub struct JobArgs {
     /// --retries left, or else exit with 124 [default: only warn, after 15m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     stall: Option<Span>,
-    /// Stay frozen until a node has been unreachable for this long, up to 5m, before restarting on other nodes [default: 14s on
-    /// several nodes, 0 on one].
+    /// How long the job waits, frozen, for an unreachable node before it restarts on other nodes; up to 5m, or 14s for
+    /// spot [default: 14s for a multi-node job, otherwise 0].
     #[arg(long, value_name = "DURATION", value_parser = duration_or_zero)]
     failover_after: Option<Span>,
     /// Send an email when the lease ends: to you, or without single sign-on to the tenant's contact.
@@ -51,11 +51,12 @@ pub struct JobArgs {
     /// Read environment variables from a file of NAME=VALUE lines; repeatable.
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Fetch files before the start: an object or a prefix (s3://BUCKET/KEY), or the --output of a lease or array (LEASE:PATH),
-    /// which is awaited; repeatable.
+    /// Fetch files before the workload starts: an object or a prefix (s3://BUCKET/KEY), or the --output of another
+    /// lease or array (LEASE:PATH), which this lease then waits for; repeatable.
     #[arg(long, value_name = "SOURCE[:DESTINATION]", value_parser = input_arg)]
     input: Vec<InputArg>,
-    /// Keep a path: in another zone at the end, or in a bucket periodically and at the end; repeatable.
+    /// Save a file or directory that the workload writes: replicate it to another zone when the workload exits, or,
+    /// with a bucket URL, upload it every --sync-interval and at exit; repeatable.
     #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output_arg)]
     pub(super) output: Vec<OutputArg>,
     /// Copy each checkpoint to a bucket too; implies --checkpoints.

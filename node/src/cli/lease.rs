@@ -79,7 +79,8 @@ pub struct LeaseArgs {
     /// Replicate the checkpoints in HOLDFAST_CHECKPOINT_DIR to another zone, and restore them at each restart.
     #[arg(long)]
     pub checkpoints: bool,
-    /// Protect the checkpoints that the workload writes to this path; implies --checkpoints.
+    /// Mount the replicated checkpoint directory at this path, where the workload saves; hides the host's or the
+    /// image's files there, and implies --checkpoints.
     #[arg(long, value_name = "PATH", alias = "checkpoints-dir", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub checkpoint_dir: Option<String>,
     /// Keep checkpoints this long after the lease ends, up to 90d; implies --checkpoints [default: 7d].

@@ -28,7 +28,7 @@ pub struct ListArgs {
     /// Filter by node name or ID.
     #[arg(long)]
     node: Option<String>,
-    /// List the tasks that have a lease, in place of their arrays.
+    /// List each array task that has a lease, instead of one row per array.
     #[arg(long)]
     tasks: bool,
     #[command(flatten)]

@@ -28,13 +28,14 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct LoginArgs {
     /// Invitation (hfi.…). Omit it, or pass -, to read it from standard input and keep it out of the shell's history.
     invitation: Vec<String>,
-    /// Sign in through the identity provider; without an invitation, to the context's cluster.
+    /// Use single sign-on; without an invitation, sign in to the cluster saved in the context.
     #[arg(long)]
     sso: bool,
-    /// Tenant to sign in to through the identity provider, which accepts its invitation [default: your group's, or the last one].
+    /// Tenant to sign in to with single sign-on; also accepts a pending invitation from that tenant [default: your
+    /// group's tenant, or the last one used].
     #[arg(long)]
     tenant: Option<Name>,
-    /// Replace another cluster's or an operator's credentials.
+    /// Overwrite the context even if it holds another cluster's or an operator's credentials.
     #[arg(long)]
     force: bool,
     /// Print the cluster's invitation for single sign-on, which holds no token, and exit.

@@ -21,7 +21,7 @@ pub enum BudgetCommand {
         /// Budget for one project, as named by `token create --project`.
         #[arg(long)]
         project: Option<Name>,
-        /// Also stop workloads and reject new leases when it is spent.
+        /// Stop workloads and reject new leases once the budget is spent; without this flag, it only warns.
         #[arg(long)]
         stop: bool,
     },

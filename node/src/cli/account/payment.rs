@@ -21,7 +21,7 @@ pub struct TopUpArgs {
     /// Payment method [default: the first].
     #[arg(long, requires = "amount")]
     method: Option<String>,
-    /// Tenant to credit, for an operator.
+    /// Tenant whose balance gets the funds, when an operator runs the command.
     #[arg(long)]
     tenant: Option<Name>,
     /// Print the link without opening a browser.

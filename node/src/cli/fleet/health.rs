@@ -16,7 +16,7 @@ use crate::cli::terminal::Console;
 /// Arguments of `holdfast health`.
 #[derive(Debug, Args)]
 pub struct HealthArgs {
-    /// Also list GPUs whose score is 0; --json always does.
+    /// Also list GPUs whose risk score is 0 out of 100; --json always does.
     #[arg(long, short)]
     all: bool,
     #[command(subcommand)]
@@ -33,7 +33,7 @@ pub(super) enum HealthCommand {
         /// Warn about a lease whose GPUs have been idle this long, or `off`.
         #[arg(long, value_name = "DURATION", value_parser = time_or_off)]
         idle_warn: Option<TimeOrOff>,
-        /// Release it if they are still idle this long after the warning, or `off`.
+        /// End a lease whose GPUs are still idle this long after the --idle-warn warning, or `off`.
         #[arg(long, value_name = "DURATION", value_parser = time_or_off)]
         idle_release: Option<TimeOrOff>,
     },

@@ -27,10 +27,10 @@ pub enum MaintenanceCommand {
     ///
     /// Stops at the first failure, and then exits with 65.
     Start(StartArgs),
-    /// Show the current or the last run.
+    /// Show the progress of the current or the last maintenance run.
     #[command(alias = "show")]
     Status,
-    /// Start on no further node; commands that are running finish.
+    /// Stop the maintenance run: start no more nodes, and let running maintenance commands finish.
     #[command(alias = "cancel")]
     Stop,
 }
@@ -38,12 +38,12 @@ pub enum MaintenanceCommand {
 /// Arguments of `holdfast maintenance start`.
 #[derive(Debug, Args)]
 pub struct StartArgs {
-    /// Nodes in order [default: all, learners first and the leader last].
+    /// Nodes to maintain, in this order [default: all, Raft learners first and the leader last].
     nodes: Vec<String>,
-    /// Take the nodes that the last run has not finished.
+    /// Continue the last maintenance run with the nodes that it did not finish.
     #[arg(long, conflicts_with = "nodes")]
     resume: bool,
-    /// Nodes at a time; voters only as far as the quorum can spare them.
+    /// Number of nodes to maintain at once; a Raft voter waits until the other voters make a quorum.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=1_024))]
     parallel: u32,
     /// How long a lease that cannot move yet may stay on a draining node.
@@ -52,7 +52,7 @@ pub struct StartArgs {
     /// How long a node's command, reboot and check may take.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration::parse)]
     timeout: Span,
-    /// Return once it has started.
+    /// Return once the maintenance run has started, without following its progress.
     #[arg(long, short)]
     detach: bool,
 }

@@ -26,10 +26,11 @@ pub(in crate::cli) struct SweepArgs {
     /// Wait, unbilled, until these leases or arrays have succeeded; comma-separated or repeated.
     #[arg(long, value_name = "LEASE", value_delimiter = ',', value_parser = dependency)]
     after: Vec<LeaseRef>,
-    /// Wait until all of these have ended, whatever their outcome.
+    /// Start only after all of these leases or arrays have ended, whatever their outcome.
     #[arg(long, value_name = "LEASE", value_delimiter = ',', value_parser = dependency)]
     after_any: Vec<LeaseRef>,
-    /// Wait while the quota is in use, instead of being rejected; implied by an array or a dependency.
+    /// Queue the lease if too little of the tenant's quota is free, instead of rejecting it; implied by an array or a
+    /// dependency.
     #[arg(long)]
     wait_for_quota: bool,
 }
