@@ -123,13 +123,13 @@ fn budget(text: &str) -> Result<Limit<u64>, String> {
 pub struct Change {
     #[command(flatten)]
     user: User,
-    /// An admin manages the tenant and uses all its resources.
+    /// Role in the tenant; an admin manages the tenant and may use all its resources.
     #[arg(long, ignore_case = true)]
     role: Option<RoleArg>,
-    /// Most GPUs in their leases, including waiting ones, or `none` for no limit.
+    /// Maximum GPUs across the member's leases, including waiting ones, or `none` for no limit.
     #[arg(long, value_name = "N", value_parser = gpus)]
     gpus: Option<Limit<u32>>,
-    /// Monthly spending at which their workloads stop, or `none` for no limit.
+    /// Monthly spending, in the cluster's currency, at which the member's workloads stop, or `none` for no limit.
     #[arg(long, value_name = "AMOUNT", value_parser = budget)]
     budget: Option<Limit<u64>>,
 }

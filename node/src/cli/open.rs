@@ -29,10 +29,11 @@ pub struct OpenArgs {
     /// Workspace name, or lease ID or name.
     #[arg(value_parser = lease_ref::parse)]
     lease: LeaseRef,
-    /// A port, or one of its templates [default: its first link].
+    /// Port number, or the name of a --template that the workload runs, such as jupyter [default: its first template or
+    /// port].
     #[arg(value_name = "PORT|TEMPLATE")]
     target: Option<String>,
-    /// Serve it on this port of 127.0.0.1, even if it has a host name; 0 picks a free one.
+    /// Forward through this port of 127.0.0.1, even if the workload's port has its own host name; 0 picks a free port.
     #[arg(long, value_name = "PORT")]
     local_port: Option<u16>,
     /// Print the URL without opening a browser.

@@ -22,15 +22,15 @@ pub enum RecipeCommand {
     List,
     /// Print a recipe's job file, or another of its files.
     Show {
-        /// Such as `lammps` or `lammps.in`.
+        /// Recipe or file name, such as `lammps` or `lammps.in`.
         name: String,
     },
     /// Write a recipe's files into a directory, to change and run them.
     #[command(alias = "cp")]
     Copy {
-        /// Such as `lammps`.
+        /// Recipe name, such as `lammps`.
         name: String,
-        /// Where to; existing files are never replaced.
+        /// Destination directory; existing files are never replaced.
         #[arg(default_value = ".")]
         directory: PathBuf,
     },

@@ -28,7 +28,7 @@ pub struct RerunArgs {
     /// Duration of each task [default: unchanged].
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     length: Option<Span>,
-    /// Maximum cost of this run; earlier runs do not count [default: the same amount again].
+    /// Maximum cost of this run; earlier runs do not count [default: the previous run's cap].
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     cap: Option<u64>,
     /// Host memory per GPU, such as 16G [default: unchanged].

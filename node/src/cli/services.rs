@@ -112,7 +112,7 @@ pub enum KeyCommand {
         #[arg(long, default_value = "")]
         note: String,
     },
-    /// List keys with their requests and tokens.
+    /// List keys with their counts of requests and model tokens.
     #[command(alias = "ls")]
     List(Target),
     /// Revoke a key and end its open requests.

@@ -18,7 +18,7 @@ pub enum StorageCommand {
     /// Show the quota, and the uploads, outputs, checkpoints, volumes, caches and images that use it.
     #[command(aliases = ["list", "ls"])]
     Show(Owner),
-    /// Delete the files of ended leases, or those that nodes keep.
+    /// Delete the files of ended leases, or the caches, unpacked images and unused uploads on nodes.
     #[command(aliases = ["rm", "remove"])]
     Delete(DeleteArgs),
 }
@@ -37,7 +37,7 @@ pub struct DeleteArgs {
     /// Ended leases, whose uploads, outputs, checkpoints and scratch are permanently deleted.
     #[arg(value_name = "LEASE", value_parser = lease_ref::parse, required_unless_present_any = ["cache", "images", "uploads", "all"])]
     leases: Vec<LeaseRef>,
-    /// Delete the cache on every node.
+    /// Delete the tenant's cache directory (`HOLDFAST_CACHE_DIR`) on every node.
     #[arg(long)]
     cache: bool,
     /// Delete the unpacked images on every node.
@@ -46,7 +46,7 @@ pub struct DeleteArgs {
     /// Delete uploads that no lease uses, without waiting for them to expire.
     #[arg(long)]
     uploads: bool,
-    /// Delete all of these, and the files of every ended lease.
+    /// Delete the cache, unpacked images, unused uploads and the files of every ended lease.
     #[arg(long, conflicts_with = "leases")]
     all: bool,
     /// With --all, do not ask for confirmation.

@@ -40,21 +40,22 @@ pub struct CreateArgs {
 /// Subcommands shared by workspaces and volumes.
 #[derive(Debug, Subcommand)]
 pub enum SharedCommand {
-    /// List them with their state and size.
+    /// List the name, state and size of each workspace or volume.
     #[command(alias = "ls")]
     List {
         /// Filter by tenant.
         #[arg(long)]
         tenant: Option<Name>,
     },
-    /// Show its state, size and replicas.
+    /// Show the state, size and replicas of the workspace or volume.
     Show(Target),
-    /// Delete it with all its files and snapshots, unless it is in use.
+    /// Delete the workspace or volume with all its files and snapshots, unless it is in use.
     #[command(alias = "rm")]
     Delete(DeleteArgs),
-    /// List its snapshots, newest first.
+    /// List the snapshots of the workspace or volume, newest first.
     Snapshots(Target),
-    /// Go back to a snapshot or a mirror while no lease writes. The files that it replaces remain as a snapshot.
+    /// Restore the files from a snapshot or an S3 mirror; no lease may be writing to them. The replaced files remain as
+    /// a snapshot.
     Restore {
         /// The workspace or volume.
         #[command(flatten)]
@@ -69,7 +70,7 @@ pub enum SharedCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// Keep a copy of its current snapshot in a bucket, with the tenant's AWS_* secrets.
+    /// Keep a copy of the current snapshot in an S3 bucket, using the tenant's AWS_* secrets as credentials.
     Mirror(MirrorArgs),
     /// Delete one earlier snapshot or all of them, to free storage.
     DeleteSnapshot {

@@ -34,20 +34,21 @@ const KIND: VolumeKind = VolumeKind::Workspace;
 /// Subcommands of `holdfast workspace`.
 #[derive(Debug, Subcommand)]
 pub enum WorkspaceCommand {
-    /// Create a workspace, and return once it runs.
+    /// Create and start a workspace, and wait until it is running.
     Create(Box<CreateArgs>),
-    /// Start a stopped workspace on any node, and return once it runs.
+    /// Start a stopped workspace on any node, and wait until it is running.
     ///
-    /// Options that are left out repeat the last start, except --for, --zone and --reservation. Exits with 66 if the start fails.
+    /// Omitted options keep their values from the previous start, except --for, --zone and --reservation. After a start
+    /// with --no-gpu, the next one uses the earlier GPUs again. Exits with 66 if the start fails.
     Start(Box<StartArgs>),
-    /// End its lease, and return once every file is saved.
+    /// Stop a workspace, release its GPUs, and wait until all its files are saved.
     ///
     /// Exits with 70 if its newest files cannot be saved.
     Stop {
         /// The workspace.
         #[command(flatten)]
         target: Target,
-        /// Return once the stop is accepted.
+        /// Return once the stop is accepted, without waiting for the files to be saved.
         #[arg(long, short)]
         detach: bool,
     },
@@ -63,8 +64,8 @@ pub enum WorkspaceCommand {
 pub struct CreateArgs {
     #[command(flatten)]
     target: Target,
-    /// A catalog name, a saved image, a registry reference or a local .tar archive. Without one, only the working directory and
-    /// home are kept.
+    /// Container image: a name from `holdfast image list`, a registry reference or a local .tar archive. Without an
+    /// image, only the working directory (also home) and a container's /tmp are kept between starts.
     #[arg(long, conflicts_with = "from", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     image: Option<String>,
     #[command(flatten)]
@@ -73,24 +74,24 @@ pub struct CreateArgs {
     flags: StartFlags,
 }
 
-/// Another start.
+/// Arguments of `holdfast workspace start`.
 #[derive(Debug, Args)]
 pub struct StartArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
     flags: StartFlags,
-    /// Drop these options of the last start; repeatable.
+    /// Clear these options instead of keeping their values from the previous start; repeatable.
     #[arg(long, value_name = "OPTION", value_delimiter = ',')]
     reset: Vec<ResettableOption>,
 }
 
-/// A fork or a saved image.
+/// Arguments of `holdfast workspace fork` and `holdfast image create`.
 #[derive(Debug, Args)]
 pub struct CopyArgs {
     /// The workspace to copy.
     workspace: Name,
-    /// Name of the copy.
+    /// Name of the new workspace or image.
     name: Name,
     /// Copy this snapshot [default: the current files].
     #[arg(long, value_name = "ID")]

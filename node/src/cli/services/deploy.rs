@@ -125,7 +125,8 @@ struct DeployArgs {
     /// Longest wait for open requests before an instance is stopped [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     drain_timeout: Option<Span>,
-    /// Fall back if a new revision keeps failing before it has served requests for this long; 0s turns that off [default: 10m].
+    /// Roll back a new revision that keeps failing before it has served requests for this long; 0s turns that off
+    /// [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = probation)]
     probation: Option<Span>,
     /// Who may call it: `private` (with a key), `signed-in` (also your browser) or `public` (anyone) [default: private].
@@ -171,7 +172,7 @@ pub struct UpdateArgs {
     /// Replace the instances even if nothing changes, so that they read their secrets again.
     #[arg(long)]
     restart: bool,
-    /// Give the options that are left out their defaults.
+    /// Reset omitted options to their defaults instead of keeping their values; needs the GPUs and a command.
     #[arg(long, requires = "command")]
     replace: bool,
     #[command(flatten)]

@@ -17,7 +17,7 @@ use crate::cli::web_console::open_browser;
 pub struct OpenArgs {
     #[command(flatten)]
     target: Target,
-    /// Serve it on this port of 127.0.0.1, even if it has a host name; 0 picks a free one.
+    /// Forward this port of 127.0.0.1 to one instance, even if the service has its own host name; 0 picks a free port.
     #[arg(long, value_name = "PORT")]
     local_port: Option<u16>,
     /// Print the URL without opening a browser.

@@ -54,10 +54,11 @@ pub(super) struct ScalingArgs {
     /// Run the fewest instances that send a response's first byte within this time [default: 2s].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "target_concurrency")]
     latency_goal: Option<Span>,
-    /// Add instances above this many concurrent requests on each; unless given, only WebSockets and GET streams count [default: 8].
+    /// Autoscale to this many concurrent requests per instance, instead of on latency. When scaling on latency, the
+    /// target applies only to WebSockets and GET streams [default: 8].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     target_concurrency: Option<u32>,
-    /// Reject requests with 429 above this many on each instance [default: 256].
+    /// Maximum concurrent requests per instance; further ones get HTTP 429 [default: 256].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     max_concurrency: Option<u32>,
     /// Remove instances once the load has been lower for this long [default: 10m].
@@ -66,7 +67,7 @@ pub(super) struct ScalingArgs {
     /// Requests that may wait at each gateway while no instance is ready [default: 256].
     #[arg(long, value_name = "N")]
     queue: Option<u32>,
-    /// How long they wait before they get 503 [default: 5m].
+    /// How long a request may wait for a ready instance before it gets HTTP 503 [default: 5m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     queue_timeout: Option<Span>,
 }

@@ -38,7 +38,8 @@ pub struct ConfigArgs {
     identity: Option<PathBuf>,
     #[command(flatten)]
     of: Owner,
-    /// Connect stdin and stdout to the first of these SSH addresses that responds; the entries use this.
+    /// Connect stdin and stdout to the first of these SSH addresses that responds; the generated configuration uses
+    /// this as its proxy command.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', conflicts_with_all = ["name", "identity", "tenant"])]
     pub(super) proxy: Vec<String>,
 }

@@ -25,10 +25,10 @@ pub(super) fn url(text: &str) -> Result<String, &'static str> {
 /// The flags of `create`.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct MirrorFlags {
-    /// Keep a copy of its current snapshot at this s3:// prefix, with the tenant's AWS_* secrets.
+    /// Keep a copy of the current snapshot at this s3:// prefix, using the tenant's AWS_* secrets as credentials.
     #[arg(long, value_name = "URL", value_parser = url)]
     mirror: Option<String>,
-    /// Restore the mirror at this s3:// prefix.
+    /// Copy the initial files from the mirror at this s3:// prefix.
     #[arg(long, value_name = "URL", value_parser = url)]
     from: Option<String>,
 }
@@ -82,7 +82,7 @@ impl MirrorFlags {
 pub struct MirrorArgs {
     #[command(flatten)]
     target: Target,
-    /// s3://BUCKET/PREFIX, for this mirror alone.
+    /// Destination, as s3://BUCKET/PREFIX; each mirror needs its own prefix.
     #[arg(value_parser = url, required_unless_present = "off")]
     url: Option<String>,
     /// Stop mirroring. What the bucket has stays there.

@@ -51,13 +51,13 @@ pub(super) struct StartFlags {
     /// Minimum memory per GPU, such as 80GB.
     #[arg(long, value_parser = amount::gpu_memory)]
     gpu_memory: Option<u32>,
-    /// Pricing plan; on-demand at first.
+    /// Pricing plan [default: the previous start's, or on-demand for a new workspace].
     #[arg(long, value_enum, default_value_if("spot", "true", "spot"))]
     plan: Option<PlanArg>,
     /// Highest spot price per GPU and hour, before any discount.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     max_price: Option<u64>,
-    /// Stop it when one start has cost this much.
+    /// Stop the workspace once it has cost this much since it was last started, in the cluster's currency.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     cap: Option<u64>,
     /// Run on this reservation's GPUs at no extra cost.
@@ -66,7 +66,7 @@ pub(super) struct StartFlags {
     /// Scheduling priority; higher goes first.
     #[arg(long)]
     priority: Option<u8>,
-    /// Grace period between SIGTERM and SIGKILL; use beyond 10s is billed.
+    /// Grace period between SIGTERM and SIGKILL; time used beyond the first 10s is billed.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     grace: Option<Span>,
     /// Set an environment variable; without a value, copy it from this shell; repeatable.
@@ -89,7 +89,7 @@ pub(super) struct StartFlags {
     /// Return once the start is accepted.
     #[arg(long, short)]
     pub(super) detach: bool,
-    /// A main process, whose exit stops the workspace [default: one that idles].
+    /// Command to run at every start; the workspace stops when it exits [default: idle until stopped].
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
