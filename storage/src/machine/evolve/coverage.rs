@@ -244,7 +244,17 @@ fn count(state: &mut State, id: ReservationId, at: Timestamp) {
         let available = state.available_to(reserved);
         coverage.set(u32::try_from(available.len()).unwrap_or(u32::MAX), at);
         state.books.coverage.insert(id, coverage);
-        state.note_billed(id, &available, at);
+        // After a move, a lease may still hold GPUs on the old node. They count only in place of missing reserved ones.
+        let made = &reserved.made;
+        let own: BTreeSet<_> = made
+            .allocations
+            .iter()
+            .flat_map(|part| &part.devices)
+            .copied()
+            .collect();
+        let ordered = available.intersection(&own).chain(available.difference(&own));
+        let billed = ordered.take(made.request.devices_min as usize).copied().collect();
+        state.note_billed(id, &billed, at);
     }
 }
 

@@ -44,6 +44,12 @@ pub(super) fn fold(state: &mut State, at: Timestamp, to: Timestamp) {
         .clone()
         .keys()
         .for_each(|id| rewind.reservation(state, *id));
+    // The rewind settles the time of ended reservations, so a node failure must not credit it again.
+    for id in state.books.unconfirmed.clone().keys() {
+        if !state.reservations.contains_key(id) {
+            state.books.unconfirmed.remove(id);
+        }
+    }
     rewind.fleet(state);
     rewind.access(state);
     each_shared(&mut state.services, |service| rewind.service(service));
