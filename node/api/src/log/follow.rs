@@ -374,15 +374,18 @@ impl LogFollower {
     }
 
     async fn stream_ranks(&self, members: &[(u32, NodeId)], epoch: Epoch, follow: bool, raw: bool) {
-        join_all(
-            members
-                .iter()
-                .map(|(rank, node)| self.stream_rank(*rank, *node, epoch, follow, raw)),
-        )
-        .await;
+        let streams = members.iter().map(|&(rank, node)| {
+            let source = match members.len() {
+                1 => format!("epoch {epoch}"),
+                _ => format!("rank {rank} in epoch {epoch}"),
+            };
+            self.stream_rank(rank, node, epoch, source, follow, raw)
+        });
+        join_all(streams).await;
     }
 
-    async fn stream_rank(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) {
+    /// Streams one rank's log. `source` names it in the note that reports an unreachable node.
+    async fn stream_rank(&self, rank: u32, node: NodeId, epoch: Epoch, source: String, follow: bool, raw: bool) {
         if node == self.api.parts().node {
             return self.stream_local(rank, epoch, follow, raw).await;
         }
@@ -407,12 +410,8 @@ impl LogFollower {
                 } else {
                     "that part is missing"
                 };
-                self.note(
-                    rank,
-                    epoch,
-                    format!("the output of epoch {epoch} is on {why}; {consequence}"),
-                )
-                .await;
+                let note = format!("the output of {source} is on {why}; {consequence}");
+                self.note(rank, epoch, note).await;
                 notified = true;
             }
             if !follow || self.out.is_closed() {

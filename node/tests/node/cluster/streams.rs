@@ -358,6 +358,21 @@ async fn logs_label_each_epoch_and_report_a_lost_nodes_output_as_missing() {
     }
 }
 
+#[tokio::test]
+async fn logs_of_a_gang_name_the_rank_whose_node_is_down() {
+    let _slot = cluster_slot().await;
+    let mut cluster = cluster(2).await;
+    let words = "lease 2xany --nodes 2 --for 10m --yes --detach -- sleep 600";
+    let accepted = cluster.json(&words.split(' ').collect::<Vec<_>>()).await.unwrap();
+    let lease = accepted["lease"].as_str().unwrap();
+    let shown = status(&cluster, lease, "active").await;
+    let rank = usize::from(shown["members"][1]["label"] == "b1");
+    cluster.kill_all(1).await;
+    let err = text(&run(&cluster, &["logs", lease]).await.stderr);
+    let expected = format!("the output of rank {rank} in epoch 1 is on b1");
+    assert!(err.contains(&expected), "{expected}: {err}");
+}
+
 /// Extracts the number from each note event, in delivery order.
 fn numbers(lines: &[String]) -> Vec<u64> {
     let events = lines
