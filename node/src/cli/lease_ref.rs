@@ -103,7 +103,7 @@ fn parse_lease(text: &str) -> Result<LeaseRef, String> {
     };
     if is_id_of("reservation-") {
         return Err(
-            "expected a lease, not a reservation; for reservation charges, see `holdfast event list --type reservation-charged`"
+            "expected a lease, not a reservation; `holdfast invoice show` lists its charges, and `holdfast sla` its availability"
                 .to_owned(),
         );
     }
