@@ -55,8 +55,7 @@ pub struct Owner {
     /// Tenant, for an operator [default: the token's, or `default`].
     #[arg(long)]
     tenant: Option<Name>,
-    /// Member whose secret to set or delete (administrators only) [default: a member's own secrets, or else the
-    /// tenant's].
+    /// Member who owns the secrets, for an administrator [default: a member's own secrets, or else the tenant's].
     #[arg(long)]
     user: Option<String>,
 }

@@ -70,7 +70,7 @@ pub enum ServiceCommand {
         /// The revision [default: the last one that served].
         #[arg(long, value_name = "REVISION")]
         to: Option<u32>,
-        /// Return at once, also on a terminal.
+        /// Do not wait for the rollout, even on a terminal.
         #[arg(long, short)]
         detach: bool,
         /// Wait for the rollout, also without a terminal; exits with 66 if it fails.

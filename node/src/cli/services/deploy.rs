@@ -90,7 +90,7 @@ impl Args for InstanceArgs {
                 .value_name("s3://BUCKET/KEY:PATH")
                 .help("Download an object or a prefix before the start; repeatable"),
             "isolation" => arg.default_value("keep"),
-            "detach" => arg.help("Return at once, also on a terminal"),
+            "detach" => arg.help("Do not wait for the rollout, even on a terminal"),
             "command" => arg.help("Program and arguments; it must serve HTTP on $PORT"),
             id if UNSUPPORTED_FLAGS.iter().any(|(unfit, _)| id == *unfit) => arg.hide(true),
             _ => arg,
