@@ -7,6 +7,7 @@ use holdfast_proto::frame;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::limits::FRAME_BYTES_MAX;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version;
 use holdfast_storage::machine::{LEVEL_MAX, State, invariant};
 
 use super::billing::TestCluster;
@@ -107,12 +108,13 @@ fn growth(level: u32) -> (State, BTreeMap<u16, i64>) {
 
 #[test]
 fn a_year_of_churn_leaves_only_tombstones_and_invoice_totals() {
+    // In bytes: a node tombstone for each of the 153 days, and invoice totals for each of the five months.
     let allowed = 153 * 8 + 5 * 300;
     let (state, grown) = growth(LEVEL_MAX);
     assert!(grown.values().sum::<i64>() <= allowed, "{grown:x?}");
     assert_eq!(state.removed_nodes().count(), 366);
     assert!(
-        growth(23).1.values().sum::<i64>() > 10 * allowed,
+        growth(version::ARRAYS).1.values().sum::<i64>() > 10 * allowed,
         "the churn is too light to show anything"
     );
 }
