@@ -3,6 +3,7 @@
 use clap::{Arg, ArgMatches};
 use holdfast_client::credentials::context::Contexts;
 use holdfast_proto::billing::display;
+use holdfast_proto::image::Version;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
@@ -35,6 +36,18 @@ const TENANT_LABELS: &[(&str, &str)] = &[
     ("storage_bytes_max", "storage quota_bytes"),
     ("priority_max", "maximum priority"),
     ("fractions", "fractional GPUs"),
+];
+const RESERVATION_LABELS: &[(&str, &str)] = &[
+    ("label", "name"),
+    ("tenant", "tenant"),
+    ("from_ms", "from_ms"),
+    ("until_ms", "until_ms"),
+    ("devices", "GPUs"),
+    ("models", "GPU models"),
+    ("micros_per_hour", "cost_micros_per_hour"),
+    ("so_far_micros", "cost so far_micros"),
+    ("total_micros", "total cost_micros"),
+    ("cancelled_micros", "cost if cancelled now_micros"),
 ];
 
 /// How to find an item in the JSON output of a list command.
@@ -95,6 +108,7 @@ impl Lookup {
         let labels: &[(&str, &str)] = match noun {
             "node" => NODE_LABELS,
             "tenant" => TENANT_LABELS,
+            "reservation" => RESERVATION_LABELS,
             _ => &[("label", "name")],
         };
         let mut order = Vec::from_iter(self.keys.split(' ').take(1));
@@ -105,6 +119,8 @@ impl Lookup {
         for (name, _) in fields {
             if let Some((_, label)) = labels.iter().find(|(key, _)| *key == name.as_str()) {
                 (*label).clone_into(name);
+            } else if noun == "reservation" {
+                *name = name.replace("members[", "placement[");
             }
         }
     }
@@ -136,6 +152,10 @@ impl Lookup {
         if items.is_empty() {
             return Err(match noun {
                 "node" => CliError::NodeUnknown(name),
+                "reservation" => CliError::NotTaken(format!(
+                    "reservation `{name}` not found, or it has ended; see `holdfast reservation list`, or \
+                     `holdfast invoice show` for past charges"
+                )),
                 _ => CliError::NotTaken(format!("{noun} `{name}` not found; see `holdfast {noun} list`")),
             });
         }
@@ -192,6 +212,12 @@ fn describe(fields: &[(String, &Value)], currency: &str, zone: &TimeZone) -> Str
                 (name.to_owned(), format!("{} {unit}", milli as f64 / 1000.0))
             }
             (Some((name, "bytes")), Some(bytes)) => (name.to_owned(), render::size(bytes)),
+            (Some((kind, bound @ ("min" | "max"))), Some(version))
+                if (kind.ends_with(" cuda") || kind.ends_with(" compute"))
+                    && let Ok(version) = u16::try_from(version) =>
+            {
+                (format!("{kind} {bound}"), Version(version).to_string())
+            }
             (_, Some(micros)) if name.contains("micros") => (
                 name.replace("_micros", "").replace("micros", "cost"),
                 display::price(micros, currency),
@@ -231,6 +257,22 @@ mod tests {
     }
 
     #[test]
+    fn a_reservations_cancellation_cost_does_not_read_as_its_status() {
+        let item = json!({ "cancelled_micros": 250_000, "id": "reservation-3", "members": [{ "node": "n1" }] });
+        let mut fields = Vec::new();
+        flatten("", &item, &mut fields);
+        Lookup { lists: "", keys: "id" }.arrange("reservation", &mut fields);
+        assert_eq!(
+            Vec::from_iter(describe(&fields, "USD", &TimeZone::UTC).lines()),
+            [
+                "id                     reservation-3",
+                "cost if cancelled now  0.25 USD",
+                "placement[0] node      n1",
+            ]
+        );
+    }
+
+    #[test]
     fn fields_are_printed_in_their_units() {
         for (item, expected) in [
             (
@@ -241,6 +283,10 @@ mod tests {
             (
                 json!({ "shards": [{ "size_bytes": 2048 }] }),
                 "shards[0] size  2.0 KiB\n",
+            ),
+            (
+                json!({ "variants": [{ "cuda_min": 128 }] }),
+                "variants[0] cuda min  12.8\n",
             ),
             (json!({ "cpu_milli": 128_000 }), "cpu  128 cores\n"),
             (json!({ "memory_mib": 2048 }), "memory  2.0 GiB\n"),

@@ -64,7 +64,7 @@ pub struct ReserveArgs {
     /// Commit for this many months of 730 hours, at a discount.
     #[arg(long, value_name = "N", conflicts_with = "length", value_parser = clap::value_parser!(u32).range(1..=i64::from(COMMITMENT_MONTHS_MAX)))]
     pub months: Option<u32>,
-    /// Reservation name.
+    /// Name for `reservation list` and `reservation show`; other commands take the ID.
     #[arg(long)]
     pub name: Option<Name>,
     /// Accept the price without confirmation.
@@ -204,7 +204,7 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
             "term",
             "total",
             "if cancelled",
-            "label",
+            "name",
         ];
         render::table(console.width, &head, list.reservations.iter().map(row))
     })

@@ -261,7 +261,7 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
         ("tenant", lease.tenant.to_string()),
         ("owner", render::owner(lease.owner.as_deref(), lease.shared)),
         (
-            "label",
+            "name",
             lease.label.as_ref().map(ToString::to_string).unwrap_or_default(),
         ),
         ("status", format!("{status} since {since}")),
