@@ -176,7 +176,7 @@ pub enum Command {
     /// Record payments and refunds, and set credit limits.
     #[command(subcommand)]
     Credit(account::credit::CreditCommand),
-    /// Manage monthly budgets of tenants and projects.
+    /// Show monthly budgets of tenants and projects; operators set them.
     #[command(subcommand)]
     Budget(account::budget::BudgetCommand),
     /// List and set device prices.

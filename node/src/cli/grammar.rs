@@ -242,7 +242,7 @@ pub(super) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation, CliError
     let prefix = Prefix::of(&parser, &arguments);
     accept_standard_verb(&prefix, &mut arguments);
     let report = |error: clap::Error| match error.use_stderr() {
-        true => CliError::Usage(hint::usage(&prefix.names(), &error)),
+        true => CliError::Usage(hint::usage(&prefix.names(), error)),
         false => CliError::Help(error.to_string()),
     };
     let spelling = rewrite(&parser, &mut arguments).map_err(report)?;

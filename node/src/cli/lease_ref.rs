@@ -103,7 +103,8 @@ fn parse_lease(text: &str) -> Result<LeaseRef, String> {
     };
     if is_id_of("reservation-") {
         return Err(
-            "expected a lease, not a reservation; `holdfast invoice show` lists its charges, and `holdfast sla` its availability"
+            "expected a lease, not a reservation; use `holdfast reservation show` or `holdfast reservation delete`; \
+             `holdfast invoice show` lists its charges, and `holdfast sla` its availability"
                 .to_owned(),
         );
     }

@@ -168,7 +168,9 @@ pub(super) fn blocked_reason(account: &AccountView) -> Option<String> {
         account.limits.iter().find(blocks).map(|limit| limit.kind),
     ) {
         (Status::Suspended | Status::Closed, _) => "`holdfast tenant resume TENANT`",
-        (Status::Active, Some(SpendLimitKind::Funds)) => "a payment (see `holdfast top-up`) or a higher credit limit",
+        (Status::Active, Some(SpendLimitKind::Funds)) => {
+            "a payment or a higher credit limit; ask an operator, or use `holdfast top-up` if online payments are on"
+        }
         (Status::Active, Some(SpendLimitKind::Budget)) => "a higher budget or the next month",
         (Status::Active, None) => return None,
     };

@@ -3,7 +3,7 @@
 use clap::error::{ContextKind, ErrorKind};
 
 /// Returns the usage error for a command line that starts with `words` and failed to parse.
-pub(super) fn usage(words: &[&str], error: &clap::Error) -> String {
+pub(super) fn usage(words: &[&str], mut error: clap::Error) -> String {
     let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     match (words, argument.as_deref()) {
         (["ps" | "ls" | "leases"] | ["lease", "list" | "ls"], Some(flag @ ("--all" | "-a"))) => format!(
@@ -20,6 +20,13 @@ pub(super) fn usage(words: &[&str], error: &clap::Error) -> String {
         (["run", ..] | ["lease", "create", ..], Some(flag @ "--time")) => {
             format!("error: unexpected argument '{flag}' found\n\n  tip: set the lease's duration with `--for 1h`")
         }
+        (["run", ..] | ["lease", "create", ..], Some(flag @ ("-i" | "-t" | "--interactive" | "--tty"))) => format!(
+            "error: unexpected argument '{flag}' found\n\n  tip: for a shell, use \
+             `holdfast run 1xh100 --for 1h --kind session`"
+        ),
+        (["run", ..] | ["lease", "create", ..], Some(flag @ ("-p" | "--publish"))) => format!(
+            "error: unexpected argument '{flag}' found\n\n  tip: pass `--port 8888`, then run `holdfast open LEASE`"
+        ),
         (["run", ..] | ["lease", "create", ..], Some(word))
             if error.kind() == ErrorKind::UnknownArgument && !word.starts_with('-') =>
         {
@@ -28,7 +35,14 @@ pub(super) fn usage(words: &[&str], error: &clap::Error) -> String {
                  `holdfast run 1xh100 --for 1h -- COMMAND`"
             )
         }
-        _ => for_words(words).unwrap_or_else(|| error.to_string().trim_end().to_owned()),
+        _ => {
+            // Clap suggests passing an unknown flag as a value, which helps only with a negative number.
+            let is_flag = |word: &String| word.trim_start_matches('-').starts_with(char::is_alphabetic);
+            if error.kind() == ErrorKind::UnknownArgument && argument.as_ref().is_some_and(is_flag) {
+                error.remove(ContextKind::Suggested);
+            }
+            for_words(words).unwrap_or_else(|| error.to_string().trim_end().to_owned())
+        }
     }
 }
 
@@ -43,7 +57,8 @@ fn for_words(words: &[&str]) -> Option<String> {
         ["job" | "jobs" | "pod" | "pods", ..] => (1, LIST),
         ["describe" | "get" | "inspect", ..] => (1, SHOW),
         ["stop" | "kill", ..] => (1, STOP),
-        ["terminate" | "destroy", ..] => (1, DELETE),
+        ["terminate" | "destroy" | "rm", ..] => (1, DELETE),
+        ["pull", ..] => (1, "nodes pull the image that `holdfast run --image IMAGE` names"),
         ["history", ..] => (
             1,
             "`holdfast why LEASE` prints a lease's history, and `holdfast lease list --ended` past leases",

@@ -50,6 +50,12 @@ async fn spellings_from_other_clouds_work_or_name_the_command() {
     for (line, expected) in [
         ("terminate dev", "holdfast workspace delete NAME"),
         ("history", "holdfast why LEASE"),
+        ("rm dev", "holdfast release LEASE"),
+        ("pull ubuntu", "holdfast run --image IMAGE"),
+        ("run -it ubuntu bash", "--kind session"),
+        ("run 1xh100 -p 8888:8888 -- true", "--port 8888"),
+        ("volume create data --size 10G", "'--size' found\n\nUsage:"),
+        ("release reservation-3", "`holdfast reservation delete`"),
         ("lease bill reservation-3", "`holdfast invoice show` lists its charges"),
         ("run 1xh100 --port 8888/http,22/tcp -- true", "invalid value '22/tcp'"),
         ("run 1xh100 --port 0 -- true", "from 1 to 65535"),
