@@ -53,7 +53,7 @@ pub(super) async fn attach_with(
     interrupts: &mut Interrupts,
 ) -> Result<u8, CliError> {
     let still_active = format!(
-        "{lease} is still active: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
+        "{lease} has not ended: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
     );
     let mut output = Output::new(lease, options.split && !console.json, client, console.json);
     let followed = tokio::select! {

@@ -89,7 +89,8 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
     let (mut previous, mut reported) = (Vec::new(), Vec::new());
     loop {
         let view: DrainView = client.get(&path).await?.body;
-        for line in describe_changes(&mut previous, &view.leases) {
+        let deadline = render::timestamp(view.until_ms, &console.zone);
+        for line in describe_changes(&mut previous, &view.leases, &deadline) {
             console.note(&line);
         }
         if view.leases.is_empty() {
@@ -141,7 +142,7 @@ async fn dependencies(client: &Client, view: &DrainView) -> Option<Vec<String>> 
 }
 
 /// Describes the leases that have changed or left since the last poll, and updates `previous`.
-fn describe_changes(previous: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<String> {
+fn describe_changes(previous: &mut Vec<DrainLease>, now: &[DrainLease], deadline: &str) -> Vec<String> {
     let gone = previous
         .iter()
         .filter(|old| now.iter().all(|lease| lease.lease != old.lease));
@@ -149,7 +150,7 @@ fn describe_changes(previous: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<S
     for lease in now.iter().filter(|lease| !previous.contains(lease)) {
         let how = match lease.leaves.as_str() {
             "when-placed" => "moves once it fits elsewhere",
-            "at-deadline" => "may run until the deadline",
+            "at-deadline" => &format!("may run until the deadline, {deadline}, which --deadline changes"),
             _ => "is stopping on this node",
         };
         let step = lease.checkpoint_step.map(|step| format!(", with checkpoint #{step}"));
@@ -184,16 +185,16 @@ mod tests {
         let mut previous = Vec::new();
         let first = [lease(1, "at-deadline"), lease(2, "when-placed")];
         assert_eq!(
-            describe_changes(&mut previous, &first),
+            describe_changes(&mut previous, &first, "12:30"),
             [
-                "lease-1 of blue is active: it may run until the deadline",
+                "lease-1 of blue is active: it may run until the deadline, 12:30, which --deadline changes",
                 "lease-2 of blue is active: it moves once it fits elsewhere, with checkpoint #40",
             ]
         );
-        assert_eq!(describe_changes(&mut previous, &first), [""; 0]);
+        assert_eq!(describe_changes(&mut previous, &first, "12:30"), [""; 0]);
         let then = [lease(1, "stops")];
         assert_eq!(
-            describe_changes(&mut previous, &then),
+            describe_changes(&mut previous, &then, "12:30"),
             [
                 "lease-2 has left the node",
                 "lease-1 of blue is active: it is stopping on this node"

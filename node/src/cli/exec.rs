@@ -255,7 +255,7 @@ pub(super) async fn session(
     interrupts: &mut Interrupts,
 ) -> Result<Option<u8>, CliError> {
     let still_active =
-        format!("{lease} is still active: `holdfast exec {lease}` opens a shell, `holdfast release {lease}` ends it");
+        format!("{lease} has not ended: `holdfast exec {lease}` opens a shell, `holdfast release {lease}` ends it");
     console.note(&format!("Submitted {lease}; it is released when the session exits"));
     let args = ExecArgs {
         lease: LeaseRef::Id(lease),

@@ -84,7 +84,7 @@ pub fn format_preview(console: &Console<'_>, preview: &Preview) -> String {
     text.push_str(&format!("largest that fits now: {} devices\n", preview.largest));
     if let Some(ms) = preview.earliest_ms {
         text.push_str(&format!(
-            "could start at {}, if other leases end on schedule\n",
+            "expected to start by {}, if other leases end on schedule; it may start sooner\n",
             render::timestamp(ms, &console.zone)
         ));
     }

@@ -91,8 +91,7 @@ pub(super) async fn attach(
             "Submitted {lease}; `holdfast logs -f {lease}` follows the output of its tasks"
         ));
     }
-    let hint =
-        format!("{lease} is still active: `holdfast wait {lease}` follows it, `holdfast release {lease}` ends it");
+    let hint = format!("{lease} has not ended: `holdfast wait {lease}` follows it, `holdfast release {lease}` ends it");
     let (mut watch, name, target) = (
         Watch::new(quiet, u64::MAX),
         lease.to_string(),

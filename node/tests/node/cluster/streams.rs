@@ -229,7 +229,7 @@ async fn interrupting_an_attached_cli_leaves_the_lease_running() {
         let lease = live["leases"][0]["id"].as_str().unwrap().to_owned();
         assert_eq!(live["leases"][0]["status"], "active", "{live}");
         let next = format!(
-            "{lease} is still active: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
+            "{lease} has not ended: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
         );
         assert!(stderr.contains(&next), "{stderr}");
         run(&cluster, &["release", &lease]).await;
