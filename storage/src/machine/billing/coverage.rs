@@ -308,14 +308,13 @@ impl State {
         }
     }
 
-    /// Whether a reservation is metered at any time between two moments.
+    /// Whether a reservation is metered at any time between two moments, or has ended so shortly before that a node
+    /// failure can still earn it a credit.
     #[doc(hidden)]
     #[must_use]
     pub fn meters_reservations(&self, from: Timestamp, until: Timestamp) -> bool {
-        self.books
-            .coverage
-            .values()
-            .any(|coverage| coverage.within(from, until) > 0)
+        let mut coverages = self.books.coverage.values();
+        coverages.any(|coverage| coverage.within(from, until) > 0) || self.has_ended_unconfirmed(from)
     }
 
     /// Returns the month-to-date availability of every reservation that has begun. If the open month has ended before

@@ -131,6 +131,14 @@ impl State {
         age.is_some_and(|age| age >= self.detection_ms())
     }
 
+    /// Whether a failure that is detected at `at` can affect a reservation that has ended.
+    pub(super) fn has_ended_unconfirmed(&self, at: Timestamp) -> bool {
+        let mut records = self.books.unconfirmed.iter();
+        records.any(|(id, ended)| {
+            !self.reservations.contains_key(id) && ended.intervals.iter().any(|one| !self.is_confirmed(one, at))
+        })
+    }
+
     /// Drops the records of ended reservations once no failure can affect them.
     pub(in crate::machine) fn drop_confirmed(&mut self, at: Timestamp) {
         // Each reservation has one record, so most events skip the scan.
