@@ -10,7 +10,9 @@ use std::sync::Arc;
 use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::billing::runtime::{RankReport, RunTime};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
+use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RESILIENCE;
 
 use crate::machine::meter;
 use crate::machine::state::{Lease, Placement, State};
@@ -31,7 +33,7 @@ pub(in crate::machine) struct AttemptTab {
     pub stopped: Option<Timestamp>,
     /// Start of the latest metering gap.
     pub gap: Option<Timestamp>,
-    /// Time billed on its charge lines, or by its reservation before a late start report. `saved` is the billed time
+    /// Time billed on its charge lines, or by its reservation while a report was awaited. `saved` is the billed time
     /// that the newest checkpoint covers.
     pub billed: Span,
     pub saved: Span,
@@ -166,8 +168,15 @@ impl AttemptTab {
         self.first_vanished().map_or(alive, |first| first.min(alive))
     }
 
+    /// Whether a reservation paid for a start that preceded the latest gap. A slower start is counted in `billed`.
+    fn is_start_reserved(&self, state: &State, lease: LeaseId) -> bool {
+        let is_reserved = state.cluster.level >= RESILIENCE && state.claim_of(lease).is_some();
+        let started = self.started.filter(|started| Some(*started) <= self.gap);
+        is_reserved && started.is_some_and(|started| started.since(self.accepted) < Span(SILENCE_MS_MIN))
+    }
+
     /// Compares a complete set of reports with the `billed` time.
-    pub(in crate::machine) fn unbilled(&self, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
+    pub(in crate::machine) fn unbilled(&self, state: &State, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
         // Subtract first: cluster time may have stood still during a freeze.
         let ran = self
             .alive()
@@ -192,7 +201,8 @@ impl AttemptTab {
             stopping = rest.min(at.since(stop).0);
             // Time not spent stopping must have elapsed before the start was reported.
             let unreported = (rest - stopping).min(started.since(self.accepted).0);
-            running += if self.gap.is_some() { unreported } else { 0 };
+            let is_unbilled = self.gap.is_some() && !self.is_start_reserved(state, lease.id());
+            running += if is_unbilled { unreported } else { 0 };
             if lease.runs_when_isolated() && self.gap.is_some() {
                 // The stop request did not reach the partitioned node.
                 running += stopping.saturating_sub(grace);
@@ -219,6 +229,31 @@ impl State {
     pub(in crate::machine) fn attempts_of(&self, lease: LeaseId) -> impl Iterator<Item = (Epoch, &Arc<AttemptTab>)> {
         let from = self.books.attempts.iter_from(&(lease, Epoch(0)));
         from.map_while(move |((of, epoch), tab)| (*of == lease).then_some((*epoch, tab)))
+    }
+
+    /// Returns since when a lease's reservation has billed the nodes of all ranks, or `at` if it does not bill one of
+    /// them now. `None` without a reservation.
+    pub(in crate::machine) fn reservation_billed_since(
+        &self,
+        lease: LeaseId,
+        tab: &AttemptTab,
+        at: Timestamp,
+    ) -> Option<Timestamp> {
+        let claim = self.claim_of(lease).filter(|_| self.cluster.level >= RESILIENCE)?;
+        let billed = self.books.unconfirmed.get(&claim)?;
+        let changes = tab.ranks.keys().map(|node| billed.unchanged_since(*node).unwrap_or(at));
+        changes.max().or(Some(at))
+    }
+
+    /// Returns when a lease's reservation resumed billing, if the lease's own meter is still paused for a report.
+    pub(in crate::machine) fn pause_billed_since(
+        &self,
+        lease: LeaseId,
+        tab: &AttemptTab,
+        at: Timestamp,
+    ) -> Option<Timestamp> {
+        let paused = self.leases.get(&lease)?.meter.open?.suspended?;
+        Some(self.reservation_billed_since(lease, tab, at)?.max(paused).min(at))
     }
 
     /// Whether the report of a rank's exit should say how long it ran.

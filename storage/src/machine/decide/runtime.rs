@@ -199,13 +199,22 @@ impl Unsettled {
     fn report(&mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
         let report = RankReport::new(self.node, self.epoch, time, exited);
         let completes = self.tab.record_report(&report);
+        // Run time that a reservation has billed is no part of its outage. Check before the report ends the pause.
+        let (state, at) = (draft.state(), draft.at());
+        let is_current = state
+            .leases
+            .get(&self.lease)
+            .is_some_and(|lease| lease.epoch == self.epoch);
+        let until = state
+            .pause_billed_since(self.lease, &self.tab, at)
+            .filter(|_| is_current);
         if draft.state().takes_run_time(self.lease, self.epoch) {
             let (entity, mut fields) = (Entity::Lease(self.lease), Fields::default());
             fields.rank_report = Some(Box::new(report));
             draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
         }
         if time.is_some() && completes {
-            self.bill(draft);
+            self.bill(draft, until.unwrap_or(at));
         }
     }
 
@@ -213,14 +222,15 @@ impl Unsettled {
         lease.status == LeaseStatus::Active && !lease.meter.runs() && self.tab.ranks.len() == 1
     }
 
-    fn bill(&mut self, draft: &mut Draft) {
+    /// Charges the reported time before `until` that is not billed yet.
+    fn bill(&mut self, draft: &mut Draft, until: Timestamp) {
         let Ok(lease) = draft.lease(self.lease) else { return };
         let billed = self.tab.billed_by(&lease, self.epoch, draft.at());
         let Unbilled {
             mut running,
             mut stopping,
             stopping_from,
-        } = self.tab.unbilled(&lease, billed, draft.at());
+        } = self.tab.unbilled(draft.state(), &lease, billed, until);
         if running == Span(0) && stopping == Span(0) {
             return;
         }

@@ -86,12 +86,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
 /// Records an attempt's start report or stop request with `record`. If a gap delayed the start report, the time around
 /// the gap counts as billed when a reservation paid for it. Otherwise the exit report would deduct it from the outage.
 fn end_start(state: &mut State, key: Key, at: Timestamp, record: impl FnOnce(&mut AttemptTab)) {
-    let claim = state.claim_of(key.0).filter(|_| state.cluster.level >= RESILIENCE);
-    let billed = claim.and_then(|id| state.books.unconfirmed.get(&id));
     let is_up = !awaits_restart(state, key) && !awaits_return(state, key);
-    let up_since = billed.zip(state.books.attempts.get(&key)).map(|(billed, tab)| {
-        let changes = tab.ranks.keys().map(|node| billed.unchanged_since(*node).unwrap_or(at));
-        changes.max().filter(|_| is_up).unwrap_or(at)
+    let up_since = state.books.attempts.get(&key).and_then(|tab| {
+        let since = state.reservation_billed_since(key.0, tab, at)?;
+        Some(if is_up { since } else { at })
     });
     change(state, key, |tab| {
         let was_starting = tab.started.is_none() && tab.stopped.is_none();
@@ -336,14 +334,23 @@ fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventR
         .get(&key)
         .is_some_and(|tab| !tab.ranks.values().any(|rank| rank.asked));
     if is_complete && !awaits_restart(state, key) {
-        let until = state.pause_end(id, record.at);
-        state.change_lease(id, |lease| {
-            if lease.status == LeaseStatus::Active && lease.epoch == report.epoch {
-                meter::resume(lease, until, record.cursor);
-            }
-        });
+        resume(state, key, record);
     }
     remove_if(state, key, |tab| report.time.is_none() || tab.is_over());
+}
+
+/// Ends a metering pause. The part of it that a reservation paid for counts as billed, or the next report would deduct
+/// it from a later outage.
+fn resume(state: &mut State, key: Key, record: &EventRecord) {
+    let lease = state.leases.get(&key.0);
+    if !lease.is_some_and(|lease| lease.status == LeaseStatus::Active && lease.epoch == key.1) {
+        return;
+    }
+    let (tab, until) = (state.books.attempts.get(&key), state.pause_end(key.0, record.at));
+    if let Some(since) = tab.and_then(|tab| state.pause_billed_since(key.0, tab, until)) {
+        change(state, key, |tab| tab.billed.0 += until.since(since).0);
+    }
+    state.change_lease(key.0, |lease| meter::resume(lease, until, record.cursor));
 }
 
 /// Stops waiting for a rank on a lost node. Only a rank that keeps running while partitioned has further run time to
