@@ -263,7 +263,7 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
         .iter()
         .filter(|id| parents.clone().all(|parent| parent != **id));
     warnings.extend(unused.map(|id| {
-        format!("snapshot {id} has files that a lost node brought back; `holdfast {kind} restore {name} {id}` makes them current")
+        format!("snapshot {id} has files that a lost node brought back; to make them current, stop using the {kind} and run `holdfast {kind} restore {name} {id}`")
     }));
     let mut stores = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);
     match view.snapshot.as_ref().map_or(&[][..], |head| &head.replicas) {
