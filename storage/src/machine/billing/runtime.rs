@@ -10,7 +10,6 @@ use std::sync::Arc;
 use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::billing::runtime::{RankReport, RunTime};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
-use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::RESILIENCE;
 
@@ -29,6 +28,8 @@ pub(in crate::machine) struct AttemptTab {
     pub accepted: Timestamp,
     /// When the first rank's start report was committed.
     pub started: Option<Timestamp>,
+    /// The time between `accepted` and `started` that its reservation billed. It is no part of `billed`.
+    pub reserved_start: Span,
     /// When the stop was requested.
     pub stopped: Option<Timestamp>,
     /// Start of the latest metering gap.
@@ -168,15 +169,16 @@ impl AttemptTab {
         self.first_vanished().map_or(alive, |first| first.min(alive))
     }
 
-    /// Whether a reservation paid for a start that preceded the latest gap. A slower start is counted in `billed`.
-    fn is_start_reserved(&self, state: &State, lease: LeaseId) -> bool {
-        let is_reserved = state.cluster.level >= RESILIENCE && state.claim_of(lease).is_some();
-        let started = self.started.filter(|started| Some(*started) <= self.gap);
-        is_reserved && started.is_some_and(|started| started.since(self.accepted) < Span(SILENCE_MS_MIN))
-    }
-
-    /// Compares a complete set of reports with the `billed` time.
-    pub(in crate::machine) fn unbilled(&self, state: &State, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
+    /// Compares a complete set of reports with the `billed` time. A reservation that `resumed` billing before the
+    /// reports arrived has paid for the time since.
+    pub(in crate::machine) fn unbilled(
+        &self,
+        lease: &Lease,
+        billed: Span,
+        at: Timestamp,
+        resumed: Option<Timestamp>,
+    ) -> Unbilled {
+        let (at, latency_ms) = resumed.map_or((at, LATENCY_MS), |resumed| (resumed, 0));
         // Subtract first: cluster time may have stood still during a freeze.
         let ran = self
             .alive()
@@ -190,7 +192,7 @@ impl AttemptTab {
         let started = self.started.unwrap_or(stop).min(stop);
         // A single rank reports after each thaw. A freeze first seen in its exit report therefore came after all of its
         // run time.
-        let ended_frozen = self.is_over() && self.ranks.len() == 1;
+        let ended_frozen = self.is_over() && self.ranks.len() == 1 && resumed.is_none();
         let frozen_earlier = self.frozen.0 - self.last_frozen.0 * u64::from(ended_frozen);
         let mut running = ran
             .min(stop.since(started).0.saturating_sub(frozen_earlier))
@@ -201,14 +203,14 @@ impl AttemptTab {
             stopping = rest.min(at.since(stop).0);
             // Time not spent stopping must have elapsed before the start was reported.
             let unreported = (rest - stopping).min(started.since(self.accepted).0);
-            let is_unbilled = self.gap.is_some() && !self.is_start_reserved(state, lease.id());
-            running += if is_unbilled { unreported } else { 0 };
+            let unpaid = unreported.saturating_sub(self.reserved_start.0);
+            running += if self.gap.is_some() { unpaid } else { 0 };
             if lease.runs_when_isolated() && self.gap.is_some() {
                 // The stop request did not reach the partitioned node.
                 running += stopping.saturating_sub(grace);
             }
         }
-        if self.faulted || running < billed.0 + LATENCY_MS {
+        if self.faulted || running < billed.0 + latency_ms {
             running = billed.0;
         }
         let free = if self.faulted {

@@ -205,7 +205,7 @@ impl Unsettled {
             .leases
             .get(&self.lease)
             .is_some_and(|lease| lease.epoch == self.epoch);
-        let until = state
+        let resumed = state
             .pause_billed_since(self.lease, &self.tab, at)
             .filter(|_| is_current);
         if draft.state().takes_run_time(self.lease, self.epoch) {
@@ -214,7 +214,7 @@ impl Unsettled {
             draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
         }
         if time.is_some() && completes {
-            self.bill(draft, until.unwrap_or(at));
+            self.bill(draft, resumed);
         }
     }
 
@@ -222,15 +222,14 @@ impl Unsettled {
         lease.status == LeaseStatus::Active && !lease.meter.runs() && self.tab.ranks.len() == 1
     }
 
-    /// Charges the reported time before `until` that is not billed yet.
-    fn bill(&mut self, draft: &mut Draft, until: Timestamp) {
+    fn bill(&mut self, draft: &mut Draft, resumed: Option<Timestamp>) {
         let Ok(lease) = draft.lease(self.lease) else { return };
         let billed = self.tab.billed_by(&lease, self.epoch, draft.at());
         let Unbilled {
             mut running,
             mut stopping,
             stopping_from,
-        } = self.tab.unbilled(draft.state(), &lease, billed, until);
+        } = self.tab.unbilled(&lease, billed, draft.at(), resumed);
         if running == Span(0) && stopping == Span(0) {
             return;
         }
@@ -382,13 +381,14 @@ impl Unsettled {
         let billed = self.tab.billed_by(lease, self.epoch, draft.at());
         let unsaved = Span(billed.0.saturating_sub(self.tab.saved.0));
         let lost = match self.launch_failed(state) {
-            true => unsaved,
+            // A slow start counts as a gap, and a reservation has paid for it.
+            true => Span(unsaved.0 + self.tab.gap.map_or(0, |_| self.tab.reserved_start.0)),
             false => unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default()),
         };
         // A checkpoint on SIGTERM preserves progress, but the stalled time is still lost.
         let stalled = self.stalled_by_fault(state).unwrap_or_default().min(billed);
         let lost = Span(lost.0 + stalled.0)
-            .min(unsaved.max(stalled))
+            .min(unsaved.max(stalled).max(lost))
             .max(self.billed_while_dead(state, lease));
         // No line follows, so the credit can share the rounding of the lease's total.
         let prior = if is_ending {

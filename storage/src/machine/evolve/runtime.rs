@@ -83,8 +83,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
 }
 
-/// Records an attempt's start report or stop request with `record`. If a gap delayed the start report, the time around
-/// the gap counts as billed when a reservation paid for it. Otherwise the exit report would deduct it from the outage.
+/// Records an attempt's start report or stop request with `record`, and how much of the start a reservation paid for.
+/// The exit report must not deduct that time from an outage.
 fn end_start(state: &mut State, key: Key, at: Timestamp, record: impl FnOnce(&mut AttemptTab)) {
     let is_up = !awaits_restart(state, key) && !awaits_return(state, key);
     let up_since = state.books.attempts.get(&key).and_then(|tab| {
@@ -94,8 +94,9 @@ fn end_start(state: &mut State, key: Key, at: Timestamp, record: impl FnOnce(&mu
     change(state, key, |tab| {
         let was_starting = tab.started.is_none() && tab.stopped.is_none();
         record(tab);
-        if was_starting && let Some((gap, up_since)) = tab.gap.zip(up_since) {
-            tab.billed.0 += gap.since(tab.accepted).0 + at.since(up_since.max(gap)).0;
+        if was_starting && let Some(up_since) = up_since {
+            let gap = tab.gap.unwrap_or(at);
+            tab.reserved_start = Span(gap.since(tab.accepted).0 + at.since(up_since.max(gap)).0);
         }
     });
 }
@@ -268,7 +269,15 @@ fn credited(state: &mut State, id: LeaseId, entry: &Entry) {
 }
 
 fn activated(state: &mut State, key: Key, at: Timestamp) {
+    let is_reserved = state.cluster.level >= RESILIENCE && state.claim_of(key.0).is_some();
     change(state, key, |tab| {
+        // The meter starts now, and the reservation has paid for the wait for the last rank.
+        if is_reserved
+            && tab.ranks.len() > 1
+            && let Some(started) = tab.started.replace(at)
+        {
+            tab.reserved_start.0 += at.since(started).0;
+        }
         if std::mem::take(&mut tab.faulted) {
             // Its ranks waited for a node that was down.
             (tab.accepted, tab.started) = (at, Some(at));
