@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -96,10 +97,15 @@ def test_a_retry_keeps_every_ranks_outputs_and_a_stalled_jobs_last_save(cluster,
     script = f"""mkdir -p out; state=$HOLDFAST_CHECKPOINT_DIR/step$NODE_RANK
         [ -e $state ] && exec cp $state out/second$NODE_RANK
         echo 1 | tee $state >out/first$NODE_RANK; trap 'echo 2 >$state; exit 0' TERM
-        sleep 6; {fault}; sleep 600 & wait"""
+        until [ -e {cluster.root}/committed ]; do echo waiting; sleep 0.5; done
+        {fault}; sleep 600 & wait"""
     flags = ["--no-upload", "--nodes=2", "--checkpoints", "--output=out", "--stall=9s", "--retries=1"]
-    cluster.ok(*run_args(script, *flags, gpus="2xh100"))
-    (lease,) = cluster.json("leases", "--ended")["leases"]
+    with ThreadPoolExecutor() as pool:
+        job = pool.submit(cluster.ok, *run_args(script, *flags, gpus="2xh100"))
+        (lease,) = wait(lambda: cluster.json("leases")["leases"], "the lease")
+        wait(lambda: cluster.checkpoints(lease["id"]), "the first checkpoint")
+        (cluster.root / "committed").touch()
+        job.result()
     cluster.ok("cp", f"{lease['id']}:out", "copy")
     found = {file.name: int(file.read_text()) for file in (cluster.root / "copy").iterdir()}
     assert found == {"first0": 1, "first1": 1, "second0": saved, "second1": saved}
