@@ -57,8 +57,7 @@ pub struct CopyArgs {
     source: String,
     /// A local path or NAME:PATH.
     destination: String,
-    /// Copy from or to only the node with this rank [default: upload to rank 0; download the merged files of all
-    /// ranks].
+    /// Use only this node. Without the flag, a download also takes what the other ranks wrote [default: 0].
     #[arg(long)]
     rank: Option<u32>,
     /// Copy from this snapshot of a volume or workspace [default: its current files].
