@@ -26,7 +26,7 @@ pub(in crate::machine) struct AttemptTab {
     pub attempt: Attempt,
     pub micros_per_hour: u64,
     pub accepted: Timestamp,
-    /// When the first rank's start report was committed.
+    /// When the first rank's start report was committed, or a gang that is reserved or was stalled was activated.
     pub started: Option<Timestamp>,
     /// The time between `accepted` and `started` that its reservation billed. It is no part of `billed`.
     pub reserved_start: Span,
