@@ -8,6 +8,7 @@ mod examples;
 mod forged;
 mod growth;
 mod invoices;
+mod late_reports;
 mod random;
 mod randomized;
 mod restarts;

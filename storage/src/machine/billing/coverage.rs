@@ -161,6 +161,11 @@ impl Coverage {
         }
     }
 
+    /// Makes downtime that starts at `at` a part of the latest outage, so that one report can settle both.
+    pub(in crate::machine) fn continue_outage(&mut self, at: Timestamp) {
+        *self = self.advanced(at);
+    }
+
     /// Marks all GPUs unavailable from `since` to `at`, while the whole cluster was down.
     pub(in crate::machine) fn skip(&mut self, since: Timestamp, at: Timestamp) {
         let up = self.up;

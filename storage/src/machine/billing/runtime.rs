@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_proto::billing::ledger::DEVICE_TIME;
 use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::billing::runtime::{RankReport, RunTime};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
@@ -87,6 +88,11 @@ impl AttemptTab {
         self.ranks.get(&node).is_some_and(|rank| !rank.exited)
     }
 
+    /// Whether a rank has not reported since the last metering gap.
+    pub(in crate::machine) fn awaits_report(&self) -> bool {
+        self.ranks.values().any(|rank| rank.asked)
+    }
+
     pub(in crate::machine) fn is_over(&self) -> bool {
         self.ranks.values().all(|rank| rank.exited)
     }
@@ -128,7 +134,7 @@ impl AttemptTab {
         let (time, was_due) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
         (rank.alive, rank.frozen) = (time.alive, rank.frozen.max(time.frozen));
         rank.exited |= report.exited;
-        let completes = self.is_over() || (was_due && !self.ranks.values().any(|rank| rank.asked));
+        let completes = self.is_over() || (was_due && !self.awaits_report());
         if completes {
             // The freezes of one gap overlap, and the other ranks wait for the longest.
             let new = self.ranks.values_mut().map(|rank| {
@@ -192,10 +198,12 @@ impl AttemptTab {
         let started = self.started.unwrap_or(stop).min(stop);
         // A single rank reports after each thaw. A freeze first seen in its exit report therefore came after all of its
         // run time.
-        let ended_frozen = self.is_over() && self.ranks.len() == 1 && resumed.is_none();
+        let ended_frozen = self.is_over() && self.ranks.len() == 1;
         let frozen_earlier = self.frozen.0 - self.last_frozen.0 * u64::from(ended_frozen);
+        let before_resuming = resumed.map_or(ran, |resumed| resumed.since(started).0.saturating_sub(self.frozen.0));
         let mut running = ran
             .min(stop.since(started).0.saturating_sub(frozen_earlier))
+            .min(before_resuming)
             .max(billed.0);
         let (mut stopping, grace) = (0, lease.requested.terms.grace.0);
         if self.is_over() {
@@ -233,8 +241,8 @@ impl State {
         from.map_while(move |((of, epoch), tab)| (*of == lease).then_some((*epoch, tab)))
     }
 
-    /// Returns since when a lease's reservation has billed the nodes of all ranks, or `at` if it does not bill one of
-    /// them now. `None` without a reservation.
+    /// Returns since when a lease's reservation has billed the nodes of all ranks, or `at` if it did not bill one of
+    /// them then. `None` without a reservation.
     pub(in crate::machine) fn reservation_billed_since(
         &self,
         lease: LeaseId,
@@ -243,19 +251,32 @@ impl State {
     ) -> Option<Timestamp> {
         let claim = self.claim_of(lease).filter(|_| self.cluster.level >= RESILIENCE)?;
         let billed = self.books.unconfirmed.get(&claim)?;
-        let changes = tab.ranks.keys().map(|node| billed.unchanged_since(*node).unwrap_or(at));
+        let changes = tab
+            .ranks
+            .keys()
+            .map(|node| billed.unchanged_since(*node, at).unwrap_or(at));
         changes.max().or(Some(at))
     }
 
-    /// Returns when a lease's reservation resumed billing, if the lease's own meter is still paused for a report.
+    /// Returns when a lease's reservation resumed billing, if the meter of the lease's current attempt is still paused
+    /// for a report, or was closed by a stop request.
     pub(in crate::machine) fn pause_billed_since(
         &self,
         lease: LeaseId,
         tab: &AttemptTab,
         at: Timestamp,
     ) -> Option<Timestamp> {
-        let paused = self.leases.get(&lease)?.meter.open?.suspended?;
-        Some(self.reservation_billed_since(lease, tab, at)?.max(paused).min(at))
+        let since = self.reservation_billed_since(lease, tab, at)?;
+        let meter = &self.leases.get(&lease)?.meter;
+        let paused = match meter.open {
+            Some(open) => open.suspended?,
+            None => {
+                let started = tab.started.filter(|_| tab.stopped.is_some() && tab.gap.is_some())?;
+                let metered = meter.lines.iter().rfind(|line| line.meter.as_str() == DEVICE_TIME);
+                metered.map_or(started, |line| line.until.max(started))
+            }
+        };
+        Some(since.max(paused).min(at))
     }
 
     /// Whether the report of a rank's exit should say how long it ran.

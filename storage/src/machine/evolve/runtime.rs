@@ -26,6 +26,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     if state.cluster.level < ACCOUNTING {
         return;
     }
+    interrupt_reports(state, record);
     let at = record.at;
     match &record.event {
         Event::MachineLevelRaised { level: ACCOUNTING } => adopt_running(state),
@@ -337,28 +338,57 @@ fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventR
     change(state, key, |tab| {
         tab.record_report(report);
     });
-    let is_complete = state
-        .books
-        .attempts
-        .get(&key)
-        .is_some_and(|tab| !tab.ranks.values().any(|rank| rank.asked));
+    let is_complete = state.books.attempts.get(&key).is_some_and(|tab| !tab.awaits_report());
     if is_complete && !awaits_restart(state, key) {
         resume(state, key, record);
     }
     remove_if(state, key, |tab| report.time.is_none() || tab.is_over());
 }
 
-/// Ends a metering pause. The part of it that a reservation paid for counts as billed, or the next report would deduct
-/// it from a later outage.
+/// Counts the part of a metering pause that a reservation paid for as billed, or the next report would deduct it from
+/// an outage.
+fn count_reserved_pause(state: &mut State, key: Key, until: Timestamp) {
+    let tab = state.books.attempts.get(&key);
+    if let Some(since) = tab.and_then(|tab| state.pause_billed_since(key.0, tab, until)) {
+        change(state, key, |tab| tab.billed.0 += until.since(since).0);
+    }
+}
+
+/// Handles a gap that starts before a reserved attempt has reported the previous one. The next report settles both, but
+/// not the time between them.
+fn interrupt_reports(state: &mut State, record: &EventRecord) {
+    let (keys, failed) = match &record.event {
+        _ if state.cluster.level < RESILIENCE || state.reservations.is_empty() => return,
+        Event::NodeQuieted { node, .. } => (running_on(state, *node), Some(record.at)),
+        Event::SilenceEnded { since } => (state.books.attempts.keys().copied().collect(), Some(*since)),
+        // The time of the failure follows in a `FieldsSet`.
+        Event::NodeUnreachable { node, .. } => (running_on(state, *node), None),
+        Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
+            (running_on(state, node), Some(state.failed_at(last_contact, record.at)))
+        }
+        _ => return,
+    };
+    for key in keys {
+        if key == current(state, key.0)
+            && state.books.attempts.get(&key).is_some_and(|tab| tab.awaits_report())
+            && let Some(coverage) = state.claim_of(key.0).and_then(|id| state.books.coverage.get_mut(&id))
+        {
+            coverage.continue_outage(failed.unwrap_or(record.at));
+            if let Some(failed) = failed {
+                count_reserved_pause(state, key, failed);
+            }
+        }
+    }
+}
+
+/// Ends a metering pause.
 fn resume(state: &mut State, key: Key, record: &EventRecord) {
     let lease = state.leases.get(&key.0);
     if !lease.is_some_and(|lease| lease.status == LeaseStatus::Active && lease.epoch == key.1) {
         return;
     }
-    let (tab, until) = (state.books.attempts.get(&key), state.pause_end(key.0, record.at));
-    if let Some(since) = tab.and_then(|tab| state.pause_billed_since(key.0, tab, until)) {
-        change(state, key, |tab| tab.billed.0 += until.since(since).0);
-    }
+    let until = state.pause_end(key.0, record.at);
+    count_reserved_pause(state, key, until);
     state.change_lease(key.0, |lease| meter::resume(lease, until, record.cursor));
 }
 
