@@ -11,7 +11,8 @@ use crate::problem::Failure;
 use crate::read::Reading;
 use crate::{Api, cluster, gpu, lease, node, tenant};
 
-/// Returns the full state at one position. After `compacted`, a subscriber reloads it and resumes after its `cursor`.
+/// Returns the full state at one log index. If the event stream fails with `compacted`, reload this snapshot and resume
+/// after its `cursor`.
 #[utoipa::path(get, path = "/v1/state", tag = "cluster",
     params(("at" = Option<u64>, Query, description = "Return the state as of this log index (default: latest)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),

@@ -1,4 +1,4 @@
-//! TOML and JSON files as editors save them. Errors name the line and the key.
+//! Parses TOML and JSON in UTF-8 or UTF-16, with any line endings. Errors name the line and the key.
 
 use std::fmt;
 

@@ -25,7 +25,7 @@ pub const JUMP_MS_MAX: u64 = 25 * 60_000;
 /// Largest jump to a synchronized wall clock. A time server can be wrong too.
 const SYNCHRONIZED_JUMP_MS_MAX: u64 = 7 * 86_400_000;
 
-/// The best wall clock that cluster time has agreed with since the daemon started. Time jumps only to a better one.
+/// How reliable a wall clock is, from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Quality {
     None,
@@ -58,11 +58,12 @@ pub struct Stamper {
     live: bool,
     /// Whether the estimate comes from the leader whose entries are being applied.
     tracks_leader: bool,
-    /// Whether a running cluster's time must not jump now.
+    /// Whether forward jumps are postponed, because a node with workloads is restarting.
     defers_jump: bool,
     leading: bool,
     /// Whether NTP synchronizes the local wall clock.
     synchronized: bool,
+    /// The best wall clock that cluster time has agreed with since the daemon started. Time jumps only to a better one.
     checked_against: Quality,
     /// Cluster time minus the boot clock, if known from before the daemon started.
     anchor_ms: Option<u64>,
@@ -95,7 +96,7 @@ impl Stamper {
         self.anchor_ms = Some(anchor_ms);
     }
 
-    /// Whether time has resumed from before an outage, and would jump if the voters' clocks were confirmed.
+    /// Whether cluster time is far behind after an outage, and waits for NTP or an operator to confirm the wall clocks.
     pub(crate) fn awaits_jump(&self, now: Reading) -> bool {
         self.checked_against == Quality::None && self.agrees && now.wall_ms > self.time(now).0 + JUMP_MS_MAX
     }
@@ -120,7 +121,8 @@ impl Stamper {
         let stamp_us = stamp.0.saturating_mul(1_000);
         // A leader sees its own stamps come back late; following them would slow its time down.
         if !self.leading || stamp_us > self.at(now.boot_ms) {
-            // A stamp can be applied seconds late, most of all in an election. Only drift explains an estimate that is ahead.
+            // An entry can be applied seconds late, especially in an election. Under the same leader, move the estimate
+            // back by no more than the possible clock drift.
             let drift_us = now
                 .boot_ms
                 .saturating_sub(self.at_boot_ms)
@@ -149,8 +151,7 @@ impl Stamper {
         }
         self.time_us = self.at(now.boot_ms);
         self.at_boot_ms = now.boot_ms;
-        // Compare before setting `leading`: a running cluster must not jump until it is known whether a node is
-        // restarting.
+        // Compare before setting `leading`, so that time cannot jump before `defers_jump` is up to date.
         self.check_skew(median_wall_ms, now);
         self.leading = true;
         self.live = true;
@@ -178,13 +179,14 @@ impl Stamper {
         }
     }
 
-    /// Jumps forward to the voters' wall clock if the gap is plausible, or else as far as the anchor allows.
+    /// Jumps forward to the voters' wall clock if the gap is plausible, or else at most to the boot clock plus
+    /// `anchor_ms`.
     fn catch_up(&mut self, wall_ms: u64, now: Reading) {
         let (quality, time_ms) = (self.quality(wall_ms, now), self.time(now).0);
         if quality <= self.checked_against {
             return;
         }
-        // An anchor may be outdated, so it only vouches for time that the wall clock shows too.
+        // The saved offset may be stale, so the wall clock caps the time derived from it.
         let anchored_ms = self.anchor_ms.map_or(0, |anchor| anchor.saturating_add(now.boot_ms));
         let known_ms = time_ms.max(anchored_ms.min(wall_ms));
         let max_jump_ms = match quality {

@@ -1,4 +1,4 @@
-//! The classes of `--work`. They need clap, so they are apart from the GPU catalog in [`holdfast_proto::catalog`].
+//! Workload classes for `--work`. They need clap, so they are separate from [`holdfast_proto::catalog`].
 
 #[doc(hidden)]
 pub use holdfast_proto::catalog::*;

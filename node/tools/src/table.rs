@@ -12,7 +12,7 @@ const FILE_BYTES_MAX: u64 = 1 << 30;
 /// Lines searched for the header; more than any spreadsheet's title takes.
 const TITLE_LINES_MAX: usize = 50;
 
-/// The last wins a tie.
+/// The most frequent of these in the header is the delimiter. The last wins a tie.
 const DELIMITERS: [u8; 3] = [b'\t', b';', b','];
 
 /// A failure to read or parse a table.
@@ -205,7 +205,7 @@ impl Table {
         exact.or_else(|| self.columns.iter().position(|column| is_column(column, name)))
     }
 
-    /// A warning that names the columns with values other than those in `names`, if there are any.
+    /// Returns a warning that lists the non-empty columns outside `names`, if there are any.
     #[doc(hidden)]
     #[must_use]
     pub fn ignored(&self, names: &[&str]) -> Option<String> {

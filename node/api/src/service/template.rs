@@ -11,6 +11,7 @@ use holdfast_proto::volume::Mount;
 use crate::order::{base_command, conditions, fields, shares};
 use crate::problem::Failure;
 
+/// Builds an instance template from a lease request.
 pub(super) fn of_order(
     name: &ServiceName,
     mut order: LeaseOrder,
@@ -22,7 +23,9 @@ pub(super) fn of_order(
         ));
     }
     (order.kind, order.label) = (LeaseKind::Service, Some(name.name.clone()));
+    // Conditions are placement constraints and preferences; fields are optional attributes.
     let (conditions, mut fields) = (conditions(&order), fields(&order));
+    // Unspecified CPU and memory limits default to the GPUs' share of the node.
     fields.merge(&shares(&order, version::SERVICES));
     Ok(Box::new(InstanceTemplate {
         lease: base_command(order, name.tenant.clone()),
@@ -45,6 +48,7 @@ pub(super) fn to_order(template: &InstanceTemplate) -> LeaseOrder {
         ..
     } = template.clone();
     let (request, terms, workload) = (lease.request, lease.terms, lease.workload);
+    // The required kind of device, and the preferred models and zones.
     let (only, prefer) = (
         condition::only(&conditions).cloned().unwrap_or_default(),
         condition::preferred(&conditions),
@@ -66,6 +70,7 @@ pub(super) fn to_order(template: &InstanceTemplate) -> LeaseOrder {
         device_kind: only.kind,
         device_memory_mib_min: only.memory_mib_min,
         compute_capability_min: only.compute_capability_min,
+        // An island is a group of GPUs connected by NVLink.
         same_island: only.same_island,
         device_ids: only.devices,
         labels: condition::labels(&conditions).to_vec(),

@@ -38,11 +38,13 @@ fn random_step(world: &mut World, random: &mut Random) {
         8 if voter != other && random.chance(50) => world.elect(voter, other),
         9 => world.voters[voter].paused = random.chance(30),
         10 => world.voters[voter].applies = random.chance(60),
+        // Stall or resume the node's replica.
         11 => world.nodes[node].follows = random.chance(60),
         12 if random.chance(30) => world.kill_daemon(node),
         13 if world.nodes[node].client.is_none() => world.start_daemon(node),
         14 if random.chance(10) => world.reboot(node),
         15 if random.chance(20) => world.exit(node),
+        // Delay or deliver uploads.
         16 => world.store_open = random.chance(70),
         17 => world.upload(node),
         18 | 19 => {
@@ -73,7 +75,8 @@ fn random_step(world: &mut World, random: &mut Random) {
     }
 }
 
-/// Changes the lease timing, or starts or ends a quiet period.
+/// Toggles the longer node lease of WAN clusters, or starts or ends a quiet period: an announced restart, during which
+/// a node need not renew.
 fn extend(world: &mut World, random: &mut Random) {
     let node = random.index();
     match random.below(40) {
@@ -87,6 +90,7 @@ fn extend(world: &mut World, random: &mut Random) {
 /// Seeds from [`WALKS`] on also lengthen and shorten node leases.
 fn walk(rules: Rules, model: ModelRules, seed: u64, steps: usize) -> World {
     let mut random = Random(seed);
+    // Clock speeds, in thousandths.
     let mut rates = [1_000; VOTERS + NODES];
     rates
         .iter_mut()
@@ -114,6 +118,7 @@ fn settle(world: &mut World, dead: Option<usize>) {
     world.store_open = true;
     for node in 0..NODES {
         world.heal(node);
+        // Resume its replica and its executor.
         (world.nodes[node].follows, world.nodes[node].acts) = (true, true);
         if Some(node) == dead {
             world.reboot(node);
@@ -148,7 +153,7 @@ fn random_walks_keep_invariants_and_recover() {
         assert_eq!(world.violations, Vec::<String>::new(), "seed {seed}");
         assert!(
             world.all_ranks_running(),
-            "seed {seed}: the lease does not run: {:?} {:?}",
+            "seed {seed}: the workload is not running: {:?} {:?}",
             world.committed(),
             world.nodes.iter().map(|n| n.workload).collect::<Vec<_>>()
         );
@@ -158,6 +163,7 @@ fn random_walks_keep_invariants_and_recover() {
             .for_each(|(what, count)| *counts.entry(what).or_default() += count);
     }
     // A walk in which nothing happens proves nothing.
+    // A node is lost once its lease has certainly expired, and each placement starts an epoch.
     for (what, least) in [
         ("election", 160),
         ("unreachable", 160),
@@ -191,6 +197,7 @@ fn walks_detect_disabled_safety_rules() {
         (
             "lost_wait",
             Rules {
+                // Declares a node lost before its lease must have expired.
                 lost_wait: false,
                 ..Rules::ALL
             },
@@ -199,6 +206,7 @@ fn walks_detect_disabled_safety_rules() {
         (
             "step_in_force",
             Rules {
+                // Lets the executor act without a valid node lease.
                 step_in_force: false,
                 ..Rules::ALL
             },
@@ -207,6 +215,7 @@ fn walks_detect_disabled_safety_rules() {
         (
             "only_remembered",
             Rules {
+                // Accepts responses to renewal requests that the daemon no longer tracks.
                 only_remembered: false,
                 ..Rules::ALL
             },
@@ -216,6 +225,7 @@ fn walks_detect_disabled_safety_rules() {
             "supervisor",
             Rules::ALL,
             ModelRules {
+                // Does not enforce the deadline while the daemon is down.
                 supervisor: false,
                 ..ModelRules::ALL
             },

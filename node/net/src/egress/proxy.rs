@@ -1,6 +1,6 @@
 //! The operator's HTTP proxy, through which a node reaches registries, buckets, webhooks and the identity provider.
 //!
-//! Like the variables that it replaces, the setting holds for the whole process.
+//! Like `HTTPS_PROXY` and `NO_PROXY`, the setting is process-wide.
 
 use std::net::IpAddr;
 use std::sync::OnceLock;
@@ -40,7 +40,7 @@ impl TryFrom<String> for ProxyUrl {
 #[derive(Debug, Clone)]
 pub struct Proxy {
     url: ProxyUrl,
-    /// As `NO_PROXY` has them.
+    /// Destinations that bypass the proxy, in the format of `NO_PROXY`.
     exceptions: String,
 }
 
