@@ -8,6 +8,7 @@
 mod accrual;
 pub(super) mod coverage;
 pub mod funds;
+pub(super) mod gaps;
 pub(super) mod holdback;
 pub mod import;
 mod issue;

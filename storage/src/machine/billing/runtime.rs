@@ -7,13 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use holdfast_proto::billing::ledger::DEVICE_TIME;
 use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::billing::runtime::{RankReport, RunTime};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::RESILIENCE;
 
+use super::gaps::{Gaps, RankGaps};
 use crate::machine::meter;
 use crate::machine::state::{Lease, Placement, State};
 
@@ -27,16 +26,14 @@ pub(in crate::machine) struct AttemptTab {
     pub attempt: Attempt,
     pub micros_per_hour: u64,
     pub accepted: Timestamp,
-    /// When the first rank's start report was committed, or a gang that is reserved or was stalled was activated.
+    /// When the first rank's start report was committed, or a stalled gang was activated.
     pub started: Option<Timestamp>,
-    /// The time between `accepted` and `started` that its reservation billed. It is no part of `billed`.
-    pub reserved_start: Span,
     /// When the stop was requested.
     pub stopped: Option<Timestamp>,
     /// Start of the latest metering gap.
     pub gap: Option<Timestamp>,
-    /// Time billed on its charge lines, or by its reservation while a report was awaited. `saved` is the billed time
-    /// that the newest checkpoint covers.
+    pub gaps: Gaps,
+    /// Time billed on its charge lines. `saved` is the billed time that the newest checkpoint covers.
     pub billed: Span,
     pub saved: Span,
     /// How long any rank was frozen, as of the last complete set of reports, or waited for an unreachable one.
@@ -52,7 +49,8 @@ pub(in crate::machine) struct AttemptTab {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct Rank {
     alive: Span,
-    frozen: Span,
+    pub frozen: Span,
+    pub own: RankGaps,
     /// The part of `frozen` that the attempt has counted, plus the waits since the last complete set of reports.
     counted: Span,
     /// The rank has not reported since the last metering gap.
@@ -175,16 +173,8 @@ impl AttemptTab {
         self.first_vanished().map_or(alive, |first| first.min(alive))
     }
 
-    /// Compares a complete set of reports with the `billed` time. A reservation that `resumed` billing before the
-    /// reports arrived has paid for the time since.
-    pub(in crate::machine) fn unbilled(
-        &self,
-        lease: &Lease,
-        billed: Span,
-        at: Timestamp,
-        resumed: Option<Timestamp>,
-    ) -> Unbilled {
-        let (at, latency_ms) = resumed.map_or((at, LATENCY_MS), |resumed| (resumed, 0));
+    /// Compares a complete set of reports with the `billed` time.
+    pub(in crate::machine) fn unbilled(&self, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
         // Subtract first: cluster time may have stood still during a freeze.
         let ran = self
             .alive()
@@ -200,10 +190,8 @@ impl AttemptTab {
         // run time.
         let ended_frozen = self.is_over() && self.ranks.len() == 1;
         let frozen_earlier = self.frozen.0 - self.last_frozen.0 * u64::from(ended_frozen);
-        let before_resuming = resumed.map_or(ran, |resumed| resumed.since(started).0.saturating_sub(self.frozen.0));
         let mut running = ran
             .min(stop.since(started).0.saturating_sub(frozen_earlier))
-            .min(before_resuming)
             .max(billed.0);
         let (mut stopping, grace) = (0, lease.requested.terms.grace.0);
         if self.is_over() {
@@ -211,14 +199,13 @@ impl AttemptTab {
             stopping = rest.min(at.since(stop).0);
             // Time not spent stopping must have elapsed before the start was reported.
             let unreported = (rest - stopping).min(started.since(self.accepted).0);
-            let unpaid = unreported.saturating_sub(self.reserved_start.0);
-            running += if self.gap.is_some() { unpaid } else { 0 };
+            running += if self.gap.is_some() { unreported } else { 0 };
             if lease.runs_when_isolated() && self.gap.is_some() {
                 // The stop request did not reach the partitioned node.
                 running += stopping.saturating_sub(grace);
             }
         }
-        if self.faulted || running < billed.0 + latency_ms {
+        if self.faulted || running < billed.0 + LATENCY_MS {
             running = billed.0;
         }
         let free = if self.faulted {
@@ -239,44 +226,6 @@ impl State {
     pub(in crate::machine) fn attempts_of(&self, lease: LeaseId) -> impl Iterator<Item = (Epoch, &Arc<AttemptTab>)> {
         let from = self.books.attempts.iter_from(&(lease, Epoch(0)));
         from.map_while(move |((of, epoch), tab)| (*of == lease).then_some((*epoch, tab)))
-    }
-
-    /// Returns since when a lease's reservation has billed the nodes of all ranks, or `at` if it did not bill one of
-    /// them then. `None` without a reservation.
-    pub(in crate::machine) fn reservation_billed_since(
-        &self,
-        lease: LeaseId,
-        tab: &AttemptTab,
-        at: Timestamp,
-    ) -> Option<Timestamp> {
-        let claim = self.claim_of(lease).filter(|_| self.cluster.level >= RESILIENCE)?;
-        let billed = self.books.unconfirmed.get(&claim)?;
-        let changes = tab
-            .ranks
-            .keys()
-            .map(|node| billed.unchanged_since(*node, at).unwrap_or(at));
-        changes.max().or(Some(at))
-    }
-
-    /// Returns when a lease's reservation resumed billing, if the meter of the lease's current attempt is still paused
-    /// for a report, or was closed by a stop request.
-    pub(in crate::machine) fn pause_billed_since(
-        &self,
-        lease: LeaseId,
-        tab: &AttemptTab,
-        at: Timestamp,
-    ) -> Option<Timestamp> {
-        let since = self.reservation_billed_since(lease, tab, at)?;
-        let meter = &self.leases.get(&lease)?.meter;
-        let paused = match meter.open {
-            Some(open) => open.suspended?,
-            None => {
-                let started = tab.started.filter(|_| tab.stopped.is_some() && tab.gap.is_some())?;
-                let metered = meter.lines.iter().rfind(|line| line.meter.as_str() == DEVICE_TIME);
-                metered.map_or(started, |line| line.until.max(started))
-            }
-        };
-        Some(since.max(paused).min(at))
     }
 
     /// Whether the report of a rank's exit should say how long it ran.

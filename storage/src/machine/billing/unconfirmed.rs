@@ -54,10 +54,10 @@ impl Interval {
 }
 
 impl Unconfirmed {
-    /// Returns when the number of billed GPUs on a node last changed before `at`, unless none was billed then.
-    pub(in crate::machine) fn unchanged_since(&self, node: NodeId, at: Timestamp) -> Option<Timestamp> {
-        let includes = |one: &&Interval| one.node == node && one.from <= at && one.until.is_none_or(|until| at < until);
-        Some(self.intervals.iter().find(includes)?.from)
+    /// Returns when the number of billed GPUs on a node last changed, unless none is billed.
+    pub(in crate::machine) fn unchanged_since(&self, node: NodeId) -> Option<Timestamp> {
+        let mut open = self.intervals.iter().filter(|interval| interval.until.is_none());
+        Some(open.find(|interval| interval.node == node)?.from)
     }
 
     /// Follows a clock rewind, which settles posted time itself.

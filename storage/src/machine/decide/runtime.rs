@@ -199,22 +199,13 @@ impl Unsettled {
     fn report(&mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
         let report = RankReport::new(self.node, self.epoch, time, exited);
         let completes = self.tab.record_report(&report);
-        // Run time that a reservation has billed is no part of its outage. Check before the report ends the pause.
-        let (state, at) = (draft.state(), draft.at());
-        let is_current = state
-            .leases
-            .get(&self.lease)
-            .is_some_and(|lease| lease.epoch == self.epoch);
-        let resumed = state
-            .pause_billed_since(self.lease, &self.tab, at)
-            .filter(|_| is_current);
         if draft.state().takes_run_time(self.lease, self.epoch) {
             let (entity, mut fields) = (Entity::Lease(self.lease), Fields::default());
             fields.rank_report = Some(Box::new(report));
             draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
         }
         if time.is_some() && completes {
-            self.bill(draft, resumed);
+            self.bill(draft);
         }
     }
 
@@ -222,14 +213,20 @@ impl Unsettled {
         lease.status == LeaseStatus::Active && !lease.meter.runs() && self.tab.ranks.len() == 1
     }
 
-    fn bill(&mut self, draft: &mut Draft, resumed: Option<Timestamp>) {
+    fn bill(&mut self, draft: &mut Draft) {
         let Ok(lease) = draft.lease(self.lease) else { return };
         let billed = self.tab.billed_by(&lease, self.epoch, draft.at());
         let Unbilled {
             mut running,
             mut stopping,
             stopping_from,
-        } = self.tab.unbilled(&lease, billed, draft.at(), resumed);
+        } = match draft.state().settles_gaps(self.lease) {
+            true => Unbilled {
+                running: self.tab.ran_in_gaps(draft.at()),
+                ..Unbilled::default()
+            },
+            false => self.tab.unbilled(&lease, billed, draft.at()),
+        };
         if running == Span(0) && stopping == Span(0) {
             return;
         }
@@ -275,12 +272,16 @@ impl Unsettled {
         {
             span = span.min(most);
         }
-        // Only a workload that runs beside its replacement can hold GPUs for longer than was quoted.
-        if meter == REPORTED_TIME && self.epoch == lease.epoch {
+        // Only a workload that runs beside its replacement can hold GPUs for longer than was quoted. A reservation
+        // is bounded by its own term.
+        if meter == REPORTED_TIME && self.epoch == lease.epoch && !state.settles_gaps(self.lease) {
             span = span.min(unused_duration(lease, draft.at()));
         }
         if span > Span(0) {
-            self.tab.billed.0 += span.0 * u64::from(meter == REPORTED_TIME);
+            if meter == REPORTED_TIME {
+                self.tab.billed.0 += span.0;
+                self.tab.gaps.settled.0 += span.0;
+            }
             draft.emit(Event::LeaseCharged(ChargeLine {
                 lease: self.lease,
                 epoch: self.epoch,
@@ -378,17 +379,20 @@ impl Unsettled {
         // A workload that may run twice has no state to lose.
         let has_state = !lease.runs_when_isolated() && !state.is_instance(lease);
         let earns = has_state && !was_finished && lease.requested.terms.plan != Plan::Spot;
-        let billed = self.tab.billed_by(lease, self.epoch, draft.at());
+        let mut billed = self.tab.billed_by(lease, self.epoch, draft.at());
+        if self.launch_failed(state) && self.tab.gap.is_some() && state.settles_gaps(self.lease) {
+            // A slow start counts as a metering gap, but the reservation has paid for it.
+            billed = billed.max(self.tab.reserved_time(draft.at()));
+        }
         let unsaved = Span(billed.0.saturating_sub(self.tab.saved.0));
         let lost = match self.launch_failed(state) {
-            // A slow start counts as a gap, and a reservation has paid for it.
-            true => Span(unsaved.0 + self.tab.gap.map_or(0, |_| self.tab.reserved_start.0)),
+            true => unsaved,
             false => unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default()),
         };
         // A checkpoint on SIGTERM preserves progress, but the stalled time is still lost.
         let stalled = self.stalled_by_fault(state).unwrap_or_default().min(billed);
         let lost = Span(lost.0 + stalled.0)
-            .min(unsaved.max(stalled).max(lost))
+            .min(unsaved.max(stalled))
             .max(self.billed_while_dead(state, lease));
         // No line follows, so the credit can share the rounding of the lease's total.
         let prior = if is_ending {

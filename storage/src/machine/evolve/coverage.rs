@@ -9,7 +9,8 @@ use holdfast_proto::id::{NodeId, ReservationId};
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::silence::SILENCE_MS_MIN;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::tariff::ChargeLine;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::super::billing::coverage::{Coverage, Gap};
@@ -218,12 +219,41 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             if line.meter.as_str() == REPORTED_TIME
                 && let Some(id) = state.claim_of(line.lease) =>
         {
-            let placement = state.leases.get(&line.lease).and_then(|lease| lease.placement.as_ref());
-            let (gpus, ran) = (u64::from(placement.map_or(0, Placement::devices)), meter::charged(line));
-            revise(state, id, |coverage| coverage.prove(gpus, line.from, ran, at));
+            let parts = reported_time(state, id, line);
+            revise(state, id, |coverage| {
+                for (gpus, ran) in parts {
+                    coverage.prove(gpus, line.from, ran, at);
+                }
+            });
         }
         _ => {}
     }
+}
+
+/// Returns the GPU counts and durations that a line of reported time shows to have been available. The line covers the
+/// gaps of all of a gang's nodes, but each node was unbilled only during its own.
+fn reported_time(state: &State, id: ReservationId, line: &ChargeLine) -> Vec<(u64, Span)> {
+    let placement = state.leases.get(&line.lease).and_then(|lease| lease.placement.as_ref());
+    let ran = meter::charged(line);
+    let Some(gang) = placement.filter(|one| one.members.len() > 1 && state.cluster.level >= RESILIENCE) else {
+        return vec![(placement.map_or(0, Placement::devices).into(), ran)];
+    };
+    let (tab, billed) = (
+        state.books.attempts.get(&(line.lease, line.epoch)),
+        state.books.unconfirmed.get(&id),
+    );
+    let parts = gang.members.iter().map(|member| {
+        let node = member.allocation.node;
+        let billed_since = billed.and_then(|billed| billed.unchanged_since(node));
+        let most = match tab.and_then(|tab| tab.ranks.get(&node)) {
+            Some(rank) => rank.own.unfrozen,
+            // The last exit has removed the attempt's record.
+            None if billed_since.is_some_and(|since| since <= line.from) => Span(0),
+            None => ran,
+        };
+        (member.allocation.devices.len() as u64, ran.min(most))
+    });
+    parts.collect()
 }
 
 impl State {
@@ -234,6 +264,7 @@ impl State {
 }
 
 fn count(state: &mut State, id: ReservationId, at: Timestamp) {
+    state.continue_unreported_outage(id, at);
     if let Some(reserved) = state
         .reservations
         .get(&id)

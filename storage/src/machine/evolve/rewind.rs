@@ -107,6 +107,7 @@ impl Rewind {
             if let Some(tab) = state.books.attempts.get_mut(&(id, epoch)).map(Arc::make_mut) {
                 back(tab.started.iter_mut().chain([&mut tab.accepted]), open);
                 back(&mut tab.stopped, self.by);
+                tab.rewind_gaps(self.to, self.by);
                 self.clamp(tab.started.iter_mut().chain(&mut tab.gap).chain([&mut tab.accepted]));
             }
         }

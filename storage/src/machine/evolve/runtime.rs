@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::billing::ledger::{Entry, Kind, MINIMUM_TIME};
+use holdfast_proto::billing::ledger::{Entry, Kind, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::fields::{Entity, FieldsSet};
@@ -16,6 +16,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 use holdfast_proto::volume::VolumeKind;
 
+use super::super::billing::gaps::Gaps;
 use super::super::billing::runtime::AttemptTab;
 use super::super::meter;
 use super::super::state::{Member, Run, State};
@@ -26,7 +27,6 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     if state.cluster.level < ACCOUNTING {
         return;
     }
-    interrupt_reports(state, record);
     let at = record.at;
     match &record.event {
         Event::MachineLevelRaised { level: ACCOUNTING } => adopt_running(state),
@@ -37,15 +37,12 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                     .attempts
                     .insert((*lease, *epoch), Arc::new(AttemptTab::new(placement, at)));
             }
+            track_gap(state, (*lease, *epoch), at);
             if awaits_restart(state, (*lease, *epoch)) {
                 excuse_start(state, (*lease, *epoch));
             }
         }
-        Event::AllocationStarted { lease, epoch, .. } => end_start(state, (*lease, *epoch), at, |tab| {
-            if tab.started.get_or_insert(at).since(tab.accepted) >= Span(SILENCE_MS_MIN) {
-                tab.gap.get_or_insert(tab.accepted);
-            }
-        }),
+        Event::AllocationStarted { lease, epoch, .. } => change(state, (*lease, *epoch), |tab| started(tab, at)),
         Event::LeaseActivated { lease, epoch, .. } => activated(state, (*lease, *epoch), at),
         Event::LeaseThawed { lease, .. } => pause_for_restarts(state, *lease, at),
         Event::LeaseRepriced {
@@ -61,12 +58,12 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::LeaseCharged(line) => charged(state, line),
         Event::AttemptEnded { lease, epoch, .. } => {
             let faulted = has_fault(state, *lease, at);
-            end_start(state, (*lease, *epoch), at, |tab| {
+            change(state, (*lease, *epoch), |tab| {
                 tab.stopped.get_or_insert(at);
                 tab.faulted |= faulted;
             });
         }
-        Event::LeaseEnding { lease, .. } => end_start(state, current(state, *lease), at, |tab| {
+        Event::LeaseEnding { lease, .. } => change(state, current(state, *lease), |tab| {
             tab.stopped.get_or_insert(at);
         }),
         Event::AllocationExited {
@@ -82,24 +79,6 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::LedgerPosted(entry) if let Some(lease) = entry.item.lease() => credited(state, lease, entry),
         _ => fold_gap(state, record),
     }
-}
-
-/// Records an attempt's start report or stop request with `record`, and how much of the start a reservation paid for.
-/// The exit report must not deduct that time from an outage.
-fn end_start(state: &mut State, key: Key, at: Timestamp, record: impl FnOnce(&mut AttemptTab)) {
-    let is_up = !awaits_restart(state, key) && !awaits_return(state, key);
-    let up_since = state.books.attempts.get(&key).and_then(|tab| {
-        let since = state.reservation_billed_since(key.0, tab, at)?;
-        Some(if is_up { since } else { at })
-    });
-    change(state, key, |tab| {
-        let was_starting = tab.started.is_none() && tab.stopped.is_none();
-        record(tab);
-        if was_starting && let Some(up_since) = up_since {
-            let gap = tab.gap.unwrap_or(at);
-            tab.reserved_start = Span(gap.since(tab.accepted).0 + at.since(up_since.max(gap)).0);
-        }
-    });
 }
 
 /// Leaves a gang's wait for an unreachable node unbilled, even if its ranks froze later or not at all. Must run before
@@ -143,6 +122,7 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
                     tab.gap = paused.or(Some(record.at));
                     tab.faulted |= is_starting && tab.ranks.len() > 1;
                 });
+                track_gap(state, key, record.at);
                 pause_for_restarts(state, key.0, record.at);
             }
         }
@@ -151,15 +131,20 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
             for key in running_on(state, *node) {
                 excuse_start(state, key);
             }
-            request_reports(state, *node);
+            request_reports(state, *node, record.at);
         }
-        Event::NodeReturned { node, .. } => request_reports(state, *node),
+        Event::NodeReturned { node, .. } => request_reports(state, *node, record.at),
         Event::SilenceEnded { since } => {
+            for id in state.reservations.clone().keys() {
+                state.continue_unreported_outage(*id, *since);
+            }
             for key in state.books.attempts.clone().keys() {
                 change(state, *key, |tab| {
                     tab.gap = Some(*since);
+                    tab.open_gaps(|_| true, *since);
                     tab.request_reports();
                 });
+                track_gap(state, *key, record.at);
             }
         }
         Event::NodeRemoved { node } => {
@@ -179,8 +164,9 @@ fn excuse_start(state: &mut State, key: Key) {
     }
 }
 
-fn request_reports(state: &mut State, node: NodeId) {
+fn request_reports(state: &mut State, node: NodeId, at: Timestamp) {
     for key in running_on(state, node) {
+        track_gap(state, key, at);
         change(state, key, AttemptTab::request_reports);
         // The reports settle the gap, within the tenant's funds.
         state.change_lease(key.0, |lease| {
@@ -191,11 +177,11 @@ fn request_reports(state: &mut State, node: NodeId) {
 
 fn fields_set(state: &mut State, set: &FieldsSet, record: &EventRecord) {
     if let Some(node) = record.event.reconnected() {
-        request_reports(state, node);
+        request_reports(state, node, record.at);
     }
     if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) {
         for key in running_on(state, node) {
-            backdate(state, key, state.failed_at(last_contact, record.at));
+            backdate(state, key, node, state.failed_at(last_contact, record.at));
         }
     }
     if let Some(status) = &set.fields.volume_status
@@ -251,7 +237,12 @@ fn charged(state: &mut State, line: &ChargeLine) {
         .next()
         .filter(|_| line.meter.as_str() == MINIMUM_TIME);
     let epoch = unsettled.map_or(line.epoch, |(epoch, _)| epoch);
-    change(state, (line.lease, epoch), |tab| tab.billed.0 += meter::charged(line).0);
+    change(state, (line.lease, epoch), |tab| {
+        tab.billed.0 += meter::charged(line).0;
+        if line.meter.as_str() == REPORTED_TIME {
+            tab.gaps.settled.0 += meter::charged(line).0;
+        }
+    });
 }
 
 /// Records a credit, so that another kind of credit does not refund the same charge.
@@ -269,21 +260,23 @@ fn credited(state: &mut State, id: LeaseId, entry: &Entry) {
     }
 }
 
+fn started(tab: &mut AttemptTab, at: Timestamp) {
+    if tab.started.is_none() {
+        tab.gaps.before_start = tab.gaps.total(at);
+    }
+    if tab.started.get_or_insert(at).since(tab.accepted) >= Span(SILENCE_MS_MIN) {
+        tab.gap.get_or_insert(tab.accepted);
+    }
+}
+
 fn activated(state: &mut State, key: Key, at: Timestamp) {
-    let is_reserved = state.cluster.level >= RESILIENCE && state.claim_of(key.0).is_some();
     change(state, key, |tab| {
-        // The meter starts now, and the reservation has paid for the wait for the last rank.
-        if is_reserved
-            && tab.ranks.len() > 1
-            && let Some(started) = tab.started.replace(at)
-        {
-            tab.reserved_start.0 += at.since(started).0;
-        }
         if std::mem::take(&mut tab.faulted) {
             // Its ranks waited for a node that was down.
-            (tab.accepted, tab.started) = (at, Some(at));
+            (tab.accepted, tab.started, tab.gaps) = (at, Some(at), Gaps::default());
         }
     });
+    track_gap(state, key, at);
     pause_for_restarts(state, key.0, at);
 }
 
@@ -295,6 +288,7 @@ fn exited(state: &mut State, key: Key, node: NodeId, exit: &Exit, at: Timestamp)
             .entry(node)
             .and_modify(|rank| (rank.exited, rank.vanished) = (true, vanished));
     });
+    track_gap(state, key, at);
     // A gang that keeps running while partitioned is billed up to the fault, which needs every rank's report.
     let continues = state.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
     remove_if(state, key, |tab| (vanished && !continues) || tab.is_over());
@@ -305,9 +299,14 @@ fn awaits_restart(state: &State, key: Key) -> bool {
     ranks.any(|(node, rank)| !rank.exited && state.is_restarting(*node))
 }
 
-fn awaits_return(state: &State, key: Key) -> bool {
-    let mut ranks = state.books.attempts.get(&key).into_iter().flat_map(|tab| &tab.ranks);
-    ranks.any(|(node, _)| state.status_of(*node) != NodeStatus::Ready)
+/// Notes which ranks' nodes are restarting or unreachable.
+fn track_gap(state: &mut State, key: Key, at: Timestamp) {
+    let ranks = state.books.attempts.get(&key).into_iter().flat_map(|tab| &tab.ranks);
+    let running = ranks.filter(|(_, rank)| !rank.exited).map(|(node, _)| *node);
+    let down: Vec<_> = running
+        .filter(|node| state.is_restarting(*node) || state.status_of(*node) != NodeStatus::Ready)
+        .collect();
+    change(state, key, |tab| tab.set_down(&down, at));
 }
 
 /// Pauses the meter while a rank's daemon is away: its machine may be rebooting.
@@ -318,7 +317,7 @@ fn pause_for_restarts(state: &mut State, lease: LeaseId, at: Timestamp) {
 }
 
 /// Backdates a metering pause to the node's failure, but not into time that is already posted or excluded.
-fn backdate(state: &mut State, key: Key, fault: Timestamp) {
+fn backdate(state: &mut State, key: Key, node: NodeId, fault: Timestamp) {
     let tab = state.books.tab(key.0);
     let mut paused = None;
     state.change_lease(key.0, |lease| {
@@ -330,66 +329,29 @@ fn backdate(state: &mut State, key: Key, fault: Timestamp) {
             paused = open.suspended;
         }
     });
-    change(state, key, |tab| tab.gap = paused.or(Some(fault)));
+    change(state, key, |tab| {
+        tab.gap = paused.or(Some(fault));
+        tab.open_gaps(|of| of == node, fault);
+    });
 }
 
 fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventRecord) {
     let key = (id, report.epoch);
     change(state, key, |tab| {
-        tab.record_report(report);
+        if tab.record_report(report) {
+            tab.settle_ranks(record.at);
+        }
     });
     let is_complete = state.books.attempts.get(&key).is_some_and(|tab| !tab.awaits_report());
     if is_complete && !awaits_restart(state, key) {
-        resume(state, key, record);
+        let until = state.pause_end(id, record.at);
+        state.change_lease(id, |lease| {
+            if lease.status == LeaseStatus::Active && lease.epoch == report.epoch {
+                meter::resume(lease, until, record.cursor);
+            }
+        });
     }
     remove_if(state, key, |tab| report.time.is_none() || tab.is_over());
-}
-
-/// Counts the part of a metering pause that a reservation paid for as billed, or the next report would deduct it from
-/// an outage.
-fn count_reserved_pause(state: &mut State, key: Key, until: Timestamp) {
-    let tab = state.books.attempts.get(&key);
-    if let Some(since) = tab.and_then(|tab| state.pause_billed_since(key.0, tab, until)) {
-        change(state, key, |tab| tab.billed.0 += until.since(since).0);
-    }
-}
-
-/// Handles a gap that starts before a reserved attempt has reported the previous one. The next report settles both, but
-/// not the time between them.
-fn interrupt_reports(state: &mut State, record: &EventRecord) {
-    let (keys, failed) = match &record.event {
-        _ if state.cluster.level < RESILIENCE || state.reservations.is_empty() => return,
-        Event::NodeQuieted { node, .. } => (running_on(state, *node), Some(record.at)),
-        Event::SilenceEnded { since } => (state.books.attempts.keys().copied().collect(), Some(*since)),
-        // The time of the failure follows in a `FieldsSet`.
-        Event::NodeUnreachable { node, .. } => (running_on(state, *node), None),
-        Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
-            (running_on(state, node), Some(state.failed_at(last_contact, record.at)))
-        }
-        _ => return,
-    };
-    for key in keys {
-        if key == current(state, key.0)
-            && state.books.attempts.get(&key).is_some_and(|tab| tab.awaits_report())
-            && let Some(coverage) = state.claim_of(key.0).and_then(|id| state.books.coverage.get_mut(&id))
-        {
-            coverage.continue_outage(failed.unwrap_or(record.at));
-            if let Some(failed) = failed {
-                count_reserved_pause(state, key, failed);
-            }
-        }
-    }
-}
-
-/// Ends a metering pause.
-fn resume(state: &mut State, key: Key, record: &EventRecord) {
-    let lease = state.leases.get(&key.0);
-    if !lease.is_some_and(|lease| lease.status == LeaseStatus::Active && lease.epoch == key.1) {
-        return;
-    }
-    let until = state.pause_end(key.0, record.at);
-    count_reserved_pause(state, key, until);
-    state.change_lease(key.0, |lease| meter::resume(lease, until, record.cursor));
 }
 
 /// Stops waiting for a rank on a lost node. Only a rank that keeps running while partitioned has further run time to

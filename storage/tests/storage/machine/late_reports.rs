@@ -32,7 +32,7 @@ impl Job {
         let script = format!(
             "t={START} cluster a/n1:8xh100 b/n2:8xh100 c/n3:8xh100 prices=h100:36 level=24\n\
              reserve-devices devices=1 on=n2:0 for=2628000 fields={{'months':1}}\n\
-             create-lease devices=1 plan=reserved\n\
+             create-lease devices=1 plan=reserved grace=600\n\
              boot lease=L1 on=n2:0\n"
         );
         Self {
@@ -132,7 +132,12 @@ fn a_fault_or_release_before_a_report_leaves_the_bill_exact() {
     for first in faults {
         let pairs = faults.map(|second| [vec![first, second], vec![first, Report, second]]);
         for steps in pairs.into_iter().flatten().chain([vec![first]]) {
-            for steps in endings.map(|ending| [&steps, ending].concat()) {
+            let while_stopping = [&[Release][..], &steps, &[Exit]].concat();
+            for steps in endings
+                .iter()
+                .map(|ending| [&steps, *ending].concat())
+                .chain([while_stopping])
+            {
                 // Faults count as separate outages from 5 s on.
                 wrong.extend([2, 7].into_iter().filter_map(|seconds| wrong_bill(&steps, seconds)));
             }

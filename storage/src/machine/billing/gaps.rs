@@ -1,0 +1,156 @@
+//! Measures the time in which a reservation does not bill an attempt's GPUs: a rank's node is restarting or
+//! unreachable, or the cluster has no quorum. The reservation pays for all other time by itself, so a run time report
+//! settles only these gaps, however late it arrives.
+
+use holdfast_proto::id::{LeaseId, NodeId, ReservationId};
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RESILIENCE;
+
+use super::runtime::AttemptTab;
+use crate::machine::state::State;
+
+/// The gaps of an attempt or of one of its ranks. Its layout is frozen once released.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(in crate::machine) struct Gaps {
+    /// Start of the current gap.
+    open: Option<Timestamp>,
+    /// End of the previous gap.
+    ended: Timestamp,
+    /// Total length of the gaps that have ended.
+    closed: Span,
+    /// Gap time before the first start report.
+    pub before_start: Span,
+    /// Gap time that reports have shown to be run time.
+    pub settled: Span,
+}
+
+/// The part of an attempt's gaps that affected one rank's node. Its layout is frozen once released.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(in crate::machine) struct RankGaps {
+    gaps: Gaps,
+    /// The rank's frozen time as of the last complete set of reports.
+    frozen: Span,
+    /// The gap time that this set covered and in which the rank was not frozen.
+    pub unfrozen: Span,
+}
+
+impl Gaps {
+    /// Starts a gap, or backdates the current one.
+    fn open(&mut self, at: Timestamp) {
+        self.open = Some(self.open.map_or(at, |open| open.min(at)).max(self.ended));
+    }
+
+    fn close(&mut self, at: Timestamp) {
+        if self.open.is_some() {
+            (self.closed, self.ended, self.open) = (self.total(at), at, None);
+        }
+    }
+
+    pub(in crate::machine) fn total(&self, at: Timestamp) -> Span {
+        Span(self.closed.0 + self.open.map_or(0, |open| at.since(open).0))
+    }
+
+    /// Removes a clock jump that was counted as a gap. Settled and `frozen` time cannot have been part of it.
+    fn rewind(&mut self, to: Timestamp, by: Span, frozen: Span) {
+        self.closed.0 -=
+            by.0.min(self.closed.0.saturating_sub(self.settled.0).saturating_sub(frozen.0));
+        self.before_start = self.before_start.min(self.closed);
+        (self.open, self.ended) = (self.open.map(|open| open.min(to)), self.ended.min(to));
+    }
+}
+
+impl AttemptTab {
+    /// Starts or backdates a gap on the nodes that are down.
+    pub(in crate::machine) fn open_gaps(&mut self, is_down: impl Fn(NodeId) -> bool, at: Timestamp) {
+        for (_, rank) in self.ranks.iter_mut().filter(|(node, _)| is_down(**node)) {
+            rank.own.gaps.open(at);
+            self.gaps.open(at);
+        }
+    }
+
+    /// Notes that exactly these nodes are down from `at` on.
+    pub(in crate::machine) fn set_down(&mut self, down: &[NodeId], at: Timestamp) {
+        self.open_gaps(|node| down.contains(&node), at);
+        for (_, rank) in self.ranks.iter_mut().filter(|(node, _)| !down.contains(node)) {
+            rank.own.gaps.close(at);
+        }
+        if down.is_empty() {
+            self.gaps.close(at);
+        }
+    }
+
+    /// Applies a complete set of reports to each rank's gaps.
+    pub(in crate::machine) fn settle_ranks(&mut self, at: Timestamp) {
+        for rank in self.ranks.values_mut() {
+            let (total, own) = (rank.own.gaps.total(at), &mut rank.own);
+            let frozen = rank.frozen.0.saturating_sub(own.frozen.0);
+            own.unfrozen = Span(total.0.saturating_sub(own.gaps.settled.0).saturating_sub(frozen));
+            (own.gaps.settled, own.frozen) = (total, rank.frozen);
+        }
+    }
+
+    pub(in crate::machine) fn rewind_gaps(&mut self, to: Timestamp, by: Span) {
+        self.gaps.rewind(to, by, self.frozen);
+        self.ranks
+            .values_mut()
+            .for_each(|rank| rank.own.gaps.rewind(to, by, Span(0)));
+    }
+
+    /// Returns the unsettled gap time in which the attempt ran, according to a complete set of reports.
+    pub(in crate::machine) fn ran_in_gaps(&self, at: Timestamp) -> Span {
+        if self.faulted {
+            return Span(0);
+        }
+        let (gaps, alive) = (&self.gaps, self.alive().0);
+        let after_start = gaps.total(at).0.saturating_sub(gaps.before_start.0);
+        // Time that the lifetime does not cover may have been the launch, so deduct it from the gaps before the start.
+        let launch = at.since(self.accepted).0.saturating_sub(alive);
+        let in_gaps = gaps.before_start.0.saturating_sub(launch) + after_start;
+        // If the attempt exited during a gap, only its lifetime beyond the time between the gaps is left.
+        let (started, last_end) = (
+            self.started.unwrap_or(self.accepted),
+            gaps.open.map_or(gaps.ended, |_| at),
+        );
+        let between = last_end.since(started).0.saturating_sub(after_start);
+        let lived = in_gaps.min(alive.saturating_sub(between));
+        Span(lived.saturating_sub(self.frozen.0).saturating_sub(gaps.settled.0))
+    }
+
+    /// Returns the time for which a reservation has billed all GPUs of the attempt, up to its stop request.
+    pub(in crate::machine) fn reserved_time(&self, at: Timestamp) -> Span {
+        let unbilled = self.gaps.total(at).0.saturating_sub(self.gaps.settled.0);
+        Span(
+            self.stopped
+                .unwrap_or(at)
+                .since(self.accepted)
+                .0
+                .saturating_sub(unbilled),
+        )
+    }
+}
+
+impl State {
+    /// Whether a reservation pays for a lease, so that its reports settle only gaps.
+    pub(in crate::machine) fn settles_gaps(&self, lease: LeaseId) -> bool {
+        self.cluster.level >= RESILIENCE
+            && self
+                .claim_of(lease)
+                .is_some_and(|id| self.reservations.contains_key(&id))
+    }
+
+    /// Keeps a reservation's latest outage open for a report that is still due, since a report can shorten no earlier
+    /// one.
+    pub(in crate::machine) fn continue_unreported_outage(&mut self, id: ReservationId, at: Timestamp) {
+        let is_due = self
+            .books
+            .attempts
+            .iter()
+            .any(|((lease, _), tab)| tab.awaits_report() && self.claim_of(*lease) == Some(id));
+        if is_due
+            && self.cluster.level >= RESILIENCE
+            && let Some(coverage) = self.books.coverage.get_mut(&id)
+        {
+            coverage.continue_outage(at);
+        }
+    }
+}
