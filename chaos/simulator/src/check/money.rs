@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::billing::ledger::{DEVICE_TIME, Kind, MINIMUM_TIME, REPORTED_TIME};
+use holdfast_proto::condition;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::{Isolation, LeaseKind};
@@ -47,6 +48,8 @@ struct Run {
     billed_ms: u64,
     /// Billed time as of the last charge based on node reports.
     reported_ms: u64,
+    /// Time between a restart's end and its report. A reservation pays for it, so it is on no charge line.
+    reserved_ms: u64,
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
     /// The attempt is a gang's, and was accepted during an announced restart of one of its nodes.
@@ -103,6 +106,12 @@ pub(crate) struct Money {
     unreliable: BTreeSet<NodeId>,
     /// Nodes in an announced restart.
     restarting: BTreeSet<NodeId>,
+    /// Leases that claim a reservation.
+    reserved: BTreeSet<LeaseId>,
+    /// Their attempts that an announced restart has paused, each with the nodes that have yet to report.
+    paused: BTreeMap<RunKey, BTreeSet<NodeId>>,
+    /// Log time of the previous event.
+    replayed_ms: u64,
     prepaid_micros: i128,
 }
 
@@ -170,7 +179,53 @@ impl Money {
         Ok(())
     }
 
+    /// Counts the time for which reservations pay while their leases' meters wait for a report.
+    fn replay_pause(&mut self, record: &EventRecord) {
+        let until = match record.event {
+            Event::SilenceEnded { since } => since,
+            _ => record.at,
+        };
+        let elapsed_ms = until
+            .0
+            .saturating_sub(std::mem::replace(&mut self.replayed_ms, record.at.0));
+        for (key, unreported) in &self.paused {
+            if let Some(run) = self.runs.get_mut(key)
+                && run.stopped_ms.is_none()
+                && run.unreachable.is_empty()
+                && !unreported.is_empty()
+                && !run.ranks.keys().any(|node| self.restarting.contains(node))
+            {
+                run.reserved_ms += elapsed_ms;
+            }
+        }
+        match &record.event {
+            Event::LeaseConditioned { lease, conditions } if condition::claimed(conditions).is_some() => {
+                self.reserved.insert(*lease);
+            }
+            Event::NodeRegistered { node, .. } => self.await_reports(*node),
+            event if let Some(node) = event.reconnected() => self.await_reports(node),
+            Event::LeaseThawed { lease, .. } => self.paused.retain(|key, _| key.lease != *lease),
+            Event::FieldsSet(set) if let Some(report) = &set.fields.rank_report => {
+                for (_, unreported) in self.paused.iter_mut().filter(|(key, _)| Some(key.lease) == set.lease()) {
+                    unreported.remove(&report.node);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn await_reports(&mut self, returned: NodeId) {
+        if self.level >= RESILIENCE && self.restarting.contains(&returned) {
+            for (key, run) in &self.runs {
+                if run.activated && self.reserved.contains(&key.lease) && run.ranks.contains_key(&returned) {
+                    self.paused.insert(*key, run.ranks.keys().copied().collect());
+                }
+            }
+        }
+    }
+
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
+        self.replay_pause(record);
         let at_ms = record.at.0;
         let keeps = record
             .event
@@ -338,7 +393,7 @@ impl Money {
         // Up to 10 s of the grace period are free, capped at the billed time. Ranks of a failed gang get 2 s.
         let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(run.billed_ms);
         let free_ms = free_ms.max(lease.terms.grace.0 * u64::from(run.is_unpriced));
-        match !run.faulted && !is_bounded && run.billed_ms + free_ms + slack_ms < ran_ms {
+        match !run.faulted && !is_bounded && run.billed_ms + run.reserved_ms + free_ms + slack_ms < ran_ms {
             true => Err(format!("ran {longest_ms} ms and is billed only {} ms", run.billed_ms)),
             false => Ok(()),
         }
