@@ -97,6 +97,28 @@ def test_the_last_checkpoint_survives_expiry_cap_and_preemption(cluster):
     cluster.prints(spot, "epoch 2 rank 0 found 1.")
 
 
+def test_a_job_that_expires_without_its_daemon_keeps_only_a_finished_save():
+    with Cluster() as cluster:
+        node = cluster.add("--simulate", "2xh100")
+        down = cluster.root / "down"
+
+        def submit(save):
+            script = f"{CD} echo old >state; until [ -e {down} ]; do sleep 0.05; done; {save}; {IDLE}"
+            flags = ["--yes", "--detach", "--checkpoints", "--for=20s"]
+            return cluster.ok("lease", "1xh100", *flags, "--", "sh", "-c", script).strip()
+
+        finished, interrupted = submit("echo new >state"), submit("exec 3>state; echo half >&3")
+        wait(lambda: cluster.checkpoints(finished) and cluster.checkpoints(interrupted), "the first checkpoints")
+        node.stop()
+        down.touch()
+        wait(lambda: not node.workload_pids(), "the expiry")
+        node.start()
+        for lease, state in [(finished, "new"), (interrupted, "old")]:
+            cluster.reaches(lease, "ended")
+            assert download(cluster, lease) == {"state": state}
+        assert "may have been cut short" in warning(cluster, interrupted)
+
+
 def test_a_late_interruption_notice_moves_a_lease_at_once(cluster):
     assert cluster.cli("node", "drain", "unknown", "--terminates-at", "20s").returncode == 65
     lease = cluster.lease(SAVES_ON_STOP, "--checkpoints")

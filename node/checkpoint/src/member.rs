@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::future::BoxFuture;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::open_files::OpenFiles;
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::frame;
 use holdfast_proto::id::{Digest, Fence, LeaseId, NodeId, TenantId};
@@ -202,13 +203,18 @@ impl Member {
                 entries: Vec::new(),
                 end,
             }),
-            end => scanner.scan(
-                &*context.disk,
-                &*context.platform,
-                &directory,
-                context.clock.boot_ms(),
-                end,
-            ),
+            end => {
+                scanner.open_files = end
+                    .filter(|_| context.platform.is_native())
+                    .and_then(|_| OpenFiles::load(&self.run));
+                scanner.scan(
+                    &*context.disk,
+                    &*context.platform,
+                    &directory,
+                    context.clock.boot_ms(),
+                    end,
+                )
+            }
         });
         let listing = listing.map_err(Error::at(&directory))?;
         self.work_ahead(&listing);

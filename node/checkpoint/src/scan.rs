@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use holdfast_executor::supervisor::open_files::OpenFiles;
 use holdfast_storage::disk::Disk;
 
 use self::writer::Writer;
@@ -273,6 +274,8 @@ pub(crate) struct Scanner {
     pub(crate) whole_tree: bool,
     /// The workload has been signalled to stop.
     pub(crate) stopping: bool,
+    /// What the supervisor saw before the workload ended.
+    pub(crate) open_files: Option<OpenFiles>,
     steps: cadence::Steps,
     view: view::View,
     /// How many recorded paths are gone, and since when.
@@ -303,6 +306,7 @@ impl Scanner {
         // A scan can fall between the renames of two files.
         let is_alone = before.values().filter(|file| file.rest_ms == Some(0)).count() <= 1;
         let least_ms = if is_alone { 0 } else { STABLE_MS };
+        let watched = now_ms < self.scanned_ms + WATCHED_MS;
         for (mut stat, target) in found {
             let target = target.filter(|_| stat.kind != Kind::Link || self.whole_tree);
             if stat.kind == Kind::Link && target.is_none() {
@@ -340,7 +344,7 @@ impl Scanner {
                     .filter(|_| is_saved)
                     .or_else(|| self.steps.rest_ms(&stat.path));
                 file.entry.age = match end {
-                    Some(end) => file.final_age(end, changed, now_ms < self.scanned_ms + WATCHED_MS, now_ms),
+                    Some(end) => file.final_age(end, changed && !self.was_closed(&stat), watched, now_ms),
                     None => file.age(open, rest_ms.filter(|_| is_file).map(|ms| ms.max(least_ms)), now_ms),
                 };
             }
@@ -356,6 +360,12 @@ impl Scanner {
         let entries = self.tracked.values().map(|file| file.listed(now_ms));
         let entries = entries.chain(omission).chain(deletion).collect();
         Ok(Listing { entries, end })
+    }
+
+    /// Whether the supervisor saw this version of a file closed.
+    fn was_closed(&self, stat: &Stat) -> bool {
+        let open = self.open_files.as_ref();
+        open.is_some_and(|open| open.was_closed(names::split(&stat.path).1, stat.modified_ns))
     }
 
     /// A synthetic entry that reports what a restore omits: the older steps, or the set-ID bits of the file in

@@ -30,6 +30,8 @@ mod guard;
 mod identity;
 pub mod lifecycle;
 mod oom;
+#[doc(hidden)]
+pub mod open_files;
 pub mod output;
 #[doc(hidden)]
 pub mod pause;
@@ -464,6 +466,8 @@ impl Supervisor {
                 if self.tree.freeze(self.spec.freeze_bound_ms).is_err() {
                     let action = self.lifecycle.freeze_failed(clock::boot_ms());
                     self.perform(action);
+                } else {
+                    self.record_open_files();
                 }
             }
             Action::Thaw => {
@@ -472,8 +476,19 @@ impl Supervisor {
                 self.pause.cancel();
                 self.tree.thaw();
             }
-            Action::Terminate => self.terminate(),
+            Action::Terminate => {
+                self.record_open_files();
+                self.terminate();
+            }
             Action::Kill => self.tree.kill(),
+        }
+    }
+
+    fn record_open_files(&self) {
+        // After a signal or a crash, a file may be closed only because its writer died.
+        if self.termination.is_none() && self.main_status == (None, None) {
+            // Without a record, the daemon trusts fewer files.
+            let _ = open_files::save(&self.dir, self.tree.processes().into_keys());
         }
     }
 

@@ -272,7 +272,7 @@ fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), Problem
             _ if file.age <= Age::Open => "is still open for writing",
             _ if file.whole == Some(false) => "is truncated",
             _ if file.age >= needed || (self_contained && file.age == Age::Stable) => continue,
-            _ if gang.ended => "may have been cut short when the workload stopped",
+            _ if gang.ended => "may have been cut short when the workload stopped; `holdfast cp` can still fetch it",
             _ => return Err(Problem::Unsettled(file.path().to_owned())),
         };
         return Err(Problem::Other(format!("{} {problem}", file.path())));
