@@ -100,6 +100,12 @@ impl<'a> Demand<'a> {
         self
     }
 
+    /// Whether a node has failed to launch the lease.
+    pub(crate) fn has_failed_on(&self, node: NodeId) -> bool {
+        self.context
+            .is_some_and(|LeaseContext(_, lease)| lease.failed_on.contains(&node))
+    }
+
     /// Whether the plan uses a GPU that the lease should avoid.
     pub(crate) fn is_risky(&self, plan: &[Allocation]) -> bool {
         plan.iter()

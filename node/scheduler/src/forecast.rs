@@ -81,7 +81,7 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
             }
             continue;
         }
-        let mut demand = request::of(state, lease);
+        let mut demand = request::of(state, lease).backing_off(state, lease, now);
         // There is no way to predict when a tenant's limits will allow more.
         if limits.narrow(state, lease, &mut demand).is_err() || demand.devices_max < demand.request.devices_min {
             continue;

@@ -341,14 +341,15 @@ fn list(models: &[ModelName]) -> String {
 /// Diagnoses a request that does not fit.
 pub(crate) fn diagnose(view: &ClusterView, demand: &Demand<'_>) -> Reason {
     let matches = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
-    let mut unfit = demand
+    let unfit = demand
         .unfit
         .iter()
         .filter(|(node, _)| view.nodes.get(*node).is_some_and(matches));
     let rest = diagnose_feasible_nodes(view, demand);
     let devices = nodes(view, demand).flat_map(|(_, node)| &node.devices);
     let out = count(devices.filter(|device| device.hold == Hold::Out && demand.models.contains(&device.model)));
-    match unfit.next() {
+    // A failed launch explains more than a node that could never run the lease.
+    match unfit.clone().min_by_key(|(node, _)| !demand.has_failed_on(**node)) {
         // For a lease only: callers of the planner match `NeverFits`.
         None if demand.context.is_some()
             && let Some(reason) = missing_nodes(view, demand) =>
@@ -367,7 +368,7 @@ pub(crate) fn diagnose(view: &ClusterView, demand: &Demand<'_>) -> Reason {
         None => rest,
         Some((_, first)) => Reason::Unfit {
             first: first.clone(),
-            more: unfit.count(),
+            more: unfit.count() - 1,
             rest: (!matches!(rest, Reason::NoModel { .. } | Reason::NeverFits { .. })).then(|| Box::new(rest)),
         },
     }

@@ -128,6 +128,11 @@ fn a_lease_tries_a_full_disk_once_and_then_waits_for_space() {
     assert_eq!(fail_for(&mut cluster, &mut scheduler, lease, 60), [0]);
     let reason = cluster.reason(lease).unwrap();
     assert!(reason.ends_with("is too full to start workloads"), "{reason}");
+    let state = cluster.machine.state();
+    assert_eq!(
+        holdfast_scheduler::forecast::start(state, state.applied.stamp, lease),
+        None
+    );
 
     report_disk(&mut cluster, false);
     cluster.tick(&mut scheduler);
