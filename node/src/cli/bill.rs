@@ -177,7 +177,7 @@ fn format_bill(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     let open = bill.open.as_ref().map_or(0, |open| open.unpaid_ms);
     if open > 0 || bill.lines.iter().any(|line| line.unpaid_ms > 0) {
         text.push_str(
-            "unmetered time (an outage or a daemon restart) is free, except for lines reported by its nodes\n",
+            "unmetered time (an outage or a daemon restart) is free, unless a reported-time line shows that the workload ran\n",
         );
     }
     text.push_str(&match bill.is_final {

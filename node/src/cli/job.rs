@@ -191,7 +191,8 @@ pub(super) fn volume(text: &str) -> Result<Volume, String> {
             })
         }
         _ => Err(
-            "expected a volume or a host path, and an absolute path, such as sets:/data or /mnt/sets:/data:ro"
+            "expected VOLUME:/PATH or /NODE-PATH:/PATH, such as sets:/data or /mnt/sets:/data:ro; `holdfast run` uploads \
+             the current directory without this flag"
                 .to_owned(),
         ),
     }

@@ -150,7 +150,7 @@ fn row(node: &NodeView) -> Vec<String> {
         }
     }
     if node.launch_failures > 0 {
-        notes.push(format!("{} launches failed", node.launch_failures));
+        notes.push(format!("failed launches: {}", node.launch_failures));
     }
     if let Some(offset) = node.clock_offset_ms {
         notes.push(format!("clock off by {offset} ms"));

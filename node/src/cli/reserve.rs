@@ -106,6 +106,9 @@ pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'
         }
     }
     let accepted: ReservationAccepted = client.command(Method::POST, "/v1/reservations", &request).await?.body;
+    if args.yes && !console.json {
+        console.note("`holdfast reservation list` shows its window, its price and the cost of cancelling");
+    }
     console.show(&accepted, |_, accepted| accepted.reservation.to_string())
 }
 
@@ -226,6 +229,9 @@ pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Conso
         false => (Method::DELETE, format!("/v1/reservations/{id}")),
     };
     let done: ReservationCancelled = client.command(method, &path, &json!({})).await?.body;
+    if !args.waive_fee && !console.json && found.is_some_and(|one| one.cancelled_micros > one.so_far_micros) {
+        console.note("The charge includes a cancellation fee");
+    }
     console.show(&done, |_, done| match done.charged_micros {
         Some(amount) => format!(
             "{id} ended; charged {}",

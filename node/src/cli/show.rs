@@ -10,6 +10,7 @@ use holdfast_client::wire::goodput::Goodput;
 use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView};
 use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
+use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Span;
 use holdfast_proto::volume::VolumeKind;
 use reqwest::Method;
@@ -332,7 +333,10 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
         ("duration", Span(lease.duration_ms).to_string()),
         ("starts by", lease.start_by_ms.map(when).unwrap_or_default()),
         ("expires", lease.expires_ms.map(when).unwrap_or_default()),
-        ("plan", variant_name(&lease.plan)),
+        (
+            "plan",
+            variant_name(&lease.reservation.map_or(lease.plan, |_| Plan::Reserved)),
+        ),
         ("isolation", variant_name(&lease.isolation)),
         (
             "cap",

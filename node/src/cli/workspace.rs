@@ -378,7 +378,7 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
     if let Some(why) = &view.unsaved {
         if view.state == VolumeState::Unsaved {
             console.note(&format!(
-                "To delete files, run `holdfast workspace start {} --no-gpu`",
+                "To delete files, run `holdfast workspace start {} --no-gpu`. If other files fill the disk, ask an operator",
                 target.words()
             ));
         }

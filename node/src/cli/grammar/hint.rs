@@ -25,7 +25,8 @@ pub(super) fn usage(words: &[&str], mut error: clap::Error) -> String {
              `holdfast run 1xh100 --for 1h --kind session`"
         ),
         (["run", ..] | ["lease", "create", ..], Some(flag @ ("-p" | "--publish"))) => format!(
-            "error: unexpected argument '{flag}' found\n\n  tip: pass `--port 8888`, then run `holdfast open LEASE`"
+            "error: unexpected argument '{flag}' found\n\n  tip: name the workload's port, as in `--port 8888`, then \
+             run `holdfast open LEASE`"
         ),
         (["run", ..] | ["lease", "create", ..], Some(word))
             if error.kind() == ErrorKind::UnknownArgument && !word.starts_with('-') =>
@@ -58,6 +59,19 @@ fn for_words(words: &[&str]) -> Option<String> {
         ["describe" | "get" | "inspect", ..] => (1, SHOW),
         ["stop" | "kill", ..] => (1, STOP),
         ["terminate" | "destroy" | "rm", ..] => (1, DELETE),
+        ["start" | "restart", ..] => (
+            1,
+            "start a stopped workspace with `holdfast workspace start NAME`, or a job with `holdfast run`",
+        ),
+        ["billing", ..] => (
+            1,
+            "see `holdfast balance`, `holdfast invoice show` or `holdfast lease bill LEASE`",
+        ),
+        ["workspace" | "workspaces", "snapshot", ..] => (
+            2,
+            "snapshots are automatic: `holdfast workspace snapshots NAME` lists them, and \
+             `holdfast workspace fork NAME COPY` keeps the current files",
+        ),
         ["pull", ..] => (1, "nodes pull the image that `holdfast run --image IMAGE` names"),
         ["history", ..] => (
             1,
@@ -84,28 +98,31 @@ fn for_words(words: &[&str]) -> Option<String> {
         ["service" | "services", "restart", ..] => (2, "use `holdfast service update NAME --restart`"),
         ["lease", "describe" | "get" | "inspect", ..] => (2, SHOW),
         ["lease", "stop" | "kill", ..] => (2, STOP),
-        ["credit", "list" | "ls" | "show", ..] => (
-            2,
-            "`holdfast invoice show --tenant TENANT` lists a month's payments, and `holdfast balance` credit limits",
-        ),
-        ["credit", "create", ..] => (2, "record a payment with `holdfast credit add`"),
-        ["credit", "delete" | "rm" | "remove", ..] => (
-            2,
-            "reverse a payment with `holdfast credit withdraw`, or a charge with `holdfast credit refund`",
-        ),
-        ["payment", "show", ..] => (
-            2,
-            "`holdfast payment list --limit all` shows every online payment with its refunds and disputes",
-        ),
-        ["price", "delete" | "rm" | "remove", ..] => (
-            2,
-            "run `holdfast tariff apply FILE` on a file with the line `gpus.MODEL = \"none\"`",
-        ),
+        ["credit" | "payment" | "price", ..] => (2, for_billing(words)?),
         [command, ..] => (1, for_slurm(command)?),
         [] => return None,
     };
     let command = words[..count].join(" ");
     Some(format!("error: unrecognized subcommand '{command}'\n\n  tip: {tip}"))
+}
+
+fn for_billing(words: &[&str]) -> Option<&'static str> {
+    Some(match words {
+        ["credit", "list" | "ls" | "show", ..] => {
+            "`holdfast invoice show --tenant TENANT` lists a month's payments, and `holdfast balance` credit limits"
+        }
+        ["credit", "create", ..] => "record a payment with `holdfast credit add`",
+        ["credit", "delete" | "rm" | "remove", ..] => {
+            "reverse a payment with `holdfast credit withdraw`, or a charge with `holdfast credit refund`"
+        }
+        ["payment", "show", ..] => {
+            "`holdfast payment list --limit all` shows every online payment with its refunds and disputes"
+        }
+        ["price", "delete" | "rm" | "remove", ..] => {
+            "run `holdfast tariff apply FILE` on a file with the line `gpus.MODEL = \"none\"`"
+        }
+        _ => return None,
+    })
 }
 
 fn for_slurm(command: &str) -> Option<&'static str> {

@@ -49,6 +49,9 @@ async fn spellings_from_other_clouds_work_or_name_the_command() {
     let (_world, user) = operator().await;
     for (line, expected) in [
         ("terminate dev", "holdfast workspace delete NAME"),
+        ("start dev", "holdfast workspace start NAME"),
+        ("billing", "holdfast invoice show"),
+        ("workspace snapshot dev", "holdfast workspace fork NAME COPY"),
         ("history", "holdfast why LEASE"),
         ("rm dev", "holdfast release LEASE"),
         ("pull ubuntu", "holdfast run --image IMAGE"),
