@@ -14,12 +14,9 @@ use holdfast_proto::placement::master_port;
 use crate::assignment::{Assignment, GpuFraction, RankSpec, RunKey};
 use crate::cgroup::spec::GroupLimits;
 use crate::notice;
+pub use crate::supervisor::record::CHECKPOINTS_DIR;
 use crate::supervisor::setup::NO_COMMAND;
 use crate::supervisor::spec::{DeadlinePolicy, Spec};
-
-/// The checkpoint directory inside a run's directory. Each attempt has its own, so a stale attempt's late writes are
-/// never visible.
-pub const CHECKPOINTS_DIR: &str = "checkpoints";
 
 /// How long torchrun lets its workers live after SIGTERM by default, which would cut a longer grace period short.
 const TORCHRUN_SHUTDOWN_S: u64 = 30;

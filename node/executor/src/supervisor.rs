@@ -26,6 +26,7 @@ pub(crate) mod checkpoint_path;
 pub(crate) mod clock;
 pub(crate) mod container;
 pub mod control;
+mod error;
 mod guard;
 mod identity;
 pub mod lifecycle;
@@ -49,6 +50,7 @@ mod streams;
 mod termination;
 
 use self::control::{ControlServer, RunResponse, Status};
+use self::error::{SuperviseError, os, system};
 use self::guard::{FromGuard, Guard, NEVER, ToGuard};
 use self::identity::{identity, nonce};
 use self::lifecycle::{Action, EndCause, Lifecycle, Phase};
@@ -79,21 +81,6 @@ const SIGNALS: [Signal; 5] = [
     Signal::SIGHUP,
     STOP_SIGNAL,
 ];
-
-/// Why a supervisor failed to start. The message goes to the run's `supervisor.log`.
-#[derive(Debug, thiserror::Error)]
-enum SuperviseError {
-    #[error("could not read the spec")]
-    ReadSpec(#[source] io::Error),
-    #[error("the run directory has no spec")]
-    NoSpec,
-    #[error("invalid spec")]
-    Spec(#[source] spec::SpecError),
-    #[error("another supervisor has already claimed the run directory")]
-    Claimed(#[source] io::Error),
-    #[error("could not {0}")]
-    System(&'static str, #[source] io::Error),
-}
 
 /// Entry point of `holdfast supervise DIRECTORY`. It forks: the parent returns once the program has started or its
 /// failure is recorded, and the detached supervisor returns when the run has ended.
@@ -139,14 +126,6 @@ fn start(dir: &Path) -> Result<ExitCode, SuperviseError> {
             Ok(ExitCode::SUCCESS)
         }
     }
-}
-
-fn system(step: &'static str) -> impl FnOnce(io::Error) -> SuperviseError {
-    move |error| SuperviseError::System(step, error)
-}
-
-fn os(step: &'static str) -> impl FnOnce(nix::Error) -> SuperviseError {
-    move |error| SuperviseError::System(step, error.into())
 }
 
 struct Supervisor {

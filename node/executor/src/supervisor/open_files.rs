@@ -6,15 +6,15 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
-use super::record;
-use crate::launch_config::CHECKPOINTS_DIR;
+use super::clock;
+use super::record::{self, CHECKPOINTS_DIR};
 
 const FILE: &str = "open-files.json";
 /// A workload with very many descriptors must not delay its supervisor for longer. It gets no record.
-const SCAN_TIME_MAX: Duration = Duration::from_millis(250);
+const SCAN_MS_MAX: u64 = 250;
 /// A file that was written later may have been opened during the scan, or belong to a save that was still in progress.
 const IDLE_MIN: Duration = Duration::from_secs(1);
 
@@ -48,14 +48,14 @@ pub(super) fn save(run: &Path, pids: impl IntoIterator<Item = i32>) -> io::Resul
     if fs::read_dir(run.join(CHECKPOINTS_DIR))?.next().is_none() {
         return Ok(());
     }
-    let (deadline, mut names) = (Instant::now() + SCAN_TIME_MAX, BTreeSet::new());
+    let (deadline_ms, mut names) = (clock::boot_ms() + SCAN_MS_MAX, BTreeSet::new());
     for pid in pids {
         for descriptor in unless_gone(fs::read_dir(format!("/proc/{pid}/fd")))?
             .into_iter()
             .flatten()
         {
             names.extend(unless_gone(descriptor.and_then(|link| written_name(&link)))?.flatten());
-            if Instant::now() > deadline {
+            if clock::boot_ms() > deadline_ms {
                 return Err(io::ErrorKind::TimedOut.into());
             }
         }

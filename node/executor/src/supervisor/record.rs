@@ -27,6 +27,9 @@ pub(crate) const REQUEST_FILE: &str = "order.json";
 pub const CLAIM_FILE: &str = "claimed";
 /// The default working directory of a workload.
 pub const WORK_DIR: &str = "work";
+/// The checkpoint directory inside a run's directory. Each attempt has its own, so a stale attempt's late writes are
+/// never visible.
+pub const CHECKPOINTS_DIR: &str = "checkpoints";
 
 /// The namespace that contains a workload's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
