@@ -48,8 +48,11 @@ struct Run {
     billed_ms: u64,
     /// Billed time as of the last charge based on node reports.
     reported_ms: u64,
-    /// Time between a restart's end and its report. A reservation pays for it, so it is on no charge line.
+    /// Time that its reservation settles, whatever the charge lines say: from a restart's end to its report, and from a
+    /// node's failure to its detection.
     reserved_ms: u64,
+    /// Log time at which the last metered charge line ends.
+    metered_ms: u64,
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
     /// The attempt is a gang's, and was accepted during an announced restart of one of its nodes.
@@ -160,6 +163,8 @@ impl Money {
             run.is_unpriced = line.micros_per_hour == 0;
             if line.meter.as_str() != DEVICE_TIME {
                 run.reported_ms = run.billed_ms;
+            } else {
+                run.metered_ms = line.until.0;
             }
         }
         if self
@@ -204,6 +209,9 @@ impl Money {
             }
             Event::NodeRegistered { node, .. } => self.await_reports(*node),
             event if let Some(node) = event.reconnected() => self.await_reports(node),
+            Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
+                self.take_back(node, last_contact.0.max(record.at.0.saturating_sub(DETECTION_DELAY_MS)));
+            }
             Event::LeaseThawed { lease, .. } => self.paused.retain(|key, _| key.lease != *lease),
             Event::FieldsSet(set) if let Some(report) = &set.fields.rank_report => {
                 for (_, unreported) in self.paused.iter_mut().filter(|(key, _)| Some(key.lease) == set.lease()) {
@@ -211,6 +219,18 @@ impl Money {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// A reservation returns the time since a node's failure even if it is on a charge line, and a report bills it again.
+    fn take_back(&mut self, node: NodeId, failed_ms: u64) {
+        for (key, run) in &mut self.runs {
+            if self.reserved.contains(&key.lease) && run.ranks.contains_key(&node) {
+                let returned_ms = run.metered_ms.saturating_sub(failed_ms).min(run.billed_ms);
+                run.metered_ms -= returned_ms;
+                run.billed_ms -= returned_ms;
+                run.reserved_ms += returned_ms;
+            }
         }
     }
 
