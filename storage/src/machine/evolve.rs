@@ -155,6 +155,13 @@ impl State {
 
     pub(super) fn set_fields(&mut self, set: &FieldsSet) {
         owner::fold(self, set);
+        if let Some((node, host)) = set.node().zip(set.fields.host.as_ref())
+            && !host.disk_full
+            && self.is_disk_full(node)
+        {
+            // Otherwise a tenant that fills the disk for a moment would leave the node marked as failing.
+            self.change_node(node, |node| node.launch_failures = 0);
+        }
         let checkpoints = set.fields.checkpoints.as_ref();
         let removed = set.fields.secret.as_ref().is_some_and(|secret| secret.data.is_empty())
             || set.fields.removed == Some(true)

@@ -134,7 +134,10 @@ fn a_lease_tries_a_full_disk_once_and_then_waits_for_space() {
         None
     );
 
+    let failures = |cluster: &Cluster| cluster.machine.state().nodes.get(&NodeId(1)).unwrap().launch_failures;
+    assert_eq!(failures(&cluster), 1);
     report_disk(&mut cluster, false);
+    assert_eq!(failures(&cluster), 0);
     cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
