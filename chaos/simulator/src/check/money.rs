@@ -48,10 +48,11 @@ struct Run {
     billed_ms: u64,
     /// Billed time as of the last charge based on node reports.
     reported_ms: u64,
-    /// Time that its reservation settles, whatever the charge lines say: from a restart's end to its report, and from a
-    /// node's failure to its detection.
+    /// Time between a restart's end and its report. A reservation pays for it, so it is on no charge line.
     reserved_ms: u64,
-    /// Log time at which the last metered charge line ends.
+    /// Time on its charge lines that its reservation returned when a node's failure was detected.
+    returned_ms: u64,
+    /// Log time up to which a charge line or a month's end has fixed the metered time.
     metered_ms: u64,
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
@@ -212,6 +213,13 @@ impl Money {
             Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
                 self.take_back(node, last_contact.0.max(record.at.0.saturating_sub(DETECTION_DELAY_MS)));
             }
+            Event::LedgerPosted(entry) if entry.kind == Kind::Gpu => {
+                let latest = self
+                    .runs
+                    .iter_mut()
+                    .rfind(|(key, _)| Some(key.lease) == entry.item.lease());
+                latest.into_iter().for_each(|(_, run)| run.metered_ms = entry.until.0);
+            }
             Event::LeaseThawed { lease, .. } => self.paused.retain(|key, _| key.lease != *lease),
             Event::FieldsSet(set) if let Some(report) = &set.fields.rank_report => {
                 for (_, unreported) in self.paused.iter_mut().filter(|(key, _)| Some(key.lease) == set.lease()) {
@@ -226,10 +234,7 @@ impl Money {
     fn take_back(&mut self, node: NodeId, failed_ms: u64) {
         for (key, run) in &mut self.runs {
             if self.reserved.contains(&key.lease) && run.ranks.contains_key(&node) {
-                let returned_ms = run.metered_ms.saturating_sub(failed_ms).min(run.billed_ms);
-                run.metered_ms -= returned_ms;
-                run.billed_ms -= returned_ms;
-                run.reserved_ms += returned_ms;
+                run.returned_ms += std::mem::take(&mut run.metered_ms).saturating_sub(failed_ms);
             }
         }
     }
@@ -376,6 +381,7 @@ impl Money {
             .map(|rank| rank.started_ms - first_ms + rank.ran_ms)
             .max()
             .unwrap_or(0)
+            + run.returned_ms
             + slack_ms;
         if run.reported_ms > most_ms + DETECTION_DELAY_MS * run.freezes
             || run.billed_ms > most_ms + DETECTION_DELAY_MS * (run.freezes + 2)
