@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 
 import pytest
@@ -17,6 +18,10 @@ COMMIT = f"{os.environ['HOLDFAST']} checkpoint commit"
 # Each rank counts its stops in a file of its own, and rank 1 is the slower.
 SAVES_ON_STOP = f"""{CD} save() {{ sleep $HOLDFAST_RANK; echo $HOLDFAST_EPOCH >rank$HOLDFAST_RANK; exit 0; }}
 trap save TERM; echo "epoch $HOLDFAST_EPOCH rank $HOLDFAST_RANK found" $(cat rank* 2>/dev/null).; {IDLE}"""
+
+# Overwrites one byte of `state` through a mapping whose descriptors are closed, and never finishes.
+STALLS_IN_A_MAPPING = """import mmap, os, time
+state = mmap.mmap(os.open("state", os.O_RDWR), 0); os.closerange(3, 64); state[0] = 110; time.sleep(600)"""
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +104,7 @@ def test_the_last_checkpoint_survives_expiry_cap_and_preemption(cluster):
 
 def test_a_job_that_expires_without_its_daemon_keeps_only_a_finished_save():
     with Cluster() as cluster:
-        node = cluster.add("--simulate", "2xh100")
+        node = cluster.add("--simulate", "4xh100")
         down = cluster.root / "down"
 
         def submit(save):
@@ -108,12 +113,13 @@ def test_a_job_that_expires_without_its_daemon_keeps_only_a_finished_save():
             return cluster.ok("lease", "1xh100", *flags, "--", "sh", "-c", script).strip()
 
         finished, interrupted = submit("echo new >state"), submit("exec 3>state; echo half >&3")
-        wait(lambda: cluster.checkpoints(finished) and cluster.checkpoints(interrupted), "the first checkpoints")
+        mapped = submit(f"{sys.executable} -c '{STALLS_IN_A_MAPPING}'")
+        wait(lambda: all(map(cluster.checkpoints, [finished, interrupted, mapped])), "the first checkpoints")
         node.stop()
         down.touch()
         wait(lambda: not node.workload_pids(), "the expiry")
         node.start()
-        for lease, state in [(finished, "new"), (interrupted, "old")]:
+        for lease, state in [(finished, "new"), (interrupted, "old"), (mapped, "old")]:
             cluster.reaches(lease, "ended")
             assert download(cluster, lease) == {"state": state}
         assert "may have been cut short" in warning(cluster, interrupted)

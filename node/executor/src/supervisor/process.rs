@@ -4,19 +4,20 @@
 //! spawning thread, tracks the whole process.
 
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::BorrowedFd;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
+use nix::sys::signal::{SigHandler, SigSet, Signal, kill, signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork, getgid, getppid, getuid, pipe2, setsid};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
+use super::clock;
 use super::record::{Namespace, WORK_DIR};
 use super::setup::{WORKSPACE_PATH, WORKSPACE_VARIABLE};
 use super::spec::{NamespaceChoice, Spec};
@@ -95,6 +96,32 @@ pub(crate) fn try_in_child(step: impl FnOnce() -> io::Result<()>) -> io::Result<
         WaitStatus::Exited(_, errno) => Err(io::Error::from_raw_os_error(errno)),
         _ => Err(io::Error::other("the trial process was killed")),
     }
+}
+
+/// Runs a step that may block in a fork, and returns the bytes that it wrote. The fork is killed at the timeout, and the
+/// caller must reap it in either case.
+pub(super) fn output_of_child(timeout_ms: u16, step: impl FnOnce(&File) -> io::Result<()>) -> io::Result<Vec<u8>> {
+    let deadline_ms = clock::boot_ms() + u64::from(timeout_ms);
+    let (mut reader, writer) = pipe(OFlag::empty())?;
+    let ForkSide::Parent(child) = fork_self()? else {
+        drop(reader);
+        std::process::exit(i32::from(step(&writer).is_err()));
+    };
+    drop(writer);
+    let mut output = Vec::new();
+    let result = rustix::io::ioctl_fionbio(&reader, true).map_err(io::Error::from);
+    let result = result.and_then(|()| {
+        loop {
+            let left_ms = u16::try_from(deadline_ms.saturating_sub(clock::boot_ms())).unwrap_or(timeout_ms);
+            wait_readable(&[reader.as_fd()], left_ms.into());
+            match reader.read_to_end(&mut output) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && left_ms > 0 => {}
+                result => break result,
+            }
+        }
+    });
+    let _ = kill(child, Signal::SIGKILL);
+    result.map(|_| output)
 }
 
 /// The workload's working directory.
