@@ -10,6 +10,8 @@ use holdfast_client::history::describe_condition;
 use holdfast_client::wire::reservation::{
     ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
 };
+use holdfast_proto::billing::account::Cause;
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::COMMITMENT_MONTHS_MAX;
 use holdfast_proto::command::Command;
@@ -21,6 +23,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{Reservation, ReserveDevices, ReserveDevicesWith, Window};
+use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_scheduler::calendar::{Alternatives, book};
@@ -61,6 +64,8 @@ pub async fn create(
         true => Vec::new(),
         false => plan_allocations(&reading, &order, window)?,
     };
+    let rate = reading.state.reservation_rate(&tenant, &allocations, order.months);
+    let rate = rate.ok().filter(|_| !allocations.is_empty());
     let reserve = ReserveDevices {
         tenant,
         label: order.label.clone(),
@@ -75,12 +80,29 @@ pub async fn create(
     };
     let mut fields = Fields::default();
     fields.months = order.months;
-    let done = issue(&api, &caller, request, command.with_fields(fields)).await?;
+    let result = issue(&api, &caller, request, command.with_fields(fields)).await;
+    let done = result.map_err(|failure| with_cost(failure, &reading.state, rate, window))?;
     let accepted = ReservationAccepted {
         reservation: ReservationId(done.index),
         index: done.index,
     };
     Ok(done.respond(StatusCode::CREATED, &accepted))
+}
+
+/// Adds a reservation's cost to a rejection for insufficient funds or budget.
+fn with_cost(failure: Failure, state: &Machine, micros_per_hour: Option<u64>, window: Window) -> Failure {
+    let total = micros_per_hour.and_then(|rate| amount_micros(window.length(), rate));
+    match (&failure.problem().rejection, total) {
+        (Some(Rejection::AccountBlocked { cause, .. }), Some(total))
+            if matches!(cause, Cause::Funds | Cause::Budget) =>
+        {
+            let total = display::amount(total, state.currency(state.cluster.tariff));
+            failure.append_detail(&format!(
+                "; the reservation costs {total} in total, before any added tax"
+            ))
+        }
+        _ => failure,
+    }
 }
 
 /// Previews a reservation's GPUs and cost without creating it.

@@ -17,11 +17,13 @@ pub(super) async fn billing_operator() -> (Arc<World>, CliUser) {
 async fn account_commands_report_their_effect_or_change_nothing() {
     let (_world, user) = billing_operator().await;
     let lease = "lease 1xh100 --for 1h --yes --detach --tenant blue -- true";
+    let reserve = "reservation create 2xh100 --for 4h --yes --tenant blue";
     #[rustfmt::skip]
     let script = [
         ("credit limit blue prepaid", code::DONE, "cannot run until a payment"),
         (lease, code::ACCOUNT_BLOCKED, "funds are insufficient"),
         (lease, code::ACCOUNT_BLOCKED, "(balance 0.00"),
+        (reserve, code::ACCOUNT_BLOCKED, "the reservation costs 20.00 USD in total"),
         ("credit add blue 100 --reference a", code::DONE, "balance 100.00"),
         ("credit add --tenant blue 0.5 --reference b --note hello", code::DONE, "balance 100.50"),
         ("credit add blue 100 --reference a", code::REJECTED, "nothing was changed"),
