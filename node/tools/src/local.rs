@@ -154,7 +154,7 @@ impl LocalCluster {
         Self::start_in(program, specs, None).await
     }
 
-    /// Like [`LocalCluster::start`], with each node in its own network namespace of `lab`.
+    /// Like [`LocalCluster::start`], with each node in its own namespace of `lab`, a network for fault injection.
     ///
     /// # Errors
     /// As for [`LocalCluster::start`].
@@ -340,7 +340,7 @@ impl LocalCluster {
         client_at(&self.credentials(), self.addresses(), OsClock, OsEntropy)
     }
 
-    /// The cluster's isolated network, if any.
+    /// The cluster's isolated network for fault injection, if any.
     #[must_use]
     pub fn lab(&self) -> Option<&Lab> {
         self.lab.as_ref()
@@ -457,17 +457,19 @@ impl LocalCluster {
         let data = self.nodes[index].data.to_string_lossy().into_owned();
         let of_node = |pid: &i32| {
             let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let words: Vec<_> = line.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
-            words.iter().any(|word| word == "supervise") && words.iter().any(|word| word.starts_with(&data))
+            let arguments: Vec<_> = line.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
+            arguments.iter().any(|argument| argument == "supervise")
+                && arguments.iter().any(|argument| argument.starts_with(&data))
         };
-        let own = i32::try_from(std::process::id()).unwrap_or_default();
-        procfs::descendants(own)
+        let own_pid = i32::try_from(std::process::id()).unwrap_or_default();
+        procfs::descendants(own_pid)
             .unwrap_or_default()
             .into_keys()
             .filter(of_node)
             .collect()
     }
 
+    /// Spawns a daemon and returns it with its readiness message, the first JSON line on its stdout.
     async fn launch(
         &self,
         index: usize,
@@ -499,10 +501,10 @@ impl LocalCluster {
         let mut child = command.spawn().map_err(os("start a node"))?;
         let failed = || {
             let text = fs::read_to_string(&log_path).unwrap_or_default();
-            let from = text.char_indices().rev().nth(2000).map_or(0, |(at, _)| at);
+            let tail_start = text.char_indices().rev().nth(2000).map_or(0, |(at, _)| at);
             LocalError::NotReady {
                 label: label.to_owned(),
-                text: text[from..].to_owned(),
+                text: text[tail_start..].to_owned(),
             }
         };
         let mut lines = BufReader::new(child.stdout.take().ok_or_else(failed)?).lines();

@@ -258,6 +258,7 @@ fn report(node: NodeId, incarnation: Incarnation, assignment: &Assignment<'_>) -
         exit,
     };
     match assignment.want {
+        // `follows` is the previous attempt.
         DesiredAction::Prepare { follows } if assignment.member.prepared != Some(incarnation) => {
             Some(Command::ReportPrepared {
                 lease,
@@ -275,8 +276,8 @@ fn report(node: NodeId, incarnation: Incarnation, assignment: &Assignment<'_>) -
         }),
         DesiredAction::Run => {
             let program = assignment.lease.requested.workload.command.first();
-            let short = program.is_some_and(|program| program == ENDS_AT_ONCE);
-            short.then(|| ended(Exit::Code(0)))
+            let exits_immediately = program.is_some_and(|program| program == ENDS_AT_ONCE);
+            exits_immediately.then(|| ended(Exit::Code(0)))
         }
         DesiredAction::Stop { .. } => Some(ended(match assignment.member.run {
             Run::Started(_) => Exit::Stopped,

@@ -72,19 +72,19 @@ pub fn run(
 ) -> Outcome {
     let mut placer = policy.make(inventory, trace, mix, seed);
     let order = arriving(inventory, trace, order);
-    let began_us = OsClock.boot_us();
-    let grant = |(done, at): (usize, &u32)| {
+    let start_us = OsClock.boot_us();
+    let grant = |(done, row): (usize, &u32)| {
         if done.is_multiple_of(PROGRESS_INTERVAL) {
             progress(done, order.len());
         }
-        let request = &trace.requests[*at as usize];
+        let request = &trace.requests[*row as usize];
         placer.come(request);
         placer.place(request, &|_| true)
     };
     let grants: Vec<Option<Grant>> = order.iter().enumerate().map(grant).collect();
-    let took_us = OsClock.boot_us().saturating_sub(began_us).max(1);
+    let elapsed_us = OsClock.boot_us().saturating_sub(start_us).max(1);
     progress(order.len(), order.len());
-    measure(inventory, trace, order, &grants, took_us)
+    measure(inventory, trace, order, &grants, elapsed_us)
 }
 
 /// The demand, in milli-GPUs, at which a replay ends.
@@ -95,24 +95,24 @@ fn demand_limit(inventory: &Inventory) -> u64 {
 /// Truncates `order` after the request that reaches the demand limit.
 fn arriving<'a>(inventory: &Inventory, trace: &Trace, order: &'a [u32]) -> &'a [u32] {
     let mut arrived = 0_u64;
-    let until = order.iter().take_while(|at| {
+    let until = order.iter().take_while(|row| {
         let below_limit = arrived < demand_limit(inventory);
-        arrived = arrived.saturating_add(trace.requests[**at as usize].total_milli());
+        arrived = arrived.saturating_add(trace.requests[**row as usize].total_milli());
         below_limit
     });
     &order[..until.count()]
 }
 
-fn measure(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Option<Grant>], took_us: u64) -> Outcome {
-    let all = inventory.milli().max(1);
-    let hundredths = |milli: u64| u32::try_from(milli.saturating_mul(10_000) / all).unwrap_or(u32::MAX);
+fn measure(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Option<Grant>], elapsed_us: u64) -> Outcome {
+    let capacity = inventory.milli().max(1);
+    let hundredths = |milli: u64| u32::try_from(milli.saturating_mul(10_000) / capacity).unwrap_or(u32::MAX);
     let (mut arrived, mut allocated, mut at_100, mut at_130) = (0_u64, 0_u64, 0_u64, 0_u64);
     let mut curve = Vec::with_capacity(order.len());
-    for (at, grant) in order.iter().zip(grants) {
-        let milli = trace.requests[*at as usize].total_milli();
+    for (row, grant) in order.iter().zip(grants) {
+        let milli = trace.requests[*row as usize].total_milli();
         arrived = arrived.saturating_add(milli);
         allocated += if grant.is_some() { milli } else { 0 };
-        if arrived <= all {
+        if arrived <= capacity {
             at_100 = allocated;
         }
         if arrived <= demand_limit(inventory) {
@@ -120,14 +120,14 @@ fn measure(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Option
         }
         curve.push((hundredths(arrived), hundredths(allocated)));
     }
-    let percent = |milli: u64| (milli as f64 * 1_000_000.0 / all as f64).round() / 10_000.0;
+    let percent = |milli: u64| (milli as f64 * 1_000_000.0 / capacity as f64).round() / 10_000.0;
     let violations = check::check(inventory, trace, order, grants);
     Outcome {
         allocated_at_100: percent(at_100),
         allocated_at_130: percent(at_130),
         unplaced: grants.iter().filter(|grant| grant.is_none()).count() as u64,
         violations: violations.len() as u64,
-        decisions_per_s: (order.len() as f64 * 1_000_000.0 / took_us as f64).round(),
+        decisions_per_s: (order.len() as f64 * 1_000_000.0 / elapsed_us as f64).round(),
         decisions: order.len() as u64,
         found: violations.into_iter().take(10).collect(),
         curve,

@@ -76,14 +76,23 @@ pub struct Row<'a> {
 /// # Errors
 /// When it cannot be read, or is too large.
 pub fn read(path: &Path) -> Result<String, TableError> {
-    let at = || path.to_owned();
+    let owned_path = || path.to_owned();
     let bytes = std::fs::metadata(path)
-        .map_err(|cause| TableError::Read { path: at(), cause })?
+        .map_err(|cause| TableError::Read {
+            path: owned_path(),
+            cause,
+        })?
         .len();
     if bytes > FILE_BYTES_MAX {
-        return Err(TableError::TooLarge { path: at(), bytes });
+        return Err(TableError::TooLarge {
+            path: owned_path(),
+            bytes,
+        });
     }
-    let bytes = std::fs::read(path).map_err(|cause| TableError::Read { path: at(), cause })?;
+    let bytes = std::fs::read(path).map_err(|cause| TableError::Read {
+        path: owned_path(),
+        cause,
+    })?;
     Ok(text::with_lf(text::decode(&bytes).trim_start_matches('\u{feff}')))
 }
 
@@ -99,15 +108,15 @@ pub(crate) fn records<'a>(text: &'a str, expected: &[&str]) -> (impl Iterator<It
             >= 2
     };
     let mut lines = text.split_inclusive('\n').take(TITLE_LINES_MAX + 1);
-    let title: usize = lines
+    let header_offset: usize = lines
         .position(is_header)
         .map_or(0, |at| text.split_inclusive('\n').take(at).map(str::len).sum());
-    let header = text[title..].trim_start().lines().next().unwrap_or_default();
-    let uses = |delimiter: &u8| header.matches(char::from(*delimiter)).count();
-    let delimiter = DELIMITERS.into_iter().max_by_key(uses).unwrap_or(b',');
+    let header = text[header_offset..].trim_start().lines().next().unwrap_or_default();
+    let occurrences = |delimiter: &u8| header.matches(char::from(*delimiter)).count();
+    let delimiter = DELIMITERS.into_iter().max_by_key(occurrences).unwrap_or(b',');
     // Skip the title after parsing, so that offsets remain relative to the file.
-    let titles = text[..title].trim_end().len();
-    let records = sheet::records(text, delimiter).skip_while(move |record| record.offset < titles);
+    let preamble_end = text[..header_offset].trim_end().len();
+    let records = sheet::records(text, delimiter).skip_while(move |record| record.offset < preamble_end);
     let trimmed = records.map(|mut record| {
         record.fields.trim();
         record
@@ -166,19 +175,23 @@ impl Table {
         };
         for record in records {
             let (offset, raw, record) = (record.offset, record.raw.trim(), record.fields);
-            let (has, needs) = (record.len(), table.columns.len());
+            let (field_count, column_count) = (record.len(), table.columns.len());
             if raw.contains('\n') && raw.matches('"').count() % 2 == 1 {
-                return Err(table.field_error(offset, has - 1, "unclosed quote"));
+                return Err(table.field_error(offset, field_count - 1, "unclosed quote"));
             } else if record.iter().all(str::is_empty) {
                 continue;
-            } else if needs == 0 {
+            } else if column_count == 0 {
                 table.columns = record.iter().map(str::to_owned).collect();
                 table.header = offset;
-            } else if has >= needs && record.iter().skip(needs).all(str::is_empty) {
-                table.fields.extend(record.iter().take(needs));
+            } else if field_count >= column_count && record.iter().skip(column_count).all(str::is_empty) {
+                table.fields.extend(record.iter().take(column_count));
                 table.offsets.push(offset);
             } else {
-                return Err(table.field_error(offset, needs, format!("{has} fields, the header has {needs}")));
+                return Err(table.field_error(
+                    offset,
+                    column_count,
+                    format!("{field_count} fields, the header has {column_count}"),
+                ));
             }
         }
         match (table.columns.len(), table.offsets.len()) {

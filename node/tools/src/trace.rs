@@ -84,8 +84,8 @@ impl Inventory {
             last = Some(row);
         }
         inventory.nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let twice = inventory.nodes.windows(2).find(|pair| pair[0].name == pair[1].name);
-        if let (Some(pair), Some(last)) = (twice, last) {
+        let duplicate = inventory.nodes.windows(2).find(|pair| pair[0].name == pair[1].name);
+        if let (Some(pair), Some(last)) = (duplicate, last) {
             let what = format!("duplicate node {}", quote_field(&pair[0].name));
             return Err(last.error(table.column("sn")?, what));
         }
@@ -130,8 +130,8 @@ impl Inventory {
         let resolved = || {
             let names: Vec<_> = self.models.iter().map(|known| gpus::model(known).ok()).collect();
             let present: Vec<_> = names.iter().flatten().cloned().collect();
-            let meant = catalog::resolve(&gpus::model(name).ok()?, &present);
-            names.iter().position(|known| known.as_ref() == Some(&meant))
+            let canonical = catalog::resolve(&gpus::model(name).ok()?, &present);
+            names.iter().position(|known| known.as_ref() == Some(&canonical))
         };
         self.find(name)
             .or_else(resolved)
@@ -214,8 +214,8 @@ impl Trace {
 
 fn request(table: &Table, row: &Row<'_>, inventory: &mut Inventory) -> Result<Request, TableError> {
     let devices = row.number(table.column("num_gpu")?, 0..=NODE_DEVICES_MAX)?;
-    let least = u64::from(devices > 0);
-    let milli = row.number(table.column("gpu_milli")?, least..=u64::from(WHOLE))?;
+    let milli_min = u64::from(devices > 0);
+    let milli = row.number(table.column("gpu_milli")?, milli_min..=u64::from(WHOLE))?;
     let mut models = Models::ANY;
     if let Some(column) = table
         .find("gpu_spec")
@@ -244,12 +244,12 @@ fn request(table: &Table, row: &Row<'_>, inventory: &mut Inventory) -> Result<Re
 }
 
 /// Returns a request's duration, or 0 if a timestamp is missing, as for a pod that was still running.
-fn duration_s(row: &Row<'_>, (began, ended): (usize, usize)) -> Result<u64, TableError> {
-    if row.text(began).is_empty() || row.text(ended).is_empty() {
+fn duration_s(row: &Row<'_>, (start, end): (usize, usize)) -> Result<u64, TableError> {
+    if row.text(start).is_empty() || row.text(end).is_empty() {
         return Ok(0);
     }
-    let began = row.number(began, 0..=u64::MAX)?;
-    Ok(row.number(ended, began..=u64::MAX)? - began)
+    let start = row.number(start, 0..=u64::MAX)?;
+    Ok(row.number(end, start..=u64::MAX)? - start)
 }
 
 fn parse_u32(row: &Row<'_>, column: usize) -> Result<u32, TableError> {

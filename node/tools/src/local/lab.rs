@@ -47,6 +47,7 @@ pub enum Cut {
 /// A bridge that connects one network namespace per node.
 #[derive(Debug)]
 pub struct Lab {
+    /// The prefix of all link and namespace names.
     tag: String,
     subnet: u8,
     nodes: usize,
@@ -150,7 +151,7 @@ impl Lab {
         ];
         let chains = directions
             .into_iter()
-            .filter(|(way, ..)| cut == Cut::Both || cut == *way)
+            .filter(|(direction, ..)| cut == Cut::Both || cut == *direction)
             .map(|(_, hook, link, peer)| {
                 format!(
                     " chain {hook}_drops {{\n  type filter hook {hook} priority 0; policy accept;\n  {link} \"eth0\" {}drop\n }}\n",

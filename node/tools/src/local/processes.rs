@@ -63,7 +63,8 @@ fn kill_groups(root: &str) {
         .for_each(Group::kill);
 }
 
-/// Read from the data directories, because a node creates cgroups before it reports that it is ready.
+/// Returns the nodes' root cgroups. Node IDs are read from the data directories, because a node creates cgroups before
+/// it reports that it is ready.
 fn cgroup_roots(scratch: &Path) -> Vec<String> {
     let directories = fs::read_dir(scratch).into_iter().flatten().flatten();
     directories
@@ -81,15 +82,15 @@ fn cgroup_roots(scratch: &Path) -> Vec<String> {
 /// Kills and reaps the descendants started from `scratch`, retrying for about five seconds.
 fn kill_and_reap(scratch: &Path) {
     for _ in 0..KILL_ROUNDS {
-        let left = processes_of(scratch);
-        for pid in &left {
+        let remaining = processes_of(scratch);
+        for pid in &remaining {
             kill(*pid);
             if let Some(pid) = rustix::process::Pid::from_raw(*pid) {
                 // Fails harmlessly unless the process is our child or an adopted orphan.
                 let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);
             }
         }
-        if left.is_empty() {
+        if remaining.is_empty() {
             return;
         }
         std::thread::sleep(KILL_INTERVAL);
@@ -98,14 +99,15 @@ fn kill_and_reap(scratch: &Path) {
 
 /// Returns the live descendants whose arguments or environment contain `scratch`, and their own descendants.
 fn processes_of(scratch: &Path) -> BTreeSet<i32> {
-    let mark = scratch.as_os_str().as_encoded_bytes();
-    let names = |pid: i32, file: &str| {
-        fs::read(format!("/proc/{pid}/{file}")).is_ok_and(|bytes| bytes.windows(mark.len()).any(|part| part == mark))
+    let needle = scratch.as_os_str().as_encoded_bytes();
+    let mentions_scratch = |pid: i32, file: &str| {
+        fs::read(format!("/proc/{pid}/{file}"))
+            .is_ok_and(|bytes| bytes.windows(needle.len()).any(|part| part == needle))
     };
-    let own = i32::try_from(std::process::id()).unwrap_or_default();
+    let own_pid = i32::try_from(std::process::id()).unwrap_or_default();
     let mut found = BTreeSet::new();
-    for pid in procfs::descendants(own).unwrap_or_default().into_keys() {
-        if names(pid, "cmdline") || names(pid, "environ") {
+    for pid in procfs::descendants(own_pid).unwrap_or_default().into_keys() {
+        if mentions_scratch(pid, "cmdline") || mentions_scratch(pid, "environ") {
             found.extend(procfs::descendants(pid).unwrap_or_default().into_keys());
             found.insert(pid);
         }

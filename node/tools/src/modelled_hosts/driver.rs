@@ -39,7 +39,7 @@ struct ModelledHostDriver {
     me: NodeId,
     state: ReadState,
     replica: Arc<NodeReplica>,
-    keeper: Weak<NodeLeaseDriver>,
+    lease_driver: Weak<NodeLeaseDriver>,
     entropy: Arc<dyn Entropy>,
 }
 
@@ -50,7 +50,7 @@ struct ModelledHostDriver {
 pub fn start(
     path: &Path,
     shared: &Shared,
-    keeper: &Arc<NodeLeaseDriver>,
+    lease_driver: &Arc<NodeLeaseDriver>,
     lease: &Handle,
 ) -> Result<(), Box<dyn Error>> {
     let mut warnings = Vec::new();
@@ -63,7 +63,7 @@ pub fn start(
         me: shared.me,
         state: shared.state.clone(),
         replica: shared.replica.clone(),
-        keeper: Arc::downgrade(keeper),
+        lease_driver: Arc::downgrade(lease_driver),
         entropy: shared.entropy.clone(),
     });
     tokio::spawn(driver.clone().report(shared.source.arranged()));
@@ -152,43 +152,46 @@ impl ModelledHostDriver {
     }
 
     async fn renew(self: Arc<Self>) {
-        let mut every = tokio::time::interval(Duration::from_millis(RENEW_PERIOD_MS));
+        let mut ticker = tokio::time::interval(Duration::from_millis(RENEW_PERIOD_MS));
         loop {
-            every.tick().await;
-            let Some(keeper) = self.keeper.upgrade() else { return };
+            ticker.tick().await;
+            let Some(lease_driver) = self.lease_driver.upgrade() else {
+                return;
+            };
             if self.is_leader() {
                 // Spawned so that slow responses do not delay the next renewal.
-                tokio::spawn(self.clone().renew_all(keeper));
+                tokio::spawn(self.clone().renew_all(lease_driver));
             }
         }
     }
 
     /// Renews all node leases concurrently through in-process calls, and rejoins hosts that were declared lost.
-    async fn renew_all(self: Arc<Self>, keeper: Arc<NodeLeaseDriver>) {
+    async fn renew_all(self: Arc<Self>, lease_driver: Arc<NodeLeaseDriver>) {
         let state = (self.state)();
         let send = |host: &ModelledHost| {
             let renew = host.renewal_request(&state, Nonce(self.entropy.random_u64()))?;
-            let response = keeper.clone().call(renew.node, encode(&Message::Question(renew)));
+            let response = lease_driver.clone().call(renew.node, encode(&Message::Question(renew)));
             Some(async move { response.await.ok().and_then(|response| decode(&response).ok()) })
         };
         let requests = self.hosts.iter().map(|host| (host, send(host)));
         let requests = requests.filter_map(|(host, request)| Some((host, request?)));
         let responses = join_all(requests.map(|(host, request)| async move { (host, request.await) })).await;
-        let returns = responses.into_iter().filter_map(|(host, response)| match response {
+        // `GivenUp` means that the leader has declared the host lost.
+        let rejoins = responses.into_iter().filter_map(|(host, response)| match response {
             Some(Message::Reply(Reply::Refused {
                 refusal: Refusal::GivenUp { generation, challenge },
                 ..
             })) => Some(by_node(host.node(), host.return_command(&state, generation, challenge))),
             _ => None,
         });
-        let returns: Vec<Envelope> = returns.collect();
-        if !returns.is_empty() {
+        let rejoins: Vec<Envelope> = rejoins.collect();
+        if !rejoins.is_empty() {
             tracing::warn!(
-                hosts = returns.len(),
+                hosts = rejoins.len(),
                 "modelled hosts missed their renewal deadline: this machine is overloaded"
             );
-            let bytes = returns.len() * REPORT_BYTES;
-            drop(self.replica.propose_many(returns, bytes, false).await);
+            let bytes = rejoins.len() * REPORT_BYTES;
+            drop(self.replica.propose_many(rejoins, bytes, false).await);
         }
     }
 }

@@ -93,14 +93,14 @@ impl ModelledPool {
 async fn wait_for_hosts(client: &Client, hosts: usize) -> Result<(), ClientError> {
     let query = "type=inventory-reported,machine-level-raised";
     let mut events = client.events(query, Some(Cursor::default()));
-    let (mut reported, mut newest) = (0, false);
-    while reported < hosts || !newest {
+    let (mut reported, mut is_latest_version) = (0, false);
+    while reported < hosts || !is_latest_version {
         let Item::Event(event) = events.next().await? else {
             continue;
         };
         match event.data {
             Event::InventoryReported { node, .. } => reported += usize::from(host_index(node, hosts).is_some()),
-            Event::MachineLevelRaised { level } => newest = level == LEVEL_MAX,
+            Event::MachineLevelRaised { level } => is_latest_version = level == LEVEL_MAX,
             _ => {}
         }
     }

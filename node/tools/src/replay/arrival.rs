@@ -28,9 +28,9 @@ pub fn orders(path: &Path, seed: Option<u64>, requests: usize) -> Result<Vec<Ord
         let mut column = 1;
         let mut numbers = Vec::new();
         for word in words.split(' ') {
-            let below = if numbers.is_empty() { u64::MAX } else { requests as u64 };
+            let limit = if numbers.is_empty() { u64::MAX } else { requests as u64 };
             match word.parse::<u64>() {
-                Ok(number) if number < below => numbers.push(number),
+                Ok(number) if number < limit => numbers.push(number),
                 Err(_) if word.is_empty() => {}
                 _ => {
                     let what = match numbers.is_empty() {
@@ -42,10 +42,10 @@ pub fn orders(path: &Path, seed: Option<u64>, requests: usize) -> Result<Vec<Ord
             }
             column += word.chars().count() + 1;
         }
-        let (of, rows) = numbers.split_first().map_or((0, &[][..]), |(seed, rows)| (*seed, rows));
-        if seed.is_none_or(|seed| seed == of) {
+        let (line_seed, rows) = numbers.split_first().map_or((0, &[][..]), |(seed, rows)| (*seed, rows));
+        if seed.is_none_or(|seed| seed == line_seed) {
             let rows = rows.iter().map(|row| u32::try_from(*row).unwrap_or(u32::MAX)).collect();
-            orders.push(Order { seed: of, rows });
+            orders.push(Order { seed: line_seed, rows });
         }
     }
     match (orders.is_empty(), seed) {
@@ -75,13 +75,13 @@ pub fn repeated(inventory: &Inventory, trace: &Trace, seed: Option<u64>) -> Orde
             rows.swap(last, rng.below(last + 1));
         }
     }
-    let once: u64 = trace.requests.iter().map(|request| request.total_milli()).sum();
-    let enough = inventory.milli().saturating_mul(14) / 10;
-    if let Some(times) = enough.checked_div(once) {
+    let demand_per_pass: u64 = trace.requests.iter().map(|request| request.total_milli()).sum();
+    let target_demand = inventory.milli().saturating_mul(14) / 10;
+    if let Some(repeats) = target_demand.checked_div(demand_per_pass) {
         // Bound memory use for a trace with very little demand.
-        let most = 50_000_000 / rows.len().max(1);
-        let times = usize::try_from(times).map_or(most, |times| times.min(most));
-        rows = rows.repeat(times + 1);
+        let repeats_max = 50_000_000 / rows.len().max(1);
+        let repeats = usize::try_from(repeats).map_or(repeats_max, |repeats| repeats.min(repeats_max));
+        rows = rows.repeat(repeats + 1);
     }
     Order {
         seed: seed.unwrap_or(0),

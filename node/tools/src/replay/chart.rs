@@ -37,22 +37,22 @@ pub fn draw(title: &str, lines: &[Line]) -> String {
     // The series coincide until the pool is nearly full, so start the axes a little below the lowest final allocation.
     let ends = lines.iter().filter_map(|line| line.points.last());
     let lowest = ends.map(|(_, allocated)| *allocated).min().unwrap_or(0);
-    let from = lowest.min(ALLOCATED_END).saturating_sub(1_500) / 1_000 * 1_000;
-    axes(&mut svg, from);
+    let axis_min = lowest.min(ALLOCATED_END).saturating_sub(1_500) / 1_000 * 1_000;
+    axes(&mut svg, axis_min);
     for (number, line) in lines.iter().enumerate() {
         let colour = COLOURS[number % COLOURS.len()];
-        let visible = &line.points[line.points.partition_point(|(load, _)| *load < from)..];
+        let visible = &line.points[line.points.partition_point(|(load, _)| *load < axis_min)..];
         let step = visible.len().div_ceil(POINTS_MAX).max(1);
         let points = visible.iter().step_by(step).chain(visible.last());
-        let points: Vec<String> = points.map(|point| at(*point, from)).collect();
+        let points: Vec<String> = points.map(|point| svg_point(*point, axis_min)).collect();
         // Writing to a string does not fail.
         let _ = writeln!(
             svg,
             "<polyline fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\" points=\"{}\"/>",
             points.join(" ")
         );
-        let below = u32::try_from(lines.len() - 1 - number).unwrap_or(0);
-        let y = (TOP + PLOT_HEIGHT - 12).saturating_sub(16 * below);
+        let labels_below = u32::try_from(lines.len() - 1 - number).unwrap_or(0);
+        let y = (TOP + PLOT_HEIGHT - 12).saturating_sub(16 * labels_below);
         let _ = writeln!(
             svg,
             "<text x=\"{}\" y=\"{y}\" text-anchor=\"end\" fill=\"{colour}\">{}</text>",
@@ -64,17 +64,17 @@ pub fn draw(title: &str, lines: &[Line]) -> String {
     svg
 }
 
-fn axes(svg: &mut String, from: u32) {
-    for percent in (from / 100..=130).step_by(10) {
-        let (x, y) = (column(percent * 100, from), TOP + PLOT_HEIGHT);
+fn axes(svg: &mut String, axis_min: u32) {
+    for percent in (axis_min / 100..=130).step_by(10) {
+        let (x, y) = (x_of(percent * 100, axis_min), TOP + PLOT_HEIGHT);
         let _ = writeln!(
             svg,
             "<path d=\"M{x} {TOP}V{y}\" stroke=\"#ddd\"/><text x=\"{x}\" y=\"{}\" text-anchor=\"middle\">{percent}</text>",
             y + 16
         );
     }
-    for percent in (from / 100..=100).step_by(if from < 6_000 { 10 } else { 5 }) {
-        let y = row(percent * 100, from);
+    for percent in (axis_min / 100..=100).step_by(if axis_min < 6_000 { 10 } else { 5 }) {
+        let y = y_of(percent * 100, axis_min);
         let _ = writeln!(
             svg,
             "<path d=\"M{LEFT} {y}H{}\" stroke=\"#ddd\"/><text x=\"{}\" y=\"{}\" text-anchor=\"end\">{percent}</text>",
@@ -95,17 +95,17 @@ fn axes(svg: &mut String, from: u32) {
     );
 }
 
-fn column(load: u32, from: u32) -> u32 {
-    LEFT + (load.clamp(from, LOAD_END) - from) * PLOT_WIDTH / (LOAD_END - from)
+fn x_of(load: u32, axis_min: u32) -> u32 {
+    LEFT + (load.clamp(axis_min, LOAD_END) - axis_min) * PLOT_WIDTH / (LOAD_END - axis_min)
 }
 
-fn row(allocated: u32, from: u32) -> u32 {
-    let height = (allocated.clamp(from, ALLOCATED_END) - from) * PLOT_HEIGHT / (ALLOCATED_END - from);
+fn y_of(allocated: u32, axis_min: u32) -> u32 {
+    let height = (allocated.clamp(axis_min, ALLOCATED_END) - axis_min) * PLOT_HEIGHT / (ALLOCATED_END - axis_min);
     TOP + PLOT_HEIGHT - height
 }
 
-fn at((load, allocated): (u32, u32), from: u32) -> String {
-    format!("{},{}", column(load, from), row(allocated, from))
+fn svg_point((load, allocated): (u32, u32), axis_min: u32) -> String {
+    format!("{},{}", x_of(load, axis_min), y_of(allocated, axis_min))
 }
 
 fn escaped(text: &str) -> String {

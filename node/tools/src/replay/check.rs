@@ -39,13 +39,13 @@ pub fn check(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Opti
 
 /// Returns each node's capacity with nothing allocated.
 pub(super) fn empty_nodes(inventory: &Inventory) -> Vec<FreeCapacity> {
-    let left = |node: &NodeLine| FreeCapacity {
+    let capacity = |node: &NodeLine| FreeCapacity {
         cpu_milli: node.cpu_milli.into(),
         memory_mib: node.memory_mib.into(),
         devices: vec![WHOLE; node.devices.into()],
         model: node.model,
     };
-    inventory.nodes.iter().map(left).collect()
+    inventory.nodes.iter().map(capacity).collect()
 }
 
 fn model_matches(node: &FreeCapacity, request: &Request) -> bool {
@@ -76,9 +76,13 @@ pub(super) fn take(nodes: &mut [FreeCapacity], request: &Request, grant: &Grant)
     if !grant.devices.windows(2).all(|pair| pair[0] < pair[1]) {
         return Err("one device granted twice to one request".to_owned());
     }
-    let left = |has: u64, takes: u32, what: &str| has.checked_sub(takes.into()).ok_or(format!("{what} overcommitted"));
-    node.cpu_milli = left(node.cpu_milli, grant.cpu_milli, "CPU")?;
-    node.memory_mib = left(node.memory_mib, grant.memory_mib, "memory")?;
+    let subtract = |available: u64, granted: u32, what: &str| {
+        available
+            .checked_sub(granted.into())
+            .ok_or(format!("{what} overcommitted"))
+    };
+    node.cpu_milli = subtract(node.cpu_milli, grant.cpu_milli, "CPU")?;
+    node.memory_mib = subtract(node.memory_mib, grant.memory_mib, "memory")?;
     for device in &grant.devices {
         let free = node.devices.get_mut(usize::from(*device)).ok_or("no such device")?;
         *free = free.checked_sub(grant.milli).ok_or("a device granted twice")?;
@@ -121,13 +125,13 @@ mod tests {
         check(&inventory, &trace, &order, grants)
     }
 
-    fn grant(node: u32, devices: &[u16], milli: u16, each: u32) -> Option<Grant> {
+    fn grant(node: u32, devices: &[u16], milli: u16, cpu_and_memory: u32) -> Option<Grant> {
         Some(Grant {
             node,
             devices: devices.to_vec(),
             milli,
-            cpu_milli: each,
-            memory_mib: each,
+            cpu_milli: cpu_and_memory,
+            memory_mib: cpu_and_memory,
         })
     }
 
@@ -148,6 +152,7 @@ mod tests {
             models: Models(bits),
             ..half.clone()
         };
+        // (requests, grants, expected violation)
         for (requests, grants, what) in [
             (vec![half.clone()], vec![None], "rejected, but node a has capacity"),
             (

@@ -50,34 +50,34 @@ pub struct ChurnReport {
 /// Simulates a trace with one policy. `load` is demand as a percentage of GPU capacity.
 #[must_use]
 pub fn run(inventory: &Inventory, trace: &Trace, placer: Box<dyn Placer>, load: u8, seed: u64) -> ChurnReport {
-    let mut pool = Churn::new(inventory, trace, placer);
+    let mut simulation = Churn::new(inventory, trace, placer);
     let (warmup_us, end_us) = (
         us(WARMUP_PERIODS * DURATION_MAX_S),
         us((WARMUP_PERIODS + MEASURED_PERIODS) * DURATION_MAX_S),
     );
-    let step_us = step_us(inventory, trace, load);
+    let interarrival_us = interarrival_us(inventory, trace, load);
     let mut rows: Vec<usize> = (0..trace.requests.len()).collect();
     let mut rng = SplitMix64::new(seed);
     let mut now_us = 0;
-    while now_us < end_us && step_us > 0 {
+    while now_us < end_us && interarrival_us > 0 {
         for last in (1..rows.len()).rev() {
             rows.swap(last, rng.below(last + 1));
         }
         for row in &rows {
-            pool.advance(now_us.min(end_us));
+            simulation.advance(now_us.min(end_us));
             if now_us >= end_us {
                 break;
             }
-            if now_us >= warmup_us && pool.window_start_us.is_none() {
-                pool.window_start_us = Some(now_us);
-                pool.used = 0;
+            if now_us >= warmup_us && simulation.window_start_us.is_none() {
+                simulation.window_start_us = Some(now_us);
+                simulation.used = 0;
             }
-            pool.arrive(*row, now_us);
-            now_us += step_us;
+            simulation.arrive(*row, now_us);
+            now_us += interarrival_us;
         }
     }
-    pool.advance(end_us);
-    pool.outcome(inventory, warmup_us, end_us)
+    simulation.advance(end_us);
+    simulation.outcome(inventory, warmup_us, end_us)
 }
 
 const fn us(seconds: u64) -> u64 {
@@ -89,13 +89,13 @@ fn duration_us(trace: &Trace, row: usize) -> u64 {
 }
 
 /// Returns the interarrival time that produces `load`, or 0 if no request needs a GPU.
-fn step_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
+fn interarrival_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
     let gpu_time =
         |(row, request): (usize, &Request)| u128::from(request.total_milli()) * u128::from(duration_us(trace, row));
-    let all: u128 = trace.requests.iter().enumerate().map(gpu_time).sum();
-    let each = all / trace.requests.len().max(1) as u128;
+    let total_gpu_time: u128 = trace.requests.iter().enumerate().map(gpu_time).sum();
+    let mean_gpu_time = total_gpu_time / trace.requests.len().max(1) as u128;
     let offered = u128::from(inventory.milli()) * u128::from(load) / 100;
-    u64::try_from(each.checked_div(offered).unwrap_or(0)).unwrap_or(u64::MAX)
+    u64::try_from(mean_gpu_time.checked_div(offered).unwrap_or(0)).unwrap_or(u64::MAX)
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -128,11 +128,13 @@ struct Churn<'a> {
     nodes: Vec<FreeCapacity>,
     /// Indexed by node.
     runs: Vec<Vec<Run>>,
+    /// A min-heap of (end time, node).
     ends: BinaryHeap<Reverse<(u64, u32)>>,
     waiting: VecDeque<QueuedRequest>,
     reservation: Option<Reservation>,
     arrivals: u64,
     now_us: u64,
+    /// In milli-GPUs.
     allocated: u64,
     /// Usage since measurement began, in milli-GPU microseconds.
     used: u128,
@@ -267,15 +269,15 @@ impl<'a> Churn<'a> {
 
     /// Reserves the node on which the head of the queue fits soonest.
     fn reserve(&mut self) {
-        let Some(first) = self.waiting.front().copied() else {
+        let Some(head) = self.waiting.front().copied() else {
             return;
         };
         let is_current =
-            |reservation: Reservation| reservation.number == first.number && reservation.from_us > self.now_us;
+            |reservation: Reservation| reservation.number == head.number && reservation.from_us > self.now_us;
         if self.reservation.is_some_and(is_current) {
             return;
         }
-        let request = &self.trace.requests[first.row];
+        let request = &self.trace.requests[head.row];
         let mut soonest: Option<(u64, u32)> = None;
         for (number, (node, runs)) in (0..).zip(self.nodes.iter().zip(&self.runs)) {
             let before = soonest.map_or(u64::MAX, |soonest| soonest.0);
@@ -284,7 +286,7 @@ impl<'a> Churn<'a> {
             }
         }
         self.reservation = soonest.map(|(from_us, node)| Reservation {
-            number: first.number,
+            number: head.number,
             node,
             from_us,
         });
@@ -292,12 +294,12 @@ impl<'a> Churn<'a> {
 
     fn outcome(self, inventory: &Inventory, warmup_us: u64, end_us: u64) -> ChurnReport {
         let window_us = end_us - self.window_start_us.unwrap_or(end_us);
-        let still = self
+        let still_queued = self
             .waiting
             .iter()
             .map(|waiting| (waiting.since_us, end_us - waiting.since_us));
-        let all = self.waited_us.iter().copied().chain(still);
-        let mut waited_us: Vec<u64> = all
+        let waits = self.waited_us.iter().copied().chain(still_queued);
+        let mut waited_us: Vec<u64> = waits
             .filter(|(since, _)| *since >= warmup_us)
             .map(|(_, waited)| waited)
             .collect();
@@ -307,18 +309,18 @@ impl<'a> Churn<'a> {
             .waiting
             .iter()
             .filter(|waiting| (warmup_us..half_us).contains(&waiting.since_us));
-        let seconds = |permille: usize| {
+        let quantile_s = |permille: usize| {
             let at = (waited_us.len() * permille).div_ceil(1000).saturating_sub(1);
             waited_us
                 .get(at)
                 .map_or(0.0, |us| (*us as f64 / 100_000.0).round() / 10.0)
         };
-        let all = inventory.milli() as f64 * window_us as f64;
+        let capacity = inventory.milli() as f64 * window_us as f64;
         ChurnReport {
-            allocated: (self.used as f64 * 10_000.0 / all.max(1.0)).round() / 100.0,
-            wait_p50_s: seconds(500),
-            wait_p99_s: seconds(990),
-            wait_max_s: seconds(1000),
+            allocated: (self.used as f64 * 10_000.0 / capacity.max(1.0)).round() / 100.0,
+            wait_p50_s: quantile_s(500),
+            wait_p99_s: quantile_s(990),
+            wait_max_s: quantile_s(1000),
             starved: starved.count() as u64,
             moved_per_1000: (self.migrations as f64 * 100_000.0 / self.arrivals.max(1) as f64).round() / 100.0,
             requests: waited_us.len() as u64,
@@ -333,16 +335,16 @@ fn milli(grant: &Grant) -> u64 {
 
 /// Returns the earliest time at which a request fits on a node as its runs finish, if that is before `before_us`.
 fn earliest_fit(node: &FreeCapacity, runs: &[Run], request: &Request, before_us: u64) -> Option<u64> {
-    let mut later = node.clone();
-    if fits(&later, request) {
+    let mut free = node.clone();
+    if fits(&free, request) {
         // It fits now but was blocked for another reason. It is retried when the next request finishes.
         return (before_us > 0).then_some(0);
     }
     let mut ends: Vec<&Run> = runs.iter().filter(|run| run.end_us < before_us).collect();
     ends.sort_unstable_by_key(|run| run.end_us);
     for run in ends {
-        release(&mut later, &run.grant);
-        if fits(&later, request) {
+        release(&mut free, &run.grant);
+        if fits(&free, request) {
             return Some(run.end_us);
         }
     }

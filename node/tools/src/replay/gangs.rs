@@ -92,10 +92,12 @@ struct Simulation<'a> {
     racks: Racks,
     placer: &'a mut dyn GangPlacer,
     free: Vec<u32>,
+    /// A min-heap of (end time, gang number, placement).
     running: BinaryHeap<Reverse<(u64, u64, Shares)>>,
     waiting: VecDeque<Gang>,
     reservation: Option<Reservation>,
     now_s: u64,
+    /// Usage since the warmup, in GPU-seconds.
     used: u64,
     stats: Stats,
 }
@@ -103,7 +105,9 @@ struct Simulation<'a> {
 #[derive(Debug, Default)]
 struct Stats {
     waited_s: Vec<u64>,
+    /// (Nodes spanned, minimum possible), summed over gangs.
     nodes: (u64, u64),
+    /// The same for racks.
     racks: (u64, u64),
     violations: u64,
 }
@@ -123,22 +127,25 @@ pub fn run(racks: Racks, placer: &mut dyn GangPlacer, load: u8, seed: u64) -> Ga
         stats: Stats::default(),
     };
     let end_s = WARMUP_S * (1 + MEASURED_PERIODS);
-    let all = u64::from(racks.nodes) * u64::from(racks.devices);
+    let total_gpus = u64::from(racks.nodes) * u64::from(racks.devices);
     let (mut rng, mut number) = (SplitMix64::new(seed), 0);
     // A gang of more than half of the pool would wait until nearly all others have ended.
-    let sizes: Vec<u32> = SIZES.into_iter().filter(|size| u64::from(*size) * 2 <= all).collect();
+    let sizes: Vec<u32> = SIZES
+        .into_iter()
+        .filter(|size| u64::from(*size) * 2 <= total_gpus)
+        .collect();
     for now_s in 0..end_s {
         simulation.advance(now_s);
         if now_s == WARMUP_S {
             (simulation.used, simulation.stats) = (0, Stats::default());
         }
-        while number < due(&sizes, all * u64::from(load), now_s) {
-            simulation.arrive(Gang::draw(&mut rng, &sizes, number, now_s));
+        while number < arrivals_due(&sizes, total_gpus * u64::from(load), now_s) {
+            simulation.arrive(Gang::random(&mut rng, &sizes, number, now_s));
             number += 1;
         }
     }
     simulation.advance(end_s);
-    simulation.outcome(all, end_s)
+    simulation.outcome(total_gpus, end_s)
 }
 
 /// The relative frequency of a gang size.
@@ -148,18 +155,18 @@ fn weight(size: u32) -> u64 {
 
 /// Returns the number of arrivals by `now_s`, at the constant rate that sustains a demand of `load` hundredths of a
 /// GPU.
-fn due(sizes: &[u32], load: u64, now_s: u64) -> u64 {
+fn arrivals_due(sizes: &[u32], load: u64, now_s: u64) -> u64 {
     let gangs: u64 = sizes.iter().copied().map(weight).sum();
     let devices: u64 = sizes.iter().map(|size| weight(*size) * u64::from(*size)).sum();
-    let each = u128::from(devices) * u128::from(DURATION_S.0 + DURATION_S.1) / 2 * 100;
+    let gpu_time = u128::from(devices) * u128::from(DURATION_S.0 + DURATION_S.1) / 2 * 100;
     let due = u128::from(load) * u128::from(now_s) * u128::from(gangs);
-    u64::try_from(due.checked_div(each).unwrap_or(0)).unwrap_or(u64::MAX)
+    u64::try_from(due.checked_div(gpu_time).unwrap_or(0)).unwrap_or(u64::MAX)
 }
 
 impl Gang {
-    fn draw(rng: &mut SplitMix64, sizes: &[u32], number: u64, arrived_s: u64) -> Self {
-        let all: u64 = sizes.iter().copied().map(weight).sum();
-        let mut drawn = rng.below(usize::try_from(all).unwrap_or(usize::MAX)) as u64;
+    fn random(rng: &mut SplitMix64, sizes: &[u32], number: u64, arrived_s: u64) -> Self {
+        let total_weight: u64 = sizes.iter().copied().map(weight).sum();
+        let mut drawn = rng.below(usize::try_from(total_weight).unwrap_or(usize::MAX)) as u64;
         let found = sizes
             .iter()
             .copied()
@@ -244,7 +251,7 @@ impl Simulation<'_> {
             .as_ref()
             .filter(|reservation| reservation.number != gang.number && end_s > reservation.from_s);
         let overlaps = reservation.is_some();
-        let open: Vec<u32> = match reservation {
+        let available: Vec<u32> = match reservation {
             Some(reservation) => self
                 .free
                 .iter()
@@ -253,11 +260,11 @@ impl Simulation<'_> {
                 .collect(),
             None => self.free.clone(),
         };
-        if !self.racks.fits(&open, gang.devices) {
+        if !self.racks.fits(&available, gang.devices) {
             return false;
         }
-        let shares = self.placer.lay(&open, gang.devices);
-        if !self.is_valid(&open, &shares, gang.devices) {
+        let shares = self.placer.lay(&available, gang.devices);
+        if !self.is_valid(&available, &shares, gang.devices) {
             self.stats.violations += 1;
             return false;
         }
@@ -278,12 +285,12 @@ impl Simulation<'_> {
     }
 
     /// Verifies a placement independently of the policy.
-    fn is_valid(&self, open: &[u32], shares: &Shares, devices: u32) -> bool {
+    fn is_valid(&self, available: &[u32], shares: &Shares, devices: u32) -> bool {
         let one_node = devices > self.racks.devices || shares.len() == 1;
         let in_order = shares.windows(2).all(|pair| pair[0].0 < pair[1].0);
         let free = shares
             .iter()
-            .all(|(node, count)| open.get(*node).is_some_and(|free| free >= count));
+            .all(|(node, count)| available.get(*node).is_some_and(|free| free >= count));
         one_node && in_order && free && shares.iter().map(|(_, count)| count).sum::<u32>() == devices
     }
 
@@ -301,44 +308,44 @@ impl Simulation<'_> {
 
     /// Reserves GPUs for the head of the queue at its earliest possible start.
     fn reserve(&mut self) {
-        let Some(first) = self.waiting.front().copied() else {
+        let Some(head) = self.waiting.front().copied() else {
             return;
         };
         if self
             .reservation
             .as_ref()
-            .is_some_and(|reservation| reservation.number == first.number)
+            .is_some_and(|reservation| reservation.number == head.number)
         {
             return;
         }
         let mut ends: Vec<&Reverse<(u64, u64, Shares)>> = self.running.iter().collect();
         ends.sort_unstable_by_key(|end| (end.0.0, end.0.1));
-        let (mut later, mut from_s) = (self.free.clone(), self.now_s);
+        let (mut free_then, mut from_s) = (self.free.clone(), self.now_s);
         for Reverse((end_s, _, shares)) in ends {
-            if self.racks.fits(&later, first.devices) {
+            if self.racks.fits(&free_then, head.devices) {
                 break;
             }
-            release(&mut later, shares);
+            release(&mut free_then, shares);
             from_s = *end_s;
         }
-        if self.racks.fits(&later, first.devices) {
-            let shares = self.placer.lay(&later, first.devices);
-            take(&mut later, &shares);
+        if self.racks.fits(&free_then, head.devices) {
+            let shares = self.placer.lay(&free_then, head.devices);
+            take(&mut free_then, &shares);
             self.reservation = Some(Reservation {
-                number: first.number,
+                number: head.number,
                 from_s,
-                spare: later,
+                spare: free_then,
             });
         }
     }
 
-    fn outcome(mut self, all: u64, end_s: u64) -> GangReport {
+    fn outcome(mut self, total_gpus: u64, end_s: u64) -> GangReport {
         let half_s = WARMUP_S + (end_s - WARMUP_S) / 2;
         let starved = self.waiting.iter().filter(|gang| gang.arrived_s < half_s).count();
         let stats = &mut self.stats;
         stats.waited_s.sort_unstable();
-        let by = |(has, fewest): (u64, u64)| (has as f64 * 1000.0 / fewest.max(1) as f64).round() / 1000.0;
-        let allocated = self.used as f64 * 10_000.0 / (all * (end_s - WARMUP_S)) as f64;
+        let ratio = |(spanned, fewest): (u64, u64)| (spanned as f64 * 1000.0 / fewest.max(1) as f64).round() / 1000.0;
+        let allocated = self.used as f64 * 10_000.0 / (total_gpus * (end_s - WARMUP_S)) as f64;
         let wait = |permille: usize| {
             let at = (stats.waited_s.len() * permille).div_ceil(1000).saturating_sub(1);
             stats.waited_s.get(at).copied().unwrap_or_default()
@@ -347,8 +354,8 @@ impl Simulation<'_> {
             allocated: allocated.round() / 100.0,
             wait_p50_s: wait(500),
             wait_p99_s: wait(990),
-            nodes_by_fewest: by(stats.nodes),
-            racks_by_fewest: by(stats.racks),
+            nodes_by_fewest: ratio(stats.nodes),
+            racks_by_fewest: ratio(stats.racks),
             starved: starved as u64,
             gangs: stats.waited_s.len() as u64,
             violations: stats.violations,

@@ -17,7 +17,7 @@ use crate::trace::{Inventory, Trace};
 const SCALE_CPU: f64 = 128_000.0;
 const SCALE_MILLI: f64 = 8_000.0;
 /// Fraction of requests covered by FGD's typical shapes.
-const TYPICAL: f64 = 0.95;
+const TYPICAL_COVERAGE: f64 = 0.95;
 
 /// An online placement algorithm.
 pub trait Placer {
@@ -93,7 +93,7 @@ struct TypicalShape {
     share: f64,
 }
 
-/// Returns the most common shapes that together cover [`TYPICAL`] of the trace, ignoring memory.
+/// Returns the most common shapes that together cover [`TYPICAL_COVERAGE`] of the trace, ignoring memory.
 fn typical(trace: &Trace) -> Vec<TypicalShape> {
     let mut counts: HashMap<Request, u64> = HashMap::new();
     for request in &trace.requests {
@@ -104,18 +104,18 @@ fn typical(trace: &Trace) -> Vec<TypicalShape> {
         *counts.entry(shape).or_default() += 1;
     }
     let mut shapes: Vec<(Request, u64)> = counts.into_iter().collect();
-    let order = |request: &Request| (request.cpu_milli, request.milli, request.devices, request.models);
-    shapes.sort_by_key(|(request, count)| std::cmp::Reverse((*count, order(request))));
-    let enough = trace.requests.len() as f64 * TYPICAL;
-    let mut taken = 0.0;
+    let sort_key = |request: &Request| (request.cpu_milli, request.milli, request.devices, request.models);
+    shapes.sort_by_key(|(request, count)| std::cmp::Reverse((*count, sort_key(request))));
+    let target_count = trace.requests.len() as f64 * TYPICAL_COVERAGE;
+    let mut covered = 0.0;
     shapes.retain(|(_, count)| {
-        let more = taken < enough;
-        taken += if more { *count as f64 } else { 0.0 };
-        more
+        let is_needed = covered < target_count;
+        covered += if is_needed { *count as f64 } else { 0.0 };
+        is_needed
     });
     let share = |(request, count)| TypicalShape {
         request,
-        share: count as f64 / taken.max(1.0),
+        share: count as f64 / covered.max(1.0),
     };
     shapes.into_iter().map(share).collect()
 }
@@ -166,13 +166,13 @@ impl Scan {
 
     fn best(&mut self, request: &Request, allowed: &dyn Fn(u32) -> bool) -> Option<(usize, usize)> {
         let allowed = |at: &usize| allowed(u32::try_from(*at).unwrap_or(u32::MAX));
-        if let Score::Random(draws) = &mut self.score {
+        if let Score::Random(rng) = &mut self.score {
             let candidates: Vec<usize> = (0..self.nodes.len())
                 .filter(|at| self.nodes[*at].fits(request) && allowed(at))
                 .collect();
-            let node = *candidates.get(draws.below(candidates.len()))?;
+            let node = *candidates.get(rng.below(candidates.len()))?;
             let devices: Vec<usize> = self.nodes[node].fitting_devices(request).collect();
-            return Some((node, devices.get(draws.below(devices.len())).copied().unwrap_or(0)));
+            return Some((node, devices.get(rng.below(devices.len())).copied().unwrap_or(0)));
         }
         let cached = self
             .cache
@@ -246,14 +246,16 @@ impl Score {
                 let after = |device: usize| {
                     let mut node = node.clone();
                     node.take(request, device);
-                    let lost = (before - node.fragmentation(typical)) / 1000.0;
-                    (100.0 / (1.0 + (-lost).exp())).floor() as i64
+                    let reduction = (before - node.fragmentation(typical)) / 1000.0;
+                    // A sigmoid maps the reduction in fragmentation, in GPUs, to a score from 0 to 100.
+                    (100.0 / (1.0 + (-reduction).exp())).floor() as i64
                 };
                 if request.devices != 1 || request.milli == WHOLE {
                     return (after(tightest), tightest);
                 }
-                let all = node.fitting_devices(request).map(|device| (after(device), device));
-                all.min_by_key(|(score, device)| (std::cmp::Reverse(*score), *device))
+                let scores = node.fitting_devices(request).map(|device| (after(device), device));
+                scores
+                    .min_by_key(|(score, device)| (std::cmp::Reverse(*score), *device))
                     .unwrap_or((0, tightest))
             }
         }
@@ -300,17 +302,17 @@ impl NodeState {
 
     /// Returns the expected free milli-GPUs that a typical request cannot use.
     fn fragmentation(&self, typical: &[TypicalShape]) -> f64 {
-        let all = self.milli();
-        let lost = |request: &Request| match self.fits_ignoring_memory(request) {
+        let total_free = self.milli();
+        let unusable = |request: &Request| match self.fits_ignoring_memory(request) {
             true if request.devices > 0 => {
                 let small = self.devices.iter().filter(|free| **free < request.milli);
                 small.copied().map(f64::from).sum()
             }
-            _ => all,
+            _ => total_free,
         };
         typical
             .iter()
-            .map(|typical| typical.share * lost(&typical.request))
+            .map(|typical| typical.share * unusable(&typical.request))
             .sum()
     }
 }

@@ -11,7 +11,7 @@ fn openb_allocation_meets_the_documented_figures() {
     let directory = holdfast_base::testing::data_path("openb");
     let mut inventory = Inventory::read(&directory.join("openb_node_list_gpu_node.csv")).unwrap();
     assert_eq!((inventory.nodes.len(), inventory.milli()), (1_213, 6_212_000));
-    for (list, least, fgd) in [("default", 95.6, 95.23), ("gpuspec33", 92.5, 87.84)] {
+    for (list, documented_percent, fgd_percent) in [("default", 95.6, 95.23), ("gpuspec33", 92.5, 87.84)] {
         let trace = Trace::read(&directory.join(format!("openb_pod_list_{list}.csv")), &mut inventory).unwrap();
         let order = directory.join(format!("arrival_order/{list}.s42-46.txt"));
         let order = orders(&order, Some(42), trace.requests.len()).unwrap().remove(0);
@@ -26,12 +26,12 @@ fn openb_allocation_meets_the_documented_figures() {
         );
         assert_eq!(outcome.found, [""; 0]);
         assert!(
-            outcome.allocated_at_100 >= least,
+            outcome.allocated_at_100 >= documented_percent,
             "{list}: {}",
             outcome.allocated_at_100
         );
         assert!(
-            outcome.allocated_at_100 >= fgd + 0.2,
+            outcome.allocated_at_100 >= fgd_percent + 0.2,
             "{list}: {}",
             outcome.allocated_at_100
         );

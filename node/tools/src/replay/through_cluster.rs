@@ -57,10 +57,10 @@ pub enum ClusterReplayError {
 /// Rounds each request's CPU and memory up to a multiple of its GPU count.
 #[must_use]
 pub fn as_leases(trace: &Trace) -> Trace {
-    let equal = |all: u32, devices: u16| all.div_ceil(devices.max(1).into()).saturating_mul(devices.into());
+    let round_up = |total: u32, devices: u16| total.div_ceil(devices.max(1).into()).saturating_mul(devices.into());
     let lease = |request: &Request| Request {
-        cpu_milli: equal(request.cpu_milli, request.devices),
-        memory_mib: equal(request.memory_mib, request.devices),
+        cpu_milli: round_up(request.cpu_milli, request.devices),
+        memory_mib: round_up(request.memory_mib, request.devices),
         ..request.clone()
     };
     Trace {
@@ -89,7 +89,7 @@ pub async fn run(
     let models: Vec<Name> = (inventory.models.iter().map(|model| model_name(model))).collect::<Result<_, _>>()?;
     set_uniform_price(&pool, &models).await?;
     let mut tenant = Tenant::new(&pool, inventory.nodes.len());
-    let began_us = OsClock.boot_us();
+    let start_us = OsClock.boot_us();
     let mut grants = Vec::with_capacity(order.len());
     for (done, row) in order.iter().enumerate() {
         if done.is_multiple_of(PROGRESS_INTERVAL) {
@@ -98,9 +98,9 @@ pub async fn run(
         let request = &trace.requests[*row as usize];
         grants.push(tenant.submit(*row, request, &models).await?);
     }
-    let took_us = OsClock.boot_us().saturating_sub(began_us).max(1);
+    let elapsed_us = OsClock.boot_us().saturating_sub(start_us).max(1);
     progress(order.len(), order.len());
-    Ok(measure(inventory, &trace, order, &grants, took_us))
+    Ok(measure(inventory, &trace, order, &grants, elapsed_us))
 }
 
 /// Sets one price for all models. That includes those of the cordoned nodes, since a lease for any model is quoted for

@@ -34,19 +34,19 @@ fn requests_may_spell_models_differently_and_absent_ones_are_listed() {
 
 #[test]
 fn errors_count_the_lines_of_a_title() {
-    for (wrong, message) in [
+    for (invalid, message) in [
         (NODES.replace("32000", "many"), "nodes.csv:5:4: cpu_milli is `many`"),
         (NODES.replace(",gpu,", ",gpus,"), "nodes.csv:3:1: no column gpu;"),
     ] {
-        let error = read(&format!("Nodes\n\n{wrong}").replace('\n', "\r"), PODS)
+        let error = read(&format!("Nodes\n\n{invalid}").replace('\n', "\r"), PODS)
             .unwrap_err()
             .to_string();
         assert!(error.contains(message), "{error}");
     }
 }
 
-/// A table as some program might save it.
-fn saved(table: &'static str) -> impl Strategy<Value = String> {
+/// Generates export variants of a table: BOM, title lines, delimiter, quoting, blank rows, line ends and letter case.
+fn exported_csv(table: &'static str) -> impl Strategy<Value = String> {
     let starts = select(&[
         "",
         "\u{feff}",
@@ -79,7 +79,7 @@ proptest! {
     })]
 
     #[test]
-    fn tables_read_the_same_however_they_were_saved(nodes in saved(NODES), pods in saved(PODS)) {
+    fn tables_read_the_same_however_they_were_saved(nodes in exported_csv(NODES), pods in exported_csv(PODS)) {
         let numbers = |(inventory, trace): (Inventory, Trace)| {
             let nodes = inventory.nodes.iter().map(|node| (node.kind(), node.cpu_milli, node.memory_mib));
             (nodes.collect::<Vec<_>>(), trace)

@@ -14,7 +14,7 @@ const MOMENTUM: f32 = 0.875;
 
 /// Independent random streams for the weights, the target function and the examples.
 const STREAM_WEIGHTS: u64 = 1;
-const STREAM_TEACHER: u64 = 2;
+const STREAM_TARGET: u64 = 2;
 const STREAM_EXAMPLES: u64 = 3;
 
 /// A SplitMix64 generator keyed by seed, stream and position, so that resuming needs no generator state.
@@ -53,8 +53,8 @@ fn mix(mut bits: u64) -> u64 {
 struct Layer {
     inputs: usize,
     outputs: usize,
-    weights_at: usize,
-    biases_at: usize,
+    weights_offset: usize,
+    biases_offset: usize,
 }
 
 /// The network and its optimizer state. Both are flat vectors, so a checkpoint is two arrays.
@@ -71,28 +71,28 @@ impl Model {
     /// Creates a randomly initialized network.
     pub(crate) fn new(seed: u64, hidden: usize) -> Self {
         let sizes = [INPUTS, hidden, hidden, OUTPUTS];
-        let mut at = 0;
+        let mut offset = 0;
         let layers = std::array::from_fn(|index| {
             let (inputs, outputs) = (sizes[index], sizes[index + 1]);
             let layer = Layer {
                 inputs,
                 outputs,
-                weights_at: at,
-                biases_at: at + inputs * outputs,
+                weights_offset: offset,
+                biases_offset: offset + inputs * outputs,
             };
-            at = layer.biases_at + outputs;
+            offset = layer.biases_offset + outputs;
             layer
         });
         let mut model = Self {
             seed,
             layers,
-            weights: vec![0.0; at],
-            velocities: vec![0.0; at],
+            weights: vec![0.0; offset],
+            velocities: vec![0.0; offset],
         };
         let mut rng = Rng::new(seed, STREAM_WEIGHTS, 0);
         for layer in layers {
             let scale = 1.5 / layer.inputs as f32;
-            for weight in &mut model.weights[layer.weights_at..layer.biases_at] {
+            for weight in &mut model.weights[layer.weights_offset..layer.biases_offset] {
                 *weight = rng.next_unit() * scale;
             }
         }
@@ -119,7 +119,7 @@ impl Model {
 
     /// Returns the training target, a fixed piecewise linear function of the input.
     fn target(&self, input: &[f32]) -> [f32; OUTPUTS] {
-        let mut rng = Rng::new(self.seed, STREAM_TEACHER, 0);
+        let mut rng = Rng::new(self.seed, STREAM_TARGET, 0);
         std::array::from_fn(|_| {
             let mut sum = 0.0;
             for value in input {
@@ -133,13 +133,13 @@ impl Model {
     fn backpropagate(&self, input: &[f32], target: &[f32; OUTPUTS], gradient: &mut [f32]) -> f32 {
         let mut activations = vec![input.to_vec()];
         for (index, layer) in self.layers.iter().enumerate() {
-            let rectify = index + 1 < self.layers.len();
-            activations.push(self.forward(*layer, &activations[index], rectify));
+            let relu = index + 1 < self.layers.len();
+            activations.push(self.forward(*layer, &activations[index], relu));
         }
         let mut loss = 0.0;
         let mut grads: Vec<f32> = Vec::with_capacity(OUTPUTS);
-        for (got, target) in activations[self.layers.len()].iter().zip(target) {
-            let error = got - target;
+        for (predicted, target) in activations[self.layers.len()].iter().zip(target) {
+            let error = predicted - target;
             loss += error * error;
             grads.push(2.0 * error);
         }
@@ -149,15 +149,15 @@ impl Model {
         loss
     }
 
-    fn forward(&self, layer: Layer, input: &[f32], rectify: bool) -> Vec<f32> {
+    fn forward(&self, layer: Layer, input: &[f32], relu: bool) -> Vec<f32> {
         (0..layer.outputs)
             .map(|output| {
-                let row = layer.weights_at + output * layer.inputs;
-                let mut sum = self.weights[layer.biases_at + output];
+                let row = layer.weights_offset + output * layer.inputs;
+                let mut sum = self.weights[layer.biases_offset + output];
                 for (weight, value) in self.weights[row..row + layer.inputs].iter().zip(input) {
                     sum += weight * value;
                 }
-                if rectify && sum < 0.0 { 0.0 } else { sum }
+                if relu && sum < 0.0 { 0.0 } else { sum }
             })
             .collect()
     }
@@ -167,12 +167,12 @@ impl Model {
     fn backward(&self, layer: Layer, input: &[f32], grads: &[f32], gradient: &mut [f32]) -> Vec<f32> {
         let mut input_grads = vec![0.0; layer.inputs];
         for (output, grad) in grads.iter().enumerate() {
-            let row = layer.weights_at + output * layer.inputs;
+            let row = layer.weights_offset + output * layer.inputs;
             for index in 0..layer.inputs {
                 gradient[row + index] += grad * input[index];
                 input_grads[index] += grad * self.weights[row + index];
             }
-            gradient[layer.biases_at + output] += grad;
+            gradient[layer.biases_offset + output] += grad;
         }
         for (grad, value) in input_grads.iter_mut().zip(input) {
             if *value == 0.0 {

@@ -1,4 +1,6 @@
-//! Puts one node of a lab behind a slow, lossy link. A relay between two TAP devices does it, because many kernels lack netem.
+//! Emulates a slow, lossy WAN link for one node of the fault injection network.
+//!
+//! It relays frames between two TAP devices, because many kernels lack netem.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -13,7 +15,7 @@ use nix::libc;
 use super::{Lab, run};
 
 pub(crate) const MBIT_PER_S: u64 = 500;
-const ONE_WAY_NS: u64 = 10_000_000;
+const ONE_WAY_DELAY_NS: u64 = 10_000_000;
 const LOSES_ONE_IN: u64 = 1_000;
 /// The bottleneck's buffer; frames beyond it are dropped.
 const QUEUE_NS: u64 = 50_000_000;
@@ -57,23 +59,26 @@ fn tap(name: &str) -> io::Result<File> {
     Ok(file)
 }
 
+/// Forwards frames in one direction, applying packet loss, the bandwidth limit and the propagation delay.
 fn relay(from: Arc<File>, to: Arc<File>) {
     let now_ns = || OsClock.boot_us() * 1_000;
-    let (line, arriving) = mpsc::channel::<(u64, Vec<u8>)>();
+    let (sender, receiver) = mpsc::channel::<(u64, Vec<u8>)>();
     thread::spawn(move || {
-        let (mut frame, mut free_ns, mut draw) = ([0; 2_048], 0, [0; 8]);
+        let (mut frame, mut busy_until_ns, mut sample) = ([0; 2_048], 0, [0; 8]);
         let mut random = blake3::Hasher::new().finalize_xof();
         while let Ok(bytes) = (&*from).read(&mut frame) {
-            random.fill(&mut draw);
-            if !u64::from_le_bytes(draw).is_multiple_of(LOSES_ONE_IN) && free_ns < now_ns() + QUEUE_NS {
-                free_ns = free_ns.max(now_ns()) + bytes as u64 * 8_000 / MBIT_PER_S;
-                line.send((free_ns + ONE_WAY_NS, frame[..bytes].to_vec())).ok()?;
+            random.fill(&mut sample);
+            if !u64::from_le_bytes(sample).is_multiple_of(LOSES_ONE_IN) && busy_until_ns < now_ns() + QUEUE_NS {
+                busy_until_ns = busy_until_ns.max(now_ns()) + bytes as u64 * 8_000 / MBIT_PER_S;
+                sender
+                    .send((busy_until_ns + ONE_WAY_DELAY_NS, frame[..bytes].to_vec()))
+                    .ok()?;
             }
         }
         Some(())
     });
     thread::spawn(move || {
-        arriving.into_iter().try_for_each(|(due_ns, frame)| {
+        receiver.into_iter().try_for_each(|(due_ns, frame)| {
             if let Some(early_ns) = due_ns.checked_sub(now_ns()) {
                 // Waking for each frame would take more CPU than the transfer.
                 thread::sleep(Duration::from_nanos(early_ns + 500_000));

@@ -11,7 +11,7 @@ use super::{Churn, Run, milli, us};
 use crate::replay::check::{fits, release};
 
 /// Progress lost per migration.
-const LOST_US: u64 = us(60);
+const LOST_PROGRESS_US: u64 = us(60);
 /// Minimum run time before a request may migrate.
 const RUN_US_MIN: u64 = us(600);
 /// Maximum migrations for one queued request.
@@ -29,16 +29,16 @@ impl Churn<'_> {
         let Some(reservation) = self.reservation.filter(|_| self.now_us >= self.next_migration_us) else {
             return;
         };
-        let Some(first) = self
+        let Some(head) = self
             .waiting
             .front()
             .copied()
-            .filter(|first| first.number == reservation.number)
+            .filter(|head| head.number == reservation.number)
         else {
             return;
         };
         self.next_migration_us = self.now_us + INTERVAL_US;
-        let request = &self.trace.requests[first.row];
+        let request = &self.trace.requests[head.row];
         let gain = reservation.from_us.saturating_sub(self.now_us) / 1000 * request.total_milli();
         let mut nodes: Vec<(u64, u32)> = (0..)
             .zip(&self.runs)
@@ -47,9 +47,9 @@ impl Churn<'_> {
             .collect();
         nodes.sort_unstable();
         nodes.truncate(CANDIDATES_MAX);
-        if nodes.into_iter().any(|(_, node)| self.clear(node, request)) {
+        if nodes.into_iter().any(|(_, node)| self.vacate(node, request)) {
             self.reservation = None;
-            if self.try_start(first) {
+            if self.try_start(head) {
                 self.waiting.pop_front();
             }
             self.reserve();
@@ -59,7 +59,8 @@ impl Churn<'_> {
     /// Selects eligible runs to migrate off `node`, smallest first, until `request` fits.
     fn select_victims(&self, node: u32, request: &Request) -> Option<Vec<Run>> {
         let mut free = self.nodes[node as usize].clone();
-        let eligible = |run: &&Run| self.now_us >= run.began_us + RUN_US_MIN && run.end_us > self.now_us + LOST_US;
+        let eligible =
+            |run: &&Run| self.now_us >= run.began_us + RUN_US_MIN && run.end_us > self.now_us + LOST_PROGRESS_US;
         let mut runs: Vec<&Run> = self.runs[node as usize].iter().filter(eligible).collect();
         runs.sort_by_key(|run| Reverse((milli(&run.grant), run.end_us)));
         let mut victims: Vec<Run> = Vec::new();
@@ -72,7 +73,7 @@ impl Churn<'_> {
     }
 
     /// Migrates the runs that block `request` on `node`. Returns false, changing nothing, unless all fit elsewhere.
-    fn clear(&mut self, node: u32, request: &Request) -> bool {
+    fn vacate(&mut self, node: u32, request: &Request) -> bool {
         let Some(victims) = self.select_victims(node, request) else {
             return false;
         };
@@ -87,14 +88,14 @@ impl Churn<'_> {
             return false;
         }
         for (run, grant) in victims.into_iter().zip(destinations) {
-            let here = |other: &Run| other.grant == run.grant && other.end_us == run.end_us;
-            if let Some(at) = self.runs[node as usize].iter().position(here) {
+            let is_victim = |other: &Run| other.grant == run.grant && other.end_us == run.end_us;
+            if let Some(at) = self.runs[node as usize].iter().position(is_victim) {
                 self.end(node, at);
             }
             // Recomputing lost progress does not count as utilization.
-            let again = u128::from(milli(&grant)) * u128::from(LOST_US);
-            self.used = self.used.saturating_sub(again);
-            self.run(run.row, run.end_us + LOST_US, grant);
+            let recomputed = u128::from(milli(&grant)) * u128::from(LOST_PROGRESS_US);
+            self.used = self.used.saturating_sub(recomputed);
+            self.run(run.row, run.end_us + LOST_PROGRESS_US, grant);
             self.migrations += 1;
         }
         true
@@ -103,5 +104,8 @@ impl Churn<'_> {
 
 /// Returns the progress lost by migrating these runs, in milli-GPU milliseconds.
 fn cost(victims: &[Run]) -> u64 {
-    victims.iter().map(|run| milli(&run.grant) * (LOST_US / 1000)).sum()
+    victims
+        .iter()
+        .map(|run| milli(&run.grant) * (LOST_PROGRESS_US / 1000))
+        .sum()
 }

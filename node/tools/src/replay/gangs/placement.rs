@@ -73,10 +73,10 @@ struct GreedyPlacer {
 
 impl GangPlacer for GreedyPlacer {
     fn lay(&mut self, free: &[u32], devices: u32) -> Shares {
-        let (mut free, mut left, mut shares) = (free.to_vec(), devices, BTreeMap::new());
-        while left > 0 {
+        let (mut free, mut remaining, mut shares) = (free.to_vec(), devices, BTreeMap::new());
+        while remaining > 0 {
             // Shrink the piece if no node has room for all of it.
-            let piece = left
+            let piece = remaining
                 .min(self.gpus_per_node)
                 .min(free.iter().copied().max().unwrap_or(0));
             let fits = (0..free.len()).filter(|node| piece > 0 && free[*node] >= piece);
@@ -85,7 +85,7 @@ impl GangPlacer for GreedyPlacer {
                 break;
             };
             free[node] -= piece;
-            left -= piece;
+            remaining -= piece;
             *shares.entry(node).or_default() += piece;
         }
         shares.into_iter().collect()
@@ -102,13 +102,13 @@ fn fragmentation(gpus_per_node: u32, free: u32) -> i64 {
             weight(size) * i64::from(size.div_ceil(gpus_per_node)),
         )
     });
-    let all: i64 = pieces.iter().map(|(_, weight)| weight).sum();
-    let lost: i64 = pieces
+    let total_weight: i64 = pieces.iter().map(|(_, weight)| weight).sum();
+    let unfit_weight: i64 = pieces
         .iter()
         .filter(|(piece, _)| *piece > free)
         .map(|(_, weight)| weight)
         .sum();
-    lost * 1_000_000 / all * i64::from(free)
+    unfit_weight * 1_000_000 / total_weight * i64::from(free)
 }
 
 /// Runs the scheduler's planner on synthetic cluster views.
@@ -154,11 +154,13 @@ fn node_view(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodeView 
             false => Hold::By(OTHER_LEASE),
         },
     };
-    let word = |letter: char, number: u32| format!("{letter}{number}");
+    let numbered = |letter: char, number: u32| format!("{letter}{number}");
     NodeView {
-        label: word('n', node).parse().expect("a letter and digits form a valid name"),
+        label: numbered('n', node)
+            .parse()
+            .expect("a letter and digits form a valid name"),
         // Model racks as zones, since the planner packs gangs by zone.
-        zone: word('r', node / racks.rack)
+        zone: numbered('r', node / racks.rack)
             .parse()
             .expect("a letter and digits form a valid name"),
         labels: std::sync::Arc::default(),
