@@ -81,6 +81,7 @@ pub struct Push {
     loaded: Arc<LoadedManifest>,
     phase: Phase,
     offers: u32,
+    /// Consecutive offset mismatches.
     rewinds: u32,
     /// Files whose next piece is ready to send.
     queue: VecDeque<MissingFile>,
@@ -152,7 +153,7 @@ impl Push {
             return None;
         }
         let MissingFile { file, offset } = self.queue.pop_front()?;
-        let left = self.bytes_of(file)?.saturating_sub(offset);
+        let left = self.file_size(file)?.saturating_sub(offset);
         let bytes = u32::try_from(left).unwrap_or(u32::MAX).min(PIECE_BYTES);
         self.in_flight.insert(file, (offset, bytes));
         let request = Request::Piece {
@@ -198,13 +199,13 @@ impl Push {
         }
     }
 
-    fn begin(&mut self, needs: &[MissingFile]) -> Result<(), PushError> {
-        for need in needs {
-            let bytes = self.bytes_of(need.file).ok_or(PushError::Nonsense)?;
-            if need.offset >= bytes || self.queue.iter().any(|before| before.file == need.file) {
+    fn begin(&mut self, missing_files: &[MissingFile]) -> Result<(), PushError> {
+        for missing in missing_files {
+            let bytes = self.file_size(missing.file).ok_or(PushError::Nonsense)?;
+            if missing.offset >= bytes || self.queue.iter().any(|queued| queued.file == missing.file) {
                 return Err(PushError::Nonsense);
             }
-            self.queue.push_back(*need);
+            self.queue.push_back(*missing);
         }
         self.phase = Phase::Sending;
         Ok(())
@@ -219,19 +220,20 @@ impl Push {
             return Err(PushError::Nonsense);
         }
         self.rewinds = 0;
-        if Some(offset) < self.bytes_of(file) {
+        if Some(offset) < self.file_size(file) {
             // Finish this file before starting another.
             self.queue.push_front(MissingFile { file, offset });
         }
         Ok(())
     }
 
+    /// Handles an offset mismatch by resuming from `offset`, the file's length on the receiver.
     fn rewind(&mut self, file: u32, offset: u64) -> Result<(), PushError> {
         if self.in_flight.remove(&file).is_none() {
             return Err(PushError::Nonsense);
         }
         self.rewinds += 1;
-        let bytes = self.bytes_of(file).ok_or(PushError::Nonsense)?;
+        let bytes = self.file_size(file).ok_or(PushError::Nonsense)?;
         match offset.cmp(&bytes) {
             _ if self.rewinds > REWINDS_MAX => Err(PushError::NoProgress),
             std::cmp::Ordering::Greater => self.offer_again(),
@@ -258,7 +260,7 @@ impl Push {
         self.in_flight.clear();
     }
 
-    fn bytes_of(&self, file: u32) -> Option<u64> {
+    fn file_size(&self, file: u32) -> Option<u64> {
         self.loaded.manifest.files.get(file as usize).map(|file| file.bytes)
     }
 }

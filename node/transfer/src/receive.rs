@@ -69,19 +69,19 @@ impl<RT: Threads> Receiver<RT> {
                 .store
                 .advance_fence(lease, fence)
                 .map(|()| Reply::Fenced { shown: fence }),
-            Request::Offer { name } => self.store.offer(name, &body).map(|offered| match offered {
+            Request::Offer { name } => self.store.offer(name, &body).map(|outcome| match outcome {
                 OfferOutcome::Held => Reply::Held,
                 OfferOutcome::Needed(files) => Reply::Needed { files },
             }),
             Request::Piece { name, file, offset } => {
                 self.store
                     .write_piece(name, file, offset, &body)
-                    .map(|placed| match placed {
+                    .map(|outcome| match outcome {
                         WriteOutcome::Took(offset) => Reply::Took { file, offset },
                         WriteOutcome::At(offset) => Reply::At { file, offset },
                     })
             }
-            Request::Commit { name, manifest } => self.store.commit(name, manifest).map(|committed| match committed {
+            Request::Commit { name, manifest } => self.store.commit(name, manifest).map(|outcome| match outcome {
                 CommitOutcome::Held => Reply::Held,
                 CommitOutcome::Corrupt(files) => Reply::Corrupt { files },
             }),
@@ -95,7 +95,7 @@ impl<RT: Threads> Receiver<RT> {
             Request::Manifest { lease, manifest } | Request::Read { lease, manifest, .. } => (*lease, *manifest),
             _ => return Err(Refusal("not a read request".to_owned())),
         };
-        let found = self.store.find(lease, manifest).map_err(|error| refusal(&error))?;
+        let found = self.store.find(lease, manifest).map_err(|error| to_rejection(&error))?;
         let Some(stored) = found else {
             return Ok(Reply::NotHeld.encode(&[]));
         };
@@ -108,7 +108,7 @@ impl<RT: Threads> Receiver<RT> {
         let part = self
             .store
             .read(&stored, file, offset, bytes)
-            .map_err(|error| refusal(&error))?;
+            .map_err(|error| to_rejection(&error))?;
         Ok(Reply::Bytes { file, offset }.encode(&part))
     }
 
@@ -135,12 +135,12 @@ fn reply_or_reject(result: Result<Reply, StoreError>) -> Result<Reply, Refusal> 
     match result {
         Err(StoreError::Stale { shown }) => Ok(Reply::Stale { shown }),
         Err(StoreError::NotOffered) => Ok(Reply::NotOffered),
-        Err(error) => Err(refusal(&error)),
+        Err(error) => Err(to_rejection(&error)),
         Ok(reply) => Ok(reply),
     }
 }
 
-fn refusal(error: &StoreError) -> Refusal {
+fn to_rejection(error: &StoreError) -> Refusal {
     let mut text = error.to_string();
     let mut cause = std::error::Error::source(error);
     while let Some(error) = cause {

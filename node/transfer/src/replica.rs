@@ -108,7 +108,7 @@ impl Replica {
             .map(|checkpoint| self.nearest_first(&state, checkpoint))
     }
 
-    /// Sorts the holders: this node, then reachable ones. Trying a dead holder adds seconds to a failover.
+    /// Sorts the replica holders: this node, then reachable ones. Trying a dead holder adds seconds to a failover.
     fn nearest_first(&self, state: &State, checkpoint: &Checkpoint) -> Checkpoint {
         let mut checkpoint = checkpoint.clone();
         checkpoint
@@ -167,6 +167,7 @@ struct Retention {
 
 impl Retention {
     fn of(lease: &Lease, own: NodeId) -> Self {
+        // Key `(rank, false)` lists all of a rank's checkpoints, and `(rank, true)` those with a replica on this node.
         let mut by_rank: BTreeMap<(u32, bool), Vec<&Checkpoint>> = BTreeMap::new();
         for checkpoint in &lease.checkpoints {
             by_rank.entry((checkpoint.rank, false)).or_default().push(checkpoint);
@@ -268,6 +269,7 @@ impl Commits for Replica {
     }
 }
 
+/// Returns the nodes to which `own` may replicate a checkpoint of the lease, best first.
 fn targets(state: &State, own: NodeId, lease: LeaseId) -> Vec<NodeId> {
     let stores = state.nodes.values().filter(|node| {
         let is_store = node.spec.role != NodeRole::Witness || node.spec.node == own;

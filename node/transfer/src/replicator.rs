@@ -172,15 +172,15 @@ impl<RT: Threads> Replicator<RT> {
             })
             .collect();
         let responses: Vec<_> = calls.collect().await;
-        let mut silent = Vec::new();
+        let mut unresponsive = Vec::new();
         for (node, response) in responses {
             match response {
                 Ok((Reply::Fenced { .. }, _)) => {}
                 Ok((Reply::Stale { shown }, _)) => return Err(ReplicatorError::Stale { shown }),
-                _ => silent.push(node),
+                _ => unresponsive.push(node),
             }
         }
-        Ok(FenceOutcome { silent })
+        Ok(FenceOutcome { silent: unresponsive })
     }
 
     /// Copies a workload's checkpoint into the local store, then pushes it to the first target that accepts it. Without
@@ -337,7 +337,7 @@ impl<RT: Threads> Replicator<RT> {
             Body::Part { file, offset, bytes } => {
                 let store = self.store.clone();
                 let part = blocking::<RT, _>(move || store.read(&stored, file, offset, bytes)).await?;
-                self.pace(u64::from(bytes)).await;
+                self.throttle(u64::from(bytes)).await;
                 part
             }
         };
@@ -352,7 +352,7 @@ impl<RT: Threads> Replicator<RT> {
     }
 
     /// Waits until the rate limit allows `bytes`.
-    async fn pace(&self, bytes: u64) {
+    async fn throttle(&self, bytes: u64) {
         let now_ms = self.clock.boot_ms();
         let wait_ms = self
             .limiter

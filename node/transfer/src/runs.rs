@@ -72,8 +72,8 @@ impl<RT: Threads> RunTransfers<RT> {
                 (None, RunPhase::Running(lease, placement, member)) => {
                     let config = watch_config(lease, placement, member, directory_of(*run));
                     let watcher = Watcher::new(self.replicator.clone(), self.replica.clone(), config);
-                    let (ended, when_ended) = watch::channel(false);
-                    let (watch, task) = abortable(watcher.run(when_ended));
+                    let (ended, ended_rx) = watch::channel(false);
+                    let (watch, task) = abortable(watcher.run(ended_rx));
                     (self.spawn)(Box::pin(async move {
                         // Exiting closes the `ended` channel, so the result is not needed.
                         let _ = watch.await;

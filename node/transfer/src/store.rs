@@ -254,8 +254,8 @@ impl Store {
     /// # Errors
     /// When the file is missing or unreadable.
     pub fn read(&self, stored: &StoredCheckpoint, file: u32, offset: u64, bytes: u32) -> Result<Vec<u8>, StoreError> {
-        let wanted = file_of(&stored.read.manifest, file)?;
-        let (opened, size) = manifest::open_file(&*self.disk, &stored.folder, wanted)?;
+        let entry = file_of(&stored.read.manifest, file)?;
+        let (opened, size) = manifest::open_file(&*self.disk, &stored.folder, entry)?;
         let left = size.saturating_sub(offset);
         let length = u64::from(bytes.min(PIECE_BYTES)).min(left);
         let mut buffer = vec![0; usize::try_from(length).expect("a piece fits into memory")];
@@ -264,7 +264,7 @@ impl Store {
             true => Ok(()),
             false => Err(io::ErrorKind::UnexpectedEof.into()),
         });
-        whole.map_err(|error| disk("read", &stored.folder.join(&wanted.name), error))?;
+        whole.map_err(|error| disk("read", &stored.folder.join(&entry.name), error))?;
         Ok(buffer)
     }
 
@@ -274,9 +274,9 @@ impl Store {
     /// When the checkpoint is incomplete, the token is stale or the disk fails.
     pub fn import(&self, name: CheckpointName, directory: &Path) -> Result<LoadedManifest, StoreError> {
         let loaded = manifest::read_manifest(&*self.disk, directory)?;
-        if let OfferOutcome::Needed(needs) = self.offer(name, &loaded.bytes)? {
-            for need in needs {
-                let file = file_of(&loaded.manifest, need.file)?;
+        if let OfferOutcome::Needed(missing_files) = self.offer(name, &loaded.bytes)? {
+            for missing in missing_files {
+                let file = file_of(&loaded.manifest, missing.file)?;
                 let (source, _) = manifest::open_file(&*self.disk, directory, file)?;
                 self.replace(&name, file, &*source)?;
             }

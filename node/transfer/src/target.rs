@@ -18,8 +18,8 @@ pub struct Candidate {
 
 /// The stores to try, best first; the node itself is not among them. Empty in a cluster of one node.
 ///
-/// `before` are the holders of the lease's newest checkpoint.
-pub fn choose(own: NodeId, lease: LeaseId, candidates: &[Candidate], before: &[NodeId]) -> Vec<NodeId> {
+/// `previous_holders` are the holders of the lease's newest checkpoint.
+pub fn choose(own: NodeId, lease: LeaseId, candidates: &[Candidate], previous_holders: &[NodeId]) -> Vec<NodeId> {
     let own_zone = candidates
         .iter()
         .find(|candidate| candidate.node == own)
@@ -29,7 +29,7 @@ pub fn choose(own: NodeId, lease: LeaseId, candidates: &[Candidate], before: &[N
         .filter(|candidate| candidate.ready && candidate.node != own)
         .map(|candidate| {
             let is_same_zone = Some(&candidate.zone) == own_zone;
-            let is_new = !before.contains(&candidate.node);
+            let is_new = !previous_holders.contains(&candidate.node);
             (is_same_zone, is_new, weight(lease, candidate.node), candidate.node)
         })
         .collect();
@@ -54,18 +54,19 @@ mod tests {
 
     use super::*;
 
-    fn candidates(of: &[(u64, &str, bool)]) -> Vec<Candidate> {
+    /// Builds candidates from (node ID, zone, ready).
+    fn candidates(nodes: &[(u64, &str, bool)]) -> Vec<Candidate> {
         let one = |(node, zone, ready): &(u64, &str, bool)| Candidate {
             node: NodeId(*node),
             zone: zone.parse().unwrap(),
             ready: *ready,
         };
-        of.iter().map(one).collect()
+        nodes.iter().map(one).collect()
     }
 
-    fn check(of: &[(u64, &str, bool)], before: &[u64], expected: &[u64]) {
-        let before: Vec<NodeId> = before.iter().copied().map(NodeId).collect();
-        let chosen = choose(NodeId(1), LeaseId::from_index(5), &candidates(of), &before);
+    fn check(nodes: &[(u64, &str, bool)], previous_holders: &[u64], expected: &[u64]) {
+        let previous_holders: Vec<NodeId> = previous_holders.iter().copied().map(NodeId).collect();
+        let chosen = choose(NodeId(1), LeaseId::from_index(5), &candidates(nodes), &previous_holders);
         let chosen: Vec<u64> = chosen.iter().map(|node| node.0).collect();
         assert_eq!(chosen, expected);
     }

@@ -101,16 +101,21 @@ pub struct StepDirectory {
 impl StepDirectory {
     /// Returns `None` if the manifest is missing or unreadable.
     fn read(disk: &dyn Disk, step: u64, path: PathBuf) -> Option<Self> {
-        let (mark, flaw) = match manifest::read_manifest(disk, &path) {
+        let (fingerprint, error) = match manifest::read_manifest(disk, &path) {
             Ok(loaded) => {
                 let manifest = loaded.manifest.step;
                 let other = ManifestError::OtherStep { folder: step, manifest };
                 (loaded.digest, (manifest != step).then_some(other))
             }
             Err(ManifestError::Read { .. }) => return None,
-            Err(flaw) => (manifest::digest_of(chain(&flaw).as_bytes()), Some(flaw)),
+            Err(error) => (manifest::digest_of(chain(&error).as_bytes()), Some(error)),
         };
-        Some(Self { step, path, mark, flaw })
+        Some(Self {
+            step,
+            path,
+            mark: fingerprint,
+            flaw: error,
+        })
     }
 }
 
@@ -229,11 +234,17 @@ impl<RT: Threads> Watcher<RT> {
             // The runtime is shutting down.
             None => return (StepTracker::new(self.config.restored), PollOutcome::Retry),
         };
-        let Some(StepDirectory { step, path, mark, flaw }) = found else {
+        let Some(StepDirectory {
+            step,
+            path,
+            mark: fingerprint,
+            flaw: error,
+        }) = found
+        else {
             return (tracker, PollOutcome::Idle);
         };
-        if let Some(flaw) = flaw {
-            let outcome = self.skip_invalid(step, mark, &chain(&flaw), &mut tracker).await;
+        if let Some(error) = error {
+            let outcome = self.skip_invalid(step, fingerprint, &chain(&error), &mut tracker).await;
             return (tracker, outcome);
         }
         let WatchConfig { lease, fence, rank, .. } = self.config;
@@ -251,9 +262,9 @@ impl<RT: Threads> Watcher<RT> {
                 return (tracker, PollOutcome::Stale);
             }
             Err(ReplicatorError::Store(
-                flaw @ (StoreError::Manifest(_) | StoreError::Conflict { .. } | StoreError::OtherStep { .. }),
+                error @ (StoreError::Manifest(_) | StoreError::Conflict { .. } | StoreError::OtherStep { .. }),
             )) => {
-                let outcome = self.skip_invalid(step, mark, &chain(&flaw), &mut tracker).await;
+                let outcome = self.skip_invalid(step, fingerprint, &chain(&error), &mut tracker).await;
                 return (tracker, outcome);
             }
             Err(error) => {

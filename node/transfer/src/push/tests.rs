@@ -435,7 +435,7 @@ fn a_manifest_with_an_escaping_path_or_wrong_step_is_rejected() {
         request: Request::Offer { name: name(1) },
         body: Body::Manifest,
     };
-    let evil = Manifest {
+    let escaping = Manifest {
         step: 1,
         files: vec![ManifestFile {
             name: "../../x".into(),
@@ -443,7 +443,9 @@ fn a_manifest_with_an_escaping_path_or_wrong_step_is_rejected() {
             blake3: Digest::default(),
         }],
     };
-    let error = pair.send(&offer, &mut |_, body| *body = evil.to_bytes()).unwrap_err();
+    let error = pair
+        .send(&offer, &mut |_, body| *body = escaping.to_bytes())
+        .unwrap_err();
     assert!(error.0.contains("not a plain relative path"), "{error}");
 }
 

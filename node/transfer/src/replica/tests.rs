@@ -149,9 +149,9 @@ fn placement() -> Placement {
     }
 }
 
-pub(crate) fn change(state: &mut State, with: impl FnOnce(&mut Lease)) {
+pub(crate) fn change(state: &mut State, edit: impl FnOnce(&mut Lease)) {
     let mut lease = Lease::clone(state.leases.get(&LEASE).unwrap());
-    with(&mut lease);
+    edit(&mut lease);
     state.leases.insert(LEASE, Arc::new(lease));
 }
 
@@ -200,24 +200,24 @@ fn attempt(index: u64, attempt: u32) -> Fence {
 #[test]
 fn pushing_requires_a_placed_node_and_a_current_token() {
     let replica = replica(2, state());
-    let may = |from, fence| replica.may_push(NodeId(from), LEASE, fence);
+    let may_push = |from, fence| replica.may_push(NodeId(from), LEASE, fence);
     let newest = attempt(42, 1);
-    assert_eq!(may(1, newest), Permission::Granted);
+    assert_eq!(may_push(1, newest), Permission::Granted);
     assert_eq!(
-        may(1, attempt(42, 2)),
+        may_push(1, attempt(42, 2)),
         Permission::Granted,
         "the next attempt fences the stores before it is accepted"
     );
-    assert_eq!(may(3, newest), Permission::Denied);
-    assert_eq!(may(1, attempt(41, 9)), Permission::Stale(newest));
-    assert_eq!(may(1, attempt(42, 0)), Permission::Stale(newest));
+    assert_eq!(may_push(3, newest), Permission::Denied);
+    assert_eq!(may_push(1, attempt(41, 9)), Permission::Stale(newest));
+    assert_eq!(may_push(1, attempt(42, 0)), Permission::Stale(newest));
     assert_eq!(
-        may(1, attempt(101, 1)),
+        may_push(1, attempt(101, 1)),
         Permission::NotYet,
         "a token that this replica has not applied"
     );
     assert_eq!(
-        may(1, attempt(43, 1)),
+        may_push(1, attempt(43, 1)),
         Permission::Denied,
         "a token that was never granted"
     );
@@ -226,11 +226,11 @@ fn pushing_requires_a_placed_node_and_a_current_token() {
 #[test]
 fn an_unapplied_lease_is_retried_and_a_deleted_one_denied() {
     let replica = replica(2, state());
-    let gone = LeaseId::from_index(13);
+    let deleted = LeaseId::from_index(13);
     let unapplied = LeaseId::from_index(101);
-    assert_eq!(replica.may_push(NodeId(1), gone, fence(42)), Permission::Denied);
+    assert_eq!(replica.may_push(NodeId(1), deleted, fence(42)), Permission::Denied);
     assert_eq!(replica.may_push(NodeId(1), unapplied, fence(42)), Permission::NotYet);
-    assert_eq!(replica.may_read(NodeId(1), gone), Permission::Denied);
+    assert_eq!(replica.may_read(NodeId(1), deleted), Permission::Denied);
     assert_eq!(replica.may_read(NodeId(1), unapplied), Permission::NotYet);
 }
 
@@ -340,6 +340,7 @@ fn retention_covers_the_newest_two_and_pinned_and_pending_checkpoints() {
     let retained: Vec<u64> = (1..=7)
         .filter(|step| retention.retains(*step, Digest([*step as u8; 32])))
         .collect();
+    // 2 is the restore point, 4 and 5 are the newest committed, and the commits of 6 and 7 may be pending.
     assert_eq!(retained, [2, 4, 5, 6, 7]);
     assert!(
         !retention.retains(5, Digest([99; 32])),
@@ -366,8 +367,8 @@ fn garbage_collection_deletes_ended_leases_but_not_unapplied_ones() {
     let root = tempfile::tempdir().unwrap();
     let store = Store::open(Arc::new(PrivateDisk), root.path().join("store")).unwrap();
     let unapplied = LeaseId::from_index(101);
-    let gone = LeaseId::from_index(13);
-    for lease in [LEASE, unapplied, gone] {
+    let deleted = LeaseId::from_index(13);
+    for lease in [LEASE, unapplied, deleted] {
         store.advance_fence(lease, fence(42)).unwrap();
     }
     let mut state = state();

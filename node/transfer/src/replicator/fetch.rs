@@ -38,13 +38,17 @@ impl<RT: Threads> Replicator<RT> {
         let manifest = Manifest::parse(&bytes).map_err(crate::store::StoreError::from)?;
         for _ in 0..ROUNDS_MAX {
             let (store, offer) = (self.store.clone(), bytes.clone());
-            let OfferOutcome::Needed(needs) = blocking::<RT, _>(move || store.offer(name, &offer)).await? else {
+            let OfferOutcome::Needed(missing_files) = blocking::<RT, _>(move || store.offer(name, &offer)).await?
+            else {
                 return Ok(());
             };
-            let files: BTreeSet<u32> = needs.iter().map(|need| need.file).collect();
-            assert!(files.len() == needs.len(), "the store lists each missing file once");
-            futures_util::stream::iter(needs)
-                .map(|need| self.fetch_file(from, name, digest, &manifest, need))
+            let files: BTreeSet<u32> = missing_files.iter().map(|missing| missing.file).collect();
+            assert!(
+                files.len() == missing_files.len(),
+                "the store lists each missing file once"
+            );
+            futures_util::stream::iter(missing_files)
+                .map(|missing| self.fetch_file(from, name, digest, &manifest, missing))
                 .buffer_unordered(FILES_IN_FLIGHT)
                 .try_collect::<()>()
                 .await?;
@@ -65,9 +69,9 @@ impl<RT: Threads> Replicator<RT> {
         name: CheckpointName,
         digest: Digest,
         manifest: &Manifest,
-        need: MissingFile,
+        missing: MissingFile,
     ) -> Result<(), TransferError> {
-        let file = need.file;
+        let file = missing.file;
         let invalid_response = || TransferError::Answer {
             node: from,
             source: None,
@@ -77,7 +81,7 @@ impl<RT: Threads> Replicator<RT> {
             .get(file as usize)
             .map(|file| file.bytes)
             .ok_or_else(invalid_response)?;
-        let mut offset = need.offset;
+        let mut offset = missing.offset;
         while offset < bytes {
             let request = Request::Read {
                 lease: name.lease,

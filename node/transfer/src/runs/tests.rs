@@ -48,9 +48,9 @@ impl Fixture {
         }
     }
 
-    fn change(&self, with: impl FnOnce(&mut holdfast_storage::machine::state::Lease)) {
+    fn change(&self, edit: impl FnOnce(&mut holdfast_storage::machine::state::Lease)) {
         let mut state = State::clone(&self.state.lock().unwrap());
-        change(&mut state, with);
+        change(&mut state, edit);
         *self.state.lock().unwrap() = Arc::new(state);
     }
 
@@ -69,7 +69,7 @@ impl Fixture {
     }
 
     /// Waits until no watcher is left.
-    async fn settle(&mut self, runs: &[RunKey]) {
+    async fn wait_for_watchers(&mut self, runs: &[RunKey]) {
         while !self.transfers.watchers.is_empty() {
             self.follow(runs);
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -86,7 +86,7 @@ async fn a_run_is_watched_until_it_ends() {
 
     fixture.cluster.checkpoint(10, &[("w", vec![1, 2, 3])]);
     fixture.change(|lease| lease.placement.as_mut().unwrap().members[0].run = Run::Exited(Exit::Code(0)));
-    fixture.settle(&[RUN]).await;
+    fixture.wait_for_watchers(&[RUN]).await;
     assert_eq!(
         fixture.committed(),
         [10],
@@ -104,7 +104,7 @@ async fn pending_superseded_and_removed_runs_are_not_watched() {
 
     fixture.follow(&[RUN]);
     assert_eq!(fixture.transfers.watchers.len(), 1);
-    fixture.settle(&[]).await;
+    fixture.wait_for_watchers(&[]).await;
 }
 
 #[tokio::test]

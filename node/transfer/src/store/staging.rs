@@ -43,12 +43,12 @@ impl Store {
             return Ok(OfferOutcome::Held);
         }
         let directory = self.incoming_dir(&name);
-        if manifest::read_manifest(&*self.disk, &directory).is_ok_and(|before| before.digest != digest) {
+        if manifest::read_manifest(&*self.disk, &directory).is_ok_and(|staged| staged.digest != digest) {
             durable::remove_dir_all(&*self.disk, &directory)?;
         }
         durable::create_dir(&*self.disk, &directory)?;
         durable::write_atomic(&*self.disk, &directory, MANIFEST_NAME, manifest_bytes)?;
-        let needs = self.stage_files(&name, &directory, &manifest)?;
+        let missing_files = self.stage_files(&name, &directory, &manifest)?;
         let loaded = Arc::new(LoadedManifest {
             manifest,
             bytes: manifest_bytes.to_vec(),
@@ -58,7 +58,7 @@ impl Store {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(name, loaded);
-        Ok(OfferOutcome::Needed(needs))
+        Ok(OfferOutcome::Needed(missing_files))
     }
 
     fn stage_files(
@@ -68,7 +68,7 @@ impl Store {
         manifest: &Manifest,
     ) -> Result<Vec<MissingFile>, StoreError> {
         let stored = self.checkpoints(name.lease)?;
-        let mut needs = Vec::new();
+        let mut missing_files = Vec::new();
         for (index, file) in manifest.files.iter().enumerate() {
             let path = directory.join(&file.name);
             durable::create_parent(&*self.disk, &path)?;
@@ -84,13 +84,13 @@ impl Store {
             };
             if offset < file.bytes {
                 let file = u32::try_from(index).expect("a manifest's files are bounded");
-                needs.push(MissingFile { file, offset });
+                missing_files.push(MissingFile { file, offset });
             } else if file.bytes == 0 {
                 // No piece is sent for an empty file, so create it here.
                 self.open_or_create(&path)?;
             }
         }
-        Ok(needs)
+        Ok(missing_files)
     }
 
     /// Appends a piece if `offset` equals the file's length, and returns the length either way.
@@ -235,19 +235,19 @@ pub(super) fn fence_of(directory: &Path) -> Option<Fence> {
 
 /// Hard-links an identical file from a stored checkpoint, and returns whether it did. Verifies it now, because the
 /// commit would detect corruption only after everything else was sent.
-fn link_from(on: &dyn Disk, stored: &[StoredCheckpoint], wanted: &ManifestFile, directory: &Path) -> bool {
+fn link_from(on: &dyn Disk, stored: &[StoredCheckpoint], expected: &ManifestFile, directory: &Path) -> bool {
     let source = stored.iter().find_map(|stored| {
         let file = stored
             .read
             .manifest
             .files
             .iter()
-            .find(|file| file.blake3 == wanted.blake3 && file.bytes > 0)?;
+            .find(|file| file.blake3 == expected.blake3 && file.bytes > 0)?;
         Some(stored.folder.join(&file.name))
     });
-    let path = directory.join(&wanted.name);
+    let path = directory.join(&expected.name);
     let linked = source.is_some_and(|source| on.link(&source, &path).is_ok());
-    if linked && manifest::verify_file(on, directory, wanted).is_err() {
+    if linked && manifest::verify_file(on, directory, expected).is_err() {
         let _ = on.remove(&path);
         return false;
     }

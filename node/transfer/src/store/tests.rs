@@ -212,14 +212,14 @@ fn saved_in_memory(seed: u64) -> (MemoryDisk, PathBuf) {
     let (disk, directory) = (MemoryDisk::new(seed), Path::new("/work").join(step_name(7)));
     disk.create_dir(&directory).unwrap();
     let files = [("w", vec![7; 3000]), ("b", vec![8; 700])];
-    let named = |(name, content): &(&str, Vec<u8>)| ManifestFile {
+    let manifest_entry = |(name, content): &(&str, Vec<u8>)| ManifestFile {
         name: (*name).into(),
         bytes: content.len() as u64,
         blake3: digest_of(content),
     };
     let manifest = Manifest {
         step: 7,
-        files: files.iter().map(named).collect(),
+        files: files.iter().map(manifest_entry).collect(),
     };
     for (name, content) in files.into_iter().chain([(MANIFEST_NAME, manifest.to_bytes())]) {
         let file = disk.open(&directory.join(name), Open::Create).unwrap();
@@ -241,7 +241,7 @@ fn check_at_every_call(fault: fn(u64) -> Faults, restarts: bool) {
         let (disk, directory) = saved_in_memory(call);
         disk.set_faults(fault(call));
         let first = in_memory(&disk).and_then(|store| store.import(name(7), &directory));
-        let is_untouched = disk.calls() < call;
+        let fault_not_reached = disk.calls() < call;
         disk.set_faults(Faults::default());
         if first.is_err() {
             if restarts {
@@ -256,7 +256,7 @@ fn check_at_every_call(fault: fn(u64) -> Faults, restarts: bool) {
         assert_eq!(stored.len(), 1, "call {call}");
         manifest::verify(&disk, &stored[0].folder).unwrap();
         assert_eq!(store.highest_fence(name(7).lease).unwrap(), name(7).fence);
-        if is_untouched {
+        if fault_not_reached {
             return assert!(call > 10, "{call} calls");
         }
     }

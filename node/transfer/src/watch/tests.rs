@@ -23,8 +23,8 @@ impl Commits for Log {
         vec![NodeId(2)]
     }
 
-    fn commit(&self, lease: LeaseId, with: Fence, checkpoint: Checkpoint) -> BoxFuture<'_, Outcome> {
-        assert_eq!((lease, with), (LEASE, fence(42)));
+    fn commit(&self, lease: LeaseId, given_fence: Fence, checkpoint: Checkpoint) -> BoxFuture<'_, Outcome> {
+        assert_eq!((lease, given_fence), (LEASE, fence(42)));
         self.proposed.lock().unwrap().push(checkpoint);
         self.count.send_modify(|count| *count += 1);
         let applied = Outcome::Applied {
@@ -35,8 +35,8 @@ impl Commits for Log {
         Box::pin(std::future::ready(outcome))
     }
 
-    fn pass_over(&self, lease: LeaseId, with: Fence, step: u64, reason: String) -> BoxFuture<'_, Outcome> {
-        assert_eq!((lease, with), (LEASE, fence(42)));
+    fn pass_over(&self, lease: LeaseId, given_fence: Fence, step: u64, reason: String) -> BoxFuture<'_, Outcome> {
+        assert_eq!((lease, given_fence), (LEASE, fence(42)));
         self.skipped.lock().unwrap().push((step, reason));
         Box::pin(std::future::ready(Outcome::Applied {
             index: 1,
@@ -88,8 +88,8 @@ impl Fixture {
             restored,
             look_every: Duration::from_millis(20),
         };
-        let (ended, when_ended) = watch::channel(false);
-        let running = tokio::spawn(Watcher::new(source, log.clone(), config).run(when_ended));
+        let (ended, ended_rx) = watch::channel(false);
+        let running = tokio::spawn(Watcher::new(source, log.clone(), config).run(ended_rx));
         Self {
             cluster,
             log,
@@ -172,10 +172,10 @@ async fn an_invalid_checkpoint_blocks_neither_older_nor_newer_ones() {
 async fn each_invalid_checkpoint_is_reported_once() {
     let corrupt = |directory: &Path| fs::write(directory.join("w"), b"unsound!").unwrap();
     let fixture = Fixture::new(&[], None, Vec::new());
-    let wrong = fixture.cluster.workload_dir().join("step-9");
-    fs::create_dir_all(&wrong).unwrap();
+    let invalid_dir = fixture.cluster.workload_dir().join("step-9");
+    fs::create_dir_all(&invalid_dir).unwrap();
     fs::write(
-        wrong.join("manifest.json"),
+        invalid_dir.join("manifest.json"),
         r#"{"step":9,"files":[{"name":"w","bytes":1}]}"#,
     )
     .unwrap();
