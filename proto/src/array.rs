@@ -133,10 +133,10 @@ impl ArraySpec {
         let ranges = match (indexes.trim(), matrix.is_empty()) {
             ("", true) if limit.is_some() => return Err(ArrayError::Syntax),
             ("", true) => return Err(ArrayError::Empty),
-            ("", false) => vec![combinations(&matrix)],
-            (indexes, true) => merged(indexes)?,
-            (indexes, false) => Some(merged(indexes)?)
-                .filter(|ranges| *ranges == [combinations(&matrix)])
+            ("", false) => vec![matrix_range(&matrix)],
+            (indexes, true) => parse_ranges(indexes)?,
+            (indexes, false) => Some(parse_ranges(indexes)?)
+                .filter(|ranges| *ranges == [matrix_range(&matrix)])
                 .ok_or(ArrayError::Ambiguous)?,
         };
         let running_max = limit.map(number).transpose()?;
@@ -164,8 +164,8 @@ impl ArraySpec {
         }
         let mut names = BTreeSet::new();
         for MatrixAxis { name, values } in matrix {
-            let is_named = is_variable_name(name) && !name.starts_with("HOLDFAST_") && names.insert(name);
-            if !is_named || values.is_empty() || values.iter().any(|value| value.contains('\0')) {
+            let has_valid_name = is_variable_name(name) && !name.starts_with("HOLDFAST_") && names.insert(name);
+            if !has_valid_name || values.is_empty() || values.iter().any(|value| value.contains('\0')) {
                 return Err(ArrayError::Axis(name.chars().take(64).collect()));
             }
         }
@@ -175,7 +175,7 @@ impl ArraySpec {
             0 => Err(ArrayError::Empty),
             count if count > TASKS_MAX => Err(ArrayError::TooLarge),
             _ if !is_ordered || *running_max == Some(0) => Err(ArrayError::Syntax),
-            _ if !matrix.is_empty() && *ranges != [combinations(matrix)] => Err(ArrayError::Ambiguous),
+            _ if !matrix.is_empty() && *ranges != [matrix_range(matrix)] => Err(ArrayError::Ambiguous),
             _ => Ok(()),
         }
     }
@@ -218,7 +218,8 @@ impl ArraySpec {
     }
 }
 
-fn combinations(matrix: &[MatrixAxis]) -> IndexRange {
+/// Returns the index range with one task for each combination of the matrix's values.
+fn matrix_range(matrix: &[MatrixAxis]) -> IndexRange {
     let count = matrix
         .iter()
         .map(|axis| axis.values.len())
@@ -232,13 +233,13 @@ fn combinations(matrix: &[MatrixAxis]) -> IndexRange {
 }
 
 /// Parses a list of ranges into sorted, disjoint ones. Duplicate indexes count once.
-fn merged(list: &str) -> Result<Vec<IndexRange>, ArrayError> {
-    let (mut indexes, mut named) = (BTreeSet::new(), 0);
+fn parse_ranges(list: &str) -> Result<Vec<IndexRange>, ArrayError> {
+    let (mut indexes, mut listed_count) = (BTreeSet::new(), 0);
     for part in list.strip_suffix(',').unwrap_or(list).split(',') {
         let range = IndexRange::parse(part)?;
-        named += range.count();
+        listed_count += range.count();
         // Bounds the cost of parsing, while allowing ranges to overlap.
-        if named > 2 * u64::from(TASKS_MAX) {
+        if listed_count > 2 * u64::from(TASKS_MAX) {
             return Err(ArrayError::TooLarge);
         }
         indexes.extend(range.from(0));

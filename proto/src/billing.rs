@@ -1,4 +1,4 @@
-//! The vocabulary of billing: the ledger, the tariff's policy, accounts, and the commands that change them.
+//! Billing types: the ledger, the tariff's policy, accounts, and the commands that change them.
 //!
 //! Money is in micro-units of a currency and ratios are in parts per million; nothing here is a float.
 

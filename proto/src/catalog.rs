@@ -64,7 +64,8 @@ pub const fn has_hbm(compute_capability: u16) -> bool {
     matches!(compute_capability, 70 | 80 | 90 | 100 | 103)
 }
 
-/// A compact row of [`MODELS`].
+/// A compact row of [`MODELS`]: name, driver name, aliases, memory in MiB, compute capability, fabric, ECC, power limit
+/// and idle power, slowdown temperature, SM and memory clocks, FP64 throughput, and price in micro-units per hour.
 macro_rules! model {
     ($name:literal, $driver:literal, $aliases:expr, $memory:literal, $capability:literal, $fabric:ident, $ecc:literal,
      $power:literal / $idle:literal W, $slowdown:literal C, $sm:literal / $mem:literal MHz, $fp64:literal GFLOPS,
@@ -91,7 +92,7 @@ macro_rules! model {
 }
 
 /// A row for a MIG instance. Its power limit is proportional to its share of the GPU's seven slices.
-macro_rules! part {
+macro_rules! mig {
     ($name:literal, $driver:literal, $memory:literal, $capability:literal, $slices:literal / 7 of $power:literal W,
      $slowdown:literal C, $sm:literal / $mem:literal MHz, $fp64:literal GFLOPS, $price:literal) => {
         GpuModel {
@@ -111,11 +112,11 @@ pub static MODELS: &[GpuModel] = &[
     model!("a10", "NVIDIA A10", ["a1024gb"], 23_028, 86, Pcie, true, 150 / 16 W, 95 C, 1695 / 6251 MHz, 976 GFLOPS, 600_000),
     model!("a100", "NVIDIA A100-SXM4-80GB", ["a10080gb", "a100sxm", "a100sxm4", "pg509210"], 81_920, 80, NvLink, true,
         400 / 55 W, 89 C, 1410 / 1593 MHz, 9_700 GFLOPS, 1_800_000),
-    part!("a100-1g-10gb", "NVIDIA A100-SXM4-80GB MIG 1g.10gb", 9_728, 80, 1 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 1_386 GFLOPS,
+    mig!("a100-1g-10gb", "NVIDIA A100-SXM4-80GB MIG 1g.10gb", 9_728, 80, 1 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 1_386 GFLOPS,
         260_000),
-    part!("a100-2g-20gb", "NVIDIA A100-SXM4-80GB MIG 2g.20gb", 19_968, 80, 2 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 2_771 GFLOPS,
+    mig!("a100-2g-20gb", "NVIDIA A100-SXM4-80GB MIG 2g.20gb", 19_968, 80, 2 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 2_771 GFLOPS,
         515_000),
-    part!("a100-3g-40gb", "NVIDIA A100-SXM4-80GB MIG 3g.40gb", 40_192, 80, 3 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 4_157 GFLOPS,
+    mig!("a100-3g-40gb", "NVIDIA A100-SXM4-80GB MIG 3g.40gb", 40_192, 80, 3 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 4_157 GFLOPS,
         900_000),
     model!("a100-40gb", "NVIDIA A100-SXM4-40GB", ["a10040gb", "a100sxm440gb", "a100pg509200"], 40_960, 80, NvLink, true,
         400 / 50 W, 89 C, 1410 / 1215 MHz, 9_700 GFLOPS, 1_300_000),
@@ -142,11 +143,11 @@ pub static MODELS: &[GpuModel] = &[
         700 / 75 W, 89 C, 1980 / 2619 MHz, 34_000 GFLOPS, 3_200_000),
     model!("h100", "NVIDIA H100 80GB HBM3", ["h10080gb", "h100sxm", "h100sxm5"], 81_559, 90, NvLink, true,
         700 / 70 W, 89 C, 1980 / 2619 MHz, 34_000 GFLOPS, 2_900_000),
-    part!("h100-1g-10gb", "NVIDIA H100 80GB HBM3 MIG 1g.10gb", 9_984, 90, 1 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 4_857 GFLOPS,
+    mig!("h100-1g-10gb", "NVIDIA H100 80GB HBM3 MIG 1g.10gb", 9_984, 90, 1 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 4_857 GFLOPS,
         420_000),
-    part!("h100-2g-20gb", "NVIDIA H100 80GB HBM3 MIG 2g.20gb", 20_096, 90, 2 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 9_714 GFLOPS,
+    mig!("h100-2g-20gb", "NVIDIA H100 80GB HBM3 MIG 2g.20gb", 20_096, 90, 2 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 9_714 GFLOPS,
         830_000),
-    part!("h100-3g-40gb", "NVIDIA H100 80GB HBM3 MIG 3g.40gb", 40_448, 90, 3 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 14_571 GFLOPS,
+    mig!("h100-3g-40gb", "NVIDIA H100 80GB HBM3 MIG 3g.40gb", 40_448, 90, 3 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 14_571 GFLOPS,
         1_450_000),
     model!("h100-nvl", "NVIDIA H100 NVL", [], 95_830, 90, Pcie, true,
         400 / 60 W, 89 C, 1785 / 2619 MHz, 30_000 GFLOPS, 2_700_000),
@@ -232,7 +233,7 @@ fn tflops(gflops: u32) -> String {
 /// # Errors
 /// If none is fast enough. The error names the fastest.
 pub fn fast_enough(accepted: &[Name], gflops_min: u32) -> Result<Vec<Name>, TooSlow> {
-    let mut known: Vec<&'static GpuModel> = match accepted {
+    let mut candidates: Vec<&'static GpuModel> = match accepted {
         [] => MODELS.iter().filter(|model| !model.instance).collect(),
         accepted => accepted
             .iter()
@@ -240,15 +241,15 @@ pub fn fast_enough(accepted: &[Name], gflops_min: u32) -> Result<Vec<Name>, TooS
             .collect(),
     };
     if accepted.is_empty() {
-        known.sort_by_key(|model| model.micros_per_hour);
+        candidates.sort_by_key(|model| model.micros_per_hour);
     }
-    let fast = known.iter().filter(|model| model.fp64_gflops >= gflops_min);
+    let fast = candidates.iter().filter(|model| model.fp64_gflops >= gflops_min);
     match fast.map(|model| model.model_name()).collect::<Vec<_>>() {
         none if none.is_empty() => {
-            let all = if known.is_empty() {
+            let all = if candidates.is_empty() {
                 MODELS.iter().collect()
             } else {
-                known
+                candidates
             };
             let fastest = all.into_iter().max_by_key(|model| model.fp64_gflops);
             let fastest = fastest.expect("the catalog is not empty");

@@ -428,6 +428,7 @@ mod tests {
                 ..Contents::default()
             })),
         };
+        // (ID of the removed checkpoint or 0 for none, expected bytes)
         for (removed, expected) in [(0, 19), (1, 11), (2, 18), (3, 18)] {
             let mut set = CheckpointSet::new("blue".parse().unwrap());
             set.list = [(1, 0), (2, 2), (3, 9)].map(checkpoint).into();

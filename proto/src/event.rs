@@ -754,6 +754,7 @@ macro_rules! event_table {
     };
 }
 
+// Variant, tag, public name and topic.
 event_table! {
     ClusterInitialized 1 "cluster-initialized" Cluster;
     NodeJoined 2 "node-joined" Node;
@@ -954,7 +955,7 @@ impl Event {
 }
 
 impl Event {
-    /// Returns the node that is in contact again after the voters' restart.
+    /// Returns the node that reconnected after a restart of the voters, if the event records that.
     #[doc(hidden)]
     #[must_use]
     pub fn reconnected(&self) -> Option<NodeId> {

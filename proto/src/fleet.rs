@@ -7,7 +7,7 @@ use crate::json_archive::archive_as_json;
 use crate::stall::QuietRanks;
 use crate::time::{Span, Timestamp};
 
-/// How far ahead trends are projected, and how long a warning stands.
+/// How far ahead trends are projected, and how long a warning remains in effect.
 pub const HORIZON: Span = Span::seconds(48 * 3_600);
 /// A lease of at least this duration avoids GPUs with a warning.
 pub const LONG_LEASE: Span = Span::seconds(3_600);

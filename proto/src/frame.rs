@@ -231,15 +231,15 @@ pub fn peek_kind(frame: &[u8]) -> Result<u16, FrameError> {
 pub const TRIMMED_LEVEL: u32 = crate::version::TRIMMED_FRAMES;
 
 /// Trailing zeros are trimmed in blocks of this many bytes.
-const TRIM: usize = 16;
+const TRIM_BLOCK_BYTES: usize = 16;
 
 /// Strips trailing blocks of zeros; [`restored`] reverses this. An archived enum is padded to its largest variant, so a
 /// small command or event ends in about 100 zeros.
 #[must_use]
 pub fn trimmed(frame: &[u8]) -> &[u8] {
     let mut rest = frame;
-    while let Some((before, piece)) = rest.split_last_chunk::<TRIM>()
-        && *piece == [0; TRIM]
+    while let Some((before, block)) = rest.split_last_chunk::<TRIM_BLOCK_BYTES>()
+        && *block == [0; TRIM_BLOCK_BYTES]
     {
         rest = before;
     }
@@ -251,17 +251,17 @@ pub fn trimmed(frame: &[u8]) -> &[u8] {
 
 /// Pads a [`trimmed`] frame to the length in its header, and passes it to `read`.
 pub fn restored<R>(frame: &[u8], read: impl FnOnce(&[u8]) -> R) -> R {
-    let whole = frame.first_chunk::<HEADER_BYTES>().map_or(0, |head| {
+    let full_length = frame.first_chunk::<HEADER_BYTES>().map_or(0, |head| {
         HEADER_BYTES.saturating_add(u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize)
     });
     // Large frames are never trimmed, so a forged length cannot force a large allocation.
-    if whole <= frame.len() || whole > SCRATCH_BYTES_MAX {
+    if full_length <= frame.len() || full_length > SCRATCH_BYTES_MAX {
         return read(frame);
     }
     let mut scratch = SCRATCH.take();
     scratch.clear();
     scratch.extend_from_slice(frame);
-    scratch.resize(whole, 0);
+    scratch.resize(full_length, 0);
     let read = read(&scratch);
     SCRATCH.set(scratch);
     read

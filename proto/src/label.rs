@@ -33,10 +33,10 @@ impl FromStr for Label {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        let plain = |c: char| if c.is_control() { '\u{fffd}' } else { c };
+        let printable = |c: char| if c.is_control() { '\u{fffd}' } else { c };
         let invalid = || ParseIdError {
             what: "a label such as cooling=liquid: two names of letters, digits, `_`, `-` and `.`",
-            text: text.chars().take(64).map(plain).collect(),
+            text: text.chars().take(64).map(printable).collect(),
         };
         let (key, value) = text.split_once('=').ok_or_else(invalid)?;
         Ok(Self {

@@ -43,12 +43,12 @@ macro_rules! hex_id {
         impl std::str::FromStr for $name {
             type Err = $crate::id::ParseIdError;
             fn from_str(text: &str) -> Result<Self, Self::Err> {
-                let wrong = || $crate::id::ParseIdError { what: $what, text: text.chars().take(64).collect() };
-                let digits = text.strip_prefix($prefix).ok_or_else(wrong)?;
+                let invalid = || $crate::id::ParseIdError { what: $what, text: text.chars().take(64).collect() };
+                let digits = text.strip_prefix($prefix).ok_or_else(invalid)?;
                 if digits.is_empty() || digits.len() > 16 || digits.starts_with('+') {
-                    return Err(wrong());
+                    return Err(invalid());
                 }
-                u64::from_str_radix(digits, 16).map(Self).map_err(|_| wrong())
+                u64::from_str_radix(digits, 16).map(Self).map_err(|_| invalid())
             }
         }
         text_serde!($name);

@@ -58,8 +58,8 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::GradeDevice { .. }
         | Command::SetTime { .. }
         | Command::Annotate { .. } => Allowed::Operator,
-        Command::Set { setting } => of_setting(setting),
-        Command::Service { service, action } => of_service(&service.tenant, action),
+        Command::Set { setting } => allowed_for_setting(setting),
+        Command::Service { service, action } => allowed_for_service(&service.tenant, action),
         Command::Billing { action } if action.is_of_leader() => Allowed::Voter,
         Command::Billing { .. } => Allowed::Operator,
         Command::CreateLease(create) => Allowed::TenantOf(&create.tenant),
@@ -72,8 +72,8 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::ResizeLease { .. }
         | Command::MigrateLease { .. }
         | Command::CancelReservation { .. } => Allowed::LeaseOwner,
-        Command::CreateSubscription(made) => Allowed::SubscriberOf(made.key.tenant.as_ref()),
-        Command::CreateWebhook(made) => Allowed::SubscriberOf(made.subscription.key.tenant.as_ref()),
+        Command::CreateSubscription(created) => Allowed::SubscriberOf(created.key.tenant.as_ref()),
+        Command::CreateWebhook(created) => Allowed::SubscriberOf(created.subscription.key.tenant.as_ref()),
         Command::RotateWebhook(request) => Allowed::SubscriberOf(request.key.tenant.as_ref()),
         Command::AcknowledgeEvents { key, .. }
         | Command::RemoveSubscription { key }
@@ -116,7 +116,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
     }
 }
 
-fn of_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allowed<'a> {
+fn allowed_for_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allowed<'a> {
     match action {
         ServiceAction::Scale { .. } | ServiceAction::Reconcile | ServiceAction::Rebalance(_) => Allowed::Voter,
         ServiceAction::Report { node, .. } => Allowed::Node(*node),
@@ -125,7 +125,7 @@ fn of_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allowed<'a> {
     }
 }
 
-fn of_customer(action: &CustomerAction) -> Allowed<'_> {
+fn allowed_for_customer(action: &CustomerAction) -> Allowed<'_> {
     use CustomerAction as Action;
     match action {
         Action::SetStorefront(_) | Action::Review(..) | Action::SetContact(..) => Allowed::Operator,
@@ -141,7 +141,7 @@ fn of_customer(action: &CustomerAction) -> Allowed<'_> {
     }
 }
 
-fn of_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
+fn allowed_for_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
     use NodeLeaseAction as Action;
     match action {
         Action::ReportWan(node, ..) | Action::Stopping(node, _) => Allowed::Node(node),
@@ -150,16 +150,16 @@ fn of_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
     }
 }
 
-fn of_setting(setting: &Setting) -> Allowed<'_> {
+fn allowed_for_setting(setting: &Setting) -> Allowed<'_> {
     match setting {
         Setting::Secret { tenant, .. } | Setting::SshKey(tenant, ..) => Allowed::TenantOf(tenant),
         Setting::Image { .. } | Setting::Template(..) | Setting::Demote { .. } => Allowed::Operator,
         Setting::Volume(_, action) if let VolumeAction::Report(copy, _) = &**action => Allowed::Node(copy.node),
         Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
         Setting::Volume(volume, _) => Allowed::TenantOf(&volume.tenant),
-        Setting::Customer(action) => of_customer(action),
+        Setting::Customer(action) => allowed_for_customer(action),
         Setting::Reports(..) => Allowed::Voter,
-        Setting::NodeLease(action) => of_node_lease(*action),
+        Setting::NodeLease(action) => allowed_for_node_lease(*action),
         Setting::Progress { .. } | Setting::Gate(GateAction::ReleaseTask(_)) => Allowed::LeaseOwner,
         Setting::Gate(GateAction::Advance(_) | GateAction::Forget(_)) | Setting::Standby(..) => Allowed::Voter,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
@@ -206,13 +206,13 @@ pub fn permits(command: &Command, principal: &Principal, origin: NodeId, is_vote
         (Allowed::Operator, _) => operator,
         (Allowed::Bearer, Principal::Bearer { .. }) => true,
         (
-            Allowed::TenantOf(of),
+            Allowed::TenantOf(owner),
             Principal::Bearer {
                 role: Role::Tenant | Role::Member,
                 tenant: Some(tenant),
                 ..
             },
-        ) => tenant == of,
+        ) => tenant == owner,
         (
             Allowed::LeaseOwner,
             Principal::Bearer {
@@ -222,12 +222,12 @@ pub fn permits(command: &Command, principal: &Principal, origin: NodeId, is_vote
             },
         ) => !is_node_only(command),
         (Allowed::LeaseOwner, Principal::Node(node)) => *node == origin && is_node_only(command),
-        (Allowed::SubscriberOf(of), Principal::Bearer { role, tenant, .. }) => {
-            operator || (matches!(role, Role::Tenant | Role::Subscriber) && tenant.as_ref() == of)
+        (Allowed::SubscriberOf(owner), Principal::Bearer { role, tenant, .. }) => {
+            operator || (matches!(role, Role::Tenant | Role::Subscriber) && tenant.as_ref() == owner)
         }
         (Allowed::TenantOf(_), Principal::Bearer { .. }) => operator,
         (Allowed::LeaseOwner, Principal::Bearer { .. }) => operator && !is_node_only(command),
-        (Allowed::Node(of), Principal::Node(node)) => *node == of && *node == origin,
+        (Allowed::Node(subject), Principal::Node(node)) => *node == subject && *node == origin,
         (Allowed::Voter, Principal::Node(node)) => *node == origin && is_voter(*node),
         _ => false,
     }

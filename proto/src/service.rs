@@ -267,6 +267,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// Serializes the shared revision list as a plain array.
 mod shared {
     use super::{Arc, Deserialize, Revision, Serialize};
 

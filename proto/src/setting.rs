@@ -119,7 +119,7 @@ pub enum Setting {
         /// Whether its removal may lose the last replica of stored data.
         accept_data_loss: bool,
     },
-    /// The leader names the node of each rank in the placement that would replace this one.
+    /// The leader records each rank's standby node, which it moves to if this placement fails over.
     Standby(LeaseId, Epoch, Vec<NodeId>),
 }
 

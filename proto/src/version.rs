@@ -37,19 +37,21 @@ pub const SERVICES: u32 = 15;
 pub const RECIPES: u32 = 16;
 /// GPU risks, idle leases and rolling maintenance.
 pub const FLEET_HEALTH: u32 = 17;
-/// Prices by the largest share of a node, storage quotas, private networks for gangs, and the commands of images.
+/// Pricing by a lease's dominant resource share, storage quotas, private networks for gangs, and image entrypoints.
 pub const TENANCY: u32 = 18;
 /// Billing for every process that holds GPUs, commitments through outages, invoice settings and confirmed clock jumps.
 pub const ACCOUNTING: u32 = 19;
 /// Workspaces, volumes, saved images, leases without GPUs, SSH keys and links.
 pub const WORKSPACES: u32 = 20;
-/// Probation for revisions, replacements that keep their place, rebalancing, drains before preemption, and options of services.
+/// For services: probation of revisions, replacement instances that inherit their queue position, rebalancing, draining
+/// before preemption, and additional options.
 pub const UNATTENDED: u32 = 21;
 /// Sign-up, members, owners, online payments and email.
 pub const SELF_SERVICE: u32 = 22;
 /// Arrays, dependencies, inputs from other leases, and waiting for quota.
 pub const ARRAYS: u32 = 23;
-/// The length of node leases, restarts that suspend the quorum, voters that leave, and gangs that wait and report together.
+/// Configurable node lease length, restarts that suspend the quorum, voter demotion, a failover delay for gangs, and
+/// batched rank reports.
 pub const RESILIENCE: u32 = 24;
 /// The newest version that this build supports.
 pub const LATEST: u32 = RESILIENCE;

@@ -48,8 +48,8 @@ fn check(file: &str, lines: impl Iterator<Item = (u16, &'static str, Vec<u8>)>) 
         std::fs::write(&path, &text).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
-    for (golden, now) in golden.lines().zip(text.lines()) {
-        assert_eq!(golden, now, "the bytes of a released layout have changed");
+    for (golden, actual) in golden.lines().zip(text.lines()) {
+        assert_eq!(golden, actual, "the bytes of a released layout have changed");
     }
     assert_eq!(
         golden.lines().count(),
@@ -68,7 +68,7 @@ fn commands_match_golden_bytes() {
         "commands.txt",
         envelopes
             .iter()
-            .map(|one| (one.command.tag(), one.command.name(), one.encode().to_vec())),
+            .map(|sample| (sample.command.tag(), sample.command.name(), sample.encode().to_vec())),
     );
 }
 
@@ -82,7 +82,7 @@ fn events_match_golden_bytes() {
         "events.txt",
         records
             .iter()
-            .map(|one| (one.event.tag(), one.event.name(), one.encode().to_vec())),
+            .map(|sample| (sample.event.tag(), sample.event.name(), sample.encode().to_vec())),
     );
 }
 
@@ -94,8 +94,8 @@ fn an_hour_of_rollups_for_1000_gpus_fits_in_64_mib() {
         node: values::NODE,
         rollups: vec![values::rollup(); 8],
     };
-    let minute = values::envelope(command).encode().len() * gpus / 8;
-    assert!(minute * 60 < 64 << 20, "{minute} bytes a minute");
+    let bytes_per_minute = values::envelope(command).encode().len() * gpus / 8;
+    assert!(bytes_per_minute * 60 < 64 << 20, "{bytes_per_minute} bytes a minute");
 }
 
 #[test]
@@ -128,10 +128,10 @@ fn trimmed_frames_are_restored_exactly() {
         frame::restored(trimmed, |restored| assert_eq!(restored, frame));
         frame::restored(&frame, |restored| assert_eq!(restored, frame));
         // Truncating further removes nonzero bytes, which the checksum detects.
-        let short = frame::restored(&trimmed[..trimmed.len() - 16], |restored| {
+        let truncated = frame::restored(&trimmed[..trimmed.len() - 16], |restored| {
             frame::open(restored).map(drop)
         });
-        assert!(matches!(short, Err(FrameError::Checksum { .. })), "{short:?}");
+        assert!(matches!(truncated, Err(FrameError::Checksum { .. })), "{truncated:?}");
     }
     assert!(saved > 0);
 }
@@ -185,21 +185,22 @@ fn mutate(bytes: &mut Vec<u8>, other: &[u8], seed: &mut u64) {
     }
 }
 
+/// Corrupted variants tried per frame.
 const MUTANTS: usize = 400;
 
 #[test]
 fn corrupt_frames_are_rejected_without_panic() {
-    let frames: Vec<Vec<u8>> = envelopes().iter().map(|one| one.encode().to_vec()).collect();
+    let frames: Vec<Vec<u8>> = envelopes().iter().map(|envelope| envelope.encode().to_vec()).collect();
     let mut seed = 1;
     for frame in &frames {
         for _ in 0..MUTANTS {
-            let mut damaged = frame.clone();
+            let mut corrupted = frame.clone();
             let other = &frames[next_random(&mut seed) % frames.len()];
-            mutate(&mut damaged, other, &mut seed);
-            if damaged != *frame {
+            mutate(&mut corrupted, other, &mut seed);
+            if corrupted != *frame {
                 // The checksum covers the header and the payload, so any change is detected.
-                assert!(Envelope::decode(&damaged).is_err());
-                let _ = EventRecord::decode(&damaged);
+                assert!(Envelope::decode(&corrupted).is_err());
+                let _ = EventRecord::decode(&corrupted);
             }
         }
     }
@@ -207,17 +208,17 @@ fn corrupt_frames_are_rejected_without_panic() {
 
 #[test]
 fn corrupt_payloads_with_valid_checksums_never_panic() {
-    let commands: Vec<Vec<u8>> = envelopes().iter().map(|one| one.encode().to_vec()).collect();
-    let events: Vec<Vec<u8>> = records().iter().map(|one| one.encode().to_vec()).collect();
+    let commands: Vec<Vec<u8>> = envelopes().iter().map(|envelope| envelope.encode().to_vec()).collect();
+    let events: Vec<Vec<u8>> = records().iter().map(|record| record.encode().to_vec()).collect();
     let (mut seed, mut accepted) = (2, 0);
     for frames in [&commands, &events] {
         for frame in frames {
             let (kind, payload) = frame::open(frame).unwrap();
             for _ in 0..MUTANTS {
-                let mut damaged = payload.to_vec();
+                let mut corrupted = payload.to_vec();
                 let other = &frames[next_random(&mut seed) % frames.len()][HEADER_BYTES..];
-                mutate(&mut damaged, other, &mut seed);
-                let forged = frame::encode_payload(kind, &damaged);
+                mutate(&mut corrupted, other, &mut seed);
+                let forged = frame::encode_payload(kind, &corrupted);
                 // Any value that decodes must also format and round-trip.
                 if let Ok(envelope) = Envelope::decode(&forged) {
                     accepted += 1;

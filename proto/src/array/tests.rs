@@ -9,7 +9,7 @@ fn axis(name: &str, values: &str) -> MatrixAxis {
 
 #[test]
 fn slurms_forms_are_sorted_and_merged() {
-    for (text, shown, count) in [
+    for (text, canonical, count) in [
         ("0-99%8", "0-99%8", 100),
         ("7", "7", 1),
         ("1,3,7", "1,3,7", 3),
@@ -21,7 +21,7 @@ fn slurms_forms_are_sorted_and_merged() {
         ("0-4294967295:4294967295", "0,4294967295", 2),
     ] {
         let spec = ArraySpec::parse(text, Vec::new()).unwrap();
-        assert_eq!((&*spec.to_string(), spec.count()), (shown, count));
+        assert_eq!((&*spec.to_string(), spec.count()), (canonical, count));
         assert_eq!(spec.indexes_from(0).count(), count as usize);
     }
     let spec = ArraySpec::parse("0-20:5,22", Vec::new()).unwrap();

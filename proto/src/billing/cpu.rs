@@ -35,9 +35,10 @@ impl CpuTerms {
     /// Returns the hourly price of this CPU and memory, rounded half up once.
     #[must_use]
     pub fn rate(&self, currency: &str, cpu_milli: u32, memory_mib: u32) -> Option<u64> {
-        const WHOLE: u128 = 1_000 * 1_024;
+        // Milli-cores per core times MiB per GiB, so that both terms are summed before rounding.
+        const DENOMINATOR: u128 = 1_000 * 1_024;
         let (core, gib) = self.prices(currency)?;
         let exact = u128::from(core) * u128::from(cpu_milli) * 1_024 + u128::from(gib) * u128::from(memory_mib) * 1_000;
-        Some(u64::try_from((exact + WHOLE / 2) / WHOLE).unwrap_or(u64::MAX))
+        Some(u64::try_from((exact + DENOMINATOR / 2) / DENOMINATOR).unwrap_or(u64::MAX))
     }
 }

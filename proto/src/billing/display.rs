@@ -20,27 +20,27 @@ pub fn rounded(micros: impl Into<i128>, currency: &str) -> String {
 #[must_use]
 pub fn exact(micros: impl Into<i128>, currency: &str) -> String {
     let micros = micros.into();
-    let (sign, size) = (if micros < 0 { "-" } else { "" }, micros.unsigned_abs());
-    let (whole, fraction) = (size / 1_000_000, format!("{:06}", size % 1_000_000));
+    let (sign, magnitude) = (if micros < 0 { "-" } else { "" }, micros.unsigned_abs());
+    let (whole, fraction) = (magnitude / 1_000_000, format!("{:06}", magnitude % 1_000_000));
     match fraction.trim_end_matches('0').len().max(decimals(currency) as usize) {
         0 => format!("{sign}{whole}"),
-        kept => format!("{sign}{whole}.{}", &fraction[..kept]),
+        digits => format!("{sign}{whole}.{}", &fraction[..digits]),
     }
 }
 
 /// Writes [`rounded`] and the currency: `12.35 USD`.
 #[must_use]
 pub fn amount(micros: impl Into<i128>, currency: &str) -> String {
-    labelled(&rounded(micros, currency), currency)
+    with_currency(&rounded(micros, currency), currency)
 }
 
 /// Writes [`exact`] and the currency: `0.0125 USD`.
 #[must_use]
 pub fn price(micros: impl Into<i128>, currency: &str) -> String {
-    labelled(&exact(micros, currency), currency)
+    with_currency(&exact(micros, currency), currency)
 }
 
-fn labelled(number: &str, currency: &str) -> String {
+fn with_currency(number: &str, currency: &str) -> String {
     format!("{number} {currency}").trim_end().to_owned()
 }
 

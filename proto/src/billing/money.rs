@@ -64,12 +64,13 @@ pub fn tax(subtotal_micros: i64, ppm: u32, currency: &str) -> i64 {
     )
 }
 
+/// Rounds `numerator / denominator` micro-units to the currency's minor unit, half to even.
 pub(super) fn round_ratio(numerator: i128, denominator: i128, currency: &str) -> i64 {
     let unit = i128::from(minor_unit(currency));
     let step = unit * denominator;
-    let (below, rest) = (numerator.div_euclid(step), numerator.rem_euclid(step));
-    let up = rest * 2 > step || (rest * 2 == step && below % 2 != 0);
-    let rounded = (below + i128::from(up)) * unit;
+    let (quotient, remainder) = (numerator.div_euclid(step), numerator.rem_euclid(step));
+    let round_up = remainder * 2 > step || (remainder * 2 == step && quotient % 2 != 0);
+    let rounded = (quotient + i128::from(round_up)) * unit;
     i64::try_from(rounded).unwrap_or(if rounded < 0 { i64::MIN } else { i64::MAX })
 }
 

@@ -29,7 +29,8 @@ impl Month {
     /// Returns its first moment.
     #[must_use]
     pub fn start(self) -> Timestamp {
-        // With years that begin in March, the leap day is a year's last.
+        // Howard Hinnant's `days_from_civil`. Years begin in March, so that the leap day is a year's last day.
+        // 719,468 is the number of days from 0000-03-01 to 1970-01-01.
         let months = u64::from(self.0) + 1970 * 12 - 2;
         let (year, month) = (months / 12, months % 12);
         let days = year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5;

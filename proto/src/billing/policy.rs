@@ -377,6 +377,7 @@ mod tests {
             };
             [999_900, 999_500, 999_499, 989_999, 949_999].map(|ppm| policy.sla_credit(ppm) / 10_000)
         };
+        // Each result is the credit, in percent, at the five availabilities above.
         assert_eq!(credits(None, &[]), [0, 0, 10, 25, 100]);
         assert_eq!(credits(Some(999_900), &[]), [0, 10, 10, 25, 100]);
         assert_eq!(credits(Some(980_000), &[]), [0, 0, 0, 0, 100]);

@@ -1,9 +1,9 @@
-//! Finds the model that a typed name means in a cluster.
+//! Resolves a GPU model name that a user typed to a model in the cluster.
 
 use super::{MODELS, find, model_of, plain};
 use crate::id::Name;
 
-/// Only NVIDIA's product names start so, and nodes report those in the catalog's style.
+/// Prefixes that identify NVIDIA product names, which nodes report in the catalog's naming style.
 const BRANDS: [&str; 5] = ["nvidia-", "geforce-", "tesla-", "rtx-", "gtx-"];
 
 /// Returns the model that `typed` means where nodes have the models `present`: `4090` and `rtx-4090` mean `rtx4090`.
@@ -17,9 +17,11 @@ pub fn resolve(typed: &Name, present: &[Name]) -> Name {
     if present.contains(&canonical) {
         return canonical;
     }
-    let wanted = key(&canonical);
-    let mut alike = present.iter().filter(|model| key(&self::canonical(model)) == wanted);
-    match (alike.next(), alike.next()) {
+    let wanted = match_key(&canonical);
+    let mut matching = present
+        .iter()
+        .filter(|model| match_key(&self::canonical(model)) == wanted);
+    match (matching.next(), matching.next()) {
         (Some(only), None) => only.clone(),
         _ => canonical,
     }
@@ -31,11 +33,11 @@ fn canonical(typed: &Name) -> Name {
         return typed.clone();
     }
     let mut words: Vec<&str> = typed.as_str().split('-').collect();
-    let is_slices = |word: &&str| matches!(word.as_bytes(), [b'1'..=b'8', b'g']);
-    if words.iter().any(is_slices) {
+    let is_mig_slice_count = |word: &&str| matches!(word.as_bytes(), [b'1'..=b'8', b'g']);
+    if words.iter().any(is_mig_slice_count) {
         words.retain(|word| *word != "mig");
     }
-    let profile = words.iter().position(is_slices);
+    let profile = words.iter().position(is_mig_slice_count);
     let product = words[..profile.unwrap_or(words.len())].concat();
     if find(&product).is_err() && !BRANDS.iter().any(|brand| typed.as_str().starts_with(brand)) {
         return typed.clone();
@@ -52,6 +54,6 @@ fn canonical(typed: &Name) -> Name {
 }
 
 /// Ignores hyphens and the series, so that `4070ti` finds `rtx4070-ti`.
-fn key(model: &Name) -> String {
+fn match_key(model: &Name) -> String {
     plain(model.as_str().trim_start_matches("rtx"))
 }

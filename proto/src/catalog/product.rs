@@ -36,7 +36,7 @@ pub fn model_of(product_name: &str, memory_mib: u32) -> Name {
     let words = lower.split(|c: char| !c.is_ascii_alphanumeric());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     let mut parts = words.splitn(2, |word| *word == "mig");
-    let (mut name, usual_mib) = base(parts.next().unwrap_or_default());
+    let (mut name, usual_mib) = base_model(parts.next().unwrap_or_default());
     if let Some(profile) = parts.next() {
         name = format!("{name}-{}", profile.join("-"));
     } else if memory_mib > 0 && usual_mib.is_some_and(|usual| usual.abs_diff(memory_mib) > usual / 8) {
@@ -49,8 +49,8 @@ pub fn model_of(product_name: &str, memory_mib: u32) -> Name {
 }
 
 /// The name of a whole GPU, and its usual memory in MiB where that is known.
-fn base(words: &[&str]) -> (String, Option<u32>) {
-    let name = shortened(words);
+fn base_model(words: &[&str]) -> (String, Option<u32>) {
+    let name = short_name(words);
     if let Ok(model) = find(&words.concat()).or_else(|_| find(&name)) {
         return (model.name.to_owned(), Some(model.memory_mib));
     }
@@ -59,13 +59,13 @@ fn base(words: &[&str]) -> (String, Option<u32>) {
 }
 
 /// Joins the distinguishing words in the catalog's style: `rtx4080`, `a5000`, `rtx3050-ti`.
-fn shortened(words: &[&str]) -> String {
-    let numbered = |word: &str| word.starts_with(|c: char| c.is_ascii_digit());
+fn short_name(words: &[&str]) -> String {
+    let starts_with_digit = |word: &str| word.starts_with(|c: char| c.is_ascii_digit());
     let mut kept: Vec<String> = Vec::new();
     for word in words.iter().filter(|word| !FILLER.contains(word)) {
         match kept.last_mut().filter(|last| matches!(last.as_str(), "rtx" | "gtx")) {
-            Some(series) if numbered(word) => series.push_str(&word.replace("ti", "-ti")),
-            Some(series) if word.strip_prefix('a').is_some_and(numbered) => *series = (*word).to_owned(),
+            Some(series) if starts_with_digit(word) => series.push_str(&word.replace("ti", "-ti")),
+            Some(series) if word.strip_prefix('a').is_some_and(starts_with_digit) => *series = (*word).to_owned(),
             _ => kept.push((*word).to_owned()),
         }
     }
@@ -79,13 +79,13 @@ fn shortened(words: &[&str]) -> String {
 /// Whether a model name contains a MIG profile, as `h200-1g-18gb` does.
 #[doc(hidden)]
 pub fn is_instance(model: &Name) -> bool {
-    let counts = |word: &str, unit: &str| {
+    let is_count_of = |word: &str, unit: &str| {
         word.strip_suffix(unit)
             .is_some_and(|count| count.parse::<u16>().is_ok())
     };
     let words = model.as_str().split('-');
     let mut pairs = words.clone().zip(words.skip(1));
-    pairs.any(|(slices, memory)| counts(slices, "g") && counts(memory, "gb"))
+    pairs.any(|(slices, memory)| is_count_of(slices, "g") && is_count_of(memory, "gb"))
 }
 
 #[cfg(test)]

@@ -17,10 +17,10 @@ impl Report {
             Command::ReportPrepared {
                 lease,
                 epoch,
-                follows,
+                follows: previous_attempt,
                 node,
                 incarnation,
-            } if time.is_none() => (lease, epoch, follows, node, Self::Prepared(incarnation)),
+            } if time.is_none() => (lease, epoch, previous_attempt, node, Self::Prepared(incarnation)),
             Command::ReportStarted {
                 lease,
                 epoch,

@@ -41,6 +41,7 @@ macro_rules! command_table {
     };
 }
 
+// Variant, tag, public name, and the cluster version that introduced it.
 command_table! {
     InitCluster 1 "init-cluster" INITIAL;
     AdmitNode 2 "admit-node" INITIAL;
@@ -113,11 +114,11 @@ impl Command {
     /// Returns the cluster version required to propose this command: an older replica could not decode it.
     #[must_use]
     pub fn level(&self) -> u32 {
-        let content = match self {
+        let content_version = match self {
             Self::Extended(extended) => {
                 let containers = extended.fields.host.iter().flat_map(|host| &host.containers);
                 let volumes = containers.flat_map(|containers| &containers.volumes);
-                let names = volumes.flat_map(|volume| &volume.tenants).filter_map(of_json_name);
+                let names = volumes.flat_map(|volume| &volume.tenants).filter_map(json_name_version);
                 let gateway = extended
                     .fields
                     .host
@@ -165,10 +166,10 @@ impl Command {
             Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
             Self::CreateAccessToken(token) if token.role == Role::Member => Some(SELF_SERVICE),
             Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
-            Self::Set { setting } => of_setting(setting),
+            Self::Set { setting } => setting_version(setting),
             _ => None,
         };
-        self.introduced().max(content.unwrap_or(INITIAL))
+        self.introduced().max(content_version.unwrap_or(INITIAL))
     }
 }
 
@@ -209,7 +210,7 @@ impl VolumeAction {
     }
 }
 
-fn of_setting(setting: &Setting) -> Option<u32> {
+fn setting_version(setting: &Setting) -> Option<u32> {
     match setting {
         Setting::NodeLease(_) | Setting::Reports(..) | Setting::Demote { .. } | Setting::Standby(..) => {
             Some(crate::version::RESILIENCE)
@@ -217,7 +218,7 @@ fn of_setting(setting: &Setting) -> Option<u32> {
         Setting::Gate(_) => Some(crate::version::ARRAYS),
         Setting::Customer(_) => Some(SELF_SERVICE),
         Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => Some(SELF_SERVICE),
-        Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
+        Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => json_name_version(name),
         Setting::Progress { .. } => None,
         Setting::SshKey(..) | Setting::Template(..) | Setting::Volume(..) => Some(crate::version::WORKSPACES),
         Setting::Downloads(..) | Setting::Checks(..) => Some(crate::version::ACCOUNTING),
@@ -230,6 +231,6 @@ fn of_setting(setting: &Setting) -> Option<u32> {
 
 /// A name stored as JSON is validated while its command is decoded. Other names always decode, and the state machine
 /// validates them.
-fn of_json_name(name: &Name) -> Option<u32> {
+fn json_name_version(name: &Name) -> Option<u32> {
     (!name.is_dns_label()).then_some(FLEETS)
 }

@@ -54,7 +54,7 @@ impl Name {
     /// Whether the name's characters and length are valid; false only for forged bytes.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        allows(&self.0)
+        is_valid_name(&self.0)
     }
 
     /// Reports whether it is a DNS label: `a-z`, `0-9` and inner hyphens. GPU models must be, and so must
@@ -62,19 +62,19 @@ impl Name {
     #[must_use]
     pub fn is_dns_label(&self) -> bool {
         let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        self.0.bytes().all(plain) && is_delimited(&self.0)
+        self.0.bytes().all(plain) && has_valid_length_and_ends(&self.0)
     }
 }
 
-fn is_delimited(text: &str) -> bool {
+fn has_valid_length_and_ends(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.starts_with(['-', '.']) && !text.ends_with(['-', '.'])
 }
 
-fn allows(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     let allowed = |c: char| {
         c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.') || LETTERS.iter().any(|range| range.contains(&c))
     };
-    is_delimited(text) && text.chars().all(allowed)
+    has_valid_length_and_ends(text) && text.chars().all(allowed)
 }
 
 impl fmt::Display for Name {
@@ -87,7 +87,7 @@ impl FromStr for Name {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        if allows(text) {
+        if is_valid_name(text) {
             return Ok(Self(text.into()));
         }
         let printable = |c: char| if c.is_control() { '\u{fffd}' } else { c };

@@ -90,6 +90,7 @@ rejection_table! {
 
 /// Returns the version that a reader needs to decode a rejection.
 pub(crate) fn reader_version(code: &str) -> u32 {
+    // The ranges are row indexes in the table above.
     match Rejection::CODES.iter().position(|known| *known == code) {
         Some(..50) => READER_DEFAULT,
         Some(50..53) => FIELDS,

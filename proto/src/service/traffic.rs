@@ -26,11 +26,11 @@ pub fn latency_bucket(us: u64) -> usize {
 /// Returns the upper bound in milliseconds of the bucket that holds a quantile, or the highest bound.
 #[must_use]
 pub fn latency_quantile(histogram: &Histogram, percent: u64) -> Option<u64> {
-    let all: u128 = histogram.iter().copied().map(u128::from).sum();
-    let mut seen = 0;
+    let total: u128 = histogram.iter().copied().map(u128::from).sum();
+    let mut cumulative = 0;
     let bucket = histogram.iter().position(|count| {
-        seen += u128::from(*count);
-        seen > 0 && seen * 100 >= all * u128::from(percent)
+        cumulative += u128::from(*count);
+        cumulative > 0 && cumulative * 100 >= total * u128::from(percent)
     })?;
     Some(LATENCY_BOUNDS_MS[bucket.min(LATENCY_BOUNDS_MS.len() - 1)])
 }

@@ -18,8 +18,9 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::webhook::{CreateWebhook, Delivery, RotateWebhook};
 
 use crate::values::{
-    LEASE, NODE, TOKEN, access_token, address, allocation, boot, checkpoint, digest, edge, fence, inventory, limits,
-    liquid, name, request, reservation, rollup, spec, subscription, tariff, terms, undelivered, work, workload,
+    LEASE, NODE, TOKEN, access_token, address, allocation, boot, checkpoint, digest, fence, health_edge, inventory,
+    limits, liquid_cooling_selector, name, node_work, request, reservation, rollup, spec, subscription, tariff, terms,
+    undelivered, workload,
 };
 
 pub fn all() -> Vec<Command> {
@@ -119,7 +120,7 @@ fn nodes() -> Vec<Command> {
             incarnation,
             generation,
             nonce: Nonce(0x46),
-            work: vec![work()],
+            work: vec![node_work()],
         },
         Command::CordonNode {
             node,
@@ -134,13 +135,16 @@ fn nodes() -> Vec<Command> {
         },
         Command::ReportHealth {
             node,
-            edges: vec![edge()],
+            edges: vec![health_edge()],
         },
         Command::ReportRollup {
             node,
             rollups: vec![rollup()],
         },
-        Command::GradeDevice { node, edge: edge() },
+        Command::GradeDevice {
+            node,
+            edge: health_edge(),
+        },
     ]
 }
 
@@ -223,7 +227,7 @@ fn reservations() -> Vec<Command> {
         Command::ReserveDevices(Box::new(reserve.clone())),
         Command::ReserveDevicesWith(Box::new(ReserveDevicesWith {
             reserve,
-            conditions: vec![liquid()],
+            conditions: vec![liquid_cooling_selector()],
         })),
         Command::CancelReservation { reservation },
         Command::MoveReservation(Box::new(MoveReservation {

@@ -18,9 +18,9 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::webhook::{Undelivered, Webhook};
 
 use crate::values::{
-    LEASE, NODE, TOKEN, access_token, address, allocation, boot, charge_line, checkpoint, digest, edge, fence,
-    inventory, limits, liquid, name, request, reservation, rollup, spec, subscription, tariff, terms, undelivered,
-    work, workload,
+    LEASE, NODE, TOKEN, access_token, address, allocation, boot, charge_line, checkpoint, digest, fence, health_edge,
+    inventory, limits, liquid_cooling_selector, name, node_work, request, reservation, rollup, spec, subscription,
+    tariff, terms, undelivered, workload,
 };
 
 pub fn all() -> Vec<Event> {
@@ -136,7 +136,7 @@ fn nodes() -> Vec<Event> {
         Event::NodeReturned {
             node,
             generation,
-            work: vec![work()],
+            work: vec![node_work()],
         },
         Event::NodeCordoned {
             node,
@@ -148,7 +148,10 @@ fn nodes() -> Vec<Event> {
             node,
             until: Timestamp(1_700_000_060_000),
         },
-        Event::DeviceGraded { node, edge: edge() },
+        Event::DeviceGraded {
+            node,
+            edge: health_edge(),
+        },
         Event::RollupReported {
             node,
             rollups: vec![rollup()],
@@ -290,7 +293,7 @@ fn reservations() -> Vec<Event> {
         Event::ReservationConditioned {
             reservation: id,
             tenant: tenant.clone(),
-            conditions: vec![liquid()],
+            conditions: vec![liquid_cooling_selector()],
         },
         Event::ReservationMoved {
             reservation: id,

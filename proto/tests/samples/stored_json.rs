@@ -1,7 +1,7 @@
 //! Golden frames of the types that are archived as JSON.
 //!
 //! Each line of `golden/json.txt` is a type and the text in its frame. A replica rejects text that it would not write back byte
-//! for byte, so a line that stops matching is stored data that stops opening. Lines are only ever appended.
+//! for byte, so a mismatch means that stored data can no longer be decoded. Lines are only ever appended.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -121,23 +121,24 @@ fn a_member_without_a_sample_is_reported_at_any_depth() {
 
 /// Each number or string in a value, as its JSON pointer and its zero.
 fn scalars(value: &Value, pointer: &str) -> Vec<(String, Value)> {
-    let below = |key: String, value| scalars(value, &format!("{pointer}/{}", key.replace('/', "~1")));
+    let child_scalars = |key: String, value| scalars(value, &format!("{pointer}/{}", key.replace('/', "~1")));
     match value {
         Value::Number(_) => vec![(pointer.to_owned(), 0.into())],
         Value::String(_) => vec![(pointer.to_owned(), "".into())],
         Value::Array(items) => (0..)
             .zip(items)
-            .flat_map(|(at, item)| below(format!("{at}"), item))
+            .flat_map(|(at, item)| child_scalars(format!("{at}"), item))
             .collect(),
         Value::Object(members) => members
             .iter()
-            .flat_map(|(name, one)| below(name.clone(), one))
+            .flat_map(|(name, member)| child_scalars(name.clone(), member))
             .collect(),
         Value::Null | Value::Bool(_) => Vec::new(),
     }
 }
 
-// Omitting it would reject what is stored with a zero. A new member that is omitted while unset must be an `Option`.
+// If a zero were omitted, stored data that contains it would fail the byte-for-byte check. A new member that is omitted
+// while unset must therefore be an `Option`.
 #[test]
 fn a_zero_or_an_empty_string_is_never_omitted() {
     let mut checked = 0;

@@ -74,7 +74,7 @@ pub fn reservation() -> Reservation {
     }
 }
 
-pub fn liquid() -> Condition {
+pub fn liquid_cooling_selector() -> Condition {
     let labels = vec!["cooling=liquid".parse().unwrap()];
     Condition::Labelled(Box::new(Labelled { labels }))
 }
@@ -276,7 +276,7 @@ pub fn checkpoint() -> Checkpoint {
     }
 }
 
-pub fn work() -> NodeWork {
+pub fn node_work() -> NodeWork {
     NodeWork {
         lease: LEASE,
         epoch: Epoch(5),
@@ -285,7 +285,7 @@ pub fn work() -> NodeWork {
     }
 }
 
-pub fn edge() -> HealthEdge {
+pub fn health_edge() -> HealthEdge {
     HealthEdge {
         device: device(0x38),
         grade: Grade::Quarantined,
