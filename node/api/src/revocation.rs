@@ -70,7 +70,7 @@ pub(crate) async fn ended(api: &Api, caller: &Caller, subject: &Subject) -> &'st
 pub(crate) async fn guard(State(api): State<Api>, path: RawPathParams, mut request: Request, next: Next) -> Response {
     let subject = Subject::parse(&request, &path).unwrap_or_default();
     request.extensions_mut().insert(subject.clone());
-    // An event stream ends by itself, with a note that says why.
+    // An event stream ends by itself, with a final message that gives the reason.
     let is_events = request.uri().path() == "/v1/events";
     let caller = request.extensions().get::<Caller>().filter(|_| !is_events).cloned();
     let response = next.run(request).await;

@@ -234,7 +234,7 @@ fn account_routes() -> Vec<Route> {
     ]
 }
 
-/// A provider's signature takes the place of a token.
+/// Top-ups and payments. A payment provider's callbacks are authenticated by signature, not by token.
 #[rustfmt::skip]
 fn payment_routes() -> Vec<Route> {
     vec![
@@ -365,13 +365,13 @@ pub fn router(api: &Api) -> Router {
     let mut router = Router::new();
     for route in table() {
         let (parameters, list) = (Arc::new(Parameters::of(&route)), route.list());
-        let is_open = members::is_open(&route);
+        let allows_members = members::is_open(&route);
         let serve = match list.filter(|list| !list.order.is_empty()) {
             Some(list) => route.serve.route_layer(from_fn_with_state(list, list::layer::page)),
             None => route.serve,
         };
         let guarded = serve
-            .route_layer(from_fn_with_state(is_open, members::guard))
+            .route_layer(from_fn_with_state(allows_members, members::guard))
             .route_layer(from_fn_with_state((api.clone(), parameters), parameter::check))
             .route_layer(from_fn_with_state(api.clone(), crate::revocation::guard))
             .layer(from_fn_with_state((api.clone(), route.needs), require));

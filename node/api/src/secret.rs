@@ -79,8 +79,12 @@ pub(crate) fn user_for(api: &Api, caller: &Caller, changed: Option<Entity>) -> O
     params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Secrets", body = SecretList)))]
-pub(crate) async fn list(caller: Caller, reading: Reading, Query(of): Query<ListQuery>) -> Result<Response, Failure> {
-    let (state, tenant) = (&reading.state, tenant_of(&caller, of.tenant)?);
+pub(crate) async fn list(
+    caller: Caller,
+    reading: Reading,
+    Query(query): Query<ListQuery>,
+) -> Result<Response, Failure> {
+    let (state, tenant) = (&reading.state, tenant_of(&caller, query.tenant)?);
     let (member, mut list) = (member_of(state, &caller), SecretList::default());
     let mut usable = BTreeSet::new();
     for (stored, _) in state.secrets_of(&tenant) {
@@ -114,10 +118,10 @@ pub(crate) async fn set(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Query(of): Query<OfUser>,
+    Query(query): Query<OfUser>,
     JsonBody(SecretOrder { value }): JsonBody<SecretOrder>,
 ) -> Result<Response, Failure> {
-    let (tenant, name) = of.locate(&api, &caller, name).await?;
+    let (tenant, name) = query.locate(&api, &caller, name).await?;
     if value.len() > SECRET_BYTES_MAX || value.contains('\0') {
         return Err(Failure::bad_request(format!(
             "invalid field `value`: a secret must be text of at most {} KiB",
@@ -140,9 +144,9 @@ pub(crate) async fn remove(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Query(of): Query<OfUser>,
+    Query(query): Query<OfUser>,
 ) -> Result<Response, Failure> {
-    let (tenant, name) = of.locate(&api, &caller, name).await?;
+    let (tenant, name) = query.locate(&api, &caller, name).await?;
     let setting = Box::new(Setting::Secret {
         tenant,
         name,

@@ -142,9 +142,9 @@ pub(crate) async fn show(
     caller: Caller,
     reading: Reading,
     Path(name): Path<String>,
-    Query(of): Query<ShowQuery>,
+    Query(query): Query<ShowQuery>,
 ) -> Result<Response, Failure> {
-    let name = name_of(&caller, of.tenant, &name)?;
+    let name = name_of(&caller, query.tenant, &name)?;
     let service = reading
         .state
         .services
@@ -169,10 +169,10 @@ pub(crate) async fn update(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceUpdate, ServiceRequestOptions>>,
 ) -> Result<Response, Failure> {
-    let (name, settings) = (name_of(&caller, of.tenant, &name)?, order.settings.clone());
+    let (name, settings) = (name_of(&caller, query.tenant, &name)?, order.settings.clone());
     settings.iter().try_for_each(check_time_zones)?;
     let template = revise::next(&api, (&caller, request), &name, order, &options).await?;
     Ok(issue(
@@ -197,10 +197,10 @@ pub(crate) async fn rollback(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     JsonBody(order): JsonBody<RollbackOrder>,
 ) -> Result<Response, Failure> {
-    let command = ServiceAction::Rollback(order.revision).on(name_of(&caller, of.tenant, &name)?);
+    let command = ServiceAction::Rollback(order.revision).on(name_of(&caller, query.tenant, &name)?);
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
@@ -214,9 +214,9 @@ pub(crate) async fn delete(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
 ) -> Result<Response, Failure> {
-    let command = ServiceAction::Delete.on(name_of(&caller, of.tenant, &name)?);
+    let command = ServiceAction::Delete.on(name_of(&caller, query.tenant, &name)?);
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
@@ -230,7 +230,7 @@ pub(crate) async fn create_key(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     JsonBody(KeyOrder { note }): JsonBody<KeyOrder>,
 ) -> Result<Response, Failure> {
     let bearer = BearerToken::generate(&*api.parts().entropy);
@@ -239,7 +239,13 @@ pub(crate) async fn create_key(
         secret: bearer.digest(),
         note,
     };
-    let done = issue(&api, &caller, request, action.on(name_of(&caller, of.tenant, &name)?)).await?;
+    let done = issue(
+        &api,
+        &caller,
+        request,
+        action.on(name_of(&caller, query.tenant, &name)?),
+    )
+    .await?;
     if done.events.is_empty() {
         let detail = "an earlier copy of this request created a key whose secret cannot be shown again; revoke it and create another";
         return Err(Failure::new(StatusCode::CONFLICT, "key-already-created", detail));
@@ -264,8 +270,8 @@ pub(crate) async fn revoke_key(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path((name, key)): Path<(String, String)>,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
 ) -> Result<Response, Failure> {
-    let command = ServiceAction::RevokeKey(key.parse()?).on(name_of(&caller, of.tenant, &name)?);
+    let command = ServiceAction::RevokeKey(key.parse()?).on(name_of(&caller, query.tenant, &name)?);
     Ok(issue(&api, &caller, request, command).await?.applied())
 }

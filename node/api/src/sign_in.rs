@@ -105,8 +105,8 @@ pub async fn poll_device(State(api): State<Api>, request: Request) -> Result<Res
         Err(SignInError::Rejected { code, .. }) if code == "authorization_pending" => (None, false),
         Err(SignInError::Rejected { code, .. }) if code == "slow_down" => (None, true),
         Err(SignInError::Busy) => (None, true),
-        who => (
-            Some(issue(&api, who, &intent).await?.0.reveal().expose().clone()),
+        identity => (
+            Some(issue(&api, identity, &intent).await?.0.reveal().expose().clone()),
             false,
         ),
     };
@@ -145,11 +145,11 @@ async fn finish_in_browser(api: &Api, request: Request) -> Result<Response, Fail
         .filter(|seed| seed.has_state(&callback.state))
         .ok_or(SignInError::State)?;
     let description = callback.error_description;
-    let who = match callback.error {
+    let identity = match callback.error {
         Some(code) => Err(SignInError::Rejected { code, description }),
         None => provider.exchange_code(&seed, &callback.code, &redirect_uri).await,
     };
-    let (bearer, expires) = issue(api, who, &seed.intent().unwrap_or_default()).await?;
+    let (bearer, expires) = issue(api, identity, &seed.intent().unwrap_or_default()).await?;
     let cookies = vec![
         cookie::session(api, &bearer, Some(expires.0)),
         Cookie::SignIn.clear(api),
@@ -172,11 +172,11 @@ fn intent(request: &Request) -> Result<Intent, Failure> {
 
 async fn issue(
     api: &Api,
-    who: Result<Identity, SignInError>,
+    identity: Result<Identity, SignInError>,
     intent: &Intent,
 ) -> Result<(BearerToken, Timestamp), Failure> {
-    let who = who.inspect_err(SignInError::log)?;
-    commit::session(api, &who, intent, provider(api)?.settings.session).await
+    let identity = identity.inspect_err(SignInError::log)?;
+    commit::session(api, &identity, intent, provider(api)?.settings.session).await
 }
 
 fn redirect_uri(request: &Request) -> String {

@@ -46,8 +46,8 @@ impl IndexedSource {
 async fn run_indexer(source: Arc<dyn CommittedSource>, index: Arc<Index>) {
     let mut applied = source.applied();
     loop {
-        let fold = index.clone();
-        match tokio::task::spawn_blocking(move || fold.catch_up()).await {
+        let indexer = index.clone();
+        match tokio::task::spawn_blocking(move || indexer.catch_up()).await {
             Ok(Ok(caught_up)) if caught_up.full => continue,
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {

@@ -92,9 +92,9 @@ pub(crate) async fn list(
     State(api): State<Api>,
     caller: Caller,
     reading: Reading,
-    Query(of): Query<ListQuery>,
+    Query(query): Query<ListQuery>,
 ) -> Result<Response, Failure> {
-    let (state, tenant, now) = (&reading.state, tenant_of(&caller, of.tenant)?, token_time(&api));
+    let (state, tenant, now) = (&reading.state, tenant_of(&caller, query.tenant)?, token_time(&api));
     let own = state.ssh_keys().filter(|(owner, ..)| **owner == tenant);
     let keys = own
         .map(|(_, name, key)| {
@@ -114,10 +114,10 @@ pub(crate) async fn add(
     State(api): State<Api>,
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     JsonBody(order): JsonBody<SshKeyOrder>,
 ) -> Result<Response, Failure> {
-    let tenant = tenant_of(&caller, of.tenant)?;
+    let tenant = tenant_of(&caller, query.tenant)?;
     let invalid = |error| {
         Failure::new(
             StatusCode::UNPROCESSABLE_ENTITY,
@@ -159,8 +159,8 @@ pub(crate) async fn remove(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
 ) -> Result<Response, Failure> {
-    let setting = Box::new(Setting::SshKey(tenant_of(&caller, of.tenant)?, name.parse()?, None));
+    let setting = Box::new(Setting::SshKey(tenant_of(&caller, query.tenant)?, name.parse()?, None));
     Ok(issue(&api, &caller, request, Command::Set { setting }).await?.applied())
 }

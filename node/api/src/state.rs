@@ -29,7 +29,7 @@ pub async fn state(State(api): State<Api>, caller: Caller, reading: Reading) -> 
         index: state.applied.index,
         cursor: state.cluster.cursor,
         cluster: cluster::view(&api, state).await,
-        nodes: nodes.map(|of| node::view(state, of, leader)).collect(),
+        nodes: nodes.map(|node| node::view(state, node, leader)).collect(),
         gpus: state
             .devices
             .values()
@@ -37,7 +37,7 @@ pub async fn state(State(api): State<Api>, caller: Caller, reading: Reading) -> 
             .collect(),
         tenants: tenant::views(state, &caller),
         leases: leases
-            .map(|of| redacted_view(lease::view(state, of, reading.now), &caller))
+            .map(|lease| redacted_view(lease::view(state, lease, reading.now), &caller))
             .collect(),
     };
     Ok(reading.respond(&view))

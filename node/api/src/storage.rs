@@ -23,20 +23,20 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::fresh;
 
-/// Most leases in one response.
+/// Maximum leases in one response.
 const LEASES_MAX: usize = 1_000;
-/// Tasks whose scratch is deleted at once.
+/// Maximum array tasks whose scratch is deleted concurrently.
 const DELETIONS_MAX: usize = 8;
 
-fn known_tenant(state: &Machine, caller: &Caller, of: OfTenant) -> Result<TenantId, Failure> {
-    let tenant = tenant_of(caller, of.tenant)?;
+fn known_tenant(state: &Machine, caller: &Caller, query: OfTenant) -> Result<TenantId, Failure> {
+    let tenant = tenant_of(caller, query.tenant)?;
     match state.tenants.contains_key(&tenant) {
         true => Ok(tenant),
         false => Err(Failure::rejected(Rejection::TenantUnknown { tenant }, None)),
     }
 }
 
-fn label(state: &Machine, node: NodeId) -> Option<Name> {
+fn node_name(state: &Machine, node: NodeId) -> Option<Name> {
     Some(state.nodes.get(&node)?.spec.label.clone())
 }
 
@@ -47,16 +47,16 @@ fn label(state: &Machine, node: NodeId) -> Option<Name> {
 pub(crate) async fn show(
     State(api): State<Api>,
     caller: Caller,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
 ) -> Result<Response, Failure> {
     let reading = fresh(&api).await?;
-    let (state, tenant) = (&reading.state, known_tenant(&reading.state, &caller, of)?);
+    let (state, tenant) = (&reading.state, known_tenant(&reading.state, &caller, query)?);
     let _slot = api.admit_download(&caller.party())?;
     let mut view = StorageView::default();
     for (node, files) in api.jobs()?.clone().node_storage(tenant.clone()).await {
         match files {
             Some(files) => view.nodes.extend(Some(files).filter(|files| files.total() > 0)),
-            None => view.unreachable.extend(label(state, node)),
+            None => view.unreachable.extend(node_name(state, node)),
         }
     }
     let stored = state.stored_by(&tenant);
@@ -65,7 +65,7 @@ pub(crate) async fn show(
     let largest = view.nodes.iter().map(|node| node.total()).max();
     view.used_bytes = stored.total().saturating_add(largest.unwrap_or(0));
     view.quota_bytes = state.storage_quota(&tenant);
-    let own = state
+    let sets = state
         .checkpoint_sets()
         .filter(|(id, set)| set.tenant == tenant && !set.is_empty() && state.volume_by_id(*id).is_none())
         .filter(|(id, _)| caller.sees_lease(state, &tenant, *id));
@@ -79,7 +79,7 @@ pub(crate) async fn show(
         snapshot_bytes: state.snapshot_bytes(volume.files),
         upload_bytes: volume.files.uploads.iter().map(|archive| archive.bytes).sum(),
     }));
-    view.leases = rows(state, own);
+    view.leases = rows(state, sets);
     view.leases.sort_by_key(|lease| {
         let kept = lease.output_bytes.saturating_add(lease.checkpoint_bytes);
         std::cmp::Reverse(kept.saturating_add(lease.upload_bytes))
@@ -140,29 +140,29 @@ pub(crate) async fn delete_lease(
     // No request can read the scratch of a pruned lease.
     let is_task = |id| state.lease_fields(id).task.is_some_and(|task| task.array == array);
     let ended = state.ended.values().filter(|id| **id == lease || is_task(**id));
-    let own = Vec::from_iter(ended.filter_map(|id| caller.lease(&before, &id.to_string()).ok()));
-    let mut left = StorageDeleted::default();
-    for batch in own.chunks(DELETIONS_MAX) {
+    let leases = Vec::from_iter(ended.filter_map(|id| caller.lease(&before, &id.to_string()).ok()));
+    let mut remaining = StorageDeleted::default();
+    for batch in leases.chunks(DELETIONS_MAX) {
         let mut deletions = Vec::new();
-        for one in batch {
+        for ended_lease in batch {
             deletions.push(delete_on_nodes(
                 &api,
                 &state,
-                one.requested.tenant.clone(),
+                ended_lease.requested.tenant.clone(),
                 NodeFiles::Scratch,
-                Some(one.id()),
+                Some(ended_lease.id()),
             ));
         }
         for deleted in try_join_all(deletions).await? {
-            left.in_use.extend(deleted.in_use);
-            left.unreachable.extend(deleted.unreachable);
+            remaining.in_use.extend(deleted.in_use);
+            remaining.unreachable.extend(deleted.unreachable);
         }
     }
-    for nodes in [&mut left.in_use, &mut left.unreachable] {
+    for nodes in [&mut remaining.in_use, &mut remaining.unreachable] {
         nodes.sort();
         nodes.dedup();
     }
-    Ok(done.respond(StatusCode::OK, &left))
+    Ok(done.respond(StatusCode::OK, &remaining))
 }
 
 /// Deletes a tenant's cache, its unpacked images, its uploads that no lease uses or its ended leases' scratch, on every node.
@@ -174,10 +174,10 @@ pub(crate) async fn delete_files(
     State(api): State<Api>,
     caller: Caller,
     Path(files): Path<NodeFiles>,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
 ) -> Result<Json<StorageDeleted>, Failure> {
     let state = fresh(&api).await?.state;
-    let tenant = known_tenant(&state, &caller, of)?;
+    let tenant = known_tenant(&state, &caller, query)?;
     let _slot = api.admit_download(&caller.party())?;
     Ok(Json(delete_on_nodes(&api, &state, tenant, files, None).await?))
 }
@@ -193,8 +193,8 @@ async fn delete_on_nodes(
     for (node, is_gone) in api.jobs()?.clone().delete_files(tenant, files, lease).await {
         match is_gone {
             Some(true) => {}
-            Some(false) => deleted.in_use.extend(label(state, node)),
-            None => deleted.unreachable.extend(label(state, node)),
+            Some(false) => deleted.in_use.extend(node_name(state, node)),
+            None => deleted.unreachable.extend(node_name(state, node)),
         }
     }
     Ok(deleted)

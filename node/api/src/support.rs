@@ -35,7 +35,7 @@ const CALLS_MAX: usize = 32;
 /// Time to produce one file.
 const FILE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Chunks buffered for a slow client.
-const QUEUE: usize = 16;
+const QUEUE_CHUNKS: usize = 16;
 
 /// Diagnostics that the daemon supplies, already redacted.
 pub struct Sources {
@@ -73,7 +73,7 @@ pub struct Missing {
 type Content = Result<String, String>;
 
 /// Produces a file in a task of its own, because it may block on a stalled disk.
-async fn bounded(produce: impl Future<Output = Content> + Send + 'static) -> Content {
+async fn with_timeout(produce: impl Future<Output = Content> + Send + 'static) -> Content {
     match tokio::time::timeout(FILE_TIMEOUT, tokio::spawn(produce)).await {
         Ok(result) => result.map_err(|_| "internal error")?,
         Err(_) => Err("timed out".to_owned()),
@@ -84,7 +84,7 @@ async fn bounded(produce: impl Future<Output = Content> + Send + 'static) -> Con
 #[utoipa::path(get, path = "/v1/cluster/support-bundle", tag = "cluster",
     responses((status = 200, description = "A tar.gz whose `manifest.json` lists what is missing", content_type = "application/gzip", body = Vec<u8>)))]
 pub(crate) async fn bundle(State(api): State<Api>, caller: Caller) -> Response {
-    let (sender, mut receiver) = mpsc::channel(QUEUE);
+    let (sender, mut receiver) = mpsc::channel(QUEUE_CHUNKS);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(&api, caller, BufWriter::new(Pipe(sender.clone()))) {
             // The send fails if the client has disconnected.

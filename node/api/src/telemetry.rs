@@ -38,12 +38,13 @@ pub(crate) struct TelemetryQuery {
     consistency: Option<String>,
 }
 
-/// A GPU that the caller may watch.
+/// A GPU whose readings the caller may see.
 struct VisibleGpu {
     gpu: DeviceId,
     node: NodeId,
     /// The lease that gives the caller access. `None` if the caller can see every tenant.
     lease: Option<LeaseId>,
+    /// When that lease got the GPU. Earlier measurements are hidden.
     since_ms: u64,
 }
 
@@ -67,16 +68,19 @@ pub(crate) async fn latest(
             .collect(),
         None => state.devices.values().collect(),
     };
-    let watched: Vec<VisibleGpu> = slots.iter().filter_map(|slot| watch(state, slot, &caller)).collect();
-    let nodes: BTreeSet<NodeId> = watched.iter().map(|one| one.node).collect();
+    let visible: Vec<VisibleGpu> = slots
+        .iter()
+        .filter_map(|slot| visible_gpu(state, slot, &caller))
+        .collect();
+    let nodes: BTreeSet<NodeId> = visible.iter().map(|entry| entry.node).collect();
     let replies = peer::latest(&api, &Vec::from_iter(nodes)).await;
 
     let (mut readings, mut unreported) = (Vec::new(), Vec::new());
-    for one in watched {
-        let reply = replies.get(&one.node);
+    for entry in visible {
+        let reply = replies.get(&entry.node);
         match reply.and_then(|reply| Some((reply.at_ms, reply.report.as_deref()?))) {
-            Some((at_ms, report)) => readings.extend(sampled(&one, at_ms, report)),
-            None => unreported.push(one),
+            Some((at_ms, report)) => readings.extend(sampled(&entry, at_ms, report)),
+            None => unreported.push(entry),
         }
     }
     if !unreported.is_empty() {
@@ -85,7 +89,7 @@ pub(crate) async fn latest(
     Ok(reading.respond(&GpuReadings { readings }))
 }
 
-fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<VisibleGpu> {
+fn visible_gpu(state: &Machine, slot: &Slot, caller: &Caller) -> Option<VisibleGpu> {
     let (gpu, node) = (slot.device.id, slot.node);
     let (lease, since_ms) = match caller.sees_all() {
         true => (None, 0),
@@ -104,30 +108,30 @@ fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<VisibleGpu> {
     })
 }
 
-fn sampled(watched: &VisibleGpu, reported_ms: u64, report: &peer::Report) -> Option<GpuReading> {
-    let report = report.gpus.iter().find(|report| report.gpu == watched.gpu)?;
-    let (age_ms, figures) = *report.samples.last()?;
+fn sampled(visible: &VisibleGpu, reported_ms: u64, report: &peer::Report) -> Option<GpuReading> {
+    let report = report.gpus.iter().find(|report| report.gpu == visible.gpu)?;
+    let (age_ms, metrics) = *report.samples.last()?;
     let at_ms = reported_ms.saturating_sub(age_ms);
-    let is_held = watched.lease.is_none_or(|lease| report.leases.contains(&lease));
-    (is_held && age_ms <= SAMPLE_AGE_MS_MAX && at_ms >= watched.since_ms + SAMPLE_PERIOD_MS)
-        .then(|| view(watched.gpu, at_ms, figures))
+    let is_held = visible.lease.is_none_or(|lease| report.leases.contains(&lease));
+    (is_held && age_ms <= SAMPLE_AGE_MS_MAX && at_ms >= visible.since_ms + SAMPLE_PERIOD_MS)
+        .then(|| view(visible.gpu, at_ms, metrics))
 }
 
-async fn rolled_up(api: &Api, watched: &[VisibleGpu]) -> Result<Vec<GpuReading>, Failure> {
+async fn rolled_up(api: &Api, visible: &[VisibleGpu]) -> Result<Vec<GpuReading>, Failure> {
     let now_ms = peer::cluster_ms(api);
     let oldest_ms = now_ms.saturating_sub(ROLLUP_AGE_MS_MAX);
-    let gpus: Vec<DeviceId> = watched.iter().map(|one| one.gpu).collect();
+    let gpus: Vec<DeviceId> = visible.iter().map(|entry| entry.gpu).collect();
     let log = &*api.parts().committed;
     let found = api.rollups.find(log, &gpus, oldest_ms..now_ms, READ_TIMEOUT).await?;
-    let last = |one: &VisibleGpu| {
-        let (span, figures) = found.by_gpu.get(&one.gpu)?.iter().max_by_key(|(span, _)| span.end)?;
-        (span.end >= oldest_ms && span.start >= one.since_ms).then(|| view(one.gpu, span.end, *figures))
+    let last = |entry: &VisibleGpu| {
+        let (span, metrics) = found.by_gpu.get(&entry.gpu)?.iter().max_by_key(|(span, _)| span.end)?;
+        (span.end >= oldest_ms && span.start >= entry.since_ms).then(|| view(entry.gpu, span.end, *metrics))
     };
-    Ok(watched.iter().filter_map(last).collect())
+    Ok(visible.iter().filter_map(last).collect())
 }
 
-fn view(gpu: DeviceId, at_ms: u64, figures: GpuMetrics) -> GpuReading {
-    let [utilisation_permille, temperature_c, power_mw, memory_used_mib] = figures;
+fn view(gpu: DeviceId, at_ms: u64, metrics: GpuMetrics) -> GpuReading {
+    let [utilisation_permille, temperature_c, power_mw, memory_used_mib] = metrics;
     GpuReading {
         gpu,
         at_ms,

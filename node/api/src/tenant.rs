@@ -77,10 +77,10 @@ pub async fn limit(
     Path(name): Path<String>,
     Resolved(order): Resolved<LimitsOrder>,
 ) -> Result<Response, Failure> {
-    let models = order.models.into_iter().map(|(model, most)| {
+    let models = order.models.into_iter().map(|(model, max)| {
         Limit::Model(Box::new(ModelLimit {
             model,
-            devices_max: most.unwrap_or(u32::MAX),
+            devices_max: max.unwrap_or(u32::MAX),
         }))
     });
     let spend = order
@@ -152,7 +152,7 @@ pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
         TenantView {
             tenant: name.clone(),
             trusted: state.sandbox_uid(name).is_none(),
-            devices_max: Some(tenant.quota.devices_max).filter(|most| *most != u32::MAX),
+            devices_max: Some(tenant.quota.devices_max).filter(|max| *max != u32::MAX),
             devices_held: tenant.held,
             devices: allocated.get(name).copied().unwrap_or(0),
             models: limits.iter().filter_map(model).collect(),

@@ -50,6 +50,7 @@ use crate::{Api, Limits, Parts, dispatcher, forward, server};
 /// Number of GPUs on the node.
 pub const DEVICES: u8 = 8;
 
+/// A workload's output, and whether it has ended.
 type WorkloadLog = (Vec<u8>, bool);
 
 /// A single-node cluster and its API server.
@@ -67,6 +68,7 @@ pub struct World {
     pub lacks: Mutex<Vec<Command>>,
     /// Simulates a lost response: the next command is applied, but its outcome is reported as unknown.
     pub mute: AtomicBool,
+    /// How far tests have advanced the wall clock.
     ahead_ms: AtomicU64,
     frozen_at: OnceLock<Timestamp>,
     logs: Mutex<BTreeMap<(LeaseId, Epoch), WorkloadLog>>,
@@ -74,6 +76,7 @@ pub struct World {
     pub node: NodeId,
     pub operator: BearerToken,
     pub cluster: ClusterId,
+    /// The cluster's CA certificate.
     pub authority: CertificateDer<'static>,
     pub address: String,
     pub limits: Limits,

@@ -236,6 +236,7 @@ fn access_token_view(state: &Machine, access: &Access, now: u64) -> TokenView {
 }
 
 fn join_token_view(state: &Machine, join: &Join, now: u64) -> TokenView {
+    // A fleet token is a reusable join token.
     let uses_left = state.fleet_token(join.token.token).map(|(used, uses)| uses - used);
     let used = uses_left.map_or(join.used_by.is_some(), |left| left == 0);
     let role: NodeRole = join.token.role;

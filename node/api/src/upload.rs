@@ -27,11 +27,11 @@ fn too_large(detail: String) -> Failure {
 async fn read(
     api: &Api,
     caller: &Caller,
-    of: OfTenant,
+    query: OfTenant,
     body: Body,
     limit: usize,
 ) -> Result<(TenantId, Bytes, Slot), Failure> {
-    let (tenant, state) = (tenant_of(caller, of.tenant)?, api.parts().committed.state());
+    let (tenant, state) = (tenant_of(caller, query.tenant)?, api.parts().committed.state());
     if state.cluster.level < version::JOBS {
         let detail = format!(
             "uploads require cluster version {}; upgrade every node first",
@@ -98,10 +98,10 @@ fn check(entries: &[FileEntry]) -> Result<(), Failure> {
 pub(crate) async fn stage(
     State(api): State<Api>,
     caller: Caller,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     body: Body,
 ) -> Result<Json<UploadStatus>, Failure> {
-    let (tenant, body, _slot) = read(&api, &caller, of, body, LIST_BYTES_MAX).await?;
+    let (tenant, body, _slot) = read(&api, &caller, query, body, LIST_BYTES_MAX).await?;
     let UploadOrder { entries } = crate::body::parse(&body)?;
     check(&entries)?;
     Ok(Json(api.jobs()?.clone().stage(tenant, entries).await?))
@@ -115,10 +115,10 @@ pub(crate) async fn stage(
 pub(crate) async fn chunks(
     State(api): State<Api>,
     caller: Caller,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     body: Body,
 ) -> Result<Json<UploadStatus>, Failure> {
-    let (tenant, body, _slot) = read(&api, &caller, of, body, CHUNKS_BYTES_MAX).await?;
+    let (tenant, body, _slot) = read(&api, &caller, query, body, CHUNKS_BYTES_MAX).await?;
     api.jobs()?.clone().receive(tenant, body).await?;
     Ok(Json(UploadStatus::default()))
 }

@@ -53,7 +53,9 @@ impl Defaults {
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
     Create,
+    /// Stores a workspace's defaults for its next start.
     Remember,
+    /// Deletes a new workspace whose first start was rejected.
     Undo,
     Snapshot(LeaseId),
 }
@@ -73,7 +75,7 @@ impl Step {
     }
 }
 
-/// Returns the outcome of a request that the log has already decided.
+/// Returns the outcome of a request that was already applied or rejected, from the deduplication table.
 pub(crate) fn outcome(state: &State, caller: &Caller, request: RequestId) -> Option<Result<AppliedCommand, Failure>> {
     let outcome = state.requests.get(&RequestName::of(&caller.principal(), request))?;
     let (index, events) = (outcome.index, Vec::new());
@@ -159,7 +161,7 @@ pub(crate) fn node_name(state: &State, node: NodeId) -> String {
         .map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
 }
 
-/// The time between two moments, in whole seconds.
+/// The time between two timestamps, rounded up to whole seconds.
 pub(crate) fn age(then: Timestamp, now: Timestamp) -> Span {
     Span::seconds(now.since(then).0.div_ceil(1_000))
 }
@@ -193,25 +195,25 @@ pub(crate) async fn sync(
     // A rollback between retries must fail the request, just like a rollback while it waits.
     let is_retry = outcome(&reading.state, caller, step).is_some();
     let rollback = before.status.rollback;
-    let known = rollback.filter(|lost| !is_retry || lost.at.0 < request.client_ms);
+    let known_rollback = rollback.filter(|lost| !is_retry || lost.at.0 < request.client_ms);
     if (before.status.dirty.is_none() && !is_retry) || outcome(&reading.state, caller, request).is_some() {
         return Ok(reading.state.clone());
     }
     let index = propose_action(api, caller, step, name, VolumeAction::RequestSnapshot)
         .await?
         .index;
-    let failed = |why: &str| {
+    let failed = |reason: &str| {
         Failure::new(
             StatusCode::CONFLICT,
             "snapshot-failed",
-            format!("cannot take a snapshot of {name}: {why}"),
+            format!("cannot take a snapshot of {name}: {reason}"),
         )
     };
     let mut deadline = std::pin::pin!(tokio::time::sleep(SNAPSHOT_WAIT));
     loop {
         let state = committed.state();
         let volume = find(&state, name)?;
-        if let Some(lost) = volume.status.rollback.filter(|new| known != Some(*new)) {
+        if let Some(lost) = volume.status.rollback.filter(|new| known_rollback != Some(*new)) {
             return Err(failed(&format!(
                 "its node was lost; try again to use the files from {}",
                 lost.files_from
@@ -224,7 +226,7 @@ pub(crate) async fn sync(
         tokio::select! {
             () = committed.advanced(state.applied.index) => {}
             () = &mut deadline => return Err(match unsaved(&state, volume, now) {
-                Some(why) => failed(&why),
+                Some(reason) => failed(&reason),
                 None => Failure::new(StatusCode::SERVICE_UNAVAILABLE, SNAPSHOT_PENDING, format!("waiting for a snapshot of {name}")),
             }),
         }

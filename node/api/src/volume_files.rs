@@ -188,7 +188,7 @@ fn check_writable(api: &Api, caller: &Caller, state: &Machine, volume: VolumeRef
         bytes: 0,
         holders: vec![api.parts().node],
     };
-    let nothing = VolumeAction::Import(
+    let empty_import = VolumeAction::Import(
         volume.id(),
         NewSnapshot {
             shard,
@@ -196,7 +196,7 @@ fn check_writable(api: &Api, caller: &Caller, state: &Machine, volume: VolumeRef
             shared_bytes: 0,
         },
     );
-    dry_run(api, caller, state, nothing.on(volume.name.clone())).map_err(|failure| {
+    dry_run(api, caller, state, empty_import.on(volume.name.clone())).map_err(|failure| {
         let writer = state
             .writer_of(volume)
             .filter(|lease| lease.end_reason().is_none() && caller.sees_lease(state, &volume.name.tenant, lease.id()))

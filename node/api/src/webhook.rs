@@ -129,9 +129,9 @@ pub async fn show(
     params(("webhook" = String, Path, description = "Webhook name"),
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Webhook deleted", body = Applied)))]
-pub async fn remove(order: SubscriptionContext) -> Result<Response, Failure> {
-    find(&order.api.parts().committed.state(), &order.key)?;
-    let done = order.issue(|key| Command::RemoveSubscription { key }).await?;
+pub async fn remove(context: SubscriptionContext) -> Result<Response, Failure> {
+    find(&context.api.parts().committed.state(), &context.key)?;
+    let done = context.issue(|key| Command::RemoveSubscription { key }).await?;
     Ok(done.applied())
 }
 
@@ -153,16 +153,16 @@ pub struct Rotation {
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)"),
         ("overlap_ms" = Option<u64>, Query, maximum = 2_592_000_000_u64, description = "How long old secrets keep signing (default: a day)")),
     responses((status = 200, description = "Secret rotated", body = WebhookRotated)))]
-pub async fn rotate(Query(rotation): Query<Rotation>, order: SubscriptionContext) -> Result<Response, Failure> {
-    let overlaps = order.api.parts().committed.state().cluster.level >= version::FLEETS;
+pub async fn rotate(Query(rotation): Query<Rotation>, context: SubscriptionContext) -> Result<Response, Failure> {
+    let overlaps = context.api.parts().committed.state().cluster.level >= version::FLEETS;
     let mut fields = Fields::default();
     // Without the field there is no overlap, at any cluster version.
     let overlap_ms = rotation
         .overlap_ms
         .unwrap_or(if overlaps { OVERLAP_DEFAULT.0 } else { 0 });
     fields.overlap = (overlap_ms > 0).then_some(Span(overlap_ms));
-    let (salt, secret) = derive_secret(&order.api, &order.caller, order.request)?;
-    let name = order.key.subscription.clone();
+    let (salt, secret) = derive_secret(&context.api, &context.caller, context.request)?;
+    let name = context.key.subscription.clone();
     let digest = secret.digest();
     let command = |key| {
         Command::RotateWebhook(Box::new(RotateWebhook {
@@ -172,7 +172,7 @@ pub async fn rotate(Query(rotation): Query<Rotation>, order: SubscriptionContext
         }))
         .with_fields(fields)
     };
-    let done = order.issue(command).await?;
+    let done = context.issue(command).await?;
     let made = secret_response(&done, name, &secret);
     Ok(done.respond(StatusCode::OK, &WebhookRotated { made, overlap_ms }))
 }
@@ -183,8 +183,8 @@ pub async fn rotate(Query(rotation): Query<Rotation>, order: SubscriptionContext
     params(("webhook" = String, Path, description = "Webhook name"),
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Test event queued", body = Applied)))]
-pub async fn test(order: SubscriptionContext) -> Result<Response, Failure> {
-    Ok(order.issue(|key| Command::TestWebhook { key }).await?.applied())
+pub async fn test(context: SubscriptionContext) -> Result<Response, Failure> {
+    Ok(context.issue(|key| Command::TestWebhook { key }).await?.applied())
 }
 
 /// Retries every dead letter once, and runs any pending retry immediately.
@@ -192,8 +192,8 @@ pub async fn test(order: SubscriptionContext) -> Result<Response, Failure> {
     params(("webhook" = String, Path, description = "Webhook name"),
         ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 200, description = "Dead letters queued for redelivery", body = Applied)))]
-pub async fn retry(order: SubscriptionContext) -> Result<Response, Failure> {
-    Ok(order.issue(|key| Command::RetryDeliveries { key }).await?.applied())
+pub async fn retry(context: SubscriptionContext) -> Result<Response, Failure> {
+    Ok(context.issue(|key| Command::RetryDeliveries { key }).await?.applied())
 }
 
 fn find<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a WebhookState, Failure> {

@@ -33,7 +33,7 @@ fn unavailable() -> Failure {
     Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
 }
 
-fn at_leader(api: &Api, uri: &Uri) -> Result<String, Failure> {
+fn leader_url(api: &Api, uri: &Uri) -> Result<String, Failure> {
     let (leader, state) = (api.parts().standing.leadership().leader, api.parts().committed.state());
     let leader = leader
         .and_then(|leader| state.nodes.get(&leader))
@@ -53,7 +53,7 @@ pub(crate) async fn relay_upgrade(api: &Api, uri: &Uri, headers: &HeaderMap) -> 
     let request = api
         .parts()
         .peers
-        .get(at_leader(api, uri)?)
+        .get(leader_url(api, uri)?)
         .headers(headers)
         .header(FORWARDED, "1");
     let response = request.send().await.map_err(|_| unavailable())?;
@@ -67,7 +67,7 @@ pub(crate) async fn relay_upgrade(api: &Api, uri: &Uri, headers: &HeaderMap) -> 
 
 /// Returns the leader's response.
 pub(crate) async fn relay(api: &Api, request: Request) -> Result<Response, Failure> {
-    let (parts, url) = (api.parts(), at_leader(api, request.uri())?);
+    let (parts, url) = (api.parts(), leader_url(api, request.uri())?);
     let (mut head, body) = request.into_parts();
     for name in [HOST, CONNECTION, EXPECT, TRANSFER_ENCODING, ACCEPT_ENCODING] {
         head.headers.remove(name);

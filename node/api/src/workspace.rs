@@ -101,10 +101,10 @@ pub(crate) async fn create_volume(
     State(api): State<Api>,
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     JsonBody(order): JsonBody<VolumeOrder>,
 ) -> Result<Response, Failure> {
-    let name = VolumeName::new(&tenant_of(&caller, of.tenant)?, VolumeKind::Volume, &order.name);
+    let name = VolumeName::new(&tenant_of(&caller, query.tenant)?, VolumeKind::Volume, &order.name);
     let action = VolumeAction::Create {
         image: None,
         request: String::new(),

@@ -35,6 +35,7 @@ pub(super) struct Source {
     as_of_ms: Option<u64>,
     /// The month is open, so its rounding and tax are not posted.
     is_open: bool,
+    /// The month precedes the ledger, so its entries were rebuilt from retained events.
     is_rebuilt: bool,
     pub(super) style: Style,
     /// The tax on each entry; empty for a month that is taxed as a whole.
@@ -67,7 +68,9 @@ impl Source {
             Record::Lease(_) | Record::Owner(_) => {}
         })?;
         let used: BTreeSet<&str> = entries.iter().map(|entry| entry.item.currency.as_str()).collect();
-        let earlier = books.statements().filter(|(of, own, ..)| *of < month && *own == tenant);
+        let earlier = books
+            .statements()
+            .filter(|(of, owner, ..)| *of < month && *owner == tenant);
         let earlier: Vec<(&str, i64)> = earlier
             .map(|(_, _, currency, totals)| (currency, totals.posted_micros))
             .collect();
@@ -77,7 +80,7 @@ impl Source {
             .chain(used.iter().copied())
             .chain(current)
             .chain(earlier.iter().rev().map(|(currency, _)| *currency));
-        let currency = choose(by_preference, request, month)?;
+        let currency = choose_currency(by_preference, request, month)?;
         let others = used.into_iter().filter(|other| *other != currency);
         let other_currencies = others.map(str::to_owned).collect();
         entries.retain(|entry| entry.item.currency == currency);
@@ -106,13 +109,13 @@ impl Source {
         let (bands, sums) = (tally.bands(), tally.sums(&currency));
         let mut lines = self.lines(bands.len() > 1, explain);
         lines.extend(self.closing_lines(sums));
-        let of = |kind: Kind| self.entries.iter().filter(move |entry| entry.kind == kind);
+        let of_kind = |kind: Kind| self.entries.iter().filter(move |entry| entry.kind == kind);
         let total_micros = sum(lines.iter().map(|line| line.amount_micros));
         let subtotal_micros = sum(lines.iter().map(|line| line.rounded_micros));
         let tax_micros = match self.is_open {
             true if bands.is_empty() => tax(subtotal_micros, head.tax_ppm, &currency),
             true => sums.tax_micros,
-            false => sum(of(Kind::Tax).map(|entry| entry.amount_micros)),
+            false => sum(of_kind(Kind::Tax).map(|entry| entry.amount_micros)),
         };
         let gross_micros = subtotal_micros.saturating_add(tax_micros);
         let is_payment = |entry: &&Entry| entry.is_settlement();
@@ -155,12 +158,14 @@ impl Source {
         }
     }
 
+    /// Returns a month's consecutive invoice number, or else one derived from the month, tenant and currency.
     fn number(&self, month: Month) -> String {
         let derived = format!("{month}-{}-{}", self.head.tenant, self.currency);
         let number = self.numbers.get(&month);
         number.map_or(derived.trim_end_matches('-'), String::as_str).to_owned()
     }
 
+    /// Sums the invoice lines by tax rate, one `Band` for each.
     fn tally(&self) -> Tally {
         let (mut tally, taxed) = (Tally::default(), self.entries.iter().zip(&self.rates));
         for (entry, rate) in taxed.filter(|(entry, _)| entry.kind.is_line()) {
@@ -171,13 +176,13 @@ impl Source {
 
     fn lines(&self, has_several_rates: bool, explain: bool) -> Vec<InvoiceLine> {
         let (policy, mut groups) = (&self.style.policy, BTreeMap::<_, Vec<&Entry>>::new());
-        for (at, entry) in self
+        for (index, entry) in self
             .entries
             .iter()
             .enumerate()
             .filter(|(_, entry)| entry.kind.is_line())
         {
-            let rate = self.rates.get(at).copied().unwrap_or_default();
+            let rate = self.rates.get(index).copied().unwrap_or_default();
             // Each correction has a reference and a note of its own.
             let key = (
                 entry.item.subject,
@@ -253,7 +258,7 @@ fn unclosed_head(ledger: &Ledger<'_>, tenant: &TenantId, month: Month) -> Invoic
 }
 
 /// Returns the requested currency if it is among the known ones, or else the first of them.
-fn choose<'a>(
+fn choose_currency<'a>(
     mut known: impl Iterator<Item = &'a str> + Clone,
     request: &InvoiceRequest,
     month: Month,
@@ -287,13 +292,13 @@ fn payment(entry: &Entry) -> InvoicePayment {
 
 /// Divides a line's rate among its GPUs.
 fn gpu_hours(entries: &[&Entry]) -> InvoiceGpuHours {
-    let most = entries.iter().map(|entry| entry.item.gpu_milli).fold(0, u32::max);
+    let gpu_milli_max = entries.iter().map(|entry| entry.item.gpu_milli).fold(0, u32::max);
     // Entries at the same rate differ in GPU count only if the rate is zero, or after a move to another model.
     let milli = |entry: &Entry| {
         if entry.unit_micros == 0 {
             entry.item.gpu_milli
         } else {
-            most
+            gpu_milli_max
         }
     };
     let times = entries
@@ -301,7 +306,7 @@ fn gpu_hours(entries: &[&Entry]) -> InvoiceGpuHours {
         .map(|entry| scale(entry.quantity, milli(entry).into(), 1_000));
     InvoiceGpuHours {
         gpu_ms: times.fold(0, u64::saturating_add),
-        unit_micros: scale(entries[0].unit_micros, 1_000, most.into()),
+        unit_micros: scale(entries[0].unit_micros, 1_000, gpu_milli_max.into()),
     }
 }
 

@@ -96,14 +96,17 @@ impl<'a> Ledger<'a> {
                 format!("the billing records of {month} have expired; `holdfast invoice list` still lists its totals");
             return Err(Failure::new(StatusCode::GONE, "records-expired", detail));
         }
-        let mut offer = |record: Record| {
+        let mut visit_in_scope = |record: Record| {
             if scope.has_record(&record) {
                 visit(record);
             }
         };
-        books.records(month, &mut offer).map_err(unreadable)?;
+        books.records(month, &mut visit_in_scope).map_err(unreadable)?;
         if month == self.month {
-            self.accruals(scope).into_iter().map(Record::Entry).for_each(offer);
+            self.accruals(scope)
+                .into_iter()
+                .map(Record::Entry)
+                .for_each(visit_in_scope);
         }
         Ok(())
     }

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_never_a_formula_and_a_negative_number_stays_one() {
+    fn csv_escapes_formulas_but_not_negative_numbers() {
         for (text, cell) in [
             ("=1+1", "'=1+1"),
             (" @SUM(A1)", " '@SUM(A1)"),

@@ -1,4 +1,4 @@
-//! Availability per lease or reservation and month, against the objective.
+//! Availability per lease or reservation and month, against the SLA objective.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,7 @@ impl Rows {
     }
 
     /// Adds the open month of the live leases that are `wanted`.
-    fn live(&mut self, ledger: &Ledger<'_>, scope: &Scope, wanted: impl Fn(LeaseId) -> bool) {
+    fn add_live(&mut self, ledger: &Ledger<'_>, scope: &Scope, wanted: impl Fn(LeaseId) -> bool) {
         let state = ledger.state;
         for month in state.lease_months(ledger.now).filter(|month| scope.has(&month.item)) {
             let id = month.item.lease().filter(|id| wanted(*id));
@@ -64,10 +64,10 @@ impl Rows {
                 continue;
             };
             let policy = state.policy(lease.requested.tariff);
-            let earns = policy.sla_credits && lease.requested.terms.plan != Plan::Spot;
+            let earns_credit = policy.sla_credits && lease.requested.terms.plan != Plan::Spot;
             let row = SlaRow {
                 is_final: false,
-                pending_credit_ppm: u32::from(earns) * policy.sla_credit(month.uptime.availability_ppm()),
+                pending_credit_ppm: u32::from(earns_credit) * policy.sla_credit(month.uptime.availability_ppm()),
                 ..row(lease.id(), month)
             };
             self.rows.insert((row.month, row.lease), row);
@@ -143,7 +143,7 @@ pub(super) fn of_month(ledger: &Ledger<'_>, scope: &Scope, month: Month) -> Resu
         rows.record(record);
     })?;
     if month == ledger.month {
-        rows.live(ledger, scope, |_| true);
+        rows.add_live(ledger, scope, |_| true);
         let months = ledger
             .state
             .reservation_months(ledger.now)
@@ -169,7 +169,7 @@ pub(super) fn of_lease(
     }
     let mut rows = Rows::default();
     records.into_iter().for_each(|record| rows.record(record));
-    rows.live(ledger, scope, |live| live == lease);
+    rows.add_live(ledger, scope, |live| live == lease);
     rows.rows.retain(|(month, _), _| only.is_none_or(|only| only == *month));
     Ok(rows.report(ledger))
 }

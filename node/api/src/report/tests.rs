@@ -33,6 +33,7 @@ use crate::testing::{World, auth_header, name};
 /// A GPU costs 1.00 a second.
 const PRICE_MICROS: u64 = 3_600_000_000;
 
+/// A test cluster with the tenants `blue` and `red`.
 struct Rental(Arc<World>);
 
 impl Rental {
@@ -58,7 +59,7 @@ impl Rental {
         self.upgrade_with(Vec::new());
     }
 
-    /// Opens the books and imports these records.
+    /// Raises the cluster version to the newest, which opens the ledger, and imports these records.
     fn upgrade_with(&self, records: Vec<Record>) {
         for level in self.0.state().cluster.level + 1..=LEVEL_MAX {
             self.0.apply_as_node(Command::RaiseMachineLevel { level });
@@ -85,7 +86,7 @@ impl Rental {
         self.0.operate(Action::SetTariff(change).into());
     }
 
-    /// Returns the month that is over.
+    /// Advances the clock into the next month, and returns the month that ended.
     fn next_month(&self) -> Month {
         let now = Timestamp(self.0.wall_ms());
         self.0
@@ -96,8 +97,8 @@ impl Rental {
         Month::of(now)
     }
 
-    /// Lets time pass. From 5 s on, the cluster counts as having had no quorum.
-    fn pass(&self, seconds: u64) {
+    /// Advances the clock and runs a billing tick. A gap of 5 s or more counts as a loss of quorum.
+    fn advance(&self, seconds: u64) {
         self.0.jump(Duration::from_secs(seconds));
         self.0.apply_as_node(Action::Tick.into());
     }
@@ -205,7 +206,7 @@ async fn a_closed_invoice_equals_its_draft_and_ignores_later_settings() {
 async fn a_running_lease_counts_in_every_draft() {
     let rental = Rental::start(|_| {}).await;
     rental.0.run(rental.request("blue", None, 3));
-    rental.pass(2);
+    rental.advance(2);
     for (path, pointer, least) in [
         ("/v1/invoices/current?tenant=blue", "/total_micros", 6_000_000),
         ("/v1/invoices", "/invoices/0/total_micros", 6_000_000),
@@ -237,7 +238,7 @@ async fn each_currency_has_its_own_invoice() {
 }
 
 #[tokio::test]
-async fn a_report_that_cannot_be_made_says_why() {
+async fn failed_reports_return_specific_error_codes() {
     let rental = Rental::before_billing().await;
     for path in ["/v1/invoices/current", "/v1/invoices", "/v1/usage", "/v1/sla"] {
         assert_eq!(rental.json(path).await["code"], "level-too-low");
@@ -284,7 +285,7 @@ async fn a_token_sees_only_its_tenant_and_project() {
         project: Some(name("vision")),
         ..rental.0.state().access_tokens.get(&blue.id).unwrap().token.clone()
     }));
-    for (bearer, path, status, seen) in [
+    for (bearer, path, status, visible_leases) in [
         (&blue, "/v1/invoices/current", 200, 2),
         (&blue, "/v1/usage?by=lease", 200, 2),
         (&blue, "/v1/usage?by=lease&project=vision", 200, 1),
@@ -300,7 +301,11 @@ async fn a_token_sees_only_its_tenant_and_project() {
     ] {
         let (got, body) = rental.get_as(bearer, path).await;
         let named = leases.map(|lease| body.contains(&format!("\"{lease}\"")));
-        assert_eq!((got, named), (status, [0, 1, 2].map(|at| at < seen)), "{path}: {body}");
+        assert_eq!(
+            (got, named),
+            (status, [0, 1, 2].map(|at| at < visible_leases)),
+            "{path}: {body}"
+        );
     }
     assert!(!rental.get_as(&blue, "/v1/invoices").await.1.contains("red"));
     assert_eq!(
@@ -337,8 +342,8 @@ async fn an_outage_shows_as_a_pending_and_then_a_posted_credit() {
     rental.tariff("USD", |policy| policy.sla_credits = true);
     let lease = rental.request("blue", None, 1);
     rental.0.run(lease);
-    rental.pass(3);
-    rental.pass(60);
+    rental.advance(3);
+    rental.advance(60);
     let live = rental.json("/v1/sla").await["leases"].take();
     assert!(
         live[0]["outages"] == 1 && live[0]["down_ms"].as_u64() > Some(50_000),
@@ -355,7 +360,7 @@ async fn an_outage_shows_as_a_pending_and_then_a_posted_credit() {
 }
 
 #[tokio::test]
-async fn a_bill_outlasts_its_lease_and_its_events() {
+async fn bill_survives_lease_eviction_and_event_compaction() {
     let rental = Rental::start(|policy| policy.minimum = Span::seconds(600)).await;
     let lease = rental.lease("blue", None, 1);
     let charged_micros = rental.charged(lease);
@@ -387,7 +392,7 @@ async fn a_bill_outlasts_its_lease_and_its_events() {
 }
 
 #[tokio::test]
-async fn below_billing_a_bill_is_explained_past_ten_thousand_events() {
+async fn before_the_ledger_bill_explanation_reads_past_ten_thousand_events() {
     let rental = Rental::before_billing().await;
     let lease = rental.lease("blue", None, 1);
     let records = rental.0.lease_events(lease, Cursor::default(), 100).await.unwrap();

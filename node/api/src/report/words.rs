@@ -1,4 +1,4 @@
-//! How reports write numbers, dates and kinds. Nothing here depends on a locale or a time zone.
+//! How reports format numbers, dates and kinds. Nothing here depends on a locale or a time zone.
 
 use holdfast_proto::billing::display;
 use holdfast_proto::billing::ledger::Kind;
@@ -10,13 +10,13 @@ use holdfast_proto::volume::VolumeKind;
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
-/// Writes `value / 10^places` exactly, with at least `least` decimals.
-pub(super) fn decimal(value: impl Into<i128>, places: u32, least: u32) -> String {
+/// Writes `value / 10^places` exactly, with at least `decimals_min` decimals.
+pub(super) fn decimal(value: impl Into<i128>, places: u32, decimals_min: u32) -> String {
     let (value, unit) = (value.into(), 10_u128.pow(places));
     let (whole, rest) = (value.unsigned_abs() / unit, value.unsigned_abs() % unit);
     let sign = if value < 0 { "-" } else { "" };
     let fraction = format!("{rest:0width$}", width = places as usize);
-    match fraction.trim_end_matches('0').len().max(least as usize) {
+    match fraction.trim_end_matches('0').len().max(decimals_min as usize) {
         0 => format!("{sign}{whole}"),
         kept => format!("{sign}{whole}.{}", &fraction[..kept]),
     }

@@ -42,13 +42,14 @@ use crate::parameter::{Kind, POSITION};
 /// Schemas (space-separated), properties (space-separated), and the keywords to add to each.
 type Rule = (&'static str, &'static str, Value);
 
+/// The requests that select GPUs. A schema named `...Order` is a request body.
 const ORDERS: &str = "LeaseOrder ReservationOrder";
 
 fn range(minimum: u64, maximum: impl Serialize) -> Value {
     json!({ "minimum": minimum, "maximum": maximum })
 }
 
-fn named(name: &str) -> Value {
+fn schema_ref(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
@@ -84,7 +85,7 @@ fn lease_rules() -> Vec<Rule> {
         (ORDERS, "labels", json!({ "maxItems": LABELS_MAX, "uniqueItems": true })),
         (ORDERS, "device_ids", json!({ "maxItems": LEASE_DEVICES_MAX })),
         (ORDERS, "prefer_models prefer_zones",
-            json!({ "maxProperties": PREFERRED_MAX, "propertyNames": named("Name"), "additionalProperties": weight })),
+            json!({ "maxProperties": PREFERRED_MAX, "propertyNames": schema_ref("Name"), "additionalProperties": weight })),
         (ORDERS, "prefer_models", json!({ "propertyNames": model() })),
         (ORDERS, "models", json!({ "items": model() })),
         ("LeaseOrder", "duration_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
@@ -113,7 +114,7 @@ fn lease_rules() -> Vec<Rule> {
         ("Volume", "source", text()),
         ("Volume", "target", json!({ "pattern": r"^/[^\x00-\x1f\x7f-\x9f]+$" })),
         ("UploadOrder", "entries", json!({ "maxItems": FILES_MAX })),
-        ("FileEntry", "chunks", json!({ "items": { "allOf": [named("Chunk"), { "properties": { "bytes": range(1, CHUNK_BYTES) } }] } })),
+        ("FileEntry", "chunks", json!({ "items": { "allOf": [schema_ref("Chunk"), { "properties": { "bytes": range(1, CHUNK_BYTES) } }] } })),
     ]
 }
 
@@ -138,7 +139,7 @@ fn array_rules() -> Vec<Rule> {
 fn pricing_rules() -> Vec<Rule> {
     let mut tax_id = text();
     tax_id["type"] = json!("string");
-    let by_tenant = json!({ "propertyNames": named("Name"), "additionalProperties": { "type": "integer", "minimum": 0, "maximum": WHOLE_PPM } });
+    let by_tenant = json!({ "propertyNames": schema_ref("Name"), "additionalProperties": { "type": "integer", "minimum": 0, "maximum": WHOLE_PPM } });
     vec![
         ("ReservationOrder CommitmentTerm", "months", range(1, COMMITMENT_MONTHS_MAX)),
         ("CommitmentTerm", "discount_ppm", range(0, WHOLE_PPM)),
@@ -166,7 +167,7 @@ fn pricing_rules() -> Vec<Rule> {
         ("BillingPolicy", "new_tenant_credit_limit_micros", range(0, CAP_MICROS_MAX)),
         ("BillingPolicy", "new_tenant_devices_max", range(0, u32::MAX)),
         ("BillingPolicy", "due_days", range(0, DUE_DAYS_MAX)),
-        ("BillingPolicy", "tenant_tax_ids", json!({ "propertyNames": named("Name"), "additionalProperties": tax_id })),
+        ("BillingPolicy", "tenant_tax_ids", json!({ "propertyNames": schema_ref("Name"), "additionalProperties": tax_id })),
         ("BillingPolicy", "keep_months", range(1, u32::MAX)),
         ("BillingPolicy", "discounts tenant_tax", by_tenant),
         ("BillingPolicy", "tax_name seller_tax_id time_zone first_invoice_number", text()),
@@ -240,10 +241,10 @@ fn cluster_rules() -> Vec<Rule> {
     let mut rules = vec![
         ("CordonOrder DrainOrder GradeOrder", "reason", text()),
         ("DrainOrder", "deadline_ms", range(0, DRAIN_MS_MAX)),
-        ("NoteOrder", "subject", named("Name")),
+        ("NoteOrder", "subject", schema_ref("Name")),
         ("NoteOrder", "text", text()),
         ("PreemptionOrder", "run_ms", range(RUN_MS_MIN, RUN_MS_MAX)),
-        ("TariffView", "tariff", named("Tariff")),
+        ("TariffView", "tariff", schema_ref("Tariff")),
         ("Tariff", "currency", json!({ "pattern": "^[A-Z]{3}$" })),
         ("Tariff", "prices", json!({ "maxItems": 1_024 })),
         ("Price", "model", model()),
@@ -259,11 +260,11 @@ fn cluster_rules() -> Vec<Rule> {
         ("TransactionOrder", "currency", json!({ "pattern": "^[A-Z]{3}$" })),
         ("TransactionOrder", "reference note", text()),
         ("TransactionOrder", "reference", json!({ "minLength": 1, "maxLength": REFERENCE_BYTES_MAX })),
-        ("TokenOrder/oneOf/0", "role", named("NodeRole")),
+        ("TokenOrder/oneOf/0", "role", schema_ref("NodeRole")),
         ("TokenOrder/oneOf/0", "life_ms", range(1, REUSABLE_JOIN_TOKEN_MS_MAX)),
         ("TokenOrder/oneOf/0", "uses", range(1, JOIN_TOKEN_USES_MAX)),
-        ("TokenOrder/oneOf/1", "role", named("Role")),
-        ("TokenOrder/oneOf/1", "tenant project", named("Name")),
+        ("TokenOrder/oneOf/1", "role", schema_ref("Role")),
+        ("TokenOrder/oneOf/1", "tenant project", schema_ref("Name")),
         ("TokenOrder/oneOf/1", "note", text()),
         ("SshKeyOrder", "public_key", json!({ "pattern": r"(ssh|ecdsa)-\S+\s+AAAA" })),
         ("SecretOrder", "value", json!({ "maxLength": SECRET_BYTES_MAX, "pattern": r"^[^\x00]*$" })),
@@ -273,8 +274,8 @@ fn cluster_rules() -> Vec<Rule> {
         ("Variant", "compute_min compute_max cuda_min", range(0, u16::MAX)),
         ("WebhookOrder", "url", json!({ "pattern": "^https?://[!-~]+$", "maxLength": URL_BYTES_MAX })),
     ];
-    for member in ["from", "topic", "type", "lease", "tenant", "node"] {
-        rules.extend(Kind::of("/v1/subscriptions", member).map(|kind| ("SubscriptionOrder", member, kind.schema())));
+    for property in ["from", "topic", "type", "lease", "tenant", "node"] {
+        rules.extend(Kind::of("/v1/subscriptions", property).map(|kind| ("SubscriptionOrder", property, kind.schema())));
     }
     rules
 }
@@ -322,13 +323,13 @@ pub(super) fn apply(schemas: &mut Value) {
     schemas["BillingPolicy"]["additionalProperties"] = json!(false);
     schemas["Storefront"]["additionalProperties"] = json!(false);
     schemas["ShareOrder"]["anyOf"] = json!([
-        { "properties": { "kind": { "const": "lease" }, "name": named("LeaseId") } },
-        { "properties": { "kind": { "enum": ["workspace", "volume", "image", "service"] }, "name": named("Name") } },
+        { "properties": { "kind": { "const": "lease" }, "name": schema_ref("LeaseId") } },
+        { "properties": { "kind": { "enum": ["workspace", "volume", "image", "service"] }, "name": schema_ref("Name") } },
         { "properties": { "kind": { "const": "secret" } } },
     ]);
     // The strict CloudEvents format omits `timems`.
     if let Some(required) = schemas["CloudEvent"]["required"].as_array_mut() {
-        required.retain(|member| member != "timems");
+        required.retain(|property| property != "timems");
     }
     // `TokenRequest` adds `uses` to the base request.
     schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
@@ -336,36 +337,38 @@ pub(super) fn apply(schemas: &mut Value) {
     add_all_options(schemas);
     // `LeaseWithNotice` and `TenantWithStatus` add these properties to the views.
     register::<NoticeView>(schemas);
-    schemas["LeaseView"]["properties"]["notice"] = named("NoticeView");
-    schemas["TenantView"]["properties"]["status"] = named("AccountStatus");
+    schemas["LeaseView"]["properties"]["notice"] = schema_ref("NoticeView");
+    schemas["TenantView"]["properties"]["status"] = schema_ref("AccountStatus");
     // utoipa omits this for the variants of a tagged enum.
     for variant in schemas["TokenOrder"]["oneOf"].as_array_mut().into_iter().flatten() {
         variant["additionalProperties"] = json!(false);
     }
-    for (owners, members, keywords) in rules() {
-        for (owner, member) in targets(owners, members) {
-            if let Some(schema) = schemas.pointer_mut(&format!("/{owner}/properties/{member}")) {
+    for (schema_names, properties, keywords) in rules() {
+        for (schema_name, property) in targets(schema_names, properties) {
+            if let Some(schema) = schemas.pointer_mut(&format!("/{schema_name}/properties/{property}")) {
                 refine(schema, &keywords);
             }
         }
     }
-    add_workspace_orders(schemas);
+    add_workspace_requests(schemas);
 }
 
 /// Adds a lease request's properties to the requests that create and start a workspace.
-fn add_workspace_orders(schemas: &mut Value) {
-    let mut members = schemas["LeaseOrder"]["properties"]
+fn add_workspace_requests(schemas: &mut Value) {
+    let mut properties = schemas["LeaseOrder"]["properties"]
         .as_object()
         .cloned()
         .unwrap_or_default();
-    members.retain(|name, _| !crate::workspace::lifecycle::FIXED.contains(&name.as_str()));
-    let mut order = json!({ "type": "object", "additionalProperties": false, "properties": members });
+    properties.retain(|name, _| !crate::workspace::lifecycle::FIXED.contains(&name.as_str()));
+    let mut order = json!({ "type": "object", "additionalProperties": false, "properties": properties });
     let mut start = order.clone();
     order["required"] = json!(["name", "devices"]);
-    order["properties"]["name"] = named("Name");
+    order["properties"]["name"] = schema_ref("Name");
     let nullable = |schema: &mut Value| *schema = json!({ "anyOf": [schema.take(), { "type": "null" }] });
     nullable(&mut start["properties"]["environment"]["additionalProperties"]);
-    members.keys().for_each(|name| nullable(&mut start["properties"][name]));
+    properties
+        .keys()
+        .for_each(|name| nullable(&mut start["properties"][name]));
     for (name, mut schema) in [("WorkspaceOrder", order), ("WorkspaceStart", start)] {
         schema["description"] = json!(schemas[name]["description"].as_str().unwrap_or_default());
         schemas[name] = schema;
@@ -401,9 +404,9 @@ fn add_all_options(schemas: &mut Value) {
     }
 }
 
-fn targets<'a>(owners: &'a str, members: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let owners = owners.split(' ');
-    owners.flat_map(move |owner| members.split(' ').map(move |member| (owner, member)))
+fn targets<'a>(schema_names: &'a str, properties: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let schema_names = schema_names.split(' ');
+    schema_names.flat_map(move |schema_name| properties.split(' ').map(move |property| (schema_name, property)))
 }
 
 fn refine(schema: &mut Value, keywords: &Value) {
@@ -432,11 +435,11 @@ mod tests {
     use crate::route::openapi::served;
 
     #[test]
-    fn every_rule_names_a_member_of_the_document() {
+    fn every_rule_names_an_existing_property() {
         let document = served();
-        for (owners, members, _) in rules() {
-            for (owner, member) in targets(owners, members) {
-                let pointer = format!("/components/schemas/{owner}/properties/{member}");
+        for (schema_names, properties, _) in rules() {
+            for (schema_name, property) in targets(schema_names, properties) {
+                let pointer = format!("/components/schemas/{schema_name}/properties/{property}");
                 assert!(document.pointer(&pointer).is_some(), "{pointer}");
             }
         }

@@ -47,6 +47,7 @@ const OPEN: &[(&str, &str)] = &[
     ("delete", "services/{service}/keys/{token}"),
 ];
 
+/// Whether members may call the route.
 pub(super) fn is_open(route: &Route) -> bool {
     let path = route
         .path

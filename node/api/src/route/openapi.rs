@@ -90,10 +90,10 @@ fn list_parameters(list: &List) -> impl Iterator<Item = Value> {
 
 /// Documents the fields of [`Page`](holdfast_client::wire::page::Page). They are optional because older nodes omit them.
 fn add_paging(list: &mut Value) {
-    let members = &mut list["properties"];
-    members["total"] = json!({ "type": "integer", "minimum": 0, "description": "Matching items on all pages." });
-    members["total_is_partial"] = json!({ "type": "boolean", "description": "`total` is a lower bound." });
-    members["next"] = json!({ "type": "string", "description": "`cursor` of the next page; absent on the last." });
+    let properties = &mut list["properties"];
+    properties["total"] = json!({ "type": "integer", "minimum": 0, "description": "Matching items on all pages." });
+    properties["total_is_partial"] = json!({ "type": "boolean", "description": "`total` is a lower bound." });
+    properties["next"] = json!({ "type": "string", "description": "`cursor` of the next page; absent on the last." });
 }
 
 /// Builds the part of the document that follows from the endpoints' annotations and types.

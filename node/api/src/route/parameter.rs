@@ -25,8 +25,8 @@ impl Parameters {
     pub(super) fn of(route: &Route) -> Self {
         let documented = json!(route.operation.parameters);
         let typed = documented.as_array().into_iter().flatten().filter_map(|parameter| {
-            let (place, name) = (parameter["in"].as_str()?, parameter["name"].as_str()?);
-            Some((place.to_owned(), name.to_owned(), Kind::of(&route.path, name)?))
+            let (location, name) = (parameter["in"].as_str()?, parameter["name"].as_str()?);
+            Some((location.to_owned(), name.to_owned(), Kind::of(&route.path, name)?))
         });
         let filters = route.list().into_iter().flat_map(|list| &list.filters);
         let filters = filters.map(|filter| ("query".to_owned(), filter.name.to_owned(), filter.kind.clone()));
@@ -54,8 +54,8 @@ pub(super) async fn check(
         let bytes = body::read(&api, Request::from_parts(head.clone(), unread)).await?;
         request = Request::from_parts(head, bytes.into());
     }
-    for (place, name, kind) in &parameters.typed {
-        let text = match place.as_str() {
+    for (location, name, kind) in &parameters.typed {
+        let text = match location.as_str() {
             "path" => path.iter().find(|(key, _)| key == name).map(|(_, text)| text),
             "query" => query.iter().find(|(key, _)| key == name).map(|(_, text)| &**text),
             _ => request
@@ -64,7 +64,7 @@ pub(super) async fn check(
                 .map(|value| value.to_str().unwrap_or_default()),
         };
         if let Some(text) = text {
-            kind.parse(&format!("{place} parameter"), name, text)?;
+            kind.parse(&format!("{location} parameter"), name, text)?;
         }
     }
     // Ignoring these would return the first page for ever.

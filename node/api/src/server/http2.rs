@@ -38,9 +38,9 @@ pub(super) async fn serve(
     limits: Limits,
     mut stopped: watch::Receiver<()>,
 ) {
-    let (count, counted) = watch::channel(0);
+    let (count, open_requests) = watch::channel(0);
     let service = service_fn(|request| {
-        let open = Open::new(&count);
+        let open = OpenRequest::new(&count);
         respond(router.clone(), auth.clone(), open, request)
     });
     let mut http = Builder::new(TokioExecutor::new());
@@ -51,7 +51,7 @@ pub(super) async fn serve(
     tokio::select! {
         _ = &mut connection => return,
         _ = stopped.changed() => {}
-        () = idle(counted.clone(), limits.header_timeout) => {}
+        () = idle(open_requests.clone(), limits.header_timeout) => {}
     }
     connection.as_mut().graceful_shutdown();
     // The shutdown waits for the client, which may never acknowledge it.
@@ -62,7 +62,7 @@ pub(super) async fn serve(
     };
     tokio::select! {
         _ = connection => {}
-        () = idle(counted, grace) => {}
+        () = idle(open_requests, grace) => {}
     }
 }
 
@@ -78,7 +78,7 @@ async fn idle(mut count: watch::Receiver<usize>, limit: Duration) {
 async fn respond(
     router: Router,
     auth: ConnectionAuth,
-    mut open: Open,
+    mut open: OpenRequest,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     if !open.is_first && !auth.has_token() {
@@ -114,14 +114,14 @@ fn use_http1_headers<B>(request: &mut Request<B>) {
 }
 
 /// A request whose response is not yet written in full.
-struct Open {
+struct OpenRequest {
     count: watch::Sender<usize>,
     /// This is the only open request, so it uses the connection's own slot.
     is_first: bool,
     permit: Option<ConnectionPermit>,
 }
 
-impl Open {
+impl OpenRequest {
     fn new(count: &watch::Sender<usize>) -> Self {
         count.send_modify(|open| *open += 1);
         Self {
@@ -132,7 +132,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.count.send_modify(|open| *open -= 1);
     }
@@ -140,14 +140,14 @@ impl Drop for Open {
 
 struct TrackedBody {
     body: Body,
-    open: Arc<Open>,
+    open: Arc<OpenRequest>,
 }
 
 /// Response data that keeps its request counted as open. hyper drops a body while the last frame may still be blocked
 /// by flow control.
 struct Unsent {
     data: Bytes,
-    _open: Arc<Open>,
+    _open: Arc<OpenRequest>,
 }
 
 impl AsRef<[u8]> for Unsent {

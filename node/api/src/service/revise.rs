@@ -28,11 +28,11 @@ pub(super) async fn next(
     ServiceUpdate { instance, health, .. }: ServiceUpdate,
     options: &ServiceRequestOptions,
 ) -> Result<Option<Box<InstanceTemplate>>, Failure> {
-    let (rolls, refresh) = (
+    let (forces_rollout, refresh) = (
         instance.is_some() || health.is_some(),
         options.refresh.as_deref().unwrap_or_default(),
     );
-    if !rolls && refresh.is_empty() && options.own_network.is_none() {
+    if !forces_rollout && refresh.is_empty() && options.own_network.is_none() {
         return Ok(None);
     }
     let state = fresh(api).await?.state;
@@ -66,7 +66,7 @@ pub(super) async fn next(
     }
     pin(api, (caller, request), &name.tenant, mounts).await?;
     let own_network = options.own_network.or(before.fields.own_network).filter(|own| *own);
-    if !rolls && (&admitted.mounts, own_network) == (&before.fields.mounts, before.fields.own_network) {
+    if !forces_rollout && (&admitted.mounts, own_network) == (&before.fields.mounts, before.fields.own_network) {
         return Ok(None);
     }
     if order
@@ -122,10 +122,10 @@ async fn readmit(
     };
     // On other nodes, an image may need another variant or driver.
     let has_variant = earlier.job.image.as_ref().is_some_and(|image| image.variant.is_some());
-    let moves = order.models != earlier.models
+    let placement_changed = order.models != earlier.models
         || (order.rdma && !earlier.rdma)
         || (has_variant && host_paths(order) != host_paths(&earlier));
-    if order.job.image != earlier.job.image || moves {
+    if order.job.image != earlier.job.image || placement_changed {
         return admit(api, tenant, user, order, None).await;
     }
     let mut fields = before.fields.clone();

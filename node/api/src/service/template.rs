@@ -116,10 +116,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_survives_the_way_through_a_template() {
+    fn lease_request_round_trips_through_a_template() {
         let name: ServiceName = serde_json::from_value(json!({ "tenant": "blue", "name": "chat" })).unwrap();
-        let least = json!({ "tenant": "blue", "kind": "service", "label": "chat", "devices": 2, "duration_ms": 60_000, "command": ["a"] });
-        let mut most = json!({
+        let minimal = json!({ "tenant": "blue", "kind": "service", "label": "chat", "devices": 2, "duration_ms": 60_000, "command": ["a"] });
+        let mut full = json!({
             "devices_max": 4, "share_milli": 400, "device_kind": "fpga", "device_memory_mib_min": 8, "compute_capability_min": 90,
             "same_island": true, "device_ids": ["GPU-08080808-0808-0808-0808-080808080808"], "labels": ["a=b"], "reservation": "7",
             "prefer_models": { "h100": 2 }, "prefer_zones": { "a": 3 }, "models": ["h100"], "same_model": true, "single_node": true,
@@ -128,8 +128,10 @@ mod tests {
             "checkpoints": true, "checkpoint_dir": "c", "keep_checkpoints_ms": 9, "resume_from": "3", "retries": 1, "rdma": true,
             "job": { "secrets": ["S"] },
         });
-        most.as_object_mut().unwrap().extend(least.as_object().unwrap().clone());
-        for order in [least, most].map(|order| serde_json::from_value::<LeaseOrder>(order).unwrap()) {
+        full.as_object_mut()
+            .unwrap()
+            .extend(minimal.as_object().unwrap().clone());
+        for order in [minimal, full].map(|order| serde_json::from_value::<LeaseOrder>(order).unwrap()) {
             assert_eq!(
                 to_order(&of_order(&name, order.clone(), HealthCheck::default()).unwrap()),
                 order

@@ -59,7 +59,7 @@ pub(super) fn of(
     };
     let ready = state
         .instances(service)
-        .filter(|member| member.phase() == Phase::Ready)
+        .filter(|instance_ref| instance_ref.phase() == Phase::Ready)
         .count() as u32;
     let (cost_micros, micros_per_hour) = state.service_cost(service, reading.now);
     let entity = Entity::Service(name.tenant.clone(), name.name.clone());
@@ -70,7 +70,7 @@ pub(super) fn of(
         name: name.name.clone(),
         tenant: name.tenant.clone(),
         project: service.project.clone(),
-        status: status_word(state, service, ready).to_owned(),
+        status: status_name(state, service, ready).to_owned(),
         problem: problem(state, service, &template, ready),
         url: gateways.first().map(url),
         urls: gateways.iter().map(url).collect(),
@@ -90,7 +90,7 @@ pub(super) fn of(
         ready,
         instances: state
             .instances(service)
-            .map(|member| instance(state, &member))
+            .map(|instance_ref| instance(state, &instance_ref))
             .collect(),
         decisions: decisions(service),
         keys: keys(state, &entity, service),
@@ -140,40 +140,51 @@ fn problem(state: &State, service: &Service, template: &InstanceTemplate, ready:
     if upload.is_some_and(|upload| upload.holders.is_empty()) {
         return Some("every replica of its upload is lost; run `holdfast service update NAME --upload`".to_owned());
     }
-    let lacks = |number: u32| {
+    let missing_secret_problem = |number: u32| {
         let name = state.missing_secret(service, number)?;
         Some(format!(
             "revision {number} cannot start without secret {name}; run `holdfast secret set {name}`"
         ))
     };
-    if let Some(problem) = service.serving().and_then(|revision| lacks(revision.number)) {
+    if let Some(problem) = service
+        .serving()
+        .and_then(|revision| missing_secret_problem(revision.number))
+    {
         return Some(problem);
     }
-    let retrying = state.instances(service).find_map(|member| retried(state, &member));
+    let retrying = state
+        .instances(service)
+        .find_map(|instance_ref| retry_error(state, &instance_ref));
     retrying
         .filter(|_| ready == 0)
         .or_else(|| service.status.problem.as_deref().map(wording::reason))
-        .or_else(|| queued(state, service).filter(|_| ready == 0))
-        .or_else(|| Some(format!("it has no fallback: {}", lacks(service.fallback()?)?)))
+        .or_else(|| queue_reason(state, service).filter(|_| ready == 0))
+        .or_else(|| {
+            Some(format!(
+                "it has no fallback: {}",
+                missing_secret_problem(service.fallback()?)?
+            ))
+        })
 }
 
 /// Returns what the instances wait for, if none has been placed.
-fn queued(state: &State, service: &Service) -> Option<String> {
+fn queue_reason(state: &State, service: &Service) -> Option<String> {
     let furthest = state.instances(service).max_by_key(InstanceRef::phase)?;
     let lease = furthest.lease.filter(|_| furthest.phase() == Phase::Queued)?;
     lease.reason.as_deref().map(wording::reason)
 }
 
 /// Returns the error that makes a node retry an instance's preparation, such as a secret that cannot be decrypted.
-fn retried(state: &State, member: &InstanceRef<'_>) -> Option<String> {
-    let progress = state.lease_fields(member.id).progress.as_ref()?;
+fn retry_error(state: &State, instance_ref: &InstanceRef<'_>) -> Option<String> {
+    let progress = state.lease_fields(instance_ref.id).progress.as_ref()?;
     progress.strip_prefix(RETRYING).map(str::to_owned)
 }
 
-fn status_word(state: &State, service: &Service, ready: u32) -> &'static str {
+fn status_name(state: &State, service: &Service, ready: u32) -> &'static str {
     let status = &service.status;
-    let is_old =
-        |member: InstanceRef<'_>| member.phase() > Phase::Draining && member.instance.revision != status.revision;
+    let is_old = |instance_ref: InstanceRef<'_>| {
+        instance_ref.phase() > Phase::Draining && instance_ref.instance.revision != status.revision
+    };
     match status {
         _ if status.deleting => "deleting",
         _ if status.stopped => "stopped",
@@ -188,30 +199,31 @@ fn status_word(state: &State, service: &Service, ready: u32) -> &'static str {
     }
 }
 
-fn instance(state: &State, member: &InstanceRef<'_>) -> InstanceView {
-    let node = member.node().and_then(|node| state.nodes.get(&node));
-    let unhealthy = member.health().and_then(|health| health.problem.clone());
+fn instance(state: &State, instance_ref: &InstanceRef<'_>) -> InstanceView {
+    let node = instance_ref.node().and_then(|node| state.nodes.get(&node));
+    let unhealthy = instance_ref.health().and_then(|health| health.problem.clone());
     InstanceView {
-        lease: member.id,
-        revision: member.instance.revision,
-        status: member.phase().name().to_owned(),
-        problem: match member.phase() {
-            Phase::Queued => member
+        lease: instance_ref.id,
+        revision: instance_ref.instance.revision,
+        status: instance_ref.phase().name().to_owned(),
+        problem: match instance_ref.phase() {
+            Phase::Queued => instance_ref
                 .lease
                 .and_then(|lease| lease.reason.as_deref().map(wording::reason)),
-            _ => member
+            _ => instance_ref
                 .instance
                 .failure
                 .clone()
                 .or(unhealthy)
-                .or_else(|| retried(state, member)),
+                .or_else(|| retry_error(state, instance_ref)),
         },
         node: node.map(|node| node.spec.label.clone()),
         zone: node.map(|node| node.spec.zone.clone()),
-        port: member.instance.port,
+        port: instance_ref.instance.port,
     }
 }
 
+/// Returns per-minute traffic and latency for the last hour, or since the service was created.
 pub(super) fn minutes(service: &Service, now: Timestamp) -> Vec<MinuteView> {
     let existed = Traffic::last_hour(now).filter(|minute| *minute >= service.created.0 / 60_000);
     let view = |minute: u64| {

@@ -39,6 +39,8 @@ impl Seat<'_> {
     }
 
     /// Whether its tenant accepts the sign-in.
+    ///
+    /// `is_mapped` means that the membership depends on an `[oidc]` group rule rather than on an invitation.
     pub(crate) fn is_open(&self, state: &State) -> bool {
         (self.member.is_mapped || state.may_invite(self.tenant))
             && state.books.account(self.tenant).status != Status::Closed
@@ -61,23 +63,23 @@ pub(super) enum Choice<'a> {
 }
 
 /// Whether the person requests a tenant of their own, and has neither a rule nor an earlier application.
-pub(super) fn must_apply(state: &State, who: &Identity, intent: &Intent) -> bool {
-    intent.sign_up && intent.tenant.is_none() && who.rule.is_err() && status(state, who).is_none()
+pub(super) fn must_apply(state: &State, identity: &Identity, intent: &Intent) -> bool {
+    intent.sign_up && intent.tenant.is_none() && identity.rule.is_err() && status(state, identity).is_none()
 }
 
-pub(super) fn choose<'a>(state: &'a State, who: &'a Identity, intent: &Intent) -> Result<Choice<'a>, SignInError> {
-    if let Ok(rule) = &who.rule
+pub(super) fn choose<'a>(state: &'a State, identity: &'a Identity, intent: &Intent) -> Result<Choice<'a>, SignInError> {
+    if let Ok(rule) = &identity.rule
         && (intent.tenant.is_none() || intent.tenant == rule.tenant)
     {
         return Ok(Choice::Rule(rule));
     }
     // A tenant's creator keeps access when their email address changes or becomes verified.
-    let created = Vec::from_iter(applications(state, who).map(|(person, own)| (&own.tenant, person)));
+    let created = Vec::from_iter(applications(state, identity).map(|(person, own)| (&own.tenant, person)));
     let is_creator = |seat: &Seat<'_>| created.contains(&(seat.tenant, seat.user));
-    let mut own = Vec::from_iter(
-        seats(state).filter(|seat| !seat.member.is_mapped && (who.has_name(seat.user) || is_creator(seat))),
+    let mut memberships = Vec::from_iter(
+        seats(state).filter(|seat| !seat.member.is_mapped && (identity.has_name(seat.user) || is_creator(seat))),
     );
-    own.sort_by_key(|seat| {
+    memberships.sort_by_key(|seat| {
         (
             seat.is_open(state),
             intent.sign_up && is_creator(seat),
@@ -85,42 +87,44 @@ pub(super) fn choose<'a>(state: &'a State, who: &'a Identity, intent: &Intent) -
         )
     });
     if let Some(tenant) = &intent.tenant {
-        let named = own.into_iter().rfind(|seat| seat.tenant == tenant);
+        let named = memberships.into_iter().rfind(|seat| seat.tenant == tenant);
         return named
             .map(Choice::Seat)
-            .ok_or_else(|| SignInError::NotMember(who.person.clone(), tenant.clone()));
+            .ok_or_else(|| SignInError::NotMember(identity.person.clone(), tenant.clone()));
     }
     // Anyone can invite anyone, so an invitation counts only when its tenant is named.
-    let active = own.iter().rfind(|seat| seat.member.status == MembershipStatus::Active);
+    let active = memberships
+        .iter()
+        .rfind(|seat| seat.member.status == MembershipStatus::Active);
     let is_applicant = intent.sign_up || active.is_none();
     let can_sign_up = state
         .storefront()
         .is_some_and(|settings| settings.sign_up != SignUpMode::Off);
-    Err(match (status(state, who), active, &who.rule) {
+    Err(match (status(state, identity), active, &identity.rule) {
         (Some(ApplicationStatus::Pending), ..) if is_applicant => SignInError::SignUpPending,
         (Some(ApplicationStatus::Rejected), ..) if is_applicant => SignInError::SignUpRejected,
         (_, Some(seat), _) => return Ok(Choice::Seat(*seat)),
         (_, _, Err(SignInError::GroupOverage)) => SignInError::GroupOverage,
-        (None, ..) if can_sign_up => SignInError::SignUpRequired(who.person.clone()),
-        _ if own.iter().any(|seat| seat.is_open(state)) => SignInError::InvitationPending,
+        (None, ..) if can_sign_up => SignInError::SignUpRequired(identity.person.clone()),
+        _ if memberships.iter().any(|seat| seat.is_open(state)) => SignInError::InvitationPending,
         (None, _, Err(error)) => error.clone(),
         _ => SignInError::Removed,
     })
 }
 
-fn applications<'a>(state: &'a State, who: &'a Identity) -> impl Iterator<Item = (&'a str, &'a Application)> {
-    state
-        .applications()
-        .filter(move |(person, application)| who.has_name(person) || application.identities.contains(&who.subject))
+fn applications<'a>(state: &'a State, identity: &'a Identity) -> impl Iterator<Item = (&'a str, &'a Application)> {
+    state.applications().filter(move |(person, application)| {
+        identity.has_name(person) || application.identities.contains(&identity.subject)
+    })
 }
 
 /// Returns the status of the person's application. A rejection also covers other spellings of the mailbox.
-fn status(state: &State, who: &Identity) -> Option<ApplicationStatus> {
-    let hashes = who.hashes();
+fn status(state: &State, identity: &Identity) -> Option<ApplicationStatus> {
+    let hashes = identity.hashes();
     let rejected = state.applications().filter(|(_, other)| {
         other.status == ApplicationStatus::Rejected && other.identities.iter().any(|hash| hashes.contains(hash))
     });
-    applications(state, who)
+    applications(state, identity)
         .chain(rejected)
         .next()
         .map(|(_, application)| application.status)

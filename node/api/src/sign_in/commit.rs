@@ -24,7 +24,7 @@ use crate::read::{Reading, fresh};
 /// Returns the session's token and its expiry.
 pub(super) async fn session(
     api: &Api,
-    who: &Identity,
+    identity: &Identity,
     intent: &Intent,
     length: Span,
 ) -> Result<(BearerToken, Timestamp), Failure> {
@@ -36,31 +36,30 @@ pub(super) async fn session(
         _ => reading.state.current_policy().language.unwrap_or_default(),
     };
     let contact = Contact {
-        email: who.email.clone(),
+        email: identity.email.clone(),
         language,
     };
-    if choice::must_apply(&reading.state, who, intent) {
+    if choice::must_apply(&reading.state, identity, intent) {
         let action = CustomerAction::SignUp(
-            who.person.clone(),
-            who.application(parts.entropy.as_ref()),
+            identity.person.clone(),
+            identity.application(parts.entropy.as_ref()),
             contact.clone(),
         );
         propose(api, &reading, Setting::Customer(action.into())).await?;
         reading = fresh(api).await.map_err(|_| SignInError::NoQuorum)?;
     }
-    let choice = choice::choose(&reading.state, who, intent).inspect_err(SignInError::log)?;
+    let choice = choice::choose(&reading.state, identity, intent).inspect_err(SignInError::log)?;
     let is_mapped = matches!(choice, Choice::Rule(_));
     let (person, role, tenant, project) = match choice {
         Choice::Rule(rule) => {
             // Reuse a membership whose name differs only in case, so that its limits or removal still apply.
-            let tenants = rule
-                .tenant
-                .iter()
-                .filter(|tenant| rule.role == Role::Member && reading.state.membership(tenant, &who.person).is_none());
+            let tenants = rule.tenant.iter().filter(|tenant| {
+                rule.role == Role::Member && reading.state.membership(tenant, &identity.person).is_none()
+            });
             let known = tenants
                 .flat_map(|tenant| reading.state.members_of(tenant))
-                .find(|(user, _)| is_same_name(user, &who.person));
-            let person = known.map_or(who.person.as_str(), |(user, _)| user).to_owned();
+                .find(|(user, _)| is_same_name(user, &identity.person));
+            let person = known.map_or(identity.person.as_str(), |(user, _)| user).to_owned();
             (person, rule.role, rule.tenant.clone(), rule.project.clone())
         }
         Choice::Seat(seat) => (seat.user.to_owned(), seat.role(), Some(seat.tenant.clone()), None),
@@ -86,7 +85,7 @@ pub(super) async fn session(
             subject: api.oidc.as_ref().map(|provider| {
                 (
                     hash("holdfast issuer", provider.settings.issuer.as_str()),
-                    who.subject.clone(),
+                    identity.subject.clone(),
                 )
             }),
         })),
@@ -116,11 +115,11 @@ async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), F
         },
     );
     require_version(&reading.state, command.level())?;
-    let (mut state, mut trial) = (State::clone(&reading.state), by_node(parts.node, command.clone()));
+    let (mut state, mut dry_run) = (State::clone(&reading.state), by_node(parts.node, command.clone()));
     // Use the current time: the sign-up rate limit depends on it, and an idle cluster's last log entry is old.
-    (state.applied.stamp, trial.stamp) = (reading.now, reading.now);
+    (state.applied.stamp, dry_run.stamp) = (reading.now, reading.now);
     if let Err(rejection) = Machine::new(state)
-        .apply_without_response(reading.state.applied.index + 1, &trial)
+        .apply_without_response(reading.state.applied.index + 1, &dry_run)
         .outcome
     {
         return Err(Failure::rejected(rejection, None));

@@ -127,7 +127,7 @@ impl TryFrom<Settings> for Config {
             }
         }
         for (index, rule) in settings.rules.iter().enumerate() {
-            let fault = match rule.role {
+            let problem = match rule.role {
                 Role::Subscriber | Role::Metrics => "must have the role operator, tenant, member or read-only",
                 Role::Tenant | Role::Member if rule.tenant.is_none() => "requires `tenant`",
                 _ if settings.rules[..index].iter().any(|other| other.group == rule.group) => {
@@ -135,7 +135,7 @@ impl TryFrom<Settings> for Config {
                 }
                 _ => continue,
             };
-            return Err(format!("the rule for group {:?} {fault}", rule.group));
+            return Err(format!("the rule for group {:?} {problem}", rule.group));
         }
         Ok(Self(Some(settings)))
     }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named() {
+    fn invalid_settings_give_specific_errors() {
         for (from, to, error) in [
             ("https://", "http://", "expected an https:// URL"),
             ("https://", "", "expected an https:// URL"),

@@ -99,9 +99,9 @@ mod tests {
 
     use super::*;
 
-    struct At(u64);
+    struct FixedClock(u64);
 
-    impl Clock for At {
+    impl Clock for FixedClock {
         fn boot_ms(&self) -> u64 {
             self.0
         }
@@ -146,7 +146,7 @@ mod tests {
             (AGE_MS_MAX, AGE_MS_MAX, 2),
             (AGE_MS_MAX + AGE_MS_MIN, AGE_MS_MAX, 3),
         ] {
-            assert!(cache.get(&settings, &At(now_ms), age_ms).await.is_ok());
+            assert!(cache.get(&settings, &FixedClock(now_ms), age_ms).await.is_ok());
             assert_eq!(fetches.load(Ordering::SeqCst), expected, "at {now_ms}");
         }
     }
@@ -156,7 +156,11 @@ mod tests {
         for (keys, cause) in [("/moved", "303"), ("/huge", "exceeds")] {
             let ((settings, fetches), cache) = (serve(keys).await, Cache::default());
             for (now_ms, expected) in [(0, 1), (1, 1), (AGE_MS_MIN, 2)] {
-                let error = cache.get(&settings, &At(now_ms), AGE_MS_MAX).await.err().unwrap();
+                let error = cache
+                    .get(&settings, &FixedClock(now_ms), AGE_MS_MAX)
+                    .await
+                    .err()
+                    .unwrap();
                 assert!(error.to_string().contains(cause), "{error}");
                 assert_eq!(fetches.load(Ordering::SeqCst), expected);
             }

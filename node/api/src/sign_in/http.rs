@@ -31,7 +31,7 @@ impl Http {
     /// Trusts the certificates in `ca_file`, or else the system's.
     pub(super) fn new(ca_file: Option<&Path>) -> Result<Self, SignInError> {
         let tls = match ca_file {
-            Some(path) => trusting(path).map_err(|error| format!("cannot use `ca_file`: {error}")),
+            Some(path) => tls_config_with_ca(path).map_err(|error| format!("cannot use `ca_file`: {error}")),
             None => web_client().map_err(|error| chain(&error)),
         };
         let builder = Proxy::apply(Proxy::current(), Client::builder())
@@ -92,7 +92,7 @@ fn unreachable(error: reqwest::Error) -> SignInError {
     SignInError::Unreachable(chain(&error))
 }
 
-fn trusting(path: &Path) -> Result<ClientConfig, Box<dyn std::error::Error>> {
+fn tls_config_with_ca(path: &Path) -> Result<ClientConfig, Box<dyn std::error::Error>> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(path)? {
         roots.add(certificate?)?;

@@ -160,7 +160,7 @@ impl Provider {
             ("code_challenge", &challenge),
             ("code_challenge_method", "S256"),
         ];
-        self.admit()?;
+        self.check_rate_limit()?;
         let started = DeviceAuthorization::deserialize(post(&discovery, url, self.device_client(), &form).await?);
         let started = started.map_err(|error| SignInError::Response(error.to_string()))?;
         let url = started
@@ -188,7 +188,7 @@ impl Provider {
         self.exchange(self.device_client(), &form, None).await
     }
 
-    fn admit(&self) -> Result<(), SignInError> {
+    fn check_rate_limit(&self) -> Result<(), SignInError> {
         let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
         let admitted = calls.take(self.clock.boot_ms(), CALLS_PER_SECOND, 1) == 1;
         admitted.then_some(()).ok_or(SignInError::Busy)
@@ -219,7 +219,7 @@ impl Provider {
         let discovery = self.discover(AGE_MS_MAX).await?;
         let endpoint = discovery.metadata.token_endpoint();
         let endpoint = endpoint.ok_or_else(|| missing("token_endpoint"))?;
-        self.admit()?;
+        self.check_rate_limit()?;
         let tokens = post(&discovery, endpoint.url(), client, form).await?;
         let id_token = tokens["id_token"].as_str().ok_or_else(|| missing("id_token"))?;
         let claims = match self.verify(&discovery, client, id_token, nonce) {
@@ -231,13 +231,13 @@ impl Provider {
             result => result?,
         };
         let identity = claims::identify(&self.settings, &[&claims]);
-        let is_decided = identity.as_ref().is_ok_and(|who| {
+        let has_needed_claims = identity.as_ref().is_ok_and(|who| {
             !matches!(
                 who.rule,
                 Err(SignInError::ClaimMissing(_) | SignInError::EmailUnverified)
             )
         });
-        let is_complete = is_decided && identity.as_ref().is_ok_and(|who| who.email.is_some());
+        let is_complete = has_needed_claims && identity.as_ref().is_ok_and(|who| who.email.is_some());
         let endpoint = discovery.metadata.userinfo_endpoint().filter(|_| !is_complete);
         let Some((endpoint, access_token)) = endpoint.zip(tokens["access_token"].as_str()) else {
             return identity;
@@ -249,7 +249,7 @@ impl Provider {
                 claims::identify(&self.settings, &[&claims, &user_info])
             }
             // UserInfo was needed only for a contact address, so its failure is not fatal.
-            _ if is_decided && self.settings.name_claim != "email" => identity,
+            _ if has_needed_claims && self.settings.name_claim != "email" => identity,
             Ok(_) => Err(SignInError::Response("UserInfo describes another person".to_owned())),
             Err(error) => Err(error),
         }
@@ -270,11 +270,13 @@ impl Provider {
         let payload = text.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
         let claims: Value = serde_json::from_slice(&payload.unwrap_or_default()).map_err(invalid)?;
         // Zitadel adds its project and all sibling clients as audiences, and names the requesting client in `azp`.
-        let (is_own, trusted) = (claims["azp"] == client.0, &self.settings.trusted_audiences);
+        let (is_authorized_party, trusted) = (claims["azp"] == client.0, &self.settings.trusted_audiences);
         // A public client's verifier rejects `none` and HMAC whatever is allowed here.
         let verifier = CoreIdTokenVerifier::new_public_client(id, metadata.issuer().clone(), metadata.jwks().clone())
             .allow_any_alg()
-            .set_other_audience_verifier_fn(move |other| is_own || trusted.iter().any(|one| one == other.as_str()))
+            .set_other_audience_verifier_fn(move |other| {
+                is_authorized_party || trusted.iter().any(|one| one == other.as_str())
+            })
             .set_time_fn(move || now.into());
         match nonce {
             Some(nonce) => token.claims(&verifier, &Nonce::new(nonce.to_owned()))?,

@@ -1,4 +1,4 @@
-//! Decides SSH logins, and connects their channels to workloads.
+//! Authorizes SSH logins, and connects their channels to workloads.
 //!
 //! The user name includes the tenant, because any tenant can store someone else's public key. If the key chose the tenant, that
 //! person could end up in a stranger's lease.
@@ -38,6 +38,7 @@ struct KeyLogin {
     tenant: TenantId,
     name: Name,
     key: String,
+    /// The connection's permit under the tenant's stream limit, or why it was denied.
     slot: Result<Slot, String>,
 }
 
@@ -49,12 +50,12 @@ fn detail(failure: Failure) -> String {
 /// login can report the omission.
 fn find_key(api: &Api, user: &str, key: &str) -> Option<(TenantId, Name)> {
     let (state, named) = (api.parts().committed.state(), user.split('+').nth(1));
-    let working = state.ssh_keys().filter(|(tenant, _, stored)| {
+    let valid_keys = state.ssh_keys().filter(|(tenant, _, stored)| {
         named.is_none_or(|named| named == tenant.as_str())
             && stored.public_key() == key
             && state.ssh_key_token(tenant, stored, token_time(api)).is_some()
     });
-    let (tenant, name, _) = working.min_by_key(|(tenant, ..)| tenant.as_str() != DEFAULT_TENANT)?;
+    let (tenant, name, _) = valid_keys.min_by_key(|(tenant, ..)| tenant.as_str() != DEFAULT_TENANT)?;
     (user.len() <= USER_BYTES_MAX).then(|| (tenant.clone(), name.clone()))
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn models(api: &Api, reading: &Reading) -> Models {
     let (clock, state) = (&api.parts().clock, &reading.state);
     let mut cached = api.catalog.0.lock().await;
     if clock.boot_ms() >= cached.0 {
-        let mut shares = least_shares(state, &free_disk(api, state).await);
+        let mut shares = smallest_shares(state, &free_disk(api, state).await);
         let offers = offer::offers(state, None, reading.now).into_iter();
         let models = offers.filter_map(|offer| shares.remove(&offer.model).map(|share| (offer, share)));
         *cached = (clock.boot_ms() + AGE_MS_MAX, models.collect());
@@ -60,7 +60,8 @@ async fn free_disk(api: &Api, state: &State) -> BTreeMap<NodeId, peer::FreeDisk>
         .collect()
 }
 
-fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, peer::FreeDisk>) -> BTreeMap<Name, Share> {
+/// Returns each model's smallest per-GPU share on any node. CPU and memory are divided in proportion to GPU memory.
+fn smallest_shares(state: &State, free_disk: &BTreeMap<NodeId, peer::FreeDisk>) -> BTreeMap<Name, Share> {
     let mut shares = BTreeMap::<Name, Share>::new();
     for node in state.present_nodes() {
         let Some(inventory) = &node.inventory else { continue };
@@ -73,14 +74,14 @@ fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, peer::FreeDisk>) -> 
         for gpu in gpus {
             let part = |whole: u32| scale(whole.into(), gpu.memory_mib.into(), all_mib.max(1)) as u32;
             let (cpu_milli, memory_mib) = (part(inventory.cpu_milli), part(inventory.memory_mib));
-            let least = shares.entry(gpu.model.clone()).or_insert(Share {
+            let smallest = shares.entry(gpu.model.clone()).or_insert(Share {
                 cpu_milli,
                 memory_mib,
                 disk_bytes,
             });
-            least.cpu_milli = least.cpu_milli.min(cpu_milli);
-            least.memory_mib = least.memory_mib.min(memory_mib);
-            least.disk_bytes = least.disk_bytes.into_iter().chain(disk_bytes).min();
+            smallest.cpu_milli = smallest.cpu_milli.min(cpu_milli);
+            smallest.memory_mib = smallest.memory_mib.min(memory_mib);
+            smallest.disk_bytes = smallest.disk_bytes.into_iter().chain(disk_bytes).min();
         }
     }
     shares

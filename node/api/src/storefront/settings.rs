@@ -36,9 +36,9 @@ pub(super) fn parse(body: &Value) -> Result<Storefront, Failure> {
     if settings.sign_ups_per_hour == Some(0) {
         return Err(invalid("sign_ups_per_hour", "0", "at least 1"));
     }
-    settings.url = present(settings.url.as_deref()).map(origin).transpose()?;
-    settings.terms_url = present(settings.terms_url.as_deref()).map(terms).transpose()?;
-    settings.support = present(settings.support.as_deref()).map(support).transpose()?;
+    settings.url = non_empty(settings.url.as_deref()).map(origin).transpose()?;
+    settings.terms_url = non_empty(settings.terms_url.as_deref()).map(terms).transpose()?;
+    settings.support = non_empty(settings.support.as_deref()).map(support).transpose()?;
     let is_separator = |letter: char| letter.is_whitespace() || ",;，；、".contains(letter);
     let domains = settings.domains.iter().flat_map(|list| list.split(is_separator));
     settings.domains = domains
@@ -55,7 +55,7 @@ fn invalid(field: &str, given: &str, allowed: &str) -> Failure {
     Failure::rejected(Rejection::OutOfRange { field, given, allowed }, None)
 }
 
-fn present(text: Option<&str>) -> Option<&str> {
+fn non_empty(text: Option<&str>) -> Option<&str> {
     text.map(str::trim).filter(|text| !text.is_empty())
 }
 

@@ -5,7 +5,7 @@ use axum::response::Response;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::Cursor;
 
-use super::{Content, FILE_TIMEOUT, bounded, redact};
+use super::{Content, FILE_TIMEOUT, redact, with_timeout};
 use crate::auth::Caller;
 use crate::backend::{CommittedState, HistoryError};
 use crate::event::scan;
@@ -20,10 +20,10 @@ const WINDOW_ENTRIES: u64 = 2_048;
 pub(super) async fn collect(api: Api, caller: Caller) -> [(&'static str, Content); 4] {
     let status = cluster::status(State(api.clone()), caller.clone(), stale(&api));
     let (status, nodes, gpus, events) = tokio::join!(
-        bounded(redacted(status, redact::STATUS)),
-        bounded(redacted(node::list(State(api.clone()), stale(&api)), redact::NODES)),
-        bounded(redacted(gpu::list(caller, stale(&api)), redact::GPUS)),
-        bounded(events(api.clone())),
+        with_timeout(redacted(status, redact::STATUS)),
+        with_timeout(redacted(node::list(State(api.clone()), stale(&api)), redact::NODES)),
+        with_timeout(redacted(gpu::list(caller, stale(&api)), redact::GPUS)),
+        with_timeout(events(api.clone())),
     );
     [
         ("status.json", status),
@@ -67,7 +67,7 @@ async fn events(api: Api) -> Content {
 async fn window(log: &dyn CommittedState, mut after: Cursor, through: Cursor) -> Result<Vec<String>, HistoryError> {
     let (mut tags, mut lines) = (Vec::new(), Vec::new());
     for (tag, name, _) in Event::TABLE {
-        tags.extend(redact::lists(redact::EVENT_TYPES, name).then_some(*tag));
+        tags.extend(redact::is_listed(redact::EVENT_TYPES, name).then_some(*tag));
     }
     while after < through
         && let Some(batch) = scan::batch(log, after, |tag| tags.contains(&tag)).await?

@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-use super::{Content, Sources, bounded, redact};
+use super::{Content, Sources, redact, with_timeout};
 use crate::{Api, cluster, metrics, peer};
 
 /// Longer than a file's timeout, so that a node with a stalled disk still delivers the other files.
@@ -67,7 +67,7 @@ async fn scrape(api: Api) -> Content {
 }
 
 async fn collect(api: Api) -> Report {
-    let (status, metrics) = tokio::join!(bounded(status(api.clone())), bounded(scrape(api.clone())));
+    let (status, metrics) = tokio::join!(with_timeout(status(api.clone())), with_timeout(scrape(api.clone())));
     let sources = || api.peers.support.get().ok_or_else(|| "not recorded".to_owned());
     Report {
         status,

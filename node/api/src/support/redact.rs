@@ -25,7 +25,7 @@ pub(super) const EVENT_TYPES: &str = "cluster-initialized voters-changed machine
     lease-thawed lease-migrating lease-evicted lease-preempted lease-displaced lease-resized lease-ending lease-ended \
     checkpoint-committed checkpoint-passed-over";
 
-const EVENT_MEMBERS: &str = "type cluster era voters level time since until offset_ms spec node role incarnation \
+const EVENT_FIELDS: &str = "type cluster era voters level time since until offset_ms spec node role incarnation \
     generation work frozen cordoned edge device grade xid kind lease request epoch attempt allocations rank devices \
     cpu_milli memory_mib avoid exit code signal exit_code expires by cause fence devices_min devices_max \
     cpu_milli_per_device memory_mib_per_device same_model single_node spread";
@@ -33,7 +33,7 @@ const EVENT_MEMBERS: &str = "type cluster era voters level time since until offs
 const METRIC_LABELS: &str = "le method path status model free cause outcome phase use node sensor grade xid disk \
     certificate gpu UUID modelName Hostname hostname pci_bus_id device GPU_I_PROFILE";
 
-pub(super) fn lists(list: &str, word: &str) -> bool {
+pub(super) fn is_listed(list: &str, word: &str) -> bool {
     list.split_ascii_whitespace().any(|listed| listed == word)
 }
 
@@ -41,12 +41,12 @@ pub(super) fn lists(list: &str, word: &str) -> bool {
 pub(super) fn json(mut value: Value, allowed: &str) -> Value {
     match &mut value {
         Value::Array(items) => items.iter_mut().for_each(|item| *item = json(item.take(), allowed)),
-        Value::Object(members) => {
-            for (name, member) in members {
-                if lists(allowed, name) {
-                    *member = json(member.take(), allowed);
-                } else if !member.is_null() && member.as_str() != Some("") {
-                    *member = json!("[redacted]");
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                if is_listed(allowed, name) {
+                    *field = json(field.take(), allowed);
+                } else if !field.is_null() && field.as_str() != Some("") {
+                    *field = json!("[redacted]");
                 }
             }
         }
@@ -56,7 +56,7 @@ pub(super) fn json(mut value: Value, allowed: &str) -> Value {
 }
 
 pub(super) fn event(record: &EventRecord) -> Value {
-    let mut event = json(json!(record.event), EVENT_MEMBERS);
+    let mut event = json(json!(record.event), EVENT_FIELDS);
     // Other events' reasons are free text.
     if let Event::LeaseEnding { reason, .. } | Event::LeaseEnded { reason, .. } = &record.event {
         event["reason"] = json!(reason);
@@ -77,7 +77,7 @@ pub(super) fn metrics(text: &str) -> String {
             .rsplit("=\"")
             .skip(1)
             .filter_map(|piece| piece.rsplit(['{', ',']).next());
-        names.all(|name| lists(METRIC_LABELS, name)).then(|| line.clone())
+        names.all(|name| is_listed(METRIC_LABELS, name)).then(|| line.clone())
     };
     text.lines().filter_map(redact).collect()
 }
@@ -94,12 +94,12 @@ mod tests {
     }
 
     #[test]
-    fn unlisted_members_lose_their_values_at_any_depth() {
+    fn unlisted_fields_are_redacted_at_any_depth() {
         let event =
             json!({"work": [{"exit": {"launch-failed": "a.py"}, "rank": 1}], "env": {"node": "x"}, "label": null});
         let expected =
             json!({"work": [{"exit": {"launch-failed": "[redacted]"}, "rank": 1}], "env": "[redacted]", "label": null});
-        assert_eq!(json(event, EVENT_MEMBERS), expected);
+        assert_eq!(json(event, EVENT_FIELDS), expected);
     }
 
     #[test]

@@ -43,11 +43,11 @@ impl Grid {
         self.steps.clone().map(|step| step * self.step_ms).collect()
     }
 
-    /// The mean of one figure in each interval, weighted by time.
-    pub(super) fn means(&self, measured: &[Measured], figure: usize) -> Vec<Option<i64>> {
+    /// The mean of one metric in each interval, weighted by time.
+    pub(super) fn means(&self, measured: &[Measured], metric_index: usize) -> Vec<Option<i64>> {
         let mut sums = vec![(0_i128, 0_i128); self.steps.clone().count()];
-        for (period, figures) in measured {
-            let Some(value) = figures[figure] else { continue };
+        for (period, metrics) in measured {
+            let Some(value) = metrics[metric_index] else { continue };
             let first = (period.start / self.step_ms).max(self.steps.start);
             for step in first..period.end.div_ceil(self.step_ms).min(self.steps.end) {
                 let (start, end) = (step * self.step_ms, (step + 1) * self.step_ms);

@@ -26,7 +26,7 @@ pub(super) struct Holding {
 }
 
 fn granted<'a>(allocations: impl Iterator<Item = &'a Allocation>, epoch: Epoch, from_ms: u64) -> Vec<Holding> {
-    let gpus = allocations.flat_map(|part| part.devices.iter().map(|gpu| (*gpu, part.node)));
+    let gpus = allocations.flat_map(|allocation| allocation.devices.iter().map(|gpu| (*gpu, allocation.node)));
     let holding = |(position, (gpu, node))| Holding {
         gpu,
         node,
@@ -55,12 +55,12 @@ pub(super) async fn all(
     lease: LeaseId,
 ) -> Result<Vec<Holding>, HistoryError> {
     let known = state.leases.get(&lease);
-    let is_first = known.is_some_and(|lease| {
+    let is_first_placement = known.is_some_and(|lease| {
         let mut members = lease.placements().flat_map(|placement| &placement.members);
         lease.epoch <= Epoch(1) && !lease.status.is_ended() && members.all(|member| !member.released)
     });
     let mut holdings = known.map(|lease| current(lease)).unwrap_or_default();
-    if !is_first {
+    if !is_first_placement {
         match replay(log, lease, state.cluster.cursor).await {
             Ok(replayed) => holdings = replayed,
             Err(HistoryError::Compacted { .. } | HistoryError::Reset { .. }) => {}

@@ -24,7 +24,7 @@ const ROLLUP: u16 = 36;
 /// Power is stored in tenths of a watt.
 const POWER_UNIT_MW: i64 = 100;
 
-/// Mean figures over a period of cluster time.
+/// Mean GPU metrics over a period of cluster time.
 pub(super) type Measured = (Range<u64>, GpuMetrics);
 
 /// A compact rollup. The maximum of a field's type encodes a missing value.
@@ -55,13 +55,13 @@ impl Point {
 
     fn measured(self, hour: u64) -> Measured {
         let end = hour * HOUR_MS + u64::from(self.end_ms);
-        let figures = [
+        let metrics = [
             (self.utilization != u16::MAX).then_some(self.utilization.into()),
             (self.temperature != i16::MAX).then_some(self.temperature.into()),
             (self.power != u16::MAX).then_some(i64::from(self.power) * POWER_UNIT_MW),
             (self.memory != u32::MAX).then_some(self.memory.into()),
         ];
-        (end.saturating_sub(u64::from(self.span_s) * 1_000)..end, figures)
+        (end.saturating_sub(u64::from(self.span_s) * 1_000)..end, metrics)
     }
 }
 
@@ -128,7 +128,7 @@ impl Rollups {
         log: &dyn CommittedState,
         gpus: &[DeviceId],
         period: Range<u64>,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<RollupSet, HistoryError> {
         let mut found = RollupSet::default();
         let reading = async {
@@ -143,7 +143,7 @@ impl Rollups {
             }
             Ok(())
         };
-        match tokio::time::timeout(within, reading).await {
+        match tokio::time::timeout(time_limit, reading).await {
             Ok(Ok(())) => {}
             // Retention or a snapshot moved the floor meanwhile; the next request starts from the new one.
             Err(_) | Ok(Err(HistoryError::Compacted { .. } | HistoryError::Reset { .. })) => found.is_partial = true,

@@ -36,7 +36,7 @@ pub(crate) struct SeriesQuery {
 }
 
 /// One GPU to chart.
-struct Subject {
+struct ChartedGpu {
     gpu: DeviceId,
     node: NodeId,
     /// A measurement is shown only if it falls entirely within one of these periods. An ongoing period ends at
@@ -63,13 +63,13 @@ pub(crate) async fn of_gpu(
         let detail = format!("device {gpu} not found; list devices with `holdfast gpu list`");
         Failure::new(StatusCode::NOT_FOUND, "device-unknown", detail)
     })?;
-    let subject = Subject {
+    let charted = ChartedGpu {
         gpu,
         node: slot.node,
         periods: std::iter::once(0..u64::MAX).collect(),
     };
-    let period = bounded(query.since_ms.unwrap_or(0)..peer::cluster_ms(&api));
-    Ok(reading.respond(&chart(&api, &reading.state, &[subject], period, None).await?))
+    let period = cap_length(query.since_ms.unwrap_or(0)..peer::cluster_ms(&api));
+    Ok(reading.respond(&chart(&api, &reading.state, &[charted], period, None).await?))
 }
 
 /// Returns the utilization, temperature, power and memory of a lease's GPUs while it held them.
@@ -95,25 +95,25 @@ pub(crate) async fn of_lease(
     let (mut holdings, now_ms) = (holding::all(log, state, lease).await?, peer::cluster_ms(&api));
     let start = holdings.iter().map(|held| held.from_ms).min().unwrap_or(now_ms);
     let end = holdings.iter().map(|held| held.until_ms.unwrap_or(now_ms)).max();
-    let period = bounded(start.max(query.since_ms.unwrap_or(0))..end.unwrap_or(start));
+    let period = cap_length(start.max(query.since_ms.unwrap_or(0))..end.unwrap_or(start));
     holdings.retain(|held| held.until_ms.is_none_or(|until| until > period.start));
-    let mut subjects = subjects(holdings);
-    let total = u32::try_from(subjects.len()).unwrap_or(u32::MAX);
-    subjects.truncate(SERIES_MAX);
-    let mut set = chart(&api, state, &subjects, period, Some(lease)).await?;
+    let mut charted_gpus = charted_gpus(holdings);
+    let total = u32::try_from(charted_gpus.len()).unwrap_or(u32::MAX);
+    charted_gpus.truncate(SERIES_MAX);
+    let mut set = chart(&api, state, &charted_gpus, period, Some(lease)).await?;
     set.series.sort_by(|left, right| left.label.cmp(&right.label));
     Ok(reading.respond(&SeriesSet { total, ..set }))
 }
 
-fn bounded(period: Range<u64>) -> Range<u64> {
+fn cap_length(period: Range<u64>) -> Range<u64> {
     period.start.max(period.end.saturating_sub(PERIOD_MS_MAX))..period.end
 }
 
 /// Groups holdings by GPU. Placements are interleaved, so that a truncated list shows GPUs from before and after a
 /// failover.
-fn subjects(mut holdings: Vec<Holding>) -> Vec<Subject> {
+fn charted_gpus(mut holdings: Vec<Holding>) -> Vec<ChartedGpu> {
     holdings.sort_by_key(|held| (held.position, Reverse(held.epoch)));
-    let (mut subjects, mut places) = (Vec::new(), BTreeMap::new());
+    let (mut charted_gpus, mut indexes) = (Vec::new(), BTreeMap::new());
     for Holding {
         gpu,
         node,
@@ -122,47 +122,47 @@ fn subjects(mut holdings: Vec<Holding>) -> Vec<Subject> {
         ..
     } in holdings
     {
-        let place = *places.entry(gpu).or_insert_with(|| {
+        let index = *indexes.entry(gpu).or_insert_with(|| {
             let periods = Vec::new();
-            subjects.push(Subject { gpu, node, periods });
-            subjects.len() - 1
+            charted_gpus.push(ChartedGpu { gpu, node, periods });
+            charted_gpus.len() - 1
         });
-        subjects[place].periods.push(from_ms..until_ms.unwrap_or(u64::MAX));
+        charted_gpus[index].periods.push(from_ms..until_ms.unwrap_or(u64::MAX));
     }
-    subjects
+    charted_gpus
 }
 
 async fn chart(
     api: &Api,
     state: &Machine,
-    subjects: &[Subject],
+    charted_gpus: &[ChartedGpu],
     period: Range<u64>,
     lease: Option<LeaseId>,
 ) -> Result<SeriesSet, Failure> {
-    let gpus: Vec<DeviceId> = subjects.iter().map(|subject| subject.gpu).collect();
+    let gpus: Vec<DeviceId> = charted_gpus.iter().map(|charted| charted.gpu).collect();
     let rollups = api
         .rollups
         .find(&*api.parts().committed, &gpus, period.clone(), READ_TIMEOUT);
-    let (rollups, mut samples) = tokio::join!(rollups, samples(api, state, subjects, &period, lease));
+    let (rollups, mut samples) = tokio::join!(rollups, samples(api, state, charted_gpus, &period, lease));
     let (mut rollups, grid) = (rollups?, Grid::covering(&period));
-    let series = subjects.iter().map(|subject| {
+    let series = charted_gpus.iter().map(|charted| {
         let is_shown = |(span, _): &Measured| {
-            let mut periods = subject.periods.iter();
+            let mut periods = charted.periods.iter();
             periods.any(|period| period.start <= span.start && span.end <= period.end)
         };
-        let mut measured = samples.remove(&subject.gpu).unwrap_or_default();
+        let mut measured = samples.remove(&charted.gpu).unwrap_or_default();
         measured.retain(is_shown);
         let sampled_from = measured.first().map_or(u64::MAX, |(span, _)| span.start);
         let earlier = rollups
             .by_gpu
-            .remove(&subject.gpu)
+            .remove(&charted.gpu)
             .into_iter()
             .flatten()
             .filter(is_shown);
-        measured.extend(earlier.map(|(span, figures)| (span.start..span.end.min(sampled_from), figures)));
+        measured.extend(earlier.map(|(span, metrics)| (span.start..span.end.min(sampled_from), metrics)));
         GpuSeries {
-            gpu: subject.gpu,
-            label: label(state, subject),
+            gpu: charted.gpu,
+            label: label(state, charted),
             utilisation_permille: grid.means(&measured, 0),
             temperature_c: grid.means(&measured, 1),
             power_mw: grid.means(&measured, 2),
@@ -173,7 +173,7 @@ async fn chart(
         series: series.collect(),
         step_ms: grid.step_ms,
         times_ms: grid.times_ms(),
-        total: u32::try_from(subjects.len()).unwrap_or(u32::MAX),
+        total: u32::try_from(charted_gpus.len()).unwrap_or(u32::MAX),
         partial: rollups.is_partial,
     })
 }
@@ -182,7 +182,7 @@ async fn chart(
 async fn samples(
     api: &Api,
     state: &Machine,
-    subjects: &[Subject],
+    charted_gpus: &[ChartedGpu],
     period: &Range<u64>,
     lease: Option<LeaseId>,
 ) -> BTreeMap<DeviceId, Vec<Measured>> {
@@ -192,7 +192,7 @@ async fn samples(
         _ => period.end - 2 * ROLLUP_PERIOD_MS,
     };
     let mut by_node: BTreeMap<NodeId, Vec<DeviceId>> = BTreeMap::new();
-    for Subject { gpu, node, .. } in subjects {
+    for ChartedGpu { gpu, node, .. } in charted_gpus {
         let is_ready = state
             .nodes
             .get(node)
@@ -208,32 +208,32 @@ async fn samples(
         )
     };
     let replies: BTreeMap<_, _> = join_all(by_node.into_iter().map(fetch)).await.into_iter().collect();
-    let of_subject = |subject: &Subject| {
-        let reply = replies.get(&subject.node)?.as_ref()?;
+    let samples_of = |charted: &ChartedGpu| {
+        let reply = replies.get(&charted.node)?.as_ref()?;
         let report = reply
             .report
             .as_ref()?
             .gpus
             .iter()
-            .find(|report| report.gpu == subject.gpu)?;
-        let is_open = subject.periods.iter().any(|period| period.end == u64::MAX);
+            .find(|report| report.gpu == charted.gpu)?;
+        let is_open = charted.periods.iter().any(|period| period.end == u64::MAX);
         // This replica may not know yet that the GPU has passed to another lease.
         if is_open && lease.is_some_and(|lease| !report.leases.contains(&lease)) {
             return None;
         }
-        let measured = report.samples.iter().map(|(age_ms, figures)| {
+        let measured = report.samples.iter().map(|(age_ms, metrics)| {
             let end = reply.at_ms.saturating_sub(*age_ms);
-            (end.saturating_sub(SAMPLE_PERIOD_MS)..end, *figures)
+            (end.saturating_sub(SAMPLE_PERIOD_MS)..end, *metrics)
         });
-        Some((subject.gpu, measured.collect()))
+        Some((charted.gpu, measured.collect()))
     };
-    subjects.iter().filter_map(of_subject).collect()
+    charted_gpus.iter().filter_map(samples_of).collect()
 }
 
-fn label(state: &Machine, subject: &Subject) -> String {
-    let on_node = state.nodes.get(&subject.node).and_then(|node| {
-        let position = node.devices.iter().position(|gpu| *gpu == subject.gpu)?;
+fn label(state: &Machine, charted: &ChartedGpu) -> String {
+    let on_node = state.nodes.get(&charted.node).and_then(|node| {
+        let position = node.devices.iter().position(|gpu| *gpu == charted.gpu)?;
         Some(format!("{} #{position}", node.spec.label))
     });
-    on_node.unwrap_or_else(|| subject.gpu.to_string())
+    on_node.unwrap_or_else(|| charted.gpu.to_string())
 }

@@ -40,7 +40,7 @@ async fn run(world: &World, client: &Client) -> LeaseId {
     lease
 }
 
-/// Lets time pass, and reports the first GPU's last minute.
+/// Advances the clock, and reports a one-minute rollup of the first GPU with this utilization.
 fn roll_up(world: &World, after: Duration, permille: u16) {
     world.jump(after);
     let range = |mean: i32| json!({ "min": 0, "mean": mean, "max": mean });
@@ -71,7 +71,7 @@ async fn status(client: &Client, path: &str) -> u16 {
 }
 
 #[tokio::test]
-async fn a_gpu_has_a_day_of_history_with_its_gaps_and_without_a_quorum() {
+async fn gpu_series_covers_a_day_keeps_gaps_and_needs_no_quorum() {
     let world = World::start().await;
     let (client, path) = (world.client(Some(&world.operator)), format!("/v1/gpus/{GPU}/series"));
     roll_up(&world, MINUTE, 100);
@@ -161,18 +161,18 @@ async fn a_tenant_reads_only_the_gpus_that_it_holds_now() {
 }
 
 #[tokio::test]
-async fn the_last_rollup_stands_in_for_two_minutes() {
+async fn missing_sample_falls_back_to_the_last_rollup_for_two_minutes() {
     let world = World::start().await;
     roll_up(&world, MINUTE, 100);
     roll_up(&world, MINUTE, 200);
     let read = async |since_ms| {
-        let watched = [VisibleGpu {
+        let visible = [VisibleGpu {
             gpu: GPU,
             node: world.node,
             lease: None,
             since_ms,
         }];
-        let readings = rolled_up(&world.api(), &watched).await.unwrap();
+        let readings = rolled_up(&world.api(), &visible).await.unwrap();
         readings.first().and_then(|one| one.utilisation_permille)
     };
     assert_eq!(read(0).await, Some(200));

@@ -59,22 +59,22 @@ type Serve = Box<dyn FnOnce(Channel) -> BoxFuture<'static, ()> + Send>;
 /// A server that behaves normally.
 fn healthy_server(world: &Arc<World>) -> Serve {
     let service = Arc::new(LaneService::new(&world.api()));
-    Box::new(|theirs| ClientService::serve(service, theirs, Arc::new(|| ())))
+    Box::new(|server_end| ClientService::serve(service, server_end, Arc::new(|| ())))
 }
 
 /// A server that crashes after sending `frames` frames.
 fn crashing_server(world: &Arc<World>, frames: usize) -> Serve {
     let serve = healthy_server(world);
-    Box::new(move |theirs| {
+    Box::new(move |server_end| {
         Box::pin(async move {
             let (proxy, backend) = pair();
             let serving = tokio::spawn(serve(backend));
-            let (Channel { mut sink, mut source }, mut from) = (theirs, proxy.source);
+            let (Channel { mut sink, mut source }, mut from) = (server_end, proxy.source);
             let mut to = proxy.sink;
             to.send(source.next().await.unwrap().unwrap()).await.unwrap();
             for _ in 0..frames {
-                let Ok(Some(piece)) = from.next().await else { break };
-                if sink.send(piece).await.is_err() {
+                let Ok(Some(encoded)) = from.next().await else { break };
+                if sink.send(encoded).await.is_err() {
                     break;
                 }
             }
@@ -85,23 +85,23 @@ fn crashing_server(world: &Arc<World>, frames: usize) -> Serve {
 
 /// A server that ignores the request and sends these frames.
 fn scripted_server(frames: Vec<Bytes>) -> Serve {
-    Box::new(move |mut theirs| {
+    Box::new(move |mut server_end| {
         Box::pin(async move {
-            let _request = theirs.source.next().await;
+            let _request = server_end.source.next().await;
             let welcome = HelloResponse::Welcome {
                 node: holdfast_proto::id::NodeId(9),
                 leader: None,
                 nodes: Vec::new(),
             };
-            theirs
+            server_end
                 .sink
                 .send(frame::encode(lane_kind::HELLO_RESPONSE, &welcome))
                 .await
                 .unwrap();
-            for piece in frames {
-                theirs.sink.send(piece).await.unwrap();
+            for encoded in frames {
+                server_end.sink.send(encoded).await.unwrap();
             }
-            theirs.sink.finish().await.unwrap();
+            server_end.sink.finish().await.unwrap();
         })
     })
 }
@@ -113,9 +113,9 @@ fn client(world: &Arc<World>, bearer: &BearerToken, dials: Vec<Serve>) -> Client
         let serve = dials.lock().unwrap().pop_front();
         Box::pin(async move {
             let serve = serve?;
-            let (ours, theirs) = pair();
-            tokio::spawn(serve(theirs));
-            Some(ours)
+            let (client_end, server_end) = pair();
+            tokio::spawn(serve(server_end));
+            Some(client_end)
         })
     };
     let lane = EventLane::over(ClusterId::default(), bearer, Box::new(dial));
@@ -222,13 +222,13 @@ async fn duplicate_and_reordered_events_are_delivered_once() {
         record(1_002, "b"),
         record(1_001, "a"),
     ];
-    let back = NoteFrame {
+    let stale_bookmark = NoteFrame {
         note: Note::Bookmark,
         next: at(1_000, 0),
     };
     let second = [record(1_001, "a"), record(1_002, "b"), record(1_003, "c")];
     let dials = vec![
-        scripted_server(vec![delivered(&first), frame::encode(kind::NOTED, &back)]),
+        scripted_server(vec![delivered(&first), frame::encode(kind::NOTED, &stale_bookmark)]),
         scripted_server(vec![delivered(&second)]),
     ];
     let client = client(&world, &world.operator, dials);
@@ -348,13 +348,17 @@ async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
     for at in 0..NOTES {
         note(&world, &format!("note {at}"));
     }
-    let (mut ours, theirs) = duplex(1);
-    let serving = tokio::spawn(healthy_server(&world)(theirs));
+    let (mut client_end, server_end) = duplex(1);
+    let serving = tokio::spawn(healthy_server(&world)(server_end));
     let request = Subscribe {
         token: world.operator.reveal().expose().clone(),
         query: "type=annotated&from=start".to_owned(),
     };
-    ours.sink.send(frame::encode(kind::SUBSCRIBE, &request)).await.unwrap();
+    client_end
+        .sink
+        .send(frame::encode(kind::SUBSCRIBE, &request))
+        .await
+        .unwrap();
     while world.open_streams() == 0 {
         tokio::task::yield_now().await;
     }
@@ -362,7 +366,7 @@ async fn slow_consumer_is_disconnected_with_a_resume_cursor() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let (mut events, mut last, mut last_note) = (0, Cursor::default(), None);
-    while let Some(bytes) = ours.source.next().await.unwrap() {
+    while let Some(bytes) = client_end.source.next().await.unwrap() {
         match frame::open(&bytes).unwrap() {
             (kind::DELIVERED, payload) => {
                 let mut rest = bytes.slice_ref(payload);
@@ -405,24 +409,28 @@ async fn replaying_the_stream_reproduces_the_state_hash() {
         }
     }
     note(&world, "the last");
-    let (mut ours, theirs) = pair();
-    tokio::spawn(healthy_server(&world)(theirs));
+    let (mut client_end, server_end) = pair();
+    tokio::spawn(healthy_server(&world)(server_end));
     let request = Subscribe {
         token: world.operator.reveal().expose().clone(),
         query: format!("from=start&version={LEVEL_MAX}"),
     };
-    ours.sink.send(frame::encode(kind::SUBSCRIBE, &request)).await.unwrap();
-    let mut folded = State::default();
-    while folded.cluster.cursor < world.state_cursor() {
-        let bytes = ours.source.next().await.unwrap().unwrap();
+    client_end
+        .sink
+        .send(frame::encode(kind::SUBSCRIBE, &request))
+        .await
+        .unwrap();
+    let mut replayed = State::default();
+    while replayed.cluster.cursor < world.state_cursor() {
+        let bytes = client_end.source.next().await.unwrap().unwrap();
         if let (kind::DELIVERED, payload) = frame::open(&bytes).unwrap() {
             let mut rest = bytes.slice_ref(payload);
             while let Some(record) = deliver::take(&mut rest).unwrap() {
-                folded.fold(&record);
+                replayed.fold(&record);
             }
         }
     }
-    assert_eq!(folded.hash(), world.state().hash());
+    assert_eq!(replayed.hash(), world.state().hash());
 }
 
 #[tokio::test]

@@ -42,34 +42,34 @@ struct TestDialer {
 impl Dial for TestDialer {
     async fn dial(&self, address: &str) -> Result<Channel, String> {
         self.dials.fetch_add(1, Ordering::SeqCst);
-        let (ours, theirs) = pair();
+        let (client_end, server_end) = pair();
         match address {
             "leader" => {
                 let cut = self
                     .cuts
                     .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
-                tokio::spawn(serve(self.world.clone(), theirs, cut.is_ok()));
-                Ok(ours)
+                tokio::spawn(serve(self.world.clone(), server_end, cut.is_ok()));
+                Ok(client_end)
             }
             "crashing" => {
-                tokio::spawn(close_after_one_batch(theirs));
-                Ok(ours)
+                tokio::spawn(close_after_one_batch(server_end));
+                Ok(client_end)
             }
             "follower" => {
-                tokio::spawn(redirect_to_leader(theirs));
-                Ok(ours)
+                tokio::spawn(redirect_to_leader(server_end));
+                Ok(client_end)
             }
             other => Err(format!("nobody listens at {other}")),
         }
     }
 }
 
-async fn serve(world: Arc<World>, theirs: Channel, cut: bool) {
+async fn serve(world: Arc<World>, server_end: Channel, cut: bool) {
     let service = Arc::new(LaneService::new(&world.api()));
     if !cut {
-        return ClientService::serve(service, theirs, Arc::new(|| ())).await;
+        return ClientService::serve(service, server_end, Arc::new(|| ())).await;
     }
-    let Channel { mut sink, mut source } = theirs;
+    let Channel { mut sink, mut source } = server_end;
     let (mut proxy, backend) = pair();
     let serving = tokio::spawn(ClientService::serve(service, backend, Arc::new(|| ())));
     for _ in 0..2 {
@@ -83,32 +83,32 @@ async fn serve(world: Arc<World>, theirs: Channel, cut: bool) {
 }
 
 /// Accepts any token, reads one frame of commands and closes without a response.
-async fn close_after_one_batch(mut theirs: Channel) {
-    let _hello = theirs.source.next().await;
+async fn close_after_one_batch(mut server_end: Channel) {
+    let _hello = server_end.source.next().await;
     let welcome = HelloResponse::Welcome {
         node: NodeId(9),
         leader: None,
         nodes: Vec::new(),
     };
     let welcome = frame::encode(kind::HELLO_RESPONSE, &welcome);
-    theirs.sink.send(welcome).await.unwrap();
-    let _commands = theirs.source.next().await;
+    server_end.sink.send(welcome).await.unwrap();
+    let _commands = server_end.source.next().await;
 }
 
-async fn redirect_to_leader(mut theirs: Channel) {
-    let _hello = theirs.source.next().await;
+async fn redirect_to_leader(mut server_end: Channel) {
+    let _hello = server_end.source.next().await;
     let welcome = HelloResponse::Welcome {
         node: NodeId(9),
         leader: Some("leader".to_owned()),
         nodes: vec!["leader".to_owned(), "follower".to_owned()],
     };
-    theirs
+    server_end
         .sink
         .send(frame::encode(kind::HELLO_RESPONSE, &welcome))
         .await
         .unwrap();
     // Ignore all further frames.
-    while let Ok(Some(_)) = theirs.source.next().await {}
+    while let Ok(Some(_)) = server_end.source.next().await {}
 }
 
 struct Setup {

@@ -96,7 +96,7 @@ fn mismatches(document: &Value, schema: &Value, value: &Value, location: &str) -
 }
 
 /// Returns a sample path and body for an operation.
-fn sample_request(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, Option<Value>) {
+fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: LeaseId) -> (String, Option<Value>) {
     let order = serde_json::to_value(LeaseOrder::new(1, 60_000, vec!["true".to_owned()])).unwrap();
     let body = match (method, path) {
         ("post", "/v1/services") => Some(json!({ "name": "new", "instance": order })),
@@ -158,12 +158,12 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> 
         _ => None,
     };
     (
-        fill(method, path, if method == "delete" { ending } else { lease }),
+        fill_placeholders(method, path, if method == "delete" { lease_to_delete } else { lease }),
         body,
     )
 }
 
-fn fill(method: &str, path: &str, lease: LeaseId) -> String {
+fn fill_placeholders(method: &str, path: &str, lease: LeaseId) -> String {
     let filled = path
         .replace("{name}/snapshots", "kept/snapshots")
         .replace("/workspaces/", "/workspaces/dev-")
@@ -250,12 +250,13 @@ fn passed_check(world: &World) -> Command {
 }
 
 /// Starts a cluster with resources for every operation. Also returns a running lease and a lease to delete.
+/// Resources named `gone` are the targets of DELETE requests, and those named `kept` of all others.
 pub(super) async fn populated_world() -> (Arc<World>, LeaseId, LeaseId) {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }
-    let (lease, ending) = (create_lease(&world).await, create_lease(&world).await);
+    let (lease, lease_to_delete) = (create_lease(&world).await, create_lease(&world).await);
     let epoch = world.run(lease);
     // One is cancelled, and the fee of the other is waived.
     for days in 0..2 {
@@ -287,7 +288,7 @@ pub(super) async fn populated_world() -> (Arc<World>, LeaseId, LeaseId) {
             .await
             .unwrap();
     }
-    super::workspace::furnish(&world);
+    super::workspace::create_volumes(&world);
     for subscription in ["kept", "gone"] {
         world.operate(Command::CreateSubscription(Box::new(Subscription {
             key: SubscriptionKey {
@@ -313,7 +314,7 @@ pub(super) async fn populated_world() -> (Arc<World>, LeaseId, LeaseId) {
             secret: Digest([2; 32]),
         })));
     }
-    (world, lease, ending)
+    (world, lease, lease_to_delete)
 }
 
 /// Whether an operation is expected to fail in this fixture.
@@ -334,7 +335,7 @@ fn fails(method: &str, path: &str) -> bool {
             | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
             | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
             | ("get", "/v1/storage") | ("delete", "/v1/storage/{files}")
-            // Its only voter cannot be spared; the fleet suite covers these.
+            // Its only voter cannot be taken down; the fleet suite covers these.
             | ("post" | "delete", "/v1/maintenance")
             // Nor can it be removed; `test_replicas.py` covers this.
             | ("post", "/v1/nodes/{node}/abandon")
@@ -353,7 +354,7 @@ fn fails(method: &str, path: &str) -> bool {
 
 #[tokio::test]
 async fn every_response_matches_the_openapi_document() {
-    let (world, lease, ending) = populated_world().await;
+    let (world, lease, lease_to_delete) = populated_world().await;
     let arrays = [array(&world, false), array(&world, true), array(&world, true)];
     let http = world.http();
     let document: Value = http
@@ -371,8 +372,8 @@ async fn every_response_matches_the_openapi_document() {
             let array = ["/tasks", "/rerun/quote", "/rerun"]
                 .iter()
                 .position(|part| path.contains(part));
-            let (lease, ending) = array.map_or((lease, ending), |at| (arrays[at], arrays[at]));
-            let (filled, body) = sample_request(method, path, lease, ending);
+            let (lease, lease_to_delete) = array.map_or((lease, lease_to_delete), |at| (arrays[at], arrays[at]));
+            let (filled, body) = sample_request(method, path, lease, lease_to_delete);
             let reservation = world.state().reservations.keys().next().map(ToString::to_string);
             let filled = filled.replace("{reservation}", &reservation.unwrap_or_default());
             let verb = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();

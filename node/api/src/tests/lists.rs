@@ -29,9 +29,9 @@ fn request(world: &World, tenant: &str, label: &str) -> LeaseId {
     *world.state().leases.last().unwrap().0
 }
 
-fn column(page: &Value, member: &str) -> Vec<Value> {
+fn column(page: &Value, field: &str) -> Vec<Value> {
     let leases = page["leases"].as_array().unwrap();
-    leases.iter().map(|lease| lease[member].clone()).collect()
+    leases.iter().map(|lease| lease[field].clone()).collect()
 }
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn the_pages_of_every_list_add_up_to_the_whole() {
 }
 
 #[test]
-fn filters_and_orders_name_members_of_the_items() {
+fn filters_and_sort_keys_refer_to_existing_fields() {
     fn has(document: &Value, schema: &Value, path: &[&str]) -> bool {
         let parts = schema["allOf"].as_array();
         match (schema["$ref"].as_str(), path) {
@@ -115,7 +115,7 @@ fn filters_and_orders_name_members_of_the_items() {
 }
 
 #[tokio::test]
-async fn filters_select_what_they_name() {
+async fn filters_return_the_matching_items() {
     let (world, lease, _) = populated_world().await;
     let (_, released) = (request(&world, "red", "train"), request(&world, "blue", "train"));
     world.operate(Command::ReleaseLease { lease: released });
@@ -185,7 +185,7 @@ async fn search_finds_a_part_of_a_name_or_the_start_of_an_id() {
 }
 
 #[tokio::test]
-async fn a_cursor_keeps_its_place_while_leases_come_and_go() {
+async fn cursor_stays_valid_while_leases_are_added_and_released() {
     for (path, expected) in [
         ("/v1/leases", vec!["c", "b", "a"]),
         ("/v1/queue", vec!["c", "d", "e", "f"]),
@@ -194,16 +194,16 @@ async fn a_cursor_keeps_its_place_while_leases_come_and_go() {
         let mut ids: Vec<_> = ["a", "b", "c", "d", "e"]
             .map(|label| (label, request(&world, "red", label)))
             .into();
-        let member = if path == "/v1/queue" { "lease" } else { "id" };
+        let field = if path == "/v1/queue" { "lease" } else { "id" };
         let first = get(&world, &format!("{path}?limit=2")).await;
-        for lease in column(&first, member) {
+        for lease in column(&first, field) {
             world.operate(Command::ReleaseLease {
                 lease: serde_json::from_value(lease).unwrap(),
             });
         }
         ids.push(("f", request(&world, "red", "f")));
         let cursor = first["next"].as_str().unwrap();
-        let rest = column(&get(&world, &format!("{path}?cursor={cursor}")).await, member);
+        let rest = column(&get(&world, &format!("{path}?cursor={cursor}")).await, field);
         let label = |id: &Value| ids.iter().find(|(_, lease)| json!(lease) == *id).unwrap().0;
         assert_eq!(rest.iter().map(label).collect::<Vec<_>>(), expected);
 

@@ -1,4 +1,4 @@
-//! Members' permissions on the client lane. `test_customers_members.py` covers the HTTP routes.
+//! Members' permissions on the QUIC client lane. `test_customers_members.py` covers the HTTP routes.
 
 use holdfast_base::env::Clock;
 use holdfast_client::wire::lease::LeaseOrder;
@@ -18,16 +18,16 @@ use crate::testing::name;
 use crate::{member, order};
 
 #[tokio::test]
-async fn the_lane_keeps_a_member_to_their_own_leases() {
+async fn lane_restricts_a_member_to_their_own_leases() {
     let (world, private, _) = populated_world().await;
     let (api, operator) = (world.api(), world.client(Some(&world.operator)));
-    let made: TokenMade = operator
+    let new_token: TokenMade = operator
         .command(Method::POST, "/v1/members/kept/tokens", &json!({}))
         .await
         .unwrap()
         .body;
-    let caller = authenticate(&api, &made.token.parse().unwrap()).await.unwrap();
-    let token = world.state().access_tokens.get(&made.id).unwrap().token.clone();
+    let caller = authenticate(&api, &new_token.token.parse().unwrap()).await.unwrap();
+    let token = world.state().access_tokens.get(&new_token.id).unwrap().token.clone();
     let commands = [
         order::command(LeaseOrder::new(1, 60_000, vec!["true".to_owned()]), name("default")),
         Command::ReleaseLease { lease: private },
@@ -35,13 +35,13 @@ async fn the_lane_keeps_a_member_to_their_own_leases() {
     ];
     let client_ms = world.wall_ms();
     let requests = (1..).map(|random| RequestId { client_ms, random });
-    let ends = issue_many(&api, &caller, requests.zip(commands).collect(), 0, true).await;
+    let results = issue_many(&api, &caller, requests.zip(commands).collect(), 0, true).await;
 
-    let created = ends[0].as_ref().unwrap();
+    let created = results[0].as_ref().unwrap();
     let own = Some(LeaseId::from_index(created.index));
     assert!(!created.events.is_empty() && created.events.iter().all(|event| event.lease() == own));
     assert_eq!(
-        [1, 2].map(|at| ends[at].as_ref().unwrap_err().problem().status),
+        [1, 2].map(|at| results[at].as_ref().unwrap_err().problem().status),
         [404, 400]
     );
     let subscribed = channel::open(&api, caller, "subscription=kept").await;

@@ -80,12 +80,13 @@ async fn a_body_may_have_a_bom_and_integers_with_a_decimal_point() {
 }
 
 #[tokio::test]
-async fn each_documented_range_ends_where_the_server_rejects() {
+async fn documented_ranges_match_the_enforced_ones() {
     let (world, _, _) = populated_world().await;
     let document = served();
     let lease = json!({ "devices": 1, "duration_ms": 60_000, "command": ["true"], "checkpoints": true });
     let price = json!({ "model": "h100", "plan": "spot", "micros_per_device_hour": 1 });
     let tariff = json!({ "tariff": { "version": 0, "currency": "USD", "prices": [price] } });
+    // Request line, schema, a valid body, and the JSON pointer of that schema's object in the body.
     for (line, schema, valid, parent) in [
         ("POST /v1/leases", "LeaseOrder", lease, ""),
         ("POST /v1/nodes/n1/drain", "DrainOrder", json!({}), ""),
@@ -99,20 +100,20 @@ async fn each_documented_range_ends_where_the_server_rejects() {
         ),
         ("PUT /v1/tariff", "Price", tariff, "/tariff/prices/0"),
     ] {
-        let members = document
+        let properties = document
             .pointer(&format!("/components/schemas/{schema}/properties"))
             .unwrap();
-        for (member, schema) in members.as_object().unwrap() {
+        for (property, schema) in properties.as_object().unwrap() {
             let Some((minimum, maximum)) = schema["minimum"].as_i64().zip(schema["maximum"].as_i64()) else {
                 continue;
             };
             // `nodes` is bounded only by having to divide `devices`.
-            if member == "nodes" {
+            if property == "nodes" {
                 continue;
             }
             for value in [minimum - 1, minimum, maximum, maximum + 1] {
                 let mut body = valid.clone();
-                body.pointer_mut(parent).unwrap()[member] = json!(value);
+                body.pointer_mut(parent).unwrap()[property] = json!(value);
                 if let Some(version) = body.pointer_mut("/tariff/version") {
                     *version = json!(crate::backend::CommittedState::state(&*world).cluster.tariff + 1);
                 }
@@ -122,7 +123,7 @@ async fn each_documented_range_ends_where_the_server_rejects() {
                 assert_eq!(
                     is_invalid,
                     !(minimum..=maximum).contains(&value),
-                    "{member} = {value}: {problem}"
+                    "{property} = {value}: {problem}"
                 );
             }
         }

@@ -20,7 +20,7 @@ use crate::lane::LaneService;
 use crate::testing::{World, auth_header};
 
 #[tokio::test]
-async fn followed_logs_break_off_when_their_token_is_revoked_or_expires() {
+async fn followed_logs_abort_when_their_token_is_revoked_or_expires() {
     let world = World::start().await;
     let (order, client) = (
         LeaseOrder::new(1, 3_600_000, vec!["true".to_owned()]),
@@ -59,22 +59,23 @@ async fn followed_logs_break_off_when_their_token_is_revoked_or_expires() {
 }
 
 #[tokio::test]
-async fn an_idle_lane_channel_is_closed_after_its_token() {
+async fn idle_lane_channel_closes_when_its_token_is_revoked() {
     let limits = Limits {
         slow_after: Duration::ZERO,
         ..Limits::default()
     };
     let world = World::start_with(limits).await;
     let bearer = world.token(Role::Operator, None, None);
-    let (mut ours, theirs) = pair();
+    let (mut client_end, server_end) = pair();
     let service = std::sync::Arc::new(LaneService::new(&world.api()));
-    let serving = tokio::spawn(ClientService::serve(service, theirs, std::sync::Arc::new(|| ())));
+    let serving = tokio::spawn(ClientService::serve(service, server_end, std::sync::Arc::new(|| ())));
     let token = bearer.reveal().expose().clone();
-    ours.sink
+    client_end
+        .sink
         .send(frame::encode(kind::HELLO, &Hello { token }))
         .await
         .unwrap();
-    assert!(ours.source.next().await.unwrap().is_some());
+    assert!(client_end.source.next().await.unwrap().is_some());
     assert_eq!(world.open_streams(), 1);
     world.operate(Command::RevokeToken { token: bearer.id });
     serving.await.unwrap();
@@ -82,7 +83,7 @@ async fn an_idle_lane_channel_is_closed_after_its_token() {
 }
 
 #[tokio::test]
-async fn every_response_is_sandboxed_beside_its_own_policy() {
+async fn every_response_has_the_sandbox_csp_and_its_own() {
     let (world, lease, _) = populated_world().await;
     for (path, own) in [
         (format!("/v1/leases/{lease}/logs"), "default-src 'none'"),

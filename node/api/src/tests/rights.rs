@@ -344,6 +344,7 @@ async fn unknown_token_and_wrong_secret_get_the_same_error() {
 
 #[tokio::test]
 async fn unauthenticated_connections_do_not_starve_authenticated_ones() {
+    // `strangers_max` limits unauthenticated connections.
     let world = World::start_with(Limits {
         strangers_max: 20,
         ..Limits::default()
@@ -353,7 +354,7 @@ async fn unauthenticated_connections_do_not_starve_authenticated_ones() {
     let mut connections = Vec::new();
     for _ in 0..500 {
         let socket = TcpSocket::new_v4().unwrap();
-        // Use a different source address from the client below.
+        // Use a different source address from the client below, which must still be admitted.
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
         connections.push(socket.connect(address).await.unwrap());
     }

@@ -79,7 +79,7 @@ async fn lease(world: &World, bearer: &BearerToken, devices: u32) -> Option<Leas
     body["lease"].as_str()?.parse().ok()
 }
 
-fn each(list: &Value, pointer: &str) -> Vec<Value> {
+fn pluck(list: &Value, pointer: &str) -> Vec<Value> {
     let items = list.as_array().unwrap().iter();
     items
         .map(|item| item.pointer(pointer).cloned().unwrap_or_default())
@@ -178,9 +178,9 @@ async fn a_tenant_manages_only_its_own_tokens() {
     }
 
     let tokens = &get(&world, &red, "/v1/tokens").await["tokens"];
-    assert_eq!(each(tokens, "/parent"), [json!(red.id)]);
+    assert_eq!(pluck(tokens, "/parent"), [json!(red.id)]);
     let tokens = get(&world, &session, "/v1/tokens").await;
-    assert_eq!(each(&tokens["tokens"], "/project"), ["vision"; 3]);
+    assert_eq!(pluck(&tokens["tokens"], "/project"), ["vision"; 3]);
     assert_eq!(
         get(&world, &world.operator, "/v1/tokens?person=user@example.org").await,
         tokens
@@ -193,7 +193,7 @@ async fn a_tenant_manages_only_its_own_tokens() {
 }
 
 #[tokio::test]
-async fn recent_events_are_the_streams_in_reverse_at_any_page_size() {
+async fn recent_events_equal_the_reversed_stream_at_any_page_size() {
     let (world, red, blue) = world().await;
     for bearer in [&red, &blue] {
         let lease = lease(&world, bearer, 1).await.unwrap();
@@ -215,7 +215,7 @@ async fn recent_events_are_the_streams_in_reverse_at_any_page_size() {
             &format!("/v1/events?limit=1000&version={LEVEL_MAX}{filter}"),
         )
         .await;
-        let mut expected = each(&forwards["events"], "/id");
+        let mut expected = pluck(&forwards["events"], "/id");
         expected.reverse();
         for limit in [3, 1_000] {
             let (mut listed, mut cursor) = (Vec::new(), Some(String::new()));
@@ -226,7 +226,7 @@ async fn recent_events_are_the_streams_in_reverse_at_any_page_size() {
                     &format!("/v1/events/recent?limit={limit}{filter}{more}"),
                 )
                 .await;
-                listed.extend(each(&page["entries"], "/event/id"));
+                listed.extend(pluck(&page["entries"], "/event/id"));
                 cursor = page["next"].as_str().map(|next| format!("&cursor={next}"));
             }
             assert!(
@@ -240,7 +240,7 @@ async fn recent_events_are_the_streams_in_reverse_at_any_page_size() {
 }
 
 #[tokio::test]
-async fn a_request_stops_in_a_long_run_of_telemetry_and_the_next_continues() {
+async fn recent_events_scan_is_bounded_and_resumes_from_its_cursor() {
     let (world, ..) = world().await;
     let mut state = Arc::unwrap_or_clone(world.state());
     let mut records = world.events(Cursor::default(), 1_000).await.unwrap();
@@ -299,7 +299,7 @@ async fn the_audit_log_has_each_request_and_sign_in_once_and_no_digest() {
         (format!("lease={first}"), &all[2..4]),
     ] {
         let page = get(&world, operator, &format!("/v1/audit?{query}")).await;
-        assert_eq!(each(&page["entries"], "/event/type"), expected, "{query}");
+        assert_eq!(pluck(&page["entries"], "/event/type"), expected, "{query}");
     }
     let entry = &get(&world, operator, "/v1/audit").await["entries"][4];
     assert!(
@@ -330,7 +330,7 @@ async fn a_tenant_cannot_choose_the_id_of_its_token() {
     };
     let setting = Setting::OwnToken(chosen).into();
     let request = format!("{}-0000000000000001", world.wall_ms()).parse().unwrap();
-    let ends = crate::command::issue_many(
+    let results = crate::command::issue_many(
         &world.api(),
         &caller,
         vec![(request, Command::Set { setting })],
@@ -338,6 +338,6 @@ async fn a_tenant_cannot_choose_the_id_of_its_token() {
         false,
     )
     .await;
-    assert_eq!(ends[0].as_ref().unwrap_err().problem().status, 400);
+    assert_eq!(results[0].as_ref().unwrap_err().problem().status, 400);
     assert_eq!(world.state().access_tokens.len(), state.access_tokens.len());
 }

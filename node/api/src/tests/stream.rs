@@ -267,6 +267,7 @@ async fn page_includes_acknowledged_writes_or_reports_staleness() {
         subject: name("tests"),
         text: "acknowledged elsewhere".to_owned(),
     };
+    // Committed, but not applied on this node until its next linearizable read.
     world.lacks.lock().unwrap().push(unapplied);
     let page = async |query: &str| {
         let path = format!("/v1/events?limit=9&after=0&type=annotated{query}");
@@ -519,7 +520,7 @@ async fn stream_ends_at_the_revocation_event_even_if_the_state_lags() {
 }
 
 #[tokio::test]
-async fn events_skipped_by_every_node_are_reported_once() {
+async fn gap_from_a_snapshot_install_is_reported_once() {
     let world = World::start().await;
     for at in 0..5 {
         note(&world, &format!("note {at}"));
@@ -647,20 +648,20 @@ async fn telemetry_expiry_is_reported_only_to_its_subscribers() {
         ("topic=cluster,telemetry", Some(floor)),
         ("type=annotated,rollup-reported", Some(floor)),
     ] {
-        let (mut stream, mut needle) = (client.events(query, Some(Cursor::default())), Vec::new());
-        while needle.last().is_none_or(|text| text != "after") {
+        let (mut stream, mut received) = (client.events(query, Some(Cursor::default())), Vec::new());
+        while received.last().is_none_or(|text| text != "after") {
             match stream.next().await.unwrap() {
-                Item::Compacted(next) => needle.push(next.to_string()),
+                Item::Compacted(next) => received.push(next.to_string()),
                 Item::Event(event) => {
                     if let Event::Annotated { text, .. } = event.data {
-                        needle.push(text);
+                        received.push(text);
                     }
                 }
                 Item::Bookmark(_) => {}
             }
         }
         assert_eq!(
-            needle.concat(),
+            received.concat(),
             format!("before{}after", expected.map(|at| at.to_string()).unwrap_or_default())
         );
         let page: EventPage = client.get(&format!("/v1/events?limit=99&{query}")).await.unwrap().body;

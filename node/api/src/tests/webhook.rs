@@ -192,7 +192,7 @@ async fn rotation_changes_the_signature_and_keeps_the_cursor() {
 }
 
 #[tokio::test]
-async fn a_receiver_that_is_gone_gets_nothing_until_a_retry() {
+async fn status_410_pauses_delivery_until_a_retry() {
     let (world, client) = world().await;
     let mut receiver = Receiver::listen().await;
     receiver.status.store(410, Ordering::SeqCst);
@@ -405,7 +405,7 @@ async fn expired_telemetry_is_one_dead_letter_for_its_subscribers() {
     note(&world, "before");
     world.expire_telemetry();
     note(&world, "after");
-    for (name, types, letters) in [("notes", "annotated", 0), ("both", "annotated,rollup-reported", 1)] {
+    for (name, types, dead_letters_expected) in [("notes", "annotated", 0), ("both", "annotated,rollup-reported", 1)] {
         let mut receiver = Receiver::listen().await;
         create(
             &client,
@@ -417,6 +417,6 @@ async fn expired_telemetry_is_one_dead_letter_for_its_subscribers() {
         for expected in ["before", "after"] {
             assert!(matches!(receiver.next().await.event(), Event::Annotated { text, .. } if text == expected));
         }
-        wait_until(&client, name, |view| view.dead_letters.len() == letters).await;
+        wait_until(&client, name, |view| view.dead_letters.len() == dead_letters_expected).await;
     }
 }

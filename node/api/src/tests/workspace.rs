@@ -1,4 +1,5 @@
-//! Workspace settings that persist between starts.
+//! Workspace settings that persist between starts. `merged` gives the options of one start, and `after` the defaults
+//! that are stored for the next.
 
 use holdfast_client::wire::workspace::WorkspaceStart;
 use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName};
@@ -6,14 +7,14 @@ use serde_json::{Value, json};
 
 use crate::testing::{World, name};
 
-/// Creates one of each kind to keep, and one to delete.
-pub(super) fn furnish(world: &World) {
+/// Creates two workspaces, two volumes and two saved images: one of each to keep, and one to delete.
+pub(super) fn create_volumes(world: &World) {
     for (kind, prefix) in [
         (VolumeKind::Workspace, "dev-"),
         (VolumeKind::Volume, ""),
         (VolumeKind::Image, ""),
     ] {
-        for fate in ["kept", "gone"] {
+        for suffix in ["kept", "gone"] {
             let action = VolumeAction::Create {
                 image: None,
                 request: String::new(),
@@ -22,18 +23,18 @@ pub(super) fn furnish(world: &World) {
             world.operate(action.on(VolumeName::new(
                 &name("default"),
                 kind,
-                &name(&format!("{prefix}{fate}")),
+                &name(&format!("{prefix}{suffix}")),
             )));
         }
     }
 }
 
-fn start(members: Value) -> WorkspaceStart {
-    serde_json::from_value(members).unwrap()
+fn start(fields: Value) -> WorkspaceStart {
+    serde_json::from_value(fields).unwrap()
 }
 
 #[test]
-fn a_start_without_gpus_neither_inherits_nor_replaces_them() {
+fn cpu_only_start_neither_inherits_nor_replaces_stored_gpus() {
     let last = start(json!({ "devices": 2, "models": ["h100"], "plan": "spot", "cpu_milli_per_device": 8_000 }));
     let given = start(json!({ "devices": 0, "memory_mib_per_device": 512, "zones": ["b"] }));
     assert_eq!(last.merged(&given), given);

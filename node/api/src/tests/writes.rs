@@ -91,17 +91,17 @@ async fn lease_is_created_shown_renewed_and_released() {
     assert!(history.lines.iter().any(|line| line.text.contains("on n1")));
 }
 
-async fn create_lease(client: &Client, order: &LeaseOrder) -> Result<LeaseId, ClientError> {
+async fn create_lease(client: &Client, request: &LeaseOrder) -> Result<LeaseId, ClientError> {
     let accepted = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", order)
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", request)
         .await?;
     Ok(accepted.body.lease)
 }
 
 /// Returns the quoted price in micros per hour.
-async fn rate(client: &Client, order: &LeaseOrder) -> u64 {
+async fn rate(client: &Client, request: &LeaseOrder) -> u64 {
     let quote = client
-        .command::<Quote>(Method::POST, "/v1/quotes", order)
+        .command::<Quote>(Method::POST, "/v1/quotes", request)
         .await
         .unwrap();
     quote.body.offers[0].micros_per_hour
@@ -111,21 +111,21 @@ async fn rate(client: &Client, order: &LeaseOrder) -> u64 {
 async fn fractional_gpus_are_leased_shown_and_priced_from_cluster_version_2() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let part = |share_milli| LeaseOrder {
+    let fraction = |share_milli| LeaseOrder {
         share_milli: Some(share_milli),
         ..lease_request(1)
     };
     assert_eq!(
-        code_of(&create_lease(&client, &part(400)).await.unwrap_err()),
+        code_of(&create_lease(&client, &fraction(400)).await.unwrap_err()),
         code::LEVEL_TOO_LOW
     );
     world.apply_as_node(Command::RaiseMachineLevel { level: 2 });
     assert_eq!(
-        code_of(&create_lease(&client, &part(1000)).await.unwrap_err()),
+        code_of(&create_lease(&client, &fraction(1000)).await.unwrap_err()),
         "out-of-range"
     );
-    let first = create_lease(&client, &part(400)).await.unwrap();
-    let second = create_lease(&client, &part(600)).await.unwrap();
+    let first = create_lease(&client, &fraction(400)).await.unwrap();
+    let second = create_lease(&client, &fraction(600)).await.unwrap();
     world.run(first);
     world.run(second);
     let gpus: GpuList = client.get("/v1/gpus").await.unwrap().body;
@@ -138,7 +138,10 @@ async fn fractional_gpus_are_leased_shown_and_priced_from_cluster_version_2() {
     );
 
     let view: LeaseView = client.get(&format!("/v1/leases/{first}")).await.unwrap().body;
-    let (whole, quoted) = (rate(&client, &lease_request(1)).await, rate(&client, &part(400)).await);
+    let (whole, quoted) = (
+        rate(&client, &lease_request(1)).await,
+        rate(&client, &fraction(400)).await,
+    );
     assert_eq!((view.share_milli, view.micros_per_hour), (Some(400), Some(quoted)));
     assert_eq!(quoted, whole * 4 / 10);
     let history: LeaseHistory = client.get(&format!("/v1/leases/{first}/events")).await.unwrap().body;
@@ -266,6 +269,7 @@ async fn accrued_cost_stops_at_expiry_or_the_cap() {
 #[tokio::test]
 async fn cost_does_not_accrue_under_a_leader_without_quorum() {
     let world = World::start().await;
+    // `silence::LEVEL` is the cluster version from which time without a quorum is not billed.
     for level in 2..=silence::LEVEL {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }
@@ -420,6 +424,7 @@ async fn lost_response_is_retried_and_the_command_applied_once() {
 #[tokio::test]
 async fn retried_reservation_does_not_conflict_with_itself() {
     let world = World::start().await;
+    // Reservations need cluster version 4.
     for level in 2..=4 {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }
@@ -602,7 +607,7 @@ async fn request_id_is_validated_or_generated() {
 }
 
 #[tokio::test]
-async fn the_quote_is_what_the_bill_charges() {
+async fn bill_matches_the_quote() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let mut order = lease_request(4);

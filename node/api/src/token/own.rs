@@ -19,7 +19,12 @@ pub(super) const ROLES: &str =
 const CLOCK_MARGIN_MS: u64 = 60_000;
 
 /// Builds the command that creates a token. Defaults to the caller's tenant and project, and to the maximum lifetime.
-pub(super) fn create(api: &Api, caller: &Caller, token: AccessToken, life: Option<Span>) -> Result<Command, Failure> {
+pub(super) fn create(
+    api: &Api,
+    caller: &Caller,
+    token: AccessToken,
+    lifetime: Option<Span>,
+) -> Result<Command, Failure> {
     match (caller.is_member(), token.role) {
         (true, Role::Member) | (false, Role::Tenant | Role::ReadOnly | Role::Subscriber) => {}
         (true, _) => {
@@ -29,7 +34,7 @@ pub(super) fn create(api: &Api, caller: &Caller, token: AccessToken, life: Optio
         }
         (false, _) => return Err(Failure::not_allowed(ROLES)),
     }
-    let setting = Box::new(Setting::OwnToken(bounded(api, caller, token, life)?));
+    let setting = Box::new(Setting::OwnToken(bounded(api, caller, token, lifetime)?));
     Ok(Command::Set { setting })
 }
 
@@ -38,7 +43,7 @@ pub(crate) fn bounded(
     api: &Api,
     caller: &Caller,
     mut token: AccessToken,
-    life: Option<Span>,
+    lifetime: Option<Span>,
 ) -> Result<AccessToken, Failure> {
     let state = api.parts().committed.state();
     if let Some(parent) = state.parent_of(caller.token) {
@@ -54,8 +59,8 @@ pub(crate) fn bounded(
         )));
     }
     if state.person_of(caller.token).is_some() {
-        if life.is_some_and(|life| life > PERSONAL_TOKEN_LIFE_MAX) {
-            return Err(too_long(life, format!("at most {PERSONAL_TOKEN_LIFE_MAX}")));
+        if lifetime.is_some_and(|lifetime| lifetime > PERSONAL_TOKEN_LIFE_MAX) {
+            return Err(too_long(lifetime, format!("at most {PERSONAL_TOKEN_LIFE_MAX}")));
         }
         let now = Timestamp(peer::cluster_ms(api).saturating_sub(CLOCK_MARGIN_MS));
         let latest = now.plus(PERSONAL_TOKEN_LIFE_MAX);
@@ -64,14 +69,17 @@ pub(crate) fn bounded(
         && *token.expires.get_or_insert(latest) > latest
     {
         return Err(too_long(
-            life,
+            lifetime,
             format!("over by {latest}, when the creating token expires"),
         ));
     }
     Ok(token)
 }
 
-fn too_long(life: Option<Span>, allowed: String) -> Failure {
-    let (field, given) = ("life".to_owned(), life.map(|life| life.to_string()).unwrap_or_default());
+fn too_long(lifetime: Option<Span>, allowed: String) -> Failure {
+    let (field, given) = (
+        "life".to_owned(),
+        lifetime.map(|lifetime| lifetime.to_string()).unwrap_or_default(),
+    );
     Failure::rejected(Rejection::OutOfRange { field, given, allowed }, None)
 }

@@ -112,7 +112,7 @@ pub(crate) async fn check(
 
 /// Strips secrets, volumes and public ports from a mirror's untrusted start defaults. Also returns the CLI flags that
 /// would restore them.
-fn defaults(request: &str) -> (String, Vec<&'static str>) {
+fn sanitize_defaults(request: &str) -> (String, Vec<&'static str>) {
     let Ok(mut defaults) = serde_json::from_str::<Defaults>(request) else {
         return Default::default();
     };
@@ -145,26 +145,26 @@ impl Import {
         check_url(&url)?;
         let (Self { api, name, .. }, jobs) = (self, self.api.jobs()?);
         let user = secret::user_for(api, &self.caller, Some(Entity::Volume(name.clone())));
-        let mut copy = jobs
+        let mut mirror = jobs
             .clone()
             .describe_mirror(name.tenant.clone(), user.clone(), url.clone())
             .await?;
         let digest = |image: &Image| (image.pinned.clone(), image.archive.as_ref().map(|archive| archive.root));
-        if copy.kind != name.kind {
+        if mirror.kind != name.kind {
             return Err(JobError::Invalid(format!(
                 "{url} is the mirror of a {}, not of a {}",
-                copy.kind, name.kind
+                mirror.kind, name.kind
             ))
             .into());
         }
         if volume.is_none() {
-            copy.image = image::readmit(api, &name.tenant, user.clone(), copy.image).await?;
+            mirror.image = image::readmit(api, &name.tenant, user.clone(), mirror.image).await?;
         } else if find(&api.parts().committed.state(), name)?
             .record
             .image
             .as_ref()
             .map(digest)
-            != copy.image.as_ref().map(digest)
+            != mirror.image.as_ref().map(digest)
         {
             return Err(JobError::Invalid(format!(
                 "{url} has another image than {name}; restore it with `workspace create --from`"
@@ -173,7 +173,7 @@ impl Import {
         }
         let (snapshot, archive) = jobs
             .clone()
-            .fetch_mirror(name.clone(), user, copy.url, output.clone())
+            .fetch_mirror(name.clone(), user, mirror.url, output.clone())
             .await?;
         let mut note = None;
         if let Some(volume) = volume {
@@ -182,12 +182,12 @@ impl Import {
             }
             self.commit(VolumeAction::Import(volume, snapshot)).await?;
         } else {
-            let (request, dropped) = defaults(&copy.request);
+            let (request, dropped) = sanitize_defaults(&mirror.request);
             note = (!dropped.is_empty()).then(|| format!("; pass {} again at its next start", dropped.join(" and ")));
             // On a task of its own, so that a client that disconnects now leaves no empty volume.
             let creation = self
                 .clone()
-                .create(copy.image.map(|image| Image { archive, ..image }), request, snapshot);
+                .create(mirror.image.map(|image| Image { archive, ..image }), request, snapshot);
             tokio::spawn(creation)
                 .await
                 .map_err(|error| JobError::Unavailable(error.to_string()))??;
@@ -196,7 +196,7 @@ impl Import {
             .send(Frame::Stdout(
                 format!(
                     "Restored the files of {} from {url}{}",
-                    copy.saved,
+                    mirror.saved,
                     note.unwrap_or_default()
                 )
                 .into(),

@@ -51,23 +51,23 @@ pub(crate) const FIXED: [&str; 12] = [
 ];
 /// The default main process. It blocks on stdin in a shell builtin, so it has no child process that `pkill` could
 /// match.
-const IDLE: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; read -r _"];
+const IDLE_COMMAND: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; read -r _"];
 const MINUTE_MS: u64 = 60_000;
 
-fn check_members(start: &WorkspaceStart) -> Result<(), Failure> {
-    match FIXED.into_iter().find(|member| start.0.contains_key(*member)) {
+fn check_fields(start: &WorkspaceStart) -> Result<(), Failure> {
+    match FIXED.into_iter().find(|field| start.0.contains_key(*field)) {
         Some("tenant") => Err(Failure::bad_request(
             "invalid field `tenant`: pass it as a query parameter",
         )),
-        Some(member) => Err(Failure::bad_request(format!(
-            "invalid field `{member}`: it does not apply to a workspace"
+        Some(field) => Err(Failure::bad_request(format!(
+            "invalid field `{field}`: it does not apply to a workspace"
         ))),
         None => Ok(()),
     }
 }
 
-fn parse(state: &Machine, members: WorkspaceStart) -> Result<LeaseRequest, Failure> {
-    let mut request: LeaseRequest = body::parse_value(&members.lease_request())?;
+fn parse(state: &Machine, requested: WorkspaceStart) -> Result<LeaseRequest, Failure> {
+    let mut request: LeaseRequest = body::parse_value(&requested.lease_request())?;
     request.resolve(state);
     Ok(request)
 }
@@ -87,12 +87,12 @@ impl Launch {
         name: &VolumeName,
         start: &WorkspaceStart,
     ) -> Result<Self, Failure> {
-        let members = Defaults::of(find_for(state, caller, name)?.record).start.merged(start);
-        let (has_duration, tenant) = (members.0.contains_key("duration_ms"), name.tenant.clone());
-        let LeaseRequest { mut order, options, .. } = parse(state, members)?;
+        let requested = Defaults::of(find_for(state, caller, name)?.record).start.merged(start);
+        let (has_duration, tenant) = (requested.0.contains_key("duration_ms"), name.tenant.clone());
+        let LeaseRequest { mut order, options, .. } = parse(state, requested)?;
         order.label = Some(name.name.clone());
         if order.command.is_empty() && options.entrypoint.is_none() && options.image_args != Some(true) {
-            order.command = IDLE.map(str::to_owned).into();
+            order.command = IDLE_COMMAND.map(str::to_owned).into();
         }
         let root = Mount::new(name.kind, name.name.clone(), String::new(), true);
         let user = crate::secret::user_for(api, caller, None);
@@ -120,25 +120,25 @@ impl Launch {
             .reservations
             .values()
             .map(|reserved| reserved.made.window.from.since(now).0);
-        let lengths = gaps.map(|gap| gap.saturating_sub(margin) / MINUTE_MS * MINUTE_MS);
-        let lengths = Vec::from_iter(BTreeSet::from_iter(
-            lengths.filter(|length| (1..order.duration_ms).contains(length)),
+        let durations = gaps.map(|gap| gap.saturating_sub(margin) / MINUTE_MS * MINUTE_MS);
+        let durations = Vec::from_iter(BTreeSet::from_iter(
+            durations.filter(|duration| (1..order.duration_ms).contains(duration)),
         ));
-        let (wanted, limits) = (resources(order.clone()), conditions(order));
-        let right = Precedence {
+        let (wanted, constraints) = (resources(order.clone()), conditions(order));
+        let precedence = Precedence {
             plan: billed_plan(state, order.plan),
             priority: order.priority,
         };
-        let fits = |length: &u64| {
-            let demand = (&wanted, &limits[..], &self.fields);
-            explain::new_lease_with_fields(state, &self.tenant, demand, right, Span(*length))
+        let fits = |duration: &u64| {
+            let demand = (&wanted, &constraints[..], &self.fields);
+            explain::new_lease_with_fields(state, &self.tenant, demand, precedence, Span(*duration))
                 .reason
                 .is_none()
         };
-        if lengths.is_empty() || order.reservation.is_some() || fits(&order.duration_ms) {
+        if durations.is_empty() || order.reservation.is_some() || fits(&order.duration_ms) {
             return None;
         }
-        lengths[..lengths.partition_point(fits)].last().copied()
+        durations[..durations.partition_point(fits)].last().copied()
     }
 
     fn command(&self) -> Command {
@@ -182,7 +182,7 @@ fn without_image(mut start: WorkspaceStart) -> WorkspaceStart {
 }
 
 /// Pins a new workspace's image, and returns the action that creates it.
-async fn define(
+async fn create_action(
     api: &Api,
     caller: &Caller,
     state: &Machine,
@@ -220,11 +220,11 @@ pub(crate) async fn create(
     State(api): State<Api>,
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
-    Query(of): Query<OfTenant>,
+    Query(query): Query<OfTenant>,
     JsonBody(order): JsonBody<WorkspaceOrder>,
 ) -> Result<Response, Failure> {
-    let name = VolumeName::new(&tenant_of(&caller, of.tenant)?, VolumeKind::Workspace, &order.name);
-    check_members(&order.start)?;
+    let name = VolumeName::new(&tenant_of(&caller, query.tenant)?, VolumeKind::Workspace, &order.name);
+    check_fields(&order.start)?;
     let (state, step, first) = (
         fresh(&api).await?.state,
         Step::Create.of(request),
@@ -233,11 +233,11 @@ pub(crate) async fn create(
     let created = match outcome(&state, &caller, step) {
         Some(earlier) => earlier?,
         None => {
-            let command = define(&api, &caller, &state, &name.tenant, order.start)
+            let command = create_action(&api, &caller, &state, &name.tenant, order.start)
                 .await?
                 .on(name.clone());
-            let trial = simulate(&api, &caller, &state, command.clone())?;
-            let launch = Launch::plan(&api, &caller, trial.state(), &name, &first).await?;
+            let dry_run = simulate(&api, &caller, &state, command.clone())?;
+            let launch = Launch::plan(&api, &caller, dry_run.state(), &name, &first).await?;
             sync_mounts(&api, &caller, request, &name.tenant, &launch.fields).await?;
             issue(&api, &caller, step, command).await?
         }
@@ -284,13 +284,13 @@ pub(crate) async fn start(
     caller: Caller,
     IdempotencyKey(request): IdempotencyKey,
     Target(name): Target,
-    JsonBody(members): JsonBody<WorkspaceStart>,
+    JsonBody(requested): JsonBody<WorkspaceStart>,
 ) -> Result<Response, Failure> {
-    check_members(&members)?;
+    check_fields(&requested)?;
     let state = fresh(&api).await?.state;
     let volume = find_for(&state, &caller, &name)?;
     let mut defaults = Defaults::of(volume.record);
-    defaults.start = defaults.start.after(&members);
+    defaults.start = defaults.start.after(&requested);
     let next = defaults.encode();
     if next.len() > REQUEST_BYTES_MAX {
         let limit = REQUEST_BYTES_MAX >> 10;
@@ -298,8 +298,8 @@ pub(crate) async fn start(
             "a workspace's options, with its `environment`, are limited to {limit} KiB"
         )));
     }
-    let done = launch(&api, &caller, request, &state, &name, &members).await?;
-    // A colleague's options apply to this start only.
+    let done = launch(&api, &caller, request, &state, &name, &requested).await?;
+    // Another member's options apply to this start only.
     let is_owner = caller.acts_for(&state, state.owner_of(volume.id().index));
     // A late retry must not replace the defaults of a newer start.
     if is_owner && next != volume.record.request && volume.status.writer.is_none_or(|last| last.index <= done.index) {

@@ -92,7 +92,7 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
     let is_visible = |id: &LeaseId| caller.sees_lease(state, &name.tenant, *id);
     let last = status.writer.filter(is_visible).and_then(|id| state.leases.get(&id));
     let lease = last.map(|last| lease::view(state, last, reading.now));
-    let own = lease.as_ref().filter(|_| is_workspace);
+    let workspace_lease = lease.as_ref().filter(|_| is_workspace);
     let readers = usage.readers.get(&volume.id()).cloned().unwrap_or_default();
     let unsaved = unsaved(state, volume, reading.now);
     let archive_bytes: u64 = files.uploads.iter().map(|archive| archive.bytes).sum();
@@ -114,8 +114,8 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         created_ms: record.created.0,
         image: record.image.as_ref().map(|image| image.name.clone()),
         last_lease: status.writer.filter(is_visible),
-        gpus: gpus(state, own, next.as_ref().map(|next| &next.order)),
-        stopped_because: preempted.or_else(|| stopped_because(state, own?)),
+        gpus: gpus(state, workspace_lease, next.as_ref().map(|next| &next.order)),
+        stopped_because: preempted.or_else(|| stopped_because(state, workspace_lease?)),
         lease,
         request: is_workspace.then_some(start),
         ssh: is_workspace
@@ -146,9 +146,10 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
     view
 }
 
+/// Returns the snapshots of files that a lost node brought back, except the current one.
 fn recovered(volume: VolumeRef<'_>) -> Vec<u64> {
-    let all = volume.files.list.iter().filter(|one| one.name == RECOVERED);
-    all.map(|one| one.id)
+    let all = volume.files.list.iter().filter(|snapshot| snapshot.name == RECOVERED);
+    all.map(|snapshot| snapshot.id)
         .filter(|id| Some(*id) != volume.status.head)
         .collect()
 }
@@ -257,7 +258,11 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     let inherited = volume.status.rollback.and(volume.status.rollback_warning.as_ref());
     warnings.extend(inherited.map(|warning| format!("check the restored files; {warning}")));
     let (kind, name) = (view.kind, &view.name);
-    let parents = volume.files.list.iter().filter_map(|one| one.contents.as_ref()?.parent);
+    let parents = volume
+        .files
+        .list
+        .iter()
+        .filter_map(|snapshot| snapshot.contents.as_ref()?.parent);
     let unused = view
         .recovered
         .iter()
@@ -265,10 +270,12 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     warnings.extend(unused.map(|id| {
         format!("snapshot {id} has files that a lost node brought back; to make them current, stop using the {kind} and run `holdfast {kind} restore {name} {id}`")
     }));
-    let mut stores = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);
+    let mut storage_nodes = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);
     match view.snapshot.as_ref().map_or(&[][..], |head| &head.replicas) {
         [] if volume.status.head.is_some() => warnings.push("its snapshot has no reachable replica".to_owned()),
-        [node] if stores.nth(1).is_some() => warnings.push(format!("its snapshot has only one replica, on {node}")),
+        [node] if storage_nodes.nth(1).is_some() => {
+            warnings.push(format!("its snapshot has only one replica, on {node}"))
+        }
         _ => {}
     }
     if view.mirrored.as_ref().is_some_and(|mirrored| mirrored.error.is_some()) {

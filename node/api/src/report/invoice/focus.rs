@@ -193,13 +193,13 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
     let account = account(invoice, style);
     let (mut rows, mut contracted, mut list) = (Vec::new(), 0_i128, 0_i128);
     for line in &invoice.lines {
-        let (priced, billed) = (
+        let (metered, billed) = (
             MeteredLine::of(line),
             i128::from(line.rounded_micros) * i128::from(NANO),
         );
         let charge = Charge {
             category: match line.kind {
-                _ if priced.is_some() => "Usage",
+                _ if metered.is_some() => "Usage",
                 Kind::Cancellation | Kind::Adjustment | Kind::Rounding | Kind::IncludedTax => "Adjustment",
                 _ => "Credit",
             },
@@ -208,18 +208,20 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
             description: text::description(line, invoice, style).replace(" × ", " x "),
             period_ms: (line.from_ms, line.until_ms),
             billed_micros: line.rounded_micros,
-            contracted: priced
+            contracted: metered
                 .as_ref()
-                .map_or(billed, |priced| priced.cost(priced.contracted_micros)),
-            list: priced.as_ref().map_or(billed, |priced| priced.cost(priced.list_micros)),
+                .map_or(billed, |metered| metered.cost(metered.contracted_micros)),
+            list: metered
+                .as_ref()
+                .map_or(billed, |metered| metered.cost(metered.list_micros)),
         };
         (contracted, list) = (
             contracted.saturating_add(charge.contracted),
             list.saturating_add(charge.list),
         );
-        let priced = priced.map(|priced| priced.cells(line)).unwrap_or_default();
-        let own = ["", "", words::key(line.kind), words::plan(line.plan)].map(str::to_owned);
-        rows.push([&account[..], &charge.cells(), &resource(line), &priced, &own].concat());
+        let metered = metered.map(|metered| metered.cells(line)).unwrap_or_default();
+        let extra = ["", "", words::key(line.kind), words::plan(line.plan)].map(str::to_owned);
+        rows.push([&account[..], &charge.cells(), &resource(line), &metered, &extra].concat());
     }
     for (description, band) in text::taxes(invoice, style) {
         // FOCUS derives a tax row's contracted and list costs from those of the taxed charges. Those totals apply only

@@ -45,17 +45,18 @@ pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[En
         let title_for = stored.map_or(title_for(entry.kind, entry.item.gpu_milli), |volume| {
             words::storage_title(volume.kind)
         });
-        let what = reversal(&entry.reference, &entry.note, style)
+        let description = reversal(&entry.reference, &entry.note, style)
             .unwrap_or_else(|| annotated(style.translate(title_for), &entry.reference, &entry.note));
         // A semicolon would start a comment, in which text can become tags.
-        let what = plain(&what).replace(';', ",");
+        let description = plain(&description).replace(';', ",");
+        // In hledger, `*` marks a cleared transaction and `!` a pending one.
         let mark = if invoice.is_final || entry.posted_at.is_some() {
             '*'
         } else {
             '!'
         };
         text += &format!(
-            "\n{} {mark} {} | {subject}{what}",
+            "\n{} {mark} {} | {subject}{description}",
             style.day(date(entry)),
             invoice.tenant
         );

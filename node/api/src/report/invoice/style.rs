@@ -78,12 +78,12 @@ impl Style {
         self.policy.zone().local(Timestamp(ms)).0
     }
 
-    /// Writes a moment's date in the billing time zone.
+    /// Formats a timestamp's date in the billing time zone.
     pub(in crate::report) fn day(&self, ms: u64) -> String {
         day(self.local(ms))
     }
 
-    /// Writes a moment in the billing time zone, such as `2027-01-15T16:00:00+08:00`.
+    /// Formats a timestamp in the billing time zone, such as `2027-01-15T16:00:00+08:00`.
     pub(super) fn moment(&self, ms: u64) -> String {
         let (local, minutes) = (moment(self.local(ms)), self.policy.zone().offset(Timestamp(ms)) / 60);
         let sign = if minutes < 0 { '-' } else { '+' };

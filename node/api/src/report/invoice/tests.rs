@@ -33,8 +33,8 @@ fn source() -> Source {
     let lease = |index| Subject::Lease(LeaseId::from_index(index));
     let train = gpus(lease(12), "train", Plan::OnDemand, 8_000);
     let (probe, sweep) = (gpus(lease(100), "", Plan::OnDemand, 500), gpus(lease(40), "sweep", Plan::Spot, 1_000));
-    let block = gpus(Subject::Reservation("reservation-7".parse().unwrap()), "", Plan::Reserved, 4_000);
-    let (inside, account) = (gpus(lease(50), "", Plan::Reserved, 4_000), Item::account(name("研发部"), "USD".to_owned()));
+    let reservation = gpus(Subject::Reservation("reservation-7".parse().unwrap()), "", Plan::Reserved, 4_000);
+    let (reserved_lease, account) = (gpus(lease(50), "", Plan::Reserved, 4_000), Item::account(name("研发部"), "USD".to_owned()));
     // Item, kind, quantity, rate, the subject's amount so far, amount.
     let rows = [
         (&account, Kind::Payment, 0, 0, 0, -500_000_000),
@@ -49,9 +49,9 @@ fn source() -> Source {
         (&sweep, Kind::Gpu, HOUR / 4, 1_125_000, 0, 281_250),
         (&sweep, Kind::Gpu, HOUR / 4, 1_440_000, 281_250, 360_000),
         (&sweep, Kind::SpotCredit, 0, 0, 641_250, -641_250),
-        (&inside, Kind::Gpu, 3 * HOUR, 0, 0, 0),
-        (&block, Kind::Reservation, 12 * HOUR, 6_372_000, 0, 76_464_000),
-        (&block, Kind::Cancellation, 0, 0, 76_464_000, 30_585_600),
+        (&reserved_lease, Kind::Gpu, 3 * HOUR, 0, 0, 0),
+        (&reservation, Kind::Reservation, 12 * HOUR, 6_372_000, 0, 76_464_000),
+        (&reservation, Kind::Cancellation, 0, 0, 76_464_000, 30_585_600),
         (&account, Kind::Refund, 0, 0, 0, -12_500_000),
         (&account, Kind::Adjustment, 0, 0, 0, 40_000_000),
         (&account, Kind::Payout, 0, 0, 0, 5_000_000),
@@ -123,7 +123,7 @@ fn chinese() -> Source {
 }
 
 #[test]
-fn lines_add_up_and_the_balance_follows_the_postings() {
+fn lines_add_up_and_balance_matches_postings() {
     let mut source = source();
     let invoice = source.invoice(false);
     // Each of its two entries alone would round down.
@@ -170,7 +170,7 @@ fn every_format_matches_its_sample() {
 }
 
 #[test]
-fn text_stays_text_on_the_page() {
+fn html_page_escapes_markup() {
     let mut source = source();
     (source.head.seller, source.head.tax_name) = (MARKUP.to_owned(), MARKUP.to_owned());
     source.entries[0].note = MARKUP.to_owned();

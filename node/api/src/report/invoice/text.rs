@@ -28,12 +28,12 @@ pub(super) fn subject(line: &InvoiceLine) -> String {
 }
 
 pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) -> String {
-    let what = match line.kind {
+    let text = match line.kind {
         Kind::Storage if let Some(kind) = line.volume => style.translate(words::storage_title(kind)).to_owned(),
         Kind::Refund if line.lease.is_none() => style.fill("Refund for {}", &[&month_from(line.from_ms).to_string()]),
         kind => style.translate(words::title_for(kind, line.gpu_milli)).to_owned(),
     };
-    let mut parts = vec![annotated(&what, &line.reference, &line.note)];
+    let mut parts = vec![annotated(&text, &line.reference, &line.note)];
     if matches!(line.kind, Kind::Gpu | Kind::Reservation) {
         let models = Some(words::models(&line.models)).filter(|models| !models.is_empty());
         let (count, models) = (decimal(line.gpu_milli, 3, 0), models.as_deref().unwrap_or("GPU"));
@@ -42,13 +42,13 @@ pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) 
             parts.push(style.translate(words::plan(line.plan)).to_owned());
         }
         if line.discount_ppm > 0 && line.unit_micros > 0 {
-            let (discount, kept) = (percent(line.discount_ppm), WHOLE_PPM - line.discount_ppm);
-            let listed = line
+            let (discount, remaining_ppm) = (percent(line.discount_ppm), WHOLE_PPM - line.discount_ppm);
+            let list_price = line
                 .gpu_hours
                 .as_ref()
-                .map(|one| scale(one.unit_micros, WHOLE_PPM.into(), kept.into()));
-            parts.push(match listed {
-                Some(listed) => style.fill("{} off {}", &[&discount, &amount(listed, &invoice.currency)]),
+                .map(|per_gpu| scale(per_gpu.unit_micros, WHOLE_PPM.into(), remaining_ppm.into()));
+            parts.push(match list_price {
+                Some(list_price) => style.fill("{} off {}", &[&discount, &amount(list_price, &invoice.currency)]),
                 None => style.fill("{} discount", &[&discount]),
             });
         }
@@ -68,7 +68,7 @@ pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) 
 /// Returns a line's quantity, unit and rate, if it is metered.
 fn measure(line: &InvoiceLine, currency: &str) -> Option<[String; 3]> {
     let (quantity, unit, micros) = match &line.gpu_hours {
-        Some(one) => (one.gpu_ms, "GPU-h", one.unit_micros),
+        Some(per_gpu) => (per_gpu.gpu_ms, "GPU-h", per_gpu.unit_micros),
         None => (line.quantity, words::unit(line.kind)?.0, line.unit_micros),
     };
     Some([
@@ -158,14 +158,14 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
             Kind::Payment
         };
         let write_off = payment.posted_at.map(|cursor| format!("rounding:{cursor}"));
-        let what = match payment.reference.as_str() {
+        let text = match payment.reference.as_str() {
             // Only trial credit has no reference.
             "" => style.translate(title(Kind::TrialCredit)).to_owned(),
             reference if write_off.as_deref() == Some(reference) => style.translate(title(Kind::Rounding)).to_owned(),
             reference => reversal(reference, &payment.note, style)
                 .unwrap_or_else(|| annotated(style.translate(title(kind)), reference, &payment.note)),
         };
-        (format!("{} {what}", style.day(payment.at_ms)), payment.amount_micros)
+        (format!("{} {text}", style.day(payment.at_ms)), payment.amount_micros)
     });
     let closing = match invoice.closing_balance_micros {
         ..0 => "Closing balance (owed)",

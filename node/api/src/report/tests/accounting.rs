@@ -1,4 +1,4 @@
-//! One balance, and the invoice settings of the tariff.
+//! Checks that accounts, invoices and usage reports agree on the balance, and tests the tariff's invoice settings.
 
 use holdfast_client::wire::pricing::{PricingOrder, PricingView};
 use holdfast_proto::billing::money::minor_unit;
@@ -30,7 +30,7 @@ impl Rental {
         .await
     }
 
-    /// Returns the balance, once the draft at the same moment has agreed with it.
+    /// Returns the account balance, and asserts that it equals the draft invoice's closing balance.
     fn balance(&self, currency: &str) -> i64 {
         let (state, now, tenant) = (self.0.state(), Timestamp(self.0.wall_ms()), name("blue"));
         let account = crate::account::views(&state, now, &|other| *other == tenant)
@@ -86,10 +86,10 @@ async fn balance_invoice_usage_and_payout_agree() {
         rental.tariff(currency, |policy| policy.tax_ppm = 88_750);
         let lease = rental.request("blue", None, 3);
         rental.0.run(lease);
-        for now_in in [currency, currency, "EUR"] {
+        for tariff_currency in [currency, currency, "EUR"] {
             let before = rental.balance(currency);
-            rental.tariff(now_in, |policy| policy.tax_ppm /= 2);
-            rental.pass(1);
+            rental.tariff(tariff_currency, |policy| policy.tax_ppm /= 2);
+            rental.advance(1);
             assert!(rental.balance(currency) < before);
         }
         rental.0.finish(lease, 0);
@@ -142,7 +142,7 @@ async fn invoices_are_numbered_fall_due_and_are_corrected_by_credit_notes() {
             .await
     };
     assert!(listed().await.ends_with(",70.00,unpaid\n"));
-    rental.pass(11 * 86_400);
+    rental.advance(11 * 86_400);
     assert!(listed().await.ends_with(",70.00,overdue\n"));
     rental.post(Movement::Payment, 70_000_000, "wire-2");
     assert!(listed().await.ends_with(",0.00,paid\n"));
@@ -196,7 +196,7 @@ async fn a_month_that_closed_before_the_upgrade_never_changes() {
 }
 
 #[tokio::test]
-async fn settings_stay_until_a_client_names_them() {
+async fn settings_omitted_from_an_update_are_kept() {
     let rental = Rental::start(|_| {}).await;
     rental.put_policy(every_setting()).await;
     let mut expected = rental.0.state().current_policy().clone();
