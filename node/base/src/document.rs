@@ -83,7 +83,7 @@ impl Error {
         self
     }
 
-    fn under(mut self, path: &serde_path_to_error::Path) -> Self {
+    fn with_key_path(mut self, path: &serde_path_to_error::Path) -> Self {
         // The root is `.`, and a key that could not be read is `?`.
         let path = path.to_string();
         let path = path.trim_end_matches(['.', '?']);
@@ -119,7 +119,7 @@ pub fn from_toml<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
         let mut located = Error::of_toml(&text, error.inner());
         // A missing key is reported at the start of its table, and that line may set an unrelated key.
         located.key = None;
-        located.under(error.path())
+        located.with_key_path(error.path())
     })
 }
 
@@ -143,7 +143,7 @@ pub fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     let text = decode(bytes);
     let mut parser = serde_json::Deserializer::from_slice(text.as_ref().map_or(bytes, String::as_bytes));
     let value = serde_path_to_error::deserialize(&mut parser);
-    let value = value.map_err(|error| located(error.inner()).under(error.path()))?;
+    let value = value.map_err(|error| located(error.inner()).with_key_path(error.path()))?;
     parser.end().map_err(|error| located(&error))?;
     Ok(value)
 }

@@ -40,9 +40,9 @@ impl FromStr for Devices {
     fn from_str(text: &str) -> Result<Self, String> {
         let (count, models) = split_count(text);
         let (count, most) = match count.map(|count| count.split_once('-').ok_or(count)) {
-            Some(Ok((least, most))) => (parse_count(text, least)?, Some(parse_count(text, most)?)),
+            Some(Ok((min, max))) => (parse_count(text, min)?, Some(parse_count(text, max)?)),
             Some(Err(count)) => (parse_count(text, count)?, None),
-            None => match stray_count(models) {
+            None => match missing_x_error(models) {
                 Some(why) => return Err(error_at(text, text, &why)),
                 None => (1, None),
             },
@@ -89,7 +89,7 @@ pub fn split_count(text: &str) -> (Option<&str>, &str) {
 }
 
 /// Explains a count that lacks its `x`. Numbers too large for a count are models, such as 4090.
-fn stray_count(text: &str) -> Option<String> {
+fn missing_x_error(text: &str) -> Option<String> {
     let (count, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
     let count = count.parse().ok().filter(|count: &u32| *count <= LEASE_DEVICES_MAX)?;
     Some(match name(rest) {
@@ -232,8 +232,8 @@ fn parse_fraction(text: &str, count: u32, share: &str) -> Result<u16, String> {
         .strip_suffix('%')
         .map(|share| share.split_once('.').unwrap_or((share, "0")))
         .ok_or_else(range)?;
-    let number = |digits: &str, most: usize| match digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        true if (1..=most).contains(&digits.len()) => digits.parse::<u16>().map_err(|_| range()),
+    let number = |digits: &str, max_digits: usize| match digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        true if (1..=max_digits).contains(&digits.len()) => digits.parse::<u16>().map_err(|_| range()),
         _ => Err(range()),
     };
     match number(whole, 2)? * 10 + number(tenth, 1)? {

@@ -209,7 +209,7 @@ impl Identity {
     pub fn is_renewal_due_at(&self, wall_ms: u64, cluster_ms: u64) -> Result<bool, IdentityError> {
         let (valid, year_ms) = (self.validity_ms()?, NODE_VALIDITY.as_secs() * 1_000);
         let is_old = valid.end.saturating_sub(wall_ms.min(cluster_ms)) < year_ms / 2;
-        // It was issued to span a clock that has been corrected since.
+        // It was issued to cover a clock skew that has been corrected since.
         let is_overlong = valid.end.saturating_sub(wall_ms.max(cluster_ms)) > year_ms + year_ms / 2;
         Ok(!valid.contains(&wall_ms) || is_old || is_overlong)
     }
@@ -455,7 +455,8 @@ mod tests {
             let certificate = ca.issue_spanning(&key.spki(), cluster, &[], days.map(day));
             Identity::assemble(&key, certificate.unwrap(), ca.certificate().clone()).unwrap()
         };
-        for (spans, wall, time, due) in [
+        // In days from now: the two clocks at issue, the wall clock and the cluster time. Then whether renewal is due.
+        for (issued_for, wall, time, due) in [
             ([0, 0], 180, 180, false),
             ([0, 0], 185, 185, true),
             ([0, 0], 200, 0, false),
@@ -465,7 +466,7 @@ mod tests {
             ([0, 3_650], 0, 0, true),
         ] {
             let is_due = |identity: &Identity| identity.is_renewal_due_at(day(wall), day(time)).unwrap();
-            assert_eq!(is_due(&issued(spans)), due, "{spans:?} at {wall} and {time}");
+            assert_eq!(is_due(&issued(issued_for)), due, "{issued_for:?} at {wall} and {time}");
             let renewed = issued([wall, time]);
             assert!(!is_due(&renewed) && renewed.validity_ms().unwrap().contains(&day(time)));
         }

@@ -179,7 +179,7 @@ pub struct JoinRequest {
     pub secret: String,
     /// The machine's public key (SubjectPublicKeyInfo, DER), hexadecimal.
     pub public_key: String,
-    /// The requested node label.
+    /// The requested node name.
     pub label: Name,
     /// Its failure domain.
     pub zone: ZoneId,
@@ -476,7 +476,7 @@ mod tests {
     /// In other systems, a re-added member has taken its removed ID from a lagging peer. Here the ID derives from its
     /// key.
     #[test]
-    fn an_admitted_machine_gets_a_certificate_of_its_own() {
+    fn admitted_node_gets_an_id_and_certificate_from_its_key() {
         let (token, key, request, response) = joined();
         let Command::AdmitNode {
             token: token_id,

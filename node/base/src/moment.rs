@@ -72,7 +72,7 @@ fn informal(text: &str) -> Option<Moment> {
 }
 
 fn time_of_day(text: &str) -> Option<Time> {
-    let (clock, half) = match (text, text.strip_suffix("am"), text.strip_suffix("pm")) {
+    let (clock, meridiem_offset) = match (text, text.strip_suffix("am"), text.strip_suffix("pm")) {
         ("noon", ..) => ("12:00", None),
         ("midnight", ..) => ("0:00", None),
         (_, Some(clock), _) => (clock, Some(0)),
@@ -80,8 +80,8 @@ fn time_of_day(text: &str) -> Option<Time> {
         _ => (text, None),
     };
     let fields = numbers(clock.trim_end(), &[':'])?;
-    let hour = match (half, &fields[..]) {
-        (Some(half), [hour @ 1..=12, ..]) => hour % 12 + half,
+    let hour = match (meridiem_offset, &fields[..]) {
+        (Some(meridiem_offset), [hour @ 1..=12, ..]) => hour % 12 + meridiem_offset,
         (None, [hour, _, ..]) => *hour,
         _ => return None,
     };
@@ -118,18 +118,18 @@ impl Moment {
 
     /// Resolves to Unix milliseconds, relative to `now_ms` and `zone`. Returns `None` if out of range.
     pub fn ms(&self, now_ms: u64, zone: &TimeZone) -> Option<u64> {
-        let here = |at: DateTime| at.to_zoned(zone.clone()).ok().map(|at| at.timestamp());
+        let resolve_local = |at: DateTime| at.to_zoned(zone.clone()).ok().map(|at| at.timestamp());
         let at = match self {
             Self::After(span) => return now_ms.checked_add(span.0),
             Self::At(at) => *at,
-            Self::On(at) => here(*at)?,
+            Self::On(at) => resolve_local(*at)?,
             Self::Next(time) => {
                 let now = Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?;
                 let today = now.to_zoned(zone.clone()).date();
-                let first = here(today.to_datetime(*time))?;
+                let first = resolve_local(today.to_datetime(*time))?;
                 match first > now {
                     true => first,
-                    false => here(today.tomorrow().ok()?.to_datetime(*time))?,
+                    false => resolve_local(today.tomorrow().ok()?.to_datetime(*time))?,
                 }
             }
         };
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_skipped_local_time_is_later_and_a_repeated_one_is_the_first() {
+    fn dst_gap_moves_forward_and_dst_fold_takes_the_first_time() {
         let (berlin, new_york) = ("CET-1CEST,M3.5.0,M10.5.0/3", "EST5EDT,M3.2.0,M11.1.0");
         for (zone, local, utc) in [
             (berlin, "2027-03-28 02:30", "2027-03-28T01:30:00Z"),

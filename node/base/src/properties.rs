@@ -15,7 +15,7 @@ use crate::money::Money;
 use crate::{document, duration, gpus, moment, size};
 
 /// Text that is close enough to a value to get deep into a parser.
-const NEAR: &str =
+const NEARLY_VALID: &str =
     r"([0-9]{1,3}|[0-9]{20,45}|[.,:/ ()|%+$-]|[xXhmsMG×€元\x00\x1b]|ms|iB|pm|any|gpu|h100|USD|1g\.10gb|\PC){0,9}";
 
 proptest! {
@@ -27,7 +27,7 @@ proptest! {
     })]
 
     #[test]
-    fn any_text_gives_a_value_or_a_short_printable_message(text in NEAR) {
+    fn any_text_gives_a_value_or_a_short_printable_message(text in NEARLY_VALID) {
         let errors = [
             duration::parse(&text).err(),
             moment::parse(&text).err(),
@@ -82,8 +82,8 @@ proptest! {
         prop_assert_eq!(size::host_mib(&format!("{gib}{unit}")), Ok(gib * 1024));
         prop_assert_eq!(size::host_mib(&format!("{gib}.25{binary}")), Ok(gib * 1024 + 256));
         prop_assert_eq!(size::gpu_mib(&format!("{gib}{binary}")), Ok(gib * 1024));
-        let sold = size::gpu_mib(&format!("{gib}{unit}")).map(u64::from);
-        prop_assert_eq!(sold, Ok((u64::from(gib) * 1_000_000_000) >> 20));
+        let decimal_mib = size::gpu_mib(&format!("{gib}{unit}")).map(u64::from);
+        prop_assert_eq!(decimal_mib, Ok((u64::from(gib) * 1_000_000_000) >> 20));
     }
 
     #[test]
@@ -102,11 +102,11 @@ proptest! {
     #[test]
     fn all_spellings_of_a_gpu_request_agree(count in 1..=LEASE_DEVICES_MAX, model in "[a-w][a-z]{0,3}[0-9]{1,4}(-[a-z0-9]{1,4}){0,2}") {
         let expected = Devices { count, most: None, models: vec![model.parse().unwrap()], share_milli: None };
-        let sold = model.to_uppercase().replace('-', " ");
+        let product_name = model.to_uppercase().replace('-', " ");
         for text in [
             format!("{count}x{model}"),
-            format!("{count} X {sold}"),
-            format!("{sold}:{count}"),
+            format!("{count} X {product_name}"),
+            format!("{product_name}:{count}"),
             format!("gpu:{model}:{count}"),
         ] {
             prop_assert_eq!(text.parse(), Ok(expected.clone()), "{}", text);

@@ -20,7 +20,7 @@ pub struct NodeFile {
     pub cluster: ClusterId,
     /// The node.
     pub node: NodeId,
-    /// Its initial label. Later changes are recorded only in the log.
+    /// Its initial name. Later changes are recorded only in the log.
     pub label: String,
     /// Whether the node has had Raft data. Once it has, an empty `raft/` means a lost disk, not a new node.
     pub established: bool,
