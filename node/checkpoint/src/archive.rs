@@ -224,6 +224,7 @@ async fn send(fetcher: &Fetcher, layout: Layout, batches: Vec<Batch>, sender: &S
             }
             put(data.split_to(chunk.bytes as usize)).await?;
         }
+        // Tar pads each file to a whole block, and ends with two empty blocks.
         put(zeros(total(&file.chunks).wrapping_neg() % BLOCK_BYTES)).await?;
     }
     put(zeros(2 * BLOCK_BYTES)).await

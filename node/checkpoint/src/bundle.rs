@@ -110,6 +110,7 @@ impl Writer {
         std::mem::replace(&mut self.pack, PackWriter::new(&self.store)).seal()
     }
 
+    /// Protects chunks from garbage collection for a while. Returns the tenant's recently uploaded bytes.
     fn hold(&self, chunks: &[Chunk], uploaded: u64) -> u64 {
         let digests = chunks.iter().map(|chunk| chunk.digest).collect();
         self.context.holds.add(
@@ -252,8 +253,8 @@ pub(crate) async fn read_with_retries(fetcher: &Fetcher, holders: &[NodeId], chu
         return Ok(data);
     }
     let (context, deadline_ms) = (&fetcher.context, fetcher.context.clock.boot_ms() + HOLDER_WAIT_MS);
-    let is_away = |node: &NodeId| context.state().status_of(*node) == NodeStatus::Unreachable;
-    while holders.iter().any(is_away) && context.clock.boot_ms() < deadline_ms {
+    let is_unreachable = |node: &NodeId| context.state().status_of(*node) == NodeStatus::Unreachable;
+    while holders.iter().any(is_unreachable) && context.clock.boot_ms() < deadline_ms {
         context.runtime.sleep(CHECK_MS).await;
     }
     fetcher.data(holders, chunks).await

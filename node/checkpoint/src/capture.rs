@@ -41,10 +41,10 @@ const SHARD_TIB_MAX: u128 = 4;
 
 /// Maximum files that a capture holds open, largest first. The remaining files must not be replaced or deleted during
 /// the capture.
-const HELD_MAX: usize = 128;
+const OPEN_FILES_MAX: usize = 128;
 
 type ReadAt<'a> = dyn Fn(&mut [u8], u64) -> io::Result<usize> + 'a;
-type Held = BTreeMap<String, Arc<std::fs::File>>;
+type OpenFiles = BTreeMap<String, Arc<std::fs::File>>;
 /// The entry index and chunk of each stored piece.
 type Copied = Vec<(usize, Chunk)>;
 
@@ -52,7 +52,7 @@ type Copied = Vec<(usize, Chunk)>;
 pub(crate) type Files = BTreeMap<String, (u64, File)>;
 
 /// The files and metadata that a capture opens up front, before the job can replace them.
-pub(crate) struct CaptureInputs(Arc<Held>, Option<Metadata>, Vec<(Stat, Placeholder)>);
+pub(crate) struct CaptureInputs(Arc<OpenFiles>, Option<Metadata>, Vec<(Stat, Placeholder)>);
 
 impl CaptureInputs {
     /// Fills in the mode and owner from the scan for entries that the job has since deleted.
@@ -105,7 +105,7 @@ impl Capture {
             .clone()
             .blocking(move || {
                 (
-                    CaptureInputs(self.hold().into(), self.metadata(), self.placeholders()),
+                    CaptureInputs(self.open_changed().into(), self.metadata(), self.placeholders()),
                     self,
                 )
             })
@@ -212,7 +212,8 @@ impl Capture {
         }
     }
 
-    fn hold(&self) -> Held {
+    /// Opens the largest files that have changed since the last capture.
+    fn open_changed(&self) -> OpenFiles {
         let is_fresh = |stat: &&Stat| {
             stat.kind == Kind::File
                 && self
@@ -228,7 +229,7 @@ impl Capture {
                 self.context.platform.hold(&self.directory, stat)?.into(),
             ))
         };
-        fresh.into_iter().take(HELD_MAX).filter_map(hold).collect()
+        fresh.into_iter().take(OPEN_FILES_MAX).filter_map(hold).collect()
     }
 
     fn metadata(&self) -> Option<Metadata> {
@@ -239,7 +240,7 @@ impl Capture {
     }
 
     /// The last capture's version of a file, pinned, if the store still has it.
-    fn earlier(&self, path: &str) -> Option<&(u64, File)> {
+    fn pin_previous(&self, path: &str) -> Option<&(u64, File)> {
         let earlier = self.previous.get(path)?;
         // Pinned only if present: a pinned chunk counts as being written by this capture.
         let present = || self.store.has(&earlier.1.chunks);
@@ -247,6 +248,7 @@ impl Capture {
         Some(earlier)
     }
 
+    /// Returns the files that are unchanged since the last capture, and the pieces of the others.
     fn split_files(&self) -> (Files, Vec<Piece>) {
         let (mut reused, mut pieces) = (Files::new(), Vec::new());
         for (entry, Entry { stat, .. }) in self
@@ -255,7 +257,7 @@ impl Capture {
             .enumerate()
             .filter(|(_, entry)| entry.stat.kind == Kind::File)
         {
-            if let Some(same) = self.earlier(&stat.path).filter(|(stamp, _)| *stamp == stat.stamp) {
+            if let Some(same) = self.pin_previous(&stat.path).filter(|(stamp, _)| *stamp == stat.stamp) {
                 reused.insert(stat.path.clone(), same.clone());
                 continue;
             }
@@ -283,7 +285,7 @@ impl Capture {
         (reused, pieces)
     }
 
-    fn is_unchanged(&self, entry: &Entry, held: &Held) -> bool {
+    fn is_unchanged(&self, entry: &Entry, held: &OpenFiles) -> bool {
         if let Some(file) = held.get(&entry.stat.path) {
             return is_intact(file, &entry.stat);
         }
@@ -291,7 +293,7 @@ impl Capture {
         now.is_ok_and(|now| now.stamp == entry.stat.stamp)
     }
 
-    fn open<'a>(&self, path: &str, held: &'a Held) -> io::Result<Box<ReadAt<'a>>> {
+    fn open<'a>(&self, path: &str, held: &'a OpenFiles) -> io::Result<Box<ReadAt<'a>>> {
         if let Some(file) = held.get(path) {
             return Ok(Box::new(|data, offset| file.read_at(data, offset)));
         }
@@ -303,7 +305,7 @@ impl Capture {
     }
 
     /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
-    fn store_pack(&self, pieces: &[Piece], held: &Held, is_large: bool, fresh_bytes: u64) -> Result<Copied> {
+    fn store_pack(&self, pieces: &[Piece], held: &OpenFiles, is_large: bool, fresh_bytes: u64) -> Result<Copied> {
         if self.direct.is_some() {
             return self.copy(pieces, held).map(|(chunks, _)| chunks);
         }
@@ -360,7 +362,7 @@ impl Capture {
     }
 
     /// Copies pieces into one pack. Also returns the chunks that were new to the store.
-    fn copy(&self, pieces: &[Piece], held: &Held) -> Result<(Copied, Vec<Extent>)> {
+    fn copy(&self, pieces: &[Piece], held: &OpenFiles) -> Result<(Copied, Vec<Extent>)> {
         let mut buffer = vec![0; pieces.iter().map(|piece| piece.bytes).max().unwrap_or(0) as usize];
         let (mut writer, mut chunks, mut fresh) = (PackWriter::new(&self.store), Vec::new(), Vec::new());
         for pieces in pieces.chunk_by(|a, b| a.entry == b.entry) {
@@ -399,7 +401,13 @@ impl Capture {
         Ok((chunks, fresh))
     }
 
-    fn finish(&self, mut files: Files, copied: Copied, held: &Held, metadata: Option<Metadata>) -> Result<StoredShard> {
+    fn finish(
+        &self,
+        mut files: Files,
+        copied: Copied,
+        held: &OpenFiles,
+        metadata: Option<Metadata>,
+    ) -> Result<StoredShard> {
         let mut chunks = vec![Vec::new(); self.entries.len()];
         for (entry, chunk) in copied {
             chunks[entry].push(chunk);
@@ -435,7 +443,7 @@ impl Capture {
                 );
             } else if !entry.incidental {
                 return Err(Error::Changed(path));
-            } else if let Some(earlier) = self.earlier(&path) {
+            } else if let Some(earlier) = self.pin_previous(&path) {
                 files.insert(path, earlier.clone());
             } else if self.direct.is_some() && entry.saved != Saved::Never {
                 // Its last version is not on this node, and omitting the file would delete it.
@@ -468,6 +476,7 @@ impl Capture {
         })
     }
 
+    /// Stores the shard's file list and metadata, and returns the root of its tree.
     fn store_list(&self, files: &Files, metadata: Option<Metadata>) -> Result<Chunk> {
         let mut writer = PackWriter::new(&self.store);
         let mut put = |chunk, data: &[u8]| match &self.direct {

@@ -200,7 +200,7 @@ impl Context {
             free_space(&tenant, needed);
         }
         match self.platform.room(directory) {
-            room if room < needed => Err(Error::Full(needed, room)),
+            free_bytes if free_bytes < needed => Err(Error::Full(needed, free_bytes)),
             _ => Ok(()),
         }
     }
@@ -219,8 +219,8 @@ impl Context {
     /// Like [`Self::check_budget`], for a capture from a run's checkpoint directory. The final capture, after the
     /// workload exits, needs no headroom.
     pub(crate) fn check_capture(&self, store: &Store, directory: &Path, needed: u64) -> Result<()> {
-        let most = self.platform.capacity(&store.directory) / 100 * CAPTURE_HEADROOM_PERCENT;
-        match self.check_headroom(store, needed, most.min(CAPTURE_HEADROOM_BYTES_MAX)) {
+        let headroom_max = self.platform.capacity(&store.directory) / 100 * CAPTURE_HEADROOM_PERCENT;
+        match self.check_headroom(store, needed, headroom_max.min(CAPTURE_HEADROOM_BYTES_MAX)) {
             Err(_) if !directory.parent().is_some_and(holdfast_executor::enter::is_running) => {
                 self.check_free_space(store, &store.directory, needed)
             }
@@ -234,14 +234,14 @@ impl Context {
         stores.iter().map(|store| store.bytes()).sum()
     }
 
-    fn check_headroom(&self, store: &Store, needed: u64, most: u64) -> Result<()> {
+    fn check_headroom(&self, store: &Store, needed: u64, headroom_max: u64) -> Result<()> {
         self.check_free_space(store, &store.directory, needed)?;
-        if needed == 0 || self.platform.room(&store.directory) >= needed + most {
+        if needed == 0 || self.platform.room(&store.directory) >= needed + headroom_max {
             return Ok(());
         }
-        let headroom = most.min(store.bytes() + needed);
+        let headroom = headroom_max.min(store.bytes() + needed);
         match self.check_free_space(store, &store.directory, needed + headroom) {
-            Err(Error::Full(_, room)) => Err(Error::Full(needed, room.saturating_sub(headroom))),
+            Err(Error::Full(_, free_bytes)) => Err(Error::Full(needed, free_bytes.saturating_sub(headroom))),
             result => result,
         }
     }
@@ -253,14 +253,14 @@ impl Context {
             .add_pending(&self.state(), lease, tenant, root, self.clock.boot_ms());
     }
 
-    /// Runs `task` while the state satisfies `holds`. Otherwise cancels it and returns `None`.
+    /// Runs `task` while the state satisfies `condition`. Otherwise cancels it and returns `None`.
     pub(crate) async fn run_while<T>(
         &self,
-        holds: impl Fn(&State) -> bool,
+        condition: impl Fn(&State) -> bool,
         task: impl Future<Output = T>,
     ) -> Option<T> {
         let mut task = pin!(task);
-        while holds(&self.state()) {
+        while condition(&self.state()) {
             if let Some(done) = self.runtime.timeout(CHECK_MS, &mut task).await {
                 return Some(done);
             }

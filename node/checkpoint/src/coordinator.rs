@@ -33,7 +33,7 @@ const SCAN_MS_MAX: u64 = 5_000;
 const FAILURES_MAX: u32 = 5;
 /// Consecutive captures invalidated by file changes before older steps become optional. A single one may only mean that
 /// the daemon stalled.
-const OUTPACED_MAX: u32 = 3;
+const INVALIDATED_CAPTURES_MAX: u32 = 3;
 /// How long checkpoints omit older steps after capturing them has failed.
 const OMIT_MS: u64 = 20_000;
 /// How long captures may fail before the tenant is warned, however few rounds have failed in a row.
@@ -58,13 +58,14 @@ pub(crate) struct Coordinator {
     /// the job overwrites the save.
     failing: Option<(u64, String)>,
     /// The last capture failed because a file changed. While set, idle rounds do not reset `failures`.
-    outpaced: bool,
+    files_changed: bool,
     /// Why the last plan with older steps failed.
     older_error: Option<String>,
     /// Older steps are omitted until this time on the boot clock.
     omit_until_ms: u64,
     /// The last commit had a shard that only one peer of its writer accepted.
     is_degraded: bool,
+    /// The files that only the newest checkpoint has, for billing.
     unshared: sizes::Unshared,
 }
 
@@ -82,7 +83,7 @@ impl Coordinator {
             unsettled: 0,
             failures: 0,
             failing: None,
-            outpaced: false,
+            files_changed: false,
             older_error: None,
             omit_until_ms: 0,
             is_degraded: false,
@@ -115,7 +116,7 @@ impl Coordinator {
                     if self.failures == FAILURES_MAX {
                         self.warn(Warning { step: 0, text }).await;
                     } else if self.failures < FAILURES_MAX
-                        && let Some(warning) = self.overdue()
+                        && let Some(warning) = self.overdue_warning()
                     {
                         self.warn(warning).await;
                     }
@@ -128,7 +129,7 @@ impl Coordinator {
     }
 
     /// The warning about captures that have been failing for too long.
-    fn overdue(&self) -> Option<Warning> {
+    fn overdue_warning(&self) -> Option<Warning> {
         let (since_ms, cause) = self.failing.as_ref()?;
         (self.member.context.clock.boot_ms() >= since_ms + FAILING_MS).then(|| Warning {
             step: 0,
@@ -149,6 +150,7 @@ impl Coordinator {
         warning
     }
 
+    /// Whether an uncommitted file is closed, but has not yet been unchanged long enough to count as complete.
     fn is_settling(&self) -> bool {
         let mut entries = self.listings.iter().flat_map(|listing| &listing.entries);
         entries.any(|entry| {
@@ -158,14 +160,16 @@ impl Coordinator {
 
     fn pause_ms(&self) -> u64 {
         let idle_gang = self.listings.len() > 1 && self.listings.iter().all(|listing| listing.entries.is_empty());
-        let usual = match self.automatic {
-            _ if self.failures > 0 && !self.outpaced => SCAN_MS << self.failures.min(FAILURES_MAX),
+        let interval_ms = match self.automatic {
+            _ if self.failures > 0 && !self.files_changed => SCAN_MS << self.failures.min(FAILURES_MAX),
             true if self.member.is_stopping(&self.member.context.state()) => SCAN_STOPPING_MS,
             true => SCAN_MS,
             false if idle_gang => SCAN_MS_MAX,
             false => SCAN_MANUAL_MS,
         };
-        usual.max(backoff::after(self.scan_ms, self.unsettled)).min(SCAN_MS_MAX)
+        interval_ms
+            .max(backoff::after(self.scan_ms, self.unsettled))
+            .min(SCAN_MS_MAX)
     }
 
     /// Lets exited ranks report their exits. In a planned stop they wait for each other, so that a draining node cannot
@@ -208,7 +212,7 @@ impl Coordinator {
         self.unsettled = if waits { self.unsettled.wrapping_add(1) } else { 0 };
         match plan {
             Some(plan) => {
-                self.outpaced = false;
+                self.files_changed = false;
                 let captured = self.capture(round, &plan).await;
                 if older != Older::Omitted {
                     let error = captured
@@ -220,7 +224,7 @@ impl Coordinator {
                 self.commit(round, &plan, captured?).await?;
                 self.planner.get_or_insert_default().is_partial = older == Older::Omitted;
             }
-            None if self.outpaced && warning.text.is_empty() => return Ok(()),
+            None if self.files_changed && warning.text.is_empty() => return Ok(()),
             None => {}
         }
         if older == Older::Omitted && self.failures > 0 {
@@ -245,7 +249,7 @@ impl Coordinator {
             })
         });
         let warning = self.or_degraded(warning);
-        self.warn(self.overdue().unwrap_or(warning)).await;
+        self.warn(self.overdue_warning().unwrap_or(warning)).await;
         Ok(())
     }
 
@@ -254,7 +258,7 @@ impl Coordinator {
     fn older(&self) -> Older {
         match self.failures.checked_sub(FAILURES_MAX - 1) {
             _ if self.member.context.clock.boot_ms() < self.omit_until_ms => Older::Omitted,
-            _ if self.outpaced && self.failures >= OUTPACED_MAX => Older::IfPresent,
+            _ if self.files_changed && self.failures >= INVALIDATED_CAPTURES_MAX => Older::IfPresent,
             Some(more) if more.is_multiple_of(2) && self.older_error.is_some() => Older::Omitted,
             _ => Older::Kept,
         }
@@ -299,7 +303,7 @@ impl Coordinator {
                 _ => Err(member.context.unexpected(member.nodes[*rank as usize])),
             })
             .collect();
-        self.outpaced = matches!(captured, Err(Error::Changed(_)));
+        self.files_changed = matches!(captured, Err(Error::Changed(_)));
         match &captured {
             Ok(_) | Err(Error::Invalid(..)) => self.failing = None,
             Err(Error::Changed(_)) => {}
@@ -326,7 +330,7 @@ impl Coordinator {
         let (member, context, last) = (&self.member, &self.member.context, self.newest());
         let dates = plan.saved.into_iter().chain(last.as_ref().map(|last| last.taken));
         let taken = dates.fold(self.requested_at, Timestamp::max);
-        let mut checkpoint = describe(plan, captured, taken, last.clone());
+        let mut checkpoint = build_checkpoint(plan, captured, taken, last.clone());
         let (mut contents, unshared) = sizes::measure(&checkpoint, last.as_ref(), plan, &self.listings, &self.unshared);
         contents.partial = self
             .planner
@@ -362,11 +366,11 @@ impl Coordinator {
                 .last()
                 .is_some_and(|entry| entry.stat.kind == Kind::Deleted)
         };
-        let notices = (0..)
+        let notifications = (0..)
             .zip(self.listings.iter())
             .filter(|(rank, listing)| plan.files.contains_key(rank) || has_deleted(listing))
             .map(|(rank, _)| member.call(rank, MemberRequest::Committed(round)));
-        join_all(notices)
+        join_all(notifications)
             .await
             .into_iter()
             .try_for_each(|reply| reply.map(drop))
@@ -397,7 +401,7 @@ impl Coordinator {
     }
 }
 
-fn describe(
+fn build_checkpoint(
     plan: &Plan,
     captured: Vec<Captured>,
     taken: Timestamp,

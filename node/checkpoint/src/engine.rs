@@ -84,7 +84,7 @@ impl Engine {
         // Separate loops, so that a long copy delays none of the others.
         engine.repeat(|engine| {
             let runtime = engine.context.runtime.clone();
-            let tidy = move || {
+            let cleanup = move || {
                 upkeep::reconcile_all(&engine.context);
                 engine.jobs.prune();
                 engine.arrivals.prune(&engine.context);
@@ -92,7 +92,7 @@ impl Engine {
                 engine.links.prune(engine.context.clock.boot_ms());
                 engine.maintenance.collect(&engine.context);
             };
-            async move { runtime.blocking(tidy).await }.boxed()
+            async move { runtime.blocking(cleanup).await }.boxed()
         });
         engine.repeat(|engine| async move { engine.maintenance.heal(&engine.context).await }.boxed());
         engine.repeat(|engine| async move { maintenance::rebuild(&engine.context).await }.boxed());
@@ -133,10 +133,10 @@ impl Engine {
         self.context.runs.join(format!("lease-{run}"))
     }
 
-    /// Watches the runs on this node. Until every node is upgraded, delegates to the legacy engine `older`.
-    pub fn follow<RT: Threads>(&self, state: &State, runs: &[RunKey], older: &mut RunTransfers<RT>) {
+    /// Watches the runs on this node. Until every node is upgraded, delegates to the `legacy` engine.
+    pub fn follow<RT: Threads>(&self, state: &State, runs: &[RunKey], legacy: &mut RunTransfers<RT>) {
         let upgraded = state.cluster.level >= version::SHARDS;
-        older.follow(state, if upgraded { &[] } else { runs }, |run| {
+        legacy.follow(state, if upgraded { &[] } else { runs }, |run| {
             self.directory(run).join(CHECKPOINTS_DIR)
         });
         self.prefetches.follow(&self.context, state);
@@ -194,14 +194,14 @@ impl Engine {
         Some(exit::hold(member, exit.clone(), is_evicted).boxed())
     }
 
-    /// Restores the checkpoint that a run resumes from. `older` restores one that was committed before the upgrade.
+    /// Restores the checkpoint that a run resumes from. `legacy` restores one that was committed before the upgrade.
     ///
     /// # Errors
     /// The reason, for the tenant.
-    pub async fn prepare<RT: Threads>(&self, request: &PrepareRequest, older: &RunPreparer<RT>) -> Result<(), String> {
+    pub async fn prepare<RT: Threads>(&self, request: &PrepareRequest, legacy: &RunPreparer<RT>) -> Result<(), String> {
         let prepared = match self.restore(request) {
             Some(restore) => restore.await.map_err(|error| chain(&error)),
-            None => older
+            None => legacy
                 .prepare(request.run.lease, request.fence, &request.folder.join(CHECKPOINTS_DIR))
                 .await
                 .map_err(|error| chain(&error)),

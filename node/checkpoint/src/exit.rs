@@ -29,8 +29,8 @@ fn peer_timeout_ms(timing: LeaseTiming) -> u64 {
 /// Returns when the exit may be reported.
 pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     let may_be_disk = matches!(exit, Exit::Code(_) | Exit::Signal(_));
-    let is_victim = !exit.is_success() && (is_evicted || (may_be_disk && is_disk_to_blame(&member).await));
-    if is_victim && member.context.state().cluster.level >= version::ACCOUNTING {
+    let is_disk_failure = !exit.is_success() && (is_evicted || (may_be_disk && failed_on_full_disk(&member).await));
+    if is_disk_failure && member.context.state().cluster.level >= version::ACCOUNTING {
         let fence = member.fence;
         member
             .context
@@ -73,7 +73,7 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     }
 }
 
-async fn is_disk_to_blame(member: &Member) -> bool {
+async fn failed_on_full_disk(member: &Member) -> bool {
     let (lease, epoch, attempt) = (member.lease, member.fence.epoch, member.fence.attempt);
     let run = RunKey { lease, epoch, attempt };
     let check = move |context: &Context| context.is_disk_to_blame.get().is_some_and(|check| check(run));
@@ -126,12 +126,12 @@ async fn await_peers(member: &Arc<Member>) {
         let ranks = 0..member.nodes.len() as u32;
         let replies = join_all(ranks.map(|rank| member.call(rank, MemberRequest::Status))).await;
         let own_ms = member.end().map_or(0, |(_, ago_ms)| ago_ms);
-        let is_blameless = |reply: &Reply| match reply {
+        let did_not_fail_first = |reply: &Reply| match reply {
             Reply::Status(None | Some((End::Clean, _))) => true,
             Reply::Status(Some((End::Interrupted | End::Killed, ago_ms))) => *ago_ms <= own_ms,
             _ => false,
         };
-        if replies.iter().all(|reply| reply.as_ref().is_ok_and(is_blameless)) {
+        if replies.iter().all(|reply| reply.as_ref().is_ok_and(did_not_fail_first)) {
             return;
         }
         // A node that has announced its shutdown stays ready until `quiet_until`, so extend the wait.

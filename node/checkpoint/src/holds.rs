@@ -61,22 +61,22 @@ impl Holds {
     /// Releases the holds on shards that the log now references, so that they are collected once the log drops them.
     /// Returns the roots that are still pending. Blocks.
     pub(crate) fn settle(&self, state: &State, node: NodeId, store: &Store, tenant: &TenantId) -> Vec<Chunk> {
-        let named = LazyCell::new(|| {
+        let referenced = LazyCell::new(|| {
             let own = held(state, node).filter(|(_, owner, _)| *owner == tenant);
             BTreeSet::from_iter(own.map(|(lease, _, shard)| (shard.root, lease.index)))
         });
-        let is_named = |pending: &Pending| {
+        let is_referenced = |pending: &Pending| {
             let [first, last] = [pending.leases.start(), pending.leases.end()].map(|index| (pending.root, *index));
-            named.range(first..=last).next().is_some()
+            referenced.range(first..=last).next().is_some()
         };
         // A volume can be deleted before any collection has seen its last snapshot in the log.
         let is_deleted = |id: LeaseId| id.index <= state.applied.index && state.volume_by_id(id).is_none();
-        let named = Vec::from_iter(lock(&self.pending).extract_if(.., |pending| {
-            pending.tenant == *tenant && (is_named(pending) || pending.volume.is_some_and(is_deleted))
+        let referenced = Vec::from_iter(lock(&self.pending).extract_if(.., |pending| {
+            pending.tenant == *tenant && (is_referenced(pending) || pending.volume.is_some_and(is_deleted))
         }));
-        for chunk in named
+        for chunk in referenced
             .iter()
-            .flat_map(|named| tree::chunks_below(store, named.root).unwrap_or_default())
+            .flat_map(|referenced| tree::chunks_below(store, referenced.root).unwrap_or_default())
         {
             for (_, (pin, _)) in lock(&self.pins).iter().filter(|((owner, _), _)| owner == tenant) {
                 lock(pin).remove(&chunk.digest);

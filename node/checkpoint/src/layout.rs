@@ -78,7 +78,7 @@ fn differing_links<'a>(shards: impl Iterator<Item = &'a Metadata>) -> BTreeSet<S
 
 /// Moves these directories to [`INCOMPLETE`], where each replaces an earlier try at the same save.
 fn set_aside(directories: &[String], files: &mut Vec<File>, metadata: &mut Metadata) {
-    let moves = |path: &mut String| {
+    let relocate = |path: &mut String| {
         let is_replaced = path
             .strip_prefix(INCOMPLETE)
             .is_some_and(|rest| is_within(rest, directories))
@@ -90,8 +90,8 @@ fn set_aside(directories: &[String], files: &mut Vec<File>, metadata: &mut Metad
         }
         !is_replaced
     };
-    files.retain_mut(|file| moves(&mut file.path));
-    metadata.rows.retain_mut(|row| moves(&mut row.path));
+    files.retain_mut(|file| relocate(&mut file.path));
+    metadata.rows.retain_mut(|row| relocate(&mut row.path));
     // The directories above a save get its owner and mode, so that the job can delete it.
     let mut parents = Vec::new();
     for row in &metadata.rows {
@@ -173,9 +173,9 @@ impl Layout {
         })
     }
 
-    /// Removes the entries of older steps, except those that `keeps` selects.
-    pub(crate) fn omit_superseded(&mut self, keeps: impl Fn(u32, &Row) -> bool) {
-        let is_kept = |(rank, row): &(u32, Row)| !row.superseded || keeps(*rank, row);
+    /// Removes the entries of older steps, except those that `should_keep` selects.
+    pub(crate) fn omit_superseded(&mut self, should_keep: impl Fn(u32, &Row) -> bool) {
+        let is_kept = |(rank, row): &(u32, Row)| !row.superseded || should_keep(*rank, row);
         self.files
             .retain(|merged| self.rows.get(&merged.file.path).is_none_or(is_kept));
         self.rows.retain(|_, row| is_kept(row));

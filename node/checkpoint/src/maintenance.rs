@@ -27,8 +27,8 @@ const LOST_MS: u64 = 10_000;
 const SCRUB_BYTES: u64 = 32 << 20;
 const SEEK_BYTES: u64 = 32 << 10;
 /// Idle rounds per round of scrubbing. The pause between two passes is capped at a week.
-const REST_ROUNDS: u64 = 100;
-const REST_ROUNDS_MAX: u64 = 7 * 86_400_000 / EVERY_MS;
+const IDLE_ROUNDS: u64 = 100;
+const IDLE_ROUNDS_MAX: u64 = 7 * 86_400_000 / EVERY_MS;
 /// Garbage collection reads every tree of a store, so it then pauses for one round per this many roots: 150 s for
 /// 100,000 outputs.
 const ROOTS_PER_ROUND: u64 = 2_000;
@@ -60,15 +60,15 @@ struct Scrubber {
     roots: BTreeSet<(TenantId, Chunk)>,
     chunks: Option<(Arc<Store>, Vec<Chunk>)>,
     /// Rounds between the end of this pass and the next.
-    rest: u64,
+    idle_rounds: u64,
 }
 
 impl Scrubber {
     /// Scrubs the next batch of chunks, or counts down the pause between passes. Blocks.
     fn round(&mut self, context: &Context, state: &State) {
         if self.roots.is_empty() && self.chunks.is_none() {
-            self.rest = self.rest.saturating_sub(1);
-            if self.rest == 0 {
+            self.idle_rounds = self.idle_rounds.saturating_sub(1);
+            if self.idle_rounds == 0 {
                 // Skip shards with no other ready holder: a damaged replica that cannot be repaired is dropped,
                 // including its intact files.
                 let is_source = |node: &NodeId| *node != context.node && is_ready(state, *node);
@@ -77,7 +77,7 @@ impl Scrubber {
             }
             return;
         }
-        self.rest = (self.rest + REST_ROUNDS).min(REST_ROUNDS_MAX);
+        self.idle_rounds = (self.idle_rounds + IDLE_ROUNDS).min(IDLE_ROUNDS_MAX);
         let mut bytes = 0;
         while bytes < SCRUB_BYTES
             && let Some((store, chunk)) = self.next_chunk(context)
@@ -167,7 +167,7 @@ impl Maintenance {
         let (mut live, mut marked) = (BTreeSet::new(), BTreeMap::new());
         for root in roots {
             let chunks = match tree::chunks_below(&store, root.0) {
-                // A client names the root of its upload, which need not be a tree.
+                // A client supplies the root of its upload, which need not be a tree.
                 Err(Error::Missing(_) | Error::Corrupt(_) | Error::Tree(_)) => None,
                 chunks => Some(chunks?),
             };
@@ -189,7 +189,7 @@ impl Maintenance {
         if lock(&self.marked)
             .values()
             .flat_map(BTreeMap::values)
-            .all(|is_whole| *is_whole)
+            .all(|is_complete| *is_complete)
         {
             return;
         }
@@ -221,18 +221,20 @@ impl Maintenance {
 /// Returns candidate nodes for an additional replica. A shard should be in two zones, on nodes that are not draining,
 /// lost or removed.
 fn rebuild_targets(state: &State, lease: LeaseId, shard: &Shard, now_ms: u64) -> Vec<NodeId> {
-    let stays = |id: &NodeId| match state.nodes.get(id).filter(|_| !state.drains.contains_key(id)) {
+    let will_remain = |id: &NodeId| match state.nodes.get(id).filter(|_| !state.drains.contains_key(id)) {
         Some(node) if node.status == NodeStatus::Lost => now_ms < node.since.0 + LOST_MS,
         node => node.is_some_and(|node| node.status != NodeStatus::Removed),
     };
     let zone = |id: &NodeId| state.nodes.get(id).map(|node| &node.spec.zone);
-    let staying: Vec<_> = shard.holders.iter().copied().filter(stays).collect();
-    let zones: BTreeSet<_> = staying.iter().map(zone).collect();
+    let remaining: Vec<_> = shard.holders.iter().copied().filter(will_remain).collect();
+    let zones: BTreeSet<_> = remaining.iter().map(zone).collect();
     if zones.len() > 1 {
         return Vec::new();
     }
-    let mut targets = replicate::targets(state, lease, shard.rank, &staying);
-    targets.retain(|node| is_ready(state, *node) && stays(node) && (staying.len() < 2 || !zones.contains(&zone(node))));
+    let mut targets = replicate::targets(state, lease, shard.rank, &remaining);
+    targets.retain(|node| {
+        is_ready(state, *node) && will_remain(node) && (remaining.len() < 2 || !zones.contains(&zone(node)))
+    });
     targets
 }
 
@@ -240,13 +242,15 @@ fn rebuild_targets(state: &State, lease: LeaseId, shard: &Shard, now_ms: u64) ->
 pub(crate) async fn rebuild(context: &Context) {
     let Some(state) = context.caught_up() else { return };
     let mut seen = BTreeSet::new();
-    let leads = |shard: &Shard| shard.holders.iter().find(|node| is_ready(&state, **node)) == Some(&context.node);
+    let is_first_ready_holder =
+        |shard: &Shard| shard.holders.iter().find(|node| is_ready(&state, **node)) == Some(&context.node);
     // Whether there is a target depends only on the holders, which many shards have in common.
-    let (mut lacking, now_ms) = (BTreeMap::new(), context.clock.wall_ms());
+    let (mut under_replicated, now_ms) = (BTreeMap::new(), context.clock.wall_ms());
     let mut own: Vec<_> = held(&state, context.node)
         .filter(|&(lease, _, shard)| {
-            let lacks = || leads(shard) && !rebuild_targets(&state, lease, shard, now_ms).is_empty();
-            *lacking.entry(&shard.holders).or_insert_with(lacks)
+            let needs_replica =
+                || is_first_ready_holder(shard) && !rebuild_targets(&state, lease, shard, now_ms).is_empty();
+            *under_replicated.entry(&shard.holders).or_insert_with(needs_replica)
         })
         .filter(|(lease, _, shard)| seen.insert((*lease, shard.root)))
         .collect();

@@ -1,5 +1,5 @@
-//! A shard's directories, links, modes, owners and attributes. They are one more file of the shard, in rkyv, so replication, repair and
-//! collection need not know them. This is a stored format.
+//! A shard's directories, links, modes, owners and attributes. They are one more file of the shard, in rkyv, so
+//! replication, repair and garbage collection treat them as ordinary data. This is a stored format.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -15,7 +15,7 @@ use crate::platform::{Access, Kind, Platform, is_owners_attribute};
 use crate::scan::{Entry, Saved};
 use crate::tree;
 
-/// The cluster version from which checkpoints are whole trees.
+/// The cluster version from which checkpoints have this metadata, and so are whole directory trees.
 pub(crate) const VERSION: u32 = version::ACCOUNTING;
 /// The metadata file's path in a shard. It cannot collide, because workload files with U+FFFD in their names are never
 /// stored.

@@ -45,7 +45,7 @@ pub(crate) struct Pacer {
     runtime: Runtime,
     clock: Arc<dyn Clock>,
     /// The rate limiter, and the boot-clock time at which the last admitted data may be sent.
-    budget: Mutex<(RateLimiter, u64)>,
+    limiter: Mutex<(RateLimiter, u64)>,
     flowing: Notify,
 }
 
@@ -54,7 +54,7 @@ impl Pacer {
         Self {
             runtime,
             clock,
-            budget: Mutex::new((RateLimiter::new(UNLIMITED), 0)),
+            limiter: Mutex::new((RateLimiter::new(UNLIMITED), 0)),
             flowing: Notify::new(),
         }
     }
@@ -62,8 +62,8 @@ impl Pacer {
     /// Waits until this many bytes may be sent or requested.
     pub(crate) async fn admit(&self, bytes: u64) {
         let wait_ms = {
-            let ((budget, until_ms), now_ms) = (&mut *lock(&self.budget), self.clock.boot_ms());
-            let wait_ms = budget.take(now_ms, bytes);
+            let ((limiter, until_ms), now_ms) = (&mut *lock(&self.limiter), self.clock.boot_ms());
+            let wait_ms = limiter.take(now_ms, bytes);
             *until_ms = now_ms + wait_ms;
             wait_ms
         };
@@ -90,7 +90,7 @@ impl Pacer {
         loop {
             self.flowing.notified().await;
             let mut last_ms = 0;
-            while self.clock.boot_ms() < lock(&self.budget).1 + IDLE_MS {
+            while self.clock.boot_ms() < lock(&self.limiter).1 + IDLE_MS {
                 let pings = join_all(voters().into_iter().map(|voter| self.ping(transport, voter))).await;
                 let delays = pings.into_iter().flatten().map(|(voter, ms)| {
                     let baseline = baselines.entry(voter).or_insert(BASELINE_MS_MAX);
@@ -102,12 +102,12 @@ impl Pacer {
                 let excess_ms = delay_ms
                     .min(std::mem::replace(&mut last_ms, delay_ms))
                     .saturating_sub(TOLERATED_MS);
-                lock(&self.budget)
+                lock(&self.limiter)
                     .0
                     .observe_round_trip(self.clock.boot_ms(), excess_ms * 1_000);
                 self.runtime.sleep(PING_EVERY_MS).await;
             }
-            lock(&self.budget).0 = RateLimiter::new(UNLIMITED);
+            lock(&self.limiter).0 = RateLimiter::new(UNLIMITED);
         }
     }
 }
@@ -144,7 +144,7 @@ mod tests {
     async fn transfers_slow_down_while_raft_is_delayed_and_then_recover() {
         let runtime = Runtime::new::<TokioRuntime>(Arc::new(|task| drop(tokio::spawn(task))));
         let (pacer, voter) = (Pacer::new(runtime.clone(), Arc::new(OsClock)), Voter(true.into()));
-        let rate = || lock(&pacer.budget).0.bytes_per_s();
+        let rate = || lock(&pacer.limiter).0.bytes_per_s();
         // Offers at most 100 MiB/s.
         let send_until = async |done: &dyn Fn() -> bool| {
             while !done() {

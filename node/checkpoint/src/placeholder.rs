@@ -50,7 +50,7 @@ pub(crate) struct Description {
     pub(crate) own: bool,
 }
 
-fn replace(path: &Path, data: &[u8]) -> io::Result<()> {
+fn write_atomically(path: &Path, data: &[u8]) -> io::Result<()> {
     let temporary = path.with_added_extension("tmp");
     fs::write(&temporary, data).and_then(|()| fs::rename(temporary, path))
 }
@@ -77,9 +77,10 @@ impl Placeholder {
             .collect())
     }
 
+    /// Writes the placeholder's description and chunk list.
     fn describe(&self, description: &Description, chunks: &[Chunk]) -> io::Result<()> {
-        replace(&self.beside("chunks"), &encode_table(chunks))?;
-        replace(&self.paths.description, &serde_json::to_vec(description)?)
+        write_atomically(&self.beside("chunks"), &encode_table(chunks))?;
+        write_atomically(&self.paths.description, &serde_json::to_vec(description)?)
     }
 
     fn description(&self) -> io::Result<Description> {
@@ -120,7 +121,7 @@ impl Placeholder {
             modified_ns,
             filled: None,
         };
-        replace(&self.beside("stamps"), &serde_json::to_vec(&stamps)?).map(|()| stamps)
+        write_atomically(&self.beside("stamps"), &serde_json::to_vec(&stamps)?).map(|()| stamps)
     }
 
     /// Sets the file's size and restores its mtime.
@@ -153,10 +154,11 @@ impl Placeholder {
         }
     }
 
+    /// Records the filled file's stamp, and deletes the placeholder's bookkeeping files.
     fn publish(&self, filled: &Metadata) -> io::Result<()> {
         let mut stamps: Stamps = load(&self.beside("stamps"))?;
         stamps.filled = Some(describe(String::new(), filled).stamp);
-        replace(&self.beside("stamps"), &serde_json::to_vec(&stamps)?)?;
+        write_atomically(&self.beside("stamps"), &serde_json::to_vec(&stamps)?)?;
         self.forget()
     }
 

@@ -160,7 +160,7 @@ impl Planner {
         };
         let (scanned, listings) = (listings, &*self.without_incomplete(listings));
         let statuses = self.evaluate_groups(group::groups(listings), gang);
-        let clash = path_conflict(listings);
+        let conflict = path_conflict(listings);
         let items = group::distinct(listings);
         let links: Vec<_> = items.iter().filter(|item| item.stat.kind == Kind::Link).collect();
         // Wait for an unfinished step that a symlink already points to. Otherwise the restored symlink would dangle.
@@ -172,7 +172,7 @@ impl Planner {
                         && (link.saved == Saved::Outdated || (link.is_new() && follows_uncommitted(step, &statuses)))
                 })
         };
-        let blocked = clash.is_some()
+        let blocked = conflict.is_some()
             || statuses
                 .iter()
                 .any(|step| self.blocks(step, &statuses) || is_awaited(step));
@@ -182,7 +182,8 @@ impl Planner {
             self.select(&statuses, &links)
         };
         let mut problems = self.problems(&statuses, &selected, gang);
-        if let Some(text) = self.omission(listings, clash) {
+        if let Some(text) = self.omission(listings, conflict) {
+            // Problems are keyed by series. `~` and `~~` sort after those, and so have a lower priority.
             problems.insert("~".to_owned(), (WarningDelay::None, Warning { step: 0, text }));
         }
         let is_dropped = |step: &GroupStatus<'_>| step.superseded && self.series[&step.key.series].marked;
@@ -219,8 +220,8 @@ impl Planner {
     }
 
     /// Returns a warning about an entry that checkpoints cannot preserve.
-    fn omission(&self, listings: &[Listing], clash: Option<&str>) -> Option<String> {
-        if let Some(path) = clash {
+    fn omission(&self, listings: &[Listing], conflict: Option<&str>) -> Option<String> {
+        if let Some(path) = conflict {
             return Some(format!(
                 "{path} is not protected: it is a file on one rank and a directory on another"
             ));
@@ -258,7 +259,7 @@ impl Planner {
         for ((key, group), proof) in groups.into_iter().zip(proofs) {
             let shrinking =
                 key.directory.is_some() && before.get(&key).is_some_and(|(files, _)| group.files.len() < *files);
-            let verdict = match self.invalid.get(&key) {
+            let completeness = match self.invalid.get(&key) {
                 Some(reason) => Err(Problem::Other(reason.clone())),
                 None if shrinking && !gang.clean => Err(Problem::Shrinking),
                 None if !self.automatic && proof != Ok(Proof::Declared) => {
@@ -275,7 +276,7 @@ impl Planner {
             statuses.push(GroupStatus {
                 key,
                 group,
-                problem: verdict.err(),
+                problem: completeness.err(),
                 superseded: false,
                 disposition: None,
             });
@@ -325,6 +326,7 @@ impl Planner {
                 .any(|step| step.key.series == series && step.problem.is_none() && step.key.order() >= saved)
     }
 
+    /// Lists the entries of the selected and the set-aside groups, and the loose files that are safe to include.
     fn files_of(&self, selected: &[&GroupStatus<'_>], all: &[GroupStatus<'_>]) -> Files {
         let unfinished = all
             .iter()
@@ -351,6 +353,7 @@ impl Planner {
         files
     }
 
+    /// Builds the plan from the selected groups. `None` if nothing has changed that justifies a checkpoint.
     fn assemble(
         &mut self,
         selected: &[&GroupStatus<'_>],
@@ -366,8 +369,9 @@ impl Planner {
             .any(|file| is_state(file) && !file.is_new());
         self.had_state |= has_state;
         // Once the job has deleted its weights, a new log or metrics file must not displace the checkpoint that has them.
-        let emptied = (self.had_state && !has_state) || self.series.keys().any(|series| self.is_deleted(series, all));
-        let is_new = |GroupStatus { key, group, .. }: &GroupStatus<'_>| match emptied {
+        let state_deleted =
+            (self.had_state && !has_state) || self.series.keys().any(|series| self.is_deleted(series, all));
+        let is_new = |GroupStatus { key, group, .. }: &GroupStatus<'_>| match state_deleted {
             true => group
                 .files
                 .iter()
@@ -379,12 +383,12 @@ impl Planner {
             .filter(|step| is_new(step))
             .max_by_key(|step| (step.group.is_new(), step.key.order(), step.key.directory.is_some()));
         // A job may delete a checkpoint just before it writes the next, so other changes wait until no save is in progress.
-        let may_amend = !emptied
+        let may_amend = !state_deleted
             && selected.iter().any(|step| !step.group.files.is_empty())
             && self.older.is_some_and(|older| older != Older::Omitted)
             && !all.iter().any(GroupStatus::is_unfinished)
             && (self.is_partial || items.iter().any(|item| item.is_new() && !item.incidental));
-        let sets_aside = sets_aside && !emptied;
+        let sets_aside = sets_aside && !state_deleted;
         let mut files = (newest.is_some() || may_amend || sets_aside).then(|| self.files_of(selected, all))?;
         let automatic = self.automatic;
         let differs = self.older.is_some_and(|older| {
@@ -402,7 +406,7 @@ impl Planner {
         let step = match newest.key.step {
             _ if !newest.group.is_new() => Step::Same,
             Some(step) => Step::Named(step),
-            None if !emptied
+            None if !state_deleted
                 && selected
                     .iter()
                     .any(|step| step.key.step.is_some() && !step.group.files.is_empty()) =>
@@ -420,6 +424,7 @@ impl Planner {
         })
     }
 
+    /// Returns the complete groups. A superseded step of a series with completion markers needs a reference to it.
     fn select<'a, 'b>(&self, statuses: &'b [GroupStatus<'a>], links: &[&Item<'_>]) -> Vec<&'b GroupStatus<'a>> {
         let complete = || statuses.iter().filter(|step| step.problem.is_none());
         // Trainer loads its best checkpoint at the end.
@@ -453,7 +458,7 @@ impl Planner {
             .map(|step| &step.key.series)
             .collect();
         // A write that outlasts two other saves is treated as stalled, not as a save in progress.
-        let is_piling_up = selected.is_empty()
+        let has_backlog = selected.is_empty()
             && statuses
                 .iter()
                 .any(|step| step.superseded && step.problem.is_none() && step.group.is_new());
@@ -474,14 +479,14 @@ impl Planner {
                 }
                 (None, _) => continue,
             };
-            let patience = match group
+            let delay = match group
                 .files
                 .iter()
                 .chain(&group.temporary)
                 .any(|item| item.age == Age::Writing)
             {
                 _ if invalid || gang.ended || step.problem.is_none() => WarningDelay::None,
-                true if !is_piling_up => WarningDelay::Writing,
+                true if !has_backlog => WarningDelay::Writing,
                 _ => WarningDelay::Idle,
             };
             let warning = Warning {
@@ -489,22 +494,28 @@ impl Planner {
                 text,
             };
             if invalid || !problems.contains_key(&step.key.series) {
-                problems.insert(step.key.series.clone(), (patience, warning));
+                problems.insert(step.key.series.clone(), (delay, warning));
             }
         }
         problems
     }
 }
 
+/// Marks each group that precedes a complete step of its series. The groups must be sorted newest first.
 fn supersede(statuses: &mut [GroupStatus<'_>]) {
     for series in statuses.chunk_by_mut(|a, b| a.key.series == b.key.series) {
-        let (mut any, mut written) = (None, None);
+        let (mut newest_complete, mut newest_written) = (None, None);
         for step in series {
             // If a job restarts its step counter, a higher restored step must not supersede the steps that it writes.
-            step.superseded = step.key.order() < if step.group.is_written() { written } else { any };
+            step.superseded = step.key.order()
+                < if step.group.is_written() {
+                    newest_written
+                } else {
+                    newest_complete
+                };
             if step.problem.is_none() && !step.group.files.is_empty() {
-                any = any.max(step.key.order());
-                written = written.max(step.key.order().filter(|_| step.group.is_written()));
+                newest_complete = newest_complete.max(step.key.order());
+                newest_written = newest_written.max(step.key.order().filter(|_| step.group.is_written()));
             }
         }
     }

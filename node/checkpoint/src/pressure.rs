@@ -19,11 +19,11 @@ pub(crate) enum Pressure {
 }
 
 impl Pressure {
-    fn of(capacity: u64, room: u64, stored: impl FnOnce() -> u64) -> Self {
+    fn of(capacity: u64, free: u64, stored: impl FnOnce() -> u64) -> Self {
         let percent = capacity / 100;
-        if room >= percent * MOVE_PERCENT || stored() <= room.max(percent.min(NEGLIGIBLE_BYTES)) {
+        if free >= percent * MOVE_PERCENT || stored() <= free.max(percent.min(NEGLIGIBLE_BYTES)) {
             Self::None
-        } else if room >= (percent * RELEASE_PERCENT).min(RELEASE_BYTES_MAX) {
+        } else if free >= (percent * RELEASE_PERCENT).min(RELEASE_BYTES_MAX) {
             Self::Move
         } else {
             Self::Release
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn replicas_are_evicted_only_if_that_helps() {
         // In GiB.
-        for (capacity, room, stored, expected) in [
+        for (capacity, free, stored, expected) in [
             (1_000, 200, 700, Pressure::None),
             (1_000, 140, 700, Pressure::Move),
             (1_000, 140, 100, Pressure::None),
@@ -67,9 +67,9 @@ mod tests {
             (100, 12, 50, Pressure::Move),
         ] {
             assert_eq!(
-                Pressure::of(capacity << 30, room << 30, || stored << 30),
+                Pressure::of(capacity << 30, free << 30, || stored << 30),
                 expected,
-                "{room} {stored}"
+                "{free} {stored}"
             );
         }
     }

@@ -69,13 +69,13 @@ pub(crate) fn targets(state: &State, lease: LeaseId, rank: u32, holders: &[NodeI
 /// Whether all targets are unreachable, and the cluster has a quorum without them, so that they may stay down.
 pub(crate) fn are_down(state: &State, targets: &[NodeId]) -> bool {
     let voters = &state.cluster.voters;
-    let among = targets.iter().filter(|node| voters.contains(node)).count();
-    among * 2 < voters.len() && !targets.iter().any(|node| is_ready(state, *node))
+    let voter_targets = targets.iter().filter(|node| voters.contains(node)).count();
+    voter_targets * 2 < voters.len() && !targets.iter().any(|node| is_ready(state, *node))
 }
 
 /// Sends a `Replicate` request to one target after another, and returns the one that succeeded or the first error.
 pub(crate) async fn to_any(context: &Context, mut targets: Vec<NodeId>, request: Request) -> Result<NodeId> {
-    let mut first = None;
+    let mut first_error = None;
     if targets.len() > TARGETS_MAX {
         let others = &mut targets[TARGETS_FIXED..];
         others.rotate_left(context.clock.boot_ms() as usize % others.len());
@@ -83,10 +83,10 @@ pub(crate) async fn to_any(context: &Context, mut targets: Vec<NodeId>, request:
     for target in targets.into_iter().take(TARGETS_MAX) {
         match context.call(target, request.clone()).await {
             Ok(_) => return Ok(target),
-            Err(error) => first = first.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(first.unwrap_or(Error::Alone))
+    Err(first_error.unwrap_or(Error::Alone))
 }
 
 /// Makes this node a durable holder of a shard.

@@ -22,10 +22,10 @@ const STABLE_MS: u64 = 100;
 /// How long a plain file must stay closed and unchanged to count as settled.
 pub(crate) const SETTLED_MS: u64 = 3_000;
 /// A small file that has not settled for this long is treated as a progress file, and must not delay checkpoints.
-const RESTLESS_MS: u64 = 10_000;
+const PROGRESS_FILE_MS: u64 = 10_000;
 /// Scans pause during a transfer. After a longer gap than this, a write in progress at the end may have gone unseen.
-const WATCHED_MS: u64 = 2_000;
-/// Like [`RESTLESS_MS`], for a file of any size that stays open and idle, such as a database, or stays truncated.
+const SCAN_GAP_MS_MAX: u64 = 2_000;
+/// Like [`PROGRESS_FILE_MS`], for a file of any size that stays open and idle, such as a database, or stays truncated.
 const STUCK_MS: u64 = 60_000;
 /// A job may delete its only checkpoint this long before it writes the next.
 const DELETED_STATE_MS: u64 = 600_000;
@@ -70,7 +70,7 @@ pub struct Entry {
     pub(crate) refers_to: Option<String>,
     /// How many ranks write this step, if it is a manifest that says so.
     pub(crate) ranks: Option<u32>,
-    /// A log or progress file: it travels with checkpoints, but neither causes nor delays one.
+    /// A log or progress file: it is included in checkpoints, but neither causes nor delays one.
     pub(crate) incidental: bool,
     pub(crate) origin: Origin,
     pub(crate) saved: Saved,
@@ -89,12 +89,12 @@ struct TrackedFile {
     /// When it last changed or was closed.
     changed_ms: u64,
     /// When it appeared or was last settled.
-    rested_ms: u64,
+    settled_at_ms: u64,
     largest: u64,
     inode: Option<u64>,
     access: Option<Access>,
     /// A shorter settle time, for a file that is saved too often to reach [`SETTLED_MS`].
-    rest_ms: Option<u64>,
+    settle_ms: Option<u64>,
     writer: Option<Writer>,
 }
 
@@ -113,11 +113,11 @@ impl TrackedFile {
         Self {
             entry,
             changed_ms: now_ms,
-            rested_ms: now_ms,
+            settled_at_ms: now_ms,
             largest: 0,
             inode: None,
             access: None,
-            rest_ms: None,
+            settle_ms: None,
             writer: None,
         }
     }
@@ -128,10 +128,10 @@ impl TrackedFile {
         // One save may reopen a file to append to it, or to update an array in place.
         let is_update =
             stat.bytes > self.entry.stat.bytes || matches!(names::extension(&stat.path), "h5" | "hdf5" | "npy");
-        let is_habit = self.rest_ms.is_some() || now_ms >= self.rested_ms + RESTLESS_MS / 2;
-        let is_save = replaced || self.entry.whole == Some(true) || (is_habit && !is_update);
+        let is_periodic = self.settle_ms.is_some() || now_ms >= self.settled_at_ms + PROGRESS_FILE_MS / 2;
+        let is_save = replaced || self.entry.whole == Some(true) || (is_periodic && !is_update);
         if self.entry.age > Age::Open && self.entry.stat.stamp != stat.stamp {
-            self.rest_ms = cadence::of_file(now_ms - self.changed_ms, replaced).filter(|_| is_save);
+            self.settle_ms = cadence::of_file(now_ms - self.changed_ms, replaced).filter(|_| is_save);
         }
     }
 
@@ -151,6 +151,7 @@ impl TrackedFile {
         self.entry.stat.kind == Kind::File && self.access.is_some_and(|access| access.mode & 0o6000 != 0)
     }
 
+    /// Whether it is a text file, or a small file that is not weights.
     fn is_minor(&self) -> bool {
         let path = &self.entry.stat.path;
         names::is_text(path) || (self.largest < SMALL_BYTES && !names::is_weights(path))
@@ -160,7 +161,7 @@ impl TrackedFile {
     /// copied as it is, as if after a crash.
     fn is_in_use(&self, now_ms: u64) -> bool {
         let Entry { stat, age, saved, .. } = &self.entry;
-        let for_ms = if self.is_minor() { RESTLESS_MS } else { STUCK_MS };
+        let for_ms = if self.is_minor() { PROGRESS_FILE_MS } else { STUCK_MS };
         self.writer
             .is_some_and(|writer| *age < Age::Settled && writer.is_in_use(*saved != Saved::Never, for_ms, now_ms))
             && cadence::step_of(&stat.path).is_none()
@@ -178,17 +179,17 @@ impl TrackedFile {
         }
     }
 
-    fn age(&mut self, open: bool, rest_ms: Option<u64>, now_ms: u64) -> Age {
+    fn age(&mut self, open: bool, settle_ms: Option<u64>, now_ms: u64) -> Age {
         if !open && self.entry.age <= Age::Open {
             self.changed_ms = now_ms;
         }
-        let is_doubtful = self.writer.is_some_and(Writer::is_stopped) && self.entry.whole != Some(true);
+        let may_be_truncated = self.writer.is_some_and(Writer::is_stopped) && self.entry.whole != Some(true);
         match (open, now_ms.saturating_sub(self.changed_ms)) {
             (true, ..SETTLED_MS) => Age::Writing,
             (true, _) => Age::Open,
-            (false, STABLE_MS..) if is_doubtful => Age::Stable,
-            (false, _) if is_doubtful => Age::Fresh,
-            (false, rested_ms) if rest_ms.is_some_and(|rest_ms| rested_ms >= rest_ms) => Age::Settled,
+            (false, STABLE_MS..) if may_be_truncated => Age::Stable,
+            (false, _) if may_be_truncated => Age::Fresh,
+            (false, unchanged_ms) if settle_ms.is_some_and(|settle_ms| unchanged_ms >= settle_ms) => Age::Settled,
             (false, ..STABLE_MS) => Age::Fresh,
             (false, STABLE_MS..SETTLED_MS) => Age::Stable,
             (false, _) => Age::Settled,
@@ -197,22 +198,22 @@ impl TrackedFile {
 
     /// The file's age after the workload has exited. Killing a process also closes its files, so a possibly truncated
     /// file never settles unless its format shows that it is complete.
-    fn final_age(&mut self, end: End, changed: bool, watched: bool, now_ms: u64) -> Age {
+    fn final_age(&mut self, end: End, changed: bool, scanned_recently: bool, now_ms: u64) -> Age {
         let has_died = self
             .writer
             .is_some_and(|writer| writer.has_died(end != End::Interrupted, now_ms));
         let entry = &mut self.entry;
         let empty_weights = entry.stat.bytes == 0 && names::is_weights(&entry.stat.path);
-        let doubtful = match end {
+        let may_be_truncated = match end {
             End::Clean => false,
             _ if has_died => true,
-            End::Interrupted => entry.age <= Age::Open || (changed && (!watched || entry.stat.bytes == 0)),
+            End::Interrupted => entry.age <= Age::Open || (changed && (!scanned_recently || entry.stat.bytes == 0)),
             End::Killed | End::Vanished => entry.age <= Age::Open || changed,
         };
-        if doubtful && empty_weights {
+        if may_be_truncated && empty_weights {
             entry.whole = Some(false);
         }
-        if doubtful && entry.whole != Some(true) {
+        if may_be_truncated && entry.whole != Some(true) {
             Age::Stable
         } else {
             Age::Settled
@@ -223,18 +224,18 @@ impl TrackedFile {
         let Stat { path, stamp, bytes, .. } = &self.entry.stat;
         let restored = record.restored.get(path);
         self.entry.origin = restored
-            .filter(|(then, _)| then == stamp)
+            .filter(|(recorded, _)| recorded == stamp)
             .map_or(Origin::Written, |(_, origin)| *origin);
-        self.entry.saved = match record.committed.get(path).or(restored.map(|(then, _)| then)) {
+        self.entry.saved = match record.committed.get(path).or(restored.map(|(recorded, _)| recorded)) {
             None => Saved::Never,
-            Some(then) if then == stamp => Saved::Current,
+            Some(recorded) if recorded == stamp => Saved::Current,
             Some(_) => Saved::Outdated,
         };
         if self.entry.origin != Origin::Written {
             self.entry.age = Age::Settled;
         }
         if self.entry.age == Age::Settled {
-            self.rested_ms = now_ms;
+            self.settled_at_ms = now_ms;
         }
         self.largest = self.largest.max(*bytes);
         let is_abandoned = match self.entry.age {
@@ -245,13 +246,13 @@ impl TrackedFile {
             && self.entry.saved == Saved::Never
             && now_ms >= self.changed_ms + STUCK_MS
             && names::final_name(path).is_none();
-        let is_restless = is_stuck || (now_ms >= self.rested_ms + RESTLESS_MS && self.is_minor());
-        self.entry.incidental = names::is_log(path) || names::is_media(path) || is_restless;
+        let is_progress_file = is_stuck || (now_ms >= self.settled_at_ms + PROGRESS_FILE_MS && self.is_minor());
+        self.entry.incidental = names::is_log(path) || names::is_media(path) || is_progress_file;
     }
 }
 
 /// A synthetic entry with an empty path, which describes the whole directory.
-fn notice(kind: Kind) -> Entry {
+fn synthetic_entry(kind: Kind) -> Entry {
     let stat = Stat {
         path: String::new(),
         kind,
@@ -304,9 +305,9 @@ impl Scanner {
         // Next to weights, a small file that keeps changing is a progress file. Without weights, it is the job's state.
         let has_state = before.values().any(|file| !file.is_minor() && !file.entry.incidental);
         // A scan can fall between the renames of two files.
-        let is_alone = before.values().filter(|file| file.rest_ms == Some(0)).count() <= 1;
-        let least_ms = if is_alone { 0 } else { STABLE_MS };
-        let watched = now_ms < self.scanned_ms + WATCHED_MS;
+        let is_alone = before.values().filter(|file| file.settle_ms == Some(0)).count() <= 1;
+        let settle_ms_min = if is_alone { 0 } else { STABLE_MS };
+        let scanned_recently = now_ms < self.scanned_ms + SCAN_GAP_MS_MAX;
         for (mut stat, target) in found {
             let target = target.filter(|_| stat.kind != Kind::Link || self.whole_tree);
             if stat.kind == Kind::Link && target.is_none() {
@@ -329,7 +330,7 @@ impl Scanner {
                 (file.entry.stat, file.changed_ms) = (stat.clone(), now_ms);
                 // A long transfer may have passed since the last scan.
                 if file.entry.age == Age::Settled {
-                    file.rested_ms = now_ms;
+                    file.settled_at_ms = now_ms;
                 }
             }
             if changed || (file.entry.age < Age::Settled && !self.ended) {
@@ -339,13 +340,17 @@ impl Scanner {
                     file.inspect(disk, root);
                 }
                 let is_saved = !has_state || !file.is_minor() || names::is_pointer(names::split(&stat.path).1);
-                let rest_ms = file
-                    .rest_ms
+                let settle_ms = file
+                    .settle_ms
                     .filter(|_| is_saved)
                     .or_else(|| self.steps.rest_ms(&stat.path));
                 file.entry.age = match end {
-                    Some(end) => file.final_age(end, changed && !self.was_closed(&stat), watched, now_ms),
-                    None => file.age(open, rest_ms.filter(|_| is_file).map(|ms| ms.max(least_ms)), now_ms),
+                    Some(end) => file.final_age(end, changed && !self.was_closed(&stat), scanned_recently, now_ms),
+                    None => file.age(
+                        open,
+                        settle_ms.filter(|_| is_file).map(|ms| ms.max(settle_ms_min)),
+                        now_ms,
+                    ),
                 };
             }
             // An open pointer may be half written.
@@ -377,7 +382,7 @@ impl Scanner {
         };
         Some(Entry {
             refers_to,
-            ..notice(Kind::Unsupported)
+            ..synthetic_entry(Kind::Unsupported)
         })
     }
 
@@ -396,7 +401,7 @@ impl Scanner {
         if count != self.deleted.0 {
             self.deleted = (count, now_ms);
         }
-        let mut entry = notice(Kind::Deleted);
+        let mut entry = synthetic_entry(Kind::Deleted);
         if end == Some(End::Clean) || now_ms >= self.deleted.1 + wait_ms {
             entry.age = Age::Settled;
         }

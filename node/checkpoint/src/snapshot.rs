@@ -111,12 +111,12 @@ pub fn validate(rows: &[Row]) -> Result<()> {
         let mut ends = row.path.rsplitn(2, |byte| *byte == b'/');
         let (name, parent) = (ends.next().unwrap_or_default(), ends.next());
         while directories.pop_if(|last| Some(*last) != parent).is_some() {}
-        let is_placed = directories.last().copied() == parent
+        let is_in_order = directories.last().copied() == parent
             && directories.len() < DEPTH_MAX
             && rows[..at]
                 .last()
                 .is_none_or(|last| components(&last.path).lt(components(&row.path)));
-        let is_whole = match &row.content {
+        let is_content_valid = match &row.content {
             Content::File(bytes, extents) => {
                 let end = extents.iter().try_fold(0, |end, (offset, chunk)| {
                     offset
@@ -130,7 +130,12 @@ pub fn validate(rows: &[Row]) -> Result<()> {
             }
             _ => true,
         };
-        if !is_placed || !is_whole || matches!(name, b"" | b"." | b"..") || name.contains(&0) || at >= ROWS_MAX {
+        if !is_in_order
+            || !is_content_valid
+            || matches!(name, b"" | b"." | b"..")
+            || name.contains(&0)
+            || at >= ROWS_MAX
+        {
             return Err(Error::Tree(format!(
                 "entry {:.200} is malformed or misplaced",
                 row.path.escape_ascii().to_string()
@@ -302,6 +307,7 @@ impl Engine {
 mod tests {
     use super::*;
 
+    /// Parses `directory/`, `symlink>target`, `link=original` and plain file names.
     fn rows(list: &str) -> Vec<Row> {
         let row = |word: &str| match (word.strip_suffix('/'), word.split_once('>'), word.split_once('=')) {
             (Some(path), ..) => Row::new(path, Content::Directory, 0o755),

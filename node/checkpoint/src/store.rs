@@ -180,7 +180,7 @@ impl Store {
         lock(&self.index).pins.push_mut(Pin::default()).clone()
     }
 
-    /// Pins a chunk. True if the caller must write it: it is absent, and this operation has not met it before.
+    /// Pins a chunk. True if the caller must write it: it is absent, and this operation has not pinned it before.
     pub(crate) fn needs(&self, pin: &Pin, chunk: Chunk) -> bool {
         let first = lock(pin).insert(chunk.digest);
         first && !self.has(&[chunk])

@@ -27,18 +27,19 @@ use crate::wire::Round;
 
 const MIB: usize = 1 << 20;
 
-fn noise(seed: u8, bytes: usize) -> Vec<u8> {
+fn random_bytes(seed: u8, bytes: usize) -> Vec<u8> {
     let mut data = vec![0; bytes];
     blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut data);
     data
 }
 
 #[tokio::test]
-async fn only_changed_chunks_travel_even_when_a_header_grows() {
-    let (rig, mut tensors) = (Rig::new(), noise(0, 5 * MIB));
+async fn only_changed_chunks_are_sent_even_when_a_header_grows() {
+    let (rig, mut tensors) = (Rig::new(), random_bytes(0, 5 * MIB));
     let file =
         |header: &str, tensors: &[u8]| [&(header.len() as u64).to_le_bytes(), header.as_bytes(), tensors].concat();
     let first = rig.shard("m.safetensors", &file("{}", &tensors)).await;
+    // `>> 18` counts chunks of 256 KiB.
     assert_eq!(rig.replicate(&first).await.quic_bytes >> 18, 20);
     tensors[3 * MIB] ^= 1;
     let second = rig.shard("m.safetensors", &file("{   }", &tensors)).await;
@@ -47,10 +48,10 @@ async fn only_changed_chunks_travel_even_when_a_header_grows() {
 }
 
 #[tokio::test]
-async fn staged_chunks_survive_a_collection_and_travel_once() {
+async fn staged_chunks_survive_a_collection_and_are_sent_once() {
     for is_overwritten in [false, true] {
         let (rig, (sender, mut packs)) = (Rig::new(), tokio::sync::mpsc::unbounded_channel());
-        rig.write("w", &noise(0, 5 * MIB));
+        rig.write("w", &random_bytes(0, 5 * MIB));
         let capture = Capture {
             stage: Some(sender),
             ..rig.plan()
@@ -65,7 +66,7 @@ async fn staged_chunks_survive_a_collection_and_travel_once() {
         let pack = packs.recv().await.unwrap();
         store.offer(pack.source.as_ref().unwrap());
         if is_overwritten {
-            rig.write("w", &noise(1, 5 * MIB));
+            rig.write("w", &random_bytes(1, 5 * MIB));
         }
         let staging = wire::Staging {
             lease: LEASE,
@@ -99,7 +100,7 @@ async fn staged_chunks_survive_a_collection_and_travel_once() {
 
 #[tokio::test]
 async fn a_placeholder_is_never_captured_as_zeros_and_keeps_its_stamp_when_filled() {
-    let (rig, data) = (Rig::new(), noise(0, 5 * MIB));
+    let (rig, data) = (Rig::new(), random_bytes(0, 5 * MIB));
     let (shard, context) = (rig.shard("w", &data).await, rig.sender().context.clone());
     rig.commit(&[&shard]);
     let chunks: Vec<_> = data.chunks(MIB / 4).map(store::chunk_of).collect();
@@ -121,7 +122,7 @@ async fn a_placeholder_is_never_captured_as_zeros_and_keeps_its_stamp_when_fille
     placeholder.unwrap().fill(&context, 0).await.unwrap();
     assert!(fs::read(rig.path("work/w")).unwrap() == data);
     assert_eq!(stat(), before);
-    rig.write("w", &noise(1, 5 * MIB));
+    rig.write("w", &random_bytes(1, 5 * MIB));
     assert_ne!(stat().stamp, before.stamp);
 }
 
@@ -138,7 +139,10 @@ async fn small_files_share_their_fsyncs() {
 #[tokio::test]
 async fn a_wrong_digest_size_or_offset_is_an_error_and_harms_nothing() {
     let rig = Rig::new();
-    let (previous, next) = (rig.shard("w", b"good").await, rig.shard("w", &noise(1, MIB)).await);
+    let (previous, next) = (
+        rig.shard("w", b"good").await,
+        rig.shard("w", &random_bytes(1, MIB)).await,
+    );
     rig.replicate(&previous).await;
     let tampers: [Tamper; 4] = [
         Box::new(|data| [&[!data[0]], &data[1..]].concat().into()),
@@ -160,7 +164,7 @@ async fn a_wrong_digest_size_or_offset_is_an_error_and_harms_nothing() {
 #[tokio::test]
 async fn an_interrupted_transfer_resumes_after_a_restart_and_a_collection() {
     let rig = Rig::new();
-    let shard = rig.shard("w", &noise(1, 5 * MIB)).await;
+    let shard = rig.shard("w", &random_bytes(1, 5 * MIB)).await;
     *lock(&rig.wire.tamper) = Some(Box::new(|data| if data.len() == MIB { Bytes::new() } else { data }));
     let round = Some((Fence::default(), Round { since: 9, number: 0 }));
     replicate::receive(&rig.receiver().context, LEASE, &tenant(), &shard, round)
@@ -187,7 +191,10 @@ async fn a_full_disk_or_a_power_loss_at_any_write_leaves_the_previous_checkpoint
     let mut failures = 0;
     for faults in power.chain([full]) {
         let rig = Rig::new();
-        let (previous, next) = (rig.shard("w", b"good").await, rig.shard("w", &noise(1, MIB / 2)).await);
+        let (previous, next) = (
+            rig.shard("w", b"good").await,
+            rig.shard("w", &random_bytes(1, MIB / 2)).await,
+        );
         rig.replicate(&previous).await;
         rig.commit(&[&next]);
         rig.disk.set_faults(faults);
@@ -237,7 +244,7 @@ async fn an_attempt_that_is_over_cannot_replicate() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_rewritten_deleted_or_put_behind_a_symlink_voids_the_capture() {
+async fn a_file_that_is_rewritten_deleted_or_put_behind_a_symlink_fails_the_capture() {
     let changes: [fn(&Rig); 3] = [
         |rig| rig.write("d/w", b"rewritten"),
         |rig| fs::remove_file(rig.path("work/d/w")).unwrap(),
@@ -260,7 +267,7 @@ async fn a_file_that_is_rewritten_deleted_or_put_behind_a_symlink_voids_the_capt
 async fn every_rank_and_a_download_get_the_union() {
     let (rig, long) = (Rig::new(), "n".repeat(200));
     rig.write("same", b"of rank 0");
-    let first = rig.shard(&format!("a/{long}"), &noise(0, 3 * MIB + 1)).await;
+    let first = rig.shard(&format!("a/{long}"), &random_bytes(0, 3 * MIB + 1)).await;
     fs::remove_dir_all(rig.path("work")).unwrap();
     rig.write("same", b"of rank 1");
     let checkpoint = rig.commit(&[
@@ -289,7 +296,7 @@ async fn every_rank_and_a_download_get_the_union() {
     }
     for (rank, same) in ["of rank 0", "of rank 1", "of rank 0"].into_iter().enumerate() {
         let read = |path: &str| fs::read(rig.path(&format!("{rank}/checkpoints/{path}"))).unwrap();
-        assert!(read(&format!("a/{long}")) == noise(0, 3 * MIB + 1));
+        assert!(read(&format!("a/{long}")) == random_bytes(0, 3 * MIB + 1));
         assert_eq!((read("same"), read("empty")), (same.into(), Vec::new()));
     }
     let modified = |path| rig.path(path).metadata().unwrap().modified().unwrap();
@@ -298,7 +305,7 @@ async fn every_rank_and_a_download_get_the_union() {
 
 #[tokio::test]
 async fn collection_frees_all_but_committed_and_pinned_chunks() {
-    let (rig, data) = (Rig::new(), noise(0, 4 * MIB));
+    let (rig, data) = (Rig::new(), random_bytes(0, 4 * MIB));
     let sender = rig.sender();
     let mib_after_collection = || {
         sender.maintenance.collect(&sender.context);
@@ -321,6 +328,7 @@ async fn collection_frees_all_but_committed_and_pinned_chunks() {
 
 #[tokio::test]
 async fn rdma_needs_one_trusted_fabric_and_quic_takes_over_mid_transfer() {
+    // The sender's fabric, the RDMA writes that succeed, and the MiB sent over RDMA and over QUIC.
     for (name, trusted, writes, expected) in [
         ("ib", true, 99, (6, 0)),
         ("ib", true, 3, (2, 4)),
@@ -331,7 +339,7 @@ async fn rdma_needs_one_trusted_fabric_and_quic_takes_over_mid_transfer() {
         rig.set_fabric(1, name, trusted);
         rig.set_fabric(2, "ib", true);
         rig.fabric.writes_left.store(writes, SeqCst);
-        let shard = rig.shard("w", &noise(0, 6 * MIB)).await;
+        let shard = rig.shard("w", &random_bytes(0, 6 * MIB)).await;
         let transfer = rig.replicate(&shard).await;
         assert_eq!((transfer.rdma_bytes >> 20, transfer.quic_bytes >> 20), expected);
         assert_eq!(
@@ -361,7 +369,7 @@ fn the_stored_formats_do_not_change() {
 }
 
 #[tokio::test]
-async fn a_step_that_is_deleted_during_a_capture_is_stored_as_scanned_or_voids_it() {
+async fn a_step_that_is_deleted_during_a_capture_is_stored_as_scanned_or_fails_it() {
     for (is_stored, is_opened) in [(false, false), (false, true), (true, false), (true, true)] {
         let (rig, mut scanner) = (Rig::new(), Scanner::default());
         rig.write("checkpoint-1/w", b"old");

@@ -36,8 +36,8 @@ const STOP_WAIT_MS: u64 = 90_000;
 const CONCURRENCY_MAX: usize = 24;
 const TENANT_CONCURRENCY_MAX: usize = 4;
 const EXIT_POLL_MS: u64 = 20;
-/// How often the log is searched for working copies that no run has announced.
-const SEARCH_MS: u64 = 2_000;
+/// How often the replicated state is scanned for unsaved working copies that have no save task.
+const RESCAN_MS: u64 = 2_000;
 
 /// A request to store a working copy.
 pub struct Capture {
@@ -86,7 +86,7 @@ pub trait Directories: Send + Sync + 'static {
 
 /// One volume's directory on this node.
 #[derive(Default)]
-struct Local {
+struct LocalVolume {
     /// Held while it is saved, restored or deleted.
     exclusive: Arc<tokio::sync::Mutex<()>>,
     /// Held by the task that saves it.
@@ -101,7 +101,7 @@ pub struct Volumes {
     engine: Arc<Engine>,
     directories: Arc<dyn Directories>,
     interval_ms: u64,
-    locals: Mutex<BTreeMap<LeaseId, Arc<Local>>>,
+    locals: Mutex<BTreeMap<LeaseId, Arc<LocalVolume>>>,
     permits: Semaphore,
     tenant_permits: Mutex<BTreeMap<TenantId, Arc<Semaphore>>>,
 }
@@ -145,8 +145,9 @@ impl Volumes {
         let this = volumes.clone();
         volumes.engine.context.runtime.spawn(async move {
             loop {
-                this.engine.context.runtime.sleep(SEARCH_MS).await;
-                let is_used = |local: &Arc<Local>| Arc::strong_count(local) + Arc::strong_count(&local.exclusive) > 2;
+                this.engine.context.runtime.sleep(RESCAN_MS).await;
+                let is_used =
+                    |local: &Arc<LocalVolume>| Arc::strong_count(local) + Arc::strong_count(&local.exclusive) > 2;
                 lock(&this.locals).retain(|_, local| is_used(local));
                 if let Some(state) = this.engine.context.caught_up() {
                     state.volumes().for_each(|volume| this.wake(volume));
@@ -165,7 +166,7 @@ impl Volumes {
             .join(volume.index.to_string())
     }
 
-    fn local(&self, volume: LeaseId) -> Arc<Local> {
+    fn local(&self, volume: LeaseId) -> Arc<LocalVolume> {
         lock(&self.locals).entry(volume).or_default().clone()
     }
 
@@ -292,7 +293,7 @@ impl Volumes {
                 return true;
             }
             context.runtime.sleep(poll_ms).await;
-            poll_ms = (poll_ms + 1).min(SEARCH_MS);
+            poll_ms = (poll_ms + 1).min(RESCAN_MS);
         }
     }
 

@@ -8,9 +8,9 @@ use crate::lock;
 
 #[derive(Default)]
 pub(crate) struct Fills {
-    /// The runs whose requests are served.
+    /// The runs whose fill requests are being served.
     pub(crate) watched: Mutex<BTreeSet<PathBuf>>,
-    /// The runs whose upkeep is in progress.
+    /// The runs whose placeholders are being reconciled.
     pub(crate) tended: Mutex<BTreeSet<PathBuf>>,
     locks: Mutex<BTreeMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
 }

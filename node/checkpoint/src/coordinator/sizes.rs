@@ -17,7 +17,7 @@ pub(super) fn measure(
     last: Option<&ShardedCheckpoint>,
     plan: &Plan,
     listings: &[Listing],
-    of_last: &Unshared,
+    last_unshared: &Unshared,
 ) -> (Contents, Unshared) {
     // Recommitting a step replaces the last checkpoint in the list.
     let replaced = last.filter(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
@@ -35,7 +35,7 @@ pub(super) fn measure(
             );
             total += bytes * u64::from(entry.saved == Saved::Superseded);
             unchanged += bytes * u64::from(is_unchanged);
-            if is_unchanged && !(replaced.is_some() && of_last.contains(&id)) {
+            if is_unchanged && !(replaced.is_some() && last_unshared.contains(&id)) {
                 contents.shared_bytes += bytes;
             } else {
                 unshared.insert(id);

@@ -37,24 +37,24 @@ impl AsRef<[u8]> for Outgoing {
 
 struct Server {
     engine: Arc<Engine>,
-    older: Arc<dyn Service>,
+    legacy: Arc<dyn Service>,
 }
 
 impl Service for Server {
     fn call(self: Arc<Self>, from: NodeId, message: Bytes) -> BoxFuture<'static, Response> {
         match message.starts_with(PREFIX) {
             true => Box::pin(self.engine.clone().handle(from, message)),
-            false => self.older.clone().call(from, message),
+            false => self.legacy.clone().call(from, message),
         }
     }
 }
 
 impl Engine {
-    /// Returns the service for the transfer class. Legacy protocol requests are forwarded to `older`.
-    pub fn service(self: &Arc<Self>, older: Arc<dyn Service>) -> Arc<dyn Service> {
+    /// Returns the service for the transfer class. Legacy protocol requests are forwarded to `legacy`.
+    pub fn service(self: &Arc<Self>, legacy: Arc<dyn Service>) -> Arc<dyn Service> {
         Arc::new(Server {
             engine: self.clone(),
-            older,
+            legacy,
         })
     }
 

@@ -55,7 +55,7 @@ impl Engine {
     pub(crate) async fn release_replicas(self: Arc<Self>) {
         // Reduce redundancy only if a workload needs the space.
         if !self.context.state().leases_on(self.context.node).is_empty()
-            && let Ok(_alone) = self.maintenance.releasing.try_lock()
+            && let Ok(_guard) = self.maintenance.releasing.try_lock()
         {
             self.shed(Pressure::Release).await;
         }
@@ -88,11 +88,12 @@ impl Engine {
             // The next capture of a lease that runs here would store its chunks again.
             (!is_fallback, running.contains(lease), Reverse(shard.bytes))
         });
-        let (share, mut unmeasured) = (100 * UNMEASURED_BYTES_MAX / own.len().max(1) as u64, 0);
+        // Each replica counts as at least `bytes_min`, so that 1 % of them add up to `UNMEASURED_BYTES_MAX`.
+        let (bytes_min, mut unmeasured) = (100 * UNMEASURED_BYTES_MAX / own.len().max(1) as u64, 0);
         for (lease, _, shard) in own {
             match shed_one(context, lease, shard.root, level).await {
-                Ok(true) if unmeasured + shard.bytes.max(share) < UNMEASURED_BYTES_MAX => {
-                    unmeasured += shard.bytes.max(share)
+                Ok(true) if unmeasured + shard.bytes.max(bytes_min) < UNMEASURED_BYTES_MAX => {
+                    unmeasured += shard.bytes.max(bytes_min)
                 }
                 Ok(true) if !self.is_under_pressure(level).await => return,
                 Ok(true) => unmeasured = 0,
@@ -128,15 +129,15 @@ async fn shed_one(context: &Arc<Context>, lease: LeaseId, root: Chunk, level: Pr
     {
         return Ok(false);
     }
-    let stays = |node: &NodeId| *node != context.node && state.is_in_service(*node);
-    let others: Vec<_> = shard.holders.iter().copied().filter(stays).collect();
+    let is_other_in_service = |node: &NodeId| *node != context.node && state.is_in_service(*node);
+    let others: Vec<_> = shard.holders.iter().copied().filter(is_other_in_service).collect();
     let verified = match (level, &others[..]) {
         (Pressure::Release, _) if state.is_spare(lease, root) => None,
         (Pressure::Release, []) => return Ok(false),
         (Pressure::Release, [other]) | (_, [other, _, ..]) => Some(*other),
         _ => {
             let mut targets = replicate::targets(&state, lease, shard.rank, &others);
-            targets.retain(stays);
+            targets.retain(is_other_in_service);
             let (tenant, shard) = (set.tenant.clone(), shard.clone());
             let node = replicate::to_any(
                 context,

@@ -13,7 +13,7 @@ use crate::store::{Pin, total};
 use crate::{lock, names, replicate, tree};
 
 impl Member {
-    /// Before the first capture, stores the committed versions of the files that may not be readable now.
+    /// Before the first capture, fetches the committed versions of progress files, which may change while being copied.
     pub(super) async fn recall(&self, entries: &[Entry]) -> Result<Option<Pin>> {
         let changing = entries
             .iter()

@@ -120,14 +120,15 @@ impl Placeholder {
         fs::remove_file(&self.paths.request)
     }
 
-    pub(crate) async fn fill(&self, context: &Arc<Context>, patience_ms: u64) -> Result<()> {
-        let mut until_ms = None;
+    /// Fetches the file's data. Retries for `timeout_ms` after the first failure to read a replica.
+    pub(crate) async fn fill(&self, context: &Arc<Context>, timeout_ms: u64) -> Result<()> {
+        let mut deadline_ms = None;
         loop {
             let result = Box::pin(self.try_fill(context)).await;
             let now_ms = context.clock.boot_ms();
             match result {
                 Err(Error::Missing(_) | Error::Corrupt(_) | Error::Peer(..) | Error::Alone)
-                    if now_ms < *until_ms.get_or_insert(now_ms + patience_ms) =>
+                    if now_ms < *deadline_ms.get_or_insert(now_ms + timeout_ms) =>
                 {
                     context.runtime.sleep(1_000).await
                 }

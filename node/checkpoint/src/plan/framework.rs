@@ -59,7 +59,7 @@ pub(super) fn rewritten(group: &Group<'_>) -> bool {
 }
 
 /// Whether DeepSpeed's `latest` was written after this group's files. It may have moved on to another tag.
-fn latest_has_passed(group: &Group<'_>) -> bool {
+fn is_latest_written_after(group: &Group<'_>) -> bool {
     group
         .pointers
         .iter()
@@ -102,7 +102,7 @@ pub(super) fn check(key: &Key, group: &Group<'_>) -> Result<Proof, String> {
         .files
         .iter()
         .any(|file| file.name() == "latest" && (file.is_new() || !rewritten(group)));
-    let passed = !has("latest") && latest_has_passed(group);
+    let is_latest_newer = !has("latest") && is_latest_written_after(group);
     let (has_megatron, has_state) = (has(MEGATRON_POINTER), has(TRAINER_STATE) || has("random_states_0.pkl"));
     let mut proof = if has_megatron { Proof::Barrier } else { Proof::Plain };
     let is_iteration = key.parent_and_name().is_some_and(|(_, name)| name.starts_with("iter_"));
@@ -110,7 +110,7 @@ pub(super) fn check(key: &Key, group: &Group<'_>) -> Result<Proof, String> {
         let (directory, name) = names::split(file.path());
         let sibling = |name: &str| by_path.get(format!("{directory}{name}").as_str());
         // Saving into the same directory again leaves the old marker in place meanwhile.
-        let follows = |marker: &&Item<'_>| {
+        let is_marker_current = |marker: &&Item<'_>| {
             !file.is_new()
                 || (marker.is_new() && (marker.rank != file.rank || marker.stat.modified_ns >= file.stat.modified_ns))
         };
@@ -128,10 +128,13 @@ pub(super) fn check(key: &Key, group: &Group<'_>) -> Result<Proof, String> {
         if name.ends_with(".distcp") {
             let uncoordinated = || sibling(&format!("__{}.metadata", names::number_after(name, "__")?));
             let coordinated = sibling(".metadata");
-            require(coordinated.or_else(uncoordinated).is_some_and(follows), ".metadata")?;
+            require(
+                coordinated.or_else(uncoordinated).is_some_and(is_marker_current),
+                ".metadata",
+            )?;
             // Lightning adds the trainer's state after the shards.
             require(
-                !directory.ends_with(".ckpt/") || sibling("meta.pt").is_some_and(follows),
+                !directory.ends_with(".ckpt/") || sibling("meta.pt").is_some_and(is_marker_current),
                 "meta.pt",
             )?;
             proof = proof.max(if coordinated.is_some() {
@@ -141,7 +144,7 @@ pub(super) fn check(key: &Key, group: &Group<'_>) -> Result<Proof, String> {
             });
         } else if is_deepspeed(name) {
             require(
-                has_latest || (passed && file.age == Age::Settled),
+                has_latest || (is_latest_newer && file.age == Age::Settled),
                 "DeepSpeed's `latest`",
             )?;
             proof = proof.max(Proof::Marker);

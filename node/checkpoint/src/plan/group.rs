@@ -41,6 +41,7 @@ impl<'a> Item<'a> {
     }
 }
 
+/// A group's epoch and step. `None` if its name has no step.
 pub(super) type Order = Option<(Option<u64>, u64)>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,6 +82,7 @@ impl Key {
         self.step.map(|step| (self.epoch, step))
     }
 
+    /// Whether this is the group of all remaining files, which belong to no step or checkpoint directory.
     pub(super) fn is_loose(&self) -> bool {
         self.step.is_none() && self.directory.is_none()
     }
@@ -93,6 +95,7 @@ impl Key {
 #[derive(Default)]
 pub(super) struct Group<'a> {
     pub(super) files: Vec<Item<'a>>,
+    /// Logs and progress files, which neither trigger nor delay a checkpoint.
     pub(super) incidental: Vec<Item<'a>>,
     /// Entries under a temporary name, which will join the group when renamed.
     pub(super) temporary: Vec<Item<'a>>,
@@ -109,6 +112,7 @@ impl Group<'_> {
         )
     }
 
+    /// Whether this attempt wrote any of its files, as opposed to restoring them.
     pub(super) fn is_written(&self) -> bool {
         self.files.iter().any(|file| file.origin == Origin::Written)
     }

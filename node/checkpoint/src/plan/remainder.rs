@@ -66,25 +66,25 @@ impl Remainder<'_, '_> {
 
     fn add_older(&self, files: &mut Files) -> bool {
         let selected: BTreeSet<_> = self.selected.iter().map(|step| &step.key).collect();
-        let is_on_first = |step: &&GroupStatus<'_>| step.group.files.iter().any(|file| file.rank == 0);
-        let led: BTreeSet<_> = self
+        let is_on_rank0 = |step: &&GroupStatus<'_>| step.group.files.iter().any(|file| file.rank == 0);
+        let rank0_series: BTreeSet<_> = self
             .all
             .iter()
-            .filter(is_on_first)
+            .filter(is_on_rank0)
             .map(|step| &step.key.series)
             .collect();
         let older = self.all.iter().filter(|step| {
             // Frameworks delete old steps from rank 0 alone, as on a shared file system.
-            let is_deleted = self.gang.nodes > 1 && led.contains(&step.key.series) && !is_on_first(step);
+            let is_deleted = self.gang.nodes > 1 && rank0_series.contains(&step.key.series) && !is_on_rank0(step);
             let is_wanted = self.older != Older::Omitted && (self.automatic || step.problem.is_none());
             step.superseded && !selected.contains(&step.key) && is_wanted && !is_deleted
         });
         // After the workload has exited, a file that is only `Stable` may be truncated.
-        let rested = if self.gang.ended { Age::Settled } else { Age::Stable };
+        let age_min = if self.gang.ended { Age::Settled } else { Age::Stable };
         let mut is_new = false;
         for GroupStatus { group, problem, .. } in older {
             let closed = group.files.iter().filter(|file| {
-                problem.is_none() || !file.is_new() || (file.age >= rested && file.whole != Some(false))
+                problem.is_none() || !file.is_new() || (file.age >= age_min && file.whole != Some(false))
             });
             for item in closed.chain(&group.incidental) {
                 is_new |= item.is_new() && !item.incidental;
@@ -110,8 +110,8 @@ impl Remainder<'_, '_> {
             .max();
         let loose = self.all.iter().filter(|step| step.key.is_loose() && self.automatic);
         let kept = loose.flat_map(|step| &step.group.temporary).filter(|item| {
-            let is_left = Some(item.stat.modified_ns) < finished_ns || !item.is_new();
-            item.stat.kind == Kind::File && item.age == Age::Settled && !item.incidental && is_left
+            let is_leftover = Some(item.stat.modified_ns) < finished_ns || !item.is_new();
+            item.stat.kind == Kind::File && item.age == Age::Settled && !item.incidental && is_leftover
         });
         kept.fold(false, |is_new, item| push(files, item, item.saved) | is_new)
     }
@@ -126,10 +126,10 @@ impl Remainder<'_, '_> {
     }
 
     fn add_links(&self, files: &mut Files) -> bool {
-        let (taken, mut is_new) = (directories(files), false);
+        let (planned_dirs, mut is_new) = (directories(files), false);
         let unfinished: Vec<_> = self.all.iter().filter(|step| step.is_unfinished()).collect();
         for link in self.items.iter().filter(|item| item.stat.kind == Kind::Link) {
-            if let Some(saved) = self.place(link, &taken)
+            if let Some(saved) = self.planned_status(link, &planned_dirs)
                 && names::final_name(link.name()).is_none()
                 && (link.saved != Saved::Never || !unfinished.iter().any(|step| leads_to(link, step)))
             {
@@ -140,12 +140,12 @@ impl Remainder<'_, '_> {
     }
 
     fn add_directories(&self, files: &mut Files) -> bool {
-        let taken = directories(files);
+        let planned_dirs = directories(files);
         let contents = self
             .items
             .iter()
             .filter(|item| matches!(item.stat.kind, Kind::File | Kind::Link));
-        let filled: BTreeSet<_> = contents.flat_map(|item| ancestors(item.path())).collect();
+        let non_empty: BTreeSet<_> = contents.flat_map(|item| ancestors(item.path())).collect();
         let mut listed: Vec<_> = self
             .items
             .iter()
@@ -157,10 +157,10 @@ impl Remainder<'_, '_> {
         let mut is_new = false;
         for item in listed {
             // A directory that holds only an unfinished save would look like a checkpoint to the job.
-            let is_unused = !filled.contains(item.path()) && (item.age == Age::Settled || !item.is_new());
+            let is_unused = !non_empty.contains(item.path()) && (item.age == Age::Settled || !item.is_new());
             if let Some(saved) = self
-                .place(item, &taken)
-                .filter(|_| is_unused || taken.contains_key(item.path()))
+                .planned_status(item, &planned_dirs)
+                .filter(|_| is_unused || planned_dirs.contains_key(item.path()))
             {
                 is_new |= push(files, item, saved);
             }
@@ -169,14 +169,15 @@ impl Remainder<'_, '_> {
     }
 
     /// Returns how an entry is planned, or `None` if it is in a save that has only begun.
-    fn place(&self, item: &Item<'_>, taken: &BTreeMap<String, bool>) -> Option<Saved> {
+    fn planned_status(&self, item: &Item<'_>, planned_dirs: &BTreeMap<String, bool>) -> Option<Saved> {
         let is_save = |directory: &str| {
             let name = names::split(directory.trim_end_matches('/')).1;
             names::step(name, false).is_some() || names::final_name(name).is_some() || name.parse::<u64>().is_ok()
         };
-        let has_begun = ancestors(item.path()).any(|directory| !taken.contains_key(directory) && is_save(directory));
+        let has_begun =
+            ancestors(item.path()).any(|directory| !planned_dirs.contains_key(directory) && is_save(directory));
         match ancestors(item.path())
-            .filter_map(|directory| taken.get(directory))
+            .filter_map(|directory| planned_dirs.get(directory))
             .last()
         {
             _ if has_begun => None,

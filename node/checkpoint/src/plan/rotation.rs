@@ -19,7 +19,7 @@ pub(super) struct Rotation {
     /// The series in which the job has deleted files of a step.
     series: BTreeSet<String>,
     /// The number of plans made during this rotation, and the time of the first.
-    held: Option<(u32, u64)>,
+    delayed: Option<(u32, u64)>,
 }
 
 impl Rotation {
@@ -34,7 +34,7 @@ impl Rotation {
 
     /// Whether this scan's plan must wait.
     pub(super) fn holds(&mut self, all: &[GroupStatus<'_>], has_plan: bool, now_ms: u64) -> bool {
-        let is_turning = |step: &GroupStatus<'_>| {
+        let is_rotating = |step: &GroupStatus<'_>| {
             let is_changing = match step.problem {
                 Some(Problem::Shrinking) => true,
                 Some(Problem::Unsettled(_)) => !step.superseded,
@@ -42,10 +42,10 @@ impl Rotation {
             };
             self.series.contains(&step.key.series) && is_changing
         };
-        if !all.iter().any(is_turning) {
-            self.held = None;
+        if !all.iter().any(is_rotating) {
+            self.delayed = None;
         } else if has_plan {
-            let (plans, since_ms) = self.held.get_or_insert((0, now_ms));
+            let (plans, since_ms) = self.delayed.get_or_insert((0, now_ms));
             *plans = plans.saturating_add(1);
             return *plans <= PLANS_MAX || now_ms < *since_ms + WAIT_MS;
         }

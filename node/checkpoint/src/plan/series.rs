@@ -11,8 +11,8 @@ use crate::names::{self, COMMIT_MARKER};
 use crate::record::Origin;
 use crate::scan::{Age, SETTLED_MS};
 
-/// How long a step may lack a usual file before the job is taken to have stopped writing it.
-const SHORT_MS: u64 = 60_000;
+/// How long a step may lack an expected file before the job is assumed to have stopped writing it.
+const MISSING_FILE_TIMEOUT_MS: u64 = 60_000;
 
 /// The gang at the time of a scan.
 #[derive(Clone, Copy)]
@@ -34,17 +34,17 @@ pub(super) struct Gang {
 pub(super) struct Series {
     /// Ranks that have written any of its steps.
     writers: BTreeSet<u32>,
-    /// Ranks that have declared any of its steps.
+    /// Ranks that have declared any of its steps complete, with a manifest or `holdfast checkpoint commit`.
     declarers: BTreeSet<u32>,
     /// The weight files present in every committed step, with digits removed from their paths.
-    usual: Option<BTreeSet<String>>,
+    expected_files: Option<BTreeSet<String>>,
     /// Whether every complete in-place save of this attempt wrote the optimizer after the model.
     optimizer_last: Option<bool>,
     /// The same for the restored save, whose files keep their modification times.
     restored_optimizer_last: Option<bool>,
     write_order: WriteOrder,
-    /// Since when steps have lacked a usual file.
-    short_since_ms: Option<u64>,
+    /// Since when steps have lacked an expected file.
+    missing_since_ms: Option<u64>,
     /// The most per-process files in a step of this attempt.
     processes: usize,
     /// When a step of this attempt was first complete on the ranks known to write.
@@ -74,10 +74,14 @@ impl Series {
             self.learn_order(key, group, *proof == Ok(Proof::Plain));
             if key.order() > self.saved {
                 let found = weights(group);
-                self.usual = Some(self.usual.take().map_or_else(|| found.clone(), |usual| &usual & &found));
-                (self.saved, self.short_since_ms) = (key.order(), None);
+                self.expected_files = Some(
+                    self.expected_files
+                        .take()
+                        .map_or_else(|| found.clone(), |expected| &expected & &found),
+                );
+                (self.saved, self.missing_since_ms) = (key.order(), None);
             } else if key.step.is_none() {
-                self.short_since_ms = None;
+                self.missing_since_ms = None;
             }
         }
         self.declarers.extend(
@@ -108,35 +112,41 @@ impl Series {
 
     /// Checks that a save has the files that earlier ones had. A job may pause, or be stopped, between saving its model
     /// and its optimizer.
-    fn check_usual(&mut self, key: &Key, group: &Group<'_>, gang: Gang) -> Result<(), String> {
+    fn check_expected_files(&mut self, key: &Key, group: &Group<'_>, gang: Gang) -> Result<(), String> {
         let absent = self
-            .usual
+            .expected_files
             .as_ref()
             .filter(|_| key.order() > self.saved)
-            .and_then(|usual| usual.difference(&weights(group)).next().cloned());
+            .and_then(|expected| expected.difference(&weights(group)).next().cloned());
         let is_stale =
             |file: &&Item<'_>| !file.is_new() && file.name().starts_with("optim") && names::is_weights(file.path());
         // After a save that was never committed, both files are new although they are of different saves. If the
         // order is unknown, a stopped job keeps its previous checkpoint instead of a pair that may be mixed.
         let known_order = self.optimizer_last.or(self.restored_optimizer_last);
         let expected_last = known_order.unwrap_or(gang.ended && key.step.is_none() && !gang.order_confirmed);
-        let overtaken = optimizers(group).find(|(_, is_last)| !is_last && expected_last);
+        let early_optimizer = optimizers(group).find(|(_, is_last)| !is_last && expected_last);
         let stale = group
             .files
             .iter()
             .find(is_stale)
-            .or(overtaken.map(|(file, _)| file))
+            .or(early_optimizer.map(|(file, _)| file))
             .filter(|_| framework::rewritten(group));
         // Numbered files cannot be set aside, and overwrite nothing.
-        let waits = gang.ended || (gang.reviewed && (key.directory.is_some() || stale.is_some()));
+        let waits_indefinitely = gang.ended || (gang.reviewed && (key.directory.is_some() || stale.is_some()));
         match absent
             .as_deref()
             .or(stale.map(Item::path))
             .or_else(|| self.write_order.awaited(group))
         {
-            Some(path) if waits || gang.now_ms < *self.short_since_ms.get_or_insert(gang.now_ms) + SHORT_MS => Err(
-                format!("it has no new {}, unlike earlier checkpoints", names::split(path).1),
-            ),
+            Some(path)
+                if waits_indefinitely
+                    || gang.now_ms < *self.missing_since_ms.get_or_insert(gang.now_ms) + MISSING_FILE_TIMEOUT_MS =>
+            {
+                Err(format!(
+                    "it has no new {}, unlike earlier checkpoints",
+                    names::split(path).1
+                ))
+            }
             _ => Ok(()),
         }
     }
@@ -177,7 +187,7 @@ impl Series {
         }
     }
 
-    /// Returns why the group is not complete.
+    /// Checks that the group is complete.
     pub(super) fn evaluate(&mut self, key: &Key, group: &Group<'_>, proof: Proof, gang: Gang) -> Result<(), Problem> {
         let ranks: BTreeSet<u32> = group.files.iter().map(|file| file.rank).collect();
         let is_loose = key.is_loose();
@@ -208,7 +218,7 @@ impl Series {
                     .as_deref()
                     .is_some_and(|top| top.starts_with(names::split(file.path()).0))
             };
-            if all_processes && (self.usual.is_some() || group.files.iter().any(at_top)) {
+            if all_processes && (self.expected_files.is_some() || group.files.iter().any(at_top)) {
                 needed = Age::Stable;
             }
             check_files(group, needed, gang)?;
@@ -220,7 +230,7 @@ impl Series {
             check_rewrites(group)?;
         }
         if proof != Proof::Declared && !gang.clean {
-            self.check_usual(key, group, gang)?;
+            self.check_expected_files(key, group, gang)?;
         }
         if proof != Proof::Barrier {
             self.check_ranks(group, &ranks, proof, gang).map_err(Problem::Other)?;
@@ -239,10 +249,12 @@ fn optimizers<'a, 'b>(group: &'a Group<'b>) -> impl Iterator<Item = (&'a Item<'b
             .iter()
             .filter(move |file| file.name().starts_with(prefix) && names::is_weights(file.path()))
     };
-    let place = |file: &'a Item<'b>| (file.rank, names::split(file.path()).0);
-    let models = BTreeMap::from_iter(named("model.").map(|file| (place(file), file)));
+    let location = |file: &'a Item<'b>| (file.rank, names::split(file.path()).0);
+    let models = BTreeMap::from_iter(named("model.").map(|file| (location(file), file)));
     named("optim").filter_map(move |file| {
-        let model = models.get(&place(file)).filter(|model| model.origin == file.origin)?;
+        let model = models
+            .get(&location(file))
+            .filter(|model| model.origin == file.origin)?;
         Some((file, file.stat.modified_ns >= model.stat.modified_ns))
     })
 }
@@ -282,15 +294,15 @@ fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), Problem
 
 /// Shards that are overwritten in place, such as `rank0.pt` and `rank1.pt`, must all be new or all be old.
 fn check_rewrites(group: &Group<'_>) -> Result<(), String> {
-    let mut families: BTreeMap<String, BTreeMap<u32, bool>> = BTreeMap::new();
+    let mut shards_by_name: BTreeMap<String, BTreeMap<u32, bool>> = BTreeMap::new();
     for file in group.files.iter().filter(|file| !names::is_text(file.path())) {
-        *families
+        *shards_by_name
             .entry(names::without_digits(file.path()))
             .or_default()
             .entry(file.rank)
             .or_default() |= file.is_new();
     }
-    let touched = families.values().filter(|ranks| ranks.values().any(|new| *new));
+    let touched = shards_by_name.values().filter(|ranks| ranks.values().any(|new| *new));
     match touched.flatten().find(|(_, new)| !**new) {
         Some((rank, _)) => Err(format!("rank {rank} has not rewritten its shard")),
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! Real directories through the scanner and the planner, with a hand-driven clock.
+//! Runs the scanner and the planner on real directories, with a fake clock.
 
 mod dates;
 mod interleaved;
@@ -16,6 +16,7 @@ use crate::platform::{Linux, Platform};
 use crate::record::Origin;
 use crate::scan::Scanner;
 
+/// The default file content, which passes for a complete zip file such as `torch.save` writes.
 const ZIP: &str = "PK\x03\x04 data PK\x05\x06 and the end record..";
 
 struct Job {
@@ -76,7 +77,7 @@ impl Job {
         }
     }
 
-    /// Lets time pass, and returns the files of the last checkpoint committed in it.
+    /// Scans every 200 ms for `seconds`, and returns the files of the last checkpoint committed meanwhile.
     fn after(&mut self, seconds: u64) -> String {
         self.scans(seconds * 5)
     }
@@ -227,7 +228,7 @@ fn files_that_are_numbered_by_rank_are_no_steps() {
 }
 
 #[test]
-fn plain_files_commit_together_once_closed_and_at_rest() {
+fn plain_files_commit_together_once_closed_and_unchanged() {
     let mut job = Job::new(1);
     job.write("0/model.pt 0/optimizer.pt 0/train.log");
     let open = |name| fs::File::options().append(true).open(job.path(name)).unwrap();
@@ -242,8 +243,8 @@ fn plain_files_commit_together_once_closed_and_at_rest() {
 }
 
 #[test]
-fn a_progress_file_delays_nothing_for_long_but_restless_weights_are_reported() {
-    for (restless, committed, warning) in [
+fn a_progress_file_delays_nothing_for_long_but_changing_weights_are_reported() {
+    for (changing, committed, warning) in [
         ("0/status.json", "0/model.pt 0/status.json", ""),
         (
             "0/model.pt",
@@ -255,7 +256,7 @@ fn a_progress_file_delays_nothing_for_long_but_restless_weights_are_reported() {
         job.write("0/model.pt");
         let all: String = (0..12)
             .map(|_| {
-                job.write(restless);
+                job.write(changing);
                 job.after(1)
             })
             .collect();
@@ -423,7 +424,7 @@ fn last_writes_count_unless_they_may_have_been_cut_short() {
 }
 
 #[test]
-fn symlinks_and_undeclared_leases_are_reported() {
+fn symlinks_and_leases_without_the_checkpoints_flag_are_reported() {
     let mut job = Job::new(1);
     job.planner = Planner::new(false, 1);
     job.write("0/model.pt 0/step-1/manifest.json");

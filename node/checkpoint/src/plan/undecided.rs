@@ -41,7 +41,7 @@ struct Save {
     /// The file count when the save was last complete or accepted; before that, the highest count seen.
     files: usize,
     /// The group's summary while it is undecided and unchanged, and when that summary was first seen.
-    resting: Option<((usize, u64), u64)>,
+    unchanged_since: Option<((usize, u64), u64)>,
     /// The summary with which it was accepted.
     accepted: Option<(usize, u64)>,
     /// The files of the undecided save, by rank and path: the last stamp of each, and how often that has changed.
@@ -49,8 +49,8 @@ struct Save {
 }
 
 impl Save {
-    fn settle(&mut self, status: Status, group: &Group<'_>) {
-        (self.status, self.files, self.resting) = (status, group.files.len(), None);
+    fn resolve(&mut self, status: Status, group: &Group<'_>) {
+        (self.status, self.files, self.unchanged_since) = (status, group.files.len(), None);
         self.accepted = (status == Status::Accepted).then(|| group.summary());
         // After an accepted save, the next one of the same files is a repetition.
         self.versions.values_mut().for_each(|(_, changes)| *changes = 0);
@@ -62,7 +62,7 @@ impl Save {
     /// Whether the job has written all of an undecided save again under the same names, or a part of it twice more.
     fn is_repeated(&mut self, group: &Group<'_>) -> bool {
         let (overwrites, mut changed) = (overwrites(group), Vec::new());
-        for file in state(group).filter(|file| file.saved == Saved::Outdated || (!overwrites && file.is_new())) {
+        for file in state_files(group).filter(|file| file.saved == Saved::Outdated || (!overwrites && file.is_new())) {
             let (id, now) = ((file.rank, file.path().to_owned()), file.stat.stamp);
             match self.versions.get_mut(&id) {
                 Some((stamp, _)) if *stamp == now => continue,
@@ -71,15 +71,16 @@ impl Save {
             }
             changed.push((id, now));
         }
-        let most = self.versions.values().map(|(_, changes)| *changes).max().unwrap_or(0);
+        let changes_max = self.versions.values().map(|(_, changes)| *changes).max().unwrap_or(0);
         self.versions
-            .extend(changed.into_iter().map(|(id, stamp)| (id, (stamp, most))));
+            .extend(changed.into_iter().map(|(id, stamp)| (id, (stamp, changes_max))));
         // A file that is one change behind may be about to follow. One that has skipped a save catches up with its next change.
-        most > 0 && self.versions.values().all(|(_, changes)| changes + 1 != most)
+        changes_max > 0 && self.versions.values().all(|(_, changes)| changes + 1 != changes_max)
     }
 }
 
-fn state<'a, 'b>(group: &'b Group<'a>) -> impl Iterator<Item = &'b Item<'a>> {
+/// The files that hold training state: all but text and pointer files.
+fn state_files<'a, 'b>(group: &'b Group<'a>) -> impl Iterator<Item = &'b Item<'a>> {
     group
         .files
         .iter()
@@ -87,7 +88,7 @@ fn state<'a, 'b>(group: &'b Group<'a>) -> impl Iterator<Item = &'b Item<'a>> {
 }
 
 fn overwrites(group: &Group<'_>) -> bool {
-    state(group).any(|file| file.saved == Saved::Outdated)
+    state_files(group).any(|file| file.saved == Saved::Outdated)
 }
 
 /// Whether a save's files have all settled. False if the job itself signals the save's status, with a temporary name or
@@ -103,12 +104,12 @@ fn all_files_settled(key: &Key, group: &Group<'_>) -> bool {
 }
 
 /// When the job began its last complete step.
-pub(super) fn last_save_ns(judged: &[GroupStatus<'_>]) -> Option<u64> {
-    let steps = judged
+pub(super) fn last_save_ns(statuses: &[GroupStatus<'_>]) -> Option<u64> {
+    let steps = statuses
         .iter()
         .filter(|step| step.problem.is_none() && step.key.step.is_some());
     steps
-        .filter_map(|step| state(&step.group).map(|file| file.stat.modified_ns).min())
+        .filter_map(|step| state_files(&step.group).map(|file| file.stat.modified_ns).min())
         .max()
 }
 
@@ -136,32 +137,32 @@ pub(super) struct UndecidedSaves {
     /// By series, since when it has had only undecided saves.
     stalled_ms: BTreeMap<String, u64>,
     /// The clock for this module's timeouts. It advances only while the job is being scanned.
-    watched_ms: u64,
+    elapsed_ms: u64,
     scanned_ms: u64,
 }
 
 impl UndecidedSaves {
     /// Decides which undecided saves to accept or set aside. The groups must be sorted by series, newest step first.
     /// Without disk space for older steps, nothing is set aside.
-    pub(super) fn review(&mut self, judged: &mut [GroupStatus<'_>], gang: Gang, has_room: bool) {
-        self.watched_ms += gang.now_ms.saturating_sub(self.scanned_ms).min(GAP_MS_MAX);
+    pub(super) fn review(&mut self, statuses: &mut [GroupStatus<'_>], gang: Gang, has_space: bool) {
+        self.elapsed_ms += gang.now_ms.saturating_sub(self.scanned_ms).min(GAP_MS_MAX);
         self.scanned_ms = gang.now_ms;
-        self.forget_deleted(judged);
-        let last_save_ns = last_save_ns(judged);
-        for step in judged.iter_mut().rev().filter(|step| !step.group.files.is_empty()) {
+        self.forget_deleted(statuses);
+        let last_save_ns = last_save_ns(statuses);
+        for step in statuses.iter_mut().rev().filter(|step| !step.group.files.is_empty()) {
             let (key, group) = (&step.key, &step.group);
             let mut save = self.saves.remove(key).unwrap_or_default();
             if save.status == Status::Pending {
                 save.files = save.files.max(group.files.len());
             }
             match &step.problem {
-                _ if step.superseded => save.settle(Status::Complete, group),
+                _ if step.superseded => save.resolve(Status::Complete, group),
                 // An earlier attempt accepted it.
                 None if !group.is_written() && framework::check(key, group).is_err() => {
-                    save.settle(Status::Accepted, group)
+                    save.resolve(Status::Accepted, group)
                 }
                 None => {
-                    save.settle(Status::Complete, group);
+                    save.resolve(Status::Complete, group);
                     if group.is_new() {
                         self.stalled_ms.remove(&key.series);
                     }
@@ -175,15 +176,15 @@ impl UndecidedSaves {
                     step.disposition = Some((Disposition::Accepted, problem.to_string()));
                 }
                 Some(problem) if all_files_settled(key, group) => {
-                    let disposition = self.rule(&mut save, key, group, gang);
+                    let disposition = self.decide(&mut save, key, group, gang);
                     step.disposition = disposition
-                        .filter(|disposition| has_room || *disposition == Disposition::Accepted)
+                        .filter(|disposition| has_space || *disposition == Disposition::Accepted)
                         .map(|disposition| (disposition, problem.to_string()));
                 }
-                Some(_) => save.resting = None,
+                Some(_) => save.unchanged_since = None,
             }
             if let Some((Disposition::Accepted, _)) = step.disposition {
-                save.settle(Status::Accepted, group);
+                save.resolve(Status::Accepted, group);
                 step.problem = None;
             }
             self.saves.insert(key.clone(), save);
@@ -191,8 +192,8 @@ impl UndecidedSaves {
     }
 
     /// Keeps the highest deleted step of each series, with which the next one is compared.
-    fn forget_deleted(&mut self, judged: &[GroupStatus<'_>]) {
-        let is_deleted = |key: &Key| judged.binary_search_by(|step| key.cmp(&step.key)).is_err();
+    fn forget_deleted(&mut self, statuses: &[GroupStatus<'_>]) {
+        let is_deleted = |key: &Key| statuses.binary_search_by(|step| key.cmp(&step.key)).is_err();
         let deleted = self
             .saves
             .extract_if(.., |key, _| is_deleted(key))
@@ -208,35 +209,36 @@ impl UndecidedSaves {
         (other.series == key.series || is_alike).then_some(save)
     }
 
-    fn rule(&mut self, save: &mut Save, key: &Key, group: &Group<'_>, gang: Gang) -> Option<Disposition> {
-        let (now_ms, summary, files) = (self.watched_ms, group.summary(), group.files.len());
+    fn decide(&mut self, save: &mut Save, key: &Key, group: &Group<'_>, gang: Gang) -> Option<Disposition> {
+        let (now_ms, summary, files) = (self.elapsed_ms, group.summary(), group.files.len());
         // A restarted daemon has no history of the save, and knows only that it is committed.
         if save.accepted == Some(summary) || (save.status == Status::Pending && !group.is_new()) {
             return Some(Disposition::Accepted);
         }
         let is_due = |since_ms: u64| gang.clean || now_ms >= since_ms + UNDECIDED_MS;
-        save.resting.take_if(|(earlier, _)| *earlier != summary);
-        let rested = is_due(save.resting.get_or_insert((summary, now_ms)).1);
+        save.unchanged_since.take_if(|(earlier, _)| *earlier != summary);
+        let is_unchanged = is_due(save.unchanged_since.get_or_insert((summary, now_ms)).1);
         let stalled = is_due(*self.stalled_ms.entry(key.series.clone()).or_insert(now_ms));
         let is_accepted = if group.files.iter().any(|file| file.whole == Some(false)) {
             false
         } else if save.is_repeated(group) && stalled {
             true
         } else if overwrites(group) {
-            save.status == Status::Accepted && files >= save.files && state(group).all(Item::is_new)
+            save.status == Status::Accepted && files >= save.files && state_files(group).all(Item::is_new)
         } else if group.files.iter().any(|file| !file.is_new()) {
             // With fewer files, it may be the remains of a step that the job deleted before its next save.
-            rested && (files >= save.files || key.is_loose())
+            is_unchanged && (files >= save.files || key.is_loose())
         } else {
-            self.previous(key).map_or(rested, |previous| match previous.status {
-                Status::Complete => false,
-                Status::Accepted => files >= previous.files,
-                Status::Pending => files >= previous.files && stalled,
-            })
+            self.previous(key)
+                .map_or(is_unchanged, |previous| match previous.status {
+                    Status::Complete => false,
+                    Status::Accepted => files >= previous.files,
+                    Status::Pending => files >= previous.files && stalled,
+                })
         };
         match is_accepted {
             true => Some(Disposition::Accepted),
-            false => (rested && can_set_aside(key, group)).then_some(Disposition::SetAside),
+            false => (is_unchanged && can_set_aside(key, group)).then_some(Disposition::SetAside),
         }
     }
 }

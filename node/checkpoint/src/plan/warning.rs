@@ -37,7 +37,7 @@ impl Warnings {
     /// Records the current problems and returns the warning to show. Warnings about a step take priority.
     pub(super) fn update(&mut self, problems: BTreeMap<String, (WarningDelay, Warning)>, now_ms: u64) -> Warning {
         self.0.retain(|subject, _| problems.contains_key(subject));
-        for (subject, (patience, warning)) in problems {
+        for (subject, (delay, warning)) in problems {
             let pending = self.0.entry(subject).or_insert(Pending {
                 since_ms: now_ms,
                 scanned_ms: now_ms,
@@ -46,7 +46,7 @@ impl Warnings {
             });
             pending.idle_ms += now_ms.saturating_sub(pending.scanned_ms).min(GAP_MS_MAX);
             pending.scanned_ms = now_ms;
-            match patience {
+            match delay {
                 WarningDelay::None => pending.due = Some(warning.clone()),
                 WarningDelay::Writing => pending.idle_ms = 0,
                 WarningDelay::Idle => {}

@@ -9,13 +9,13 @@ use crate::record::Origin;
 use crate::scan::{Listing, Saved};
 
 /// A rank and a directory. Clocks differ between ranks, and directories may belong to separate runs.
-type Place = (u32, String);
+type RankDirectory = (u32, String);
 
 /// Saves in a row that must end with the same file.
 const STREAK_MIN: u32 = 3;
 
-/// The write pattern of the complete saves in one [`Place`]. Digits are removed from file names, because processes
-/// write their shards in any order.
+/// The write pattern of the complete saves in one [`RankDirectory`]. Digits are removed from file names, because
+/// processes write their shards in any order.
 #[derive(Default)]
 struct WritePattern {
     /// When the newest save ended.
@@ -28,13 +28,13 @@ struct WritePattern {
 }
 
 #[derive(Default)]
-pub(super) struct WriteOrder(BTreeMap<Place, WritePattern>);
+pub(super) struct WriteOrder(BTreeMap<RankDirectory, WritePattern>);
 
 impl WriteOrder {
     /// Learns from a complete group. Idempotent.
     pub(super) fn learn(&mut self, group: &Group<'_>) {
-        for (place, mut files) in newest(group) {
-            let pattern = self.0.entry(place).or_default();
+        for (location, mut files) in newest(group) {
+            let pattern = self.0.entry(location).or_default();
             files.retain(|_, file| file.stat.modified_ns > pattern.saved_ns);
             let Some((last, end)) = files.iter().max_by_key(|(_, file)| file.stat.modified_ns) else {
                 continue;
@@ -71,8 +71,8 @@ impl WriteOrder {
 
     /// Returns the file that is usually written last, if the save in progress has not rewritten it yet.
     pub(super) fn awaited<'a>(&self, group: &Group<'a>) -> Option<&'a str> {
-        newest(group).into_iter().find_map(|(place, files)| {
-            let pattern = self.0.get(&place).filter(|pattern| pattern.streak >= STREAK_MIN)?;
+        newest(group).into_iter().find_map(|(location, files)| {
+            let pattern = self.0.get(&location).filter(|pattern| pattern.streak >= STREAK_MIN)?;
             let last = files.get(&pattern.last)?;
             let mut regular = pattern.regular.iter().filter_map(|name| files.get(name));
             regular
@@ -82,9 +82,9 @@ impl WriteOrder {
     }
 }
 
-/// Returns the newest weight file for each place and name. Skips best-model files, which are saved only while the score
-/// improves.
-fn newest<'a>(group: &Group<'a>) -> BTreeMap<Place, BTreeMap<String, Item<'a>>> {
+/// Returns the newest weight file for each rank, directory and name. Skips best-model files, which are saved only while
+/// the score improves.
+fn newest<'a>(group: &Group<'a>) -> BTreeMap<RankDirectory, BTreeMap<String, Item<'a>>> {
     let mut files = group.files.clone();
     files.retain(|file| {
         file.origin == Origin::Written
@@ -94,15 +94,15 @@ fn newest<'a>(group: &Group<'a>) -> BTreeMap<Place, BTreeMap<String, Item<'a>>> 
                 .any(|word| file.name().to_lowercase().contains(word))
     });
     files.sort_by_key(|file| file.stat.modified_ns);
-    let mut places = BTreeMap::<_, BTreeMap<_, _>>::new();
+    let mut by_location = BTreeMap::<_, BTreeMap<_, _>>::new();
     for file in files {
         let (directory, name) = names::split(file.path());
-        places
+        by_location
             .entry((file.rank, directory.to_owned()))
             .or_default()
             .insert(names::without_digits(name), file);
     }
-    places
+    by_location
 }
 
 /// Given one rank's paths and modification times, returns the optimizer files that are older than the model beside them.

@@ -1,4 +1,4 @@
-//! Recognises placeholders in a directory, and keeps their stamps steady.
+//! Recognises placeholders in a directory, and keeps their change stamps constant while they are filled.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Stat, describe};
 
-/// Hides the daemon's writes from the scans, for which a restored file that changes is one that this rank saves.
+/// A file's change stamps before and after its fill. Without them, a scan would mistake the fill for a save by the job.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Stamps {
     pub(crate) before: u64,
@@ -54,13 +54,13 @@ impl Placeholder {
     }
 }
 
-/// Gives a file that is being filled, or is unchanged since, the stamp that it had before. `again` rereads its metadata.
-pub(crate) fn hide_fill(run: &Path, inode: u64, stat: Stat, again: impl FnOnce() -> io::Result<Metadata>) -> Stat {
+/// Gives a file that is being filled, or is unchanged since, its earlier stamp. `reread` returns its current metadata.
+pub(crate) fn hide_fill(run: &Path, inode: u64, stat: Stat, reread: impl FnOnce() -> io::Result<Metadata>) -> Stat {
     let this = Placeholder::new(run, inode);
     // In this order, since a fill may end at any point in between.
     let is_unfilled = this.paths.description.exists();
     let is_as_filled =
-        |stamps: &Stamps| again().is_ok_and(|now| Some(describe(String::new(), &now).stamp) == stamps.filled);
+        |stamps: &Stamps| reread().is_ok_and(|now| Some(describe(String::new(), &now).stamp) == stamps.filled);
     match load(&this.beside("stamps"))
         .ok()
         .filter(|stamps| is_unfilled || is_as_filled(stamps))

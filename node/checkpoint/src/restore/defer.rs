@@ -21,9 +21,10 @@ pub(super) fn is_own(layout: &Layout, merged: &MergedFile, (rank, ranks): (u32, 
 }
 
 /// Returns the large files of older steps, and of other ranks' shards.
-pub(super) fn choose(layout: &Layout, place: (u32, u32)) -> BTreeSet<String> {
+pub(super) fn choose(layout: &Layout, rank_and_count: (u32, u32)) -> BTreeSet<String> {
     let step = |merged: &MergedFile| merged.file.path.rsplit('/').find_map(|name| names::step(name, false));
-    // Checkpoints of earlier releases do not say who else wrote a file. A placeholder has one name.
+    // Skip files without metadata (from earlier releases), whose writers are unknown, and files with hard links, which
+    // a placeholder cannot have.
     let large: Vec<_> = layout
         .files
         .iter()
@@ -50,6 +51,6 @@ pub(super) fn choose(layout: &Layout, place: (u32, u32)) -> BTreeSet<String> {
         .collect();
     let deferred = large
         .iter()
-        .filter(|merged| is_older(merged) || (writers.len() > 1 && !is_own(layout, merged, place)));
+        .filter(|merged| is_older(merged) || (writers.len() > 1 && !is_own(layout, merged, rank_and_count)));
     deferred.map(|merged| merged.file.path.clone()).collect()
 }

@@ -103,10 +103,10 @@ async fn pull(fetcher: &Fetcher, pin: &Pin, shard: &Shard, files: Vec<File>) -> 
         let missing = Vec::from_iter(extents.filter(|extent| store.needs(&pin, extent.chunk)));
         let bytes = total(&chunks_of(&missing));
         // The restore writes everything a second time, and must not fail because of this copy.
-        let (needed, room) = (earlier + 2 * bytes, context.platform.room(&store.directory));
-        match needed <= room / 2 && Pressure::measure(context, needed, 0) == Pressure::None {
+        let (needed, free_bytes) = (earlier + 2 * bytes, context.platform.room(&store.directory));
+        match needed <= free_bytes / 2 && Pressure::measure(context, needed, 0) == Pressure::None {
             true => Ok((missing, bytes)),
-            false => Err(Error::Full(needed, room / 2)),
+            false => Err(Error::Full(needed, free_bytes / 2)),
         }
     });
     let (missing, bytes) = missing.await?;

@@ -33,7 +33,7 @@ impl Shortcuts {
         fetcher: &Fetcher,
         checkpoint: &ShardedCheckpoint,
         layout: &Layout,
-        place: (u32, u32),
+        rank_and_count: (u32, u32),
         run: &Path,
     ) -> Self {
         let (context, lease, run, mut found) = (&fetcher.context, fetcher.lease(), run.to_owned(), Self::default());
@@ -43,14 +43,14 @@ impl Shortcuts {
         let (can_defer, last) = context
             .blocking(move |context| (placeholders::is_supported(&run), keep::last_run(context, lease)))
             .await;
-        let deferred = defer::choose(layout, place);
+        let deferred = defer::choose(layout, rank_and_count);
         for merged in &layout.files {
             let shard = checkpoint.shards.iter().find(|shard| shard.rank == merged.rank);
             let Some(shard) = shard.filter(|_| defer::is_large(merged)) else {
                 continue;
             };
             let (shortcut, own) = if can_defer && deferred.contains(&merged.file.path) {
-                (Shortcut::Defer, defer::is_own(layout, merged, place))
+                (Shortcut::Defer, defer::is_own(layout, merged, rank_and_count))
             } else if let Some(last) = &last
                 && let Some(stamp) = keep::verify(context, last, &merged.file).await
             {

@@ -49,8 +49,9 @@ impl Steps {
     /// files.
     pub(super) fn rest_ms(&self, path: &str) -> Option<u64> {
         let step = step_of(path)?;
-        let ((began_ms, files), (_, (earlier_ms, usual))) = (self.0.get(&step)?, self.0.range(..step).next_back()?);
+        let ((began_ms, files), (_, (earlier_ms, previous_files))) =
+            (self.0.get(&step)?, self.0.range(..step).next_back()?);
         let interval_ms = began_ms.saturating_sub(*earlier_ms);
-        (files >= usual && (STABLE_MS..INTERVAL_MS_MAX).contains(&interval_ms)).then_some(STABLE_MS)
+        (files >= previous_files && (STABLE_MS..INTERVAL_MS_MAX).contains(&interval_ms)).then_some(STABLE_MS)
     }
 }

@@ -82,6 +82,7 @@ pub(super) fn inspect(file: &dyn DiskFile, stat: &Stat) -> (Option<bool>, Option
             let tail = read_part(file, stat.bytes.saturating_sub(ZIP_TAIL_BYTES), ZIP_TAIL_BYTES);
             // A .distcp file is many archives in a row, so its first pickle says nothing of its last directory.
             let lacks_tensors = || names::extension(name) != "distcp" && lacks_tensors(file, &tail);
+            // A complete zip file has an end-of-central-directory record, which is at least 22 bytes long.
             Some(rfind(&tail, b"PK\x05\x06").is_some_and(|at| at + 22 <= tail.len()) && !lacks_tensors())
         }
         // A pickle ends with STOP. Protocol 2 may be torch.save's old format, which appends raw data.
@@ -114,6 +115,7 @@ fn lacks_tensors(file: &dyn DiskFile, tail: &[u8]) -> bool {
 /// The pickle opcodes that can occur in a persistent ID, without those that memoize.
 fn opcodes(mut pickle: &[u8]) -> impl Iterator<Item = u8> {
     let next = move || {
+        // The operand's length in bytes, as in Python's `pickletools`.
         let operand = match *pickle {
             [b't' | b'Q', ..] => 0,
             [b'q' | b'h' | b'K', ..] => 1,

@@ -19,7 +19,7 @@ type Found = (Stat, Option<String>);
 
 #[derive(Default)]
 pub(super) struct View {
-    /// The shape that the last two listings agreed on.
+    /// The fingerprint that the last two listings agreed on.
     confirmed: Option<u64>,
     /// Symlinks and pointer files, as read before the last listing.
     references: BTreeMap<String, Found>,
@@ -30,7 +30,7 @@ fn is_reference(stat: &Stat) -> bool {
 }
 
 /// Hashes the paths, and the stamps of symlinks and pointer files. Changes to other files show in their age instead.
-fn shape(listed: &[Stat]) -> u64 {
+fn fingerprint(listed: &[Stat]) -> u64 {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let hash = |stat: &Stat| hasher.hash_one((&stat.path, is_reference(stat).then_some(stat.stamp)));
     listed.iter().map(hash).fold(0, u64::wrapping_add)
@@ -51,7 +51,7 @@ impl View {
             _ => None,
         };
         let mut listed = platform.list(root)?;
-        let mut now = shape(&listed);
+        let mut now = fingerprint(&listed);
         for _ in 0..REPEATS_MAX {
             // A simulated listing takes no time.
             if self.confirmed == Some(now) || !platform.is_native() {
@@ -60,7 +60,7 @@ impl View {
             let read = |stat: Stat| target(&stat).map(|target| (stat.path.clone(), (stat, Some(target))));
             let references = listed.into_iter().filter(is_reference).filter_map(read).collect();
             listed = platform.list(root)?;
-            let before = std::mem::replace(&mut now, shape(&listed));
+            let before = std::mem::replace(&mut now, fingerprint(&listed));
             (self.confirmed, self.references) = ((before == now).then_some(now), references);
         }
         let resolve = |stat: Stat| match self.references.get(&stat.path) {

@@ -1,7 +1,7 @@
 //! Infers from when a file was open whether its writer was killed, and whether it is a save at all.
 
 /// The daemon learns of a workload's end at most this long after its files were closed.
-const DEATH_MS: u64 = 500;
+const EXIT_DETECTION_MS: u64 = 500;
 
 /// The last time that a file was seen open for writing.
 #[derive(Clone, Copy)]
@@ -51,13 +51,17 @@ impl Writer {
 
     /// Whether the file may have been closed by the death of the workload, whose exit was detected at `now_ms`.
     pub(super) fn has_died(self, is_killed: bool, now_ms: u64) -> bool {
-        self.is_stopped() || (is_killed && self.closed.is_some_and(|(closed_ms, _)| now_ms < closed_ms + DEATH_MS))
+        self.is_stopped()
+            || (is_killed
+                && self
+                    .closed
+                    .is_some_and(|(closed_ms, _)| now_ms < closed_ms + EXIT_DETECTION_MS))
     }
 
-    /// Whether the job has kept the file open for updates for `for_ms`, like a database or a mapped array. A save, by
-    /// contrast, truncates its file and only appends.
-    pub(super) fn is_in_use(self, existed: bool, for_ms: u64, now_ms: u64) -> bool {
+    /// Whether the job has kept the file open for updates for `duration_ms`, like a database or a mapped array. A
+    /// save, by contrast, truncates its file and only appends.
+    pub(super) fn is_in_use(self, existed: bool, duration_ms: u64, now_ms: u64) -> bool {
         let until_ms = self.closed.map_or(now_ms, |(closed_ms, _)| closed_ms);
-        until_ms >= self.opened_ms + for_ms && !self.has_shrunk && (existed || self.is_updated)
+        until_ms >= self.opened_ms + duration_ms && !self.has_shrunk && (existed || self.is_updated)
     }
 }

@@ -14,25 +14,25 @@ use crate::lock;
 pub(crate) struct Source {
     pub(crate) file: Arc<File>,
     /// Its ctime before it was hashed. Unlike the modification time, no program can set that back.
-    changed: (i64, i64),
+    ctime: (i64, i64),
     pub(crate) offsets: BTreeMap<Chunk, u64>,
 }
 
-fn changed(file: &File) -> Option<(i64, i64)> {
+fn ctime(file: &File) -> Option<(i64, i64)> {
     file.metadata().ok().map(|found| (found.ctime(), found.ctime_nsec()))
 }
 
 impl Source {
     pub(crate) fn new(file: Arc<File>) -> Option<Self> {
         Some(Self {
-            changed: changed(&file)?,
+            ctime: ctime(&file)?,
             file,
             offsets: BTreeMap::new(),
         })
     }
 
     pub(crate) fn is_unchanged(&self) -> bool {
-        changed(&self.file) == Some(self.changed)
+        ctime(&self.file) == Some(self.ctime)
     }
 
     fn read(&self, chunks: &[Chunk]) -> Option<Vec<u8>> {

@@ -9,7 +9,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, WorkingCopy};
 use holdfast_storage::machine::volume::VolumeRef;
 
-use super::{Capture, Captured, Local, Volumes, run_of};
+use super::{Capture, Captured, LocalVolume, Volumes, run_of};
 use crate::context::is_ready;
 use crate::error::{Error, Result};
 use crate::lock;
@@ -37,7 +37,7 @@ fn printable(text: &str) -> String {
 }
 
 impl Volumes {
-    pub(super) async fn save_until_clean(&self, id: LeaseId, local: &Local) {
+    pub(super) async fn save_until_clean(&self, id: LeaseId, local: &LocalVolume) {
         let context = &self.engine.context;
         let mut due_ms = context.clock.boot_ms() + FIRST_SAVE_MS.min(self.interval_ms);
         let (mut failures, mut last_cause) = (0, None);
@@ -49,8 +49,8 @@ impl Volumes {
                 return;
             };
             let (run, directories) = (run_of(copy), self.directories.clone());
-            let is_over = lock(&local.exited).is_some_and(|(exited, _)| exited == run) || !state.may_write(copy);
-            let is_final = is_over && !context.runtime.blocking(move || directories.is_running(run)).await;
+            let has_ended = lock(&local.exited).is_some_and(|(exited, _)| exited == run) || !state.may_write(copy);
+            let is_final = has_ended && !context.runtime.blocking(move || directories.is_running(run)).await;
             let request = Some(volume.status.requested_index).filter(|index| *index > volume.status.saved_index);
             let cause = (is_final || request.is_some()).then_some((copy, request.filter(|_| !is_final)));
             // A new exit or snapshot request triggers an immediate save; retries back off.
@@ -58,7 +58,7 @@ impl Volumes {
                 (failures, due_ms) = (0, 0);
             }
             let began_ms = context.clock.boot_ms();
-            if began_ms < due_ms || (is_over && !is_final) {
+            if began_ms < due_ms || (has_ended && !is_final) {
                 drop((exclusive, state));
                 context
                     .runtime
@@ -203,11 +203,11 @@ impl crate::engine::Engine {
         &self,
         volume: VolumeRef<'_>,
         written: &Written,
-        may_be_alone: bool,
+        allow_single_replica: bool,
     ) -> Result<NewSnapshot> {
         let (id, tenant) = (volume.id(), &volume.name.tenant);
         let shard = match self.replicate_bundle(Some(id), tenant, written.shard.clone()).await {
-            Err(_) if may_be_alone => written.shard.clone(),
+            Err(_) if allow_single_replica => written.shard.clone(),
             replicated => replicated?,
         };
         let shared_bytes = match volume.head() {

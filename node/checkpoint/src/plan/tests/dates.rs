@@ -1,9 +1,9 @@
-//! When a checkpoint is dated. The nth write has an mtime of n seconds.
+//! Checks the timestamps of checkpoints. The nth write has an mtime of n seconds.
 
 use super::*;
 
 #[test]
-fn a_save_that_no_scan_watched_is_dated_by_its_weights() {
+fn a_save_before_the_first_scan_is_dated_by_its_weights() {
     let mut job = Job::new(1);
     job.write("0/step-1/model.pt 0/step-1/optim.pt 0/step-1/eval.json<{} 0/train.log<1");
     job.now_ms = 60_000;

@@ -12,8 +12,11 @@ use crate::platform::{Access, Stat};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Style {
+    /// Each save ends by updating a symlink.
     Linked,
+    /// Each save ends by updating a pointer file.
     Pointed,
+    /// Each save ends by deleting an old step.
     Rotated,
 }
 
@@ -21,12 +24,13 @@ enum Style {
 type Tree = BTreeMap<String, Option<String>>;
 
 /// How many actions make one save.
-const SAVE: usize = 3;
+const ACTIONS_PER_SAVE: usize = 3;
 
 struct Saver {
     root: PathBuf,
     style: Style,
     done: usize,
+    /// Every state of the directory that is a valid checkpoint.
     journal: Vec<Tree>,
     /// How many actions happen at each of the daemon's next calls.
     stalls: std::vec::IntoIter<usize>,
@@ -39,7 +43,7 @@ fn tree(entries: Vec<Entry>) -> Tree {
 
 impl Saver {
     fn act(&mut self) -> io::Result<()> {
-        let (step, action) = (self.done / SAVE + 2, self.done % SAVE);
+        let (step, action) = (self.done / ACTIONS_PER_SAVE + 2, self.done % ACTIONS_PER_SAVE);
         let (name, at) = (format!("checkpoint-{step}"), |path: &str| self.root.join(path));
         match (action, self.style) {
             (0, _) => {
@@ -157,16 +161,16 @@ impl Platform for Stalling {
 }
 
 fn stall_everywhere(style: Style) {
-    for (before, during) in [0, SAVE]
+    for (before, during) in [0, ACTIONS_PER_SAVE]
         .into_iter()
-        .flat_map(|before| (1..=2 * SAVE).map(move |n| (before, n)))
+        .flat_map(|before| (1..=2 * ACTIONS_PER_SAVE).map(move |n| (before, n)))
     {
         for point in 0.. {
             let mut job = whole_tree::whole(1);
             let saver = Stalling::new(&job, style);
-            saver.act(SAVE);
+            saver.act(ACTIONS_PER_SAVE);
             let mut plans: Vec<_> = (0..2).filter_map(|_| saver.round(&mut job)).collect();
-            saver.act(SAVE);
+            saver.act(ACTIONS_PER_SAVE);
             plans.extend(saver.round(&mut job));
             saver.act(before);
             lock(&saver.0).stalls = [vec![0; point], vec![during]].concat().into_iter();
@@ -204,7 +208,7 @@ fn a_job_that_rotates_between_all_scans_is_still_protected() {
     let mut job = whole_tree::whole(1);
     let saver = Stalling::new(&job, Style::Rotated);
     for round in 0..40 {
-        saver.act(SAVE);
+        saver.act(ACTIONS_PER_SAVE);
         assert!(saver.round(&mut job).is_some() || round < 25, "{round}");
     }
 }

@@ -1,4 +1,4 @@
-//! Saves that never meet their framework's rule.
+//! Tests saves that never satisfy their framework's completion rule.
 
 use super::whole_tree::whole;
 use super::*;
@@ -50,7 +50,7 @@ fn saves_that_are_each_replaced_within_the_minute_commit_too() {
 }
 
 #[test]
-fn only_a_clean_exit_cuts_the_minute_short() {
+fn only_a_clean_exit_skips_the_one_minute_wait() {
     for end in [End::Clean, End::Interrupted, End::Killed] {
         let mut job = whole(1);
         save(&mut job, UNMARKED[0], 1);

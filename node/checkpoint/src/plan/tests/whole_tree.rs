@@ -2,6 +2,7 @@
 
 use super::*;
 
+/// A job whose checkpoints are whole trees, with older steps, symlinks and directories.
 pub(super) fn whole(ranks: u32) -> Job {
     let mut job = Job::new(ranks);
     job.planner.older = Some(Older::Kept);
@@ -15,7 +16,7 @@ fn link(job: &Job, path: &str, target: &str) {
 }
 
 #[test]
-fn older_steps_stay_until_the_job_deletes_them_and_a_begun_one_is_held_back() {
+fn older_steps_stay_until_the_job_deletes_them_and_an_unfinished_one_is_omitted() {
     let mut job = whole(1);
     job.write("0/checkpoint-1/trainer_state.json<{} 0/checkpoint-2/trainer_state.json<{}");
     fs::create_dir(job.path("0/checkpoint-3")).unwrap();
@@ -32,7 +33,7 @@ fn older_steps_stay_until_the_job_deletes_them_and_a_begun_one_is_held_back() {
 }
 
 #[test]
-fn a_link_never_leads_to_a_step_that_is_held_back() {
+fn a_link_never_points_to_an_omitted_step() {
     let mut job = whole(1);
     job.write("0/step_1.pt");
     link(&job, "0/last.pt", "step_1.pt");
@@ -72,7 +73,7 @@ fn neither_a_torn_slot_nor_a_deletion_before_a_save_replaces_a_checkpoint() {
 }
 
 #[test]
-fn trainer_judges_a_step_whose_deepspeed_counter_lags() {
+fn trainer_state_completes_a_step_whose_deepspeed_counter_lags() {
     let mut job = whole(1);
     job.write("0/checkpoint-8/training_args.bin 0/checkpoint-8/global_step7/m_model_states.pt");
     job.write("0/checkpoint-8/latest<global_step7");
@@ -119,7 +120,7 @@ fn a_file_that_a_stop_has_closed_waits_for_a_clean_exit() {
 }
 
 #[test]
-fn a_committed_file_that_stays_in_use_travels_with_later_steps() {
+fn a_committed_file_that_stays_in_use_is_included_with_later_steps() {
     let mut job = whole(1);
     job.write("0/db.bin<aa");
     job.after(5);
