@@ -40,9 +40,9 @@ pub(crate) async fn run(command: Vec<String>, env: &dyn Fn(&str) -> Option<Strin
         Arc::new(OsEntropy),
     )?;
 
-    let mut order = LeaseOrder::new(1, 10 * 60_000, command);
-    order.cap_micros = Some(5_000_000);
-    let accepted = client.create_lease(&order, &LeaseOptions::default()).await?.body;
+    let mut request = LeaseOrder::new(1, 10 * 60_000, command);
+    request.cap_micros = Some(5_000_000);
+    let accepted = client.create_lease(&request, &LeaseOptions::default()).await?.body;
 
     // Start just before the request's log entry, so that no event is missed.
     let after = Cursor {

@@ -149,11 +149,11 @@ impl Credentials {
     pub fn find(path: &Path, overrides: &Overrides) -> Result<Self, CredentialsError> {
         let mut merged = match (Self::read(path)?, &overrides.authority, &overrides.address) {
             (Some(file), _, _) => file,
-            (None, Some(authority), Some(_)) => Self::from_ca(authority)?,
+            (None, Some(ca), Some(_)) => Self::from_ca(ca)?,
             (None, _, _) => return Err(CredentialsError::Absent),
         };
-        if let Some(authority) = &overrides.authority {
-            let given = Self::from_ca(authority)?;
+        if let Some(ca) = &overrides.authority {
+            let given = Self::from_ca(ca)?;
             (merged.authority, merged.cluster) = (given.authority, given.cluster);
         }
         if let Some(given) = &overrides.address {
@@ -205,9 +205,9 @@ impl Credentials {
         let at = |value: &Spanned<String>, what: &str| document::Error::at(text.expose(), value.span().start, what);
         // An editor may have indented the certificate.
         let lines: Vec<&str> = file.ca.get_ref().lines().map(str::trim).collect();
-        let authority = CertificateDer::from_pem_slice(lines.join("\n").as_bytes());
-        let authority = authority.map_err(|_| at(&file.ca, "expected a certificate in PEM form"))?;
-        let actual = fingerprint(&authority).map_err(|_| at(&file.ca, "the certificate is damaged"))?;
+        let ca = CertificateDer::from_pem_slice(lines.join("\n").as_bytes());
+        let ca = ca.map_err(|_| at(&file.ca, "expected a certificate in PEM form"))?;
+        let actual = fingerprint(&ca).map_err(|_| at(&file.ca, "the certificate is damaged"))?;
         if !hex::encode(actual).eq_ignore_ascii_case(file.ca_fingerprint.get_ref().trim()) {
             return Err(at(&file.ca_fingerprint, "does not match the certificate in `ca`"));
         }
@@ -220,7 +220,7 @@ impl Credentials {
         Ok(Self {
             bearer: file.token.as_ref().map(bearer).transpose()?,
             addresses: file.addresses.iter().map(|address| address.trim().to_owned()).collect(),
-            authority,
+            authority: ca,
             cluster: file.cluster,
         })
     }
@@ -279,12 +279,12 @@ impl Credentials {
                 )
             }
         };
-        let authority = CertificateDer::from_pem_slice(&text).map_err(|_| invalid(from))?;
-        let cluster = cluster_of_ca(&authority).map_err(|_| invalid(from))?;
+        let ca = CertificateDer::from_pem_slice(&text).map_err(|_| invalid(from))?;
+        let cluster = cluster_of_ca(&ca).map_err(|_| invalid(from))?;
         Ok(Self {
             addresses: Vec::new(),
             bearer: None,
-            authority,
+            authority: ca,
             cluster,
         })
     }

@@ -46,19 +46,19 @@ pub fn checkpoint_label(name: Option<&str>, number: u64) -> String {
 /// As [`sentence`], with the name of the checkpoint that the event commits or resumes from.
 #[doc(hidden)]
 pub fn sentence_naming(event: &Event, label: NodeLabel<'_>, currency: &str, checkpoint: Option<&str>) -> String {
-    let named = |node: NodeId| label(node).unwrap_or_else(|| node.to_string());
-    lease_sentence(event, &named, currency)
-        .or_else(|| placement_sentence(event, &named, currency, checkpoint))
-        .or_else(|| reservation_sentence(event, &named, currency))
+    let node_name = |node: NodeId| label(node).unwrap_or_else(|| node.to_string());
+    lease_sentence(event, &node_name, currency)
+        .or_else(|| placement_sentence(event, &node_name, currency, checkpoint))
+        .or_else(|| reservation_sentence(event, &node_name, currency))
         .or_else(|| billing::describe(event, currency))
         .or_else(|| service::sentence(event))
-        .or_else(|| node_sentence(event, &named))
-        .unwrap_or_else(|| cluster_sentence(event, &named, currency))
+        .or_else(|| node_sentence(event, &node_name))
+        .unwrap_or_else(|| cluster_sentence(event, &node_name, currency))
 }
 
 type NodeName<'a> = &'a dyn Fn(NodeId) -> String;
 
-fn lease_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> Option<String> {
+fn lease_sentence(event: &Event, node_name: NodeName<'_>, currency: &str) -> Option<String> {
     Some(match event {
         Event::LeaseRequested(requested) => {
             let request = &requested.request;
@@ -87,17 +87,17 @@ fn lease_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> Option<
         Event::LeaseFrozen { node, .. } => {
             format!(
                 "{} is unreachable; workload presumed frozen, billing paused (with --isolation keep it keeps running, and is billed later)",
-                named(*node)
+                node_name(*node)
             )
         }
-        Event::LeaseThawed { node, .. } => format!("{} is reachable again", named(*node)),
+        Event::LeaseThawed { node, .. } => format!("{} is reachable again", node_name(*node)),
         Event::LeaseMigrating { reason, .. } => format!("{INTERRUPTED}{}", wording::reason(reason)),
         Event::LeaseEnding { reason, .. } => ending(*reason).to_owned(),
         Event::LeaseEnded { reason, exit_code, .. } => match exit_code {
             Some(code) => format!("ended: {}, exit code {code}", end_sentence(*reason)),
             None => format!("ended: {}", end_sentence(*reason)),
         },
-        Event::LeaseResized { devices: most, .. } => format!("maximum size set to {}", devices(*most as usize)),
+        Event::LeaseResized { devices: max, .. } => format!("maximum size set to {}", devices(*max as usize)),
         Event::LeaseRenewed { duration, .. } => {
             format!("renewed: duration is now {duration} from the first start")
         }
@@ -164,8 +164,8 @@ fn device_constraints(only: &Only) -> String {
         (capability > 0).then(|| format!("with compute capability {}.{}", capability / 10, capability % 10)),
         only.same_island.then(|| "in one island per node".to_owned()),
         (!only.devices.is_empty()).then(|| {
-            let named: Vec<String> = only.devices.iter().map(ToString::to_string).collect();
-            format!("among {}", named.join(", "))
+            let device_ids: Vec<String> = only.devices.iter().map(ToString::to_string).collect();
+            format!("among {}", device_ids.join(", "))
         }),
     ];
     format!(
@@ -174,17 +174,17 @@ fn device_constraints(only: &Only) -> String {
     )
 }
 
-fn reservation_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> Option<String> {
-    let places = |members: &[Allocation]| {
-        let places = members.iter().map(|member| place(member, named));
-        list(&places.collect::<Vec<_>>())
+fn reservation_sentence(event: &Event, node_name: NodeName<'_>, currency: &str) -> Option<String> {
+    let describe_all = |members: &[Allocation]| {
+        let parts = members.iter().map(|member| describe_allocation(member, node_name));
+        list(&parts.collect::<Vec<_>>())
     };
     Some(match event {
         Event::ReservationMade(made) => format!(
             "{}: tenant {} reserved {} from {} until {} at {} per hour",
             made.reservation,
             made.tenant,
-            places(&made.allocations),
+            describe_all(&made.allocations),
             made.window.from,
             made.window.until,
             price(made.micros_per_hour, currency)
@@ -204,7 +204,7 @@ fn reservation_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> O
             ..
         } => match allocations.as_slice() {
             [] => format!("{reservation} has no devices: {reason}"),
-            members => format!("{reservation} reassigned to {}: {reason}", places(members)),
+            members => format!("{reservation} reassigned to {}: {reason}", describe_all(members)),
         },
         Event::ReservationCharged(charge) => format!(
             "{} charged {} for holding its devices for {}",
@@ -220,11 +220,11 @@ fn reservation_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> O
         },
         Event::LeaseDisplaced { cause, .. } => match cause {
             Cause::Reserved(cause) => format!("preempted for {}", cause.reservation),
-            Cause::Room(room) => format!(
+            Cause::Room(migration) => format!(
                 "migrated to free GPUs for {}: {} of GPU time lost, {} gained",
-                room.by,
-                Span(room.cost_device_ms),
-                Span(room.gain_device_ms)
+                migration.by,
+                Span(migration.cost_device_ms),
+                Span(migration.gain_device_ms)
             ),
             Cause::Outranked(cause) => format!(
                 "preempted by {}, which has a higher priority: {} of GPU time lost",
@@ -237,7 +237,7 @@ fn reservation_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> O
     })
 }
 
-fn placement_sentence(event: &Event, named: NodeName<'_>, currency: &str, name: Option<&str>) -> Option<String> {
+fn placement_sentence(event: &Event, node_name: NodeName<'_>, currency: &str, name: Option<&str>) -> Option<String> {
     Some(match event {
         Event::PlacementCommitted {
             epoch,
@@ -255,102 +255,118 @@ fn placement_sentence(event: &Event, named: NodeName<'_>, currency: &str, name: 
                 list(
                     &allocations
                         .iter()
-                        .map(|member| place(member, named))
+                        .map(|member| describe_allocation(member, node_name))
                         .collect::<Vec<_>>()
                 ),
                 price(*micros_per_hour, currency)
             )
         }
         Event::CheckpointCommitted { checkpoint, .. } => {
-            let holders: Vec<String> = checkpoint.holders.iter().map(|node| named(*node)).collect();
+            let holders: Vec<String> = checkpoint.holders.iter().map(|node| node_name(*node)).collect();
             format!(
                 "{} committed, stored on {}",
                 checkpoint_label(name, checkpoint.step),
                 list(&holders)
             )
         }
-        Event::AllocationPrepared { node, .. } => format!("{} is ready to start the workload", named(*node)),
+        Event::AllocationPrepared { node, .. } => format!("{} is ready to start the workload", node_name(*node)),
         Event::StartAccepted { attempt, .. } => format!("all nodes ready; starting attempt {attempt}"),
-        Event::AllocationStarted { node, attempt, .. } => format!("started on {} (attempt {attempt})", named(*node)),
-        Event::AllocationExited { node, exit, .. } => format!("workload on {} {}", named(*node), describe_exit(exit)),
+        Event::AllocationStarted { node, attempt, .. } => {
+            format!("started on {} (attempt {attempt})", node_name(*node))
+        }
+        Event::AllocationExited { node, exit, .. } => {
+            format!("workload on {} {}", node_name(*node), describe_exit(exit))
+        }
         Event::AttemptEnded { attempt, .. } => format!("attempt {attempt} ended"),
         Event::LeasePreempted { by, .. } => format!("spot lease preempted by {by}"),
         Event::PlacementAbandoned { epoch, .. } => format!("placement of epoch {epoch} abandoned; rescheduling"),
-        Event::LeaseEvicted { node, .. } => format!("evicted from {} by a drain", named(*node)),
+        Event::LeaseEvicted { node, .. } => format!("evicted from {} by a drain", node_name(*node)),
         Event::AllocationEnded { node, epoch, .. } => {
-            format!("epoch {epoch} no longer holds devices on {}", named(*node))
+            format!("epoch {epoch} no longer holds devices on {}", node_name(*node))
         }
         _ => return None,
     })
 }
 
-fn node_sentence(event: &Event, named: NodeName<'_>) -> Option<String> {
+fn node_sentence(event: &Event, node_name: NodeName<'_>) -> Option<String> {
     Some(match event {
         Event::NodeJoined { spec, .. } => {
             format!("node {} joined zone {} from {}", spec.label, spec.zone, spec.address)
         }
-        Event::NodeRegistered { node, .. } => format!("daemon started on {}", named(*node)),
+        Event::NodeRegistered { node, .. } => format!("daemon started on {}", node_name(*node)),
         Event::InventoryReported { node, inventory } => {
-            format!("{} reported {}", named(*node), devices(inventory.devices.len()))
+            format!("{} reported {}", node_name(*node), devices(inventory.devices.len()))
         }
-        Event::NodeUnreachable { node, .. } => format!("{} is unreachable", named(*node)),
+        Event::NodeUnreachable { node, .. } => format!("{} is unreachable", node_name(*node)),
         Event::NodeLost { node, .. } => format!(
             "node lease of {} expired; its workloads are stopped or frozen",
-            named(*node)
+            node_name(*node)
         ),
         Event::NodeReturned { node, work, .. } => {
-            format!("{} is reachable again, with {} of its leases", named(*node), work.len())
+            format!(
+                "{} is reachable again, with {} of its leases",
+                node_name(*node),
+                work.len()
+            )
         }
         Event::NodeCordoned {
             node,
             cordoned: true,
             reason,
         } => match reason.is_empty() {
-            true => format!("{} cordoned", named(*node)),
-            false => format!("{} cordoned: {reason}", named(*node)),
+            true => format!("{} cordoned", node_name(*node)),
+            false => format!("{} cordoned: {reason}", node_name(*node)),
         },
-        Event::NodeCordoned { node, .. } => format!("{} uncordoned", named(*node)),
+        Event::NodeCordoned { node, .. } => format!("{} uncordoned", node_name(*node)),
         Event::NodeDraining { node, until } => {
-            format!("{} is draining; leases may run there until {until}", named(*node))
+            format!("{} is draining; leases may run there until {until}", node_name(*node))
         }
-        Event::NodeDrained { node } => format!("{} is drained; no workloads remain", named(*node)),
+        Event::NodeDrained { node } => format!("{} is drained; no workloads remain", node_name(*node)),
         Event::HealthWarned(warning) => match warning.device {
             Some(device) => format!(
                 "warning: {device} on {} is at risk: {}",
-                named(warning.node),
+                node_name(warning.node),
                 warning.text
             ),
             None => format!("warning: {}", warning.text),
         },
-        Event::FieldsSet(set) => fields::describe(set, set.node().map(named)),
-        Event::NodeLabelled { node, labels: has } => format!("{} is labelled {}", named(*node), labels(has)),
-        Event::NodeRemoved { node } => format!("{} was removed", named(*node)),
-        Event::NodeQuieted { node, .. } => format!("{} announced planned downtime", named(*node)),
+        Event::FieldsSet(set) => fields::describe(set, set.node().map(node_name)),
+        Event::NodeLabelled {
+            node,
+            labels: new_labels,
+        } => format!("{} is labelled {}", node_name(*node), labels(new_labels)),
+        Event::NodeRemoved { node } => format!("{} was removed", node_name(*node)),
+        Event::NodeQuieted { node, .. } => format!("{} announced planned downtime", node_name(*node)),
         Event::DeviceGraded { node, edge } => {
             let grade = format!("{:?}", edge.grade).to_lowercase();
-            format!("device {} of {} is {grade}: {}", edge.device, named(*node), edge.reason)
+            format!(
+                "device {} of {} is {grade}: {}",
+                edge.device,
+                node_name(*node),
+                edge.reason
+            )
         }
         Event::RollupReported { node, rollups } => {
             format!(
                 "{} reported one minute of telemetry for {}",
-                named(*node),
+                node_name(*node),
                 devices(rollups.len())
             )
         }
         Event::ClockSuspected { node, offset_ms } => {
-            format!("clock skew on {} is {offset_ms} ms", named(*node))
+            format!("clock skew on {} is {offset_ms} ms", node_name(*node))
         }
         _ => return None,
     })
 }
 
-fn cluster_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> String {
+fn cluster_sentence(event: &Event, node_name: NodeName<'_>, currency: &str) -> String {
     match event {
         Event::ClusterInitialized { cluster, era } => format!("cluster {cluster} initialized, era {era}"),
         Event::VotersChanged { voters } => {
             format!(
                 "voters are {}",
-                list(&voters.iter().map(|node| named(*node)).collect::<Vec<_>>())
+                list(&voters.iter().map(|node| node_name(*node)).collect::<Vec<_>>())
             )
         }
         Event::JoinTokenCreated(token) => format!("join token {} created", token.token),
@@ -372,23 +388,24 @@ fn cluster_sentence(event: &Event, named: NodeName<'_>, currency: &str) -> Strin
             ),
             None => "priority preemption disabled".to_owned(),
         },
+        // "Silence" is the stored name of a quorum outage.
         Event::SilenceEnded { since } => {
             format!("quorum outage since {since}; running leases are not billed for it")
         }
         Event::TimeSet { time } => format!("cluster time set to {time}"),
         Event::Annotated { subject, text } => format!("note on {subject}: {text}"),
-        Event::SubscriptionCreated(made) => {
+        Event::SubscriptionCreated(created) => {
             format!(
                 "subscription {} created, starting after {}",
-                made.key.subscription, made.after
+                created.key.subscription, created.after
             )
         }
         Event::EventsAcknowledged { key, through } => {
             format!("subscription {} acknowledged through {through}", key.subscription)
         }
         Event::SubscriptionRemoved { key } => format!("subscription {} was removed", key.subscription),
-        Event::WebhookCreated(made) => format!("webhook {} created for {}", made.key.subscription, made.url),
-        Event::WebhookRotated(made) => format!("signing secret of webhook {} rotated", made.key.subscription),
+        Event::WebhookCreated(created) => format!("webhook {} created for {}", created.key.subscription, created.url),
+        Event::WebhookRotated(created) => format!("signing secret of webhook {} rotated", created.key.subscription),
         Event::DeliveryFailed { key, event, reason, .. } => {
             format!(
                 "webhook {} could not deliver {event}: {}",
@@ -495,8 +512,8 @@ pub fn micros(amount: u64) -> String {
     exact(amount, "")
 }
 
-fn place(member: &Allocation, named: NodeName<'_>) -> String {
-    format!("{} on {}", devices(member.devices.len()), named(member.node))
+fn describe_allocation(member: &Allocation, node_name: NodeName<'_>) -> String {
+    format!("{} on {}", devices(member.devices.len()), node_name(member.node))
 }
 
 fn devices(count: usize) -> String {
@@ -516,20 +533,20 @@ pub fn allowance(devices_max: Option<u32>) -> String {
 }
 
 fn tenant_limits(limits: &[Limit], currency: &str) -> String {
-    let words = limits.iter().map(|limit| match limit {
+    let parts = limits.iter().map(|limit| match limit {
         Limit::Model(limit) => format!("{} of {}", allowance(Some(limit.devices_max)), limit.model),
         Limit::Spend(limit) => match limit.micros_per_hour_max {
-            Some(most) => format!("{} per hour", price(most, currency)),
+            Some(max) => format!("{} per hour", price(max, currency)),
             None => "no hourly spending limit".to_owned(),
         },
         Limit::Priority(limit) => match limit.priority_max {
-            Some(most) => format!("priority up to {most}"),
+            Some(max) => format!("priority up to {max}"),
             None => "any priority".to_owned(),
         },
     });
-    match words.collect::<Vec<_>>() {
-        words if words.is_empty() => "none".to_owned(),
-        words => words.join(", "),
+    match parts.collect::<Vec<_>>() {
+        parts if parts.is_empty() => "none".to_owned(),
+        parts => parts.join(", "),
     }
 }
 

@@ -103,15 +103,15 @@ impl Invitation {
             connection.complete_io(&mut stream)?;
         }
         let mut chain = connection.peer_certificates().unwrap_or_default().iter().skip(1);
-        let authority = chain.find(|shown| fingerprint(shown).is_ok_and(|found| found == self.fingerprint));
-        let authority = authority.ok_or(io::ErrorKind::InvalidData)?.clone().into_owned();
+        let ca = chain.find(|certificate| fingerprint(certificate).is_ok_and(|found| found == self.fingerprint));
+        let ca = ca.ok_or(io::ErrorKind::InvalidData)?.clone().into_owned();
         let mut addresses = self.addresses.clone();
         addresses.sort_by_key(|other| other != address);
         Ok(Credentials {
             addresses,
             bearer: self.bearer.clone(),
-            cluster: cluster_of_ca(&authority).map_err(io::Error::other)?,
-            authority,
+            cluster: cluster_of_ca(&ca).map_err(io::Error::other)?,
+            authority: ca,
         })
     }
 }

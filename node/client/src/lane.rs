@@ -127,8 +127,8 @@ impl Lane {
         entropy: Arc<dyn Entropy>,
     ) -> Self {
         let driver = Driver::new(dial, bearer.reveal(), addresses, clock.clone(), timeout);
-        let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(driver.run(waiting));
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        tokio::spawn(driver.run(receiver));
         Self {
             queue,
             clock,
@@ -154,8 +154,8 @@ impl Lane {
     /// # Errors
     /// If the command failed or its outcome is unknown.
     pub async fn issue(&self, command: Command) -> Result<CommandReceipt, LaneError> {
-        let (waiting, reply) = PendingCommand::new(self.new_request_id(), command, false);
-        self.submit(waiting, reply).await
+        let (pending, reply) = PendingCommand::new(self.new_request_id(), command, false);
+        self.submit(pending, reply).await
     }
 
     /// Issues a command under the caller's request id, so that the caller can retry safely after a crash. With
@@ -169,17 +169,17 @@ impl Lane {
         command: Command,
         events: bool,
     ) -> Result<CommandReceipt, LaneError> {
-        let (waiting, reply) = PendingCommand::new(request, command, events);
-        self.submit(waiting, reply).await
+        let (pending, reply) = PendingCommand::new(request, command, events);
+        self.submit(pending, reply).await
     }
 
-    async fn submit(&self, waiting: Box<PendingCommand>, reply: oneshot::Receiver<LaneResult>) -> LaneResult {
-        let request = waiting.request();
+    async fn submit(&self, pending: Box<PendingCommand>, reply: oneshot::Receiver<LaneResult>) -> LaneResult {
+        let request = pending.request();
         let closed = || LaneError::Unknown {
             request,
             reason: "client is shutting down".to_owned(),
         };
-        self.queue.send(waiting).await.map_err(|_| closed())?;
+        self.queue.send(pending).await.map_err(|_| closed())?;
         reply.await.map_err(|_| closed())?
     }
 }

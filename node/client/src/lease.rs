@@ -13,10 +13,10 @@ impl Client {
     /// Any [`ClientError`].
     pub async fn create_lease(
         &self,
-        order: &LeaseOrder,
+        request: &LeaseOrder,
         options: &LeaseOptions,
     ) -> Result<ApiResponse<LeaseAccepted>, ClientError> {
-        let request = WithOptions::new(order, options);
-        self.command(Method::POST, "/v1/leases", &request).await
+        let body = WithOptions::new(request, options);
+        self.command(Method::POST, "/v1/leases", &body).await
     }
 }

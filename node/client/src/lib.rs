@@ -102,6 +102,7 @@ pub struct Client {
     entropy: Arc<dyn Entropy>,
     timeout: Duration,
     view: View,
+    /// The QUIC transport for event streams.
     lane: Option<EventLane>,
     /// Called when a write is slow.
     notice: Option<fn(&str)>,
@@ -405,10 +406,10 @@ impl Client {
             }
             let mut wrong_ca = 0;
             for address in &addresses {
-                let Some(tried) = self.attempt_with_timeout(address, call, limit, scope).await else {
+                let Some(outcome) = self.attempt_with_timeout(address, call, limit, scope).await else {
                     continue;
                 };
-                match tried {
+                match outcome {
                     Attempt::Done(response) => {
                         self.discover_addresses(address, response.headers());
                         return Ok((address.clone(), response));
@@ -523,19 +524,19 @@ impl Client {
 
     /// Learns the addresses advertised in a response's headers.
     fn discover_addresses(&self, responder: &str, headers: &HeaderMap) {
-        if let Some(named) = headers.get(NODES).and_then(|value| value.to_str().ok()) {
-            self.merge_addresses(responder, named.split(',').map(str::to_owned));
+        if let Some(advertised) = headers.get(NODES).and_then(|value| value.to_str().ok()) {
+            self.merge_addresses(responder, advertised.split(',').map(str::to_owned));
         }
     }
 
     /// Merges addresses into the list, with the responding node first.
-    fn merge_addresses(&self, responder: &str, named: impl Iterator<Item = String>) {
+    fn merge_addresses(&self, responder: &str, advertised: impl Iterator<Item = String>) {
         if !self.discovers_nodes {
             return;
         }
         let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known = vec![responder.to_owned()];
-        for address in named.chain(addresses.drain(..)) {
+        for address in advertised.chain(addresses.drain(..)) {
             if !address.is_empty() && !known.contains(&address) {
                 known.push(address);
             }

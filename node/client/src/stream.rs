@@ -113,9 +113,9 @@ impl Client {
         }
     }
 
-    /// Opens an NDJSON stream on the first node that serves it. With `follows`, retries ignore the request timeout.
+    /// Opens an NDJSON stream on the first node that serves it. With `follow`, retries ignore the request timeout.
     #[doc(hidden)]
-    pub async fn open(&self, path: &str, follows: bool) -> Result<Lines, ClientError> {
+    pub async fn open(&self, path: &str, follow: bool) -> Result<Lines, ClientError> {
         let (path, start_ms) = (self.read_path(path), self.clock.boot_ms());
         let mut source = None;
         let mut reason = None;
@@ -152,7 +152,7 @@ impl Client {
                     Err(error) => source = Some(error.without_url()),
                 }
             }
-            if !follows && self.timed_out(start_ms, true, retryable.as_deref()) {
+            if !follow && self.timed_out(start_ms, true, retryable.as_deref()) {
                 break;
             }
             tokio::time::sleep(RECONNECT_DELAY).await;

@@ -94,12 +94,12 @@ impl Contexts {
     /// # Errors
     /// When the `context` file cannot be written.
     pub fn select(&self, name: &str) -> Result<(), CredentialsError> {
-        let (path, draft) = (self.0.join("context"), format!("context.{}", std::process::id()));
-        let draft = self.0.join(draft);
+        let (path, temporary) = (self.0.join("context"), format!("context.{}", std::process::id()));
+        let temporary = self.0.join(temporary);
         // A concurrent command that read an empty file would use the default cluster.
         fs::create_dir_all(&self.0)
-            .and_then(|()| fs::write(&draft, format!("{name}\n")))
-            .and_then(|()| fs::rename(&draft, &path))
+            .and_then(|()| fs::write(&temporary, format!("{name}\n")))
+            .and_then(|()| fs::rename(&temporary, &path))
             .map_err(|source| CredentialsError::Write { path, source })
     }
 

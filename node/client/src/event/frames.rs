@@ -1,4 +1,4 @@
-//! Reads events and notes from a QUIC subscription.
+//! Reads events and notes (control messages, such as bookmarks) from a QUIC subscription.
 //!
 //! A separate task reads the channel, so a cancelled read cannot lose half a frame. Its queue is bounded, which applies
 //! backpressure to the node.

@@ -9,15 +9,15 @@ use holdfast_proto::volume::{UnpaidNotice, UnpaidStage};
 pub(super) fn describe(event: &Event, currency: &str) -> Option<String> {
     let price = |micros: u64| display::price(micros, currency);
     Some(match event {
-        Event::LedgerPosted(entry) => posted(entry),
+        Event::LedgerPosted(entry) => describe_entry(entry),
         Event::MonthClosed { month, .. } => format!("the invoices of {month} are final"),
         Event::AccountSet { tenant, account } => match account.status {
             Status::Active => format!("the account of {tenant} was changed; it is active"),
             Status::Suspended => format!("tenant {tenant} is suspended"),
             Status::Closed => format!("tenant {tenant} is closed"),
         },
-        Event::SpendAlerted(alert) => alerted(alert),
-        Event::VolumeUnpaid(notice) => unpaid(notice),
+        Event::SpendAlerted(alert) => describe_alert(alert),
+        Event::VolumeUnpaid(notice) => describe_unpaid(notice),
         Event::TariffScheduled { change } => match change.as_ref().and_then(|change| change.effective) {
             Some(effective) => format!("a new tariff applies from {effective}"),
             None => "no tariff is scheduled any more".to_owned(),
@@ -39,7 +39,7 @@ pub(super) fn describe(event: &Event, currency: &str) -> Option<String> {
     })
 }
 
-fn posted(entry: &Entry) -> String {
+fn describe_entry(entry: &Entry) -> String {
     let what = match entry.kind {
         Kind::Gpu | Kind::Grace | Kind::Minimum => "charged for GPU time so far",
         Kind::Reservation | Kind::Cancellation => "charged for a reservation so far",
@@ -66,7 +66,7 @@ fn posted(entry: &Entry) -> String {
     format!("tenant {}: {amount} {} {what}{volume}", item.tenant, item.currency)
 }
 
-fn unpaid(
+fn describe_unpaid(
     UnpaidNotice {
         volume,
         stage,
@@ -83,7 +83,7 @@ fn unpaid(
     }
 }
 
-fn alerted(alert: &Alert) -> String {
+fn describe_alert(alert: &Alert) -> String {
     let what = match &alert.scope {
         Scope::Funds => "its funds".to_owned(),
         Scope::Budget => "its budget".to_owned(),

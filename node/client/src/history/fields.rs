@@ -13,8 +13,8 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         _ if let Some(text) = super::customer::describe(set) => text,
         _ if fields.standby.as_ref().is_some_and(Vec::is_empty) => "its standby nodes were released".to_owned(),
         _ if fields.standby.is_some() => "standby nodes are preparing for a failover".to_owned(),
-        _ if let Some(text) = of_gate(fields) => text,
-        _ if let Some(text) = of_node_lease(fields, node.as_deref().unwrap_or_default()) => text,
+        _ if let Some(text) = describe_gate(fields) => text,
+        _ if let Some(text) = describe_node_lease(fields, node.as_deref().unwrap_or_default()) => text,
         Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
             Some(cause) => format!("new leases of {tenant} are on hold: {cause}"),
             None => format!("new leases of {tenant} may start again"),
@@ -56,11 +56,11 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         },
         Entity::Volume(name) => super::volume::describe(name, fields),
         _ if let Some(name) = &fields.snapshots_of => super::volume::describe(name, fields),
-        _ => of_node_or_lease(fields, node),
+        _ => describe_node_or_lease(fields, node),
     }
 }
 
-fn of_node_lease(fields: &Fields, node: &str) -> Option<String> {
+fn describe_node_lease(fields: &Fields, node: &str) -> Option<String> {
     Some(match fields.lease_timing {
         Some(LeaseTiming::Shortening(_)) => "node leases are being shortened".to_owned(),
         Some(timing) => format!("node leases last {} s", timing.ttl_ms() / 1000),
@@ -73,7 +73,8 @@ fn of_node_lease(fields: &Fields, node: &str) -> Option<String> {
     })
 }
 
-fn of_gate(fields: &Fields) -> Option<String> {
+/// Describes job arrays, and the gate that holds a lease out of the queue until its dependencies and quota allow it.
+fn describe_gate(fields: &Fields) -> Option<String> {
     Some(match fields.gate {
         Some(GateChange::Admitted) => "the lease has entered the queue".to_owned(),
         Some(GateChange::Skipped(index)) => format!("task {index} was released before it started"),
@@ -89,7 +90,7 @@ fn of_gate(fields: &Fields) -> Option<String> {
     })
 }
 
-fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {
+fn describe_node_or_lease(fields: &Fields, node: Option<String>) -> String {
     match fields {
         _ if let Some(health) = &fields.health => {
             let (risks, idle) = (health.risks.len(), health.idle.len());
@@ -103,11 +104,11 @@ fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {
         }
         _ if fields.gpu_moves.is_some() => "a GPU was at fault, so no retry is used".to_owned(),
         _ if fields.checks.is_some() => format!("the check results of {} changed", node.unwrap_or_default()),
-        _ if let Some(quiet) = &fields.quiet_ranks => {
+        _ if let Some(stalled) = &fields.quiet_ranks => {
             format!(
                 "{} has {} ranks without progress",
                 node.unwrap_or_default(),
-                quiet.since.len()
+                stalled.since.len()
             )
         }
         _ if let Some(stall) = &fields.stall => match stall.since {
@@ -136,7 +137,9 @@ fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {
             Some(cause) => format!("the workload will be stopped at {}: {cause}", notice.stop),
             None => "the scheduled stop was cancelled".to_owned(),
         },
-        _ if let Some(heard) = fields.last_heard => format!("{} last responded at {heard}", node.unwrap_or_default()),
+        _ if let Some(last_contact) = fields.last_heard => {
+            format!("{} last responded at {last_contact}", node.unwrap_or_default())
+        }
         _ if fields.checkpoints.as_ref().is_some_and(|set| set.list.is_empty()) => {
             "the lease's stored files changed".to_owned()
         }

@@ -18,7 +18,7 @@ pub fn is_periodic_save(event: &Event) -> bool {
 }
 
 pub(super) fn describe(name: &VolumeName, fields: &Fields) -> String {
-    let news = match (&fields.volume, &fields.volume_status, &fields.checkpoints) {
+    let change = match (&fields.volume, &fields.volume_status, &fields.checkpoints) {
         (Some(record), ..) if record.deleted => "was deleted".to_owned(),
         (Some(_), ..) => "was configured".to_owned(),
         (_, Some(status), _) => match (&status.failure, status.dirty, status.rollback) {
@@ -40,5 +40,5 @@ pub(super) fn describe(name: &VolumeName, fields: &Fields) -> String {
         },
         _ => "was changed".to_owned(),
     };
-    format!("{name} of {} {news}", name.tenant)
+    format!("{name} of {} {change}", name.tenant)
 }

@@ -25,7 +25,7 @@ const SECRET_UNSET: &str = "set first, with `holdfast secret set`";
 /// Stored format: `OutOfRange::allowed` when an unknown secret is deleted or shared.
 const SECRET_UNKNOWN: &str = "one of `holdfast secret list`";
 
-/// Whether the `holds` of a [`Rejection::NodeInUse`] lists leases.
+/// Whether the `holds` of a [`Rejection::NodeInUse`], which says what blocks the node's removal, lists leases.
 pub fn holds_leases(holds: &str) -> bool {
     holds.starts_with(RUNS_LEASES)
 }
@@ -88,9 +88,9 @@ pub fn rejection(stored: &Rejection, currency: &str) -> String {
             asked_micros,
             left_micros,
         } => {
-            let (asked, left) = (price(*asked_micros, currency), price(*left_micros, currency));
+            let (rate, left) = (price(*asked_micros, currency), price(*left_micros, currency));
             return format!(
-                "{asked} per hour requested, {left} left in the spending limit of tenant {tenant}; release a lease, \
+                "{rate} per hour requested, {left} left in the spending limit of tenant {tenant}; release a lease, \
                  request less, or ask an operator for more"
             );
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// How a rank came by a file. A later variant wins over an earlier one.
+/// Where a rank's file came from. A later variant wins over an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Provenance {
     /// It was there before the start, like an upload or an input.
@@ -18,7 +18,7 @@ pub enum Provenance {
 /// One rank's version of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// How the rank came by it.
+    /// Where it came from.
     pub provenance: Provenance,
     /// A file's size.
     pub bytes: u64,

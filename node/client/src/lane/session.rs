@@ -59,14 +59,14 @@ impl PendingCommand {
             events,
             command,
         };
-        let waiting = Self {
+        let pending = Self {
             message,
             deadline_ms: 0,
             sent: false,
             unknown_reason: None,
             reply,
         };
-        (Box::new(waiting), receiver)
+        (Box::new(pending), receiver)
     }
 
     pub(super) fn request(&self) -> RequestId {
@@ -77,7 +77,7 @@ impl PendingCommand {
 /// State shared by a connection's writer and reader.
 #[derive(Default)]
 struct InFlight {
-    waiting: BTreeMap<u64, Box<PendingCommand>>,
+    pending: BTreeMap<u64, Box<PendingCommand>>,
     /// Commands to resend on the next tick, after a reconnect, a busy response or an unknown outcome.
     retries: Vec<u64>,
     /// The leader's address, if it is another node.
@@ -171,11 +171,11 @@ impl<D: Dial> Driver<D> {
                 self.expire(&reason);
             }
             // Start the timeouts of queued commands, so that they fail even if no node is reachable.
-            while let Ok(waiting) = queue.try_recv() {
-                self.register([waiting]);
+            while let Ok(pending) = queue.try_recv() {
+                self.register([pending]);
             }
             self.expire(&reason);
-            if queue.is_closed() && queue.is_empty() && lock(&self.in_flight).waiting.is_empty() {
+            if queue.is_closed() && queue.is_empty() && lock(&self.in_flight).pending.is_empty() {
                 return;
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -197,22 +197,22 @@ impl<D: Dial> Driver<D> {
         match tokio::time::timeout(HELLO_TIMEOUT, handshake).await {
             Err(_) => Err(format!("timed out waiting for {address}")),
             Ok(Err(why)) => Err(format!("at {address}: {why}")),
-            Ok(Ok(HelloResponse::Refused(refused))) if refused.code == code::BUSY => Err(refused.detail),
-            Ok(Ok(HelloResponse::Refused(refused))) => {
+            Ok(Ok(HelloResponse::Refused(rejection))) if rejection.code == code::BUSY => Err(rejection.detail),
+            Ok(Ok(HelloResponse::Refused(rejection))) => {
                 // Every other node would reject this token too.
-                for (_, waiting) in std::mem::take(&mut lock(&self.in_flight).waiting) {
-                    let error = match &waiting.unknown_reason {
+                for (_, pending) in std::mem::take(&mut lock(&self.in_flight).pending) {
+                    let error = match &pending.unknown_reason {
                         Some(reason) => LaneError::Unknown {
-                            request: waiting.message.request,
-                            reason: format!("{reason}; reconnect rejected: {}", refused.detail),
+                            request: pending.message.request,
+                            reason: format!("{reason}; reconnect rejected: {}", rejection.detail),
                         },
                         None => LaneError::Refused {
-                            refused: Box::new(refused.clone()),
+                            refused: Box::new(rejection.clone()),
                         },
                     };
-                    let _ = waiting.reply.send(Err(error));
+                    let _ = pending.reply.send(Err(error));
                 }
-                Err(refused.detail)
+                Err(rejection.detail)
             }
             Ok(Ok(HelloResponse::Welcome { leader, nodes, .. })) => {
                 for node in nodes {
@@ -222,7 +222,7 @@ impl<D: Dial> Driver<D> {
                 }
                 let mut in_flight = lock(&self.in_flight);
                 in_flight.redirect = leader;
-                in_flight.retries = in_flight.waiting.keys().copied().collect();
+                in_flight.retries = in_flight.pending.keys().copied().collect();
                 drop(in_flight);
                 Ok(channel)
             }
@@ -264,7 +264,7 @@ impl<D: Dial> Driver<D> {
             if let Some(leader) = redirect.filter(|leader| !self.avoids(leader)) {
                 break Disconnect::Redirect(leader);
             }
-            if in_flight.waiting.is_empty() && queue.is_closed() && queue.is_empty() {
+            if in_flight.pending.is_empty() && queue.is_closed() && queue.is_empty() {
                 break Disconnect::Done;
             }
         };
@@ -277,10 +277,10 @@ impl<D: Dial> Driver<D> {
         let deadline_ms = self.clock.boot_ms().saturating_add(self.timeout_ms);
         let mut in_flight = lock(&self.in_flight);
         let first = self.next_number;
-        for mut waiting in batch {
-            waiting.message.number = self.next_number;
-            waiting.deadline_ms = deadline_ms;
-            in_flight.waiting.insert(self.next_number, waiting);
+        for mut pending in batch {
+            pending.message.number = self.next_number;
+            pending.deadline_ms = deadline_ms;
+            in_flight.pending.insert(self.next_number, pending);
             self.next_number += 1;
         }
         (first..self.next_number).collect()
@@ -303,34 +303,34 @@ impl<D: Dial> Driver<D> {
 
     /// Encodes the commands that are still pending and marks them as sent. Halves the batch until each frame fits.
     fn frames(&self, numbers: &[u64]) -> Vec<Bytes> {
-        let one = {
+        let encoded = {
             let mut in_flight = lock(&self.in_flight);
             for number in numbers {
-                if let Some(waiting) = in_flight.waiting.get_mut(number) {
-                    waiting.sent = true;
+                if let Some(pending) = in_flight.pending.get_mut(number) {
+                    pending.sent = true;
                 }
             }
-            let waiting = numbers.iter().filter_map(|number| in_flight.waiting.get(number));
-            let asks: Vec<&CommandRequest> = waiting.map(|waiting| &waiting.message).collect();
-            if asks.is_empty() {
+            let pending = numbers.iter().filter_map(|number| in_flight.pending.get(number));
+            let commands: Vec<&CommandRequest> = pending.map(|pending| &pending.message).collect();
+            if commands.is_empty() {
                 return Vec::new();
             }
-            frame::encode(kind::COMMANDS, &CommandBatchRef { asks })
+            frame::encode(kind::COMMANDS, &CommandBatchRef { asks: commands })
         };
         match numbers.len() {
-            2.. if one.len() > FRAME_BYTES => {
+            2.. if encoded.len() > FRAME_BYTES => {
                 let (left, right) = numbers.split_at(numbers.len() / 2);
                 [self.frames(left), self.frames(right)].concat()
             }
-            _ => vec![one],
+            _ => vec![encoded],
         }
     }
 
     /// Records that the commands in flight on a closed connection may have taken effect.
     fn mark_unknown(&self, why: &str) {
-        for waiting in lock(&self.in_flight).waiting.values_mut() {
-            if std::mem::take(&mut waiting.sent) {
-                waiting.unknown_reason = Some(why.to_owned());
+        for pending in lock(&self.in_flight).pending.values_mut() {
+            if std::mem::take(&mut pending.sent) {
+                pending.unknown_reason = Some(why.to_owned());
             }
         }
     }
@@ -339,18 +339,18 @@ impl<D: Dial> Driver<D> {
     fn expire(&self, reason: &str) {
         let now = self.clock.boot_ms();
         let mut in_flight = lock(&self.in_flight);
-        let late: Vec<u64> = (in_flight.waiting.iter())
-            .filter(|(_, waiting)| waiting.deadline_ms <= now)
+        let expired: Vec<u64> = (in_flight.pending.iter())
+            .filter(|(_, pending)| pending.deadline_ms <= now)
             .map(|(number, _)| *number)
             .collect();
-        for number in late {
-            let Some(waiting) = in_flight.waiting.remove(&number) else {
+        for number in expired {
+            let Some(pending) = in_flight.pending.remove(&number) else {
                 continue;
             };
-            let unanswered = waiting.sent.then(|| "request timed out".to_owned());
-            let _ = waiting.reply.send(Err(match waiting.unknown_reason.or(unanswered) {
+            let timeout_reason = pending.sent.then(|| "request timed out".to_owned());
+            let _ = pending.reply.send(Err(match pending.unknown_reason.or(timeout_reason) {
                 Some(reason) => LaneError::Unknown {
-                    request: waiting.message.request,
+                    request: pending.message.request,
                     reason,
                 },
                 None => LaneError::Unreachable {
@@ -396,36 +396,36 @@ fn deliver(batch: ResultBatch, in_flight: &Mutex<InFlight>) {
     for CommandResult { number, outcome } in batch.ends {
         let retry = match &outcome {
             Outcome::Unknown { reason } => Some(Some(reason.clone())),
-            Outcome::Refused(refused) if refused.code == code::BUSY => Some(None),
+            Outcome::Refused(rejection) if rejection.code == code::BUSY => Some(None),
             _ => None,
         };
         if let Some(unknown_reason) = retry {
-            if let Some(waiting) = in_flight.waiting.get_mut(&number) {
-                waiting.sent = false;
-                waiting.unknown_reason = unknown_reason.or(waiting.unknown_reason.take());
+            if let Some(pending) = in_flight.pending.get_mut(&number) {
+                pending.sent = false;
+                pending.unknown_reason = unknown_reason.or(pending.unknown_reason.take());
                 in_flight.retries.push(number);
             }
             continue;
         }
-        let Some(waiting) = in_flight.waiting.remove(&number) else {
+        let Some(pending) = in_flight.pending.remove(&number) else {
             continue;
         };
         // The caller may have stopped waiting.
-        let _ = waiting.reply.send(match outcome {
+        let _ = pending.reply.send(match outcome {
             Outcome::Applied { index, events } => Ok(CommandReceipt {
-                request: waiting.message.request,
+                request: pending.message.request,
                 index,
                 events,
             }),
             // The cluster can no longer deduplicate this id, so an earlier attempt may still have been applied.
-            Outcome::Refused(refused) if waiting.unknown_reason.is_some() && refused.code == code::REQUEST_TOO_OLD => {
+            Outcome::Refused(error) if pending.unknown_reason.is_some() && error.code == code::REQUEST_TOO_OLD => {
                 Err(LaneError::Unknown {
-                    request: waiting.message.request,
-                    reason: refused.detail,
+                    request: pending.message.request,
+                    reason: error.detail,
                 })
             }
-            Outcome::Refused(refused) => Err(LaneError::Refused {
-                refused: Box::new(refused),
+            Outcome::Refused(error) => Err(LaneError::Refused {
+                refused: Box::new(error),
             }),
             Outcome::Unknown { .. } => continue,
         });

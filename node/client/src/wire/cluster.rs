@@ -217,7 +217,7 @@ pub struct TariffView {
     pub tariff: Tariff,
 }
 
-/// Deserializes a tariff, normalizing the spelling of GPU models.
+/// Deserializes a tariff as a user typed it, normalizing the spelling of GPU models.
 pub(super) fn typed_tariff<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Tariff, D::Error> {
     #[derive(Deserialize)]
     struct TypedPrice {

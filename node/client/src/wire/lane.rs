@@ -147,16 +147,16 @@ pub struct ErrorResponse {
 }
 
 impl From<ErrorResponse> for Problem {
-    fn from(refused: ErrorResponse) -> Self {
+    fn from(response: ErrorResponse) -> Self {
         Self {
-            kind: format!("urn:holdfast:problem:{}", refused.code),
-            title: refused.code.replace('-', " "),
-            status: refused.status,
-            detail: refused.detail,
-            code: refused.code,
+            kind: format!("urn:holdfast:problem:{}", response.code),
+            title: response.code.replace('-', " "),
+            status: response.status,
+            detail: response.detail,
+            code: response.code,
             request: None,
-            index: refused.index,
-            rejection: refused.rejection,
+            index: response.index,
+            rejection: response.rejection,
         }
     }
 }

@@ -94,9 +94,9 @@ impl PricingOrder {
 fn strict_policy<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Policy, D::Error> {
     let members = Map::deserialize(from)?;
     for (name, value) in &members {
-        let alone = Policy::deserialize(json!({ name: value }));
-        let alone = alone.map_err(|error| D::Error::custom(format!("`{name:.64}`: {error}")))?;
-        if json!(alone).get(name).is_none() && alone.optional_members().iter().all(|(known, _)| known != name) {
+        let parsed = Policy::deserialize(json!({ name: value }));
+        let parsed = parsed.map_err(|error| D::Error::custom(format!("`{name:.64}`: {error}")))?;
+        if json!(parsed).get(name).is_none() && parsed.optional_members().iter().all(|(known, _)| known != name) {
             return Err(D::Error::custom(format!("unknown field `{name:.64}`")));
         }
     }

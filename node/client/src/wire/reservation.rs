@@ -96,30 +96,30 @@ impl Default for ReservationOrder {
 
 impl ReservationOrder {
     /// Builds a reservation request with the resources and constraints of a lease request.
-    pub fn of(shape: LeaseOrder, from_ms: Option<u64>) -> Self {
-        let (cpu_milli_per_device, memory_mib_per_device) = shape.reserved_per_device();
+    pub fn of(lease: LeaseOrder, from_ms: Option<u64>) -> Self {
+        let (cpu_milli_per_device, memory_mib_per_device) = lease.reserved_per_device();
         Self {
-            tenant: shape.tenant,
-            label: shape.label,
+            tenant: lease.tenant,
+            label: lease.label,
             from_ms,
-            duration_ms: shape.duration_ms,
+            duration_ms: lease.duration_ms,
             months: None,
-            devices: shape.devices,
-            models: shape.models,
-            same_model: shape.same_model,
-            single_node: shape.single_node,
+            devices: lease.devices,
+            models: lease.models,
+            same_model: lease.same_model,
+            single_node: lease.single_node,
             cpu_milli_per_device,
             memory_mib_per_device,
-            zones: shape.zones,
-            spread: shape.spread,
-            device_kind: shape.device_kind,
-            device_memory_mib_min: shape.device_memory_mib_min,
-            compute_capability_min: shape.compute_capability_min,
-            same_island: shape.same_island,
-            device_ids: shape.device_ids,
-            labels: shape.labels,
-            prefer_models: shape.prefer_models,
-            prefer_zones: shape.prefer_zones,
+            zones: lease.zones,
+            spread: lease.spread,
+            device_kind: lease.device_kind,
+            device_memory_mib_min: lease.device_memory_mib_min,
+            compute_capability_min: lease.compute_capability_min,
+            same_island: lease.same_island,
+            device_ids: lease.device_ids,
+            labels: lease.labels,
+            prefer_models: lease.prefer_models,
+            prefer_zones: lease.prefer_zones,
         }
     }
 

@@ -1,4 +1,6 @@
-//! Translations of stored reasons. The left column must equal the stored text.
+//! Translations of stored reasons, as pairs of the stored text and the text to display.
+//!
+//! The stored wording is frozen, and the first of each pair must equal it. `template.rs` explains the placeholders.
 
 use super::template::Table;
 

@@ -1,8 +1,11 @@
-//! Translations of rejections. The left column must equal the stored text.
+//! Translations of rejections, as pairs of the stored text and the text to display.
+//!
+//! The stored text is part of the state hash, so its wording is frozen, and the first of each pair must equal it.
+//! `template.rs` explains the placeholders.
 
 use super::template::Table;
 
-/// Whole messages of rejections that hold no sentence.
+/// Complete messages, for the rejections that have no free-text field.
 pub(super) const MESSAGES: Table = &[
     (
         "there is no node {node}; `holdfast nodes` lists them",

@@ -7,7 +7,7 @@
 //! | `{name!}` | another stored text | its translation |
 //! | `{name#}` | `2 devices` | `2 GPUs` |
 //!
-//! No template starts with any text, so none matches inside a message that quotes a user or a workload.
+//! No template starts with `{name*}` or `{name!}`, so none matches inside a message that quotes a user or a workload.
 
 /// Pairs of a stored template and its replacement. The first match wins.
 pub(super) type Table = &'static [(&'static str, &'static str)];

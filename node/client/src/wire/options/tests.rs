@@ -13,26 +13,26 @@ options! {
 
 type Request = WithOptions<LeaseOrder, Sample>;
 
-fn order() -> LeaseOrder {
+fn lease_request() -> LeaseOrder {
     LeaseOrder::new(1, 60_000, vec!["true".to_owned()])
 }
 
 #[test]
 fn unset_options_leave_the_released_request_unchanged() {
-    let request = LeaseRequest::new(order(), LeaseOptions::default());
-    let released = serde_json::to_string(&order()).unwrap();
+    let request = LeaseRequest::new(lease_request(), LeaseOptions::default());
+    let released = serde_json::to_string(&lease_request()).unwrap();
     assert_eq!(serde_json::to_string(&request).unwrap(), released);
     assert_eq!(serde_json::from_str::<LeaseRequest>(&released).unwrap(), request);
     assert_eq!(request.options.fields(), Fields::default());
 }
 
 #[test]
-fn an_option_travels_beside_the_order_and_becomes_a_field() {
+fn an_option_is_sent_in_the_request_object_and_becomes_a_field() {
     let options = Sample {
         rendezvous_port: Some(29_400),
         dry_run: Some(true),
     };
-    let request = Request::new(order(), options);
+    let request = Request::new(lease_request(), options);
     let sent = json!(request);
     assert_eq!((&sent["devices"], &sent["dry_run"]), (&json!(1), &json!(true)));
     let received: Request = serde_json::from_str(&sent.to_string()).unwrap();
