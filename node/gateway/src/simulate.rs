@@ -93,10 +93,12 @@ struct Instance {
 }
 
 #[derive(Default)]
-struct Tally {
-    met: u64,
-    /// Since the last measurement: open requests times microseconds, and work.
-    area: u64,
+struct Counters {
+    /// Requests that met the SLO, over the whole trace. The other fields are reset by each measurement.
+    slo_met: u64,
+    /// The integral of open requests over time.
+    open_request_us: u64,
+    /// Work, in prompt tokens, that arrived and that got its first token.
     arrived: u64,
     served: u64,
     timing: Timing,
@@ -116,7 +118,7 @@ impl Instance {
         self.requests.iter().map(work).sum()
     }
 
-    fn run_until(&mut self, until_us: u64, model: &Model, tally: &mut Tally) {
+    fn run_until(&mut self, until_us: u64, model: &Model, counters: &mut Counters) {
         while self.clock_us < until_us && !self.requests.is_empty() {
             let (mut chunk, mut generating) = (CHUNK_TOKENS, 0);
             for running in self.requests.iter_mut().take(BATCH_MAX) {
@@ -126,12 +128,12 @@ impl Instance {
             }
             let took_us =
                 model.step_us + generating * SEQUENCE_US + (CHUNK_TOKENS - chunk) * 1_000_000 / model.prefill_rate;
-            tally.area += self.requests.len() as u64 * took_us;
+            counters.open_request_us += self.requests.len() as u64 * took_us;
             self.clock_us += took_us;
-            let (now_us, mut place) = (self.clock_us, 0);
+            let (now_us, mut position) = (self.clock_us, 0);
             self.requests.retain_mut(|running| {
-                place += 1;
-                place > BATCH_MAX || running.prompt_left > 0 || running.generate(now_us, model, tally)
+                position += 1;
+                position > BATCH_MAX || running.prompt_left > 0 || running.generate(now_us, model, counters)
             });
         }
         self.clock_us = self.clock_us.max(until_us);
@@ -140,12 +142,12 @@ impl Instance {
 
 impl Running {
     /// Generates one token, and returns whether more follow.
-    fn generate(&mut self, now_us: u64, model: &Model, tally: &mut Tally) -> bool {
+    fn generate(&mut self, now_us: u64, model: &Model, counters: &mut Counters) -> bool {
         if self.generated == 0 {
             self.first_token_us = now_us;
-            tally.served += REQUEST_WORK + self.request.input;
-            tally.timing.streams.record(now_us - self.assigned_us, self.was_idle);
-            tally.timing.record(
+            counters.served += REQUEST_WORK + self.request.input;
+            counters.timing.streams.record(now_us - self.assigned_us, self.was_idle);
+            counters.timing.record(
                 now_us - self.assigned_us,
                 REQUEST_WORK + self.request.input,
                 self.was_idle,
@@ -153,9 +155,10 @@ impl Running {
         }
         self.generated += 1;
         let is_done = self.generated >= self.request.output;
-        let is_fluent = now_us - self.first_token_us <= (self.generated - 1) * model.per_token_us;
-        tally.met +=
-            u64::from(is_done && is_fluent && self.first_token_us - self.request.at_us <= model.first_token_us);
+        let meets_per_token_slo = now_us - self.first_token_us <= (self.generated - 1) * model.per_token_us;
+        counters.slo_met += u64::from(
+            is_done && meets_per_token_slo && self.first_token_us - self.request.at_us <= model.first_token_us,
+        );
         !is_done
     }
 }
@@ -166,7 +169,7 @@ struct World<'a> {
     instances: Vec<Instance>,
     balancer: Balancer,
     waiting: VecDeque<Request>,
-    tally: Tally,
+    counters: Counters,
     launches: u32,
 }
 
@@ -175,7 +178,7 @@ impl World<'_> {
     fn run_until(&mut self, now_us: u64) {
         self.instances
             .iter_mut()
-            .for_each(|instance| instance.run_until(now_us, self.model, &mut self.tally));
+            .for_each(|instance| instance.run_until(now_us, self.model, &mut self.counters));
         self.instances
             .retain(|instance| !(instance.is_draining && instance.requests.is_empty()));
         while let Some(request) = self.waiting.pop_front() {
@@ -203,7 +206,8 @@ impl World<'_> {
                     self.waiting.push_front(request);
                     return self.waiting.truncate(self.settings.queue_max as usize);
                 }
-                None => self.tally.area += PERIOD_US,
+                // A rejected request counts as open for one period, so that the autoscaler sees the demand.
+                None => self.counters.open_request_us += PERIOD_US,
             }
         }
     }
@@ -239,19 +243,19 @@ impl World<'_> {
     }
 
     fn measure(&mut self) -> Report {
-        let Tally {
-            met,
-            area,
+        let Counters {
+            slo_met,
+            open_request_us,
             arrived,
             served,
             mut timing,
-        } = std::mem::take(&mut self.tally);
-        self.tally.met = met;
+        } = std::mem::take(&mut self.counters);
+        self.counters.slo_met = slo_met;
         let per_second = |work: u64| work as f64 * 1e6 / PERIOD_US as f64;
         let requests = self.instances.iter().flat_map(|instance| &instance.requests);
         timing.pending = requests.filter(|running| running.generated == 0).count() as u32;
         let load = Load {
-            concurrency: area as f64 / PERIOD_US as f64 + self.waiting.len() as f64,
+            concurrency: open_request_us as f64 / PERIOD_US as f64 + self.waiting.len() as f64,
             arrived: per_second(arrived),
             served: per_second(served),
         };
@@ -283,6 +287,7 @@ impl Hpa {
             .retain(|(at_us, _)| now_us < at_us + HPA_STABILISATION_US);
         self.recommendations.push_back((now_us, recommended));
         let highest = self.recommendations.iter().map(|(_, size)| *size).max()?;
+        // Scale up by at most 100 % or four instances, and down only to the stabilisation window's maximum.
         Some(match recommended > fleet.desired {
             true => recommended.min((2 * fleet.desired).max(fleet.desired + 4)),
             false => highest.min(fleet.desired),
@@ -310,12 +315,19 @@ fn play(trace: &[Request], model: &Model, settings: &ServiceSettings, policy: Po
         instances: Vec::new(),
         balancer: Balancer::default(),
         waiting: VecDeque::new(),
-        tally: Tally::default(),
+        counters: Counters::default(),
         launches: 0,
     };
-    let least = settings.instances_min.max(1);
-    world.resize(if let Policy::Fixed(size) = policy { size } else { least }, 0);
-    let (warm, end_us) = (world.launches, trace.last().map_or(0, |request| request.at_us));
+    let instances_min = settings.instances_min.max(1);
+    world.resize(
+        if let Policy::Fixed(size) = policy {
+            size
+        } else {
+            instances_min
+        },
+        0,
+    );
+    let (initial_launches, end_us) = (world.launches, trace.last().map_or(0, |request| request.at_us));
     let (mut autoscaler, mut hpa, mut arrivals) = (Autoscaler::default(), Hpa::default(), trace.iter().peekable());
     let (mut now_us, mut billed_us) = (0, 0);
     while now_us <= end_us
@@ -325,7 +337,7 @@ fn play(trace: &[Request], model: &Model, settings: &ServiceSettings, policy: Po
         billed_us += world.instances.len() as u64 * PERIOD_US.min(end_us.saturating_sub(now_us));
         now_us += PERIOD_US;
         while let Some(request) = arrivals.next_if(|request| request.at_us < now_us) {
-            world.tally.arrived += REQUEST_WORK + request.input;
+            world.counters.arrived += REQUEST_WORK + request.input;
             world.waiting.push_back(*request);
             world.run_until(request.at_us);
         }
@@ -338,7 +350,7 @@ fn play(trace: &[Request], model: &Model, settings: &ServiceSettings, policy: Po
                 .map(|(to, _)| to),
             Policy::Hpa(target) => hpa
                 .decide(now_us, target, fleet, report.load)
-                .map(|to| to.min(settings.instances_max).max(least)),
+                .map(|to| to.min(settings.instances_max).max(instances_min)),
             Policy::Fixed(_) => None,
         };
         if let Some(size) = size {
@@ -346,9 +358,9 @@ fn play(trace: &[Request], model: &Model, settings: &ServiceSettings, policy: Po
         }
     }
     Outcome {
-        slo_percent: world.tally.met as f64 * 100.0 / trace.len().max(1) as f64,
+        slo_percent: world.counters.slo_met as f64 * 100.0 / trace.len().max(1) as f64,
         instance_seconds: billed_us / 1_000_000,
-        launches: world.launches - warm,
+        launches: world.launches - initial_launches,
     }
 }
 
@@ -373,11 +385,12 @@ mod tests {
     }
 
     #[test]
-    fn on_latency_steady_chat_traffic_costs_little_more_than_a_fixed_size() {
+    fn latency_scaling_of_steady_traffic_costs_little_more_than_a_fixed_size() {
         let settings = ServiceSettings {
             instances_max: 8,
             ..ServiceSettings::default()
         };
+        // (requests per second, fixed instances to compare with). The bound is 25 % above their cost.
         for (rate, fixed) in [(3, 1), (7, 2), (12, 3)] {
             let trace = Vec::from_iter(steady(0, 1_200, rate).map(|request| Request {
                 input: 1_100,
@@ -393,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn on_latency_an_overload_misses_the_goal_for_little_longer_than_a_cold_start() {
+    fn latency_scaling_recovers_from_an_overload_in_about_one_cold_start() {
         let model = Model {
             cold_start_us: 120_000_000,
             ..MODEL
@@ -419,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn on_latency_the_backlog_of_the_first_instance_does_not_keep_the_others() {
+    fn latency_scaling_scales_down_after_the_initial_backlog() {
         let settings = ServiceSettings {
             instances_max: 8,
             ..ServiceSettings::default()

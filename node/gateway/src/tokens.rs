@@ -34,19 +34,19 @@ impl TokenScanner {
     }
 
     pub(crate) fn feed(&mut self, chunk: &[u8]) {
-        let mut seam = std::mem::take(&mut self.tail);
-        let is_first = seam.is_empty();
-        seam.extend_from_slice(&chunk[..chunk.len().min(OVERLAP_BYTES)]);
+        let mut boundary = std::mem::take(&mut self.tail);
+        let is_first = boundary.is_empty();
+        boundary.extend_from_slice(&chunk[..chunk.len().min(OVERLAP_BYTES)]);
         if !is_first {
-            self.scan(&seam);
+            self.scan(&boundary);
         }
         self.scan(chunk);
         if chunk.len() > OVERLAP_BYTES {
-            seam.clear();
-            seam.extend_from_slice(&chunk[chunk.len() - OVERLAP_BYTES..]);
+            boundary.clear();
+            boundary.extend_from_slice(&chunk[chunk.len() - OVERLAP_BYTES..]);
         }
-        seam.drain(..seam.len().saturating_sub(OVERLAP_BYTES));
-        self.tail = seam;
+        boundary.drain(..boundary.len().saturating_sub(OVERLAP_BYTES));
+        self.tail = boundary;
         if let Some(events) = &mut self.events {
             *events += EVENT.find_iter(chunk).count() as u64;
         }

@@ -1,9 +1,9 @@
-//! A byte stream over a channel between nodes, with a window of its own.
+//! A byte stream over a channel between nodes, with its own credit-based flow control.
 //!
 //! QUIC's window is shared by all streams of a connection, so a few clients that stop reading would stall everyone else's
 //! responses. Here each side always reads its channel, and sends only what the other has room for.
 //!
-//! A frame is data. An empty one grants [`GRANT_BYTES`] more.
+//! A frame is data. An empty one is a window update, which grants [`GRANT_BYTES`] more.
 
 use bytes::{Bytes, BytesMut};
 use holdfast_net::Channel;
@@ -39,14 +39,14 @@ async fn pump(Channel { mut sink, mut source }: Channel, stream: DuplexStream) {
         }
     };
     let deliver = async move {
-        let mut owed = 0;
+        let mut ungranted_bytes = 0;
         while let Some(frame) = inbox.recv().await {
             if to.write_all(&frame).await.is_err() {
                 continue;
             }
-            owed += frame.len();
-            while owed >= GRANT_BYTES {
-                owed -= GRANT_BYTES;
+            ungranted_bytes += frame.len();
+            while ungranted_bytes >= GRANT_BYTES {
+                ungranted_bytes -= GRANT_BYTES;
                 let _ = grant.send(());
             }
         }
@@ -55,7 +55,7 @@ async fn pump(Channel { mut sink, mut source }: Channel, stream: DuplexStream) {
         let mut buffer = BytesMut::new();
         loop {
             let data = async {
-                let mut room = window.acquire_many(FRAME_BYTES as u32).await.ok()?;
+                let mut permits = window.acquire_many(FRAME_BYTES as u32).await.ok()?;
                 // Grows with the traffic: most streams only ever carry a token at a time.
                 buffer.reserve(1 << 10);
                 let count = (&mut from)
@@ -64,7 +64,7 @@ async fn pump(Channel { mut sink, mut source }: Channel, stream: DuplexStream) {
                     .await
                     .ok()
                     .filter(|count| *count > 0)?;
-                room.split(count)?.forget();
+                permits.split(count)?.forget();
                 let frame = buffer.split().freeze();
                 buffer.reserve((2 * count).min(FRAME_BYTES));
                 Some(frame)

@@ -69,7 +69,7 @@ impl Local {
         }
     }
 
-    /// True for the first caller only.
+    /// True for the first caller only, which starts the instance's health checks.
     pub(crate) fn claim_watch(&self) -> bool {
         !self.is_watched.swap(true, Ordering::Relaxed)
     }
