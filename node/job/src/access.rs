@@ -33,7 +33,7 @@ const READ_BYTES: usize = 64 << 10;
 /// After a command has exited, output is read until it pauses this long: a background process may keep the pipe open.
 const LINGER: Duration = Duration::from_millis(200);
 /// Time for a client's first message.
-const OPEN_WITHIN: Duration = Duration::from_secs(10);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The commands and listeners that clients have open in this node's workloads.
 #[derive(Default)]
@@ -64,7 +64,10 @@ pub(crate) async fn connect(
     mut input: Receiver<Frame>,
     output: Sender<Frame>,
 ) -> io::Result<u8> {
-    let first = tokio::time::timeout(OPEN_WITHIN, input.recv()).await.ok().flatten();
+    let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, input.recv())
+        .await
+        .ok()
+        .flatten();
     let run = parts.blocking(move |parts| files::last_run(parts, lease)).await?;
     let directory = parts.directory(run);
     match first {
@@ -184,12 +187,12 @@ fn resize(terminal: &OwnedFd, Size { rows, columns }: Size) -> io::Result<()> {
 /// Returns the master and slave of a new pseudoterminal.
 fn open_terminal(size: Size) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let ours = rustix::pty::openpt(flags)?;
-    rustix::pty::unlockpt(&ours)?;
-    resize(&ours, size)?;
-    let theirs = rustix::pty::ioctl_tiocgptpeer(&ours, flags)?;
-    rustix::fs::fcntl_setfl(&ours, rustix::fs::OFlags::NONBLOCK)?;
-    Ok((ours, theirs))
+    let master = rustix::pty::openpt(flags)?;
+    rustix::pty::unlockpt(&master)?;
+    resize(&master, size)?;
+    let slave = rustix::pty::ioctl_tiocgptpeer(&master, flags)?;
+    rustix::fs::fcntl_setfl(&master, rustix::fs::OFlags::NONBLOCK)?;
+    Ok((master, slave))
 }
 
 async fn exec(
@@ -199,19 +202,19 @@ async fn exec(
     input: Receiver<Frame>,
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
-    let (terminal, theirs) = size.map(open_terminal).transpose()?.unzip();
+    let (terminal, slave) = size.map(open_terminal).transpose()?.unzip();
     let stdio = || {
-        theirs
+        slave
             .as_ref()
-            .map_or(Ok(Stdio::piped()), |theirs| theirs.try_clone().map(Stdio::from))
+            .map_or(Ok(Stdio::piped()), |slave| slave.try_clone().map(Stdio::from))
     };
     command.stdin(stdio()?).stdout(stdio()?).stderr(stdio()?);
     let mut child = tokio::process::Command::from(command).spawn()?;
-    drop(theirs);
+    drop(slave);
     let (stdin, stdout): (Box<dyn AsyncWrite + Unpin + Send>, Box<dyn AsyncRead + Unpin + Send>) = match &terminal {
-        Some(ours) => (
-            Box::new(pipe::Sender::from_owned_fd_unchecked(ours.try_clone()?)?),
-            Box::new(pipe::Receiver::from_owned_fd_unchecked(ours.try_clone()?)?),
+        Some(master) => (
+            Box::new(pipe::Sender::from_owned_fd_unchecked(master.try_clone()?)?),
+            Box::new(pipe::Receiver::from_owned_fd_unchecked(master.try_clone()?)?),
         ),
         None => child
             .stdin
@@ -230,6 +233,7 @@ async fn exec(
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::HUP);
             },
         }
+        // A process that a signal killed reports 137, as for SIGKILL in a shell.
         set_exit.send_replace(Some(
             child
                 .wait()

@@ -30,7 +30,7 @@ pub(crate) struct Board {
     pub(crate) id: DeviceId,
     pub(crate) index: u16,
     pub(crate) commands: Commands,
-    /// Held while its marker is read or a command runs.
+    /// Held while a command runs, or while the marker file that names the device's last run is read.
     pub(crate) busy: Mutex<()>,
 }
 

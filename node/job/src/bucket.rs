@@ -38,9 +38,9 @@ const TRANSFER_TRIES: u64 = 5;
 /// Most files that one warning names.
 const NAMED_MAX: usize = 3;
 /// Idle timeout for a server.
-const STALL: Duration = Duration::from_secs(120);
-/// Longest upload of a part, or listing.
-const REQUEST_MAX: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for uploading one part, or for a listing.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Most old checkpoints that one round deletes.
 const PRUNED_MAX: usize = 4;
 
@@ -55,7 +55,7 @@ pub struct Bucket {
     pub(crate) is_prefix: bool,
 }
 
-fn text(error: Error) -> io::Error {
+fn to_io_error(error: Error) -> io::Error {
     // The message repeats most of its causes, but not the innermost: the resolver's rejection.
     let cause = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source()).last();
     match (error.to_string(), cause.map(ToString::to_string)) {
@@ -99,7 +99,7 @@ struct Endpoint {
 impl Endpoint {
     fn connector(&self, headers: HeaderMap) -> io::Result<Connector> {
         let client = guarded(self.egress.clone(), Proxy::current(), self.encrypted).map_err(io::Error::other)?;
-        let client = client.read_timeout(STALL).default_headers(headers).build();
+        let client = client.read_timeout(IDLE_TIMEOUT).default_headers(headers).build();
         Ok(Connector {
             client: client.map_err(io::Error::other)?,
             received: Arc::default(),
@@ -113,7 +113,7 @@ impl Endpoint {
             .clone()
             .with_http_connector(connector)
             .build()
-            .map_err(text)
+            .map_err(to_io_error)
     }
 }
 
@@ -129,7 +129,7 @@ impl Bucket {
     /// When a setting is invalid, or the endpoint is forbidden or unreachable.
     pub fn open_with(runtime: Handle, egress: Arc<EgressPolicy>, url: &str, variables: &Values) -> io::Result<Self> {
         let (mut variables, mut virtual_host) = (variables.clone(), false);
-        let mut bucket = Self::at(runtime, egress, url, &variables, virtual_host)?;
+        let mut bucket = Self::build(runtime, egress, url, &variables, virtual_host)?;
         // At most one correction each for the region and the addressing style.
         for _ in 0..2 {
             let Err(error) = bucket.ping() else { break };
@@ -144,12 +144,12 @@ impl Bucket {
                 // Reading one object needs no permission to list.
                 None => break,
             }
-            bucket = Self::at(bucket.runtime, bucket.endpoint.egress, url, &variables, virtual_host)?;
+            bucket = Self::build(bucket.runtime, bucket.endpoint.egress, url, &variables, virtual_host)?;
         }
         Ok(bucket)
     }
 
-    fn at(
+    fn build(
         runtime: Handle,
         egress: Arc<EgressPolicy>,
         url: &str,
@@ -222,10 +222,10 @@ impl Bucket {
     fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let response = self
             .runtime
-            .block_on(async { tokio::time::timeout(REQUEST_MAX, request).await });
+            .block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await });
         response
             .map_err(|_| io::Error::other("the server is too slow"))?
-            .map_err(text)
+            .map_err(to_io_error)
     }
 
     /// Sends a bodyless request for an operation that the S3 client lacks, and returns the response body.
@@ -236,7 +236,7 @@ impl Bucket {
         *request.headers_mut() = headers;
         if let Some(credential) = &self.endpoint.credential {
             let authorizer = AwsAuthorizer::new(credential, "s3", &self.endpoint.region);
-            authorizer.try_authorize(&mut request, None).map_err(text)?;
+            authorizer.try_authorize(&mut request, None).map_err(to_io_error)?;
         }
         let response = self.wait(async { Ok(self.connector.call(request).await) })?;
         let (head, body) = response.map_err(io::Error::other)?.into_parts();

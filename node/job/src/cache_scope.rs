@@ -21,6 +21,6 @@ pub(crate) fn of(state: &State, tenant: &TenantId, lease: LeaseId) -> String {
 }
 
 /// Whether a lease was shared after it had started with a private cache.
-pub(crate) fn is_withheld(state: &State, lease: LeaseId, cache: &Path) -> bool {
+pub(crate) fn is_private_cache_of_shared_lease(state: &State, lease: LeaseId, cache: &Path) -> bool {
     state.ownership(&Entity::Lease(lease)).is_shared && !cache.to_string_lossy().ends_with(SHARED)
 }

@@ -156,7 +156,7 @@ fn set_flags(path: &Path, flags: MsFlags) -> io::Result<()> {
     Ok(mount(None::<&str>, path, None::<&str>, flags, None::<&str>)?)
 }
 
-fn cover(path: &Path) -> io::Result<()> {
+fn mount_tmpfs(path: &Path) -> io::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     Ok(mount(
         Some("tmpfs"),
@@ -210,24 +210,28 @@ fn change_root(program: &Path, extra: &[PathBuf], data: &Path) -> io::Result<()>
     // The new root is built over the directory, which `.` still names.
     let root = std::env::current_dir()?;
     let inside = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
-    let show = |path: &Path| match path.is_absolute() && path.exists() && !inside(path).exists() {
+    let bind_read_only = |path: &Path| match path.is_absolute() && path.exists() && !inside(path).exists() {
         true => bind(path, &inside(path), MsFlags::MS_RDONLY),
         false => Ok(()),
     };
-    cover(&root)?;
+    mount_tmpfs(&root)?;
     let unusable = MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     bind(".".as_ref(), &inside(DIRECTORY.as_ref()), unusable)?;
     bind(program, &inside(PROGRAM.as_ref()), MsFlags::MS_RDONLY)?;
-    PROGRAMS.split_whitespace().try_for_each(|path| show(path.as_ref()))?;
+    PROGRAMS
+        .split_whitespace()
+        .try_for_each(|path| bind_read_only(path.as_ref()))?;
     // The node's data directory may be below /usr.
     let data = inside(&data.canonicalize()?);
     if data.is_dir() {
-        cover(&data)?;
+        mount_tmpfs(&data)?;
     }
     for path in extra {
-        show(path)?;
-        // A certificate is often a symlink to another directory. One that cannot be shown stays dangling.
-        link_targets(path, 2).iter().for_each(|target| drop(show(target)));
+        bind_read_only(path)?;
+        // A certificate is often a symlink to another directory. One that cannot be mounted stays dangling.
+        link_targets(path, 2)
+            .iter()
+            .for_each(|target| drop(bind_read_only(target)));
     }
     restrict(&root, MsFlags::MS_RDONLY)?;
     std::env::set_current_dir(&root)?;
@@ -268,7 +272,7 @@ fn drop_privileges(role: Role, is_root: bool) -> io::Result<()> {
 
 /// Makes `lsetxattr` report that it is not supported, which umoci tolerates.
 fn disable_attributes() -> io::Result<()> {
-    let step = |code: u32, jf, k| libc::sock_filter {
+    let instruction = |code: u32, jf, k| libc::sock_filter {
         code: code as u16,
         jt: 0,
         jf,
@@ -276,14 +280,14 @@ fn disable_attributes() -> io::Result<()> {
     };
     let mut filter = [
         // The call's number is at offset 0.
-        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
-        step(libc::BPF_JMP | libc::BPF_JEQ, 1, libc::SYS_lsetxattr as u32),
-        step(
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ, 1, libc::SYS_lsetxattr as u32),
+        instruction(
             libc::BPF_RET,
             0,
             libc::SECCOMP_RET_ERRNO | libc::ENOTSUP.cast_unsigned(),
         ),
-        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+        instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog {
         len: filter.len() as u16,

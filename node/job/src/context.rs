@@ -69,7 +69,7 @@ pub struct Parts {
     pub config: Config,
     /// Its devices that are programmed and reset.
     pub boards: crate::boards::Boards,
-    /// The applied state.
+    /// Returns the replicated state, as of the last applied Raft log entry.
     pub state: Arc<dyn Fn() -> Arc<State> + Send + Sync>,
     /// Whether the node lease is valid, and the state at least as new as its last renewal.
     pub permitted: Box<dyn Fn() -> bool + Send + Sync>,
@@ -85,7 +85,7 @@ pub struct Parts {
     pub egress: Arc<EgressPolicy>,
     /// The clocks.
     pub clock: Arc<dyn Clock>,
-    /// Draws nonces.
+    /// The source of random numbers.
     pub entropy: Arc<dyn Entropy>,
     /// Where tasks run.
     pub runtime: Handle,
@@ -105,7 +105,7 @@ pub(crate) struct Host<'a> {
     pub(crate) program: &'a Path,
     pub(crate) data: &'a Path,
     pub(crate) runs: &'a Path,
-    /// The cgroup root of trial containers.
+    /// The cgroup root of trial containers, which are the node's self-tests.
     pub(crate) trial_root: String,
     pub(crate) trial_timeout_ms: u64,
 }

@@ -20,23 +20,23 @@ pub(crate) fn write(state: &State, request: &PrepareRequest) -> io::Result<()> {
     let Some(lease) = state.leases.get(&request.run.lease) else {
         return Ok(());
     };
-    let (work, fields) = (&request.work, state.lease_fields(lease.id()));
-    let is_set = |name: &str| work.requested.workload.environment.iter().any(|(set, _)| set == name);
+    let (spec, fields) = (&request.work, state.lease_fields(lease.id()));
+    let is_set = |name: &str| spec.requested.workload.environment.iter().any(|(set, _)| set == name);
     let mut defaults = BTreeMap::new();
-    if work.members.len() > 1 && fields.private_network != Some(true) {
+    if spec.members.len() > 1 && fields.private_network != Some(true) {
         // gloo would listen on the address of the host's name, which Debian and Ubuntu map to 127.0.1.1.
-        let interface = interface(state, work.allocation.node, &work.members);
+        let interface = interface(state, spec.allocation.node, &spec.members);
         defaults.extend(interface.map(|name| ("GLOO_SOCKET_IFNAME", name)));
     }
     if fields.rdma == Some(true) && nccl::relies_on_verbs(state, request)? {
         // Without libibverbs or a usable adapter, NCCL would fall back to TCP and mention it only in its debug log.
         defaults.insert("NCCL_NET", "IB".to_owned());
     }
-    let is_plain = !state.is_contained(state.needs_of(lease));
-    if is_plain {
+    let is_host_process = !state.is_contained(state.needs_of(lease));
+    if is_host_process {
         defaults.extend(driver_directory().map(|path| ("LD_LIBRARY_PATH", path)));
     }
-    if is_plain && !is_set("HOME") && !is_set("PYTHONUSERBASE") {
+    if is_host_process && !is_set("HOME") && !is_set("PYTHONUSERBASE") {
         match python::link_packages(&request.folder) {
             Ok(path) => defaults.extend(path.map(|path| ("PYTHONPATH", path))),
             // The upload may have a file in the way, which is not the node's fault.

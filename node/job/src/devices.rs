@@ -46,11 +46,11 @@ pub(crate) fn verify(specs: &Specs, host: &HostReport) -> io::Result<GpuEdits> {
 }
 
 /// Describes why neither the operator's spec nor the node's own can be used, with the toolkit's failure if it failed.
-pub(crate) fn explain(operators: io::Error, own: io::Error, failure: Option<&str>) -> io::Error {
-    let problem = if own.kind() == io::ErrorKind::NotFound {
-        operators
+pub(crate) fn explain(operator_error: io::Error, generated_error: io::Error, failure: Option<&str>) -> io::Error {
+    let problem = if generated_error.kind() == io::ErrorKind::NotFound {
+        operator_error
     } else {
-        own
+        generated_error
     };
     match failure {
         Some(failure) => io::Error::other(format!("{problem}; {failure}")),
@@ -144,9 +144,9 @@ impl Devices {
     fn edits(&self, parts: &Parts, host: &HostReport, specs: &Specs, devices: &[DeviceId]) -> io::Result<Edits> {
         let installed = verify(specs, host);
         self.log_ignored(specs.ignored(installed.as_ref().err()));
-        let gpus = installed.or_else(|operators| {
+        let gpus = installed.or_else(|operator_error| {
             let own = self.refresh(parts, host);
-            own.map_err(|own| explain(operators, own, lock(&self.generation).failure.as_deref()))
+            own.map_err(|own| explain(operator_error, own, lock(&self.generation).failure.as_deref()))
         })?;
         let (state, mut edits) = ((parts.state)(), Edits::default());
         let inventory = state.nodes.get(&parts.node).and_then(|node| node.inventory.as_ref());
@@ -193,10 +193,10 @@ impl Devices {
         }
         let host = self.host.borrow().clone();
         let specs = Specs::load(&parts.config.cdi_directories);
-        let lacks = |error| io::Error::new(tool::NODE_MISCONFIGURED, error);
-        let mut edits = self.edits(parts, &host, &specs, devices).map_err(lacks)?;
+        let misconfigured = |error| io::Error::new(tool::NODE_MISCONFIGURED, error);
+        let mut edits = self.edits(parts, &host, &specs, devices).map_err(misconfigured)?;
         if has_rdma {
-            edits.add(&rdma::edits(&host, &specs).map_err(lacks)?);
+            edits.add(&rdma::edits(&host, &specs).map_err(misconfigured)?);
         }
         Ok(edits)
     }

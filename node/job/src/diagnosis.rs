@@ -87,10 +87,10 @@ pub fn cdi(config: &Config, data: &Path, host: &HostReport, clock: &dyn Clock, t
     let (gpus, summary) = match (installed, verify(&[data.join(CDI_DIR)])) {
         (Ok(gpus), _) => (gpus, "the installed spec matches the driver"),
         (_, Ok(gpus)) => (gpus, "the node's own spec matches the driver"),
-        (Err(operators), Err(own)) => {
+        (Err(operator_error), Err(generated_error)) => {
             let scratch = tempfile::tempdir()?;
             generate(scratch.path(), clock, timeout_ms)
-                .map_err(|failure| devices::explain(operators, own, Some(&failure.to_string())))?;
+                .map_err(|failure| devices::explain(operator_error, generated_error, Some(&failure.to_string())))?;
             (
                 verify(&[scratch.path().to_owned()])?,
                 "the node will generate a spec with nvidia-ctk",

@@ -30,13 +30,13 @@ use crate::voter::{self, Request};
 const POLL: Duration = Duration::from_millis(250);
 /// A downloader that averages less than 1 MB/s for 20 s is replaced. The next gets twice as long, in case the origin is slow.
 const SLOWEST_BYTES_PER_MS: u64 = 1_000;
-const PATIENCE_MS: u64 = 20_000;
+const RATE_WINDOW_MS: u64 = 20_000;
 /// After so many downloaders have ended without a copy, a node stops waiting for others.
 const FAILURES_MAX: u32 = 2;
 /// Maximum number of holders to query and read from, nearest first.
 const HOLDERS_MAX: usize = 8;
 /// How often a downloader checks whether another node has finished.
-const LOOK_EVERY_MS: u64 = 3_000;
+const CHECK_PEERS_EVERY_MS: u64 = 3_000;
 
 /// A progress callback. Takes the bytes downloaded from the origin so far, and fails once the download must stop.
 pub(crate) type Watch<'a> = dyn Fn(u64) -> io::Result<()> + 'a;
@@ -144,7 +144,7 @@ pub(crate) fn obtain<S: Source>(
         copy.delete();
     }
     if let Some(entries) = download.fetch()?
-        && let Err(error) = download.keep(&entries)
+        && let Err(error) = download.add_to_cache(&entries)
     {
         tracing::info!(%error, run = %preparation.run, "a download is not cached");
     }
@@ -227,6 +227,7 @@ impl<S: Source> Download<'_, S> {
             .map(|(node, _)| node)
             .collect();
         nodes.retain(|node| *node != own && self.is_alive(*node));
+        // The own zone first. Within a zone, XOR distance spreads readers over the holders.
         nodes.sort_by_key(|node| (zone(*node) != zone(own), node.0 ^ own.0));
         nodes.chunks(HOLDERS_MAX).find_map(|nodes| {
             let responses = self
@@ -260,7 +261,7 @@ impl<S: Source> Download<'_, S> {
         elected.filter(|node| *node != own)
     }
 
-    fn wait_for(&self, node: NodeId, patience_ms: u64) -> io::Result<Outcome> {
+    fn wait_for(&self, node: NodeId, window_ms: u64) -> io::Result<Outcome> {
         let mut window = None;
         loop {
             let bytes = match self.parts.runtime.block_on(self.status(node)) {
@@ -270,9 +271,9 @@ impl<S: Source> Download<'_, S> {
             };
             let now_ms = self.parts.clock.boot_ms();
             let (before, since_ms) = *window.get_or_insert((bytes, now_ms));
-            if bytes.abs_diff(before) >= SLOWEST_BYTES_PER_MS * patience_ms {
+            if bytes.abs_diff(before) >= SLOWEST_BYTES_PER_MS * window_ms {
                 window = Some((bytes, now_ms));
-            } else if now_ms > since_ms + patience_ms {
+            } else if now_ms > since_ms + window_ms {
                 return Ok(Outcome::Slow);
             }
             self.pause()?;
@@ -281,22 +282,22 @@ impl<S: Source> Download<'_, S> {
 
     /// Returns a bundle on other nodes, once there is one. `None` if this node must go to the origin.
     fn locate(&self) -> io::Result<Option<Shard>> {
-        let (mut failed, mut failures, mut patience_ms) = (Vec::new(), 0, PATIENCE_MS);
+        let (mut failed, mut failures, mut window_ms) = (Vec::new(), 0, RATE_WINDOW_MS);
         loop {
-            let held = self.holders();
+            let cached = self.holders();
             // Nobody should wait for a node that has no room for both the files and their copy.
             let has_room = scratch::could_cache(self.parts, self.source.bytes().saturating_mul(2));
-            if held.is_some() || failures == FAILURES_MAX || !has_room {
-                return Ok(held);
+            if cached.is_some() || failures == FAILURES_MAX || !has_room {
+                return Ok(cached);
             }
             let Some(node) = self.elect(&failed) else {
                 return Ok(None);
             };
-            match self.wait_for(node, patience_ms)? {
+            match self.wait_for(node, window_ms)? {
                 Outcome::Cached(shard) => return Ok(Some(shard)),
                 Outcome::Outdated => {}
                 Outcome::Failed => failures += 1,
-                Outcome::Slow => patience_ms *= 2,
+                Outcome::Slow => window_ms *= 2,
             }
             failed.push(node);
         }
@@ -320,19 +321,22 @@ impl<S: Source> Download<'_, S> {
                 }
                 continue;
             }
-            let (next_ms, is_overtaken) = (Cell::new(parts.clock.boot_ms() + LOOK_EVERY_MS), Cell::new(false));
+            let (next_ms, peer_has_finished) = (
+                Cell::new(parts.clock.boot_ms() + CHECK_PEERS_EVERY_MS),
+                Cell::new(false),
+            );
             let downloaded = self.source.download(&|bytes| {
                 self.progress.store(bytes, Relaxed);
-                if !is_overtaken.get() && parts.clock.boot_ms() >= next_ms.get() {
-                    is_overtaken.set(self.holders().is_some());
-                    next_ms.set(parts.clock.boot_ms() + LOOK_EVERY_MS);
+                if !peer_has_finished.get() && parts.clock.boot_ms() >= next_ms.get() {
+                    peer_has_finished.set(self.holders().is_some());
+                    next_ms.set(parts.clock.boot_ms() + CHECK_PEERS_EVERY_MS);
                 }
-                match is_overtaken.get() {
+                match peer_has_finished.get() {
                     true => Err(io::Error::other("another node has finished first")),
                     false => Ok(()),
                 }
             });
-            if downloaded.is_ok() || !is_overtaken.get() {
+            if downloaded.is_ok() || !peer_has_finished.get() {
                 return downloaded;
             }
         }
@@ -374,7 +378,7 @@ impl<S: Source> Download<'_, S> {
     }
 
     /// Caches the files, before a workload can change them. They replace other versions of the source.
-    fn keep(&self, entries: &[Entry]) -> io::Result<()> {
+    fn add_to_cache(&self, entries: &[Entry]) -> io::Result<()> {
         let (parts, key) = (self.parts, &self.key);
         if download_cache::find(parts, key).is_some() {
             return Ok(());

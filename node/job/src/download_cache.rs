@@ -36,6 +36,7 @@ const ELECTIONS_MAX: usize = 4_096;
 static COPIES: Mutex<Vec<Arc<CachedDownload>>> = Mutex::new(Vec::new());
 /// The progress of each download that a run is working on.
 static ACTIVE: Mutex<BTreeMap<(NodeId, Key), Weak<AtomicU64>>> = Mutex::new(BTreeMap::new());
+/// On a voter: the node elected to fetch each download from its origin, newest first.
 static ELECTED: Mutex<VecDeque<(Key, NodeId)>> = Mutex::new(VecDeque::new());
 
 /// Names immutable content.

@@ -36,7 +36,7 @@ pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
 }
 
 /// A trusted host directory, and a relative path below it whose components the workload controls.
-type Place = (PathBuf, PathBuf);
+type HostLocation = (PathBuf, PathBuf);
 
 /// Which files of an image's overlay a view has.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,8 +51,8 @@ pub(crate) enum Layers {
 struct View {
     cwd: PathBuf,
     owner: Option<u32>,
-    /// Each mount point, with its place on the node if its files may be copied.
-    roots: Vec<(PathBuf, Option<Place>)>,
+    /// Each mount point, with its location on the node if its files may be copied.
+    roots: Vec<(PathBuf, Option<HostLocation>)>,
     /// The mount points of inputs outside `/workspace`.
     inputs: Vec<PathBuf>,
     /// The root of its image, until that is evicted.
@@ -61,11 +61,11 @@ struct View {
     workspace_alias: Option<PathBuf>,
 }
 
-fn whole(directory: PathBuf) -> Place {
+fn entire_directory(directory: PathBuf) -> HostLocation {
     (directory, PathBuf::new())
 }
 
-fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -> Vec<(PathBuf, Option<Place>)> {
+fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -> Vec<(PathBuf, Option<HostLocation>)> {
     let (state, directory) = ((parts.state)(), &parts.directory(run));
     // An overlay is used through its mount while that exists. Afterwards only what the workload wrote is left.
     let overlay = |mount: &str, upper: PathBuf| {
@@ -77,7 +77,7 @@ fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -
     let on_node = |source: PathBuf| {
         let work = directory.join(WORK_DIR);
         if source == Path::new(STAGE).join(WORKSPACE_MOUNT) {
-            return Some(whole(overlay(WORKSPACE_MOUNT, work)));
+            return Some(entire_directory(overlay(WORKSPACE_MOUNT, work)));
         }
         // Through /workspace, the workload can put a symlink where an input was.
         if let Ok(input) = source.strip_prefix(&work) {
@@ -89,16 +89,16 @@ fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -
             .filter(|volume| volume.starts_with(parts.runs.join(VOLUMES_DIR)));
         let is_own = source.starts_with(directory)
             || (source.starts_with(parts.runs.join(CACHES_DIR))
-                && !cache_scope::is_withheld(&state, run.lease, &source))
+                && !cache_scope::is_private_cache_of_shared_lease(&state, run.lease, &source))
             || volume.is_some_and(|volume| volume.extension().is_none());
-        (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then(|| whole(source))
+        (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then(|| entire_directory(source))
     };
     let path = |value: &serde_json::Value| PathBuf::from(value.as_str().unwrap_or_default());
     let mounts = container.config["mounts"].as_array().into_iter().flatten();
     let upper = directory.join(LAYER_DIR).join(UPPER_DIR);
     // Runs from earlier releases have no writable layer. A deleted layer is reported when it is opened.
     let image = (upper.exists() || (container.image.is_some() && !directory.join(WORK_DIR).exists()))
-        .then(|| ("/".into(), Some(whole(overlay(ROOT_MOUNT, upper)))));
+        .then(|| ("/".into(), Some(entire_directory(overlay(ROOT_MOUNT, upper)))));
     let mounts = mounts.map(|mount| (path(&mount["destination"]), on_node(path(&mount["source"]))));
     mounts.chain(image).collect()
 }
@@ -151,16 +151,22 @@ fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
                 None,
                 roots
                     .into_iter()
-                    .map(|(seen, root)| (seen, Some(whole(root))))
+                    .map(|(mount_point, root)| (mount_point, Some(entire_directory(root))))
                     .collect(),
             )
         }
     };
     let work = directory.join(WORK_DIR);
-    let is_input = |(seen, place): &&(PathBuf, Option<Place>)| {
-        setup.container.is_some() && seen != oci::WORKSPACE && place.as_ref().is_some_and(|(root, _)| *root == work)
+    let is_input = |(mount_point, location): &&(PathBuf, Option<HostLocation>)| {
+        setup.container.is_some()
+            && mount_point != oci::WORKSPACE
+            && location.as_ref().is_some_and(|(root, _)| *root == work)
     };
-    let inputs = roots.iter().filter(is_input).map(|(seen, _)| normal(seen)).collect();
+    let inputs = roots
+        .iter()
+        .filter(is_input)
+        .map(|(mount_point, _)| normal(mount_point))
+        .collect();
     Ok(View {
         workspace_alias: workspace_alias(&directory, &cwd).filter(|_| setup.container.is_none()),
         cwd,
@@ -178,7 +184,8 @@ impl View {
         let path = normal(&self.cwd.join(path.strip_prefix("~/").unwrap_or(path)));
         // The run's own directories may be below the host's /workspace.
         let mut roots = self.roots.iter();
-        let is_own = roots.any(|(seen, _)| seen.starts_with(oci::WORKSPACE) && path.starts_with(normal(seen)));
+        let is_own = roots
+            .any(|(mount_point, _)| mount_point.starts_with(oci::WORKSPACE) && path.starts_with(normal(mount_point)));
         match (&self.workspace_alias, path.strip_prefix(oci::WORKSPACE)) {
             (Some(alias), Ok(rest)) if !is_own => normal(&alias.join(rest)),
             _ => path,
@@ -214,7 +221,7 @@ impl View {
         let inside = self
             .roots
             .iter()
-            .filter_map(|(seen, place)| Some((place, wanted.strip_prefix(normal(seen)).ok()?)));
+            .filter_map(|(mount_point, location)| Some((location, wanted.strip_prefix(normal(mount_point)).ok()?)));
         // Of two mounts at one path, the later hides the earlier.
         let innermost = inside.rev().min_by_key(|(_, rest)| rest.as_os_str().len());
         let Some((Some((root, below)), rest)) = innermost else {
@@ -250,8 +257,8 @@ pub(crate) fn missing_path_resolver(
     run: RunKey,
 ) -> io::Result<impl Fn(&Path) -> Option<(Dir, PathBuf)> + use<>> {
     let (mut view, directory) = (view(parts, run, Layers::Written)?, parts.directory(run));
-    for (_, place) in &mut view.roots {
-        place.take_if(|(root, _)| !root.starts_with(&directory) || *root == directory.join(CHECKPOINTS_DIR));
+    for (_, location) in &mut view.roots {
+        location.take_if(|(root, _)| !root.starts_with(&directory) || *root == directory.join(CHECKPOINTS_DIR));
     }
     Ok(move |path: &Path| {
         let (root, rest) = view.locate(run, &normal(&view.cwd.join(path))).ok()?;
@@ -262,11 +269,11 @@ pub(crate) fn missing_path_resolver(
 
 /// Returns where an output was written: in the working directory, then in `/workspace` if an image has another `WORKDIR`. An input
 /// is one file in both. Symlinks on the way are followed as the workload would.
-pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<Vec<String>> {
+pub(crate) fn output_paths(parts: &Parts, run: RunKey, output: &str) -> io::Result<Vec<String>> {
     let view = view(parts, run, Layers::Written)?;
     let (own, other) = (view.absolute(output), normal(&Path::new(oci::WORKSPACE).join(output)));
     let is_input = view.inputs.iter().any(|input| own.starts_with(input));
-    let has_both = own != other && !is_input && view.roots.iter().any(|(seen, _)| seen == oci::WORKSPACE);
+    let has_both = own != other && !is_input && view.roots.iter().any(|(mount_point, _)| mount_point == oci::WORKSPACE);
     let exists = |path: &PathBuf| {
         let stop: &mut Visit<'_> = &mut |_, _| Err(io::ErrorKind::Interrupted.into());
         let walked = view
@@ -276,13 +283,13 @@ pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<
     };
     // A dangling symlink is saved as a symlink.
     let found = |path: PathBuf| view.resolve(run, &path).filter(exists).or(Some(path).filter(exists));
-    let mut places: Vec<_> = [own]
+    let mut paths: Vec<_> = [own]
         .into_iter()
         .chain(has_both.then_some(other))
         .filter_map(found)
         .collect();
-    places.dedup();
-    Ok(places.iter().map(|path| path.to_string_lossy().into_owned()).collect())
+    paths.dedup();
+    Ok(paths.iter().map(|path| path.to_string_lossy().into_owned()).collect())
 }
 
 /// Returns a file that a run's image has below a path, and that is not among those that the workload has written.
@@ -313,23 +320,23 @@ pub(crate) fn walk<'a>(
     run: RunKey,
     layers: Layers,
     path: &str,
-    shown: &Path,
+    prefix: &Path,
     visit: &mut VisitRun<'a, '_>,
 ) -> io::Result<()> {
     let view = view(parts, run, layers)?;
     let top = view.absolute(path);
-    let protected = Some(whole(parts.directory(run).join(CHECKPOINTS_DIR)));
+    let protected = Some(entire_directory(parts.directory(run).join(CHECKPOINTS_DIR)));
     let checkpoints = view
         .roots
         .iter()
-        .find(|(seen, place)| *place == protected && seen != oci::CHECKPOINTS);
-    let checkpoints = checkpoints.map(|(seen, _)| normal(seen));
-    let is_volume = |(root, _): &Place| layers == Layers::All && root.starts_with(parts.runs.join(VOLUMES_DIR));
+        .find(|(mount_point, location)| *location == protected && mount_point != oci::CHECKPOINTS);
+    let checkpoints = checkpoints.map(|(mount_point, _)| normal(mount_point));
+    let is_volume = |(root, _): &HostLocation| layers == Layers::All && root.starts_with(parts.runs.join(VOLUMES_DIR));
     let volumes = view
         .roots
         .iter()
-        .filter(|(_, place)| place.as_ref().is_some_and(is_volume));
-    let volumes: Vec<_> = volumes.map(|(seen, _)| normal(seen)).collect();
+        .filter(|(_, location)| location.as_ref().is_some_and(is_volume));
+    let volumes: Vec<_> = volumes.map(|(mount_point, _)| normal(mount_point)).collect();
     let mut mounts: Vec<_> = view
         .inputs
         .iter()
@@ -341,7 +348,7 @@ pub(crate) fn walk<'a>(
     mounts.sort_unstable();
     mounts.dedup();
     let named = |mount: &Path| {
-        shown
+        prefix
             .components()
             .chain(mount.components().skip(top.components().count()))
             .collect()

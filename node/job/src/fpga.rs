@@ -127,9 +127,9 @@ pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &s
         parts.check_room(bytes)?;
         // The command runs as root, so it gets a copy, and no name that the tenant chose. Tools detect formats by the extension.
         let extension = Path::new(path).extension().and_then(|extension| extension.to_str());
-        let plain = extension
+        let safe_extension = extension
             .filter(|extension| extension.len() <= 8 && extension.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-        let copy = board.file(parts, &format!("bitstream.{}", plain.unwrap_or("bin")));
+        let copy = board.file(parts, &format!("bitstream.{}", safe_extension.unwrap_or("bin")));
         let copied = File::create(&copy).and_then(|mut file| io::copy(&mut source.take(bytes), &mut file));
         let loaded = copied.and_then(|_| board.run(parts, script, Some(&copy)));
         drop(fs::remove_file(copy));
@@ -161,11 +161,11 @@ pub(crate) fn sweep(parts: &Weak<Parts>) {
                     .iter()
                     .any(|holder| (holder.lease, holder.epoch) == (run.lease, run.epoch))
             };
-            let is_out = state
+            let is_out_of_service = state
                 .devices
                 .get(&board.id)
                 .is_none_or(|slot| slot.grade == Grade::Quarantined);
-            if !is_out
+            if !is_out_of_service
                 && (parts.permitted)()
                 && !last.is_some_and(|run| is_held(run) || enter::is_running(&parts.directory(run)))
             {

@@ -30,7 +30,7 @@ use crate::{failed, lock, tool, upload};
 
 /// Images that a run is pulling now. Others wait for it.
 static PULLING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-/// Pulls that run at once.
+/// Concurrent pulls: 32 on a node, and 4 for one tenant.
 static PULLS: Slots = Slots::new(32, 4);
 const WAIT: Duration = Duration::from_millis(50);
 /// In an image's directory: its files.
@@ -54,8 +54,8 @@ pub(crate) fn ensure(
     let parts = preparation.parts;
     let source = source_of(tenant, image);
     let mut directory = pin_and_pull(preparation, image, secrets, &source)?;
-    if let Some(own) = parts.private_image(tenant, &source) {
-        directory = pin_and_pull(preparation, image, secrets, &own)?;
+    if let Some(private_source) = parts.private_image(tenant, &source) {
+        directory = pin_and_pull(preparation, image, secrets, &private_source)?;
     }
     fs::create_dir_all(directory.join(TENANTS_DIR))?;
     fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
@@ -105,7 +105,7 @@ fn pull_once(preparation: &Preparation<'_>, image: &Image, secrets: &Values, dir
         preparation.progress(|| format!("Waiting for other pulls before {}", image.name));
         preparation.check(0)
     };
-    let _turn = (!directory.exists()).then(|| PULLS.take(tenant, waiting)).transpose()?;
+    let _slot = (!directory.exists()).then(|| PULLS.take(tenant, waiting)).transpose()?;
     while !lock(&PULLING).insert(directory.to_owned()) {
         preparation.check(0)?;
         preparation.progress(|| format!("Waiting for another lease's pull of {}", image.name));

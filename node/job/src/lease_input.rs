@@ -33,7 +33,7 @@ const PREFETCH_BYTES: u64 = 2 << 20;
 /// The disk space that an entry takes at least.
 const BLOCK_BYTES: u64 = 4 << 10;
 /// How long holders may be unreachable before the lease is requeued: enough for a reboot.
-const PATIENCE_MS: u64 = 10 * 60_000;
+const RETRY_TIMEOUT_MS: u64 = 10 * 60_000;
 /// Time between two retries, and between two checks that the run is still wanted.
 const TICK_MS: u64 = 1_000;
 
@@ -57,7 +57,9 @@ struct Download<'a> {
     next_tick_ms: u64,
     /// The sources that have nothing at the path.
     empty: Vec<String>,
+    /// Paths at which ranks conflict.
     differing: Vec<String>,
+    /// Symlinks whose targets are not part of the input.
     dangling: Vec<String>,
 }
 
@@ -65,17 +67,17 @@ struct Download<'a> {
 ///
 /// Checkpoints and volumes are outside `into` until the launch.
 pub(crate) fn clear(preparation: &Preparation<'_>, inputs: &[LeaseInput], into: &Dir) -> io::Result<()> {
-    inputs
-        .iter()
-        .try_for_each(|input| clear_one(preparation, input, into).map_err(|error| blame(preparation, input, &error)))
+    inputs.iter().try_for_each(|input| {
+        clear_one(preparation, input, into).map_err(|error| classify_error(preparation, input, &error))
+    })
 }
 
 /// Puts every input in place, or fails with the missing ones. Blocks.
 pub(crate) fn fetch(preparation: &Preparation<'_>, inputs: &[LeaseInput], into: &Dir) -> io::Result<()> {
     let mut used_bytes = 0;
     for input in inputs {
-        used_bytes =
-            fetch_one(preparation, input, into, used_bytes).map_err(|error| blame(preparation, input, &error))?;
+        used_bytes = fetch_one(preparation, input, into, used_bytes)
+            .map_err(|error| classify_error(preparation, input, &error))?;
     }
     Ok(())
 }
@@ -85,21 +87,22 @@ fn name(input: &LeaseInput) -> String {
 }
 
 /// Classifies an error: a node fault requeues the lease, and any other error ends it.
-fn blame(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -> io::Error {
+fn classify_error(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -> io::Error {
     // Transient errors have already been retried.
     preparation.is_final.set(true);
     let state = (preparation.parts.state)();
     let lease = state.leases.get(&preparation.run.lease);
+    // A lease gets its expiry time when it first starts.
     let has_run = lease.is_some_and(|lease| lease.expires.is_some());
     let described = failed(format!("cannot read {}", name(input)), error);
-    match moves(error.kind(), has_run) {
+    match should_requeue(error.kind(), has_run) {
         true => io::Error::new(NODE_MISCONFIGURED, described),
         false => described,
     }
 }
 
 /// Whether to requeue the lease, because another node or a later attempt may succeed.
-fn moves(kind: ErrorKind, has_run: bool) -> bool {
+fn should_requeue(kind: ErrorKind, has_run: bool) -> bool {
     match kind {
         ErrorKind::Other | ErrorKind::QuotaExceeded => false,
         // The request can cause these, unless the same inputs have been in place before.
@@ -182,7 +185,7 @@ fn fetch_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir, used
     if !into.has(destination) {
         into.create(destination)?;
     }
-    let remarks = [
+    let warnings = [
         ("has sources that did not succeed", &sources.unsuccessful),
         ("has a source whose outcome is no longer known", &sources.unknown),
         ("omits sources with missing or incomplete outputs", &sources.omitted),
@@ -193,7 +196,7 @@ fn fetch_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir, used
         ),
         ("lacks the targets of symlinks", &download.dangling),
     ];
-    for (what, names) in remarks.iter().filter(|(_, names)| !names.is_empty()) {
+    for (what, names) in warnings.iter().filter(|(_, names)| !names.is_empty()) {
         preparation.warn(format!("{} {what}: {}", name(input), summary(names)));
     }
     Ok(download.used_bytes)
@@ -222,14 +225,14 @@ impl<'a> Download<'a> {
         }
     }
 
-    /// Opens each source and passes it to `take`, with retries.
-    fn run(&mut self, take: &mut impl FnMut(&mut Self, &Source, SourceOutputs) -> io::Result<()>) -> io::Result<()> {
+    /// Opens each source and passes it to `visit`, with retries.
+    fn run(&mut self, visit: &mut impl FnMut(&mut Self, &Source, SourceOutputs) -> io::Result<()>) -> io::Result<()> {
         let (preparation, sources, mut deadline_ms) = (self.preparation, self.sources, None);
         let parts = preparation.parts;
         while let Some(batch) = sources[self.done..].chunks(SOURCES_AT_ONCE).next() {
             // Repair may have changed the holders since the last try.
             let shards = batch.iter().map(|source| source.shards(&(parts.state)()));
-            let Err(error) = self.copy(batch, shards.collect::<io::Result<_>>()?, take) else {
+            let Err(error) = self.copy(batch, shards.collect::<io::Result<_>>()?, visit) else {
                 deadline_ms = None;
                 continue;
             };
@@ -239,7 +242,7 @@ impl<'a> Download<'a> {
             }
             preparation.check(0)?;
             let now_ms = parts.clock.boot_ms();
-            if now_ms > *deadline_ms.get_or_insert(now_ms + PATIENCE_MS) {
+            if now_ms > *deadline_ms.get_or_insert(now_ms + RETRY_TIMEOUT_MS) {
                 return Err(io::Error::new(ErrorKind::TimedOut, error));
             }
             preparation.progress(|| format!("{RETRYING}cannot read the outputs of {}: {error}", self.input.lease));
@@ -252,7 +255,7 @@ impl<'a> Download<'a> {
         &mut self,
         batch: &[Source],
         shards: Vec<Vec<(Writer, Shard)>>,
-        take: &mut impl FnMut(&mut Self, &Source, SourceOutputs) -> io::Result<()>,
+        visit: &mut impl FnMut(&mut Self, &Source, SourceOutputs) -> io::Result<()>,
     ) -> io::Result<()> {
         let opening = batch.iter().zip(shards).map(|(source, shards)| {
             let opened = self.open(shards);
@@ -260,7 +263,7 @@ impl<'a> Download<'a> {
         });
         let opened = self.preparation.parts.runtime.block_on(try_join_all(opening))?;
         for (source, opened) in batch.iter().zip(opened) {
-            take(self, source, opened)?;
+            visit(self, source, opened)?;
             self.done += 1;
         }
         self.tick()
@@ -311,19 +314,19 @@ impl<'a> Download<'a> {
         }
         preparation.check(bytes)?;
         let target = self.target(source, selected.is_file);
-        let place = |path: &Path| -> PathBuf {
+        let destination_of = |path: &Path| -> PathBuf {
             let rest = path.components().skip(selected.top.components().count());
             target.components().chain(rest).collect()
         };
         for rank in ranks {
             upload::read_data(preparation.parts, rank, |mut entry, content| {
-                entry.path = place(&entry.path);
+                entry.path = destination_of(&entry.path);
                 into.write(&entry, &mut ProgressReader(content, self))
             })?;
         }
         self.used_bytes += bytes;
         self.empty.extend((bytes == 0).then(|| source.to_string()));
-        let shown = |path: &PathBuf| place(path).display().to_string();
+        let shown = |path: &PathBuf| destination_of(path).display().to_string();
         self.differing.extend(selected.differing.iter().map(shown));
         self.dangling.extend(selected.dangling.iter().map(shown));
         Ok(())
@@ -361,7 +364,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_request_can_cause_ends_the_reader() {
+    fn only_errors_that_the_request_can_cause_end_the_lease() {
+        // (error, whether the lease is requeued [on its first start, after it has run])
         for (kind, expected) in [
             (Errno::IO.kind(), [true, true]),
             (Errno::ROFS.kind(), [true, true]),
@@ -370,7 +374,11 @@ mod tests {
             (Errno::NAMETOOLONG.kind(), [false, true]),
             (ErrorKind::Other, [false, false]),
         ] {
-            assert_eq!([false, true].map(|has_run| moves(kind, has_run)), expected, "{kind}");
+            assert_eq!(
+                [false, true].map(|has_run| should_requeue(kind, has_run)),
+                expected,
+                "{kind}"
+            );
         }
     }
 }

@@ -24,7 +24,7 @@ use self::remote::Tables;
 use crate::context::{Parts, printable};
 
 const POLL: Duration = Duration::from_secs(1);
-/// The backoff after a failure doubles between these.
+/// The minimum and maximum of the exponential backoff after a failure.
 const RETRY_MS: (u64, u64) = (2_000, 300_000);
 /// An idle volume's pack tables stay in memory this long.
 const CACHE_MS: u64 = 15 * 60_000;
@@ -33,7 +33,7 @@ const RUNNING_MAX: (usize, usize) = (8, 2);
 
 /// State kept between two copies of a volume.
 #[derive(Default)]
-struct History {
+struct CopyState {
     tables: Tables,
     backoff_ms: u64,
     ended_ms: u64,
@@ -52,20 +52,20 @@ fn is_due(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> bool {
         .filter(|node| state.status_of(**node) == NodeStatus::Ready)
         .collect();
     // After a failure the holders take turns, because the fault may be one node's.
-    let turn = if is_failing {
+    let rotation = if is_failing {
         parts.clock.wall_ms() / RETRY_MS.1
     } else {
         0
     };
-    (turn as usize)
+    (rotation as usize)
         .checked_rem(ready.len())
         .is_some_and(|at| *ready[at] == parts.node)
 }
 
 /// Starts the copies that are due, until the node shuts down.
 pub(crate) async fn run(parts: Weak<Parts>) {
-    let mut running = BTreeMap::<LeaseId, (TenantId, JoinHandle<History>)>::new();
-    let mut idle = BTreeMap::<LeaseId, History>::new();
+    let mut running = BTreeMap::<LeaseId, (TenantId, JoinHandle<CopyState>)>::new();
+    let mut idle = BTreeMap::<LeaseId, CopyState>::new();
     loop {
         tokio::time::sleep(aligned(POLL)).await;
         let Some(parts) = parts.upgrade() else { return };
@@ -79,12 +79,12 @@ pub(crate) async fn run(parts: Weak<Parts>) {
             idle.insert(id, task.await.unwrap_or_default());
         }
         let (state, now_ms) = ((parts.state)(), parts.clock.boot_ms());
-        idle.retain(|_, history| now_ms < history.ended_ms + CACHE_MS);
+        idle.retain(|_, copy_state| now_ms < copy_state.ended_ms + CACHE_MS);
         let mut due: Vec<_> = state
             .volumes()
             .filter(|volume| is_due(&parts, &state, *volume) && (parts.permitted)())
             .collect();
-        due.sort_by_key(|volume| idle.get(&volume.id()).map(|history| history.ended_ms));
+        due.sort_by_key(|volume| idle.get(&volume.id()).map(|copy_state| copy_state.ended_ms));
         for volume in due {
             let (id, tenant) = (volume.id(), &volume.name.tenant);
             // Setting the URL clears the status, which resets the backoff.
@@ -99,12 +99,12 @@ pub(crate) async fn run(parts: Weak<Parts>) {
                     .get(&id)
                     .is_none_or(|last| now_ms >= last.ended_ms + last.backoff_ms)
             {
-                let (parts, history) = (Arc::clone(&parts), idle.remove(&id).unwrap_or_default());
+                let (parts, copy_state) = (Arc::clone(&parts), idle.remove(&id).unwrap_or_default());
                 running.insert(
                     id,
                     (
                         tenant.clone(),
-                        tokio::task::spawn_blocking(move || attempt(&parts, id, history)),
+                        tokio::task::spawn_blocking(move || attempt(&parts, id, copy_state)),
                     ),
                 );
             }
@@ -113,26 +113,26 @@ pub(crate) async fn run(parts: Weak<Parts>) {
 }
 
 /// Copies the current snapshot and reports the outcome. Blocks.
-fn attempt(parts: &Parts, id: LeaseId, mut history: History) -> History {
+fn attempt(parts: &Parts, id: LeaseId, mut copy_state: CopyState) -> CopyState {
     let state = (parts.state)();
     let Some(volume) = state.volume_by_id(id) else {
-        return history;
+        return copy_state;
     };
     let (Some(url), Some(head)) = (&volume.record.mirror, volume.status.head) else {
-        return history;
+        return copy_state;
     };
-    let outcome = push::run(parts, &state, volume, url, &mut history.tables);
+    let outcome = push::run(parts, &state, volume, url, &mut copy_state.tables);
     let outcome = outcome.map(|()| head).map_err(|error| printable(&error.to_string()));
-    history.backoff_ms = if outcome.is_ok() {
+    copy_state.backoff_ms = if outcome.is_ok() {
         0
     } else {
-        (2 * history.backoff_ms).clamp(RETRY_MS.0, RETRY_MS.1)
+        (2 * copy_state.backoff_ms).clamp(RETRY_MS.0, RETRY_MS.1)
     };
     let reported = volume.status.mirrored.as_ref().and_then(|status| status.error.as_ref());
     if (outcome.is_ok() || outcome.as_ref().err() != reported) && (parts.permitted)() {
         let report = VolumeAction::ReportMirror(parts.node, url.clone(), outcome);
         parts.set(Setting::Volume(volume.name.clone(), Box::new(report)));
     }
-    history.ended_ms = parts.clock.boot_ms();
-    history
+    copy_state.ended_ms = parts.clock.boot_ms();
+    copy_state
 }

@@ -68,7 +68,7 @@ fn is_hash(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-fn is_plain_path(path: &str) -> bool {
+fn is_normalized_path(path: &str) -> bool {
     !path.is_empty() && relative_parts(path).is_some_and(|parts| parts.join("/") == path)
 }
 
@@ -102,7 +102,8 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &V
         ));
     }
     let (name, revision) = split(model);
-    if !is_plain_path(name) || name.split('/').count() > 2 || name.contains("--") || !is_plain_path(revision) {
+    if !is_normalized_path(name) || name.split('/').count() > 2 || name.contains("--") || !is_normalized_path(revision)
+    {
         return Err(io::Error::other(
             "expected NAME or NAME@REVISION, such as Qwen/Qwen3-32B",
         ));
@@ -259,7 +260,7 @@ impl Source for Snapshot<'_> {
         } in files
         {
             let (hash, digits) = lfs.map_or((oid, SHA1_DIGITS), |lfs| (lfs.oid, SHA256_DIGITS));
-            if !is_hash(&hash, digits) || !is_plain_path(&path) {
+            if !is_hash(&hash, digits) || !is_normalized_path(&path) {
                 return Err(io::Error::other(format!(
                     "the hub lists {path:.100} with an invalid path or hash; a gated model needs --secret HF_TOKEN"
                 )));

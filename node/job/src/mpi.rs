@@ -29,7 +29,7 @@ pub(crate) const KEY_VARIABLE: &str = "HOLDFAST_MPI_KEY";
 /// Holds the loopback port on which rank 0 relays.
 const RELAY_VARIABLE: &str = "HOLDFAST_MPI_RELAY";
 /// Timeout for connecting to rank 0. The ranks start together, once all are prepared.
-const JOIN_WITHIN: Duration = Duration::from_secs(120);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// The exit codes of `ssh` for a failed connection and of a shell for a missing command.
 const EXIT_NO_CONNECTION: u8 = 255;
@@ -79,7 +79,13 @@ fn outlive_sigterm(outlive: bool) -> io::Result<()> {
 
 /// Runs one rank of a workload whose command is `command`.
 pub fn rank_main(command: &[OsString]) -> ExitCode {
-    exit(variable("HOLDFAST_RANK").and_then(|rank| if rank == 0 { lead(command) } else { follow(rank) }))
+    exit(variable("HOLDFAST_RANK").and_then(|rank| {
+        if rank == 0 {
+            run_leader(command)
+        } else {
+            run_follower(rank)
+        }
+    }))
 }
 
 /// Runs `HOST COMMAND…` on the rank that the hostfile calls HOST.
@@ -98,11 +104,11 @@ pub fn launch_main(arguments: &[OsString]) -> ExitCode {
     exit(launch())
 }
 
-fn follow(rank: u32) -> io::Result<u8> {
+fn run_follower(rank: u32) -> io::Result<u8> {
     let (key, slots): (String, u32) = (variable(KEY_VARIABLE)?, variable("HOLDFAST_LOCAL_DEVICES")?);
     let leader: (String, u16) = (variable("MASTER_ADDR")?, variable("MASTER_PORT")?);
     let join = || Channel::open(TcpStream::connect(&leader)?, &key);
-    let tries = JOIN_WITHIN.as_millis() / RETRY_EVERY.as_millis();
+    let tries = JOIN_TIMEOUT.as_millis() / RETRY_EVERY.as_millis();
     let joined = (0..tries).find_map(|_| join().inspect_err(|_| std::thread::sleep(RETRY_EVERY)).ok());
     let mut channel = joined
         .map_or_else(join, Ok)
@@ -160,7 +166,7 @@ fn gather(key: &str) -> io::Result<Ranks> {
     });
     while ranks.len() < others {
         let missing = |_| io::Error::other(format!("only {} of {others} other ranks have connected", ranks.len()));
-        let (rank, member) = joins.recv_timeout(JOIN_WITHIN).map_err(missing)?;
+        let (rank, member) = joins.recv_timeout(JOIN_TIMEOUT).map_err(missing)?;
         ranks.insert(rank, member);
     }
     // The workload may want MASTER_PORT for itself.
@@ -168,7 +174,7 @@ fn gather(key: &str) -> io::Result<Ranks> {
     Ok(ranks)
 }
 
-fn lead(command: &[OsString]) -> io::Result<u8> {
+fn run_leader(command: &[OsString]) -> io::Result<u8> {
     let key: String = variable(KEY_VARIABLE)?;
     let ranks = Arc::new(gather(&key)?);
     let mut hostfile = tempfile::Builder::new().prefix("hostfile-").tempfile()?;

@@ -45,7 +45,7 @@ pub(crate) enum Network {
     Trusted { api_port: Option<u16> },
 }
 
-fn lacks(error: impl ToString) -> io::Error {
+fn misconfigured(error: impl ToString) -> io::Error {
     io::Error::new(NODE_MISCONFIGURED, error.to_string())
 }
 
@@ -53,7 +53,7 @@ fn lacks(error: impl ToString) -> io::Error {
 pub(crate) fn resolve(address: &NodeAddress) -> io::Result<Vec<SocketAddr>> {
     let found = (address.host.trim_matches(['[', ']']), address.main_port).to_socket_addrs();
     Ok(found
-        .map_err(|error| lacks(format!("cannot resolve {}: {error}", address.host)))?
+        .map_err(|error| misconfigured(format!("cannot resolve {}: {error}", address.host)))?
         .collect())
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn one_family(nodes: &[Vec<SocketAddr>]) -> io::Result<Vec<IpAddr>> {
     };
     of(true)
         .or_else(|| of(false))
-        .ok_or_else(|| lacks("some of the lease's nodes have only IPv4, and others only IPv6"))
+        .ok_or_else(|| misconfigured("some of the lease's nodes have only IPv4, and others only IPv6"))
 }
 
 /// A rank's address on the private network.
@@ -86,6 +86,7 @@ fn vni_of(gang: &str, rank: u32) -> u32 {
 
 /// The largest packet that fits into the tunnel to a host.
 fn mtu_to(host: IpAddr) -> io::Result<u32> {
+    // The outer IP header, plus 30 bytes of UDP, VXLAN and inner Ethernet headers.
     let (any, headers): (IpAddr, u32) = match host {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), 50),
         IpAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED.into(), 70),
@@ -101,7 +102,7 @@ fn mtu_to(host: IpAddr) -> io::Result<u32> {
 
 fn batch(program: &str, flags: &[&str], input: String) -> io::Result<Step> {
     Ok(Step {
-        program: tool::find(program).map_err(lacks)?,
+        program: tool::find(program).map_err(misconfigured)?,
         arguments: flags
             .iter()
             .chain(&["-batch", "-"])
@@ -114,7 +115,7 @@ fn batch(program: &str, flags: &[&str], input: String) -> io::Result<Step> {
 /// Plans a rank's VXLAN tunnel. All peer addresses are static, so it needs no MAC learning or broadcast.
 fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::Result<()> {
     let mtus: io::Result<Vec<u32>> = hosts.iter().map(|host| mtu_to(*host)).collect();
-    let mtu = mtus.map_err(lacks)?.into_iter().min().unwrap_or(0);
+    let mtu = mtus.map_err(misconfigured)?.into_iter().min().unwrap_or(0);
     // The device is created from the host's namespace, so its UDP socket stays there.
     let create = format!(
         "link add name {TUNNEL} netns ./{NETWORK_FILE} mtu {mtu} type vxlan id {} dstport {TUNNEL_PORT} \
@@ -235,7 +236,7 @@ impl Network {
             _ => return Ok(()),
         };
         extras.filter = Some(Filter {
-            nft: tool::find("nft").map_err(lacks)?,
+            nft: tool::find("nft").map_err(misconfigured)?,
             table,
             rules,
         });

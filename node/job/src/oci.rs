@@ -237,7 +237,7 @@ impl Plan {
     fn process(&self) -> Value {
         let capabilities = &ROOT_CAPABILITIES[..];
         // Another user gains them through setuid programs such as sudo.
-        let held = if self.user.uid == 0 { capabilities } else { &[] };
+        let effective = if self.user.uid == 0 { capabilities } else { &[] };
         let groups: Vec<_> = self.user.groups.iter().chain(&self.devices.additional_gids).collect();
         let file_size = self
             .file_bytes_max
@@ -248,7 +248,7 @@ impl Plan {
             "process": {
                 "user": { "uid": self.user.uid, "gid": self.user.gid, "additionalGids": groups },
                 "cwd": self.cwd.as_deref().unwrap_or(WORKSPACE),
-                "capabilities": { "bounding": capabilities, "effective": held, "permitted": held },
+                "capabilities": { "bounding": capabilities, "effective": effective, "permitted": effective },
                 "noNewPrivileges": self.image.is_none(),
                 "rlimits": Vec::from_iter(file_size),
             },
@@ -257,9 +257,9 @@ impl Plan {
 
     fn mounts(&self, host: &Host<'_>) -> io::Result<Vec<Value>> {
         let (tmp, public) = (self.directory.join(TMP_DIR), self.directory.join(PUBLIC_DIR));
-        let give = |path: &Path| chown(path, self.ids.map(|ids| ids.root), self.ids.map(|ids| ids.root));
+        let chown_to_tenant = |path: &Path| chown(path, self.ids.map(|ids| ids.root), self.ids.map(|ids| ids.root));
         fs::create_dir_all(&tmp).and_then(|()| set_mode(&tmp, 0o1777))?;
-        give(&tmp)?;
+        chown_to_tenant(&tmp)?;
         let workspace = match self.has_workspace() {
             true => Path::new(STAGE).join(WORKSPACE_MOUNT),
             false => self.directory.join(WORK_DIR),
@@ -269,7 +269,7 @@ impl Plan {
         }
         fs::write(public.join("bin/holdfast"), "")?;
         // Shared memory counts towards the memory limit, so that is the only limit that it needs.
-        let shared = if self.memory_mib > 0 {
+        let shm_size = if self.memory_mib > 0 {
             format!("{}m", self.memory_mib)
         } else {
             "50%".to_owned()
@@ -300,7 +300,7 @@ impl Plan {
         for (name, text) in self.etc() {
             let file = self.directory.join(format!("etc-{name}"));
             fs::write(&file, text).and_then(|()| set_mode(&file, 0o644))?;
-            give(&file)?;
+            chown_to_tenant(&file)?;
             binds.push(Bind::new(file, Path::new("/etc").join(name), true));
         }
         mounts.extend(binds.iter().chain(&self.binds).map(Bind::to_oci));
@@ -313,7 +313,7 @@ impl Plan {
                 "/dev/pts",
                 "nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5,max=128",
             ),
-            filesystem("tmpfs", "/dev/shm", &format!("nosuid,nodev,mode=1777,size={shared}")),
+            filesystem("tmpfs", "/dev/shm", &format!("nosuid,nodev,mode=1777,size={shm_size}")),
             filesystem("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
             filesystem("sysfs", "/sys", "nosuid,noexec,nodev,ro"),
         ]);

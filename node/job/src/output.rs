@@ -70,13 +70,14 @@ impl UploadState {
 
 /// The entries that a bucket cannot hold as they are.
 #[derive(Default)]
-struct Exceptions {
+struct PathWarnings {
     links: Vec<String>,
     renamed: Vec<String>,
+    /// Paths at which ranks conflict.
     differing: Vec<String>,
 }
 
-impl Exceptions {
+impl PathWarnings {
     fn link(&mut self, path: &Path, target: &Path) {
         self.links.push(format!("{} -> {}", path.display(), target.display()));
     }
@@ -90,8 +91,8 @@ impl Exceptions {
     }
 }
 
-/// One rank of an attempt that may still write results.
-pub(crate) struct Member {
+/// Saves the results of one rank of an attempt, for as long as that attempt holds the fencing token.
+pub(crate) struct OutputSaver {
     parts: Arc<Parts>,
     run: RunKey,
     fence: Fence,
@@ -106,7 +107,7 @@ pub(crate) struct Member {
     saved: tokio::sync::OnceCell<bool>,
 }
 
-impl Member {
+impl OutputSaver {
     /// `None` if the attempt is over, or is a plain process without results.
     pub(crate) fn start(parts: &Arc<Parts>, state: &State, run: RunKey) -> Option<Arc<Self>> {
         let lease = state.leases.get(&run.lease)?;
@@ -117,7 +118,7 @@ impl Member {
             .job_of(run.lease)
             .cloned()
             .or_else(|| state.is_contained(state.needs_of(lease)).then(Job::default))?;
-        let member = Arc::new(Self {
+        let saver = Arc::new(Self {
             parts: parts.clone(),
             run,
             fence,
@@ -136,12 +137,12 @@ impl Member {
         });
         parts
             .runtime
-            .spawn(Self::publish_record(Arc::downgrade(&member), parts.directory(run)));
-        parts.runtime.spawn(Self::repeat(
-            Arc::downgrade(&member),
-            member.job.sync_interval.unwrap_or(SYNC_INTERVAL_DEFAULT),
+            .spawn(Self::publish_record(Arc::downgrade(&saver), parts.directory(run)));
+        parts.runtime.spawn(Self::sync_periodically(
+            Arc::downgrade(&saver),
+            saver.job.sync_interval.unwrap_or(SYNC_INTERVAL_DEFAULT),
         ));
-        Some(member)
+        Some(saver)
     }
 
     pub(crate) fn is_current(&self, state: &State) -> bool {
@@ -149,9 +150,9 @@ impl Member {
     }
 
     /// Copies the checkpoint record, which is outside a container's mounts, to where the container can read it.
-    async fn publish_record(member: Weak<Self>, directory: PathBuf) {
+    async fn publish_record(saver: Weak<Self>, directory: PathBuf) {
         let (record, public, mut published) = (directory.join(CHECKPOINT_RECORD), directory.join(PUBLIC_DIR), None);
-        while member.strong_count() > 0 && public.exists() {
+        while saver.strong_count() > 0 && public.exists() {
             let now = record.metadata().ok().map(|found| stamp(&found));
             // The copy is not atomic; a reader retries on a partial file.
             if now != published && tokio::fs::copy(&record, public.join(CHECKPOINT_RECORD)).await.is_ok() {
@@ -163,19 +164,19 @@ impl Member {
         }
     }
 
-    async fn repeat(member: Weak<Self>, interval: Span) {
+    async fn sync_periodically(saver: Weak<Self>, interval: Span) {
         let mut failing = false;
         loop {
             tokio::time::sleep(Duration::from_millis(interval.0)).await;
-            let Some(member) = member.upgrade().filter(|member| member.deadline_ms.get().is_none()) else {
+            let Some(saver) = saver.upgrade().filter(|saver| saver.deadline_ms.get().is_none()) else {
                 return;
             };
-            failing = member.parts.clone().blocking(move |_| member.round(failing)).await;
+            failing = saver.parts.clone().blocking(move |_| saver.sync_once(failing)).await;
         }
     }
 
     /// Uploads, and notifies the tenant when uploads start or stop failing. Returns whether they are failing.
-    fn round(&self, was_failing: bool) -> bool {
+    fn sync_once(&self, was_failing: bool) -> bool {
         let error = self.upload().err().filter(|_| self.permit().is_ok());
         match (&error, was_failing) {
             (Some(error), false) => self.parts.report(self.run, &format!("Warning: {error}")),
@@ -202,10 +203,10 @@ impl Member {
 
     /// Saves everything, once. On failure, notifies the tenant and returns false.
     pub(crate) async fn finish(self: Arc<Self>) -> bool {
-        let member = self.clone();
+        let saver = self.clone();
         *self
             .saved
-            .get_or_init(|| self.parts.blocking(move |_| member.save()))
+            .get_or_init(|| self.parts.blocking(move |_| saver.save()))
             .await
     }
 
@@ -217,7 +218,7 @@ impl Member {
         if !matches!(setup, Ok(Some(Setup { failure: None, .. }))) {
             return true;
         }
-        let persist = |step: fn(&Self) -> io::Result<()>| {
+        let with_retries = |step: fn(&Self) -> io::Result<()>| {
             let mut tries = 0;
             loop {
                 // Nothing can be saved without a quorum, so those tries do not count until the deadline.
@@ -229,7 +230,7 @@ impl Member {
                 }
             }
         };
-        if let Err(error) = persist(Self::replicate).and(persist(Self::upload)) {
+        if let Err(error) = with_retries(Self::replicate).and(with_retries(Self::upload)) {
             self.parts.report(
                 self.run,
                 &format!("Error: {error}; `holdfast cp` can still fetch the files"),
@@ -248,7 +249,7 @@ impl Member {
             );
         }
         for output in self.job.outputs.iter().filter(|_| self.rank == 0) {
-            let places = files::places_of(&self.parts, self.run, &self.path_of(output)).unwrap_or_default();
+            let paths = files::output_paths(&self.parts, self.run, &self.path_of(output)).unwrap_or_default();
             let mut first = None;
             // The first entry ends the walk.
             let _ = self.walk(output, &mut |entry, _| {
@@ -261,7 +262,7 @@ impl Member {
                     format!("Warning: output {path} is a symlink to {target}, which has no files that can be saved");
                 self.parts.report(self.run, &text);
             }
-            if let Some(left) = places
+            if let Some(left) = paths
                 .first()
                 .and_then(|path| files::left_in_image(&self.parts, self.run, path))
             {
@@ -269,7 +270,7 @@ impl Member {
                 let text = format!("Warning: output {path} omits the image's unchanged files, such as {left}");
                 self.parts.report(self.run, &text);
             }
-            if let [saved, other, ..] = &*places {
+            if let [saved, other, ..] = &*paths {
                 let text = format!(
                     "Warning: output {} is {saved}; {other} is not saved, but `holdfast cp` can fetch it",
                     output.path
@@ -292,8 +293,8 @@ impl Member {
         // A missing root directory is an error, unlike a missing output.
         let path = self.path_of(output);
         files::locate(&self.parts, self.run, &path)?;
-        let places = files::places_of(&self.parts, self.run, &path)?;
-        let path = places.first().unwrap_or(&path);
+        let paths = files::output_paths(&self.parts, self.run, &path)?;
+        let path = paths.first().unwrap_or(&path);
         match files::walk(
             &self.parts,
             self.run,
@@ -302,7 +303,7 @@ impl Member {
             &base(output),
             visit,
         ) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && places.is_empty() => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && paths.is_empty() => Ok(()),
             walked => walked,
         }
     }
@@ -310,7 +311,7 @@ impl Member {
     /// Adds this rank's part of an output to a bundle. Returns whether the output exists.
     fn store(&self, output: &Output, writer: &mut bundle::Writer, entries: &mut Vec<FileEntry>) -> io::Result<bool> {
         let baseline = Baseline::read(&self.parts, self.run, &self.path_of(output))?;
-        let (mut exists, mut exceptions) = (false, Exceptions::default());
+        let (mut exists, mut path_warnings) = (false, PathWarnings::default());
         self.walk(output, &mut |mut entry, file| {
             let is_named = entry.path.file_name().is_some();
             exists |= is_named;
@@ -327,7 +328,7 @@ impl Member {
                 _ => Ok(Vec::new()),
             };
             if entry.path.to_str().is_none() {
-                entry.path = exceptions.name(&entry.path).into();
+                entry.path = path_warnings.name(&entry.path).into();
             }
             entry.mode |= mode_flag(provenance);
             entries.push(stored_as(
@@ -336,11 +337,11 @@ impl Member {
             ));
             Ok(())
         })?;
-        if !exceptions.renamed.is_empty() {
+        if !path_warnings.renamed.is_empty() {
             self.warn_of(
                 &mut lock(&self.uploaded),
                 &format!("output {}", output.path),
-                &exceptions,
+                &path_warnings,
             );
         }
         Ok(exists)
@@ -352,8 +353,8 @@ impl Member {
             return Ok(());
         }
         let (parts, tenant, mut entries) = (&self.parts, &self.requested.tenant, Vec::new());
-        let cannot = |error: holdfast_checkpoint::Error| failed("cannot replicate the outputs", &error);
-        let mut writer = parts.engine.write_bundle(tenant).map_err(cannot)?;
+        let replication_error = |error: holdfast_checkpoint::Error| failed("cannot replicate the outputs", &error);
+        let mut writer = parts.engine.write_bundle(tenant).map_err(replication_error)?;
         if let Err(error) = self.inherit(&outputs) {
             let subject = "the outputs lack files of an earlier attempt".to_owned();
             self.warn(&mut lock(&self.uploaded), subject, error.to_string());
@@ -377,13 +378,13 @@ impl Member {
         }
         let mut shard = writer
             .finish(&entries)
-            .map_err(cannot)?
+            .map_err(replication_error)?
             .map_err(|_| io::Error::other("the outputs were damaged in the store"))?;
         shard.rank = self.rank;
         let shard = parts
             .runtime
             .block_on(parts.engine.replicate_bundle(Some(self.run.lease), tenant, shard))
-            .map_err(cannot)?;
+            .map_err(replication_error)?;
         let committed = parts
             .runtime
             .block_on(parts.engine.commit_output(self.run.lease, self.fence, shard));
@@ -427,15 +428,15 @@ impl Member {
         }
     }
 
-    fn warn_of(&self, uploaded: &mut UploadState, url: &str, exceptions: &Exceptions) {
+    fn warn_of(&self, uploaded: &mut UploadState, url: &str, path_warnings: &PathWarnings) {
         self.warn(
             uploaded,
             format!("{url} has percent-encoded names"),
-            summary(&exceptions.renamed),
+            summary(&path_warnings.renamed),
         );
-        self.warn(uploaded, format!("{url} omits symlinks"), summary(&exceptions.links));
+        self.warn(uploaded, format!("{url} omits symlinks"), summary(&path_warnings.links));
         let subject = format!("{url} has the lowest rank's version of paths that several ranks wrote");
-        self.warn(uploaded, subject, summary(&exceptions.differing));
+        self.warn(uploaded, subject, summary(&path_warnings.differing));
     }
 
     fn is_finishing(&self) -> bool {
@@ -447,8 +448,8 @@ fn base(output: &Output) -> PathBuf {
     relative_parts(&output.path).unwrap_or_default().into_iter().collect()
 }
 
-/// Calls `Member::permit` before each read, because a sparse file can take arbitrarily long to read.
-struct FencedReader<'a>(&'a File, &'a Member);
+/// Calls `OutputSaver::permit` before each read, because a sparse file can take arbitrarily long to read.
+struct FencedReader<'a>(&'a File, &'a OutputSaver);
 
 impl Read for FencedReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

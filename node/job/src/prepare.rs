@@ -38,7 +38,7 @@ use crate::{failed, fpga, image, lease_input, model, mpi, trial, upload, voter};
 /// Tries of a first start, whose tenant is probably watching.
 const FIRST_TRIES: u32 = 3;
 /// How long a restart keeps trying, so that a registry's outage does not end a long job.
-const RESTART_PATIENCE_MS: u64 = 10 * 60_000;
+const RESTART_RETRY_MS: u64 = 10 * 60_000;
 
 /// A run's requirements, read once from the replicated state.
 pub(crate) struct RunRequirements {
@@ -46,9 +46,9 @@ pub(crate) struct RunRequirements {
     job: Job,
     /// Set for a sandbox.
     ids: Option<IdMap>,
-    contained: bool,
+    is_containerized: bool,
     /// The lease has never run.
-    first: bool,
+    is_first_start: bool,
     fields: Fields,
     devices: Arc<Devices>,
 }
@@ -60,12 +60,12 @@ impl RunRequirements {
             .leases
             .get(&request.run.lease)
             .ok_or_else(|| io::Error::other("the lease is unknown"))?;
-        let (fields, contained) = (
+        let (fields, is_containerized) = (
             state.lease_fields(lease.id()),
             state.is_contained(state.needs_of(lease)),
         );
         let has_models = models(&lease.requested.workload).next().is_some();
-        let is_needed = contained
+        let is_needed = is_containerized
             || fields.ports.is_some()
             || fields.own_network == Some(true)
             || has_models
@@ -77,8 +77,9 @@ impl RunRequirements {
             request: request.clone(),
             job: fields.job.as_deref().cloned().unwrap_or_default(),
             ids: state.sandbox_uid(&lease.requested.tenant).map(oci::user::ids_of),
-            contained,
-            first: lease.expires.is_none(),
+            is_containerized,
+            // A lease gets its expiry time when it first starts.
+            is_first_start: lease.expires.is_none(),
             fields: fields.clone(),
             devices,
         }))
@@ -110,7 +111,7 @@ impl RunRequirements {
     /// Prepares the run. Blocks. Failures that the tenant's request can cause are recorded in the setup. A returned
     /// error is a node fault, and reschedules the lease.
     pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
-        let unrestored = self.restore_written(parts)?;
+        let restore_error = self.restore_writable_volumes(parts)?;
         let preparation = Preparation::new(
             parts,
             self.tenant(),
@@ -121,42 +122,44 @@ impl RunRequirements {
         // full, other data has filled it, or its workspace or saved image has fit somewhere before.
         let may_fit = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
         let run = self.request.run;
-        let may_move = || !self.first || (!self.has_failed_here(parts) && (may_fit || is_filled_by_others(parts, run)));
+        let may_reschedule =
+            || !self.is_first_start || (!self.has_failed_here(parts) && (may_fit || is_filled_by_others(parts, run)));
         let mut tries = 0;
         let filled = loop {
-            if let Some(error) = unrestored {
+            if let Some(error) = restore_error {
                 break Err(error);
             }
             tries += 1;
             let filled = self.fill(&preparation);
-            let patient = if self.first {
+            let may_retry = if self.is_first_start {
                 tries < FIRST_TRIES
             } else {
-                parts.clock.boot_ms() < preparation.began_ms + RESTART_PATIENCE_MS
+                parts.clock.boot_ms() < preparation.began_ms + RESTART_RETRY_MS
             };
             let is_full = || preparation.is_disk_full.get() || parts.check_room(0).is_err();
             match filled {
                 // Another node may do better.
-                Err(error) if error.kind() == NODE_MISCONFIGURED || (is_full() && may_move()) => {
+                Err(error) if error.kind() == NODE_MISCONFIGURED || (is_full() && may_reschedule()) => {
                     return Err(error);
                 }
                 // Move a service instance rather than fail it: its replacement would be placed here again.
                 Err(error)
                     if self.request.work.requested.kind == LeaseKind::Service
                         && is_full()
-                        && self.is_first_node(parts) =>
+                        && self.has_no_failed_nodes(parts) =>
                 {
                     return Err(error);
                 }
-                Err(error) if patient && !preparation.is_final.get() && preparation.check(0).is_ok() => {
+                Err(error) if may_retry && !preparation.is_final.get() && preparation.check(0).is_ok() => {
                     preparation.progress(|| format!("{RETRYING}{error}"))
                 }
                 filled => break filled,
             }
+            // Exponential backoff, from 0.5 s to 16 s.
             std::thread::sleep(Duration::from_millis(250 << tries.min(6)));
         };
         let programmed = match filled {
-            Ok(setup) => self.load_bitstream(parts, may_move)?.map_or(Ok(setup), Err),
+            Ok(setup) => self.load_bitstream(parts, may_reschedule)?.map_or(Ok(setup), Err),
             unfilled => unfilled,
         };
         let mut setup = programmed.unwrap_or_else(|error| Setup {
@@ -167,7 +170,7 @@ impl RunRequirements {
         setup.split_output = self.job.split_output;
         setup.stdin = match self.request.work.requested.kind {
             // A restart has missed part of the input, so it gets none.
-            _ if self.job.stdin && self.first && self.request.work.allocation.rank == 0 => Stdin::Client,
+            _ if self.job.stdin && self.is_first_start && self.request.work.allocation.rank == 0 => Stdin::Client,
             LeaseKind::Session => Stdin::Held,
             _ => Stdin::Null,
         };
@@ -175,8 +178,8 @@ impl RunRequirements {
     }
 
     /// Programs the run's FPGAs. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it, which a full disk
-    /// does if `may_move`.
-    fn load_bitstream(&self, parts: &Parts, may_move: impl FnOnce() -> bool) -> io::Result<Option<io::Error>> {
+    /// does if `may_reschedule`.
+    fn load_bitstream(&self, parts: &Parts, may_reschedule: impl FnOnce() -> bool) -> io::Result<Option<io::Error>> {
         let Some(path) = &self.job.bitstream else {
             return Ok(None);
         };
@@ -185,7 +188,7 @@ impl RunRequirements {
         };
         let is_full = error.kind() == io::ErrorKind::StorageFull || parts.check_room(0).is_err();
         let described = failed(format!("cannot load bitstream {path}"), &error);
-        match error.kind() == NODE_MISCONFIGURED || (is_full && may_move()) {
+        match error.kind() == NODE_MISCONFIGURED || (is_full && may_reschedule()) {
             true => Err(described),
             false => Ok(Some(described)),
         }
@@ -197,7 +200,7 @@ impl RunRequirements {
         let network = self.network(parts).inspect_err(|_| preparation.is_final.set(true))?;
         self.set_process_network(&network, &mut setup)?;
         let has_models = models(&self.request.work.requested.workload).next().is_some();
-        if !self.contained
+        if !self.is_containerized
             && self.fields.mounts.is_none()
             && self.fields.ports.is_none()
             && self.fields.lease_inputs.is_none()
@@ -221,7 +224,7 @@ impl RunRequirements {
         });
         let image = image.transpose()?;
         let plan = self
-            .contained
+            .is_containerized
             .then(|| self.plan(parts, image.as_ref(), network))
             .transpose();
         let mut plan = plan.inspect_err(|_| preparation.is_final.set(true))?;
@@ -242,7 +245,7 @@ impl RunRequirements {
             &cache,
             &Dir::open(&cache, owner)?,
         )?;
-        let seen_cache = if self.contained {
+        let workload_cache_path = if self.is_containerized {
             oci::CACHE.to_owned()
         } else {
             cache.display().to_string()
@@ -258,22 +261,26 @@ impl RunRequirements {
         // Hugging Face, PyTorch and pip cache downloads under XDG_CACHE_HOME. A workspace keeps them with its own
         // files.
         if self.root_mount().is_none() || has_models {
-            setup.defaults.insert("XDG_CACHE_HOME".to_owned(), seen_cache.clone());
+            setup
+                .defaults
+                .insert("XDG_CACHE_HOME".to_owned(), workload_cache_path.clone());
         }
-        setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), seen_cache);
+        setup
+            .overrides
+            .insert("HOLDFAST_CACHE_DIR".to_owned(), workload_cache_path);
         self.write_secrets(secrets).map(|()| setup)
     }
 
     /// Treats an ambiguous error as a node fault if the lease has not failed on any node yet, so that another node
     /// tries.
-    fn move_once(&self, parts: &Parts, error: io::Error) -> io::Error {
-        match self.is_first_node(parts) {
+    fn reschedule_once(&self, parts: &Parts, error: io::Error) -> io::Error {
+        match self.has_no_failed_nodes(parts) {
             true => io::Error::new(NODE_MISCONFIGURED, error),
             false => error,
         }
     }
 
-    fn is_first_node(&self, parts: &Parts) -> bool {
+    fn has_no_failed_nodes(&self, parts: &Parts) -> bool {
         let state = (parts.state)();
         state
             .leases
@@ -282,11 +289,11 @@ impl RunRequirements {
     }
 
     fn write_secrets(&self, secrets: Values) -> io::Result<()> {
-        let shown: Values = secrets
+        let exposed: Values = secrets
             .into_iter()
             .filter(|(name, _)| self.job.secrets.contains(name) || name == mpi::KEY_VARIABLE)
             .collect();
-        record::write_atomic(&self.request.folder, SECRETS_FILE, &shown)
+        record::write_atomic(&self.request.folder, SECRETS_FILE, &exposed)
     }
 
     /// A failure stops the start, because the workload would repeat the download on billed time.
@@ -320,9 +327,10 @@ impl RunRequirements {
                 }
                 // A mistyped mirror must not count against nodes.
                 Err(error)
-                    if error.kind() == model::UNREACHABLE && !(self.first && variables.contains_key("HF_ENDPOINT")) =>
+                    if error.kind() == model::UNREACHABLE
+                        && !(self.is_first_start && variables.contains_key("HF_ENDPOINT")) =>
                 {
-                    return Err(self.move_once(preparation.parts, failed(what, &error)));
+                    return Err(self.reschedule_once(preparation.parts, failed(what, &error)));
                 }
                 fetched => fetched.map_err(|error| failed(what, &error))?,
             }
@@ -332,11 +340,11 @@ impl RunRequirements {
 
     /// Puts `holdfast` on the workload's `PATH`, and wraps an MPI workload in `holdfast mpi-rank`.
     fn add_program(&self, parts: &Parts, setup: &mut Setup) {
-        let program = match self.contained {
+        let program = match self.is_containerized {
             true => Path::new(oci::PROGRAMS).join("holdfast"),
             false => parts.program.clone(),
         };
-        if let (false, None, Some(directory)) = (self.contained, self.variable("PATH"), program.parent()) {
+        if let (false, None, Some(directory)) = (self.is_containerized, self.variable("PATH"), program.parent()) {
             let path = std::env::var("PATH").unwrap_or_else(|_| oci::DEFAULT_PATH.to_owned());
             setup
                 .overrides
@@ -373,7 +381,12 @@ impl RunRequirements {
                 .map_err(|error| failed(format!("cannot download {}", input.url), &error))?;
         }
         // Check the output buckets before billing starts, rather than when the results are due.
-        for url in self.job.urls().skip(self.job.inputs.len()).filter(|_| self.first) {
+        for url in self
+            .job
+            .urls()
+            .skip(self.job.inputs.len())
+            .filter(|_| self.is_first_start)
+        {
             let checked = Bucket::open(parts, url, &variables).and_then(|bucket| bucket.check());
             checked.map_err(|error| failed(format!("cannot use {url}"), &error))?;
         }
@@ -383,7 +396,7 @@ impl RunRequirements {
             .fields
             .checkpoint_dir
             .as_deref()
-            .filter(|path| self.contained && relative_parts(path).is_some())
+            .filter(|path| self.is_containerized && relative_parts(path).is_some())
         {
             work.create(path.as_ref())
                 .map_err(|error| failed(format!("cannot use {path} as --checkpoint-dir"), &error))?;

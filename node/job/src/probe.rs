@@ -50,9 +50,9 @@ fn describe(error: io::Error) -> String {
 }
 
 fn update(parts: &Parts, devices: &Devices, host: &watch::Sender<HostReport>, trials: &mut Trials) {
-    let (seen, is_root) = (host.borrow().clone(), rustix::process::geteuid().is_root());
+    let (report, is_root) = (host.borrow().clone(), rustix::process::geteuid().is_root());
     let (edits, adapters) = match is_root {
-        true => devices.of_node(parts, &seen),
+        true => devices.of_node(parts, &report),
         false => (
             Err(io::Error::other("its daemon does not run as root")),
             Ok(Edits::default()),
@@ -79,14 +79,14 @@ fn update(parts: &Parts, devices: &Devices, host: &watch::Sender<HostReport>, tr
         volumes: present.cloned().collect(),
     };
     if let Some(reason) = found.sandbox_problem.as_ref().or(found.image_problem.as_ref())
-        && seen.containers.as_ref() != Some(&found)
+        && report.containers.as_ref() != Some(&found)
     {
         tracing::info!(
             reason,
             "this node takes no leases that need a sandbox or an image that it cannot provide"
         );
     }
-    diagnosis::record(parts, &seen, &found);
+    diagnosis::record(parts, &report, &found);
     host.send_if_modified(|host| {
         let before = host.clone();
         (host.containers, host.network_problem) = (Some(found), network_problem);

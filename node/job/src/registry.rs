@@ -127,7 +127,7 @@ struct Source {
     restricted: bool,
     /// Set for a mirror that a sandboxed tenant uses. The mirror is exempt from the egress policy, but URLs in its
     /// untrusted manifests are not.
-    restricted_beyond: bool,
+    restricts_other_hosts: bool,
 }
 
 impl Source {
@@ -140,7 +140,7 @@ impl Source {
             path,
             verify_tls: !listed && !is_loopback,
             restricted: restricted && !listed,
-            restricted_beyond: false,
+            restricts_other_hosts: false,
         }
     }
 
@@ -161,8 +161,8 @@ impl Source {
 
     fn run(&self, parts: &Parts, skopeo: &mut Command, check: impl Fn() -> io::Result<()>) -> io::Result<Vec<u8>> {
         // A registry on loopback is the operator's own, and Go sends no request for it to a proxy.
-        if ((self.restricted && self.verify_tls) || self.restricted_beyond) && !Proxy::is_left_to_skopeo() {
-            return egress::run(parts, self.restricted_beyond.then_some(&self.host), skopeo, check);
+        if ((self.restricted && self.verify_tls) || self.restricts_other_hosts) && !Proxy::is_left_to_skopeo() {
+            return egress::run(parts, self.restricts_other_hosts.then_some(&self.host), skopeo, check);
         }
         tool::run(
             skopeo.envs(Proxy::current().into_iter().flat_map(Proxy::variables)),
@@ -206,7 +206,7 @@ impl<'a> Registry<'a> {
                 let whole = format!("{mirror}/{path}");
                 let (host, path) = whole.split_once('/').unwrap_or_default();
                 Source {
-                    restricted_beyond: restricted,
+                    restricts_other_hosts: restricted,
                     ..Source::new(parts, host, path.to_owned(), false)
                 }
             });
@@ -231,7 +231,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Returns the first success among the sources, or else the registry's own error.
-    fn first<T, E>(&self, attempt: impl Fn(&Source) -> Result<T, E>) -> Result<T, E> {
+    fn first_success<T, E>(&self, attempt: impl Fn(&Source) -> Result<T, E>) -> Result<T, E> {
         let (first, others) = (&self.sources[0], &self.sources[1..]);
         others
             .iter()
@@ -240,7 +240,7 @@ impl<'a> Registry<'a> {
 
     /// Copies the image into the OCI layout `layout` in `directory`, which must be empty.
     pub(crate) fn copy(&self, directory: &Path, check: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
-        self.first(|source| {
+        self.first_success(|source| {
             // Files left by an earlier source are as untrusted as its input.
             scratch::children(directory)
                 .iter()

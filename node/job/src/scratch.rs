@@ -72,13 +72,13 @@ impl Disk {
         rustix::fs::statvfs(&parts.runs).map_or(unknown, |disk| {
             let (total, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
             // Some file systems have no fixed number of inodes, and report 0.
-            let each = total
+            let bytes_per_inode = total
                 .checked_div(disk.f_files)
-                .filter(|each| *each > 0 && each * disk.f_favail < free);
+                .filter(|bytes_per_inode| *bytes_per_inode > 0 && bytes_per_inode * disk.f_favail < free);
             Self {
                 total,
-                free: each.map_or(free, |each| each * disk.f_favail),
-                inode_bytes: each.unwrap_or(0),
+                free: bytes_per_inode.map_or(free, |bytes_per_inode| bytes_per_inode * disk.f_favail),
+                inode_bytes: bytes_per_inode.unwrap_or(0),
             }
         })
     }
@@ -87,7 +87,7 @@ impl Disk {
     pub(crate) fn usage(self, directory: &Path) -> u64 {
         match self.inode_bytes {
             0 => usage(directory),
-            each => usage(directory).max(du("--inodes", directory) * each),
+            bytes_per_inode => usage(directory).max(du("--inodes", directory) * bytes_per_inode),
         }
     }
 
@@ -111,7 +111,7 @@ impl Disk {
 
     /// Fails if free inodes are below the hard threshold.
     fn check_inodes(self) -> io::Result<()> {
-        match self.inode_bytes > 0 && self.free < self.floor() {
+        match self.inode_bytes > 0 && self.free < self.hard_threshold() {
             true => Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "the node's disk has too few inodes left",
@@ -128,13 +128,13 @@ impl Disk {
 
     /// Soft free-space threshold: below it, a sandboxed tenant over its fair share may write no more. Leaves time to
     /// stop a fast writer.
-    fn margin(self) -> u64 {
+    fn soft_threshold(self) -> u64 {
         (self.total / 10).min(4 << 30)
     }
 
     /// Hard free-space threshold: below it, a workload is killed. Lies within the reserve that checkpoints and uploads
     /// leave free.
-    fn floor(self) -> u64 {
+    fn hard_threshold(self) -> u64 {
         (self.total / 25).min(800 << 20)
     }
 }
@@ -156,7 +156,9 @@ impl Parts {
 pub(crate) fn file_bytes_max(parts: &Parts) -> u64 {
     let disk = Disk::of(parts);
     let available = disk.free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
-    available.saturating_sub(disk.floor()).max(disk.floor())
+    available
+        .saturating_sub(disk.hard_threshold())
+        .max(disk.hard_threshold())
 }
 
 /// Protects an image or a cache from eviction for as long as the run that holds `link` is live, and marks it as recently used.
@@ -414,7 +416,7 @@ fn evict(parts: &Parts, bytes: u64) {
     let files = ended
         .iter()
         .flat_map(|(_, run)| WRITTEN_DIRS.map(|name| run.join(name)));
-    let is_short = || Disk::of(parts).is_under_pressure() || parts.check_room(bytes).is_err();
+    let needs_space = || Disk::of(parts).is_under_pressure() || parts.check_room(bytes).is_err();
     let remove = |path: PathBuf| {
         if volumes::discard_saved(parts, &path) {
             tracing::info!(path = %path.display(), "evicted to free disk space");
@@ -423,18 +425,18 @@ fn evict(parts: &Parts, bytes: u64) {
         }
     };
     // Stored logs go first: they count towards no tenant's share, so they must not displace other files.
-    logs::evict(parts, is_short);
+    logs::evict(parts, needs_space);
     oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
         .into_iter()
         .chain(files)
         .chain(volumes::directories(parts))
         .chain(images_and_caches(parts))
         .filter(|path| path.exists())
-        .take_while(|_| is_short())
+        .take_while(|_| needs_space())
         .for_each(remove);
     // A client may still be reading the output of the run that ended last.
     ended.pop();
-    logs::evict_recent(parts, ended, is_short);
+    logs::evict_recent(parts, ended, needs_space);
 }
 
 /// The images, caches and volumes of live runs, each with the run. `None` while the state may be stale.
@@ -529,14 +531,14 @@ fn report_full(parts: &Parts, host: &Sender<HostReport>) {
 
 /// Housekeeping and eviction, on a thread of their own because deleting can take minutes. Ends with the node.
 pub(crate) fn collect(parts: &Weak<Parts>, host: &Sender<HostReport>) {
-    let (mut next_housekeeping_ms, mut evicted_at, mut unswept) = (0, u64::MAX, Vec::new());
+    let (mut next_housekeeping_ms, mut free_after_eviction, mut unswept) = (0, u64::MAX, Vec::new());
     while let Some(parts) = parts.upgrade() {
         let (disk, due) = (Disk::of(&parts), parts.clock.boot_ms() >= next_housekeeping_ms);
         // A disk that stays full of other data is not searched at every tick.
-        if disk.is_under_pressure() && (due || disk.free != evicted_at) {
+        if disk.is_under_pressure() && (due || disk.free != free_after_eviction) {
             evict(&parts, 0);
             parts.engine.relieve_disk();
-            evicted_at = Disk::of(&parts).free;
+            free_after_eviction = Disk::of(&parts).free;
         }
         if due {
             storage::enforce_quotas(&parts);

@@ -45,7 +45,7 @@ pub(crate) type Values = BTreeMap<String, String>;
 struct Key {
     id: String,
     cipher: LessSafeKey,
-    gangs: [u8; 32],
+    gang_root_key: [u8; 32],
 }
 
 impl Key {
@@ -54,7 +54,7 @@ impl Key {
         Some(Self {
             id: hex::encode(&blake3::derive_key("holdfast 2026 name of the key for secrets", material)[..8]),
             cipher: LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).ok()?),
-            gangs: blake3::derive_key("holdfast 2026 key from which the keys of gangs are derived", material),
+            gang_root_key: blake3::derive_key("holdfast 2026 key from which the keys of gangs are derived", material),
         })
     }
 }
@@ -64,7 +64,7 @@ pub(crate) struct Keys(Vec<Key>);
 
 /// Returns the associated data that binds a ciphertext to its tenant and name, so that it cannot be copied to another
 /// tenant.
-fn place(tenant: &TenantId, name: &str) -> Aad<String> {
+fn associated_data(tenant: &TenantId, name: &str) -> Aad<String> {
     Aad::from(format!("{tenant}/{name}"))
 }
 
@@ -86,14 +86,16 @@ impl Keys {
 
     /// The key by which the ranks of one lease recognise each other.
     pub(crate) fn of_gang(&self, lease: LeaseId) -> String {
-        blake3::keyed_hash(&self.0[0].gangs, lease.to_string().as_bytes()).to_string()
+        blake3::keyed_hash(&self.0[0].gang_root_key, lease.to_string().as_bytes()).to_string()
     }
 
     pub(crate) fn seal(&self, tenant: &TenantId, name: &str, value: String, nonce: [u8; NONCE_LEN]) -> Sealed {
         let (key, mut data) = (&self.0[0], value.into_bytes());
-        let sealed =
-            key.cipher
-                .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), place(tenant, name), &mut data);
+        let sealed = key.cipher.seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            associated_data(tenant, name),
+            &mut data,
+        );
         sealed.expect("a secret is far below the cipher's size limit");
         Sealed {
             key: key.id.clone(),
@@ -109,7 +111,11 @@ impl Keys {
             let (nonce, rest) = data.split_first_chunk_mut()?;
             let plain = key
                 .cipher
-                .open_in_place(Nonce::assume_unique_for_key(*nonce), place(tenant, name), rest)
+                .open_in_place(
+                    Nonce::assume_unique_for_key(*nonce),
+                    associated_data(tenant, name),
+                    rest,
+                )
                 .ok()?;
             String::from_utf8(plain.to_vec())
                 .ok()
@@ -195,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_opens_only_in_its_place_and_with_its_key() {
+    fn a_secret_decrypts_only_with_its_tenant_name_and_key() {
         let keys = |materials: &[&[u8]]| Keys(materials.iter().filter_map(|material| Key::derive(material)).collect());
         let (blue, red): (TenantId, TenantId) = ("blue".parse().unwrap(), "red".parse().unwrap());
         let sealed = keys(&[b"old"]).seal(&blue, "TOKEN", "hunter2".to_owned(), [7; NONCE_LEN]);

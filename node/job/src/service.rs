@@ -31,7 +31,7 @@ use tokio::sync::{Notify, watch};
 use crate::access::{self, Commands};
 use crate::context::Parts;
 use crate::devices::Devices;
-use crate::output::Member;
+use crate::output::OutputSaver;
 use crate::prepare::RunRequirements;
 use crate::scratch::{self, storage};
 use crate::standby::Standby;
@@ -45,7 +45,7 @@ const EXIT_OUTPUTS_LOST: i32 = 74;
 /// Prepares, serves and cleans up after the workloads of one node.
 pub struct Jobs {
     parts: Arc<Parts>,
-    members: Mutex<BTreeMap<RunKey, Arc<Member>>>,
+    savers: Mutex<BTreeMap<RunKey, Arc<OutputSaver>>>,
     uploads: Uploads,
     standby: Standby,
     commands: Commands,
@@ -68,10 +68,10 @@ impl Jobs {
         let (local, interval_ms) = (volume::Local(Arc::downgrade(&parts)), parts.config.snapshot_interval_ms);
         let volumes = || Volumes::start(parts.engine.clone(), Arc::new(local), interval_ms);
         parts.working_copies.get_or_init(volumes);
-        let (owner, report) = (Arc::downgrade(&parts), host.clone());
+        let (weak_parts, report) = (Arc::downgrade(&parts), host.clone());
         std::thread::Builder::new()
             .name("scratch-collect".to_owned())
-            .spawn(move || scratch::collect(&owner, &report))?;
+            .spawn(move || scratch::collect(&weak_parts, &report))?;
         for (name, task) in [
             ("scratch-watch", scratch::watch as fn(&_)),
             ("device-reset", fpga::sweep),
@@ -84,33 +84,33 @@ impl Jobs {
         }
         crate::download_cache::start(&parts)?;
         parts.runtime.spawn(mirror::run(Arc::downgrade(&parts)));
-        let owner = Arc::downgrade(&parts);
+        let weak_parts = Arc::downgrade(&parts);
         parts.engine.on_shortage(move |tenant, bytes| {
             // The engine looks at the disk again, and reports what it finds.
-            let _ = owner
+            let _ = weak_parts
                 .upgrade()
                 .map(|parts| scratch::admit_stored(&parts, tenant, bytes));
         });
-        let owner = Arc::downgrade(&parts);
+        let weak_parts = Arc::downgrade(&parts);
         parts.engine.on_pressure(move |is_enough| {
-            if let Some(parts) = owner.upgrade() {
+            if let Some(parts) = weak_parts.upgrade() {
                 scratch::evict_caches(&parts, is_enough);
             }
         });
-        let owner = Arc::downgrade(&parts);
-        let blame = move |run| {
-            owner
+        let weak_parts = Arc::downgrade(&parts);
+        let is_node_fault = move |run| {
+            weak_parts
                 .upgrade()
                 .is_some_and(|parts| scratch::is_disk_to_blame(&parts, run))
         };
-        parts.engine.on_failure(blame);
+        parts.engine.on_failure(is_node_fault);
         let (devices, launch_failed) = (Arc::new(Devices::new(host.subscribe())), Arc::new(Notify::new()));
         parts
             .runtime
             .spawn(probe::run(parts.clone(), devices.clone(), host, launch_failed.clone()));
         Ok(Arc::new(Self {
             parts,
-            members: Mutex::default(),
+            savers: Mutex::default(),
             uploads: Uploads::default(),
             standby: Standby::default(),
             commands: Commands::default(),
@@ -121,11 +121,11 @@ impl Jobs {
 
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
     pub async fn prepare(&self, request: &PrepareRequest) -> Result<(), String> {
-        let wanted = RunRequirements::of(&(self.parts.state)(), request, self.devices.clone());
+        let requirements = RunRequirements::of(&(self.parts.state)(), request, self.devices.clone());
         let request = request.clone();
         let prepare = move |parts: &Parts| {
             fpga::claim(parts, request.run, &request.work.allocation.devices)?;
-            wanted?.map_or(Ok(()), |wanted| wanted.prepare(parts))?;
+            requirements?.map_or(Ok(()), |requirements| requirements.prepare(parts))?;
             crate::defaults::write(&(parts.state)(), &request)
         };
         let prepared = self.parts.blocking(prepare).await;
@@ -154,11 +154,11 @@ impl Jobs {
     pub fn follow(&self, state: &State, runs: &[RunKey]) {
         self.parts.volumes().follow(state);
         self.standby.follow(&self.parts, state);
-        let mut members = lock(&self.members);
-        members.retain(|_, member| member.is_current(state));
+        let mut savers = lock(&self.savers);
+        savers.retain(|_, saver| saver.is_current(state));
         for run in runs {
-            if !members.contains_key(run) {
-                members.extend(Member::start(&self.parts, state, *run).map(|member| (*run, member)));
+            if !savers.contains_key(run) {
+                savers.extend(OutputSaver::start(&self.parts, state, *run).map(|saver| (*run, saver)));
             }
         }
     }
@@ -178,7 +178,7 @@ impl Jobs {
             return Box::pin(std::future::ready(report.with_fields(fields)));
         };
         let run = RunKey { lease, epoch, attempt };
-        let member = lock(&self.members).get(&run).cloned();
+        let saver = lock(&self.savers).get(&run).cloned();
         let (parts, launch_failed) = (self.parts.clone(), self.launch_failed.clone());
         Box::pin(async move {
             if let Command::ReportExited { exit, .. } = &mut report {
@@ -190,8 +190,8 @@ impl Jobs {
                 if matches!(exit, Exit::LaunchFailed(_)) {
                     launch_failed.notify_one();
                 }
-                if let Some(member) = member.filter(|_| exit.implies_started() || *exit == Exit::Stopped)
-                    && !member.finish().await
+                if let Some(saver) = saver.filter(|_| exit.implies_started() || *exit == Exit::Stopped)
+                    && !saver.finish().await
                     && exit.is_success()
                 {
                     *exit = Exit::Code(EXIT_OUTPUTS_LOST);

@@ -12,7 +12,7 @@ use holdfast_base::env::Clock;
 use holdfast_executor::priority::Demotion;
 
 /// The only variables of the daemon that a program sees. No credentials are among them.
-const PASSED: [&str; 6] = [
+const INHERITED_VARIABLES: [&str; 6] = [
     "HTTPS_PROXY",
     "https_proxy",
     "NO_PROXY",
@@ -59,7 +59,7 @@ pub(crate) fn timeout(clock: &dyn Clock, timeout_ms: u64) -> impl Fn() -> io::Re
 pub(crate) fn command(program: &Path, directory: &Path) -> Command {
     let mut command = Command::new(program);
     command.env_clear().envs(
-        PASSED
+        INHERITED_VARIABLES
             .into_iter()
             .filter_map(|name| Some((name, std::env::var_os(name)?))),
     );
@@ -88,7 +88,7 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        if let Err(error) = check().and_then(|()| bound(&stdout, &stderr)) {
+        if let Err(error) = check().and_then(|()| cap_output(&stdout, &stderr)) {
             // The whole group, because a script has children.
             rustix::process::kill_process_group(
                 rustix::process::Pid::from_child(&child),
@@ -125,7 +125,7 @@ pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 
 /// Caps the in-memory output, which a tenant's input can make unbounded. Stderr is truncated, because only the last
 /// error matters.
-fn bound(stdout: &File, mut stderr: &File) -> io::Result<()> {
+fn cap_output(stdout: &File, mut stderr: &File) -> io::Result<()> {
     if stderr.metadata()?.len() > OUTPUT_BYTES_MAX / 2 {
         // The program shares the offset.
         stderr.rewind().and_then(|()| stderr.set_len(0))?;

@@ -54,7 +54,7 @@ pub struct Dir {
 /// Called for each entry of a walk, with a regular file's content.
 pub type Visit<'a> = dyn FnMut(Entry, Option<File>) -> io::Result<()> + 'a;
 
-fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -75,7 +75,7 @@ impl Dir {
     pub fn open(path: &Path, owner: Option<u32>) -> io::Result<Self> {
         let fd = fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
         Ok(Self {
-            fd: fd.map_err(io::Error::from).map_err(at(path))?,
+            fd: fd.map_err(io::Error::from).map_err(with_path(path))?,
             owner,
         })
     }
@@ -220,7 +220,7 @@ impl Dir {
                 Ok(fs::chownat(&parent.fd, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?)
             }),
         };
-        written.map_err(at(&entry.path))
+        written.map_err(with_path(&entry.path))
     }
 
     /// Deletes a file below this directory.
@@ -257,7 +257,7 @@ impl Dir {
         });
         replaced
             .and_then(|()| file.ok_or(io::ErrorKind::NotFound.into()))
-            .map_err(at(path))
+            .map_err(with_path(path))
     }
 
     fn create_file(&self, name: &OsStr, mode: Mode) -> io::Result<File> {
@@ -284,21 +284,22 @@ impl Dir {
         made
     }
 
-    /// Visits `path` and everything below it, parents first, with paths that begin with `shown`. Special files are skipped.
-    pub fn walk(&self, path: &Path, shown: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
+    /// Visits `path` and everything below it, parents first, with paths that begin with `prefix`. Special files are
+    /// skipped.
+    pub fn walk(&self, path: &Path, prefix: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
         let name = names(path)?.pop().unwrap_or(".".as_ref());
-        let parent = self.descend(path.parent().unwrap_or(path)).map_err(at(path))?;
+        let parent = self.descend(path.parent().unwrap_or(path)).map_err(with_path(path))?;
         fs::statat(&parent.fd, name, AtFlags::SYMLINK_NOFOLLOW)
             .map_err(io::Error::from)
-            .map_err(at(path))?;
-        parent.visit(name, shown, visit)
+            .map_err(with_path(path))?;
+        parent.visit(name, prefix, visit)
     }
 
     fn visit(&self, name: &OsStr, path: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
-        names(path).map_err(at(path))?;
+        names(path).map_err(with_path(path))?;
         let (entry, file, dir) = match self.describe(name, path) {
             Ok(Some(found)) => found,
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(path)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(with_path(path)(error)),
             _ => return Ok(()),
         };
         visit(entry, file)?;
@@ -391,14 +392,14 @@ impl Dir {
                     copy_sparse(&mut self.read(&original)?, &mut parent.create_file(name, mode)?)
                 })
             });
-            linked.map_err(at(&path))
+            linked.map_err(with_path(&path))
         })
     }
 }
 
 /// Checks a path of an archive, and gives its top-level entry another name.
 fn renamed(path: &Path, top: Option<&Path>) -> io::Result<PathBuf> {
-    names(path).map_err(at(path))?;
+    names(path).map_err(with_path(path))?;
     Ok(top.map_or_else(
         || path.to_owned(),
         |top| top.components().chain(path.components().skip(1)).collect(),
@@ -413,7 +414,7 @@ pub(crate) fn entry_of(member: &tar::Entry<'_, impl Read>, top: Option<&Path>) -
         tar::EntryType::Directory => Kind::Directory,
         tar::EntryType::Symlink => Kind::Link(member.link_name()?.unwrap_or_default().into_owned()),
         _ => {
-            return Err(at(&member.path()?)(io::Error::other(
+            return Err(with_path(&member.path()?)(io::Error::other(
                 "only files, directories and symlinks can be copied",
             )));
         }
@@ -479,7 +480,7 @@ pub(crate) fn append(archive: &mut tar::Builder<impl Write>, entry: &Entry, cont
         Kind::Link(target) => archive.append_link(&mut header, &entry.path, target),
         _ => archive.append_data(&mut header, &entry.path, ExactReader(content.take(bytes))),
     };
-    appended.map_err(at(&entry.path))
+    appended.map_err(with_path(&entry.path))
 }
 
 /// Fails where the content is shorter than announced.

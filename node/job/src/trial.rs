@@ -66,8 +66,8 @@ pub(crate) fn has_idmapped_mounts(parts: &Parts) -> bool {
         // A full disk fails the trial too.
         if !PASSED.load(Relaxed) && tried_ms.is_none_or(|then_ms| now_ms > then_ms + RETRY_IDMAP_MS) {
             let outcome = run(&parts.host(), Trial::IdmappedImage, &Edits::default());
-            let copies = |error: &io::Error| tracing::info!(%error, "no idmapped mounts; each sandboxed tenant gets copies of its images");
-            PASSED.store(outcome.inspect_err(copies).is_ok(), Relaxed);
+            let log_fallback = |error: &io::Error| tracing::info!(%error, "no idmapped mounts; each sandboxed tenant gets copies of its images");
+            PASSED.store(outcome.inspect_err(log_fallback).is_ok(), Relaxed);
             *tried_ms = Some(now_ms);
         }
     }

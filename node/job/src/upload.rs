@@ -39,7 +39,7 @@ const SIZES_MAX: usize = 4_096;
 pub(crate) struct Uploads {
     /// Replications in progress, by tenant and root.
     running: Mutex<BTreeMap<(TenantId, Chunk), Replication>>,
-    /// The sizes of recent uploads, so that a sweep reads its upload's list once.
+    /// The sizes of recent uploads, so that an array's tasks read their upload's file list only once.
     sizes: Mutex<BTreeMap<Chunk, u64>>,
 }
 
@@ -154,13 +154,13 @@ pub fn stored_as(entry: &Entry, chunks: Vec<Chunk>) -> FileEntry {
     }
 }
 
-/// Passes each entry of a bundle to `take`, with its content. Blocks.
+/// Passes each entry of a bundle to `visit`, with its content. Blocks.
 pub(crate) fn read(
     parts: &Parts,
     bundle: Reader,
-    take: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
+    visit: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    read_data(parts, bundle.into_data(), take)
+    read_data(parts, bundle.into_data(), visit)
 }
 
 /// A bundle's entries, and their data back to back.
@@ -173,13 +173,13 @@ pub(crate) type Contents = (
 pub(crate) fn read_data(
     parts: &Parts,
     (entries, data): Contents,
-    mut take: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
+    mut visit: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
     let data = StreamReader::new(data.map_err(|error| io::Error::other(chain(&error))));
     let mut data = SyncIoBridge::new_with_handle(data, parts.runtime.clone());
     entries.iter().try_for_each(|stored| {
         let mut content = (&mut data).take(stored.bytes());
-        take(entry_of(stored), &mut content)?;
+        visit(entry_of(stored), &mut content)?;
         io::copy(&mut content, &mut io::sink()).map(drop)
     })
 }

@@ -210,10 +210,10 @@ pub(crate) fn shared_copy(
     let directory = scratch::volumes::shared_directory(preparation.parts, volume, snapshot);
     scratch::pin(&directory, link)?;
     let mut restoring = lock(&RESTORING);
-    restoring.retain(|_, turn| Arc::strong_count(turn) > 1);
-    let turn = restoring.entry(directory.clone()).or_default().clone();
+    restoring.retain(|_, copy_lock| Arc::strong_count(copy_lock) > 1);
+    let copy_lock = restoring.entry(directory.clone()).or_default().clone();
     drop(restoring);
-    let _turn = lock(&turn);
+    let _guard = lock(&copy_lock);
     if !is_intact(&directory) {
         replace(preparation, &directory, open(preparation, volume, snapshot)?, 0)?;
     }

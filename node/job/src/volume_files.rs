@@ -72,7 +72,7 @@ pub(crate) fn find(state: &State, id: LeaseId) -> io::Result<VolumeRef<'_>> {
 
 /// Reads the list of a snapshot. An empty volume has none. Blocks.
 pub(crate) fn open(parts: &Parts, volume: VolumeRef<'_>, snapshot: Option<u64>) -> io::Result<Option<Arc<Snapshot>>> {
-    let _turn = OPENING.take(&volume.name.tenant, || Ok(()))?;
+    let _slot = OPENING.take(&volume.name.tenant, || Ok(()))?;
     let opened = parts
         .runtime
         .block_on(parts.volumes().read(volume.id(), volume, snapshot));

@@ -170,14 +170,14 @@ fn handle(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
 }
 
 fn open_for_lease(parts: &Parts, state: &State, from: NodeId, lease: LeaseId) -> Result<Values, JobError> {
-    let elsewhere = || JobError::Invalid(format!("{lease} is not placed on this node"));
+    let not_placed = || JobError::Invalid(format!("{lease} is not placed on this node"));
     let live = state.leases.get(&lease).filter(|found| !found.status.is_ended());
-    let (found, job) = live.zip(state.job_of(lease)).ok_or_else(elsewhere)?;
+    let (found, job) = live.zip(state.job_of(lease)).ok_or_else(not_placed)?;
     let tenant = &found.requested.tenant;
     let owner = Owner::new(state, tenant, state.owner_of(lease.index));
     if found.nodes().all(|node| node != from) {
         let image = job.image.as_ref().filter(|_| state.standby_of(found).contains(&from));
-        let login = image.ok_or_else(elsewhere)?.pinned.as_ref().map(|_| REGISTRY_AUTH);
+        let login = image.ok_or_else(not_placed)?.pinned.as_ref().map(|_| REGISTRY_AUTH);
         return open(parts, state, tenant, &owner.credentials(state, login.as_slice()));
     }
     let mut values = open(parts, state, tenant, &owner.needed(state, job)?)?;

@@ -78,6 +78,7 @@ pub(super) async fn serve(
             let socket = parts
                 .blocking(move |parts| enter::connect(&parts.directory(run), port))
                 .await?;
+            // A zero byte reports that the connection is open.
             drop(output.send(Frame::Stdout(Bytes::from_static(&[0]))).await);
             return forward(socket, input, output).await;
         }

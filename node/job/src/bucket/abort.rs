@@ -1,8 +1,8 @@
 //! Fencing for servers without conditional writes.
 //!
-//! Every write is a multipart upload. A writer lists the key's unfinished uploads, proves that it is current, aborts them, starts its
-//! own, and proves again that it is current. So a superseded attempt's upload predates the next attempt, which aborts it before it
-//! writes, and a delayed completion fails.
+//! Every write is a multipart upload. A writer lists the key's unfinished uploads, passes the fencing check (`permit`),
+//! aborts them, starts its own, and passes the check again. So a superseded attempt's upload predates the next attempt,
+//! which aborts it before it writes, and a delayed completion fails.
 
 use std::io;
 
@@ -62,6 +62,7 @@ impl Bucket {
 
     /// Whether the server and the credentials allow this kind of fencing.
     pub(super) fn can_abort(&self, key: &Key) -> io::Result<bool> {
+        // A success, a client error up to 405 or "not implemented" is a definite response; anything else is an outage.
         let unless_outage = |error: io::Error| match lock(&self.endpoint.observations).status {
             Some(200..=405 | 501) => Ok(false),
             _ => Err(error),

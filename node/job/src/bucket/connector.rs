@@ -42,8 +42,8 @@ pub(super) struct Observations {
     is_transient: bool,
     pub(super) region: Option<String>,
     pub(super) needs_virtual_host: bool,
-    /// Keys that were removed from listings.
-    pub(super) odd_keys: Vec<String>,
+    /// Keys that were removed from listings because they are not valid paths.
+    pub(super) invalid_keys: Vec<String>,
 }
 
 impl Observations {
@@ -104,7 +104,7 @@ impl HttpService for Connector {
                 .get("x-amz-bucket-region")
                 .and_then(|value| value.to_str().ok());
             // It becomes part of a host name.
-            let is_label = |region: &&str| {
+            let is_dns_label = |region: &&str| {
                 (1..64).contains(&region.len())
                     && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             };
@@ -113,14 +113,14 @@ impl HttpService for Connector {
             observations.region = header
                 .or(element(&body, "Region"))
                 .or(auto)
-                .filter(is_label)
+                .filter(is_dns_label)
                 .map(str::to_owned);
             observations.needs_virtual_host =
                 element(&body, "Code").is_some_and(|code| PATH_STYLE_CODES.contains(&code));
             observations.is_transient = element(&body, "Code").is_some_and(|code| TRANSIENT_CODES.contains(&code));
         } else if is_listing {
-            let listing = without_odd_keys(&body, "Contents", "Key", &mut observations.odd_keys);
-            whole = without_odd_keys(&listing, "CommonPrefixes", "Prefix", &mut Vec::new()).into_bytes();
+            let listing = without_invalid_keys(&body, "Contents", "Key", &mut observations.invalid_keys);
+            whole = without_invalid_keys(&listing, "CommonPrefixes", "Prefix", &mut Vec::new()).into_bytes();
         }
         Ok(HttpResponse::from_parts(head, whole.into()))
     }
@@ -143,15 +143,15 @@ fn is_path(key: &str) -> bool {
     !key.starts_with('/') && Key::parse(key).is_ok() && !references.any(|byte| byte.is_ascii_control())
 }
 
-/// Moves the keys that are not paths to `odd`, because the S3 client rejects a whole listing for one of them.
-fn without_odd_keys(listing: &str, entry: &str, field: &str, odd: &mut Vec<String>) -> String {
+/// Moves the keys that are not paths to `invalid`, because the S3 client rejects a whole listing for one of them.
+fn without_invalid_keys(listing: &str, entry: &str, field: &str, invalid: &mut Vec<String>) -> String {
     let (open, close, mut kept) = (format!("<{entry}>"), format!("</{entry}>"), String::new());
     for piece in listing.split_inclusive(close.as_str()) {
         let (before, entry) = piece.split_once(&open).unwrap_or((piece, ""));
         let has_content = element(entry, "Size").is_some_and(|size| size != "0");
         let key = element(entry, field).filter(|key| !is_path(key) || (has_content && key.ends_with('/')));
         kept.push_str(if key.is_some() { before } else { piece });
-        odd.extend(key.map(str::to_owned));
+        invalid.extend(key.map(str::to_owned));
     }
     kept
 }

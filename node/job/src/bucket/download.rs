@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use holdfast_proto::job::{FILES_MAX, Input};
 use object_store::{Error, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt};
 
-use super::{Bucket, PROBE, TRANSFER_TRIES, summary, text};
+use super::{Bucket, PROBE, TRANSFER_TRIES, summary, to_io_error};
 use crate::context::size;
 use crate::download::{self, Source, Watch};
 use crate::lock;
@@ -141,8 +141,8 @@ impl Bucket {
 
     /// Lists the objects to download, and warns of those that cannot be files.
     fn inputs(&self, preparation: &Preparation<'_>, path: &str) -> io::Result<Vec<ObjectMeta>> {
-        let one = if self.is_prefix { None } else { self.head(&self.key)? };
-        let mut objects: Vec<ObjectMeta> = match &one {
+        let exact_match = if self.is_prefix { None } else { self.head(&self.key)? };
+        let mut objects: Vec<ObjectMeta> = match &exact_match {
             Some(object) if object.size > 0 => Vec::new(),
             _ => self.wait(self.store.list(Some(&self.key)).take(OBJECTS_MAX + 1).try_collect())?,
         };
@@ -154,21 +154,21 @@ impl Bucket {
             .iter()
             .flat_map(|object| parents(object.location.as_ref()))
             .collect();
-        let mut odd = std::mem::take(&mut lock(&self.endpoint.observations).odd_keys);
+        let mut invalid = std::mem::take(&mut lock(&self.endpoint.observations).invalid_keys);
         objects.retain(|object| {
             let key = object.location.as_ref();
             let is_directory = parents.contains(key) || (object.location == self.key && object.size == 0);
             let mut names = key.strip_prefix(self.key.as_ref()).unwrap_or(key).split('/');
             let is_too_long = names.any(|name| name.len() > NAME_BYTES_MAX);
             if is_too_long || (is_directory && object.size > 0) {
-                odd.push(key.to_owned());
+                invalid.push(key.to_owned());
             }
             // Another lease's probe may be deleted at any moment.
             !(is_directory || is_too_long || (object.size == PROBE.len() as u64 && key.contains(PROBE)))
         });
-        objects.extend(one.filter(|_| objects.is_empty()));
-        let names = summary(&odd);
-        match (objects.is_empty(), odd.is_empty()) {
+        objects.extend(exact_match.filter(|_| objects.is_empty()));
+        let names = summary(&invalid);
+        match (objects.is_empty(), invalid.is_empty()) {
             (true, true) => return Err(io::Error::other("no such object or prefix")),
             (true, false) => return Err(io::Error::other(format!("no key can be a file path: {names}"))),
             (false, false) => {
@@ -192,7 +192,7 @@ impl Bucket {
         let first = match self.store.get(&object.location).await {
             // The marker of an empty directory.
             Err(Error::NotFound { .. }) if object.size == 0 => return Ok(None),
-            response => response.map_err(text)?,
+            response => response.map_err(to_io_error)?,
         };
         let (mut file, found) = (into.overwrite(&target)?, first.meta.clone());
         let (mut body, mut offset, mut failures) = (first.into_stream(), 0, 0);
@@ -204,7 +204,7 @@ impl Bucket {
                     done.set(done.get() + piece.len() as u64);
                     (offset, failures) = (offset + piece.len() as u64, 0);
                 }
-                Err(error) if failures == TRANSFER_TRIES || found.e_tag.is_none() => return Err(text(error)),
+                Err(error) if failures == TRANSFER_TRIES || found.e_tag.is_none() => return Err(to_io_error(error)),
                 Err(_) => {
                     failures += 1;
                     tokio::time::sleep(Duration::from_secs(failures)).await;

@@ -17,7 +17,7 @@ use reqwest::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use ring::rand::{SystemRandom, generate};
 use tokio::task::JoinHandle;
 
-use super::{Bucket, Endpoint, PROBE, TRANSFER_TRIES, text};
+use super::{Bucket, Endpoint, PROBE, TRANSFER_TRIES, to_io_error};
 use crate::{failed, lock};
 
 /// Larger files are uploaded in parts. S3 allows 10,000 of them, so the parts of very large files are larger.
@@ -29,7 +29,7 @@ const WINDOW_BYTES: u64 = 64 << 20;
 /// The mechanism that fences a superseded attempt's delayed write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Fencing {
-    /// `If-Match` and `If-None-Match`.
+    /// Conditional writes: `If-Match` with a quoted ETag, and `If-None-Match`.
     #[default]
     Quoted,
     /// Ceph compares `If-Match` without removing its quotes.
@@ -132,7 +132,7 @@ impl Bucket {
             .map(drop)
     }
 
-    /// Whether the server rejected the form of the last request. An outage must not pass for a missing feature.
+    /// Whether the server rejected the last request as unsupported, as opposed to failing in an outage.
     fn was_unsupported(&self) -> bool {
         matches!(lock(&self.endpoint.observations).status, Some(400 | 412 | 501))
     }
@@ -200,6 +200,7 @@ impl Writer<'_> {
             self.fencing = fencing;
             let put = |version: &str| self.put_whole(key, PROBE.into(), Some(version));
             match put(version) {
+                // The server also accepts a wrong ETag, so it ignores the condition.
                 Ok(_) if put(&format!("\"{:032}\"", 0)).is_ok() => break,
                 Err(_) if self.bucket.was_unsupported() => {}
                 // A write-once bucket denies this, and still takes new files.
@@ -216,7 +217,7 @@ impl Writer<'_> {
     }
 
     /// Whether an object still has the version that `put` returned.
-    pub(crate) fn holds(&self, key: &Key, version: &str) -> io::Result<bool> {
+    pub(crate) fn has_version(&self, key: &Key, version: &str) -> io::Result<bool> {
         let found = self.bucket.head(key)?.and_then(|object| object.e_tag);
         Ok(found.is_some_and(|found| found.trim_matches('"') == version.trim_matches('"')))
     }
@@ -299,16 +300,16 @@ impl Writer<'_> {
             }
         };
         let reads = author.is_some() || matches!(self.fencing, Fencing::Quoted | Fencing::Unquoted);
-        let found = if reads { self.bucket.wait(head)? } else { None };
+        let existing = if reads { self.bucket.wait(head)? } else { None };
         let name = Attribute::Metadata("holdfast-author".into());
         Ok(PendingWrite {
             key,
-            last_author: found
+            last_author: existing
                 .as_ref()
                 .and_then(|object| object.attributes.get(&name))
                 .map(|text| text.to_string()),
-            last_bytes: found.as_ref().map(|object| object.meta.size),
-            version: found.map(|object| object.meta.e_tag.unwrap_or_default()),
+            last_bytes: existing.as_ref().map(|object| object.meta.size),
+            version: existing.map(|object| object.meta.e_tag.unwrap_or_default()),
             attributes: author.map(|author| (name, author)).into_iter().collect(),
         })
     }
@@ -431,7 +432,7 @@ async fn put_part(store: AmazonS3, key: Key, id: MultipartId, index: usize, part
             Err(Error::Generic { .. }) if tries < TRANSFER_TRIES => {
                 tokio::time::sleep(Duration::from_secs(tries)).await
             }
-            result => return result.map_err(text),
+            result => return result.map_err(to_io_error),
         }
     }
 }

@@ -53,7 +53,7 @@ fn required(gpu: &GpuDetails) -> Option<BTreeSet<Access>> {
     Some(all)
 }
 
-/// Whether a node under `/dev/dri` is another PCI device's. Those are numbered in the order in which drivers load.
+/// Whether a node under `/dev/dri` belongs to another PCI device. Such nodes are numbered in driver load order.
 fn is_foreign_drm(node: &Node, gpu: &GpuDetails) -> bool {
     let (Some(DRM_MAJOR), Some(minor), Some(own)) = (node.major, node.minor, &gpu.pci_bus_id) else {
         return false;

@@ -33,7 +33,7 @@ pub(super) fn relies_on_verbs(state: &State, request: &PrepareRequest) -> io::Re
     variables.extend(record::read::<Values>(&request.folder, SECRETS_FILE)?.unwrap_or_default());
     variables.extend(request.work.requested.workload.environment.iter().cloned());
     variables.extend(setup.overrides);
-    let files = Files {
+    let files = RunFiles {
         container: setup.container,
         work: request.folder.join(WORK_DIR),
     };
@@ -60,12 +60,12 @@ fn text(file: Option<File>) -> String {
 }
 
 /// The files that a run will see.
-struct Files {
+struct RunFiles {
     container: Option<Container>,
     work: PathBuf,
 }
 
-impl Files {
+impl RunFiles {
     /// Opens a regular file. In a container, no symlink leads out of its image or mount.
     fn open(&self, path: &Path) -> Option<File> {
         let on_host = |path: &Path| path.is_file().then(|| File::open(path).ok())?;

@@ -26,9 +26,9 @@ const _: () = assert!(COMPARED_BYTES_MAX <= CHUNK_BYTES as u64);
 #[derive(Default)]
 pub(crate) struct Baseline {
     pub(crate) is_gang: bool,
-    /// When the upload and the inputs were in place, by the file system's clock.
+    /// When the upload and the inputs were in place, by the file system's clock. Older files are `Provenance::Given`.
     prepared: Option<(i64, i64)>,
-    /// By device and inode.
+    /// The files restored from a checkpoint, by device and inode.
     restored: BTreeMap<(u64, u64), Option<Provenance>>,
 }
 

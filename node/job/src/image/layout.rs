@@ -36,9 +36,9 @@ impl Source for Layout<'_> {
             (self.check)().and_then(|()| self.staging.check_rate())
         });
         // umoci must see neither the credentials nor the leftovers of an abandoned download.
-        let mut spent = scratch::children(work);
-        spent.retain(|path| copied.is_err() || !path.ends_with(LAYOUT_DIR));
-        scratch::delete(&spent);
+        let mut leftovers = scratch::children(work);
+        leftovers.retain(|path| copied.is_err() || !path.ends_with(LAYOUT_DIR));
+        scratch::delete(&leftovers);
         copied?;
         let mut entries = Vec::new();
         Dir::open(work, None)?.walk(LAYOUT_DIR.as_ref(), LAYOUT_DIR.as_ref(), &mut |found, file| {
@@ -50,7 +50,7 @@ impl Source for Layout<'_> {
 
     fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()> {
         self.staging.is_copied.set(true);
-        self.staging.left(download::bytes_of(&entry))?;
+        self.staging.remaining_bytes(download::bytes_of(&entry))?;
         Dir::open(&self.staging.work, None)?.write(&entry, content)?;
         self.staging.check()
     }

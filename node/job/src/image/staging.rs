@@ -84,14 +84,16 @@ impl<'a> Staging<'a> {
     fn measure(&self) -> io::Result<()> {
         let parts = self.preparation.parts;
         let disk = Disk::of(parts);
-        let step = self.left(disk.usage(&self.root))?.max(disk.image_limit(parts) / STEPS);
+        let step = self
+            .remaining_bytes(disk.usage(&self.root))?
+            .max(disk.image_limit(parts) / STEPS);
         self.safe_above.set(disk.free.saturating_sub(step));
         self.next_ms.set(parts.clock.boot_ms() + MEASURE_EVERY_MS);
         Ok(())
     }
 
     /// Returns the bytes left under the image size limit.
-    pub(super) fn left(&self, used: u64) -> io::Result<u64> {
+    pub(super) fn remaining_bytes(&self, used: u64) -> io::Result<u64> {
         let parts = self.preparation.parts;
         let limit = Disk::of(parts).image_limit(parts);
         limit.checked_sub(used).ok_or_else(|| {
@@ -154,7 +156,7 @@ impl<R: Read> Read for StagingReader<'_, '_, R> {
         let after = before + count as u64;
         staging.scanned.set(after);
         if before / STEP_BYTES != after / STEP_BYTES {
-            staging.left(after).and_then(|_| staging.check())?;
+            staging.remaining_bytes(after).and_then(|_| staging.check())?;
         }
         Ok(count)
     }

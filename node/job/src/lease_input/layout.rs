@@ -30,7 +30,7 @@ fn is_directory(entry: &FileEntry) -> bool {
 
 /// Reduces each rank's entries to those below `path` that it supplies.
 ///
-/// As in `cp`, the latest attempt wins, then a written file over a restored or given one, then the lowest rank.
+/// As in `cp`, the latest attempt wins, then a written file over a restored or uploaded one, then the lowest rank.
 pub(super) fn select(mut ranks: Vec<(Writer, &mut Vec<FileEntry>)>, path: &str) -> InputSelection {
     let (mut chosen, mut differing) = (Chosen::new(), BTreeSet::new());
     for (rank, (writer, entries)) in ranks.iter_mut().enumerate() {
@@ -38,9 +38,11 @@ pub(super) fn select(mut ranks: Vec<(Writer, &mut Vec<FileEntry>)>, path: &str) 
             entry.link = entry.link.map(portable);
             let (path, version) = (PathBuf::from(&entry.path), stored_version(&entry));
             match chosen.get(&path) {
-                Some((_, by, old)) if (*by, stored_version(old).provenance) >= (*writer, version.provenance) => {
+                Some((_, old_writer, old))
+                    if (*old_writer, stored_version(old).provenance) >= (*writer, version.provenance) =>
+                {
                     let merges = is_directory(old) && is_directory(&entry);
-                    if *by == *writer && !merges && version.conflicts_with(&stored_version(old)) {
+                    if *old_writer == *writer && !merges && version.conflicts_with(&stored_version(old)) {
                         differing.insert(path);
                     }
                 }

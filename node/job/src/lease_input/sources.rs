@@ -19,7 +19,7 @@ pub(super) struct Source {
     pub(super) index: Option<u32>,
     /// It is known to have saved something.
     has_outputs: bool,
-    /// The reader counts on its outputs, so their loss is an error.
+    /// The reading lease depends on its outputs, so their loss is an error.
     pub(super) is_required: bool,
 }
 
@@ -74,7 +74,7 @@ impl Source {
 pub(super) struct Sources {
     pub(super) readable: Vec<Source>,
     pub(super) unsuccessful: Vec<String>,
-    /// Sources whose outcome has left the state, and may have been a failure.
+    /// Sources whose outcome was pruned from the replicated state, and may have been a failure.
     pub(super) unknown: Vec<String>,
     /// Those that are left out because they never ran, or because a rank's outputs are missing.
     pub(super) omitted: Vec<String>,

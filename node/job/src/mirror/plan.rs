@@ -37,11 +37,12 @@ pub(super) fn reuse(tables: &mut Tables, wanted: &mut BTreeSet<Chunk>) {
 pub(super) fn group_into_packs(chunks: impl IntoIterator<Item = Chunk>) -> Vec<Vec<Chunk>> {
     let (mut packs, mut pack, mut bytes) = (Vec::new(), Vec::new(), 0);
     for chunk in chunks {
-        let (size, draw) = (
+        let (size, hash) = (
             packed_bytes([&chunk]),
             u64::from_be_bytes(chunk.digest.0.as_chunks().0[0]),
         );
-        if bytes + size > PACK_BYTES_MAX || (bytes >= SMALL_BYTES && draw % (PACK_BYTES_MAX / 2) < size) {
+        // Beyond the minimum size, a boundary falls on average once per half of the maximum.
+        if bytes + size > PACK_BYTES_MAX || (bytes >= SMALL_BYTES && hash % (PACK_BYTES_MAX / 2) < size) {
             packs.push(std::mem::take(&mut pack));
             bytes = 0;
         }
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn rivals_their_bases_and_earlier_owners_stay() {
+    fn retention_keeps_concurrent_copies_their_bases_and_each_owners_last_copy() {
         let name = |(generation, index, volume)| ManifestName {
             generation,
             index,

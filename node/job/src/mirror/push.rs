@@ -28,7 +28,7 @@ use crate::volume::into_io;
 use crate::volume_files::{self, download};
 
 fn owner_of(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> io::Result<Owner> {
-    // Clusters that were restored from one backup can share their ID, but not their CA.
+    // Clusters restored from one backup can share their ID, but not their CA. Each restore increments the `era`.
     let mut identity = std::fs::read(parts.data.join("identity").join("ca.crt"))?;
     identity.extend(state.cluster.era.0.to_be_bytes());
     Ok(Owner {
@@ -56,7 +56,7 @@ fn check_successor(state: &State, volume: VolumeRef<'_>, newest: &Manifest, url:
 
 /// Fails unless a volume, which need not exist yet, can be mirrored to `url`.
 pub(crate) fn check(parts: &Parts, name: &VolumeName, user: Option<&str>, url: &str) -> io::Result<()> {
-    let _turn = admit_check(&name.tenant)?;
+    let _slot = admit_check(&name.tenant)?;
     let state = (parts.state)();
     let remote = Remote::open(parts, secret::Owner::new(&state, &name.tenant, user), url)?;
     if let Some(newest) = remote.manifests()?.pop() {
@@ -232,13 +232,13 @@ pub(super) fn run(
         owner_of(parts, state, volume)?,
     );
     let (newest, index) = (remote.manifests()?.pop(), state.applied.index);
-    let overtaken = || io::Error::other("another node or cluster wrote to the mirror meanwhile");
+    let concurrent_write = || io::Error::other("another node or cluster wrote to the mirror meanwhile");
     let base = match newest {
         Some(newest) if newest.owner != owner => {
             let manifest = remote.manifest(newest)?;
             check_successor(state, volume, &manifest, url).map(|()| manifest.packs)?
         }
-        Some(newest) if newest.index > index => return Err(overtaken()),
+        Some(newest) if newest.index > index => return Err(concurrent_write()),
         Some(newest) => packs_of(&remote, newest, owner)?,
         None => Vec::new(),
     };
@@ -276,22 +276,22 @@ pub(super) fn run(
     )?;
     source.snapshot.finish();
     if remote.manifests()?.pop() != newest {
-        return Err(overtaken());
+        return Err(concurrent_write());
     }
     writer.put(&remote.key(MANIFESTS, name)?, &mut &json[..], json.len() as u64, permit)?;
     let names = remote.manifests()?;
     if names.last() != Some(&name) {
-        return Err(overtaken());
+        return Err(concurrent_write());
     }
     // The copy is complete even if the bucket allows no deletion.
-    if let Err(error) = collect(&remote, &names, name, present, permit) {
+    if let Err(error) = collect_garbage(&remote, &names, name, present, permit) {
         tracing::warn!(volume = %volume.name, %error, "cannot delete a mirror's old objects");
     }
     Ok(())
 }
 
 /// Garbage-collects old manifests and unreferenced packs. `names` must have been listed after `own` was written.
-fn collect(
+fn collect_garbage(
     remote: &Remote,
     names: &[ManifestName],
     own: ManifestName,

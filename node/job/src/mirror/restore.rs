@@ -81,11 +81,11 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Passes each of the chunks to `take` once, verified and in any order.
+    /// Passes each of the chunks to `visit` once, verified and in any order.
     fn read(
         &self,
         mut wanted: BTreeSet<Chunk>,
-        take: impl FnMut(Chunk, &[u8]) -> io::Result<()> + Send,
+        visit: impl FnMut(Chunk, &[u8]) -> io::Result<()> + Send,
     ) -> io::Result<()> {
         let packs = self
             .tables
@@ -95,7 +95,7 @@ impl Reader<'_> {
         if let Some(chunk) = wanted.first() {
             return Err(damaged(format!("no intact pack has chunk {}", chunk.digest)));
         }
-        let take = &Mutex::new(take);
+        let visit = &Mutex::new(visit);
         let read = move |name: PackName, used: Vec<bool>| {
             let get = || {
                 self.remote
@@ -107,7 +107,7 @@ impl Reader<'_> {
             for (chunk, is_used) in self.tables[&name].iter().zip(used) {
                 match rest.split_off(..chunk.bytes as usize) {
                     Some(_) if !is_used => {}
-                    Some(data) if chunk_of(data) == *chunk => lock(take)(*chunk, data)?,
+                    Some(data) if chunk_of(data) == *chunk => lock(visit)(*chunk, data)?,
                     _ => return Err(damaged(format!("{PACKS}/{name} does not match its digests"))),
                 }
             }
@@ -204,10 +204,10 @@ pub(crate) fn fetch(
         .collect();
     let (volume, mut writer) = (state.volume(name).ok(), engine.write_bundle(tenant).map_err(into_io)?);
     let head = volume.and_then(VolumeRef::head).filter(|head| state.is_stored(head));
-    let least = packed_bytes(&wanted).saturating_sub(head.map_or(0, |head| head.bytes));
+    let added_bytes_min = packed_bytes(&wanted).saturating_sub(head.map_or(0, |head| head.bytes));
     wanted.retain(|chunk| !writer.keep(*chunk));
     let (bytes, mut done) = (packed_bytes(&wanted), 0);
-    admit(parts, tenant, least, bytes)?;
+    admit(parts, tenant, added_bytes_min, bytes)?;
     reader.read(wanted, |chunk, data| {
         let before = done >> PROGRESS_SHIFT;
         done += u64::from(chunk.bytes);

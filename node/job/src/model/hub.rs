@@ -47,7 +47,7 @@ pub(super) struct Hub<'a> {
 }
 
 /// Converts an error without its URL: a signed URL is a credential and must not be logged.
-fn text(error: reqwest::Error) -> io::Error {
+fn to_io_error(error: reqwest::Error) -> io::Error {
     io::Error::other(chain(&error.without_url()))
 }
 
@@ -78,7 +78,7 @@ impl<'a> Hub<'a> {
         let proxy = Proxy::for_pulls();
         let client = |encrypted| {
             let builder = guarded(parts.egress.clone(), proxy.as_ref(), encrypted).map_err(io::Error::other)?;
-            builder.read_timeout(TIMEOUT).build().map_err(text)
+            builder.read_timeout(TIMEOUT).build().map_err(to_io_error)
         };
         Ok(Self {
             parts,
@@ -124,8 +124,8 @@ impl<'a> Hub<'a> {
             !found.any(|address| self.parts.egress.permits(address.ip(), url.scheme() == "https"))
         });
         match is_forbidden || self.has_other_route {
-            true => io::Error::new(LEFT_TO_WORKLOAD, text(error)),
-            false => io::Error::new(UNREACHABLE, text(error)),
+            true => io::Error::new(LEFT_TO_WORKLOAD, to_io_error(error)),
+            false => io::Error::new(UNREACHABLE, to_io_error(error)),
         }
     }
 
@@ -175,7 +175,7 @@ impl<'a> Hub<'a> {
     pub(super) fn json<T: DeserializeOwned>(&self, url: Url) -> io::Result<(T, Option<Url>)> {
         let request = async {
             let (mut response, mut body) = (with_retries(async || self.get(url.clone(), 0).await).await?, Vec::new());
-            while let Some(piece) = response.chunk().await.map_err(text)? {
+            while let Some(piece) = response.chunk().await.map_err(to_io_error)? {
                 body.extend_from_slice(&piece);
                 if body.len() > JSON_BYTES_MAX {
                     return Err(io::Error::other("the hub's response is too large"));
@@ -231,7 +231,7 @@ impl Body<'_> {
             Some(response) => response,
             None => self.hub.get(self.url.clone(), self.offset).await?,
         };
-        let piece = response.chunk().await.map_err(text)?;
+        let piece = response.chunk().await.map_err(to_io_error)?;
         self.response = Some(response);
         Ok(piece)
     }

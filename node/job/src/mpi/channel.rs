@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Far more than any command line of `mpirun`.
 const LINE_BYTES_MAX: u64 = 1 << 20;
-const GREET_WITHIN: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
@@ -30,21 +30,23 @@ pub(super) struct Channel {
 impl Channel {
     /// Fails unless the other side has the same key.
     pub(super) fn open(mut stream: TcpStream, key: &str) -> io::Result<Self> {
-        let (mut ours, mut theirs) = ([0; 32], [0; 32]);
-        OsEntropy.fill(&mut ours);
-        stream.set_read_timeout(Some(GREET_WITHIN))?;
-        stream.write_all(&ours).and_then(|()| stream.read_exact(&mut theirs))?;
+        let (mut local_nonce, mut peer_nonce) = ([0; 32], [0; 32]);
+        OsEntropy.fill(&mut local_nonce);
+        stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+        stream
+            .write_all(&local_nonce)
+            .and_then(|()| stream.read_exact(&mut peer_nonce))?;
         let derive = |from: [u8; 32], to: [u8; 32]| {
             blake3::keyed_hash(blake3::hash(key.as_bytes()).as_bytes(), &[from, to].concat())
         };
         let mut channel = Self {
             stream: BufReader::new(stream),
-            sending: derive(ours, theirs),
-            receiving: derive(theirs, ours),
+            sending: derive(local_nonce, peer_nonce),
+            receiving: derive(peer_nonce, local_nonce),
         };
         channel.send(&Message::Hello)?;
-        // An echo would have the right MAC.
-        if ours == theirs || channel.receive()? != Message::Hello {
+        // Reject a reflection attack: an echo of our own messages would have the right MAC.
+        if local_nonce == peer_nonce || channel.receive()? != Message::Hello {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         channel.stream.get_ref().set_read_timeout(None).map(|()| channel)
@@ -89,7 +91,7 @@ mod tests {
 
     use super::*;
 
-    fn against(other: impl FnOnce(TcpStream) + Send + 'static) -> io::Result<Message> {
+    fn receive_from_peer(other: impl FnOnce(TcpStream) + Send + 'static) -> io::Result<Message> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         std::thread::spawn(move || other(listener.accept().unwrap().0));
@@ -100,12 +102,15 @@ mod tests {
     fn only_a_peer_with_the_key_is_accepted() {
         let with =
             |key| move |stream| drop(Channel::open(stream, key).and_then(|mut channel| channel.send(&Message::Done)));
-        assert_eq!(against(with("key")).unwrap(), Message::Done);
+        assert_eq!(receive_from_peer(with("key")).unwrap(), Message::Done);
         assert_eq!(
-            against(with("other")).unwrap_err().kind(),
+            receive_from_peer(with("other")).unwrap_err().kind(),
             io::ErrorKind::PermissionDenied
         );
         let echo = |stream: TcpStream| drop(io::copy(&mut &stream, &mut &stream));
-        assert_eq!(against(echo).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(
+            receive_from_peer(echo).unwrap_err().kind(),
+            io::ErrorKind::PermissionDenied
+        );
     }
 }

@@ -49,7 +49,7 @@ impl Config {
 
     /// Returns the arguments to prepend to a lease's command, following
     /// `docker run [--entrypoint PROGRAM] IMAGE COMMAND`.
-    pub(crate) fn before(&self, entrypoint: Option<&str>, command: &[String]) -> io::Result<Vec<String>> {
+    pub(crate) fn command_prefix(&self, entrypoint: Option<&str>, command: &[String]) -> io::Result<Vec<String>> {
         let mut words = entrypoint.map_or_else(|| self.words("Entrypoint"), |program| vec![program.to_owned()]);
         // `ENTRYPOINT [""]` clears that of the base image.
         if words == [""] {
@@ -121,6 +121,7 @@ mod tests {
 
     #[test]
     fn entrypoint_and_cmd_combine_as_under_docker() {
+        // (image config, --entrypoint, the lease's command, the resulting command line)
         let both = json!({ "Entrypoint": ["serve", "-v"], "Cmd": ["--help"] });
         for (config, entrypoint, command, expected) in [
             (&both, None, "", Some("serve -v --help")),
@@ -135,9 +136,11 @@ mod tests {
             (&json!("nonsense"), None, "", None),
         ] {
             let command: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
-            let before = Config(config.clone()).before(entrypoint, &command).ok();
+            let command_prefix = Config(config.clone()).command_prefix(entrypoint, &command).ok();
             assert_eq!(
-                before.map(|words| [words, command].concat().join(" ")).as_deref(),
+                command_prefix
+                    .map(|words| [words, command].concat().join(" "))
+                    .as_deref(),
                 expected,
                 "{config}"
             );

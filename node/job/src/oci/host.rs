@@ -8,7 +8,7 @@ use super::Bind;
 use crate::context::Host;
 
 /// Top-level directories that are private to the sandbox, or absent from it.
-const WITHHELD: [&str; 11] = [
+const EXCLUDED: [&str; 11] = [
     "boot",
     "dev",
     "holdfast",
@@ -22,15 +22,15 @@ const WITHHELD: [&str; 11] = [
     "workspace",
 ];
 /// The uids of people, as opposed to services whose "home" is `/usr/sbin` or the like.
-const PEOPLE: std::ops::Range<u32> = 1_000..65_534;
+const HUMAN_UIDS: std::ops::Range<u32> = 1_000..65_534;
 
 /// The host's top-level directories, read-only.
 fn directories() -> io::Result<Vec<Bind>> {
-    let withheld = |path: &Path| WITHHELD.iter().any(|name| path.starts_with(Path::new("/").join(name)));
+    let is_excluded = |path: &Path| EXCLUDED.iter().any(|name| path.starts_with(Path::new("/").join(name)));
     let entries = std::fs::read_dir("/")?.flatten().map(|entry| entry.path());
     let resolved = entries.filter_map(|path| Some(Bind::new(path.canonicalize().ok()?, path, false)));
     Ok(resolved
-        .filter(|bind| bind.source.is_dir() && !withheld(&bind.source) && !withheld(&bind.target))
+        .filter(|bind| bind.source.is_dir() && !is_excluded(&bind.source) && !is_excluded(&bind.target))
         .collect())
 }
 
@@ -55,7 +55,7 @@ fn private(host: &Host<'_>) -> Vec<PathBuf> {
     let homes = passwd
         .lines()
         .filter_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
-            [_, _, uid, _, _, home, ..] if uid.parse().is_ok_and(|uid| PEOPLE.contains(&uid)) => {
+            [_, _, uid, _, _, home, ..] if uid.parse().is_ok_and(|uid| HUMAN_UIDS.contains(&uid)) => {
                 Some(PathBuf::from(home))
             }
             _ => None,
@@ -64,14 +64,14 @@ fn private(host: &Host<'_>) -> Vec<PathBuf> {
     let all = homes.chain(volumes).chain([host.data, host.runs].map(Path::to_owned));
     all.filter_map(|path| path.canonicalize().ok())
         .filter(|path| path.parent().is_some() && path.is_dir())
-        .map(|path| outermost_closed(&path).to_owned())
+        .map(|path| outermost_inaccessible(&path).to_owned())
         .collect()
 }
 
 /// Returns the outermost ancestor that a sandbox cannot enter, or else `path`. runc cannot enter it either, so it
 /// cannot mount over anything below it.
-fn outermost_closed(path: &Path) -> &Path {
-    let is_closed = |parent: &&Path| parent.metadata().is_ok_and(|found| found.mode() & 0o001 == 0);
+fn outermost_inaccessible(path: &Path) -> &Path {
+    let is_inaccessible = |parent: &&Path| parent.metadata().is_ok_and(|found| found.mode() & 0o001 == 0);
     let parents = path.ancestors().filter(|parent| parent.parent().is_some());
-    parents.filter(is_closed).last().unwrap_or(path)
+    parents.filter(is_inaccessible).last().unwrap_or(path)
 }

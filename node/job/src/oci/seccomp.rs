@@ -1,4 +1,5 @@
-//! The system calls that a sandbox may make. Any other fails, so a call that a later kernel adds is closed until it is listed.
+//! The system calls that a sandbox may make. Any other fails, so a call that a later kernel adds is denied until it
+//! is listed.
 //!
 //! The list is that of a Docker container with default capabilities, for 64-bit programs, plus what GPU libraries need.
 

@@ -7,34 +7,34 @@ use std::path::{Path, PathBuf};
 
 use holdfast_proto::job::Output;
 
-use super::{Member, base};
+use super::{OutputSaver, base};
 use crate::{failed, files, upload};
 
-impl Member {
+impl OutputSaver {
     pub(super) fn inherit(&self, outputs: &[&Output]) -> io::Result<()> {
         let (parts, lease, state) = (&self.parts, self.run.lease, (self.parts.state)());
         let earlier = state
             .checkpoints_of(lease)
             .and_then(|set| set.outputs.iter().find(|shard| shard.rank == self.rank));
         let Some(earlier) = earlier.cloned() else { return Ok(()) };
-        let (mut places, mut exists) = (Vec::new(), false);
+        let (mut locations, mut exists) = (Vec::new(), false);
         for output in outputs {
-            let found = files::places_of(parts, self.run, &self.path_of(output))?
+            let found = files::output_paths(parts, self.run, &self.path_of(output))?
                 .into_iter()
                 .next();
             exists |= found.is_some();
-            places.push((base(output), found.unwrap_or_else(|| self.path_of(output))));
+            locations.push((base(output), found.unwrap_or_else(|| self.path_of(output))));
         }
         // This attempt wrote no outputs, so the earlier ones stay in place.
         if !exists {
             return Ok(());
         }
-        let place_of = |path: &Path| -> Option<PathBuf> {
-            places
+        let location_of = |path: &Path| -> Option<PathBuf> {
+            locations
                 .iter()
-                .find_map(|(base, place)| Some(Path::new(place).join(path.strip_prefix(base).ok()?)))
+                .find_map(|(base, location)| Some(Path::new(location).join(path.strip_prefix(base).ok()?)))
         };
-        let vacancy = files::missing_path_resolver(parts, self.run)?;
+        let resolve_missing = files::missing_path_resolver(parts, self.run)?;
         let bundle = parts
             .runtime
             .block_on(parts.engine.read_bundle(lease, &self.requested.tenant, earlier));
@@ -46,9 +46,9 @@ impl Member {
                 // The high mode bits mark uploaded or restored files. This attempt started with those too, so a missing
                 // one was deleted on purpose.
                 let is_written = entry.mode >> 16 == 0;
-                let Some((root, path)) = place_of(&entry.path)
+                let Some((root, path)) = location_of(&entry.path)
                     .filter(|_| is_written)
-                    .and_then(|path| vacancy(&path))
+                    .and_then(|path| resolve_missing(&path))
                 else {
                     return Ok(());
                 };

@@ -14,7 +14,7 @@ use holdfast_proto::id::Digest;
 use object_store::path::Path as Key;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::{Exceptions, Member, UploadState};
+use super::{OutputSaver, PathWarnings, UploadState};
 use crate::bucket::{Bucket, PART_BYTES, Writer, in_parallel, key_name};
 use crate::secret::Values;
 use crate::{lock, manifest};
@@ -30,13 +30,13 @@ fn unreadable(error: holdfast_checkpoint::Error) -> io::Error {
 }
 
 struct Mirror<'a> {
-    member: &'a Member,
+    saver: &'a OutputSaver,
     bucket: &'a Bucket,
     writer: Writer<'a>,
     objects: &'a Objects,
 }
 
-impl Member {
+impl OutputSaver {
     pub(super) fn mirror(&self, url: &str, variables: &Values, uploaded: &mut UploadState) -> io::Result<()> {
         let (parts, lease) = (&self.parts, self.run.lease);
         let newest = (parts.state)()
@@ -47,13 +47,13 @@ impl Member {
         let Some(checkpoint) = newest.filter(|checkpoint| checkpoint.id != uploaded.checkpoint || rewrite) else {
             return Ok(());
         };
-        let (bucket, id, mut exceptions) = (
+        let (bucket, id, mut path_warnings) = (
             Bucket::open(parts, url, variables)?,
             checkpoint.id,
-            Exceptions::default(),
+            PathWarnings::default(),
         );
         let mirror = Mirror {
-            member: self,
+            saver: self,
             bucket: &bucket,
             writer: uploaded.writer(url, &bucket)?,
             objects: &uploaded.mirrored,
@@ -70,11 +70,11 @@ impl Member {
                 0,
                 Some(manifest::RUN.into()),
             );
-            exceptions = mirror.write(id, parts.runtime.block_on(contents).map_err(unreadable)?)?;
+            path_warnings = mirror.write(id, parts.runtime.block_on(contents).map_err(unreadable)?)?;
         }
         mirror.put("latest", format!("{id}\n").as_bytes())?;
         uploaded.checkpoint = id;
-        self.warn_of(uploaded, url, &exceptions);
+        self.warn_of(uploaded, url, &path_warnings);
         if let Err(error) = bucket.prune(&bucket.below(&lease.to_string())?, KEPT) {
             self.warn(
                 uploaded,
@@ -89,13 +89,13 @@ impl Member {
 impl Mirror<'_> {
     fn key(&self, path: &str) -> io::Result<Key> {
         self.bucket
-            .below(&format!("{}/{}", self.member.run.lease, key_name(path.as_ref())))
+            .below(&format!("{}/{}", self.saver.run.lease, key_name(path.as_ref())))
     }
 
     fn put(&self, path: &str, content: &[u8]) -> io::Result<()> {
         self.writer
             .put(&self.key(path)?, &mut &*content, content.len() as u64, &|| {
-                self.member.permit()
+                self.saver.permit()
             })
             .map(drop)
     }
@@ -120,19 +120,19 @@ impl Mirror<'_> {
         self.files(id, &entries).map(|files| self.remember_only(files))
     }
 
-    fn write(&self, id: u64, contents: Contents) -> io::Result<Exceptions> {
-        let (mut entries, mut exceptions) = (contents.entries(), Exceptions::default());
+    fn write(&self, id: u64, contents: Contents) -> io::Result<PathWarnings> {
+        let (mut entries, mut path_warnings) = (contents.entries(), PathWarnings::default());
         // A job that was given a copy of a mirror has its outdated manifest.
         entries.retain(|entry| entry.path != manifest::NAME);
         let files = self.files(id, &entries)?;
-        exceptions.differing = contents.differing();
-        files.keys().for_each(|path| drop(exceptions.name(path.as_ref())));
+        path_warnings.differing = contents.differing();
+        files.keys().for_each(|path| drop(path_warnings.name(path.as_ref())));
         // Files that the server cannot copy are uploaded.
         let _ = self.copy_unchanged(&files);
         self.upload_rest(&files, contents)?;
         self.put(&format!("{id}/{}", manifest::NAME), &manifest::encode(&entries)?)?;
         self.remember_only(files);
-        Ok(exceptions)
+        Ok(path_warnings)
     }
 
     fn lacks(&self, (key, _, digest): &(Key, u64, Digest)) -> bool {
@@ -149,7 +149,7 @@ impl Mirror<'_> {
             for (key, bytes, digest) in files.values().filter(|file| self.lacks(file)) {
                 let Some(source) = sources.get(digest) else { continue };
                 pool.spawn(move || {
-                    self.member
+                    self.saver
                         .permit()
                         .and_then(|()| self.bucket.copy(source, key, *bytes))?;
                     lock(self.objects).insert(key.clone(), *digest);
@@ -167,9 +167,9 @@ impl Mirror<'_> {
             .map(|(path, _)| *path)
             .collect();
         let archive = StreamReader::new(contents.into_archive(|path| wanted.contains(path)).map_err(unreadable));
-        let archive = SyncIoBridge::new_with_handle(archive, self.member.parts.runtime.clone());
+        let archive = SyncIoBridge::new_with_handle(archive, self.saver.parts.runtime.clone());
         let put = |(key, bytes, digest): &(Key, u64, Digest), content: &mut dyn Read| {
-            let put = self.writer.put(key, content, *bytes, &|| self.member.permit());
+            let put = self.writer.put(key, content, *bytes, &|| self.saver.permit());
             put.map(|_| lock(self.objects).extend([(key.clone(), *digest)]))
         };
         in_parallel(|pool| {

@@ -13,7 +13,7 @@ use holdfast_proto::job::Output;
 use object_store::path::Path as Key;
 use serde::{Deserialize, Serialize};
 
-use super::{Exceptions, Member, UploadState, UploadedFile, base, stamp};
+use super::{OutputSaver, PathWarnings, UploadState, UploadedFile, base, stamp};
 use crate::bucket::{Bucket, PART_BYTES, Writer, in_parallel};
 use crate::files::RunFile;
 use crate::files::provenance::{Baseline, version_of};
@@ -46,7 +46,7 @@ enum Pass {
 
 /// One round of uploads to a bucket.
 struct Round<'a> {
-    member: &'a Member,
+    saver: &'a OutputSaver,
     output: &'a Output,
     url: &'a str,
     bucket: &'a Bucket,
@@ -62,9 +62,9 @@ impl Round<'_> {
     ///
     /// Conditional writes have the ABA problem: restoring an object's content restores the ETag that such a write expects.
     fn must_verify(&self) -> bool {
-        let Member { run, is_gang, .. } = self.member;
+        let OutputSaver { run, is_gang, .. } = self.saver;
         let is_restarted = run.epoch > Epoch(1) || run.attempt > Attempt(1);
-        self.member.is_finishing() && (is_restarted || *is_gang || !self.writer.is_fenced())
+        self.saver.is_finishing() && (is_restarted || *is_gang || !self.writer.is_fenced())
     }
 
     /// Uploads a file. Returns `None` if the file changed meanwhile.
@@ -75,7 +75,7 @@ impl Round<'_> {
         bytes: u64,
         version: Option<Version>,
     ) -> io::Result<Option<UploadedFile>> {
-        let Member { run, rank, .. } = self.member;
+        let OutputSaver { run, rank, .. } = self.saver;
         let attempt = format!("{}/{}/{}/{}", self.cluster, run.lease, run.epoch, run.attempt);
         let own = version.map(|version| Author {
             attempt,
@@ -86,7 +86,7 @@ impl Round<'_> {
             stamp(&file.metadata()?),
             own.as_ref().map(serde_json::to_string).transpose()?,
         );
-        let write = self.writer.begin(key, author, &|| self.member.permit())?;
+        let write = self.writer.begin(key, author, &|| self.saver.permit())?;
         let other = write
             .last_author
             .as_ref()
@@ -108,31 +108,31 @@ impl Round<'_> {
         };
         let permit = || match changed() {
             true => Err(io::ErrorKind::Interrupted.into()),
-            false => self.member.permit(),
+            false => self.saver.permit(),
         };
         // A new object has no earlier ETag to return to. An empty one is unfenced on some servers.
-        let is_exposed = write.version.is_some() || bytes == 0 || !self.writer.is_fenced();
+        let may_be_overwritten = write.version.is_some() || bytes == 0 || !self.writer.is_fenced();
         match self.writer.complete(write, &mut &*file, bytes, &permit) {
             // A torn copy must not replace an intact object. The next round uploads the file.
             Err(_) if changed() => Ok(None),
-            put => put.map(|tag| Some((before, is_exposed.then_some(tag)))),
+            put => put.map(|tag| Some((before, may_be_overwritten.then_some(tag)))),
         }
     }
 
-    fn run(&self, pass: Pass, uploaded: &UploadState, exceptions: &mut Exceptions) -> io::Result<()> {
+    fn run(&self, pass: Pass, uploaded: &UploadState, path_warnings: &mut PathWarnings) -> io::Result<()> {
         let (bucket, baseline, files, base) = (self.bucket, &self.baseline, &uploaded.files, base(self.output));
         in_parallel(|pool| {
-            self.member.walk(self.output, &mut |entry, file| {
+            self.saver.walk(self.output, &mut |entry, file| {
                 if let Kind::Link(target) = &entry.kind {
-                    exceptions.link(&entry.path, target);
+                    path_warnings.link(&entry.path, target);
                 }
                 let (found, name) = (file.metadata()?, (self.url.to_owned(), entry.path.clone()));
                 let (&Kind::File(bytes), Some(provenance)) = (&entry.kind, baseline.provenance(&found)) else {
                     return Ok(());
                 };
                 let key = match name.1.strip_prefix(&base).ok().filter(|rest| *rest != Path::new("")) {
-                    Some(rest) => bucket.below(&exceptions.name(rest))?,
-                    None if bucket.is_prefix => bucket.below(&exceptions.name(top_name(&base)))?,
+                    Some(rest) => bucket.below(&path_warnings.name(rest))?,
+                    None if bucket.is_prefix => bucket.below(&path_warnings.name(top_name(&base)))?,
                     None => bucket.key.clone(),
                 };
                 let known = lock(files).get(&name).filter(|known| known.0 == stamp(&found)).cloned();
@@ -142,7 +142,7 @@ impl Round<'_> {
                     _ => return Ok(()),
                 };
                 let task = move || {
-                    if expected.map_or(Ok(false), |tag| self.writer.holds(&key, &tag))? {
+                    if expected.map_or(Ok(false), |tag| self.writer.has_version(&key, &tag))? {
                         return Ok(());
                     }
                     let version = baseline
@@ -163,7 +163,7 @@ impl Round<'_> {
     }
 }
 
-impl Member {
+impl OutputSaver {
     pub(super) fn upload_output(
         &self,
         output: &Output,
@@ -173,7 +173,7 @@ impl Member {
     ) -> io::Result<()> {
         let bucket = Bucket::open(&self.parts, url, variables)?;
         let round = Round {
-            member: self,
+            saver: self,
             output,
             url,
             bucket: &bucket,
@@ -186,15 +186,15 @@ impl Member {
                 .unwrap_or_default(),
             differing: Mutex::default(),
         };
-        let mut exceptions = Exceptions::default();
-        let mut result = round.run(Pass::Upload, uploaded, &mut exceptions);
+        let mut path_warnings = PathWarnings::default();
+        let mut result = round.run(Pass::Upload, uploaded, &mut path_warnings);
         if round.must_verify() {
-            result = result.and(round.run(Pass::Verify, uploaded, &mut Exceptions::default()));
+            result = result.and(round.run(Pass::Verify, uploaded, &mut PathWarnings::default()));
         }
-        exceptions.differing = std::mem::take(&mut lock(&round.differing));
-        exceptions.differing.sort_unstable();
-        exceptions.differing.dedup();
-        self.warn_of(uploaded, url, &exceptions);
+        path_warnings.differing = std::mem::take(&mut lock(&round.differing));
+        path_warnings.differing.sort_unstable();
+        path_warnings.differing.dedup();
+        self.warn_of(uploaded, url, &path_warnings);
         result
     }
 }

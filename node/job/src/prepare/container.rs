@@ -146,7 +146,9 @@ impl RunRequirements {
         let docker = self.as_docker(image);
         if let Some(image) = docker {
             let command = &self.request.work.requested.workload.command;
-            setup.wrapper = image.config.before(self.fields.entrypoint.as_deref(), command)?;
+            setup.wrapper = image
+                .config
+                .command_prefix(self.fields.entrypoint.as_deref(), command)?;
         }
         setup.overrides = self.overrides(&plan, environment.as_ref(), docker.is_some());
         setup.defaults = environment.unwrap_or_default();

@@ -32,12 +32,12 @@ impl RunRequirements {
     }
 
     /// Restores the run's writable volumes. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it.
-    pub(super) fn restore_written(&self, parts: &Parts) -> io::Result<Option<io::Error>> {
+    pub(super) fn restore_writable_volumes(&self, parts: &Parts) -> io::Result<Option<io::Error>> {
         let Err(error) = parts.runtime.block_on(parts.volumes().prepare(self.request.run)) else {
             return Ok(None);
         };
         let (is_lost, state) = (matches!(error, Error::SnapshotLost(..)), (parts.state)());
-        let error = self.blame(parts, &volume::into_io(error));
+        let error = self.classify_restore_error(parts, &volume::into_io(error));
         if error.kind() == NODE_MISCONFIGURED && !is_lost {
             return Err(error);
         }
@@ -64,8 +64,8 @@ impl RunRequirements {
 
     /// Classifies a failed restore as a node fault, which reschedules the lease, unless this is a first start that has
     /// already failed on this node.
-    fn blame(&self, parts: &Parts, error: &io::Error) -> io::Error {
-        let kind = if self.first && self.has_failed_here(parts) {
+    fn classify_restore_error(&self, parts: &Parts, error: &io::Error) -> io::Error {
+        let kind = if self.is_first_start && self.has_failed_here(parts) {
             io::ErrorKind::Other
         } else {
             NODE_MISCONFIGURED
@@ -83,7 +83,7 @@ impl RunRequirements {
         let mounted = self.fields.mounts.iter().flatten().map(|mount| {
             fs::create_dir_all(run.join(MOUNTS_DIR))
                 .and_then(|()| self.mount_one(preparation, mount, owner))
-                .map_err(|error| self.blame(parts, &error))
+                .map_err(|error| self.classify_restore_error(parts, &error))
         });
         mounted.filter_map(Result::transpose).collect()
     }
@@ -123,7 +123,7 @@ impl RunRequirements {
 
     /// Gives a plain process the same path on every node and in every fork, because virtual environments record it.
     pub(super) fn set_home(&self, setup: &mut Setup) -> io::Result<()> {
-        if self.contained || self.root_mount().is_none() {
+        if self.is_containerized || self.root_mount().is_none() {
             return Ok(());
         }
         let mut home = self.request.folder.join(WORK_DIR).canonicalize()?.display().to_string();

@@ -33,7 +33,7 @@ impl RunRequirements {
             // Only rank 0 serves.
             if let Some(port) = port.filter(|_| self.request.work.allocation.rank == 0) {
                 self.claim_host_port(parts, port).map_err(|error| {
-                    self.move_once(
+                    self.reschedule_once(
                         parts,
                         io::Error::other(format!("cannot use port {port}: {error}; {shares}")),
                     )
@@ -97,7 +97,7 @@ impl RunRequirements {
 
     /// Applies the network to a workload without a container.
     pub(super) fn set_process_network(&self, network: &Network, setup: &mut Setup) -> io::Result<()> {
-        let (&Network::Trusted { api_port }, false) = (network, self.contained) else {
+        let (&Network::Trusted { api_port }, false) = (network, self.is_containerized) else {
             // An earlier try may have written it.
             let _ = fs::remove_file(self.request.folder.join(PROCESS_NETWORK_FILE));
             return Ok(());

@@ -20,7 +20,8 @@ impl RunRequirements {
         let target = normal(&cwd.join(self.fields.checkpoint_dir.as_ref()?));
         // Inputs also appear below an image's own WORKDIR.
         let mut inputs = self.input_paths().map(|input| normal(&cwd.join(input)));
-        let has_input = self.contained && inputs.any(|input| input.starts_with(&target) || target.starts_with(&input));
+        let has_input =
+            self.is_containerized && inputs.any(|input| input.starts_with(&target) || target.starts_with(&input));
         let covered = target
             .strip_prefix(if has_input { cwd } else { WORKSPACE.as_ref() })
             .ok()?;
@@ -51,8 +52,8 @@ impl RunRequirements {
         let Some(covered) = covered.filter(|covered| work.descend(covered).is_ok()) else {
             return Ok(());
         };
-        let (given, checkpoints) = (run.join(WORK_DIR).join(&covered), run.join(CHECKPOINTS_DIR));
-        if given.read_dir()?.next().is_none() {
+        let (seed_files, checkpoints) = (run.join(WORK_DIR).join(&covered), run.join(CHECKPOINTS_DIR));
+        if seed_files.read_dir()?.next().is_none() {
             return Ok(());
         }
         let is_restored = self.request.work.restore.is_some()
@@ -60,7 +61,7 @@ impl RunRequirements {
                 .checkpoints_of(lease)
                 .is_some_and(|set| !set.list.is_empty());
         if is_restored {
-            if self.first {
+            if self.is_first_start {
                 let text = format!(
                     "{} holds the checkpoint of --resume-from, not the files given for it",
                     covered.display()
@@ -68,10 +69,10 @@ impl RunRequirements {
                 preparation.warn(text);
             }
             // A restart needs no warning: its checkpoint already has the seed files, unless the job deleted them.
-            scratch::discard(parts, &given);
+            scratch::discard(parts, &seed_files);
         } else {
             scratch::discard(parts, &checkpoints);
-            std::fs::rename(given, checkpoints)?;
+            std::fs::rename(seed_files, checkpoints)?;
         }
         work.create(&covered).map(drop)
     }

@@ -81,8 +81,8 @@ pub(super) fn run(
     }
     // Dropping the set ends the servers.
     let mut servers = JoinSet::new();
-    let (reach, exempt) = (parts.egress.clone(), exempt.into());
-    servers.spawn_on(serve(listener, reach, exempt, failure.clone()), &parts.runtime);
+    let (policy, exempt) = (parts.egress.clone(), exempt.into());
+    servers.spawn_on(serve(listener, policy, exempt, failure.clone()), &parts.runtime);
     for listener in relays {
         servers.spawn_on(relay(listener), &parts.runtime);
     }
@@ -128,19 +128,19 @@ async fn relay(listener: std::net::TcpListener) -> io::Result<()> {
 
 async fn serve(
     listener: std::net::TcpListener,
-    reach: Arc<EgressPolicy>,
+    policy: Arc<EgressPolicy>,
     exempt: Arc<[String]>,
     failure: Arc<Mutex<Option<String>>>,
 ) -> io::Result<()> {
     // Dropping the set ends its connections.
     let (listener, mut connections) = (TcpListener::from_std(listener)?, JoinSet::new());
     loop {
-        let ((mut client, _), reach, failure) = (listener.accept().await?, reach.clone(), failure.clone());
+        let ((mut client, _), policy, failure) = (listener.accept().await?, policy.clone(), failure.clone());
         let exempt = exempt.clone();
         while connections.try_join_next().is_some() {}
         connections.spawn(async move {
             let request = head(&mut client).await?;
-            match connect(&request, &reach, &exempt).await {
+            match connect(&request, &policy, &exempt).await {
                 Ok(mut server) => {
                     match request.starts_with("CONNECT ") {
                         true => client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?,
@@ -167,9 +167,9 @@ async fn head(stream: &mut TcpStream) -> io::Result<String> {
 }
 
 async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
-    let attempt = |(address, turn)| {
+    let attempt = |(address, index)| {
         Box::pin(async move {
-            tokio::time::sleep(HEAD_START * turn).await;
+            tokio::time::sleep(HEAD_START * index).await;
             TcpStream::connect(address).await
         })
     };
@@ -179,7 +179,7 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     }
 }
 
-async fn connect(request: &str, reach: &EgressPolicy, exempt: &[String]) -> io::Result<TcpStream> {
+async fn connect(request: &str, policy: &EgressPolicy, exempt: &[String]) -> io::Result<TcpStream> {
     let only_https = || io::Error::other("the egress policy allows only HTTPS");
     let (named, is_tunnel) = (
         request.split(' ').nth(1).unwrap_or_default(),
@@ -200,14 +200,14 @@ async fn connect(request: &str, reach: &EgressPolicy, exempt: &[String]) -> io::
         let found: Vec<SocketAddr> = tokio::net::lookup_host(&target).await?.collect();
         return match found
             .iter()
-            .find(|address| !is_exempt && !reach.permits(address.ip(), true))
+            .find(|address| !is_exempt && !policy.permits(address.ip(), true))
         {
             Some(address) => Err(io::Error::other(super::not_public(address.ip()))),
             None => connect_any(found).await,
         };
     };
     if !is_exempt {
-        permit(reach, proxy.as_ref(), &url).await.map_err(io::Error::other)?;
+        permit(policy, proxy.as_ref(), &url).await.map_err(io::Error::other)?;
     }
     let (host, port) = (
         upstream.uri().host().unwrap_or_default(),

@@ -31,7 +31,7 @@ pub(super) enum Head {
 
 /// One manifest's request.
 pub(super) struct Request {
-    pub(super) reach: Arc<EgressPolicy>,
+    pub(super) egress: Arc<EgressPolicy>,
     /// `host/v2/repository/manifests/tag`.
     pub(super) location: String,
     pub(super) verify_tls: bool,
@@ -70,9 +70,9 @@ impl Request {
     }
 
     async fn client(&self, url: &str) -> Option<(Client, Url)> {
-        let (url, proxy) = (self.reach.parse_url(url).ok()?, Proxy::for_pulls());
-        permit(&self.reach, proxy.as_ref(), &url).await.ok()?;
-        let client = guarded(self.reach.clone(), proxy.as_ref(), url.scheme() == "https");
+        let (url, proxy) = (self.egress.parse_url(url).ok()?, Proxy::for_pulls());
+        permit(&self.egress, proxy.as_ref(), &url).await.ok()?;
+        let client = guarded(self.egress.clone(), proxy.as_ref(), url.scheme() == "https");
         Some((client.ok()?.build().ok()?, url))
     }
 

@@ -24,7 +24,7 @@ static LOOKUPS: Slots = Slots::new(32, 8);
 /// How long a lookup waits for a free slot. Clients retry after that.
 const LOOKUP_WAIT_MS: u64 = 2_000;
 /// Backoff for a registry that is down, or whose digest lookups count as pulls.
-const PAUSE_MS: u64 = 30_000;
+const BACKOFF_MS: u64 = 30_000;
 /// Maximum length kept of `NVIDIA_REQUIRE_CUDA`. NVIDIA's own images stay below it.
 const REQUIREMENT_CHARS_MAX: usize = 4_096;
 
@@ -44,8 +44,8 @@ impl Registry<'_> {
             .chain([Some(owner.tenant)])
             .collect();
         let known = owners.iter().find_map(|owner| tags::find(self.parts, *owner, &key));
-        let is_paused = |known: &&tags::Entry| (now_ms..=now_ms + PAUSE_MS).contains(&known.until_ms);
-        if let Some(known) = known.as_ref().filter(is_paused) {
+        let is_in_backoff = |known: &&tags::Entry| (now_ms..=now_ms + BACKOFF_MS).contains(&known.until_ms);
+        if let Some(known) = known.as_ref().filter(is_in_backoff) {
             return Ok(known.pinned.clone());
         }
         let known = known.map(|known| known.pinned);
@@ -55,7 +55,7 @@ impl Registry<'_> {
             key: key.to_string(),
             pinned: pinned.clone(),
             until_ms: if is_down {
-                self.parts.clock.wall_ms() + PAUSE_MS
+                self.parts.clock.wall_ms() + BACKOFF_MS
             } else {
                 0
             },
@@ -73,13 +73,15 @@ impl Registry<'_> {
         owner: Owner<'_>,
         known: Option<PinnedImage>,
     ) -> Result<(Head, Result<PinnedImage, JobError>), JobError> {
-        let in_time = self.within(LOOKUP_MS_MAX, "the registry did not respond in time");
-        let turn = LOOKUPS.take(
+        let check_deadline = self.deadline_check(LOOKUP_MS_MAX, "the registry did not respond in time");
+        let slot = LOOKUPS.take(
             owner.tenant,
-            self.within(LOOKUP_WAIT_MS, "too many image lookups are running; try again"),
+            self.deadline_check(LOOKUP_WAIT_MS, "too many image lookups are running; try again"),
         );
-        let _turn = turn.map_err(|error| JobError::Busy(error.to_string()))?;
-        let (head, look_up) = (self.head(), || self.first(|source| self.look_up(source, &in_time)));
+        let _slot = slot.map_err(|error| JobError::Busy(error.to_string()))?;
+        let (head, look_up) = (self.head(), || {
+            self.first_success(|source| self.look_up(source, &check_deadline))
+        });
         let last = || {
             let last = known.clone().or_else(|| self.pinned_by_a_lease(owner));
             last.map(|last| PinnedImage { is_stale: true, ..last })
@@ -135,7 +137,7 @@ impl Registry<'_> {
     /// Sends a HEAD request for the manifest. Falls back to the next source if a mirror lacks the image or is down.
     fn head(&self) -> Head {
         let version = self.version.get(1..).unwrap_or("latest");
-        let result = self.first(|source| {
+        let result = self.first_success(|source| {
             let host = if source.host == DEFAULT_HOST {
                 HUB_HOSTS[2]
             } else {
@@ -143,7 +145,7 @@ impl Registry<'_> {
             };
             let anywhere = ["0.0.0.0/0", "::/0"].iter().flat_map(|all| all.parse()).collect();
             let request = head::Request {
-                reach: if source.restricted {
+                egress: if source.restricted {
                     self.parts.egress.clone()
                 } else {
                     Arc::new(EgressPolicy { networks: anywhere })
@@ -175,7 +177,7 @@ impl Registry<'_> {
     }
 
     /// A check that fails once this much time has passed.
-    fn within(&self, ms: u64, why: &'static str) -> impl Fn() -> io::Result<()> {
+    fn deadline_check(&self, ms: u64, why: &'static str) -> impl Fn() -> io::Result<()> {
         let (clock, deadline_ms) = (&self.parts.clock, self.parts.clock.boot_ms() + ms);
         move || match clock.boot_ms() < deadline_ms {
             true => Ok(()),
@@ -183,9 +185,9 @@ impl Registry<'_> {
         }
     }
 
-    fn look_up(&self, source: &Source, in_time: Check<'_>) -> Result<PinnedImage, JobError> {
+    fn look_up(&self, source: &Source, check_deadline: Check<'_>) -> Result<PinnedImage, JobError> {
         let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
-        let manifest = self.inspect(source, &self.version, &[], in_time)?;
+        let manifest = self.inspect(source, &self.version, &[], check_deadline)?;
         let digest = format!(
             "@sha256:{}",
             hex::encode(ring::digest::digest(&ring::digest::SHA256, &manifest))
@@ -199,7 +201,7 @@ impl Registry<'_> {
         };
         let config_for = |architecture: &str| {
             let flags = ["--config", &format!("--override-arch={architecture}")];
-            self.inspect(source, &digest, &flags, in_time)
+            self.inspect(source, &digest, &flags, check_deadline)
                 .map(|config| parse(&config))
         };
         let (architectures, config) = match parse(&manifest)["manifests"].as_array() {
@@ -227,7 +229,13 @@ impl Registry<'_> {
         })
     }
 
-    fn inspect(&self, source: &Source, version: &str, flags: &[&str], in_time: Check<'_>) -> Result<Vec<u8>, JobError> {
+    fn inspect(
+        &self,
+        source: &Source,
+        version: &str,
+        flags: &[&str],
+        check_deadline: Check<'_>,
+    ) -> Result<Vec<u8>, JobError> {
         let home = tempfile::Builder::new()
             .prefix(".login-")
             .tempdir_in(self.parts.runs.join(IMAGES_DIR))
@@ -241,7 +249,7 @@ impl Registry<'_> {
         skopeo
             .arg(format!("--tls-verify={}", source.verify_tls))
             .arg(format!("docker://{}/{}{version}", source.host, source.path));
-        source.run(self.parts, &mut skopeo, in_time).map_err(|error| {
+        source.run(self.parts, &mut skopeo, check_deadline).map_err(|error| {
             let text = error.to_string();
             if error.kind() == tool::NODE_MISCONFIGURED {
                 return JobError::Unavailable(text);

@@ -16,7 +16,7 @@ const TAGS_DIR: &str = "tags";
 /// References that are kept for one tenant.
 const ENTRIES_MAX: usize = 256;
 
-static WRITING: Mutex<()> = Mutex::new(());
+static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
@@ -43,7 +43,7 @@ pub(super) fn find(parts: &Parts, tenant: Option<&TenantId>, key: &str) -> Optio
 
 /// Replaces a reference's entry, or with `None` forgets it.
 pub(super) fn store(parts: &Parts, tenant: Option<&TenantId>, key: &str, entry: Option<Entry>) {
-    let (_writing, path) = (lock(&WRITING), path(parts, tenant));
+    let (_writing, path) = (lock(&WRITE_LOCK), path(parts, tenant));
     let (own, others): (Vec<_>, Vec<_>) = all(parts, tenant).into_iter().partition(|other| other.key == key);
     if own.first() == entry.as_ref() {
         return;

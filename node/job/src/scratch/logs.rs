@@ -28,14 +28,14 @@ const BLOCK_BYTES: u64 = 4_096;
 
 /// The end time of each run's lease, recorded before the state drops the lease. The lock also serializes adding to a
 /// bucket and removing it.
-static ENDS: Mutex<BTreeMap<RunKey, Timestamp>> = Mutex::new(BTreeMap::new());
+static LEASE_END_TIMES: Mutex<BTreeMap<RunKey, Timestamp>> = Mutex::new(BTreeMap::new());
 
 /// The size of each bucket, and its modification time when it was measured. Only eviction changes a stored run.
 static SIZES: Mutex<BTreeMap<PathBuf, (u64, SystemTime)>> = Mutex::new(BTreeMap::new());
 
 /// Stores the logs of retired runs, and moves their scratch to the trash. The state must be current.
 pub(super) fn store_retired(parts: &Parts) {
-    let (mut ends, on_disk) = (lock(&ENDS), parts.runs_on_disk());
+    let (mut ends, on_disk) = (lock(&LEASE_END_TIMES), parts.runs_on_disk());
     let (retired, state) = (log_store::runs_in(&parts.runs.join(RETIRED_DIR)), (parts.state)());
     for (run, directory) in retired {
         let ended = ends.get(&run).copied().unwrap_or(state.applied.stamp);
@@ -72,7 +72,7 @@ pub(super) fn sweep(parts: &Parts, unswept: &mut Vec<PathBuf>) {
     }
     let expired = log_store::expired(&bucket, now, |lease| state.keeps_outputs(lease, now));
     expired.chunks(RUNS_PER_RM).for_each(delete);
-    let _filling = lock(&ENDS);
+    let _bucket_lock = lock(&LEASE_END_TIMES);
     // Fails unless it is empty.
     let _ = fs::remove_dir(bucket);
 }

@@ -25,16 +25,16 @@ use crate::lock;
 /// The longest time between two measurements of the runs.
 const MEASURE_EVERY_MS: u64 = 60_000;
 /// Grace period for eviction to free a full disk, before killing a second tenant's workload or one not seen writing.
-const EVICTION_MS: u64 = 15_000;
+const EVICTION_GRACE_MS: u64 = 15_000;
 /// How long a request for room waits for a killed workload to end.
 const END_WAIT_MS: u64 = 5_000;
 /// How much a run may add to its volumes between two snapshots while its tenant is over the quota.
 const OVER_QUOTA_BYTES: u64 = 128 << 20;
 /// The denominator of GPU shares, which are in parts per million.
-const WHOLE: u64 = 1_000_000;
+const FULL_SHARE: u64 = 1_000_000;
 
 /// The tenant whose workload was last killed for being over its allowance, and when.
-static STOPPED: Mutex<Option<(TenantId, u64)>> = Mutex::new(None);
+static LAST_KILL: Mutex<Option<(TenantId, u64)>> = Mutex::new(None);
 
 /// The disk usage of one tenant's running workloads on this node.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ struct Usage {
     volumes: BTreeMap<RunKey, MountUsage>,
     cache: u64,
     images: u64,
-    /// The tenant's share of the node's GPUs, out of [`WHOLE`].
+    /// The tenant's share of the node's GPUs, out of [`FULL_SHARE`].
     share: u64,
 }
 
@@ -54,14 +54,14 @@ impl Usage {
     }
 
     fn allowance(&self, space: u64) -> u64 {
-        (u128::from(space) * u128::from(self.share) / u128::from(WHOLE))
+        (u128::from(space) * u128::from(self.share) / u128::from(FULL_SHARE))
             .try_into()
             .unwrap_or(u64::MAX)
     }
 
     /// Whether the tenant uses too little to be blamed for a full disk.
     fn is_small(&self, disk: Disk) -> bool {
-        self.total() <= self.allowance(disk.total / 2).max(disk.floor())
+        self.total() <= self.allowance(disk.total / 2).max(disk.hard_threshold())
     }
 
     /// Whether its usage is small, and other data takes more than half of the disk.
@@ -71,7 +71,7 @@ impl Usage {
 
     /// Whether its usage is small, and the node last evicted an old file so recently that more space may follow.
     fn awaits_eviction(&self, disk: Disk, evicted_ago_ms: Option<u64>) -> bool {
-        self.is_small(disk) && evicted_ago_ms.is_some_and(|ago_ms| ago_ms < EVICTION_MS)
+        self.is_small(disk) && evicted_ago_ms.is_some_and(|ago_ms| ago_ms < EVICTION_GRACE_MS)
     }
 
     fn largest_run(&self) -> Option<RunKey> {
@@ -90,10 +90,10 @@ fn share_of(state: &State, parts: &Parts, run: RunKey) -> Option<u64> {
     if member.allocation.devices.is_empty() {
         // A CPU-only lease's share is its fraction of the node's memory.
         let all_mib = state.nodes.get(&parts.node)?.inventory.as_ref()?.memory_mib;
-        return (u64::from(member.allocation.memory_mib) * WHOLE).checked_div(all_mib.into());
+        return (u64::from(member.allocation.memory_mib) * FULL_SHARE).checked_div(all_mib.into());
     }
     let milli = member.allocation.devices.len() as u64 * u64::from(state.milli_of(run.lease));
-    (milli * WHOLE / 1_000).checked_div(state.nodes.get(&parts.node)?.devices.len() as u64)
+    (milli * FULL_SHARE / 1_000).checked_div(state.nodes.get(&parts.node)?.devices.len() as u64)
 }
 
 /// Measures the running workloads and, `with_exited`, the exited ones of leases that are still on this node.
@@ -137,12 +137,12 @@ fn other_space(parts: &Parts, disk: Disk) -> u64 {
 }
 
 /// Returns the tenant furthest over its allowance, and by how much. The allowance is the tenant's GPU share of all
-/// space used by or available to tenants. Tenants using less than `least` bytes are ignored.
-fn furthest_over(tenants: &Tenants, other: u64, least: u64) -> Option<(&TenantId, u64)> {
+/// space used by or available to tenants. Tenants using less than `min_bytes` bytes are ignored.
+fn furthest_over(tenants: &Tenants, other: u64, min_bytes: u64) -> Option<(&TenantId, u64)> {
     let space = tenants.values().map(Usage::total).fold(other, u64::saturating_add);
     let excess = tenants
         .iter()
-        .filter(|(_, usage)| usage.total() >= least)
+        .filter(|(_, usage)| usage.total() >= min_bytes)
         .filter_map(|(tenant, usage)| Some((usage.total().checked_sub(usage.allowance(space))?, tenant)));
     excess
         .max()
@@ -153,8 +153,8 @@ fn furthest_over(tenants: &Tenants, other: u64, least: u64) -> Option<(&TenantId
 /// Whether eviction may still be freeing the files of a killed workload whose tenant is not `except`.
 fn is_evicting(parts: &Parts, except: Option<&TenantId>) -> bool {
     let recent =
-        |(tenant, at_ms): &(TenantId, u64)| Some(tenant) != except && parts.clock.boot_ms() < at_ms + EVICTION_MS;
-    lock(&STOPPED).as_ref().is_some_and(recent)
+        |(tenant, at_ms): &(TenantId, u64)| Some(tenant) != except && parts.clock.boot_ms() < at_ms + EVICTION_GRACE_MS;
+    lock(&LAST_KILL).as_ref().is_some_and(recent)
 }
 
 /// Whether a run lacks space only because eviction has not caught up.
@@ -170,12 +170,12 @@ fn choose_victim(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId,
         .get(tenant)?
         .largest_run()
         .filter(|_| !is_evicting(parts, Some(tenant)))?;
-    Some((run, stopped(parts, tenant, excess)))
+    Some((run, record_kill(parts, tenant, excess)))
 }
 
 /// Records a kill against a tenant, and returns the reason to report.
-fn stopped(parts: &Parts, tenant: &TenantId, excess: u64) -> String {
-    *lock(&STOPPED) = Some((tenant.clone(), parts.clock.boot_ms()));
+fn record_kill(parts: &Parts, tenant: &TenantId, excess: u64) -> String {
+    *lock(&LAST_KILL) = Some((tenant.clone(), parts.clock.boot_ms()));
     format!(
         "this workload was filling it: its tenant's files and cache were {} over their share",
         size(excess)
@@ -189,7 +189,8 @@ fn is_crowded_out(tenants: &Tenants, usage: &Usage, stored: u64, disk: Disk) -> 
         .values()
         .map(Usage::total)
         .fold(stored.saturating_add(disk.free), u64::saturating_add);
-    stored >= disk.floor() && usage.total() <= stored.max(usage.allowance(space).saturating_sub(disk.margin()))
+    stored >= disk.hard_threshold()
+        && usage.total() <= stored.max(usage.allowance(space).saturating_sub(disk.soft_threshold()))
 }
 
 /// Returns the reason for killing a run. If stored data or old files filled the disk, also makes the lease fail over.
@@ -215,13 +216,13 @@ fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: 
 /// This follows the exit, when files that the workload hid from measurement are gone.
 pub(crate) fn is_disk_to_blame(parts: &Parts, run: RunKey) -> bool {
     let disk = Disk::of(parts);
-    if disk.free >= disk.floor() || !has_other_nodes(parts) {
+    if disk.free >= disk.hard_threshold() || !has_other_nodes(parts) {
         return false;
     }
     let tenants = measure(parts, disk, true);
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
     // The tenant's cache may have been emptied during the measurement.
-    usage.is_some_and(|usage| usage.is_small(disk)) && Disk::of(parts).free < disk.floor()
+    usage.is_some_and(|usage| usage.is_small(disk)) && Disk::of(parts).free < disk.hard_threshold()
 }
 
 /// Whether a preparation that ran out of room should move to another node. Blocks.
@@ -248,7 +249,7 @@ fn has_other_nodes(parts: &Parts) -> bool {
 pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
     let disk = Disk::of(parts);
     let tenants = measure(parts, disk, false);
-    let over = furthest_over(&tenants, other_space(parts, disk), disk.floor());
+    let over = furthest_over(&tenants, other_space(parts, disk), disk.hard_threshold());
     let over = over.filter(|(other, excess)| *other != tenant && *excess >= bytes);
     let Some((run, why)) = over.and_then(|over| choose_victim(parts, &tenants, over)) else {
         return false;
@@ -282,7 +283,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
 
 #[derive(Default)]
 struct Meter {
-    /// Each run's usage, with its tenant's cache, when the disk was last above its margin.
+    /// Each run's usage, with its tenant's cache, when free space was last above the soft threshold.
     baseline: BTreeMap<RunKey, u64>,
     /// The smallest size seen for each run's volumes, from which growth is measured.
     volume_bytes: BTreeMap<RunKey, u64>,
@@ -291,7 +292,7 @@ struct Meter {
     /// No run can be over its limit while more than this is free.
     safe_above: u64,
     next_ms: u64,
-    /// Since when the disk has been far below the floor, without a kill.
+    /// Since when free space has been below a quarter of the hard threshold, without a kill.
     critical_since_ms: Option<u64>,
 }
 
@@ -319,13 +320,13 @@ fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
                 ),
                 ("its cache uses", cache, "the tenant's storage quota", quota),
             ];
-            for (what, used, name, most) in limits.into_iter().filter(|_| directory.join(SETUP_FILE).exists()) {
-                match most.checked_sub(used) {
+            for (what, used, name, maximum) in limits.into_iter().filter(|_| directory.join(SETUP_FILE).exists()) {
+                match maximum.checked_sub(used) {
                     Some(left) => headroom = headroom.min(left),
                     None => kill(
                         *run,
                         &directory,
-                        &format!("killed: {what} {}, and {name} is {}", size(used), size(most)),
+                        &format!("killed: {what} {}, and {name} is {}", size(used), size(maximum)),
                     ),
                 }
             }
@@ -339,7 +340,8 @@ impl Meter {
         let (disk, now_ms) = (Disk::of(parts), parts.clock.boot_ms());
         // Raise the threshold when a deletion frees space, because a run could consume that space unnoticed.
         self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
-        self.critical_since_ms.take_if(|_| disk.free >= disk.floor() / 4);
+        self.critical_since_ms
+            .take_if(|_| disk.free >= disk.hard_threshold() / 4);
         let is_known = |run: &RunKey| self.baseline.keys().any(|known| known.lease == run.lease);
         if disk.free > self.safe_above
             && now_ms < self.next_ms
@@ -349,48 +351,48 @@ impl Meter {
         }
         let (limit, tenants) = (disk.limit(parts), measure(parts, disk, false));
         let headroom = enforce_limits(parts, &tenants, limit).min(self.reserve_snapshots(parts, disk, &tenants));
-        if disk.free < disk.floor() / 4 {
+        if disk.free < disk.hard_threshold() / 4 {
             self.critical_since_ms.get_or_insert(now_ms);
         }
         let with_cache = |usage: &Usage| Vec::from_iter(usage.runs.iter().map(|(run, own)| (*run, own + usage.cache)));
         let measured: BTreeMap<_, _> = tenants.values().flat_map(with_cache).collect();
         self.seed_baseline(&measured);
-        // Extrapolate from the space used during the measurement: a fast writer may hit the floor before the next
-        // check.
+        // Extrapolate from the space used during the measurement: a fast writer may hit the hard threshold before
+        // the next check.
         let free = Disk::of(parts).free;
-        let is_late = free.saturating_sub(2 * disk.free.saturating_sub(free)) < disk.floor();
-        let mut culprits = match free < disk.margin() || is_late {
-            true => self.over_share_writers(parts, disk, &tenants, &measured, is_late),
+        let may_hit_hard_threshold = free.saturating_sub(2 * disk.free.saturating_sub(free)) < disk.hard_threshold();
+        let mut victims = match free < disk.soft_threshold() || may_hit_hard_threshold {
+            true => self.over_share_writers(parts, disk, &tenants, &measured, may_hit_hard_threshold),
             false => Vec::new(),
         };
-        if culprits.is_empty() && disk.free < disk.floor() {
-            culprits.extend(self.culprit(parts, disk, &tenants, &measured));
+        if victims.is_empty() && disk.free < disk.hard_threshold() {
+            victims.extend(self.choose_run_to_kill(parts, disk, &tenants, &measured));
         }
-        for (run, why) in &culprits {
+        for (run, why) in &victims {
             kill_and_report(parts, *run, &assign_blame(parts, disk, &tenants, *run, why));
             self.critical_since_ms = None;
         }
-        if let Some(cache) = culprits
+        if let Some(cache) = victims
             .first()
             .and_then(|(run, _)| large_cache(parts, disk, &tenants, *run))
         {
             evict_cache(parts, cache);
         }
-        if !culprits.is_empty() || disk.free >= disk.margin() {
+        if !victims.is_empty() || disk.free >= disk.soft_threshold() {
             self.baseline = measured;
         }
-        // Keep a minimum step, so that a run just below its limit or a disk near its margin is not measured
-        // continuously.
+        // Keep a minimum step, so that a run just below its limit or a disk near its soft threshold is not
+        // measured continuously.
         self.headroom = headroom
-            .min(disk.free.saturating_sub(disk.margin()) / 2)
-            .max(disk.floor().min(limit) / 32);
+            .min(disk.free.saturating_sub(disk.soft_threshold()) / 2)
+            .max(disk.hard_threshold().min(limit) / 32);
         (self.safe_above, self.next_ms) = (disk.free.saturating_sub(self.headroom), self.due_ms(now_ms));
     }
 
     /// When to measure again. Free space cannot fall on a full disk, so the end of the grace period needs a timer.
     fn due_ms(&self, now_ms: u64) -> u64 {
         self.critical_since_ms
-            .map(|since_ms| since_ms + EVICTION_MS + 1)
+            .map(|since_ms| since_ms + EVICTION_GRACE_MS + 1)
             .filter(|due_ms| *due_ms > now_ms)
             .unwrap_or(now_ms + MEASURE_EVERY_MS)
     }
@@ -406,21 +408,21 @@ impl Meter {
     /// may be written before the next check.
     fn reserve_snapshots(&mut self, parts: &Arc<Parts>, disk: Disk, tenants: &Tenants) -> u64 {
         let all = tenants.values().flat_map(|usage| &usage.volumes);
-        let least = |(run, now): (&RunKey, &MountUsage)| {
+        let smallest = |(run, now): (&RunKey, &MountUsage)| {
             (*run, now.bytes.min(*self.volume_bytes.get(run).unwrap_or(&u64::MAX)))
         };
-        self.volume_bytes = all.clone().map(least).collect();
+        self.volume_bytes = all.clone().map(smallest).collect();
         if all.clone().all(|(_, now)| now.bytes == 0) {
             return u64::MAX;
         }
-        let needed = all.clone().map(|(_, now)| now.unstored).sum::<u64>() + 2 * disk.margin();
+        let needed = all.clone().map(|(_, now)| now.unstored).sum::<u64>() + 2 * disk.soft_threshold();
         let available = disk.free.saturating_add(super::EVICTABLE.load(Ordering::Relaxed));
         // A run that only deletes files is left alone.
         let growth = |(run, now): (&RunKey, &MountUsage)| (now.unstored.min(now.bytes - self.volume_bytes[run]), *run);
         if let Some((_, run)) = all
             .map(growth)
             .max()
-            .filter(|(bytes, _)| needed > available && *bytes > disk.floor() / 2)
+            .filter(|(bytes, _)| needed > available && *bytes > disk.hard_threshold() / 2)
         {
             // Only once, so that a runaway writer does not fill one node after another.
             if has_other_nodes(parts) && (parts.state)().lease_fields(run.lease).disk_evictions.is_none() {
@@ -457,7 +459,7 @@ impl Meter {
         let mut grown: Vec<_> = measured
             .iter()
             .map(growth)
-            .filter(|(grown, _)| *grown > disk.floor() / 32)
+            .filter(|(grown, _)| *grown > disk.hard_threshold() / 32)
             .collect();
         // A cache grows for all of its tenant's runs alike.
         grown.sort_by_cached_key(|(grown, run)| Reverse((*grown, written(&parts.directory(*run)), *run)));
@@ -476,24 +478,24 @@ impl Meter {
     ) -> Vec<(RunKey, String)> {
         // Evictable space counts as free.
         let evictable = super::EVICTABLE.load(Ordering::Relaxed);
-        let over = furthest_over(tenants, other_space(parts, disk), disk.floor());
-        let over = over.filter(|_| disk.free < disk.floor() || evictable < disk.margin());
+        let over = furthest_over(tenants, other_space(parts, disk), disk.hard_threshold());
+        let over = over.filter(|_| disk.free < disk.hard_threshold() || evictable < disk.soft_threshold());
         let Some((tenant, excess)) = over.filter(|(tenant, _)| (parts.state)().sandbox_uid(tenant).is_some()) else {
             return Vec::new();
         };
         let mut own = self.growing(parts, disk, measured);
         own.retain(|run| tenants[tenant].runs.contains_key(run));
-        // A run that has written less than `disk.floor()` bytes did not fill the disk.
+        // A run that has written less than `disk.hard_threshold()` bytes did not fill the disk.
         let mut others = own.split_off(own.len().min(1));
-        others.retain(|run| all && written(&parts.directory(*run)) >= disk.floor());
+        others.retain(|run| all && written(&parts.directory(*run)) >= disk.hard_threshold());
         own.into_iter()
             .chain(others)
-            .map(|run| (run, stopped(parts, tenant, excess)))
+            .map(|run| (run, record_kill(parts, tenant, excess)))
             .collect()
     }
 
     /// The run to kill to keep space for the Raft log, and why.
-    fn culprit(
+    fn choose_run_to_kill(
         &self,
         parts: &Parts,
         disk: Disk,
@@ -502,23 +504,24 @@ impl Meter {
     ) -> Option<(RunKey, String)> {
         let growing = self.growing(parts, disk, measured).first().copied();
         // Other data may have filled the disk. Nobody is stopped for that while no workload writes.
-        let over = furthest_over(tenants, other_space(parts, disk), disk.floor()).filter(|_| growing.is_some());
+        let over =
+            furthest_over(tenants, other_space(parts, disk), disk.hard_threshold()).filter(|_| growing.is_some());
         // Among a tenant's own workloads, the one that writes is killed.
         let other = over.filter(|(tenant, _)| growing.is_none_or(|run| !tenants[*tenant].runs.contains_key(&run)));
-        if let Some(culprit) = other.and_then(|over| choose_victim(parts, tenants, over)) {
-            return Some(culprit);
+        if let Some(victim) = other.and_then(|over| choose_victim(parts, tenants, over)) {
+            return Some(victim);
         }
         let state = (parts.state)();
         let tenant_of = |run: &RunKey| state.leases.get(&run.lease).map(|lease| &lease.requested.tenant);
         let can_wait = |run: &RunKey| is_evicting(parts, tenant_of(run)) || awaits_eviction(parts, disk, tenants, *run);
         if let Some(run) = growing.filter(|run| self.critical_since_ms.is_some() || !can_wait(run)) {
-            let is_small = measured[&run] < disk.floor();
+            let is_small = measured[&run] < disk.hard_threshold();
             let verb = if is_small { "writing to" } else { "filling" };
             return Some((run, format!("this workload was {verb} it")));
         }
         // Files can be hidden from every measurement, so the last resort is the newest sandbox.
         self.critical_since_ms
-            .filter(|since_ms| parts.clock.boot_ms() > since_ms + EVICTION_MS)?;
+            .filter(|since_ms| parts.clock.boot_ms() > since_ms + EVICTION_GRACE_MS)?;
         let is_sandboxed = |run: &RunKey| tenant_of(run).is_some_and(|tenant| state.sandbox_uid(tenant).is_some());
         let newest = measured.keys().copied().rfind(is_sandboxed)?;
         Some((newest, "this was its newest sandbox".to_owned()))
@@ -530,7 +533,7 @@ fn large_cache(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey) -> Opt
     let stored = other_space(parts, disk) - disk.free;
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run))?;
     let cache = parts.directory(run).join(CACHE_LINK).read_link().ok();
-    cache.filter(|_| usage.cache >= disk.floor() && !is_crowded_out(tenants, usage, stored, disk))
+    cache.filter(|_| usage.cache >= disk.hard_threshold() && !is_crowded_out(tenants, usage, stored, disk))
 }
 
 /// Empties a cache in place. Its tenant's other workloads may have it mounted, and would otherwise keep the disk full.
@@ -545,7 +548,7 @@ fn evict_cache(parts: &Parts, cache: PathBuf) {
     let emptying = parts.runtime.spawn_blocking(move || empty_cache(&cache));
     // Wait, or the next check would find the disk still full. Stop waiting if free space is about to run out.
     let (deadline_ms, disk) = (parts.clock.boot_ms() + END_WAIT_MS, Disk::of(parts));
-    while (disk.floor() / 16..disk.margin()).contains(&Disk::of(parts).free)
+    while (disk.hard_threshold() / 16..disk.soft_threshold()).contains(&Disk::of(parts).free)
         && !emptying.is_finished()
         && parts.clock.boot_ms() < deadline_ms
     {

@@ -89,7 +89,7 @@ pub(crate) fn pin_cache(
     let path = caches.join(&name);
     let quota = (parts.state)().storage_quota(tenant);
     if quota.is_some_and(|quota| quota < CACHE_BYTES_MIN) {
-        // Programs write to a cache unasked, so the run gets its own, in its scratch space.
+        // Programs write to a cache by default, so the run gets its own, in its scratch space.
         let layer = run.join(LAYER_DIR);
         fs::create_dir_all(&layer)?;
         Dir::open(&layer, owner)?.create(CACHES_DIR.as_ref())?;
@@ -240,12 +240,12 @@ pub(crate) fn enforce_quotas(parts: &Parts) {
         let Some(quota) = is_closed.then_some(0).or(state.storage_quota(&tenant)) else {
             continue;
         };
-        let room = quota.saturating_sub(stored.get(&tenant).map_or(0, |stored| stored.total()));
+        let remaining_quota = quota.saturating_sub(stored.get(&tenant).map_or(0, |stored| stored.total()));
         let mut used: u64 = own.iter().map(|(_, path)| size_of(parts, path)).sum();
         own.sort_by_cached_key(|(_, path)| path.metadata().and_then(|found| found.modified()).ok());
         for (kind, path) in own {
             let bytes = size_of(parts, &path);
-            if (used > room || is_closed) && release_files(parts, &tenant, kind, &path) {
+            if (used > remaining_quota || is_closed) && release_files(parts, &tenant, kind, &path) {
                 used = used.saturating_sub(bytes);
             }
         }

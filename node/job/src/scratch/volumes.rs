@@ -61,6 +61,7 @@ pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl
         .filter_map(|link| link.read_link().ok())
         .filter(|directory| is_first(directory))
     {
+        // Only read-only copies have an extension. Their size does not change, so it is cached.
         let bytes = if directory.extension().is_some() {
             storage::size_of(parts, &directory)
         } else {
@@ -70,12 +71,12 @@ pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl
         // Without a replica here, the store may have collected what the last capture added.
         let state = (parts.state)();
         let volume = volume_of(&directory).and_then(|id| state.volume_by_id(id));
-        let most = volume
+        let stored_bytes_max = volume
             .filter(|volume| remote_bytes(parts, *volume) > 0)
             .map_or(u64::MAX, |volume| parts.engine.stored_bytes(&volume.name.tenant));
         mounted.unstored += lock(&STORED)
             .get(&directory)
-            .map_or(0, |stored| bytes.saturating_sub(most.min(*stored)));
+            .map_or(0, |stored| bytes.saturating_sub(stored_bytes_max.min(*stored)));
     }
     mounted
 }

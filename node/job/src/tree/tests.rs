@@ -118,6 +118,7 @@ fn a_truncated_archive_leaves_the_old_file() {
     let (inside, dir, _) = directories();
     std::fs::write(inside.path().join("model"), "old").unwrap();
     let archive = raw(&[("model", tar::EntryType::Regular, "new weights")]);
+    // The 512-byte header, and three bytes of the content.
     assert!(dir.unpack(&archive[..515], None, |_| Ok(())).is_err());
     assert_eq!(std::fs::read_to_string(inside.path().join("model")).unwrap(), "old");
     assert_eq!(inside.path().read_dir().unwrap().count(), 1);

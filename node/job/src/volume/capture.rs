@@ -62,6 +62,7 @@ struct Capturer<'a> {
 
 #[derive(Default)]
 struct Pass {
+    /// One `syncfs` replaces the fsync of each file.
     syncs_all: bool,
     /// Files read during a pause. They are fsynced afterwards, to keep the pause short.
     unsynced: Vec<File>,
@@ -112,11 +113,11 @@ pub(super) fn run(capture: &Capture, run: &Path, owners: Owners, writer: Writer)
     let Capturer { writer, pass, .. } = capturer;
     let written = writer.finish_snapshot(&rows.0).map_err(into_io)?;
     let recent = began.0 - WRITE_SECONDS_MAX..=listing.period.end().0;
-    let doubted = rows
+    let invalidated = rows
         .1
         .iter_mut()
         .filter_map(|stamp| stamp.take_if(|stamp| capture.is_live && recent.contains(&stamp.changed.0)));
-    let summary = (doubted.count() == 0 && !pass.is_torn).then(|| index::summary(&listing, written.shard.root));
+    let summary = (invalidated.count() == 0 && !pass.is_torn).then(|| index::summary(&listing, written.shard.root));
     if let Err(error) = index::save(directory, &rows, summary) {
         tracing::warn!(%error, "cannot index a volume; its next snapshot will read every file");
     }
@@ -149,12 +150,12 @@ impl Capturer<'_> {
                 .iter()
                 .filter(|entry| entry.stat.stamp.changed < began)
                 .count();
-            let resting = (!self.pass.needs_pause).then(|| Vec::from_iter(self.stable_stamps(listing)));
+            let stamps_before = (!self.pass.needs_pause).then(|| Vec::from_iter(self.stable_stamps(listing)));
             // An appended line may refer to a file written after the scan, so rescan to confirm that nothing else
             // changed.
-            if let Some(resting) = resting {
+            if let Some(stamps_before) = stamps_before {
                 listing.refresh(self.root)?;
-                if self.stable_stamps(listing).eq(resting) {
+                if self.stable_stamps(listing).eq(stamps_before) {
                     return Ok((rows, true));
                 }
             }
@@ -308,6 +309,7 @@ impl Capturer<'_> {
             row.attributes = match open(cursor, entry)? {
                 Some(directory) => self.attributes(&directory)?,
                 None => {
+                    // The directory is gone. Invalidating its stamp marks the pass as torn.
                     entry.stat.stamp.inode = 0;
                     Vec::new()
                 }
@@ -322,8 +324,8 @@ impl Capturer<'_> {
             .filter(|row| matches!(row.content, Content::File(..)) && (self.index.is_restored || self.is_stored(row)))
             .cloned();
         let has_grown = self.appended.remove(&before.inode) || earlier.is_none();
-        let may_wait = is_large || (has_grown && before.bytes >= DEFERRED_BYTES_MIN);
-        if self.pause.is_some() && may_wait && self.pass.deferred.len() < DEFERRED_MAX {
+        let may_defer = is_large || (has_grown && before.bytes >= DEFERRED_BYTES_MIN);
+        if self.pause.is_some() && may_defer && self.pass.deferred.len() < DEFERRED_MAX {
             let later = Entry {
                 path: entry.path.clone(),
                 stat: entry.stat,
@@ -384,6 +386,7 @@ impl Capturer<'_> {
                 .is_none_or(|(last, others)| row.extents().starts_with(others) && self.has(file, *last))
     }
 
+    /// Whether the file still contains this extent.
     fn has(&mut self, file: &File, (offset, chunk): (u64, Chunk)) -> bool {
         let data = &mut self.buffer[..chunk.bytes as usize];
         file.read_exact_at(data, offset).is_ok() && blake3::hash(data) == chunk.digest.0

@@ -78,6 +78,7 @@ fn translate(name: &[u8], value: &[u8], map: impl Fn(u32) -> u32, root: Option<u
     let mut value = value.to_vec();
     match name {
         b"system.posix_acl_access" | b"system.posix_acl_default" => {
+            // A 4-byte version, then entries of a 16-bit tag, 16-bit permissions and a 32-bit id.
             for [tag, _, _, _, id @ ..] in value.get_mut(4..)?.as_chunks_mut::<8>().0 {
                 if ACL_TAGS.contains(tag) {
                     *id = map(u32::from_le_bytes(*id)).to_le_bytes();
@@ -86,6 +87,7 @@ fn translate(name: &[u8], value: &[u8], map: impl Fn(u32) -> u32, root: Option<u
         }
         b"security.capability" if value.len() >= CAPABILITY_BYTES => {
             value.truncate(CAPABILITY_BYTES);
+            // The revision is the high byte of the little-endian magic number.
             value[3] = if root.is_some() { 3 } else { 2 };
             value.extend(root.into_iter().flat_map(u32::to_le_bytes));
         }

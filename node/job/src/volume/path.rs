@@ -6,8 +6,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use holdfast_checkpoint::snapshot::components;
 use rustix::fs::{self, Mode, OFlags};
 
-/// The trees that a snapshot holds, in its order, with their initial modes. The overlay's work directories lie beside the first.
-pub(super) const TOPS: [(&str, u32); 3] = [("layer/upper", 0o755), ("tmp", 0o1777), ("work", 0o755)];
+/// A snapshot's top-level directories, in order, with their initial modes. The overlay's work directories lie beside
+/// the first.
+pub(super) const TOP_DIRS: [(&str, u32); 3] = [("layer/upper", 0o755), ("tmp", 0o1777), ("work", 0o755)];
 
 pub(super) fn open_directory(parent: impl AsFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
     fs::openat(
@@ -21,7 +22,7 @@ pub(super) fn open_directory(parent: impl AsFd, name: &[u8]) -> rustix::io::Resu
 /// A path as its workload sees it, or relative to the working directory or the volume.
 pub(super) fn display_path(path: &[u8]) -> String {
     let path = String::from_utf8_lossy(path);
-    let inside = path.strip_prefix("work/").or(path.strip_prefix(TOPS[0].0));
+    let inside = path.strip_prefix("work/").or(path.strip_prefix(TOP_DIRS[0].0));
     inside.map_or_else(|| format!("/{path:.200}"), |inside| format!("{inside:.200}"))
 }
 

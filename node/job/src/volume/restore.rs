@@ -15,13 +15,13 @@ use tokio::runtime::Handle;
 
 use super::into_io;
 use super::owners::Owners;
-use super::path::{Cursor, TOPS, at, open_directory};
+use super::path::{Cursor, TOP_DIRS, at, open_directory};
 
 /// Batches that are fetched and written at once.
 const BATCHES_AT_ONCE: usize = 16;
 
 /// The positions of a row and of one of its extents.
-type Piece = (usize, usize);
+type ExtentRef = (usize, usize);
 
 struct Target {
     snapshot: Arc<Snapshot>,
@@ -29,13 +29,15 @@ struct Target {
     owners: Owners,
 }
 
-/// Whether a row is a directory in `TOPS` or lies below one. The daemon trusts those paths, and keeps its own files
+/// Whether a row is a directory in `TOP_DIRS` or lies below one. The daemon trusts those paths, and keeps its own files
 /// beside them.
 fn is_in_top_directory(row: &Row) -> bool {
-    TOPS.iter().any(|(top, _)| match row.path.strip_prefix(top.as_bytes()) {
-        Some([]) => row.content == Content::Directory,
-        rest => rest.is_some_and(|rest| rest.starts_with(b"/")),
-    })
+    TOP_DIRS
+        .iter()
+        .any(|(top, _)| match row.path.strip_prefix(top.as_bytes()) {
+            Some([]) => row.content == Content::Directory,
+            rest => rest.is_some_and(|rest| rest.starts_with(b"/")),
+        })
 }
 
 /// Blocks. `progress` gets the bytes written so far, and may cancel.
@@ -92,16 +94,16 @@ pub(super) fn run(
 }
 
 /// Interleaves distant batches. Neighbours would wait for each other's lock on one file or directory.
-fn interleave(batches: Vec<Vec<Piece>>) -> impl Iterator<Item = Vec<Piece>> {
-    let lane = batches.len().div_ceil(BATCHES_AT_ONCE);
+fn interleave(batches: Vec<Vec<ExtentRef>>) -> impl Iterator<Item = Vec<ExtentRef>> {
+    let stride = batches.len().div_ceil(BATCHES_AT_ONCE);
     let mut numbered: Vec<_> = batches.into_iter().enumerate().collect();
-    numbered.sort_by_key(|(at, _)| at % lane);
+    numbered.sort_by_key(|(at, _)| at % stride);
     numbered.into_iter().map(|(_, batch)| batch)
 }
 
-/// Creates the directories in `TOPS` that a snapshot lacks.
+/// Creates the directories in `TOP_DIRS` that a snapshot lacks.
 pub(super) fn complete(directory: &Path, owners: Owners) -> io::Result<()> {
-    for (path, mode) in TOPS
+    for (path, mode) in TOP_DIRS
         .map(|(top, mode)| (directory.join(top), mode))
         .iter()
         .filter(|(path, _)| !path.exists())
@@ -130,7 +132,7 @@ fn times(row: &Row) -> Timestamps {
 }
 
 impl Target {
-    async fn fetch(self: Arc<Self>, pieces: Vec<Piece>) -> io::Result<u64> {
+    async fn fetch(self: Arc<Self>, pieces: Vec<ExtentRef>) -> io::Result<u64> {
         let chunks = pieces
             .iter()
             .map(|(row, extent)| self.snapshot.rows[*row].extents()[*extent].1)

@@ -13,7 +13,7 @@ use holdfast_checkpoint::snapshot::{DEPTH_MAX, ROW_BYTES_MAX, ROWS_MAX};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RawDir};
 use rustix::io::Errno;
 
-use super::path::{Cursor, TOPS, at, open_directory};
+use super::path::{Cursor, TOP_DIRS, at, open_directory};
 
 /// Recently changed files that a scan keeps open, so that the workload may replace or delete them before they are read.
 const HELD_MAX: usize = 256;
@@ -65,7 +65,9 @@ impl From<fs::Stat> for Stat {
 pub(super) struct Entry {
     pub(super) path: Vec<u8>,
     pub(super) stat: Stat,
+    /// A symlink's target.
     pub(super) target: Vec<u8>,
+    /// Keeps a recently changed file readable even if the workload replaces or deletes it.
     pub(super) held: Option<OwnedFd>,
 }
 
@@ -133,7 +135,7 @@ pub(super) fn run(root: &File, hold_from: Option<Time>) -> io::Result<Listing> {
         path_bytes: 0,
         buffer,
     };
-    for (top, _) in TOPS {
+    for (top, _) in TOP_DIRS {
         let (parent, name) = cursor.parent(top.as_bytes())?;
         scanner.visit(parent, name, top.into(), 2)?;
     }
@@ -166,6 +168,7 @@ impl Scanner {
                 fs::readlinkat(parent, name, Vec::new()).map(|target| entry.target = target.into_bytes())
             }
             FileType::RegularFile | FileType::Fifo => Ok(()),
+            // An overlayfs whiteout.
             FileType::CharacterDevice if found.st_rdev == 0 => Ok(()),
             // A socket dies with its process, and no device can be used here.
             _ => return Ok(()),

@@ -112,10 +112,10 @@ pub(crate) fn write(parts: &Parts, wanted: &VolumePath, out: &mut dyn Write) -> 
     let top = Layout::of(volume).source(rows, path)?;
     let empty = Row::new(bytes_of(&top), Content::Directory, 0o755);
     let mut members: Vec<_> = members(rows, &top, wanted.hard_links).collect();
-    let lacks = "a snapshot has only what the workspace wrote, without its image's own files";
+    let limitation = "a snapshot has only what the workspace wrote, without its image's own files";
     if members.is_empty() && !is_top(&top) {
         let hint = if top.starts_with(LAYER) {
-            format!("; {lacks}")
+            format!("; {limitation}")
         } else {
             String::new()
         };
@@ -166,7 +166,7 @@ pub(crate) fn write(parts: &Parts, wanted: &VolumePath, out: &mut dyn Write) -> 
         } else {
             ""
         };
-        report.missing.push(format!("{path}: {lacks}{mounts}"));
+        report.missing.push(format!("{path}: {limitation}{mounts}"));
         archive.get_mut().write_all(&report.to_trailer())?;
     }
     Ok(())

@@ -61,8 +61,14 @@ impl Layout {
             Self::Workspace { has_image: false } => &[(WORKSPACE, WORK), ("/tmp", TMP)],
             Self::Workspace { has_image: true } => &[(WORKSPACE, WORK), ("/tmp", TMP), ("/", LAYER)],
         };
-        let below =
-            |(seen, top): &(&str, &str)| Some(Path::new(top).iter().chain(path.strip_prefix(seen).ok()?).collect());
+        let below = |(mount_point, top): &(&str, &str)| {
+            Some(
+                Path::new(top)
+                    .iter()
+                    .chain(path.strip_prefix(mount_point).ok()?)
+                    .collect(),
+            )
+        };
         let outside = || {
             io::Error::other(format!(
                 "{}: a workspace without an image has only {WORKSPACE} and /tmp",
@@ -119,7 +125,7 @@ pub(super) fn is_top(stored: &Path) -> bool {
 }
 
 fn has_valid_names(row: &Row) -> bool {
-    let fits = |text: &[u8], most| (1..=most).contains(&text.len()) && !text.contains(&0);
+    let fits = |text: &[u8], bytes_max| (1..=bytes_max).contains(&text.len()) && !text.contains(&0);
     !matches!(&row.content, Content::Symlink(target) if !fits(target, PATH_BYTES_MAX))
         && snapshot::components(&row.path)
             .enumerate()
@@ -266,6 +272,7 @@ mod tests {
 
     #[test]
     fn a_copy_changes_only_the_paths_that_it_names() {
+        // (the snapshot, the copied rows, the result), in the notation of `rows`.
         for (old, new, expected) in [
             ("", "w/a-b:1 w/a/b:2", "w/ w/a/ w/a/b:2 w/a-b:1"),
             ("w/ w/a:1 w/b>a", "w/ w/b:2", "w/ w/a:1 w/b:2"),

@@ -108,7 +108,7 @@ fn receive(input: &mut Input<'_>, volume: VolumeRef<'_>, path: &str) -> io::Resu
     let (destination, is_inside) = Layout::of(volume).destination(rows, path)?;
     let known = rows.iter().flat_map(Row::extents).map(|(_, chunk)| *chunk).collect();
     let writer = parts.engine.write_bundle(tenant).map_err(into_io)?;
-    let (mut store, mut trial, mut added) = (
+    let (mut store, mut dry_run, mut added) = (
         Store {
             parts,
             tenant,
@@ -143,7 +143,7 @@ fn receive(input: &mut Input<'_>, volume: VolumeRef<'_>, path: &str) -> io::Resu
         };
         let mut row = Row::new(bytes_of(&stored), content, entry.mode & 0o777);
         row.modified.0 = entry.modified_s.try_into().unwrap_or(0);
-        trial.add(row.clone()).map(|()| added.push(row))
+        dry_run.add(row.clone()).map(|()| added.push(row))
     })?;
     io::copy(input, &mut io::sink())?;
     admit(parts, tenant, store.added_bytes, 0).map(|()| (store.writer, added))
@@ -191,12 +191,12 @@ pub(crate) fn run(
     let (_import_slot, state) = (acquire_import_slot(&tenant, is_wanted)?, (parts.state)());
     let volume = find(&state, id)?;
     // A lower bound on the new data, assuming that the upload duplicates everything in the volume.
-    let least = bytes.saturating_sub(volume.head().map_or(0, |head| head.bytes));
+    let added_bytes_min = bytes.saturating_sub(volume.head().map_or(0, |head| head.bytes));
     let unfetched = volume
         .head()
         .filter(|head| !head.holders.contains(&parts.node))
         .map_or(0, |head| head.bytes);
-    admit(parts, &tenant, least, least + unfetched)?;
+    admit(parts, &tenant, added_bytes_min, added_bytes_min + unfetched)?;
     let (mut writer, added) = receive(&mut input, volume, &path)?;
     let mut _pinned;
     loop {

@@ -38,9 +38,9 @@ const FAILURES_MAX: usize = 5;
 /// Time between two polls. Most copies take less.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Backoff after a failure.
-const PAUSE: Duration = Duration::from_millis(500);
+const BACKOFF: Duration = Duration::from_millis(500);
 /// Timeout of a request to many nodes, some of which may be powered off.
-const BROADCAST_WITHIN: Duration = Duration::from_secs(3);
+const BROADCAST_TIMEOUT: Duration = Duration::from_secs(3);
 /// One small chunk is in flight at a time, because control requests share a socket with Raft.
 const CHUNK_BYTES: u64 = 256 << 10;
 
@@ -95,9 +95,9 @@ pub(crate) fn hand_over(parts: &Arc<Parts>, node: NodeId) -> bool {
     };
     // After rolling maintenance the node returns with its disk, so its logs need no copy.
     let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
-    let returns = steps.any(|step| step.node == node && step.phase == StepPhase::Draining);
+    let will_return = steps.any(|step| step.node == node && step.phase == StepPhase::Draining);
     // A node that its provider has terminated would only make each poll time out.
-    if state.cluster.level < RESILIENCE || returns || state.status_of(node) != NodeStatus::Ready {
+    if state.cluster.level < RESILIENCE || will_return || state.status_of(node) != NodeStatus::Ready {
         return false;
     }
     if !state.leases_on(node).is_empty() {
@@ -129,7 +129,7 @@ async fn poll(parts: Arc<Parts>, node: NodeId, drain: Timestamp) {
             Ok(_) => failures = 0,
             Err(_) => failures += 1,
         }
-        sleep(if failures == 0 { POLL_EVERY } else { PAUSE }).await;
+        sleep(if failures == 0 { POLL_EVERY } else { BACKOFF }).await;
     }
 }
 
@@ -143,7 +143,7 @@ async fn copy(parts: Arc<Parts>, drain: Timestamp) {
     }
     // Any node may be queried about the drain after this one is powered off.
     let announced = call_all::<Value>(parts, Request::Logs(Message::Copied(drain)));
-    let _ = timeout(BROADCAST_WITHIN, announced).await;
+    let _ = timeout(BROADCAST_TIMEOUT, announced).await;
 }
 
 /// Sends all logs to one replica, and to the next after a failure. Blocks.
@@ -172,7 +172,7 @@ fn copy_all(parts: &Parts, drain: Timestamp) -> io::Result<bool> {
         if result.is_ok() {
             break;
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(BACKOFF);
     }
     result.map(|()| true)
 }
@@ -298,7 +298,7 @@ pub(crate) async fn holder(parts: Arc<Parts>, origin: NodeId, lease: LeaseId, ep
     let counts = nodes.into_iter().map(|node| async move {
         let size = match node == parts.node {
             true => count(parts, origin, lease, epoch),
-            false => timeout(BROADCAST_WITHIN, call(parts, node, 0, request))
+            false => timeout(BROADCAST_TIMEOUT, call(parts, node, 0, request))
                 .await
                 .ok()?
                 .ok()?

@@ -2,7 +2,7 @@ use super::*;
 
 #[test]
 fn tenant_furthest_over_its_disk_share_is_stopped() {
-    // Each tenant's GPUs of eight, and what it has.
+    // (blue, red, free bytes, the tenant to stop and its excess). Each tenant is (GPUs out of eight, bytes used).
     for (blue, red, free, expected) in [
         ((1, 60), (1, 880), 60, Some(("red", 755))),
         ((7, 800), (1, 200), 0, Some(("red", 75))),
@@ -12,7 +12,7 @@ fn tenant_furthest_over_its_disk_share_is_stopped() {
     ] {
         let usage = |(gpus, cache): (u64, u64)| Usage {
             cache,
-            share: gpus * WHOLE / 8,
+            share: gpus * FULL_SHARE / 8,
             ..Usage::default()
         };
         let tenants = Tenants::from([
@@ -33,11 +33,11 @@ fn disk(free: u64, inode_bytes: u64) -> Disk {
 }
 
 #[test]
-fn a_launch_without_room_moves_only_if_other_data_took_it() {
+fn a_launch_on_a_full_disk_is_rescheduled_only_if_other_data_filled_it() {
     for (cache, free, expected) in [(10, 0, true), (250, 45, true), (251, 45, false), (10, 490, false)] {
         let usage = Usage {
             cache,
-            share: WHOLE / 2,
+            share: FULL_SHARE / 2,
             ..Usage::default()
         };
         assert_eq!(usage.is_displaced(disk(free, 0)), expected, "{cache} {free}");
@@ -49,12 +49,12 @@ fn a_small_tenant_waits_for_an_eviction_in_progress() {
     for (cache, evicted_ago_ms, expected) in [
         (30, Some(40), true),
         (251, Some(40), false),
-        (30, Some(EVICTION_MS), false),
+        (30, Some(EVICTION_GRACE_MS), false),
         (30, None, false),
     ] {
         let usage = Usage {
             cache,
-            share: WHOLE / 2,
+            share: FULL_SHARE / 2,
             ..Usage::default()
         };
         assert_eq!(

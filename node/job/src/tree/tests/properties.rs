@@ -49,7 +49,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_path_that_the_log_accepts_stays_below_its_root(path in path(), is_absolute: bool) {
+    fn a_path_that_passes_request_validation_stays_below_its_root(path in path(), is_absolute: bool) {
         let path = if is_absolute { format!("/{path}") } else { path };
         let accepted = holdfast_proto::job::relative_parts(&path);
         let followed = names(path.as_ref()).ok().map(PathBuf::from_iter);
@@ -73,8 +73,8 @@ proptest! {
         let before = listing(&outside);
         let dir = Dir::open(&inside, None).unwrap();
 
-        let place = |text: &str| text.replacen(OUTSIDE, outside.to_str().unwrap(), 1);
-        let members: Vec<_> = members.iter().map(|(name, kind, data)| (place(name), *kind, place(data))).collect();
+        let expand = |text: &str| text.replacen(OUTSIDE, outside.to_str().unwrap(), 1);
+        let members: Vec<_> = members.iter().map(|(name, kind, data)| (expand(name), *kind, expand(data))).collect();
         let members: Vec<_> = members.iter().map(|(name, kind, data)| (&**name, *kind, &**data)).collect();
         let mut damaged = raw(&members);
         for (at, byte) in damage {
