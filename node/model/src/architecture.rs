@@ -153,7 +153,7 @@ pub struct Architecture {
     pub(crate) exceptions: format::Exceptions,
 }
 
-fn lists(names: &str, name: &str) -> bool {
+fn is_listed(names: &str, name: &str) -> bool {
     names.split_whitespace().any(|known| known == name)
 }
 
@@ -196,7 +196,7 @@ impl Architecture {
         let kind = config.0["model_type"]
             .as_str()
             .ok_or(ConfigError::Missing("model_type"))?;
-        if !lists(GATED, kind) && !lists(UNGATED, kind) {
+        if !is_listed(GATED, kind) && !is_listed(UNGATED, kind) {
             return Err(ConfigError::Unknown(kind.chars().take(64).collect()));
         }
         let (hidden, vocabulary) = (config.size(&["hidden_size", "n_embd"])?, config.size(&["vocab_size"])?);
@@ -210,7 +210,11 @@ impl Architecture {
         let is_tied = [config.0, root]
             .iter()
             .find_map(|config| config["tie_word_embeddings"].as_bool());
-        let embeddings = if is_tied.unwrap_or(lists(TIED, kind)) { 1.0 } else { 2.0 };
+        let embeddings = if is_tied.unwrap_or(is_listed(TIED, kind)) {
+            1.0
+        } else {
+            2.0
+        };
         let (quant, exceptions) = format::read(root, config.0)?;
         let mut model = Self {
             model_type: kind.to_owned(),
@@ -233,7 +237,7 @@ impl Architecture {
             exceptions,
         };
         model.read_layer_types(config)?;
-        match lists(
+        match is_listed(
             "deepseek_v2 deepseek_v3 deepseek_v32 glm4_moe_lite glm_moe_dsa kimi_k2",
             kind,
         ) {
@@ -259,7 +263,7 @@ impl Architecture {
     fn read_layer_types(&mut self, config: &Config<'_>) -> Result<(), ConfigError> {
         let (layers, kind) = (f64::from(self.layers), self.model_type.as_str());
         let window = config.or(&["sliding_window"], 0.0)?;
-        let but_every = |period: f64| layers - (layers / period).floor();
+        let all_but_every_nth = |period: f64| layers - (layers / period).floor();
         let (sliding, recurrent) = match config.0["layer_types"].as_array() {
             Some(types) => {
                 let count = |name: &str| types.iter().filter(|one| *one == name).count() as f64;
@@ -271,13 +275,13 @@ impl Architecture {
                 }
                 (sliding, recurrent)
             }
-            None if lists(HYBRID, kind) => (0.0, but_every(config.size(&["full_attention_interval"])?)),
-            None if kind == "gemma2" => (but_every(2.0), 0.0),
-            None if kind == "gemma3_text" => (but_every(config.or(&["sliding_window_pattern"], 6.0)?), 0.0),
-            None if kind == "cohere2" => (but_every(config.or(&["sliding_window_pattern"], 4.0)?), 0.0),
+            None if is_listed(HYBRID, kind) => (0.0, all_but_every_nth(config.size(&["full_attention_interval"])?)),
+            None if kind == "gemma2" => (all_but_every_nth(2.0), 0.0),
+            None if kind == "gemma3_text" => (all_but_every_nth(config.or(&["sliding_window_pattern"], 6.0)?), 0.0),
+            None if kind == "cohere2" => (all_but_every_nth(config.or(&["sliding_window_pattern"], 4.0)?), 0.0),
             None if kind == "gpt_oss" => return Err(ConfigError::Missing("layer_types")),
             // Qwen states a window that it does not use.
-            None if window > 0.0 && lists("mistral mixtral phi3 starcoder2", kind) => (layers, 0.0),
+            None if window > 0.0 && is_listed("mistral mixtral phi3 starcoder2", kind) => (layers, 0.0),
             None => (0.0, 0.0),
         };
         if sliding > 0.0 {
@@ -289,6 +293,7 @@ impl Architecture {
             let keys = config.size(&["linear_num_key_heads"])? * key_width;
             let values = config.size(&["linear_num_value_heads"])? * config.size(&["linear_value_head_dim"])?;
             self.parameters.attention += recurrent * self.hidden * (2.0 * keys + 3.0 * values);
+            // The state is in 32-bit floats.
             self.state_bytes = recurrent * values * key_width * 4.0;
         }
         Ok(())
@@ -297,7 +302,7 @@ impl Architecture {
     fn read_attention(&mut self, config: &Config<'_>) -> Result<(), ConfigError> {
         let (heads, kind) = (f64::from(self.heads), self.model_type.as_str());
         // Only configs from before GQA may omit these: elsewhere the library's defaults are those of one particular model.
-        let count = match lists("cohere gpt2 gpt_neox llama olmo olmo2 phi phi3", kind) {
+        let count = match is_listed("cohere gpt2 gpt_neox llama olmo olmo2 phi phi3", kind) {
             true => config.or(&["num_key_value_heads"], heads)?,
             false => config.size(&["num_key_value_heads"])?,
         };
@@ -313,7 +318,8 @@ impl Architecture {
             return Err(ConfigError::Invalid("num_key_value_heads", why));
         }
         let per_head = (self.full_layers + self.sliding.0) * self.hidden * width;
-        self.parameters.attention += per_head * heads * if lists(HYBRID, kind) { 3.0 } else { 2.0 };
+        // The query and output projections, plus the output gate of a hybrid model.
+        self.parameters.attention += per_head * heads * if is_listed(HYBRID, kind) { 3.0 } else { 2.0 };
         self.parameters.key_value = per_head * count * 2.0;
         self.cache = Cache::Heads { count, width };
         Ok(())
@@ -325,7 +331,7 @@ impl Architecture {
         let (key, value) = (config.size(&["qk_nope_head_dim"])?, config.size(&["v_head_dim"])?);
         let query_rank = config.or(&["q_lora_rank"], 0.0)?;
         let query_input = if query_rank > 0.0 { query_rank } else { hidden };
-        let (index, index_heads) = match lists("deepseek_v32 glm_moe_dsa", &self.model_type) {
+        let (index, index_heads) = match is_listed("deepseek_v32 glm_moe_dsa", &self.model_type) {
             true => (config.size(&["index_head_dim"])?, config.size(&["index_n_heads"])?),
             false => (0.0, 0.0),
         };
@@ -340,10 +346,11 @@ impl Architecture {
     fn read_mlp(&mut self, config: &Config<'_>) -> Result<(), ConfigError> {
         const COUNT: &[&str] = &["n_routed_experts", "num_experts", "num_local_experts"];
         let kind = self.model_type.as_str();
-        let per_unit = self.hidden * if lists(GATED, kind) { 3.0 } else { 2.0 };
+        // Parameters per unit of MLP width: the up and down projections, and the gate if there is one.
+        let per_unit = self.hidden * if is_listed(GATED, kind) { 3.0 } else { 2.0 };
         let mut dense_layers = self.layers;
         if kind.contains("moe")
-            || lists(
+            || is_listed(
                 "deepseek_v2 deepseek_v3 deepseek_v32 gpt_oss kimi_k2 minimax_m2 mixtral qwen3_next",
                 kind,
             )
@@ -358,7 +365,7 @@ impl Architecture {
                     "more than there are experts".to_owned(),
                 ));
             }
-            let width = match lists("gpt_oss minimax_m2 mixtral olmoe", kind) {
+            let width = match is_listed("gpt_oss minimax_m2 mixtral olmoe", kind) {
                 true => config.size(&["intermediate_size"])?,
                 false => config.size(&["moe_intermediate_size"])?,
             };
@@ -402,14 +409,14 @@ impl Architecture {
 }
 
 fn context_max(config: &Config<'_>) -> Result<Option<u32>, ConfigError> {
-    let stated = config
+    let declared = config
         .optional(&["max_position_embeddings", "n_positions"])?
         .filter(|tokens| *tokens > 0.0);
     let scaled = ["rope_scaling", "rope_parameters"].iter().find_map(|key| {
         let rope = &config.0[key];
         Some(rope["factor"].as_f64()? * rope["original_max_position_embeddings"].as_f64()?)
     });
-    Ok(stated.map(|stated| stated.max(scaled.unwrap_or(0.0)) as u32))
+    Ok(declared.map(|declared| declared.max(scaled.unwrap_or(0.0)) as u32))
 }
 
 /// A vision transformer has four attention matrices and two of its MLP in each layer.

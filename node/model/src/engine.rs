@@ -55,7 +55,7 @@ pub fn too_old(reference: &str, config: &Value, nodes: u32) -> Option<TooOld> {
     if nodes > 1 {
         Some(TooOld::Nodes)
     } else if later()
-        .flat_map(|(.., lacks)| lacks.split(' '))
+        .flat_map(|(.., unsupported)| unsupported.split(' '))
         .any(|prefix| architecture.starts_with(prefix))
     {
         Some(TooOld::Architecture)

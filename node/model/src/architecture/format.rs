@@ -36,7 +36,7 @@ fn part(module: &str) -> Option<Part> {
 }
 
 /// The format that a whole config, a group's `weights` or one layer states.
-fn stated(scheme: &Value) -> Option<Quant> {
+fn declared_quant(scheme: &Value) -> Option<Quant> {
     let bits = ["bits", "num_bits", "w_bit"]
         .iter()
         .find_map(|key| scheme[key].as_u64());
@@ -69,7 +69,7 @@ fn names(list: &Value) -> impl Iterator<Item = &str> {
 
 /// The format of each module that the config names.
 fn modules(config: &Value) -> Vec<(Part, Quant)> {
-    let module = |name: &str, scheme: &Value| part(name).zip(stated(scheme));
+    let module = |name: &str, scheme: &Value| part(name).zip(declared_quant(scheme));
     match config["quantized_layers"].as_object() {
         Some(layers) => layers
             .iter()
@@ -111,39 +111,40 @@ pub(super) fn read(root: &Value, text: &Value) -> Result<(Quant, Exceptions), Co
     let config = config.get("quantization").unwrap_or(config);
     let modules = modules(config);
     let of = |part| most_common_quant(&modules, part);
-    let unnamed = of(Part::All).or(stated(config));
+    let default_quant = of(Part::All).or(declared_quant(config));
     let quant = of(Part::Experts)
         .or((text["expert_dtype"] == "fp4").then_some(Quant::Mxfp4))
         .or(of(Part::All))
         .or(of(Part::Mlp))
-        .or(unnamed)
-        .or(groups(config).find_map(|group| stated(&group["weights"])))
+        .or(default_quant)
+        .or(groups(config).find_map(|group| declared_quant(&group["weights"])))
         .ok_or_else(|| {
             ConfigError::Invalid(
                 "quantization_config",
                 "expected 4 or 8 bits in a known format".to_owned(),
             )
         })?;
-    let rest = unnamed
+    let rest = default_quant
         .or((!modules.is_empty()).then_some(Quant::Bf16))
         .filter(|rest| *rest != quant);
-    let kept = |is_part: fn(&str) -> bool| {
+    let unquantized = |is_part: fn(&str) -> bool| {
         let lists = ["modules_to_not_convert", "ignore", "ignored_layers", "exclude_modules"];
         let mut ignored = lists.iter().flat_map(|key| names(&config[key]));
         ignored
             .any(|name| part(name).is_some() && is_part(name))
             .then_some(Quant::Bf16)
     };
-    let attention = kept(|name| {
+    let attention = unquantized(|name| {
         let rest = name.split_once("self_attn").map(|(_, rest)| rest);
         rest.is_some_and(|rest| rest.contains("o_proj") || !rest.contains(char::is_alphabetic))
     });
-    let mlp = kept(|name| name.contains("shared_expert") && !name.contains("gate"));
+    let mlp = unquantized(|name| name.contains("shared_expert") && !name.contains("gate"));
     let schemes = groups(config).map(|group| &group["weights"]).chain([config]);
     let small_group = schemes
         .filter_map(|scheme| scheme["group_size"].as_f64())
         .find(|size| (1.0..=64.0).contains(size));
     let exceptions = Exceptions {
+        // Half a byte for each weight, plus a 16-bit scale for each group.
         int4_bytes: small_group
             .filter(|_| quant == Quant::Int4)
             .map(|size| 0.5 + 2.0 / size),

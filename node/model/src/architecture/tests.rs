@@ -23,6 +23,7 @@ pub(crate) fn llama() -> Value {
 #[holdfast_test_macros::needs_data]
 #[test]
 fn parameter_counts_match_the_model_cards() {
+    // Total and active parameters, in billions.
     for (name, total, active) in [
         ("meta-llama--Meta-Llama-3.1-8B", 8.03, 8.03),
         ("meta-llama--Meta-Llama-3.1-405B", 405.9, 405.9),
@@ -36,17 +37,17 @@ fn parameter_counts_match_the_model_cards() {
         ("zai-org--GLM-5", 744.0, 41.9),
     ] {
         let model = published(name, json!({}));
-        for (ours, theirs) in [(model.total(), total), (model.active(), active)] {
+        for (computed, expected) in [(model.total(), total), (model.active(), active)] {
             assert!(
-                (ours / 1e9 / theirs - 1.0).abs() < 0.005,
-                "{name}: {ours}, not {theirs}B"
+                (computed / 1e9 / expected - 1.0).abs() < 0.005,
+                "{name}: {computed}, not {expected}B"
             );
         }
     }
 }
 
 #[test]
-fn nothing_is_guessed() {
+fn an_incomplete_or_invalid_config_is_rejected() {
     for (key, value, error) in [
         ("model_type", json!("mamba"), "unknown architecture `mamba`"),
         (

@@ -66,12 +66,12 @@ impl Architecture {
         let stated = [&text, root]
             .into_iter()
             .find_map(|config| config["dtype"].as_str().or(config["torch_dtype"].as_str()));
-        let is_wide = weights::is_fp32(head).unwrap_or(stated == Some("float32"));
-        let each = match format::read(root, &text).ok()?.0 {
-            Quant::Bf16 if is_wide => 4.0,
+        let has_fp32_weights = weights::is_fp32(head).unwrap_or(stated == Some("float32"));
+        let bytes_per_parameter = match format::read(root, &text).ok()?.0 {
+            Quant::Bf16 if has_fp32_weights => 4.0,
             quant => quant.bytes(),
         };
-        let count = weights::bytes(files) / each;
+        let count = weights::bytes(files) / bytes_per_parameter;
         // Activations follow the MLP's width, which is taken as four times the hidden size.
         model.parameters.mlp = count.min(12.0 * model.hidden * model.hidden * f64::from(model.layers));
         model.parameters.attention = count - model.parameters.mlp;

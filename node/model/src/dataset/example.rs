@@ -43,12 +43,12 @@ pub(super) fn convert(row: &Value, ignored: &mut Ignored) -> Result<Option<Examp
             Some(Example::Text(content(text, ignored)?))
         }
     };
-    let is_learned = learned(&mut record)?.unwrap_or(true);
+    let is_trained_on = train_flag(&mut record)?.unwrap_or(true);
     record.finish("", ignored);
-    Ok(example.filter(|_| is_learned))
+    Ok(example.filter(|_| is_trained_on))
 }
 
-fn learned(record: &mut Record<'_>) -> Result<Option<bool>, String> {
+fn train_flag(record: &mut Record<'_>) -> Result<Option<bool>, String> {
     Ok(record.flag(&LABELS)?.into_iter().chain(record.flag(&WEIGHTS)?).min())
 }
 
@@ -162,7 +162,7 @@ fn turn(value: &Value, prefix: &str, ignored: &mut Ignored) -> Result<Message, S
     };
     let field = record.take(&["content", "value"]).ok_or("`content` is missing")?;
     let mut message = Message::new(role, content(field, ignored)?);
-    match (role == "assistant", learned(&mut record)?) {
+    match (role == "assistant", train_flag(&mut record)?) {
         (true, Some(false)) => message.weight = Some(0),
         (false, Some(true)) => {
             return Err(format!(
@@ -206,7 +206,7 @@ fn part((name, value): Field<'_>, ignored: &mut Ignored) -> Result<String, Strin
     }
     let mut record = Record::new(value)?;
     record.take(&["type"]);
-    if learned(&mut record)?.is_some() {
+    if train_flag(&mut record)?.is_some() {
         return Err(format!(
             "a part of `{name}` has its own weight or label; only a whole message may have one"
         ));

@@ -8,7 +8,7 @@ const PAIRS: &str = concat!(
 );
 
 #[test]
-fn every_spelling_of_the_same_examples_reads_alike() {
+fn every_file_format_parses_to_the_same_examples() {
     let csv = "prompt,completion\n\"Café, s'il vous plaît?\",\"Très \"\"bien\"\"\nmerci\"\n2+2,4\n";
     let excel = "sep=;\r\nSupport log;\r\n;\r\nID; Question ;ANSWER;\r\n1;Café, s'il vous plaît?;\"Très \"\"bien\"\"\nmerci\";\r\n2;2+2;4;\r\n;;\r\n";
     let utf16 = format!("\u{feff}{}", excel[7..].replace(';', "\t"));
@@ -33,7 +33,7 @@ fn every_spelling_of_the_same_examples_reads_alike() {
 }
 
 #[test]
-fn a_mistake_is_located() {
+fn an_error_reports_its_line_number() {
     for (bytes, error) in [
         (
             &b"{\"text\": \"a\"}\n\n{\"text\": \"b\n{\"text\": \"c\"}"[..],
@@ -76,7 +76,7 @@ fn a_mistake_is_located() {
     }
 }
 
-/// Parses two copies of a row, in which `PAIR`, `USER` and `CONTROL_RESPONSE` stand for the usual fields.
+/// Parses two copies of a row, in which `PAIR`, `USER` and `ANSWER` stand for the usual fields.
 fn parse_row(fields: &str) -> Result<Dataset, LineError> {
     let row = format!("{{{fields}}}\n")
         .replace("PAIR", r#""prompt": "q", "completion": "a""#)
