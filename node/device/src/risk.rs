@@ -1,7 +1,10 @@
-//! Scores a GPU by the trends in its readings. Pure.
+//! Scores a GPU's risk of failure by the trends in its readings. Pure.
 //!
 //! Each signal is averaged into twelve buckets at four time scales. A line is fitted with medians (Theil-Sen), so that bursts and gaps
 //! do not move it, and is projected at most four windows ahead.
+//!
+//! A level is a reading scaled so that 0 is normal and 1 is the limit. A finding is either a warning or, with a lower
+//! score, only evidence.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +20,7 @@ const BUCKETS_MIN: usize = 9;
 /// Minimum Kendall's tau for a rise to count as a trend. Noise reaches it in about one of 10,000 full windows.
 const TREND_MIN: f64 = 0.75;
 /// A level is reported as evidence once it is this fraction of the way from normal to the limit.
-const NOTABLE: f64 = 0.25;
+const EVIDENCE_LEVEL_MIN: f64 = 0.25;
 /// Scores from here on are warnings.
 const WARNING_SCORE: f64 = 70.0;
 const EVIDENCE_SCORE_MAX: f64 = 60.0;
@@ -61,6 +64,7 @@ impl Signal {
         }
     }
 
+    /// Relies on the counters being the first variants.
     fn is_counter(self) -> bool {
         self <= Self::Link
     }
@@ -200,7 +204,7 @@ fn score_trend(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64
             100.0 - (100.0 - WARNING_SCORE) * hours / full_horizon,
             format!("projected to reach the limit of {limit} in {} h", hours.ceil()),
         ),
-        false if level >= NOTABLE && scale >= SLOW_SCALE => {
+        false if level >= EVIDENCE_LEVEL_MIN && scale >= SLOW_SCALE => {
             (level * EVIDENCE_SCORE_MAX, format!("against a limit of {limit}"))
         }
         false => return None,
@@ -213,12 +217,14 @@ fn score_trend(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64
     })
 }
 
-/// Returns how far a busy GPU is behind its busy peers of the same model; each is given as (°C, MHz). Two peers are too few to judge by.
+/// Returns how far a busy GPU is behind its busy peers of the same model; each is given as (°C, MHz).
+/// Needs at least three peers.
 pub fn behind_peers(own: (f64, f64), peers: &[(f64, f64)]) -> Option<[(Signal, f64); 2]> {
-    let usual = |pick: fn(&(f64, f64)) -> f64| (peers.len() >= 3).then(|| median(peers.iter().map(pick).collect()));
+    let peer_median =
+        |pick: fn(&(f64, f64)) -> f64| (peers.len() >= 3).then(|| median(peers.iter().map(pick).collect()));
     let (heat, clock) = (
-        usual(|peer| peer.0)?,
-        usual(|peer| peer.1).filter(|clock| *clock > 0.0)?,
+        peer_median(|peer| peer.0)?,
+        peer_median(|peer| peer.1).filter(|clock| *clock > 0.0)?,
     );
     Some([
         (Signal::Heat, own.0 - heat),

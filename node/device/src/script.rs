@@ -49,7 +49,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// `stall`: full utilization at flat, low power. Callers match this enum exhaustively, so it is a throttle reason that NVML lacks.
+    /// `stall`: full utilization at flat, low power. A new variant would break callers' exhaustive matches, so it is
+    /// encoded as a throttle bit that NVML does not use.
     pub(crate) const STALL: Self = Self::Throttle(1 << 63);
 }
 
@@ -106,7 +107,7 @@ impl Script {
             None => Ok(step),
         };
         let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
-        let mut cues = Vec::new();
+        let mut steps = Vec::new();
         for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
             let line = line.split('#').next().unwrap_or_default().trim();
             if line.is_empty() {
@@ -116,10 +117,10 @@ impl Script {
                 line: index + 1,
                 problem,
             })?;
-            cues.push(step);
+            steps.push(step);
         }
-        cues.sort_by_key(|step| step.at_ms);
-        Ok(Self { cues })
+        steps.sort_by_key(|step| step.at_ms);
+        Ok(Self { cues: steps })
     }
 }
 

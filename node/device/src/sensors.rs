@@ -70,7 +70,7 @@ impl Ambient {
         }
     }
 
-    /// Takes in the output of `ethtool -m`.
+    /// Parses the output of `ethtool -m`.
     pub fn add_module(&mut self, text: &str) {
         let lane = |line: &str| {
             let (name, value) = line.split_once(':')?;
@@ -90,7 +90,7 @@ impl Ambient {
         self.optical_dbm = lanes.chain(self.optical_dbm).reduce(f64::min);
     }
 
-    /// Takes in the `NAME=VALUE` lines of an operator's command, which override the other sources.
+    /// Parses the `NAME=VALUE` lines of an operator's command, which override the other sources.
     pub fn add_report(&mut self, text: &str) {
         for (name, value) in text
             .trim_start_matches('\u{feff}')

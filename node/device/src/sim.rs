@@ -47,8 +47,8 @@ impl FromStr for SimSpec {
         let mut total = 0_u64;
         for part in text.split(',').map(str::trim) {
             let (count, name) = split_count(part).ok_or_else(|| SimSpecError::Count(sanitize(part)))?;
-            let usual = gpus::model(name).map(|typed| catalog::resolve(&typed, &[]));
-            let model = catalog::find(usual.as_ref().map_or(name, Name::as_str))?;
+            let canonical = gpus::model(name).map(|typed| catalog::resolve(&typed, &[]));
+            let model = catalog::find(canonical.as_ref().map_or(name, Name::as_str))?;
             total += u64::from(count);
             groups.push((count, model));
         }
@@ -91,7 +91,7 @@ struct SimState {
     started_ms: Option<u64>,
     script: Script,
     /// Number of script steps already applied.
-    done: usize,
+    steps_applied: usize,
     events: Vec<DeviceEvent>,
 }
 
@@ -112,7 +112,7 @@ impl SimDevices {
             load: None,
             started_ms: None,
             script,
-            done: 0,
+            steps_applied: 0,
             events: Vec::new(),
         };
         Self {
@@ -164,12 +164,12 @@ impl SimDevices {
 impl SimState {
     fn run_script(&mut self, now_ms: u64) {
         let started_ms = *self.started_ms.get_or_insert(now_ms);
-        while let Some(step) = self.script.cues.get(self.done).copied() {
+        while let Some(step) = self.script.cues.get(self.steps_applied).copied() {
             let due_ms = started_ms.saturating_add(step.at_ms);
             if due_ms > now_ms {
                 break;
             }
-            self.done += 1;
+            self.steps_applied += 1;
             self.act(due_ms, step.slot, step.action);
         }
     }

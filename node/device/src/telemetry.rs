@@ -35,11 +35,11 @@ pub const ROLLUP_PERIOD_MS: u64 = 60_000;
 /// A sampling round this late counts as missed. The slack avoids mistaking a busy host for a fault.
 const SAMPLE_TIMEOUT_MS: u64 = 3 * SAMPLE_PERIOD_MS;
 /// Delay before an unapplied health transition is proposed again.
-const EDGE_RETRY_MS: u64 = 5000;
+const TRANSITION_RETRY_MS: u64 = 5000;
 /// Burst size and refill interval of the rate limit on health transitions. A flapping GPU, or a node that loses all its
 /// GPUs, must not flood the log.
-const EDGE_BURST: u64 = 50;
-const EDGE_INTERVAL_MS: u64 = 100;
+const TRANSITION_BURST: u64 = 50;
+const TRANSITION_INTERVAL_MS: u64 = 100;
 
 #[derive(Debug)]
 struct GpuTelemetry {
@@ -52,6 +52,7 @@ struct GpuTelemetry {
     /// Error counts by Xid. Unknown codes share the key `None`.
     xids: BTreeMap<Option<u32>, u64>,
     last_xid: u32,
+    /// The health state (`Grade`) last proposed to the log, and when.
     proposed: Option<(Grade, u64)>,
 }
 
@@ -59,11 +60,11 @@ struct GpuTelemetry {
 #[derive(Debug, Default)]
 pub struct Telemetry {
     gpus: BTreeMap<DeviceId, GpuTelemetry>,
-    rolled_ms: Option<u64>,
+    rollup_start_ms: Option<u64>,
     /// When the last sampling round arrived or was counted as missed.
     observed_ms: Option<u64>,
     /// When the rate limiter's bucket will be full again.
-    edges_full_ms: u64,
+    bucket_full_ms: u64,
     /// The machine's own sensors.
     #[doc(hidden)]
     pub ambient: Ambient,
@@ -119,7 +120,7 @@ impl Telemetry {
 
     /// Records one round of samples and the Xids since the previous round.
     pub fn observe(&mut self, now_ms: u64, samples: Vec<DeviceSample>, events: &[DeviceEvent]) {
-        self.rolled_ms.get_or_insert(now_ms);
+        self.rollup_start_ms.get_or_insert(now_ms);
         self.observed_ms = Some(now_ms);
         for event in events {
             self.record_xid(*event, None);
@@ -159,12 +160,12 @@ impl Telemetry {
 
     /// Returns a rollup for every GPU, including unresponsive ones, once the rollup period has elapsed.
     pub fn due_rollups(&mut self, now_ms: u64) -> Option<Vec<Rollup>> {
-        let began_ms = self.rolled_ms?;
+        let began_ms = self.rollup_start_ms?;
         let elapsed_ms = now_ms.saturating_sub(began_ms);
         if elapsed_ms < ROLLUP_PERIOD_MS || self.gpus.is_empty() {
             return None;
         }
-        self.rolled_ms = Some(now_ms);
+        self.rollup_start_ms = Some(now_ms);
         Some(
             self.gpus
                 .iter_mut()
@@ -176,21 +177,21 @@ impl Telemetry {
     /// Returns the health transitions to propose. `applied` looks up a GPU's grade in the applied state; GPUs that are
     /// not registered yet are skipped.
     pub fn due_edges(&mut self, now_ms: u64, applied: impl Fn(DeviceId) -> Option<Grade>) -> Vec<HealthEdge> {
-        let mut edges = Vec::new();
+        let mut transitions = Vec::new();
         for (id, gpu) in &mut self.gpus {
             let Some(applied) = applied(*id) else { continue };
-            let Some(edge) = gpu.health.wanted_edge(now_ms, *id, applied) else {
+            let Some(transition) = gpu.health.wanted_edge(now_ms, *id, applied) else {
                 gpu.proposed = None;
                 continue;
             };
-            let in_flight = |(grade, at_ms)| grade == edge.grade && now_ms < at_ms + EDGE_RETRY_MS;
-            if gpu.proposed.is_some_and(in_flight) || !allow(&mut self.edges_full_ms, now_ms) {
+            let in_flight = |(grade, at_ms)| grade == transition.grade && now_ms < at_ms + TRANSITION_RETRY_MS;
+            if gpu.proposed.is_some_and(in_flight) || !take_token(&mut self.bucket_full_ms, now_ms) {
                 continue;
             }
-            gpu.proposed = Some((edge.grade, now_ms));
-            edges.push(edge);
+            gpu.proposed = Some((transition.grade, now_ms));
+            transitions.push(transition);
         }
-        edges
+        transitions
     }
 
     /// Returns a GPU's buffered samples with their boot-clock times, oldest first.
@@ -226,12 +227,12 @@ impl GpuTelemetry {
 }
 
 /// Takes a token from the bucket, if one is available. The only state is the time at which it is full again (GCRA).
-fn allow(full_ms: &mut u64, now_ms: u64) -> bool {
+fn take_token(full_ms: &mut u64, now_ms: u64) -> bool {
     let from_ms = (*full_ms).max(now_ms);
-    if from_ms - now_ms > (EDGE_BURST - 1) * EDGE_INTERVAL_MS {
+    if from_ms - now_ms > (TRANSITION_BURST - 1) * TRANSITION_INTERVAL_MS {
         return false;
     }
-    *full_ms = from_ms + EDGE_INTERVAL_MS;
+    *full_ms = from_ms + TRANSITION_INTERVAL_MS;
     true
 }
 

@@ -141,6 +141,7 @@ fn fabric_info(gpu: &Device<'_>) -> Result<(u8, sys::nvmlReturn_t), NvmlError> {
     let library = gpu.nvml().lib();
     // SAFETY: all zeros is a valid value of these C structs.
     let (mut old, mut new): (sys::nvmlGpuFabricInfo_t, sys::nvmlGpuFabricInfo_v2_t) = unsafe { std::mem::zeroed() };
+    // `NVML_STRUCT_VERSION`: the size, with the version number in the top byte.
     new.version = size_of_val(&new) as u32 | 2 << 24;
     if let Ok(call) = &library.nvmlDeviceGetGpuFabricInfoV {
         // SAFETY: the handle is valid and `new` has the layout that its version states.

@@ -91,10 +91,10 @@ fn indexes_after_a_lost_gpu_fall_back_to_uuids() {
 }
 
 #[test]
-fn foreign_use_blocks_a_launch_at_once_and_changes_the_grade_if_it_lasts() {
+fn foreign_use_blocks_a_launch_at_once_and_sets_a_condition_if_it_lasts() {
     let mut tracker = opened(1);
     let used = Some("process 7");
-    for (now_ms, foreign, graded) in [
+    for (now_ms, foreign, debounced) in [
         (1000, None, None),
         (2000, used, None),
         (4000, used, used),
@@ -105,7 +105,7 @@ fn foreign_use_blocks_a_launch_at_once_and_changes_the_grade_if_it_lasts() {
         assert_eq!(view.obstacle(id(0)).is_some(), foreign.is_some());
         assert_eq!(
             view.condition_of(id(0)),
-            graded.map(|what| Condition::InUse(what.to_owned()))
+            debounced.map(|what| Condition::InUse(what.to_owned()))
         );
     }
 }
@@ -113,6 +113,7 @@ fn foreign_use_blocks_a_launch_at_once_and_changes_the_grade_if_it_lasts() {
 #[test]
 fn use_is_attributed_by_process_and_by_lease() {
     let app = || Owner::Foreign("app".to_owned());
+    // Each process is its owner, its context types as in `nvidia-smi` (compute, graphics), and its MiB.
     for (processes, allocated_mib, leased, expected) in [
         (vec![], 512, false, None),
         (vec![], 513, false, Some("513 MiB of memory")),
@@ -169,6 +170,7 @@ fn use_is_attributed_by_process_and_by_lease() {
 
 #[test]
 fn an_nvlink_group_has_links_between_all_pairs() {
+    // Each string lists one GPU's NVLink peers, a digit per peer.
     let groups = |peers: &[&str], nvswitch| {
         let wire = |(index, peers): (u32, &&str)| Gpu {
             peers: peers.chars().map(String::from).collect(),

@@ -12,7 +12,8 @@ use super::view::{DiscoveredGpu, View};
 use crate::condition::Condition;
 use crate::{DeviceFault, catalog};
 
-/// Foreign use must last this long to count: the driver frees a process's memory shortly after it exits.
+/// Foreign use (processes or memory on a GPU that belong to no lease) must last this long to count, because the driver
+/// frees a process's memory shortly after it exits.
 const FOREIGN_DEBOUNCE_MS: u64 = 1500;
 
 pub(crate) struct Tracker {
@@ -34,6 +35,7 @@ struct Entry {
     completed_ms: Option<u64>,
     fault: Option<DeviceFault>,
     power_limit_mw: Option<u32>,
+    /// The driver's recovery action; 0 if none is needed.
     recovery: u32,
     fabric: Fabric,
     links: Links,
@@ -42,7 +44,7 @@ struct Entry {
     uvm: Option<Result<(), String>>,
     node_problem: Option<String>,
     idle: BTreeSet<DeviceId>,
-    /// Foreign use, and the time from which it counts.
+    /// A description of each unit's foreign use, and the time from which it counts.
     foreign: BTreeMap<DeviceId, (String, u64)>,
 }
 
@@ -130,8 +132,8 @@ impl Tracker {
             Some(format!("GPU {index}: {problem}"))
         });
         // These usually affect every GPU, so each is named once.
-        let of_host: BTreeSet<String> = self.entries.iter().filter_map(Entry::cuda_problem).collect();
-        let problems = of_host.into_iter().chain(problems);
+        let host_problems: BTreeSet<String> = self.entries.iter().filter_map(Entry::cuda_problem).collect();
+        let problems = host_problems.into_iter().chain(problems);
         Some(View {
             driver,
             as_of_ms: responsive

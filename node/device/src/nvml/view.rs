@@ -33,7 +33,7 @@ pub struct DiscoveredGpu {
     /// Of the physical GPU.
     pub(crate) power_limit_mw: Option<u32>,
     pub(crate) cuda_index: Option<u32>,
-    /// Why it is not offered.
+    /// Why it is unschedulable.
     pub condition: Option<Condition>,
     pub fabric: Fabric,
     pub links: Links,
@@ -106,7 +106,7 @@ impl View {
         }
     }
 
-    /// Returns why a device takes no new work. It need not be listed.
+    /// Returns why a device is unschedulable, even if it is not in `devices`.
     pub(crate) fn condition_of(&self, device: DeviceId) -> Option<Condition> {
         match self.devices.get(&device) {
             Some(found) => found.condition.clone(),

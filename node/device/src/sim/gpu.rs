@@ -16,7 +16,7 @@ const LOAD_RISE_C: i64 = 41;
 /// Time constant of heating and cooling.
 const THERMAL_MS: i64 = 20_000;
 /// Percentage of memory that a simulated workload uses.
-const WORK_MEMORY_PERCENT: u32 = 60;
+const WORKLOAD_MEMORY_PERCENT: u32 = 60;
 /// NVML's "hardware thermal slowdown".
 const THROTTLE_THERMAL: u64 = 0x40;
 /// The driver's code for "fallen off the bus".
@@ -123,7 +123,7 @@ impl SimGpu {
         };
         Ok(Sample {
             temperature_c: Ok(temperature),
-            memory_temperature_c: has(self.model.memory_sensor, temperature + 7),
+            memory_temperature_c: if_supported(self.model.memory_sensor, temperature + 7),
             power_mw: Ok(self.power_mw()),
             energy_mj: Ok(self.energy_uj / 1000),
             utilisation_percent: Ok(kernel_percent),
@@ -133,14 +133,14 @@ impl SimGpu {
             sm_clock_mhz: Ok(self.sm_clock_mhz(throttle)),
             memory_clock_mhz: Ok(self.model.memory_clock_mhz),
             throttle_reasons: Ok(throttle),
-            ecc_single_bit: has(self.model.ecc, self.ecc_single),
-            ecc_double_bit: has(self.model.ecc, self.ecc_double),
-            remapped_correctable: has(self.remaps_rows(), u32::from(self.faults.remap_pending)),
-            remapped_uncorrectable: has(self.remaps_rows(), u32::from(self.faults.remap_failed)),
-            remap_pending: has(self.remaps_rows(), self.faults.remap_pending),
-            remap_failed: has(self.remaps_rows(), self.faults.remap_failed),
+            ecc_single_bit: if_supported(self.model.ecc, self.ecc_single),
+            ecc_double_bit: if_supported(self.model.ecc, self.ecc_double),
+            remapped_correctable: if_supported(self.remaps_rows(), u32::from(self.faults.remap_pending)),
+            remapped_uncorrectable: if_supported(self.remaps_rows(), u32::from(self.faults.remap_failed)),
+            remap_pending: if_supported(self.remaps_rows(), self.faults.remap_pending),
+            remap_failed: if_supported(self.remaps_rows(), self.faults.remap_failed),
             pcie_replays: Ok(self.pcie_replays),
-            nvlink_crc_errors: has(self.model.fabric == Fabric::NvLink, self.nvlink_errors),
+            nvlink_crc_errors: if_supported(self.model.fabric == Fabric::NvLink, self.nvlink_errors),
             coolant_decic: Err(ReadingError::NotSupported),
             optical_rx_centidbm: Err(ReadingError::NotSupported),
         })
@@ -183,7 +183,7 @@ impl SimGpu {
 
     fn memory_used_mib(&self) -> u32 {
         let workload = if self.is_busy() {
-            self.model.memory_mib / 100 * WORK_MEMORY_PERCENT
+            self.model.memory_mib / 100 * WORKLOAD_MEMORY_PERCENT
         } else {
             0
         };
@@ -216,7 +216,7 @@ impl SimGpu {
     }
 }
 
-fn has<T>(supported: bool, value: T) -> Reading<T> {
+fn if_supported<T>(supported: bool, value: T) -> Reading<T> {
     if supported {
         Ok(value)
     } else {

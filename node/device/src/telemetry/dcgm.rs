@@ -23,7 +23,7 @@ fn value<T: Copy + Into<f64>>(reading: &Reading<T>) -> Option<f64> {
 }
 
 /// Counters beyond 2^53 lose their last digits, as every Prometheus value does.
-fn wide(reading: &Reading<u64>) -> Option<f64> {
+fn value_u64(reading: &Reading<u64>) -> Option<f64> {
     reading.as_ref().ok().map(|value| *value as f64)
 }
 
@@ -60,13 +60,13 @@ const SERIES: &[Series] = &[
         "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION",
         Kind::Counter,
         "Total energy consumption since boot (in mJ).",
-        |s| wide(&s.energy_mj),
+        |s| value_u64(&s.energy_mj),
     ),
     Series(
         "DCGM_FI_DEV_PCIE_REPLAY_COUNTER",
         Kind::Counter,
         "Total number of PCIe retries.",
-        |s| wide(&s.pcie_replays),
+        |s| value_u64(&s.pcie_replays),
     ),
     Series("DCGM_FI_DEV_GPU_UTIL", Kind::Gauge, "GPU utilization (in %).", |s| {
         value(&s.utilisation_percent)
@@ -81,13 +81,13 @@ const SERIES: &[Series] = &[
         "DCGM_FI_DEV_CLOCK_THROTTLE_REASONS",
         Kind::Gauge,
         "Current clock throttle reasons (bit mask).",
-        |s| wide(&s.throttle_reasons),
+        |s| value_u64(&s.throttle_reasons),
     ),
     Series(
         "DCGM_FI_DEV_CLOCKS_EVENT_REASONS",
         Kind::Gauge,
         "Current clock event reasons (bit mask).",
-        |s| wide(&s.throttle_reasons),
+        |s| value_u64(&s.throttle_reasons),
     ),
     Series(
         "DCGM_FI_DEV_FB_FREE",
@@ -105,13 +105,13 @@ const SERIES: &[Series] = &[
         "DCGM_FI_DEV_ECC_SBE_VOL_TOTAL",
         Kind::Counter,
         "Total number of single-bit volatile ECC errors.",
-        |s| wide(&s.ecc_single_bit),
+        |s| value_u64(&s.ecc_single_bit),
     ),
     Series(
         "DCGM_FI_DEV_ECC_DBE_VOL_TOTAL",
         Kind::Counter,
         "Total number of double-bit volatile ECC errors.",
-        |s| wide(&s.ecc_double_bit),
+        |s| value_u64(&s.ecc_double_bit),
     ),
     Series(
         "DCGM_FI_DEV_CORRECTABLE_REMAPPED_ROWS",
@@ -141,7 +141,7 @@ const SERIES: &[Series] = &[
         "DCGM_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL",
         Kind::Counter,
         "Total number of NVLink CRC errors.",
-        |s| wide(&s.nvlink_crc_errors),
+        |s| value_u64(&s.nvlink_crc_errors),
     ),
 ];
 

@@ -1,10 +1,10 @@
-//! Derives a GPU's health grade from its samples and Xid errors.
+//! Derives a GPU's health state (its `Grade`) from its samples and Xid errors. A greater grade is worse.
 //!
 //! Transient faults (overheating, timeouts, a pending remap) clear after a period of good readings. Latched faults
 //! remain until an operator clears the GPU.
 //!
-//! Reporting is level-triggered: [`HealthTracker`] requests a transition for as long as the applied grade differs from its own.
-//! It never clears a grade set by an operator or by the check after a lease.
+//! Reporting is level-triggered: [`HealthTracker`] requests a transition for as long as the applied grade (the one in
+//! the replicated state) differs from its own. It never clears a grade set by an operator or by the post-lease check.
 
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::id::DeviceId;
@@ -323,14 +323,14 @@ impl HealthTracker {
             true => (Some(XID_CONTAINED), reason),
             false => (self.worst().and_then(|finding| finding.xid), reason),
         };
-        let edge = (is_worse || is_ours).then_some(HealthEdge {
+        let transition = (is_worse || is_ours).then_some(HealthEdge {
             device,
             grade: wanted,
             xid,
             reason,
         })?;
         self.proposed = Some(wanted);
-        Some(edge)
+        Some(transition)
     }
 
     fn clear(&mut self) {

@@ -66,7 +66,7 @@ impl Counter {
         self.delta.take()
     }
 
-    fn take_narrow(&mut self) -> Option<u32> {
+    fn take_u32(&mut self) -> Option<u32> {
         self.take().map(|delta| u32::try_from(delta).unwrap_or(u32::MAX))
     }
 }
@@ -133,13 +133,13 @@ impl RollupBuilder {
             energy_mj: self.energy.take(),
             utilisation_permille: self.utilization.map(permille),
             memory_used_mib: self.memory_used_mib,
-            ecc_single_bit: self.ecc_single.take_narrow(),
-            ecc_double_bit: self.ecc_double.take_narrow(),
+            ecc_single_bit: self.ecc_single.take_u32(),
+            ecc_double_bit: self.ecc_double.take_u32(),
             remapped_rows: self.remapped_rows,
             remap_pending: self.remap_pending,
             remap_failed: self.remap_failed,
-            pcie_replays: self.pcie_replays.take_narrow(),
-            nvlink_crc_errors: self.nvlink_errors.take_narrow(),
+            pcie_replays: self.pcie_replays.take_u32(),
+            nvlink_crc_errors: self.nvlink_errors.take_u32(),
             throttle_reasons: self.throttle_reasons,
             coolant_decic: self.coolant_decic,
             optical_rx_centidbm: self.optical_rx_centidbm,

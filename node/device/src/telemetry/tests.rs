@@ -133,19 +133,19 @@ fn health_transitions_are_rate_limited_but_not_lost() {
         node.devices.act(500, slot, Action::Lose);
     }
     node.tick(1000);
-    let mut shown = std::collections::BTreeSet::new();
+    let mut applied_missing = std::collections::BTreeSet::new();
     let mut counts = Vec::new();
     for second in 1..=10 {
         let applied = |id| {
-            Some(if shown.contains(&id) {
+            Some(if applied_missing.contains(&id) {
                 Grade::Missing
             } else {
                 Grade::Healthy
             })
         };
-        let edges = node.telemetry.due_edges(second * 1000, applied);
-        counts.push(edges.len());
-        shown.extend(edges.iter().map(|edge| edge.device));
+        let transitions = node.telemetry.due_edges(second * 1000, applied);
+        counts.push(transitions.len());
+        applied_missing.extend(transitions.iter().map(|transition| transition.device));
     }
     assert_eq!(counts, [50, 10, 10, 10, 10, 10, 0, 0, 0, 0]);
 }
@@ -209,10 +209,10 @@ fn a_hung_probe_makes_all_gpus_suspect() {
     let mut suspected = None;
     for second in 10..30 {
         node.telemetry.check_sample_timeout(second * 1000);
-        let edges = node.telemetry.due_edges(second * 1000, |_| Some(Grade::Healthy));
-        if !edges.is_empty() && suspected.is_none() {
-            assert_eq!(edges.len(), 2);
-            assert!(edges.iter().all(|edge| edge.grade == Grade::Suspect));
+        let transitions = node.telemetry.due_edges(second * 1000, |_| Some(Grade::Healthy));
+        if !transitions.is_empty() && suspected.is_none() {
+            assert_eq!(transitions.len(), 2);
+            assert!(transitions.iter().all(|transition| transition.grade == Grade::Suspect));
             suspected = Some(second);
         }
     }

@@ -35,7 +35,7 @@ impl Fixture {
 
     /// Advances time, applying each proposed transition immediately. Returns the transitions.
     fn advance(&mut self, seconds: u64) -> Vec<HealthEdge> {
-        let mut edges = Vec::new();
+        let mut transitions = Vec::new();
         for _ in 0..seconds {
             self.now_ms += 1000;
             for event in self.devices.events(self.now_ms) {
@@ -43,17 +43,17 @@ impl Fixture {
             }
             let sample = self.devices.sample(self.now_ms).remove(0).sample;
             self.tracker.observe(self.now_ms, &sample);
-            if let Some(edge) = self.tracker.wanted_edge(self.now_ms, self.id, self.applied) {
-                self.applied = edge.grade;
-                edges.push(edge);
+            if let Some(transition) = self.tracker.wanted_edge(self.now_ms, self.id, self.applied) {
+                self.applied = transition.grade;
+                transitions.push(transition);
             }
         }
-        edges
+        transitions
     }
 }
 
-fn grades(edges: &[HealthEdge]) -> Vec<Grade> {
-    edges.iter().map(|edge| edge.grade).collect()
+fn grades(transitions: &[HealthEdge]) -> Vec<Grade> {
+    transitions.iter().map(|transition| transition.grade).collect()
 }
 
 #[test]
@@ -67,9 +67,9 @@ fn a_hot_gpu_is_suspect_until_it_stays_cool() {
     gpu.advance(5);
     gpu.act(Action::Temperature(95));
     assert!(gpu.advance(9).is_empty());
-    let edges = gpu.advance(100);
-    assert_eq!(grades(&edges), [Grade::Suspect]);
-    assert!(edges[0].reason.contains("95 °C"), "{}", edges[0].reason);
+    let transitions = gpu.advance(100);
+    assert_eq!(grades(&transitions), [Grade::Suspect]);
+    assert!(transitions[0].reason.contains("95 °C"), "{}", transitions[0].reason);
     gpu.act(Action::Temperature(87));
     assert!(gpu.advance(100).is_empty(), "just below the limit is not cool");
     gpu.act(Action::Cool);
@@ -94,9 +94,9 @@ fn application_xids_are_ignored_and_fatal_xids_latch() {
     gpu.act(Action::Xid(13));
     assert!(gpu.advance(5).is_empty());
     gpu.act(Action::Xid(119));
-    let edges = gpu.advance(500);
-    assert_eq!(grades(&edges), [Grade::Quarantined]);
-    assert_eq!(edges[0].xid, Some(119));
+    let transitions = gpu.advance(500);
+    assert_eq!(grades(&transitions), [Grade::Quarantined]);
+    assert_eq!(transitions[0].xid, Some(119));
 }
 
 #[test]
@@ -104,9 +104,9 @@ fn a_lost_gpu_is_missing_then_quarantined_on_return() {
     let mut gpu = Fixture::new();
     gpu.advance(5);
     gpu.act(Action::Lose);
-    let edges = gpu.advance(100);
-    assert_eq!(grades(&edges), [Grade::Missing]);
-    assert_eq!(edges[0].xid, Some(79));
+    let transitions = gpu.advance(100);
+    assert_eq!(grades(&transitions), [Grade::Missing]);
+    assert_eq!(transitions[0].xid, Some(79));
     gpu.act(Action::Mend);
     assert_eq!(grades(&gpu.advance(500)), [Grade::Quarantined]);
 }
@@ -165,9 +165,13 @@ fn uncorrected_errors_from_before_the_daemon_are_not_counted_again() {
     gpu.act(Action::EccDouble(3));
     assert!(gpu.advance(5).is_empty());
     gpu.act(Action::EccDouble(1));
-    let edges = gpu.advance(5);
-    assert_eq!(grades(&edges), [Grade::Quarantined]);
-    assert!(edges[0].reason.starts_with("1 uncorrected"), "{}", edges[0].reason);
+    let transitions = gpu.advance(5);
+    assert_eq!(grades(&transitions), [Grade::Quarantined]);
+    assert!(
+        transitions[0].reason.starts_with("1 uncorrected"),
+        "{}",
+        transitions[0].reason
+    );
 }
 
 #[test]
@@ -200,16 +204,16 @@ fn a_quarantine_for_a_memory_error_ends_only_if_the_driver_contained_it() {
         (vec![(Xid(48), 0), (Xid(94), 3), (RemapFailed, 0)], None),
     ] {
         let mut gpu = Fixture::new();
-        let mut edges = gpu.advance(1);
+        let mut transitions = gpu.advance(1);
         for (action, pause) in &actions {
             gpu.act(*action);
-            edges.extend(gpu.advance(*pause));
+            transitions.extend(gpu.advance(*pause));
         }
-        edges.extend(gpu.advance(100));
+        transitions.extend(gpu.advance(100));
         let mut expected = vec![(Grade::Quarantined, Some(48))];
         expected.extend(lifted_to.map(|grade| (grade, Some(94))));
         assert_eq!(
-            Vec::from_iter(edges.iter().map(|edge| (edge.grade, edge.xid))),
+            Vec::from_iter(transitions.iter().map(|transition| (transition.grade, transition.xid))),
             expected,
             "{actions:?}"
         );
