@@ -78,17 +78,17 @@ async fn measure(endpoint: &str, pids: &[u64], subscribers: u64, rate: u64, seco
     }
     latencies.sort_unstable();
     let complete = out_of_order == 0 && delivered == published * subscribers;
-    let each = |us: u64| us as f64 / delivered.max(1) as f64;
-    let ms = |permille: usize| {
+    let per_delivery = |us: u64| us as f64 / delivered.max(1) as f64;
+    let percentile_ms = |permille: usize| {
         let at = (latencies.len() * permille).div_ceil(1000).saturating_sub(1);
         latencies.get(at).copied().unwrap_or_default() as f64 / 1e3
     };
     Ok(format!(
         r#"{{"complete":{complete},"cpu_us_per_delivery":{:.2},"cluster_cpu_us_per_delivery":{:.2},"p50_ms":{:.2},"p99_ms":{:.2},"delivered":{delivered}}}"#,
-        each(fan_out_us.saturating_sub(baseline_us)),
-        each(fan_out_us),
-        ms(500),
-        ms(990)
+        per_delivery(fan_out_us.saturating_sub(baseline_us)),
+        per_delivery(fan_out_us),
+        percentile_ms(500),
+        percentile_ms(990)
     ))
 }
 
@@ -103,8 +103,8 @@ async fn publish(connection: &mut Connection, pids: &[u64], rate: u64, seconds: 
     for burst in 1..=seconds * 1_000 / BURST_MS {
         every.tick().await;
         let due = rate * BURST_MS * burst / 1_000;
-        let several = message.repeat(usize::try_from(due - sent)?);
-        connection.send(&several).await?;
+        let batch = message.repeat(usize::try_from(due - sent)?);
+        connection.send(&batch).await?;
         sent = due;
         while let Ok(response) = tokio::time::timeout(Duration::from_millis(1), connection.message()).await {
             stored += u64::from(is_stored(&response?.text)?);
@@ -268,6 +268,7 @@ fn cpu_us(pids: &[u64]) -> u64 {
             .rsplit_once(')')
             .map(|(_, rest)| rest.to_owned())
             .unwrap_or_default();
+        // `utime` and `stime`, in ticks of 10 ms.
         let ticks = after_name.split_whitespace().skip(11).take(2);
         ticks.filter_map(|field| field.parse::<u64>().ok()).sum::<u64>() * 10_000
     };
