@@ -28,11 +28,11 @@ pub struct Counters {
 
 impl Counters {
     /// Returns `None` before the workload starts.
-    pub fn read(run: &Path) -> Option<Self> {
-        let progress = Progress::read(run)?;
+    pub fn read(run_dir: &Path) -> Option<Self> {
+        let progress = Progress::read(run_dir)?;
         Some(Self {
             at_ms: progress.seen_ms,
-            output_bytes: output_end(run).ok()?,
+            output_bytes: output_end(run_dir).ok()?,
             frozen_ms: progress.frozen_ms,
         })
     }
@@ -47,10 +47,10 @@ pub struct Files {
 
 impl Files {
     /// Walks the checkpoint directory. The processes' counters reveal a save to any other place, such as a volume.
-    pub fn read(run: &Path) -> Self {
+    pub fn read(run_dir: &Path) -> Self {
         Self {
-            checkpoints: fingerprint(&run.join(CHECKPOINTS_DIR)),
-            written_bytes: written_bytes(run).unwrap_or(0),
+            checkpoints: fingerprint(&run_dir.join(CHECKPOINTS_DIR)),
+            written_bytes: written_bytes(run_dir).unwrap_or(0),
         }
     }
 
@@ -63,6 +63,7 @@ impl Files {
 fn written_bytes(run: &Path) -> Option<u64> {
     let identity: Identity = record::read(run, IDENTITY_FILE).ok()??;
     let mut pids = identity.group.pids();
+    // Without a cgroup, scan for the supervisor's descendants.
     if identity.group.seats.is_empty() {
         pids.extend(procfs::descendants(identity.pid).ok()?.into_keys());
     }

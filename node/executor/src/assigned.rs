@@ -44,7 +44,7 @@ fn assignment(state: &State, assigned: &view::Assignment<'_>) -> Assignment {
         Run::Exited(_) => RankStatus::Exited,
     };
     let members: Vec<NodeId> = placement.members.iter().map(|member| member.allocation.node).collect();
-    let leader = members.first().and_then(|node| state.nodes.get(node));
+    let first_rank_node = members.first().and_then(|node| state.nodes.get(node));
     Assignment {
         token: placement.token,
         standing: placement_status(assigned, run),
@@ -56,7 +56,9 @@ fn assignment(state: &State, assigned: &view::Assignment<'_>) -> Assignment {
             requested: requested(state, lease, member.allocation.node),
             allocation: state.with_limits(lease.id(), &member.allocation),
             members,
-            leader_host: leader.map(|node| node.spec.address.host.clone()).unwrap_or_default(),
+            leader_host: first_rank_node
+                .map(|node| node.spec.address.host.clone())
+                .unwrap_or_default(),
             restore: placement.restore.clone(),
             gang_devices: placement.devices(),
             part: gpu_fraction(state, assigned),

@@ -144,7 +144,7 @@ pub struct Assignments {
 }
 
 impl Assignment {
-    /// Returns the fence that an attempt presents to the fencing gates.
+    /// Returns an attempt's full fencing token: the placement's token, the epoch and the attempt.
     pub fn fence(&self, epoch: Epoch, attempt: Attempt) -> Fence {
         Fence {
             token: self.token,

@@ -73,7 +73,7 @@ pub enum AttachError {
 pub struct SupervisorHandle {
     dir: PathBuf,
     identity: Identity,
-    handle: OwnedFd,
+    pidfd: OwnedFd,
     client: ControlClient,
 }
 
@@ -95,7 +95,7 @@ impl SupervisorHandle {
 
     /// A pidfd that becomes readable when the supervisor exits.
     pub fn ended(&self) -> BorrowedFd<'_> {
-        self.handle.as_fd()
+        self.pidfd.as_fd()
     }
 
     /// Sends a request, or queries the status if given `None`. Reattach after a failed exchange.
@@ -125,7 +125,7 @@ pub fn attach_in(run_dir: &Path, boot_id: &str, timeout: Duration) -> Result<Att
     let identity: Option<Identity> =
         record::read(run_dir, IDENTITY_FILE).map_err(|error| AttachError::Read(path.clone(), error))?;
     let Some(identity) = identity else {
-        return unidentified(run_dir);
+        return without_identity(run_dir);
     };
     if !belongs_to(&identity, run_dir) {
         return Err(AttachError::Foreign(path));
@@ -133,7 +133,7 @@ pub fn attach_in(run_dir: &Path, boot_id: &str, timeout: Duration) -> Result<Att
     if identity.boot_id != boot_id {
         return Ok(AttachOutcome::Lost(LossCause::Reboot));
     }
-    let Some(handle) = procfs::open(identity.pid, identity.start_ticks) else {
+    let Some(pidfd) = procfs::open(identity.pid, identity.start_ticks) else {
         return without_supervisor(run_dir, &identity);
     };
     let connected = ControlClient::connect(run_dir, &identity.nonce, timeout)
@@ -143,7 +143,7 @@ pub fn attach_in(run_dir: &Path, boot_id: &str, timeout: Duration) -> Result<Att
             let attached = SupervisorHandle {
                 dir: run_dir.to_owned(),
                 identity,
-                handle,
+                pidfd,
                 client,
             };
             Ok(AttachOutcome::Running(Box::new(attached), status))
@@ -151,7 +151,7 @@ pub fn attach_in(run_dir: &Path, boot_id: &str, timeout: Duration) -> Result<Att
         // The supervisor may have exited since the first check.
         Err(_) => match (read_exit(run_dir)?, procfs::open(identity.pid, identity.start_ticks)) {
             (Some(exit), _) => Ok(AttachOutcome::Ended(exit)),
-            (None, Some(handle)) => Ok(AttachOutcome::Silent(handle)),
+            (None, Some(pidfd)) => Ok(AttachOutcome::Silent(pidfd)),
             (None, None) => without_supervisor(run_dir, &identity),
         },
     }
@@ -171,7 +171,7 @@ fn belongs_to(identity: &Identity, run_dir: &Path) -> bool {
 }
 
 /// Handles a directory without an identity record. No workload has started, but a supervisor may be about to start one.
-fn unidentified(run_dir: &Path) -> Result<AttachOutcome, AttachError> {
+fn without_identity(run_dir: &Path) -> Result<AttachOutcome, AttachError> {
     if !run_dir.join(CLAIM_FILE).exists() {
         return Ok(AttachOutcome::NotStarted);
     }
@@ -183,7 +183,7 @@ fn unidentified(run_dir: &Path) -> Result<AttachOutcome, AttachError> {
         return Ok(AttachOutcome::Lost(LossCause::BeforeStart));
     };
     match procfs::open(found.pid, found.start_ticks) {
-        Some(handle) => Ok(AttachOutcome::Silent(handle)),
+        Some(pidfd) => Ok(AttachOutcome::Silent(pidfd)),
         None => Ok(AttachOutcome::Lost(LossCause::BeforeStart)),
     }
 }
@@ -259,11 +259,11 @@ fn supervisors(root: &Path) -> Vec<Supervisor> {
         }
     }
     let pids: BTreeSet<i32> = found.iter().map(|(supervisor, _)| supervisor.pid).collect();
-    let guards = |(supervisor, parent)| Supervisor {
+    let mark_guard = |(supervisor, parent)| Supervisor {
         is_guard: pids.contains(&parent),
         ..supervisor
     };
-    found.into_iter().map(guards).collect()
+    found.into_iter().map(mark_guard).collect()
 }
 
 /// A run that has processes on this node but is unknown to the executor.
@@ -283,6 +283,7 @@ impl Orphan {
                 if !supervisor.is_guard {
                     procfs::signal(supervisor.pid, supervisor.start_ticks, Signal::KILL);
                 } else if round > SWEEP_ROUNDS / 2 {
+                    // The guard gets the first half of the rounds to kill the workload and exit on its own.
                     kill_guard(supervisor.pid, supervisor.start_ticks);
                 }
             }

@@ -1,7 +1,8 @@
 //! Creates, limits, freezes, kills and removes the cgroup of one run.
 //!
 //! A [`Group`] is stored in the supervisor's identity record, so it can be cleaned up if the supervisor dies. cgroup
-//! v1, v2 and hybrid hosts all work: each controller is used in whichever hierarchy has it.
+//! v1, v2 and hybrid hosts all work: each controller is used in whichever hierarchy has it. `Group::seats` maps each
+//! controller to its cgroup directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -103,7 +104,7 @@ impl Group {
         group
     }
 
-    /// Gives the group a tenth of the default CPU weight. With less, its tasks might not run soon enough to be frozen.
+    /// Gives the cgroup 10 % of the default CPU weight. With less, its tasks might not run soon enough to be frozen.
     pub(crate) fn yield_cpu(&mut self) {
         let written = self.seats.get("cpu").map(|cgroup| match cgroup.version {
             Version::V1 => fs::write(cgroup.dir.join("cpu.shares"), "102"),

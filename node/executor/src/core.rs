@@ -1,7 +1,8 @@
 //! The executor's reconciliation logic, free of threads and clocks so that it can be simulated.
 //!
-//! Each [`Core::turn`] compares desired and actual state, journals its intent, acts, and forwards node lease renewals
-//! to the supervisors. Turns are idempotent, because every step is derived from the remaining difference.
+//! Each [`Core::turn`] is one reconciliation pass: it compares desired and actual state, journals its intent, acts, and
+//! forwards node lease renewals to the supervisors. Turns are idempotent, because every step is derived from the
+//! remaining difference.
 
 mod launches;
 mod queued;
@@ -35,14 +36,16 @@ const EXPIRY_SLACK_MS: u64 = 1_000;
 const ORPHAN_SCAN_MS: u64 = 10_000;
 /// The interval on an idle node, which cannot produce new orphans. A scan reads all of `/proc`.
 const IDLE_ORPHAN_SCAN_MS: u64 = 300_000;
-/// Maximum rounds of reconciliation in one turn.
-const ROUNDS: usize = 4;
+/// A step can enable another (kill an orphan, spawn, report the start), so a turn repeats the diff. The limit fits such
+/// a chain and keeps the turn from delaying the next renewal. Remaining steps wait for the next turn.
+const ROUNDS_PER_TURN_MAX: usize = 4;
 
 /// The time limits granted by the latest node lease renewal, on the boot clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RunPermit {
-    /// The executor may act until this time. It requires a valid renewal for the node's applied generation, whose
-    /// barrier index has been applied. Read it *before* the assignments, so that they are at least as recent.
+    /// The executor may act until this time. As with Raft's ReadIndex, it is set only once this replica has applied the
+    /// commit index that the renewal carries. The renewal must also match the node lease's generation in that state,
+    /// which rises when a lost node returns. Read it *before* the assignments, so that they are at least as recent.
     pub permit_until_ms: Option<u64>,
     /// The supervisors' fencing deadline. `None` until this incarnation's first renewal.
     pub deadline_ms: Option<u64>,
@@ -51,11 +54,11 @@ pub struct RunPermit {
 }
 
 impl RunPermit {
-    /// The leases that have expired or run out of money by the local clock.
+    /// The leases that have expired or run out of money by the local clock, or will within `EXPIRY_SLACK_MS`.
     fn exhausted(&self, now_ms: u64) -> BTreeSet<LeaseId> {
-        let has_passed = |until: u64| until <= now_ms.saturating_add(EXPIRY_SLACK_MS);
+        let is_due = |until: u64| until <= now_ms.saturating_add(EXPIRY_SLACK_MS);
         let all = self.run_until_ms.iter();
-        all.filter(|(_, until)| has_passed(**until))
+        all.filter(|(_, until)| is_due(**until))
             .map(|(lease, _)| *lease)
             .collect()
     }
@@ -66,7 +69,7 @@ impl RunPermit {
 pub struct PrepareRequest {
     /// The run to prepare.
     pub run: RunKey,
-    /// The fence to present to the fencing gates.
+    /// The attempt's fencing token, by which checkpoint writes of earlier attempts are rejected.
     pub fence: Fence,
     /// The workload, including the checkpoint to fetch.
     pub work: Arc<RankSpec>,
@@ -198,7 +201,8 @@ impl<P: Processes> Core<P> {
         Ok(())
     }
 
-    /// Like [`Self::cap_deadlines`], for a running daemon. Returns whether every supervisor has acknowledged the deadline.
+    /// Like [`Self::cap_deadlines`], for a running daemon. Returns whether every supervisor has acknowledged the cap.
+    /// While any run is launching, unresponsive or not yet adopted, it caps nothing and returns false.
     pub(crate) fn shorten(&mut self, until_boot_ms: u64) -> Result<bool, JournalError> {
         // A run that is not adopted gets no renewals, and would be killed within its grace period.
         let is_renewed = |actual: &ActualState| {
@@ -232,10 +236,10 @@ impl<P: Processes> Core<P> {
         if permitted && inputs.now_ms >= self.next_scan_ms {
             self.scan_for_orphans(inputs.now_ms);
         }
-        self.ready.retain(|run| awaited(inputs.duties, *run));
+        self.ready.retain(|run| is_next_attempt(inputs.duties, *run));
         let exhausted = inputs.authority.exhausted(inputs.now_ms);
         let mut slots = self.launch_slots(inputs.now_ms);
-        for _ in 0..ROUNDS {
+        for _ in 0..ROUNDS_PER_TURN_MAX {
             let steps = self.steps(inputs.duties, permitted, &exhausted);
             self.reported.retain(|step, _| steps.contains(step));
             let mut acted = false;
@@ -300,7 +304,7 @@ impl<P: Processes> Core<P> {
             self.preparing.remove(&run);
             match result {
                 // The assignment changed during the preparation.
-                _ if !awaited(assignments, run) => {}
+                _ if !is_next_attempt(assignments, run) => {}
                 Ok(()) => drop(self.ready.insert(run)),
                 Err(text) => self.record_exit(run, Exit::LaunchFailed(text))?,
             }
@@ -351,7 +355,8 @@ impl<P: Processes> Core<P> {
         Ok(())
     }
 
-    /// Forwards the deadlines to every adopted or launching run. This never thaws a run.
+    /// Forwards the deadlines to every adopted or launching run. It never thaws, because a frozen run's lease may have
+    /// failed over. Only `Step::Thaw` does, after the diff has checked that the placement is still current.
     fn renew(&mut self, permit: &RunPermit) -> Result<(), JournalError> {
         let Some(deadline_ms) = permit.deadline_ms else {
             return Ok(());
@@ -416,7 +421,7 @@ impl<P: Processes> Core<P> {
             }
             Step::ReportStarted(run) if self.processes.is_starting(*run) => Ok(false),
             Step::ReportPrepared(_) | Step::ReportStarted(_) | Step::ReportExited(..) => {
-                if self.due(step, now_ms) {
+                if self.is_report_due(step, now_ms) {
                     turn.commands.extend(self.command(step));
                 }
                 Ok(false)
@@ -481,7 +486,7 @@ impl<P: Processes> Core<P> {
     }
 
     /// Whether a report is due. If so, schedules its next retry.
-    fn due(&mut self, step: &Step, now_ms: u64) -> bool {
+    fn is_report_due(&mut self, step: &Step, now_ms: u64) -> bool {
         let backoff = match self.reported.get(step) {
             Some((next, _)) if now_ms < *next => return false,
             Some((_, backoff)) => (backoff * 2).min(REPORT_BACKOFF_MS_MAX),
@@ -533,7 +538,7 @@ fn assignment_of(assignments: &Assignments, run: RunKey) -> Option<&Assignment> 
 }
 
 /// Whether this run is still the next attempt of a waiting placement.
-fn awaited(assignments: &Assignments, run: RunKey) -> bool {
+fn is_next_attempt(assignments: &Assignments, run: RunKey) -> bool {
     assignment_of(assignments, run).is_some_and(|assignment| {
         assignment.standing == PlacementStatus::Waiting && assignment.attempt.0 + 1 == run.attempt.0
     })

@@ -1,7 +1,7 @@
 //! Computes the steps that take this node from its actual state to its desired state, as a pure function.
 //!
-//! The applied state may be stale, so preparing, spawning, adopting, thawing and stopping all require a permit: a valid
-//! node lease renewal for the applied generation, whose barrier index has been applied. Without one, the node only
+//! This replica's state may be stale, so preparing, spawning, adopting, thawing and stopping all require a permit: a
+//! valid node lease renewal whose commit index this replica has applied (see `RunPermit`). Without one, the node only
 //! reports starts and exits that it has observed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ pub enum ActualState {
 pub struct DiffInput<'a> {
     /// This daemon's incarnation.
     pub incarnation: Incarnation,
-    /// Whether the node holds a valid renewal for the applied generation, and has applied its barrier index.
+    /// Whether the node holds a valid node lease renewal, and has applied the log up to that renewal's commit index.
     pub permitted: bool,
     /// This node's assignments.
     pub duties: &'a Assignments,
@@ -48,18 +48,18 @@ pub struct DiffInput<'a> {
     pub unknown: &'a [String],
     /// Preparations in progress.
     pub preparing: &'a BTreeSet<RunKey>,
-    /// Finished preparations, whose fence the fencing gates have acknowledged.
+    /// Runs whose preparation has succeeded.
     pub ready: &'a BTreeSet<RunKey>,
     /// Runs whose program is known to have executed.
     pub ran: &'a BTreeSet<RunKey>,
-    /// Leases that have expired or run out of money by the local clock.
+    /// Leases that have expired or run out of money by the local clock, or will within a second.
     pub spent: &'a BTreeSet<LeaseId>,
 }
 
 /// One reconciliation step.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
-    /// Prepare the next attempt: check the node, fetch the checkpoint and present the new fence to the fencing gates.
+    /// Prepare the next attempt: check the node, fence off earlier attempts and fetch the checkpoint.
     Prepare(RunKey),
     /// Report that this incarnation has prepared the run.
     ReportPrepared(RunKey),
@@ -203,11 +203,11 @@ impl Rank<'_> {
                 adopted,
                 ending,
             }) => {
-                self.running(last, *frozen, *adopted, *ending, steps);
+                self.reconcile_running(last, *frozen, *adopted, *ending, steps);
             }
             Some(ActualState::Silent) => steps.extend(self.stop_grace_ms().map(|grace_ms| Step::Stop(last, grace_ms))),
             Some(ActualState::Ended(_)) => self.prepare(steps),
-            None => self.absent(last, steps),
+            None => self.reconcile_absent(last, steps),
         }
     }
 
@@ -225,7 +225,7 @@ impl Rank<'_> {
         }
     }
 
-    fn running(&self, run: RunKey, frozen: bool, adopted: bool, ending: bool, steps: &mut Vec<Step>) {
+    fn reconcile_running(&self, run: RunKey, frozen: bool, adopted: bool, ending: bool, steps: &mut Vec<Step>) {
         if let Some(grace_ms) = self.stop_grace_ms() {
             if !adopted && !frozen && grace_ms > 0 {
                 // Without renewals, the fencing deadline would cut the grace period short.
@@ -250,7 +250,7 @@ impl Rank<'_> {
     }
 
     /// Handles an attempt that has neither processes nor an exit record here.
-    fn absent(&self, run: RunKey, steps: &mut Vec<Step>) {
+    fn reconcile_absent(&self, run: RunKey, steps: &mut Vec<Step>) {
         if self.has_orphans() || self.has_earlier_attempt() {
             // Those processes may be the run that the log refers to. Kill them before reporting anything.
             return;
@@ -281,7 +281,7 @@ impl Rank<'_> {
             && !self.input.preparing.contains(&next)
             && !self.input.actual.contains_key(&next)
         {
-            // The fencing gates must know the new attempt before the log can accept it.
+            // Earlier attempts must be fenced off before the log can accept the new one.
             let ready = self.input.ready.contains(&next);
             steps.push(if ready {
                 Step::ReportPrepared(next)

@@ -31,7 +31,8 @@ use crate::supervisor::{container, pause, process, rlimits};
 /// A loopback connection is immediate unless the server's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// In a run's directory: the Unix sockets of its templates, named by their ports. The workload can write there.
+/// In a run's directory: the Unix sockets on which its templates listen in place of TCP ports, named by port. The
+/// workload can write there.
 pub const SOCKETS_DIR: &str = "sockets";
 
 /// Returns the marker file that exists if a Unix socket replaces a port.
@@ -58,18 +59,20 @@ pub fn is_running(run_dir: &Path) -> bool {
 
 /// Gives a run's supervisor and guard this daemon's OOM score. An earlier release may have started them.
 pub fn protect_supervisor(run_dir: &Path) -> io::Result<()> {
-    let run = running(run_dir)?;
+    let identity = running(run_dir)?;
     // An earlier release's guard would pass the score on to its workload, so skip the guard until that has started.
-    let guard = (!run.group.pids().is_empty()).then_some(run.guard_pid);
+    let guard = (!identity.group.pids().is_empty()).then_some(identity.guard_pid);
     guard
         .into_iter()
-        .chain([run.pid])
+        .chain([identity.pid])
         .try_for_each(crate::priority::share_score)
 }
 
 /// The pids in a run's cgroup.
 pub fn pids(run_dir: &Path) -> Vec<i32> {
-    running(run_dir).map(|run| run.group.pids()).unwrap_or_default()
+    running(run_dir)
+        .map(|identity| identity.group.pids())
+        .unwrap_or_default()
 }
 
 /// Returns a command that runs `argv` in the workload's namespaces and cgroup, with its environment. With `terminal`, its standard
@@ -165,8 +168,10 @@ pub fn connect(run_dir: &Path, port: u16) -> io::Result<TcpStream> {
 /// Whether the workload itself serves a port of the host's network. Blocks.
 #[doc(hidden)]
 pub fn serves(run_dir: &Path, port: u16) -> io::Result<bool> {
-    let run = running(run_dir)?;
-    let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
+    let identity = running(run_dir)?;
+    let pids = procfs::descendants(identity.guard_pid)?
+        .into_keys()
+        .chain(identity.group.pids());
     Ok(socket_marker(run_dir, port).exists() || procfs::listen_on(pids, port).is_some())
 }
 
@@ -203,9 +208,11 @@ impl OwnPorts {
         let known = verified().get(&key).cloned();
         let is_own = known.is_some_and(|sockets| sockets.into_iter().all(procfs::Listener::is_open));
         if !is_own && !socket_marker(run_dir, port).exists() {
-            let (run, setup) = (running(run_dir)?, record::read::<Setup>(run_dir, SETUP_FILE)?);
+            let (identity, setup) = (running(run_dir)?, record::read::<Setup>(run_dir, SETUP_FILE)?);
             let is_private = network_of(run_dir, &setup.unwrap_or_default())?.is_some();
-            let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
+            let pids = procfs::descendants(identity.guard_pid)?
+                .into_keys()
+                .chain(identity.group.pids());
             let sockets = is_private.then(Vec::new).or_else(|| procfs::listen_on(pids, port));
             let sockets =
                 sockets.ok_or_else(|| io::Error::other(format!("another process on the node has port {port}")))?;
@@ -219,11 +226,11 @@ impl OwnPorts {
 
 /// Kills a workload as the OOM killer would, and appends the reason to its output.
 pub fn kill(run_dir: &Path, reason: &str) -> io::Result<()> {
-    let run = running(run_dir)?;
+    let identity = running(run_dir)?;
     // The disk may be full; the kill matters more.
     let _ = fs::write(run_dir.join(NOTICE_FILE), format!("holdfast: {reason}\n"));
-    run.group.kill();
-    for (pid, stat) in procfs::descendants(run.guard_pid)? {
+    identity.group.kill();
+    for (pid, stat) in procfs::descendants(identity.guard_pid)? {
         procfs::signal(pid, stat.start_ticks, rustix::process::Signal::KILL);
     }
     Ok(())
@@ -245,7 +252,7 @@ pub(crate) fn run(run_dir: &Path, terminal: bool, argv: &[OsString]) -> ExitCode
 }
 
 fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
-    let run = running(run_dir)?;
+    let identity = running(run_dir)?;
     let mut spec: Spec = record::read(run_dir, record::SPEC_FILE)?.ok_or(io::ErrorKind::InvalidData)?;
     let (setup, term) = (Setup::load(run_dir, &mut spec)?, std::env::var("TERM").ok());
     let log = run_dir
@@ -274,7 +281,7 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
                 .envs(&spec.env)
                 .envs(term.map(|name| ("TERM", name)));
             plain.current_dir(process::work_dir(&spec, run_dir));
-            (plain, run.group.open_join_files()?)
+            (plain, identity.group.open_join_files()?)
         }
     };
     rlimits::raise();
@@ -287,7 +294,7 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
     if let Some(network) = network_of(run_dir, &setup)? {
         setns(network, CloneFlags::CLONE_NEWNET)?;
     }
-    let parent = join_namespaces(run_dir, &run)?;
+    let parent = join_namespaces(run_dir, &identity)?;
     let signals: SigSet = [Signal::SIGCHLD, Signal::SIGHUP].into_iter().collect();
     signals.thread_block()?;
     // SAFETY: this process has one thread, and the closure only makes system calls.
@@ -322,8 +329,8 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
 }
 
 /// Joins the guard's namespaces. Returns this process's pid as its children will see it.
-fn join_namespaces(run_dir: &Path, run: &Identity) -> io::Result<Pid> {
-    let kinds = match run.namespace {
+fn join_namespaces(run_dir: &Path, identity: &Identity) -> io::Result<Pid> {
+    let kinds = match identity.namespace {
         Namespace::None => return Ok(nix::unistd::getpid()),
         Namespace::Pid if run_dir.join(PROCESS_NETWORK_FILE).exists() => {
             CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS
@@ -331,7 +338,7 @@ fn join_namespaces(run_dir: &Path, run: &Identity) -> io::Result<Pid> {
         Namespace::Pid => CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS,
         Namespace::UserPid => CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS,
     };
-    let guard = procfs::open(run.guard_pid, run.guard_start_ticks);
+    let guard = procfs::open(identity.guard_pid, identity.guard_start_ticks);
     setns(
         guard.ok_or_else(|| io::Error::other("the workload is not running"))?,
         kinds,

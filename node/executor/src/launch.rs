@@ -96,6 +96,7 @@ impl Launcher {
             .arg("supervise")
             .arg(dir)
             .env_clear()
+            // Passes on the bug that a test has injected, if any.
             .envs(planted::chosen().map(|plant| (planted::VARIABLE, plant.name())))
             .current_dir("/")
             .stdin(Stdio::null())

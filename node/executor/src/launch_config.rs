@@ -47,7 +47,8 @@ impl LaunchConfig {
         format!("holdfast-{:016x}", node.0)
     }
 
-    /// The cgroup root of a node's trial containers: under its own, the executor would take them for orphans.
+    /// The cgroup root of the test containers that check a node's runtime. Under the node's own root, the executor
+    /// would take them for orphans.
     #[doc(hidden)]
     pub fn trial_root_of(node: NodeId) -> String {
         format!("{}-trial", Self::group_root_of(node))
@@ -55,9 +56,9 @@ impl LaunchConfig {
 
     /// Builds the spec of a run that will use the given directory.
     pub fn spec(&self, run: RunKey, assignment: &Assignment, run_dir: &Path, deadlines: Deadlines) -> Spec {
-        let work = &assignment.work;
-        let workload = &work.requested.workload;
-        let terms = &work.requested.terms;
+        let rank_spec = &assignment.work;
+        let workload = &rank_spec.requested.workload;
+        let terms = &rank_spec.requested.terms;
         let mut spec = Spec::new(
             run.to_string(),
             self.group_root.clone(),
@@ -79,8 +80,8 @@ impl LaunchConfig {
         spec.freeze_bound_ms = limits::STOP_BOUND_MS;
         spec.grace_ms = terms.grace.0;
         spec.limits = GroupLimits {
-            memory_bytes: nonzero(u64::from(work.allocation.memory_mib) << 20),
-            cpu_millis: nonzero(u64::from(work.allocation.cpu_milli)),
+            memory_bytes: nonzero(u64::from(rank_spec.allocation.memory_mib) << 20),
+            cpu_millis: nonzero(u64::from(rank_spec.allocation.cpu_milli)),
             pids_max: Some(crate::cgroup::PIDS_PER_LEASE),
         };
         spec
@@ -99,7 +100,7 @@ impl LaunchConfig {
             ("PYTHONUNBUFFERED".to_owned(), "1".to_owned()),
         ]);
         environment.extend(work.requested.workload.environment.iter().cloned());
-        rendezvous(&mut environment, run, work);
+        set_rendezvous_defaults(&mut environment, run, work);
         let overrides = [
             // By UUID: indexes change when a GPU falls off the bus.
             ("CUDA_VISIBLE_DEVICES", devices.clone()),
@@ -133,7 +134,7 @@ impl LaunchConfig {
 }
 
 /// Sets what PyTorch launchers read, unless the tenant has. torchrun takes the default of each flag from `PET_<FLAG>`.
-fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &RankSpec) {
+fn set_rendezvous_defaults(environment: &mut BTreeMap<String, String>, run: RunKey, work: &RankSpec) {
     let leader = work.members.first().copied().unwrap_or(work.allocation.node);
     let mut default = |name: &str, value: String| environment.entry(name.to_owned()).or_insert(value).clone();
     default("PET_NNODES", work.members.len().to_string());
@@ -153,19 +154,22 @@ fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &Ra
     }
 }
 
-/// The variables that describe a GPU fraction. CUDA MPS enforces its two if the node runs it; otherwise they are
-/// advisory.
-fn fraction_variables(part: Option<GpuFraction>) -> impl Iterator<Item = (&'static str, String)> {
+/// The variables that describe a GPU fraction. The `CUDA_MPS_*` limits are enforced if the node runs MPS;
+/// otherwise they are advisory.
+fn fraction_variables(fraction: Option<GpuFraction>) -> impl Iterator<Item = (&'static str, String)> {
     let percent = |milli: u16| match milli % 10 {
         0 => format!("{}", milli / 10),
         rest => format!("{}.{rest}", milli / 10),
     };
-    let share = percent(part.map_or(DEVICE_MILLI, |part| part.milli));
-    let limits = part.into_iter().flat_map(|part| {
+    let share = percent(fraction.map_or(DEVICE_MILLI, |fraction| fraction.milli));
+    let limits = fraction.into_iter().flat_map(|fraction| {
         [
-            ("CUDA_MPS_ACTIVE_THREAD_PERCENTAGE", percent_up(part.milli)),
-            ("CUDA_MPS_PINNED_DEVICE_MEM_LIMIT", format!("0={}M", part.memory_mib)),
-            ("HOLDFAST_GPU_MEMORY_MIB", part.memory_mib.to_string()),
+            ("CUDA_MPS_ACTIVE_THREAD_PERCENTAGE", percent_up(fraction.milli)),
+            (
+                "CUDA_MPS_PINNED_DEVICE_MEM_LIMIT",
+                format!("0={}M", fraction.memory_mib),
+            ),
+            ("HOLDFAST_GPU_MEMORY_MIB", fraction.memory_mib.to_string()),
         ]
     });
     std::iter::once(("HOLDFAST_GPU_SHARE", share)).chain(limits)

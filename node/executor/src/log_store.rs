@@ -153,7 +153,7 @@ mod tests {
         run.parse().unwrap()
     }
 
-    fn keep(root: &Path, run: RunKey) {
+    fn store_logs(root: &Path, run: RunKey) {
         store(root, run, ENDED, |path| fs::remove_dir_all(path).unwrap()).unwrap();
     }
 
@@ -162,7 +162,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         for run in ["0-7-e1-a10", "0-7-e1-a2", "0-7-e2-a1", "0-8-e1-a1"].map(|run| retire(root, run)) {
-            keep(root, run);
+            store_logs(root, run);
             let found = |era| attempts(root, Era(era), LeaseId::from_index(7), Epoch(1));
             let logs = found(1)
                 .into_iter()
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn only_logs_are_stored_and_they_expire_after_a_day_unless_held() {
         let root = tempfile::tempdir().unwrap();
-        keep(root.path(), retire(root.path(), "0-7-e1-a1"));
+        store_logs(root.path(), retire(root.path(), "0-7-e1-a1"));
         let bucket = &buckets(root.path())[0];
         let due = |after_ms: u64, is_held: bool| expired(bucket, Timestamp(ENDED.0 + after_ms), |_| is_held);
         assert!(due(ENDED_LEASE_MS, false).is_empty());

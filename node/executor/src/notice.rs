@@ -145,8 +145,8 @@ mod tests {
     #[test]
     fn links_in_the_runs_directory_are_not_followed() {
         let (run, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (public, precious) = (run.path().join(DIRECTORY), outside.path().join(FILE));
-        fs::write(&precious, "precious").unwrap();
+        let (public, victim) = (run.path().join(DIRECTORY), outside.path().join(FILE));
+        fs::write(&victim, "precious").unwrap();
 
         symlink(outside.path(), &public).unwrap();
         assert!(notify(run.path(), Some(Cause::Funds)).is_err());
@@ -154,10 +154,10 @@ mod tests {
 
         fs::remove_file(&public).unwrap();
         fs::create_dir(&public).unwrap();
-        symlink(&precious, public.join(FILE)).unwrap();
-        fs::hard_link(&precious, public.join(TEMPORARY)).unwrap();
+        symlink(&victim, public.join(FILE)).unwrap();
+        fs::hard_link(&victim, public.join(TEMPORARY)).unwrap();
         notify(run.path(), Some(Cause::Funds)).unwrap();
         assert!(fs::read_to_string(path(run.path())).unwrap().contains("funds"));
-        assert_eq!(fs::read_to_string(&precious).unwrap(), "precious");
+        assert_eq!(fs::read_to_string(&victim).unwrap(), "precious");
     }
 }

@@ -14,7 +14,8 @@ use crate::cgroup::delegation;
 
 /// Not -1000, so that the kernel can still kill a daemon that leaks.
 const PROTECTED_SCORE: i32 = -900;
-/// Without the privilege to lower its own score, the daemon raises its children's by a tenth of the host's memory.
+/// Without the privilege to lower its own score, the daemon raises its children's by this much, which the OOM
+/// killer counts as 10 % of the host's memory.
 const UNPRIVILEGED_STEP: i32 = 100;
 const SCORE_MAX: i32 = 1_000;
 

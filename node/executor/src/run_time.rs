@@ -22,7 +22,7 @@ const RETRY_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Reporter {
-    scan_ms: u64,
+    next_scan_ms: u64,
     sent_ms: BTreeMap<RunKey, u64>,
 }
 
@@ -36,10 +36,10 @@ impl Reporter {
         node: NodeId,
         now_ms: u64,
     ) -> Vec<Command> {
-        if now_ms < self.scan_ms {
+        if now_ms < self.next_scan_ms {
             return Vec::new();
         }
-        self.scan_ms = now_ms + SCAN_MS;
+        self.next_scan_ms = now_ms + SCAN_MS;
         self.sent_ms.retain(|_, sent_ms| now_ms < *sent_ms + RETRY_MS);
         let reports = state
             .requested_run_times(node)
@@ -79,7 +79,7 @@ impl Reporter {
 }
 
 /// Adds the run time to the report of an exit, also if this replica has not applied the start yet, as after a restart.
-/// Without it, the bill would run until the report.
+/// Without it, the bill would run until the report. It needs cluster version (`level`) `ACCOUNTING`.
 pub(crate) fn measured(report: Command, processes: &mut impl Processes, state: &State, now_ms: u64) -> Command {
     match report {
         Command::ReportExited {

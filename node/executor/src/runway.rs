@@ -1,5 +1,8 @@
 //! Stops a workload whose duration, spending cap or tenant's funds run out during a partition or daemon restart, when
 //! no stop request can reach it.
+//!
+//! A lease's runway is the time until its cap or its tenant's funds run out. The node estimates it while connected, and
+//! passes it to the supervisor as the lease's expiry.
 
 use std::collections::BTreeMap;
 
@@ -28,18 +31,18 @@ pub(crate) struct Runways {
 impl Runways {
     /// Caps each lease's expiry at the last estimate made under a valid node lease.
     pub(crate) fn shorten(&mut self, permit: &mut RunPermit, state: &State, node: NodeId, now_ms: u64) {
-        let is_current = permit.permit_until_ms.is_some_and(|until| now_ms < until);
+        let has_node_lease = permit.permit_until_ms.is_some_and(|until| now_ms < until);
         let leases = state.leases_on(node).into_iter().filter_map(|id| state.leases.get(&id));
-        let unnamed = leases.filter(|lease| has_started(lease) && !permit.run_until_ms.contains_key(&lease.id()));
-        let provisional = unnamed.filter_map(|lease| {
+        let unlisted = leases.filter(|lease| has_started(lease) && !permit.run_until_ms.contains_key(&lease.id()));
+        let provisional = unlisted.filter_map(|lease| {
             let known = self.provisional_ms.get(&lease.id()).copied();
-            let is_due = is_current && (known.is_none() || now_ms >= self.next_ms);
+            let is_due = has_node_lease && (known.is_none() || now_ms >= self.next_ms);
             let estimate = is_due.then(|| (now_ms + MARGIN_MS).saturating_add(time_left(state, lease).0));
             Some((lease.id(), estimate.or(known)?))
         });
         self.provisional_ms = provisional.collect();
         permit.run_until_ms.extend(&self.provisional_ms);
-        if now_ms >= self.next_ms && is_current {
+        if now_ms >= self.next_ms && has_node_lease {
             self.next_ms = now_ms + ESTIMATE_MS;
             let estimate = |id| {
                 let lease = state.leases.get(&id)?;
@@ -59,8 +62,8 @@ impl Runways {
             };
             self.until_ms = state.leases_on(node).into_iter().filter_map(estimate).collect();
         }
-        // A daemon restart extends the node's deadlines (`quiet_of`), and they stay extended briefly after billing
-        // resumes.
+        // A daemon restart is announced as downtime (`quiet_of`) and extends the node's deadlines. They stay extended
+        // briefly after billing resumes.
         let is_extended = |lease: &Lease| lease.status == LeaseStatus::Active && state.quiet_of(node).is_some();
         for (id, until_ms) in &self.until_ms {
             let lease = state.leases.get(id);
@@ -89,6 +92,7 @@ fn time_left(state: &State, lease: &Lease) -> Span {
     capped.into_iter().chain(state.funded_span(lease)).fold(left, Span::min)
 }
 
+/// Returns the time until the lease reaches its spending cap or exhausts its tenant's funds, if either applies.
 fn runway(state: &State, lease: &Lease) -> Option<Span> {
     let capped = state
         .lease_due(lease)

@@ -82,9 +82,9 @@ pub struct SupervisedProcesses {
     links: BTreeMap<RunKey, SupervisorLink>,
     /// For each workload that exited on its own, when a restarted daemon found it, or 0 if a daemon saw it exit. It
     /// keeps its GPUs from then until its results are saved.
-    unwatched_ms: BTreeMap<RunKey, u64>,
+    exit_found_ms: BTreeMap<RunKey, u64>,
     next_retry_ms: u64,
-    /// A run with a step here is neither in `links` nor in `unresolved`.
+    /// A run with a background step in progress is neither in `links` nor in `unresolved`.
     background: Background<Outcome>,
     /// The deadline of each launch in progress.
     launching: BTreeMap<RunKey, u64>,
@@ -96,8 +96,8 @@ pub struct SupervisedProcesses {
     grace_end_ms: BTreeMap<RunKey, u64>,
     /// Runs whose supervisor responds, but whose program has not started yet.
     starting: BTreeSet<RunKey>,
-    /// Each [`RunRequest::Bound`] that its supervisor has not acknowledged. The core sends it only once.
-    bounds: BTreeMap<RunKey, RunRequest>,
+    /// Each deadline cap ([`RunRequest::Bound`]) that its supervisor has not acknowledged. The core sends it only once.
+    pending_caps: BTreeMap<RunKey, RunRequest>,
 }
 
 impl SupervisedProcesses {
@@ -107,7 +107,7 @@ impl SupervisedProcesses {
             launcher,
             group_root,
             links: BTreeMap::new(),
-            unwatched_ms: BTreeMap::new(),
+            exit_found_ms: BTreeMap::new(),
             next_retry_ms: 0,
             background: Background::new(),
             launching: BTreeMap::new(),
@@ -115,7 +115,7 @@ impl SupervisedProcesses {
             force_ms: BTreeMap::new(),
             grace_end_ms: BTreeMap::new(),
             starting: BTreeSet::new(),
-            bounds: BTreeMap::new(),
+            pending_caps: BTreeMap::new(),
         }
     }
 
@@ -165,7 +165,7 @@ impl SupervisedProcesses {
             Outcome::Unknown(error) => {
                 self.links.remove(&run);
                 self.unresolved.insert(run);
-                tracing::error!(%run, error = %chain(&error), "cannot determine the status of a run");
+                tracing::error!(%run, error = %error_chain(&error), "cannot determine the status of a run");
                 ObservedState::Silent
             }
         }
@@ -174,7 +174,7 @@ impl SupervisedProcesses {
     fn record_attach(&mut self, run: RunKey, found: AttachOutcome) -> ObservedState {
         match found {
             AttachOutcome::Running(mut attached, mut status) => {
-                if let Some(bound) = self.bounds.get(&run) {
+                if let Some(bound) = self.pending_caps.get(&run) {
                     match attached.send(Some(*bound)) {
                         Ok(bounded) => status = bounded,
                         Err(ControlError::Refused(_)) => {}
@@ -185,7 +185,7 @@ impl SupervisedProcesses {
                         }
                     }
                 }
-                self.bounds.remove(&run);
+                self.pending_caps.remove(&run);
                 self.force_ms.remove(&run);
                 self.links.insert(run, SupervisorLink::Attached(attached));
                 self.record_status(run, &status)
@@ -216,9 +216,9 @@ impl SupervisedProcesses {
         self.grace_end_ms.remove(&run);
         self.links.remove(&run);
         self.force_ms.remove(&run);
-        self.bounds.remove(&run);
+        self.pending_caps.remove(&run);
         if exit != Exit::Vanished {
-            self.unwatched_ms.entry(run).or_insert(0);
+            self.exit_found_ms.entry(run).or_insert(0);
         }
         ObservedState::Ended(exit)
     }
@@ -239,9 +239,10 @@ impl SupervisedProcesses {
         }
     }
 
-    /// Keeps a bound for the next attach. A stalled launch reads it in place of the previous daemon's long deadline.
-    fn queue_bound(&mut self, run: RunKey, bound: RunRequest) {
-        self.bounds.insert(run, bound);
+    /// Keeps a deadline cap for the next attach. A stalled launch reads it in place of the previous daemon's extended
+    /// deadline.
+    fn queue_deadline_cap(&mut self, run: RunKey, bound: RunRequest) {
+        self.pending_caps.insert(run, bound);
         if matches!(self.links.get(&run), Some(SupervisorLink::Attached(_))) {
             return;
         }
@@ -287,7 +288,7 @@ impl SupervisedProcesses {
                 if orphan.run == run.to_string()
                     && let Err(error) = orphan.end()
                 {
-                    tracing::error!(%run, error = %chain(&error), "cannot terminate a run");
+                    tracing::error!(%run, error = %error_chain(&error), "cannot terminate a run");
                 }
             }
         });
@@ -301,7 +302,7 @@ fn inspect(dir: &Path, timeout: Duration) -> Outcome {
 fn launch(launcher: &Launcher, spec: &Spec) -> Outcome {
     let text = match launcher.launch(spec) {
         Ok(found) => return Outcome::Found(found),
-        Err(error) => chain(&error),
+        Err(error) => error_chain(&error),
     };
     // The workload may have started despite the error, so check the records.
     let dir = launcher.run_dir(&spec.run);
@@ -330,7 +331,7 @@ impl Processes for SupervisedProcesses {
                 continue;
             }
             found.insert(run, self.refresh(run, crate::attach::RESPONSE_TIMEOUT));
-            self.unwatched_ms
+            self.exit_found_ms
                 .entry(run)
                 .and_modify(|at_ms| *at_ms = clock::boot_ms());
         }
@@ -356,15 +357,15 @@ impl Processes for SupervisedProcesses {
         let request = self.with_remaining_grace(run, request);
         let is_launching = self.launching.contains_key(&run);
         if matches!(request, RunRequest::Bound { .. }) {
-            self.queue_bound(run, request);
+            self.queue_deadline_cap(run, request);
         } else if is_launching {
             self.queue_request(run, request);
         }
         let sent = match self.links.get_mut(&run) {
             Some(SupervisorLink::Attached(attached)) => attached.send(Some(request)),
             None if !is_launching => {
-                let is_followed = self.background.is_pending(run) || self.unresolved.contains(&run);
-                return if is_followed {
+                let is_polled = self.background.is_pending(run) || self.unresolved.contains(&run);
+                return if is_polled {
                     ObservedState::Silent
                 } else {
                     self.refresh(run, RETRY_TIMEOUT)
@@ -379,7 +380,7 @@ impl Processes for SupervisedProcesses {
         };
         match sent {
             Ok(status) => {
-                self.bounds.remove(&run);
+                self.pending_caps.remove(&run);
                 self.record_status(run, &status)
             }
             Err(ControlError::Refused(reason)) => {
@@ -389,7 +390,7 @@ impl Processes for SupervisedProcesses {
             Err(error) => {
                 // A supervisor removes its socket when its workload has ended.
                 if self.has_file(run, SOCKET_FILE) {
-                    tracing::warn!(%run, error = %chain(&error), "supervisor is not responding");
+                    tracing::warn!(%run, error = %error_chain(&error), "supervisor is not responding");
                 }
                 self.begin_refresh(run).unwrap_or(ObservedState::Silent)
             }
@@ -455,7 +456,7 @@ impl Processes for SupervisedProcesses {
             .all(|orphan| match orphan.end() {
                 Ok(()) => true,
                 Err(error) => {
-                    tracing::error!(run = name, error = %chain(&error), "cannot terminate an orphaned workload");
+                    tracing::error!(run = name, error = %error_chain(&error), "cannot terminate an orphaned workload");
                     false
                 }
             })
@@ -467,9 +468,9 @@ impl Processes for SupervisedProcesses {
         }
         let directory = self.launcher.run_dir(&run.to_string());
         let Some(SupervisorLink::Attached(attached)) = self.links.get_mut(&run) else {
-            return ended_run_time(&directory, self.unwatched_ms.get(&run).copied().unwrap_or(now_ms));
+            return ended_run_time(&directory, self.exit_found_ms.get(&run).copied().unwrap_or(now_ms));
         };
-        // A supervisor of an earlier release records no start time, so that of its guard stands in.
+        // A supervisor of an earlier release records no start time, so use its guard's.
         let identity: Identity = record::read(&directory, IDENTITY_FILE).ok()??;
         let guard_ms = identity.guard_start_ticks * 1_000 / ::procfs::ticks_per_second();
         let started_ms = Progress::read(&directory).map_or(guard_ms, |progress| progress.started_ms);
@@ -480,7 +481,7 @@ impl Processes for SupervisedProcesses {
     fn discard(&mut self, run: RunKey) {
         self.links.remove(&run);
         self.unresolved.remove(&run);
-        self.unwatched_ms.remove(&run);
+        self.exit_found_ms.remove(&run);
         let dir = self.launcher.run_dir(&run.to_string());
         if let Err(error) = remove(&dir) {
             tracing::warn!(%run, %error, "cannot remove the directory of an ended run");
@@ -528,7 +529,7 @@ fn remove(dir: &Path) -> std::io::Result<()> {
 }
 
 /// An error with its causes, for a log line.
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

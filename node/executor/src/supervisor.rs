@@ -56,7 +56,7 @@ use self::identity::{identity, nonce};
 use self::lifecycle::{Action, EndCause, Lifecycle, Phase};
 use self::oom::OomWatch;
 use self::pause::PauseServer;
-use self::placeholders::Gate;
+use self::placeholders::PlaceholderListener;
 use self::process::ForkSide;
 use self::process_tree::ProcessTree;
 use self::progress::{Progress, Recorder};
@@ -115,8 +115,12 @@ fn start(dir: &Path) -> Result<ExitCode, SuperviseError> {
     match process::fork_self().map_err(|error| SuperviseError::System("fork", error.into()))? {
         ForkSide::Parent(_) => {
             drop(ready_pipe);
-            let up = ready.read_exact(&mut [0]).is_ok();
-            Ok(if up { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+            let has_started = ready.read_exact(&mut [0]).is_ok();
+            Ok(if has_started {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            })
         }
         ForkSide::Child => {
             drop(ready);
@@ -146,15 +150,16 @@ struct Supervisor {
     ready_pipe: Option<File>,
     missing: Vec<String>,
     /// The deadlines last sent to the guard.
-    watch: Option<ToGuard>,
+    deadlines: Option<ToGuard>,
     started_boot_ms: Option<u64>,
+    /// The main process's exit code and terminating signal.
     main_status: (Option<i32>, Option<i32>),
     launch_error: Option<String>,
     termination: Option<Termination>,
     sweep_backoff_ms: u8,
     oom: OomWatch,
     progress: Recorder,
-    gate: Gate,
+    placeholder_listener: PlaceholderListener,
 }
 
 fn create_group(spec: &Spec, setup: &Setup) -> Group {
@@ -176,7 +181,7 @@ impl Supervisor {
         nix::sys::prctl::set_child_subreaper(true).map_err(os("become a subreaper"))?;
         let signals = process::signals(&SIGNALS).map_err(os("create a signalfd"))?;
         make_work_dir(dir).map_err(system("create the working directory"))?;
-        let gate = Gate::open(dir).map_err(system("watch the placeholders"))?;
+        let placeholder_listener = PlaceholderListener::open(dir).map_err(system("watch the placeholders"))?;
 
         let group = create_group(&spec, &setup);
         let me = std::process::id().cast_signed();
@@ -235,7 +240,7 @@ impl Supervisor {
             timer: clock::Timer::new().map_err(os("create a timer"))?,
             ready_pipe: Some(ready_pipe),
             missing,
-            watch: None,
+            deadlines: None,
             started_boot_ms: None,
             main_status: (None, None),
             launch_error: None,
@@ -243,7 +248,7 @@ impl Supervisor {
             sweep_backoff_ms: 0,
             oom: OomWatch::default(),
             progress: Recorder::create(dir),
-            gate,
+            placeholder_listener,
         })
     }
 
@@ -252,7 +257,7 @@ impl Supervisor {
             // Nothing runs yet, so there is no action to perform.
             let _ = self.lifecycle.handle(request, clock::boot_ms());
         }
-        self.update_watch();
+        self.sync_guard_deadlines();
         if let Some(failure) = self.setup.failure.take() {
             self.launch_failed(failure, Some(blame::EXIT_NOT_EXECUTABLE));
         } else if self.lifecycle.may_launch(clock::boot_ms()) {
@@ -265,7 +270,7 @@ impl Supervisor {
             self.take_reports();
             self.reap();
             self.serve();
-            self.gate.serve(|line| self.streams.report(line));
+            self.placeholder_listener.serve(|line| self.streams.report(line));
             self.streams.copy(clock::boot_ms());
             self.tick(clock::boot_ms());
             self.pause.serve(&self.tree.group, self.lifecycle.phase());
@@ -274,7 +279,7 @@ impl Supervisor {
             if matches!(self.lifecycle.phase(), Phase::Frozen { .. }) {
                 self.ready();
             }
-            self.update_watch();
+            self.sync_guard_deadlines();
             self.terminate();
             let seen_ms = clock::boot_ms();
             self.report_oom(seen_ms);
@@ -302,7 +307,7 @@ impl Supervisor {
                 self.lifecycle.next_wake(),
                 scan,
                 self.progress.next_ms,
-                self.gate.next_ms(),
+                self.placeholder_listener.next_ms(),
                 self.pause.next_ms(),
             ];
             wakes.into_iter().flatten().min()
@@ -314,7 +319,7 @@ impl Supervisor {
         }
         fds.extend(self.streams.fds());
         fds.extend(self.control.fds());
-        fds.extend(self.gate.fd());
+        fds.extend(self.placeholder_listener.fd());
         fds.extend(self.pause.fd());
         process::wait_readable(&fds, PollTimeout::NONE);
     }
@@ -359,7 +364,7 @@ impl Supervisor {
                 }
                 FromGuard::Froze => {
                     self.lifecycle.frozen_by_guard(now);
-                    // The end of a pause may have undone it.
+                    // The thaw at the end of a snapshot pause may have undone the guard's freeze.
                     if self.pause.fd().is_some() && matches!(self.lifecycle.phase(), Phase::Frozen { .. }) {
                         self.perform(Some(Action::Freeze));
                     }
@@ -451,7 +456,7 @@ impl Supervisor {
             }
             Action::Thaw => {
                 // Send the guard the new deadline first, or it would freeze again at the old one.
-                self.update_watch();
+                self.sync_guard_deadlines();
                 self.pause.cancel();
                 self.tree.thaw();
             }
@@ -466,7 +471,7 @@ impl Supervisor {
     fn record_open_files(&self) {
         // After a signal or a crash, a file may be closed only because its writer died.
         if self.termination.is_none() && self.main_status == (None, None) {
-            // Without a record, the daemon trusts fewer files.
+            // Without this record, the daemon can treat fewer checkpoint files as complete.
             let _ = open_files::save(&self.dir, self.tree.processes().into_keys());
         }
     }
@@ -511,11 +516,11 @@ impl Supervisor {
         }
     }
 
-    fn update_watch(&mut self) {
-        let watch = guard::watch(&self.lifecycle, &self.spec);
-        if self.watch != Some(watch) {
-            self.watch = Some(watch);
-            self.send_to_guard(watch);
+    fn sync_guard_deadlines(&mut self) {
+        let deadlines = guard::deadlines(&self.lifecycle, &self.spec);
+        if self.deadlines != Some(deadlines) {
+            self.deadlines = Some(deadlines);
+            self.send_to_guard(deadlines);
         }
     }
 

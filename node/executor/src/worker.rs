@@ -1,6 +1,7 @@
 //! The executor's thread, which runs a [`Reconciler`] in a loop.
 //!
-//! It is a thread and not an async task because it blocks on fsync and on supervisors.
+//! One reconciliation pass is called a turn. The loop is not an async task, because it blocks on fsync and on
+//! supervisors.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -48,7 +49,8 @@ pub trait WorkerContext: Send + 'static {
         None
     }
 
-    /// Called after each turn under a renewal. `shorten` lowers all workloads' deadlines, and returns whether that is confirmed.
+    /// Tracks planned daemon restarts, which extend fencing deadlines. Called after each turn under a valid node lease.
+    /// `shorten` caps all workloads' deadlines at a boot-clock time, and returns whether every supervisor confirmed it.
     #[doc(hidden)]
     fn follow_restarts(&mut self, _shorten: &mut dyn FnMut(u64) -> bool) {}
 
@@ -58,8 +60,8 @@ pub trait WorkerContext: Send + 'static {
     /// Proposes a command without waiting for the result.
     fn propose(&mut self, command: Command);
 
-    /// Prepares a run asynchronously: checks the node, fetches the checkpoint and presents the fence to every fencing
-    /// gate. The result goes to `done`, from any thread.
+    /// Prepares a run asynchronously: checks the node, fences off earlier attempts and fetches the checkpoint. The
+    /// result goes to `done`, from any thread.
     fn prepare(&mut self, request: PrepareRequest, done: PrepareCallback);
 }
 
@@ -134,7 +136,7 @@ impl<P: Processes, S: WorkerContext> Reconciler<P, S> {
     /// # Errors
     /// A disk fault, after which the daemon must stop.
     pub fn turn(&mut self, now_ms: u64) -> Result<bool, JournalError> {
-        // Read the permit first, so that the assignments are at least as recent as its barrier index.
+        // Read the permit first, so that the assignments include the commit index that its renewal carries.
         let mut permit = self.context.authority(now_ms);
         let runs: Vec<RunKey> = self.core.actual().keys().copied().collect();
         let assignments = self.context.duties(&runs);
@@ -152,19 +154,19 @@ impl<P: Processes, S: WorkerContext> Reconciler<P, S> {
         let Turn {
             mut commands,
             prepare,
-            notes,
+            notes: warnings,
         } = self.core.turn(inputs)?;
         let context = &self.context;
         let computed_ms = |device| context.computed_ms(device);
-        let ended = self
+        let kill_warnings = self
             .core
             .kill_undrained_after(now_ms, &assignments, computed_ms, |lease| {
                 let state = applied.as_ref().map(|(_, state)| state);
                 let wait = state.and_then(|state| Some(state.failover_after(state.leases.get(&lease)?)));
                 wait.map_or(0, |wait| wait.0)
             })?;
-        for note in notes.into_iter().chain(ended) {
-            tracing::warn!("{note}");
+        for warning in warnings.into_iter().chain(kill_warnings) {
+            tracing::warn!("{warning}");
         }
         self.busy_devices.set(self.core.busy_devices(&assignments));
         if let Some((node, state)) = applied {
@@ -326,10 +328,10 @@ impl<S: WorkerContext> WorkerLoop<S> {
 
     /// Returns how long the next turn can wait.
     fn turn(&mut self) -> Result<u16, JournalError> {
-        let turned = self.reconciler.turn(self.clock.boot_ms());
+        let result = self.reconciler.turn(self.clock.boot_ms());
         *self.live_runs.lock().unwrap_or_else(PoisonError::into_inner) = self.reconciler.core().live_runs();
         let has_work =
-            turned.inspect_err(|error| tracing::error!(%error, "executor stopping: cannot write its journal"))?;
+            result.inspect_err(|error| tracing::error!(%error, "executor stopping: cannot write its journal"))?;
         Ok(if has_work { TURN_EVERY_MS } else { IDLE_TURN_EVERY_MS })
     }
 

@@ -86,7 +86,7 @@ fn device(node: NodeId) -> DeviceId {
     DeviceId([u8::try_from(node.0).unwrap(); 16])
 }
 
-fn start(node: NodeId, disk: &MemoryDisk, incarnation: Incarnation, model: FakeProcesses) -> Core<FakeProcesses> {
+fn start(node: NodeId, disk: &MemoryDisk, incarnation: Incarnation, processes: FakeProcesses) -> Core<FakeProcesses> {
     let config = LaunchConfig {
         node,
         group_root: "holdfast-1".into(),
@@ -94,7 +94,7 @@ fn start(node: NodeId, disk: &MemoryDisk, incarnation: Incarnation, model: FakeP
     };
     let dir = Path::new("/executor");
     let journal = Journal::open(Arc::new(disk.clone()), dir).unwrap();
-    Core::new(config, incarnation, dir, model, journal).unwrap()
+    Core::new(config, incarnation, dir, processes, journal).unwrap()
 }
 
 fn init(first: NodeId) -> InitCluster {
@@ -249,9 +249,9 @@ impl Cluster {
         );
         let host = self.nodes.get_mut(&node).unwrap();
         host.disk.crash();
-        let model = host.core.processes().clone();
+        let processes = host.core.processes().clone();
         host.incarnation = incarnation;
-        host.core = start(node, &host.disk, incarnation, model);
+        host.core = start(node, &host.disk, incarnation, processes);
     }
 
     fn lease(&mut self, devices: u32) -> LeaseId {
@@ -302,11 +302,11 @@ impl Cluster {
             ..RunPermit::default()
         };
         let runs: Vec<RunKey> = host.core.actual().keys().copied().collect();
-        let duties = assignments(&state, node, &runs);
+        let assigned = assignments(&state, node, &runs);
         let inputs = Inputs {
             now_ms: self.now_ms,
             authority: &permit,
-            duties: &duties,
+            duties: &assigned,
             prepared: Vec::new(),
         };
         let mut turn = host.core.turn(inputs).unwrap();
@@ -315,7 +315,7 @@ impl Cluster {
             let inputs = Inputs {
                 now_ms: self.now_ms,
                 authority: &permit,
-                duties: &duties,
+                duties: &assigned,
                 prepared,
             };
             turn.commands.extend(host.core.turn(inputs).unwrap().commands);
@@ -340,7 +340,7 @@ impl Cluster {
         {}
     }
 
-    fn model(&mut self, node: u64) -> &mut FakeProcesses {
+    fn processes(&mut self, node: u64) -> &mut FakeProcesses {
         self.nodes.get_mut(&NodeId(node)).unwrap().core.processes()
     }
 
@@ -395,10 +395,13 @@ fn gang_starts_together_and_fails_with_any_rank() {
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
     for node in [2, 3] {
-        assert_eq!(cluster.model(node).runs, BTreeMap::from([(run(lease, 1, 1), RUNNING)]));
+        assert_eq!(
+            cluster.processes(node).runs,
+            BTreeMap::from([(run(lease, 1, 1), RUNNING)])
+        );
     }
     cluster
-        .model(2)
+        .processes(2)
         .set(run(lease, 1, 1), ObservedState::Ended(Exit::Code(3)));
     cluster.settle();
     assert_eq!(
@@ -407,7 +410,7 @@ fn gang_starts_together_and_fails_with_any_rank() {
         "the other rank must exit first"
     );
     cluster
-        .model(3)
+        .processes(3)
         .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ended(EndReason::Failed));
@@ -421,16 +424,16 @@ fn job_completes_when_all_ranks_exit_cleanly() {
     cluster.place(lease, 1, &[2, 3]);
     cluster.settle();
     cluster
-        .model(2)
+        .processes(2)
         .set(run(lease, 1, 1), ObservedState::Ended(Exit::Code(0)));
     cluster.settle();
     assert_eq!(
-        cluster.model(3).runs[&run(lease, 1, 1)],
+        cluster.processes(3).runs[&run(lease, 1, 1)],
         RUNNING,
         "a clean exit does not stop the other ranks"
     );
     cluster
-        .model(3)
+        .processes(3)
         .set(run(lease, 1, 1), ObservedState::Ended(Exit::Code(0)));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ended(EndReason::Completed));
@@ -446,7 +449,7 @@ fn released_lease_ends_once_its_exit_is_confirmed() {
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ending(EndReason::Released));
     cluster
-        .model(2)
+        .processes(2)
         .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Ended(EndReason::Released));
@@ -458,13 +461,17 @@ fn lost_node_returning_before_failover_thaws_its_workload() {
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
     cluster.settle();
-    cluster.model(2).set(run(lease, 1, 1), FROZEN);
+    cluster.processes(2).set(run(lease, 1, 1), FROZEN);
     cluster.mark_lost(2);
     cluster.settle();
-    assert_eq!(cluster.model(2).runs[&run(lease, 1, 1)], FROZEN, "no renewal, no thaw");
+    assert_eq!(
+        cluster.processes(2).runs[&run(lease, 1, 1)],
+        FROZEN,
+        "no renewal, no thaw"
+    );
     cluster.reconnect(2);
     cluster.settle();
-    assert_eq!(cluster.model(2).runs[&run(lease, 1, 1)], RUNNING);
+    assert_eq!(cluster.processes(2).runs[&run(lease, 1, 1)], RUNNING);
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
 
@@ -474,21 +481,21 @@ fn lost_node_returning_after_failover_kills_without_thawing() {
     let lease = cluster.lease(1);
     cluster.place(lease, 1, &[2]);
     cluster.settle();
-    cluster.model(2).set(run(lease, 1, 1), FROZEN);
+    cluster.processes(2).set(run(lease, 1, 1), FROZEN);
     cluster.mark_lost(2);
     cluster.place(lease, 2, &[3]);
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
-    assert_eq!(cluster.model(3).runs[&run(lease, 2, 1)], RUNNING);
-    assert_eq!(cluster.model(2).runs[&run(lease, 1, 1)], FROZEN);
-    cluster.model(2).calls();
+    assert_eq!(cluster.processes(3).runs[&run(lease, 2, 1)], RUNNING);
+    assert_eq!(cluster.processes(2).runs[&run(lease, 1, 1)], FROZEN);
+    cluster.processes(2).calls();
     cluster.reconnect(2);
     cluster.settle();
-    let calls = cluster.model(2).calls();
+    let calls = cluster.processes(2).calls();
     assert!(calls.contains(&format!("kill {}", run(lease, 1, 1))), "{calls:?}");
     assert!(!calls.iter().any(|call| call.starts_with("thaw")), "{calls:?}");
     cluster
-        .model(2)
+        .processes(2)
         .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(
@@ -508,19 +515,19 @@ fn daemon_crash_between_accept_and_spawn_starts_a_new_attempt() {
     cluster.turn(NodeId(3));
     cluster.turn(NodeId(3));
     assert_eq!(cluster.status(lease), LeaseStatus::Starting);
-    assert_eq!(cluster.model(3).runs[&run(lease, 1, 1)], RUNNING);
+    assert_eq!(cluster.processes(3).runs[&run(lease, 1, 1)], RUNNING);
     cluster.restart(NodeId(2), Incarnation(21));
     cluster.settle();
     assert!(
-        cluster.model(2).runs.is_empty(),
+        cluster.processes(2).runs.is_empty(),
         "another incarnation's attempt is never spawned"
     );
     cluster
-        .model(3)
+        .processes(3)
         .set(run(lease, 1, 1), ObservedState::Ended(Exit::Stopped));
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
-    assert_eq!(cluster.model(2).runs, BTreeMap::from([(run(lease, 1, 2), RUNNING)]));
+    assert_eq!(cluster.processes(2).runs, BTreeMap::from([(run(lease, 1, 2), RUNNING)]));
 }
 
 #[test]
@@ -530,10 +537,10 @@ fn restarted_daemon_adopts_running_workloads() {
     cluster.place(lease, 1, &[2]);
     cluster.settle();
     cluster.restart(NodeId(2), Incarnation(21));
-    cluster.model(2).calls();
+    cluster.processes(2).calls();
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
-    let calls = cluster.model(2).calls();
+    let calls = cluster.processes(2).calls();
     assert!(calls.iter().all(|call| call.starts_with("deadline")), "{calls:?}");
 }
 
@@ -544,7 +551,7 @@ fn failed_launch_migrates_the_lease_and_frees_the_node() {
     cluster.place(lease, 1, &[2]);
     let failed = Exit::LaunchFailed("command not found: pyhton".into());
     cluster
-        .model(2)
+        .processes(2)
         .runs
         .insert(run(lease, 1, 1), ObservedState::Ended(failed));
     cluster.settle();

@@ -37,7 +37,7 @@ const LEAF_VARIABLE: &str = "HOLDFAST_SUPERVISOR_CGROUP";
 pub(super) const SLICE: &str = "holdfast.slice";
 /// Slightly above the timeout of a D-Bus call, so that systemd's own error comes first.
 const SYSTEMD_TIMEOUT_MS: u16 = 30_000;
-/// Reports that it runs, then waits for the end of its input or for [`STOP_SIGNAL`].
+/// The command of an `Anchor`. It prints a line once it runs, then waits for EOF on its input or for [`STOP_SIGNAL`].
 const ANCHOR: [&str; 3] = ["/bin/sh", "-c", "trap exit URG; echo; read line"];
 
 /// Process-wide, like cgroup membership itself.
@@ -106,13 +106,13 @@ fn acquire() -> Delegation {
     };
     match Scope::start(manager_of(mount), own) {
         Ok(scope) => Delegation::Scope(scope),
-        Err(_) if vacate(own) => Delegation::Inherited,
+        Err(_) if move_into_daemon_leaf(own) => Delegation::Inherited,
         Err(error) => Delegation::Unavailable(error.to_string()),
     }
 }
 
 /// Moves the daemon into a leaf if it has its cgroup to itself, as in a container.
-fn vacate(own: &Path) -> bool {
+fn move_into_daemon_leaf(own: &Path) -> bool {
     let me = std::process::id().cast_signed();
     let children = procfs::descendants(me).unwrap_or_default();
     let members = super::pids_in(own);
@@ -178,11 +178,11 @@ fn start_scope(manager: &Path) -> io::Result<(Anchor, PathBuf)> {
         "After=network.target remote-fs.target".to_owned(),
     ];
     // Units stop in reverse order: the daemon goes first, so that it does not restart the workloads during a shutdown.
-    let order = own_unit(manager).map(|unit| format!("Before={unit}"));
+    let ordering = own_unit(manager).map(|unit| format!("Before={unit}"));
     let mut command = systemd_tool("systemd-run");
     command.args(["--scope", "--quiet", "--collect", "--description=Holdfast workloads"]);
     command.args(["--slice", SLICE, "--unit", &name]);
-    for property in properties.iter().chain(&order) {
+    for property in properties.iter().chain(&ordering) {
         command.args(["--property", property]);
     }
     let anchor = Anchor::start(command.args(ANCHOR))?;

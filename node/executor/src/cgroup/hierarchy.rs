@@ -103,7 +103,7 @@ impl Hierarchies {
         legacy.is_none().then_some((&unified.mount, &unified.own))
     }
 
-    /// Each hierarchy's mount point as text, its interface, and this process's cgroup in it.
+    /// Each hierarchy's mount point as text, its cgroup version, and this process's cgroup in it.
     pub(super) fn all(self) -> impl Iterator<Item = (String, Version, PathBuf)> {
         self.0
             .into_iter()

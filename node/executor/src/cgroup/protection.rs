@@ -40,7 +40,8 @@ pub struct Protection {
     pub slice_bytes: u64,
 }
 
-/// Keeps the limits on all leases together at or above `bytes`. Call it once, before any supervisor starts.
+/// Sets the node's allocatable memory, a lower bound for the combined limit of all leases. Call it once, before any
+/// supervisor starts.
 pub fn offer_memory(bytes: u64) {
     OFFERED.get_or_init(|| bytes);
 }
@@ -64,25 +65,25 @@ pub fn establish(cpu: bool, memory: bool, previous: Protection) -> Protection {
             ..Protection::default()
         };
     };
-    let mut found = Protection::default();
+    let mut protection = Protection::default();
     if let Some(slice) = delegation::slice() {
-        found.slice_bytes = slice_bytes(host_bytes(), offered_bytes());
-        if let Err(error) = configure_units(mount, own, found.slice_bytes, previous.slice_bytes) {
+        protection.slice_bytes = slice_bytes(host_bytes(), offered_bytes());
+        if let Err(error) = configure_units(mount, own, protection.slice_bytes, previous.slice_bytes) {
             tracing::warn!(%error, "cannot reserve resources for the daemon");
         }
         let is_low = |file| weight(&slice, file).is_some_and(|weight| weight < DEFAULT_WEIGHT);
-        (found.cpu_weight, found.io_weight) = (is_low("cpu.weight"), is_low("io.weight"));
-        found.memory_limit = number(&slice, "memory.max").is_some_and(|bytes| bytes < host_bytes());
+        (protection.cpu_weight, protection.io_weight) = (is_low("cpu.weight"), is_low("io.weight"));
+        protection.memory_limit = number(&slice, "memory.max").is_some_and(|bytes| bytes < host_bytes());
     } else if own.ends_with(DAEMON_LEAF) {
         favour(own, daemon_bytes(available_bytes(own, Version::V2)) / 2);
         let is_high = |file| weight(own, file) > Some(DEFAULT_WEIGHT);
-        (found.cpu_weight, found.io_weight) = (is_high("cpu.weight"), is_high("io.weight"));
-        found.memory_limit = memory && offered_bytes() < available_bytes(own, Version::V2);
+        (protection.cpu_weight, protection.io_weight) = (is_high("cpu.weight"), is_high("io.weight"));
+        protection.memory_limit = memory && offered_bytes() < available_bytes(own, Version::V2);
     }
     // A cgroup's protection is capped by that of each ancestor below the root.
-    found.memory_min =
+    protection.memory_min =
         own != mount && ancestors(mount, own).all(|dir| !matches!(read(dir, "memory.min").trim(), "" | "0"));
-    found
+    protection
 }
 
 /// The cgroup `own` and its ancestors, excluding the root at `mount`.

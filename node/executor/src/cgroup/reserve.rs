@@ -1,4 +1,4 @@
-//! The memory that leases cannot take, and the weights of the cgroup that supervises them.
+//! Reserves memory for the daemon and the supervisors, and raises their cgroups' CPU and I/O weights.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -9,7 +9,7 @@ use super::{CgroupDir, read};
 
 /// The daemon reserves 1/16 of the memory. By default a node withholds 1/8 from the scheduler, so leases within their
 /// own limits never reach the combined limit.
-const RESERVED_PART: u64 = 16;
+const RESERVED_DIVISOR: u64 = 16;
 /// The kernel, system services and the daemon need this much on any host. With less, the host thrashes before the limit
 /// is reached.
 const RESERVED_BYTES_MIN: u64 = 512 << 20;
@@ -19,7 +19,8 @@ const FAVOURED_WEIGHT: &str = "1000";
 
 /// Passes [`OFFERED`] to supervisors.
 pub(super) const OFFER_VARIABLE: &str = "HOLDFAST_OFFERED_BYTES";
-/// The memory that the daemon offers to the scheduler. Under a lower limit, one tenant could get another's workload killed.
+/// The node's allocatable memory, as offered to the scheduler. If the leases' combined limit were lower, one tenant
+/// could get another's workload OOM-killed.
 pub(super) static OFFERED: OnceLock<u64> = OnceLock::new();
 
 pub(super) fn offered_bytes() -> u64 {
@@ -38,7 +39,7 @@ pub(super) fn host_bytes() -> u64 {
 
 /// The memory reserved for the daemon, out of `total` bytes.
 pub(super) fn daemon_bytes(total: u64) -> u64 {
-    let wanted = (total / RESERVED_PART).clamp(RESERVED_BYTES_MIN, RESERVED_BYTES_MAX);
+    let wanted = (total / RESERVED_DIVISOR).clamp(RESERVED_BYTES_MIN, RESERVED_BYTES_MAX);
     wanted.min(total / 4)
 }
 

@@ -70,8 +70,8 @@ impl<P: Processes> Core<P> {
         };
         let batch: Vec<(RunKey, _, _)> = steps.iter().filter_map(launchable).take(slots).collect();
         // Journal the intent first, so that these attempts are never respawned after a crash.
-        let intentions: Vec<Entry> = batch.iter().map(|(run, ..)| Entry::Spawning(*run)).collect();
-        self.journal.append(&intentions)?;
+        let entries: Vec<Entry> = batch.iter().map(|(run, ..)| Entry::Spawning(*run)).collect();
+        self.journal.append(&entries)?;
         for (run, assignment, until) in batch {
             let deadlines = (until.deadline_ms, until.run_until_ms);
             let mut spec = self.config.spec(run, assignment, &self.run_dir(run), until);
@@ -91,6 +91,6 @@ impl<P: Processes> Core<P> {
                 self.take_changes(&[(run, observed)])?;
             }
         }
-        Ok(intentions.len())
+        Ok(entries.len())
     }
 }

@@ -43,7 +43,7 @@ impl<P: Processes> Core<P> {
         computed_ms: impl Fn(DeviceId) -> Option<u64>,
         wait_ms: impl Fn(LeaseId) -> u64,
     ) -> Result<Vec<String>, JournalError> {
-        self.notice_freezes(now_ms, assignments, &computed_ms)?;
+        self.poll_for_freezes(now_ms, assignments, &computed_ms)?;
         let frozen = |actual: &ActualState| {
             matches!(
                 actual,
@@ -57,7 +57,8 @@ impl<P: Processes> Core<P> {
         let actual = &self.actual;
         self.frozen_since.retain(|run, _| actual.get(run).is_some_and(frozen));
         for (run, _) in actual.iter().filter(|(_, actual)| frozen(actual)) {
-            // `now_ms` was read before the freeze was observed, perhaps long before if the daemon stalled. The next one is later.
+            // `now_ms` was read before the freeze was observed, perhaps long before if the daemon stalled. So store
+            // `u64::MAX` now, and let the next call's `now_ms` replace it.
             let since = self.frozen_since.entry(*run);
             since
                 .and_modify(|since_ms| *since_ms = now_ms.min(*since_ms))
@@ -69,12 +70,12 @@ impl<P: Processes> Core<P> {
             else {
                 continue;
             };
-            let spared_ms = match wait_ms(run.lease) {
+            let drain_ms = match wait_ms(run.lease) {
                 0 => DRAIN_MS,
                 wait_ms => wait_ms + RECONNECT_MS,
             };
             // The whole sample period must fall after the drain period.
-            let drained_ms = since_ms.saturating_add(spared_ms + SAMPLE_PERIOD_MS);
+            let drained_ms = since_ms.saturating_add(drain_ms + SAMPLE_PERIOD_MS);
             let mut devices = assignment.work.allocation.devices.iter();
             if let Some(device) = devices.find(|device| computed_ms(**device).is_some_and(|at_ms| at_ms >= drained_ms))
             {
@@ -90,7 +91,7 @@ impl<P: Processes> Core<P> {
 
     /// Queries the supervisors of overdue workloads whose GPUs are busy. A supervisor reports a freeze only in response
     /// to a request, and a node without renewals sends none.
-    fn notice_freezes(
+    fn poll_for_freezes(
         &mut self,
         now_ms: u64,
         assignments: &Assignments,
@@ -114,7 +115,7 @@ impl<P: Processes> Core<P> {
                 .into_iter()
                 .flat_map(|assignment| &assignment.work.allocation.devices);
             if devices.any(|device| computed_ms(*device).is_some()) {
-                // A bound can only shorten the deadline, so this one changes nothing.
+                // `Bound` can only shorten the deadline, so this request just fetches the status.
                 let observed = self.processes.order(
                     run,
                     RunRequest::Bound {

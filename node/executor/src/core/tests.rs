@@ -150,12 +150,12 @@ impl Fixture {
         }
     }
 
-    fn assign(&mut self, standing: PlacementStatus, attempt: u32, member: RankStatus) -> &mut Assignment {
+    fn assign(&mut self, status: PlacementStatus, attempt: u32, rank_status: RankStatus) -> &mut Assignment {
         let assignment = Assignment {
             token: FencingToken::default(),
-            standing,
+            standing: status,
             attempt: Attempt(attempt),
-            run: member,
+            run: rank_status,
             prepared: None,
             lost: false,
             work: rank_spec(),
@@ -170,12 +170,11 @@ impl Fixture {
     }
 
     fn turn_with(&mut self, prepared: Vec<(RunKey, Result<(), String>)>) -> Turn {
-        let (authority, duties) = (&self.permit, &self.assignments);
         self.core
             .turn(Inputs {
                 now_ms: self.now_ms,
-                authority,
-                duties,
+                authority: &self.permit,
+                duties: &self.assignments,
                 prepared,
             })
             .unwrap()
@@ -188,21 +187,21 @@ impl Fixture {
     /// Crashes and restarts the daemon, keeping its disk and processes.
     fn restart(&mut self, incarnation: Incarnation) {
         self.disk.crash();
-        let mut model = self.core.processes().clone();
-        model.changed.clear();
-        model.calls.clear();
-        self.core = start(&self.disk, incarnation, model);
+        let mut processes = self.core.processes().clone();
+        processes.changed.clear();
+        processes.calls.clear();
+        self.core = start(&self.disk, incarnation, processes);
     }
 }
 
-fn start(disk: &MemoryDisk, incarnation: Incarnation, model: FakeProcesses) -> Core<FakeProcesses> {
+fn start(disk: &MemoryDisk, incarnation: Incarnation, processes: FakeProcesses) -> Core<FakeProcesses> {
     let config = LaunchConfig {
         node: NodeId(1),
         group_root: "holdfast-1".into(),
         path: "/bin".into(),
     };
     let journal = Journal::open(Arc::new(disk.clone()), Path::new(DIR)).unwrap();
-    Core::new(config, incarnation, Path::new(DIR), model, journal).unwrap()
+    Core::new(config, incarnation, Path::new(DIR), processes, journal).unwrap()
 }
 
 fn exited(exit: Exit) -> Command {
@@ -355,15 +354,15 @@ fn expired_lease_is_neither_launched_nor_reported_as_failed() {
 fn unapplied_report_is_retried_with_exponential_backoff() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-    let mut at = Vec::new();
+    let mut sent_ms = Vec::new();
     for _ in 0..3_000 {
         if !fixture.turn().commands.is_empty() {
-            at.push(fixture.now_ms - 1_000);
+            sent_ms.push(fixture.now_ms - 1_000);
         }
         fixture.now_ms += 20;
     }
-    assert_eq!(at[..5], [0, 500, 1_500, 3_500, 7_500]);
-    assert!(at.len() < 9, "{at:?}");
+    assert_eq!(sent_ms[..5], [0, 500, 1_500, 3_500, 7_500]);
+    assert!(sent_ms.len() < 9, "{sent_ms:?}");
 }
 
 #[test]
@@ -529,14 +528,14 @@ fn nothing_is_spawned_when_the_journal_cannot_be_written() {
         fail_syncs: true,
         ..Default::default()
     });
-    let (authority, duties) = (&fixture.permit, &fixture.assignments);
+    let (permit, assignments) = (&fixture.permit, &fixture.assignments);
     assert!(
         fixture
             .core
             .turn(Inputs {
                 now_ms: 1_000,
-                authority,
-                duties,
+                authority: permit,
+                duties: assignments,
                 prepared: Vec::new()
             })
             .is_err()
@@ -645,11 +644,11 @@ fn exits_spanning_several_journal_records_survive_a_restart() {
 }
 
 /// A linear congruential generator, good enough for a random walk.
-fn random(state: &mut u64, below: u64) -> u64 {
-    *state = state
+fn random(rng: &mut u64, below: u64) -> u64 {
+    *rng = rng
         .wrapping_mul(6_364_136_223_846_793_005)
         .wrapping_add(1_442_695_040_888_963_407);
-    (*state >> 33) % below
+    (*rng >> 33) % below
 }
 
 #[test]
@@ -658,31 +657,31 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
         let mut fixture = Fixture::new();
         fixture.core.processes().is_slow = seed >= 400;
         let mut launched = BTreeSet::new();
-        let (mut state, mut incarnation, mut attempt) = (seed, 7, 1);
+        let (mut rng, mut incarnation, mut attempt) = (seed, 7, 1);
         for _ in 0..120 {
-            fixture.now_ms += random(&mut state, 900);
-            let permitted = random(&mut state, 3) > 0;
+            fixture.now_ms += random(&mut rng, 900);
+            let permitted = random(&mut rng, 3) > 0;
             fixture.permit.permit_until_ms = permitted.then_some(fixture.now_ms + 1);
-            fixture.permit.deadline_ms = Some(fixture.now_ms + random(&mut state, 4_000));
-            attempt += u32::try_from(random(&mut state, 8) / 7).unwrap();
-            let standing = [
+            fixture.permit.deadline_ms = Some(fixture.now_ms + random(&mut rng, 4_000));
+            attempt += u32::try_from(random(&mut rng, 8) / 7).unwrap();
+            let status = [
                 PlacementStatus::Current,
                 PlacementStatus::Waiting,
                 PlacementStatus::Ending,
                 PlacementStatus::Replaced,
             ];
-            let standing = standing[usize::try_from(random(&mut state, 8)).unwrap().saturating_sub(4)];
-            let by = Incarnation(incarnation - random(&mut state, 2));
-            let member = [
+            let status = status[usize::try_from(random(&mut rng, 8)).unwrap().saturating_sub(4)];
+            let by = Incarnation(incarnation - random(&mut rng, 2));
+            let rank_status = [
                 RankStatus::Accepted(by),
                 RankStatus::Idle,
                 RankStatus::Started,
                 RankStatus::Exited,
             ];
-            let member = member[usize::try_from(random(&mut state, 6)).unwrap().saturating_sub(2)];
-            fixture.assign(standing, attempt, member);
+            let rank_status = rank_status[usize::try_from(random(&mut rng, 6)).unwrap().saturating_sub(2)];
+            fixture.assign(status, attempt, rank_status);
             let runs: Vec<RunKey> = fixture.core.processes().runs.keys().copied().collect();
-            let run = runs.last().copied().filter(|_| random(&mut state, 3) == 0);
+            let run = runs.last().copied().filter(|_| random(&mut rng, 3) == 0);
             if let Some(run) = run.filter(|run| !matches!(fixture.core.processes().runs[run], ObservedState::Ended(_)))
             {
                 let changes = [
@@ -691,10 +690,10 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
                     ObservedState::Silent,
                     ObservedState::Ended(Exit::Code(0)),
                 ];
-                let change = changes[usize::try_from(random(&mut state, 4)).unwrap()].clone();
+                let change = changes[usize::try_from(random(&mut rng, 4)).unwrap()].clone();
                 fixture.core.processes().set(run, change);
             }
-            if random(&mut state, 10) == 0 {
+            if random(&mut rng, 10) == 0 {
                 incarnation += 1;
                 fixture.restart(Incarnation(incarnation));
             }
@@ -703,7 +702,7 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
             for call in fixture.calls().iter().filter(|call| call.starts_with("launch")) {
                 assert!(permitted, "seed {seed}: {call} without a permit");
                 assert_eq!(
-                    (standing, member),
+                    (status, rank_status),
                     (PlacementStatus::Current, RankStatus::Accepted(Incarnation(incarnation)))
                 );
                 assert!(
@@ -720,7 +719,8 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
 #[test]
 fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
     let gpu = DeviceId([7; 16]);
-    for (part, computed_ms, killed) in [
+    // The freeze counts from 1,000 ms. After a second to drain and a sample period, a kernel seen at 3,000 ms kills.
+    for (fraction, computed_ms, killed) in [
         (None, None, false),
         (None, Some(2_900), false),
         (None, Some(3_000), true),
@@ -736,7 +736,7 @@ fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
         let mut fixture = Fixture::new();
         let assignment = fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
         let work = Arc::make_mut(&mut assignment.work);
-        (work.allocation.devices, work.part) = (vec![gpu], part);
+        (work.allocation.devices, work.part) = (vec![gpu], fraction);
         fixture.core.processes().set(run(3, 1), FROZEN);
         fixture.permit.permit_until_ms = None;
         fixture.turn();
@@ -760,7 +760,7 @@ fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
         assert_eq!(
             kills_at(3_100, computed_ms),
             usize::from(killed),
-            "{part:?} {computed_ms:?}"
+            "{fraction:?} {computed_ms:?}"
         );
         assert_eq!(kills_at(3_200, computed_ms), 0, "the kill is sent once");
         assert_eq!(fixture.calls().len(), usize::from(killed));
@@ -775,6 +775,7 @@ fn spinning_kernels_are_spared_for_the_failover_wait() {
     fixture.core.processes().set(run(3, 1), FROZEN);
     fixture.permit.permit_until_ms = None;
     fixture.turn();
+    // The freeze counts from 1 s, followed by the 14 s failover wait, 5 s to reconnect and a 1 s sample period.
     for (now_ms, killed) in [(0, 0), (1_000, 0), (20_999, 0), (21_000, 1)] {
         let core = &mut fixture.core;
         let ended = core.kill_undrained_after(now_ms, &fixture.assignments, |_| Some(now_ms), |_| 14_000);

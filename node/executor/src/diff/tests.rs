@@ -1,4 +1,6 @@
 //! Table tests of the reconciler: an assignment, the actual state and the expected steps.
+//!
+//! `run(3, 2)` is epoch 3, attempt 2 of the test's one lease.
 
 use std::sync::Arc;
 
@@ -140,12 +142,12 @@ impl Case {
         }
     }
 
-    fn new(status: PlacementStatus, member: RankStatus) -> Self {
+    fn new(status: PlacementStatus, rank_status: RankStatus) -> Self {
         let assignment = Assignment {
             token: FencingToken::default(),
             standing: status,
             attempt: Attempt(2),
-            run: member,
+            run: rank_status,
             prepared: None,
             lost: false,
             work: rank_spec(),
@@ -341,8 +343,8 @@ fn start_is_reported_before_exit() {
     let start = [Step::ReportStarted(last)];
     let exit = [Step::ReportExited(last, Recorded)];
     for outcome in [Exit::Code(0), Exit::Code(3), Exit::Signal(9), Exit::OutOfMemory] {
-        let case = |member| {
-            Case::new(Current, member)
+        let case = |rank_status| {
+            Case::new(Current, rank_status)
                 .with(last, ActualState::Ended(outcome.clone()))
                 .ran(last)
         };
@@ -356,8 +358,8 @@ fn start_is_reported_before_exit() {
             .with(last, ActualState::Ended(outcome.clone()))
             .ran(last);
         over.check("an ending lease skips the start report", &exit);
-        let unknown = Case::new(Current, Accepted(ME)).with(last, ActualState::Ended(outcome));
-        unknown.check("a run that never executed has no start report", &exit);
+        let never_ran = Case::new(Current, Accepted(ME)).with(last, ActualState::Ended(outcome));
+        never_ran.check("a run that never executed has no start report", &exit);
     }
     for outcome in [Exit::LaunchFailed("no driver".into()), Exit::Vanished, Exit::Stopped] {
         let case = Case::new(Current, Accepted(ME))

@@ -58,8 +58,8 @@ pub(super) fn launch_fault(spec: &Spec, dir: &Path, errno: i32) -> (String, Opti
     }
 }
 
-/// The same for a container, whose runtime has printed the details. An image can make any of runc's steps fail, so the daemon
-/// decides with a trial container and a second launch whether those count against the node.
+/// Like `launch_fault`, for a container, whose runtime has printed the details. An image can make any of runc's steps
+/// fail, so the daemon runs a test container and a second launch to decide whether the node is at fault.
 pub(super) fn container_fault(spec: &Spec, errno: i32) -> (String, Option<i32>) {
     match errno {
         nix::libc::ENOENT => (

@@ -78,7 +78,8 @@ pub(crate) fn share_streams() -> io::Result<()> {
 
 /// Once runc has exited: the workload's pid, or the error number that describes why it did not start.
 ///
-/// An image can make any of runc's steps fail, and runc then logs why. Any other failure is the node's.
+/// An image can make any of runc's steps fail, and runc then logs why. `ENOENT`, `ENOEXEC` and `EACCES` attribute the
+/// failure to the tenant. Any other number attributes it to the node.
 pub(super) fn outcome(run_dir: &Path) -> Result<Pid, i32> {
     let bundle = run_dir.join(BUNDLE_DIR);
     let read = |name| fs::read_to_string(bundle.join(name)).unwrap_or_default();
@@ -90,7 +91,7 @@ pub(super) fn outcome(run_dir: &Path) -> Result<Pid, i32> {
         return Err(libc::EACCES);
     }
     // Without the file, the daemon accepts the exit code. It takes an inode and a block, so it also detects a full disk,
-    // which may have room again by the daemon's trial. An image could forge ENOSPC in runc's log.
+    // which may have room again when the daemon runs its test container. An image could forge ENOSPC in runc's log.
     let is_disk_full =
         fs::write(run_dir.join(NOT_STARTED_FILE), "\n").is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
     Err(match read(LOG_FILE) {

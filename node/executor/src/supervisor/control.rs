@@ -214,20 +214,20 @@ impl ControlClient {
     }
 
     /// Sends a request, or a status query if given `None`, and returns the resulting status.
-    pub fn send(&mut self, order: Option<RunRequest>) -> Result<Status, ControlError> {
-        match self.exchange(order).map_err(ControlError::Exchange)? {
+    pub fn send(&mut self, request: Option<RunRequest>) -> Result<Status, ControlError> {
+        match self.exchange(request).map_err(ControlError::Exchange)? {
             RunResponse::Ok(status) => Ok(status),
             RunResponse::Refused(reason, _) => Err(ControlError::Refused(reason)),
             RunResponse::Invalid(reason) => Err(ControlError::Invalid(reason)),
         }
     }
 
-    fn exchange(&mut self, order: Option<RunRequest>) -> io::Result<RunResponse> {
-        let request = RequestEnvelope {
+    fn exchange(&mut self, request: Option<RunRequest>) -> io::Result<RunResponse> {
+        let envelope = RequestEnvelope {
             nonce: self.nonce.clone(),
-            order,
+            order: request,
         };
-        let mut text = serde_json::to_vec(&request).map_err(io::Error::other)?;
+        let mut text = serde_json::to_vec(&envelope).map_err(io::Error::other)?;
         text.push(b'\n');
         self.stream.get_mut().write_all(&text)?;
         let mut line = String::new();

@@ -47,7 +47,7 @@ const MESSAGE_BYTES: usize = 24;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ToGuard {
     /// Set the guard's deadlines.
-    Watch { freeze_at: u64, kill_at: u64 },
+    Deadlines { freeze_at: u64, kill_at: u64 },
     /// Start the program.
     Go,
 }
@@ -72,14 +72,14 @@ pub(super) enum FromGuard {
 impl ToGuard {
     pub(super) fn encode(self) -> [u8; MESSAGE_BYTES] {
         match self {
-            Self::Watch { freeze_at, kill_at } => encode([1, freeze_at, kill_at]),
+            Self::Deadlines { freeze_at, kill_at } => encode([1, freeze_at, kill_at]),
             Self::Go => encode([2, 0, 0]),
         }
     }
 
     fn decode(bytes: &[u8; MESSAGE_BYTES]) -> Option<Self> {
         match decode(bytes) {
-            [1, freeze_at, kill_at] => Some(Self::Watch { freeze_at, kill_at }),
+            [1, freeze_at, kill_at] => Some(Self::Deadlines { freeze_at, kill_at }),
             [2, ..] => Some(Self::Go),
             _ => None,
         }
@@ -160,7 +160,7 @@ pub(super) fn drain_reports(pipe: &mut File) -> (Vec<FromGuard>, bool) {
 }
 
 /// Computes the guard's freeze and kill deadlines.
-pub(super) fn watch(lifecycle: &Lifecycle, spec: &Spec) -> ToGuard {
+pub(super) fn deadlines(lifecycle: &Lifecycle, spec: &Spec) -> ToGuard {
     let is_fenced = spec.policy != DeadlinePolicy::Keep;
     let deadline = if is_fenced { lifecycle.deadline_ms() } else { NEVER };
     let run_until = lifecycle.run_until_ms().unwrap_or(NEVER);
@@ -174,10 +174,10 @@ pub(super) fn watch(lifecycle: &Lifecycle, spec: &Spec) -> ToGuard {
         Phase::Stopping { kill_at_boot_ms, .. } => (NEVER, kill_at_boot_ms.min(deadline)),
         Phase::Killing { .. } | Phase::Ended { .. } => (NEVER, 0),
     };
-    let late = |at: u64| at.saturating_add(GUARD_SLACK_MS);
-    ToGuard::Watch {
-        freeze_at: late(freeze_at),
-        kill_at: late(kill_at),
+    let with_slack = |at: u64| at.saturating_add(GUARD_SLACK_MS);
+    ToGuard::Deadlines {
+        freeze_at: with_slack(freeze_at),
+        kill_at: with_slack(kill_at),
     }
 }
 
@@ -197,7 +197,7 @@ pub(super) struct Guard<'a> {
 }
 
 /// The guard's mutable state.
-struct Watch {
+struct GuardState {
     freeze_at: u64,
     kill_at: u64,
     main: Option<Pid>,
@@ -209,11 +209,11 @@ struct Watch {
     attach_at: u64,
     exited: bool,
     froze: bool,
-    /// It may have children that are not part of the workload.
+    /// The guard may have children that are not part of the workload, such as slirp4netns.
     has_helpers: bool,
 }
 
-impl Watch {
+impl GuardState {
     fn new(has_helpers: bool) -> Self {
         Self {
             freeze_at: NEVER,
@@ -240,19 +240,19 @@ impl Guard<'_> {
             let _ = nix::sys::prctl::set_child_subreaper(true);
         }
         let Ok(timer) = clock::Timer::new() else { return 1 };
-        let mut watch = Watch::new(self.container.is_some());
+        let mut state = GuardState::new(self.container.is_some());
         loop {
             let (requests, closed) = drain(&mut self.requests, ToGuard::decode);
             if closed {
-                return self.kill_all(&mut watch);
+                return self.kill_all(&mut state);
             }
             for request in requests {
                 match request {
-                    ToGuard::Watch { freeze_at, kill_at } => {
-                        (watch.freeze_at, watch.kill_at, watch.froze) = (freeze_at, kill_at, false);
+                    ToGuard::Deadlines { freeze_at, kill_at } => {
+                        (state.freeze_at, state.kill_at, state.froze) = (freeze_at, kill_at, false);
                     }
                     ToGuard::Go => {
-                        if let Err(error) = self.start(&mut watch, own_mounts) {
+                        if let Err(error) = self.start(&mut state, own_mounts) {
                             self.report(FromGuard::LaunchFailed {
                                 errno: error.raw_os_error().unwrap_or(0),
                             });
@@ -261,36 +261,36 @@ impl Guard<'_> {
                     }
                 }
             }
-            if watch
+            if state
                 .launcher
-                .is_some_and(|launcher| self.await_launcher(&mut watch, launcher))
+                .is_some_and(|launcher| self.await_launcher(&mut state, launcher))
             {
                 return 2;
             }
             // Until runc reports the workload's pid, its exit is indistinguishable from an orphan's.
-            let childless = watch.launcher.is_none() && self.reap(&mut watch);
+            let childless = state.launcher.is_none() && self.reap(&mut state);
             // slirp4netns is a child too, but not in the cgroup.
-            let lingers = watch.exited && watch.has_helpers;
+            let lingers = state.exited && state.has_helpers;
             // Other processes may outlive the main one: the supervisor decides whether they get a grace period.
-            if (childless && watch.exited) || (lingers && self.group.pids().is_empty()) {
+            if (childless && state.exited) || (lingers && self.group.pids().is_empty()) {
                 return 0;
             }
             let now = clock::boot_ms();
-            if now >= watch.kill_at {
+            if now >= state.kill_at {
                 self.report(FromGuard::Killed);
-                return self.kill_all(&mut watch);
+                return self.kill_all(&mut state);
             }
-            if now >= watch.freeze_at && !watch.froze {
+            if now >= state.freeze_at && !state.froze {
                 self.freeze();
-                watch.froze = true;
+                state.froze = true;
                 self.report(FromGuard::Froze);
             }
-            let next = if watch.froze {
-                watch.kill_at
+            let next = if state.froze {
+                state.kill_at
             } else {
-                watch.freeze_at.min(watch.kill_at)
+                state.freeze_at.min(state.kill_at)
             };
-            let report_at = watch.report_at.min(watch.attach_at);
+            let report_at = state.report_at.min(state.attach_at);
             timer.set(next.min(if lingers { now + EMPTY_CHECK_MS } else { report_at }));
             process::wait_readable(
                 &[self.requests.as_fd(), self.signals.as_fd(), timer.as_fd()],
@@ -305,8 +305,9 @@ impl Guard<'_> {
         let _ = self.reports.write(&message.encode());
     }
 
-    fn start(&mut self, watch: &mut Watch, own_mounts: bool) -> io::Result<()> {
-        // It waits for slirp4netns, so it comes before the deadline is checked. Nothing runs yet that the guard would have to stop.
+    fn start(&mut self, state: &mut GuardState, own_mounts: bool) -> io::Result<()> {
+        // Network setup waits for slirp4netns, so the deadline is checked after it. Blocking is safe here, because
+        // nothing runs yet that the guard would have to stop.
         if let Some(network) = record::read(self.dir, PROCESS_NETWORK_FILE)? {
             // Only the cgroup distinguishes the workload from slirp4netns.
             if !own_mounts || !self.group.can_freeze() {
@@ -315,14 +316,14 @@ impl Guard<'_> {
             // The original error number could blame the tenant's command.
             container::process_network::enter(&network, self.dir, &self.output[1])
                 .map_err(|_| nix::errno::Errno::ENETDOWN)?;
-            watch.has_helpers = true;
+            state.has_helpers = true;
         }
         let now = clock::boot_ms();
-        if now >= watch.freeze_at.min(watch.kill_at) {
+        if now >= state.freeze_at.min(state.kill_at) {
             return Err(nix::errno::Errno::ETIME.into());
         }
         let Some(container) = self.container else {
-            watch.main = Some(self.spawn()?);
+            state.main = Some(self.spawn()?);
             self.report(FromGuard::Started);
             return Ok(());
         };
@@ -346,24 +347,25 @@ impl Guard<'_> {
             eprintln!("holdfast: {error}");
             std::process::exit(1);
         };
-        (watch.launcher, watch.report_at) = (Some(launcher), now + START_WAIT_MS);
-        watch.attach_at = now + ATTACH_WAIT_MS;
+        (state.launcher, state.report_at) = (Some(launcher), now + START_WAIT_MS);
+        state.attach_at = now + ATTACH_WAIT_MS;
         Ok(())
     }
 
     /// Follows runc until it has handed the workload over. Returns whether it has failed.
-    fn await_launcher(&mut self, watch: &mut Watch, launcher: Pid) -> bool {
+    fn await_launcher(&mut self, state: &mut GuardState, launcher: Pid) -> bool {
         let pid = rustix::process::Pid::from_raw(launcher.as_raw());
         let outcome = match waitpid(pid, WaitOptions::NOHANG) {
             Ok(None) => None,
             _ => Some(container::outcome(self.dir)),
         };
-        watch.launcher = watch.launcher.filter(|_| outcome.is_none());
+        state.launcher = state.launcher.filter(|_| outcome.is_none());
         match outcome {
-            Some(Ok(main)) => watch.main = Some(main),
+            Some(Ok(main)) => state.main = Some(main),
             Some(Err(errno)) => {
                 let (code, signal) = (super::blame::container_fault(self.spec, errno).1, None);
-                self.report(match watch.report_at {
+                // `NEVER` means that the start has been reported, so the failure must be reported as an exit.
+                self.report(match state.report_at {
                     NEVER => FromGuard::Exited { code, signal },
                     _ => FromGuard::LaunchFailed { errno },
                 });
@@ -371,11 +373,11 @@ impl Guard<'_> {
             }
             None => {}
         }
-        if watch.report_at != NEVER && (watch.main.is_some() || clock::boot_ms() >= watch.report_at) {
-            (watch.report_at, watch.attach_at) = (NEVER, NEVER);
+        if state.report_at != NEVER && (state.main.is_some() || clock::boot_ms() >= state.report_at) {
+            (state.report_at, state.attach_at) = (NEVER, NEVER);
             self.report(FromGuard::Started);
-        } else if clock::boot_ms() >= watch.attach_at {
-            watch.attach_at = NEVER;
+        } else if clock::boot_ms() >= state.attach_at {
+            state.attach_at = NEVER;
             self.report(FromGuard::Starting);
         }
         false
@@ -405,19 +407,19 @@ impl Guard<'_> {
     }
 
     /// Reaps exited children and reports the exit of the main process. Returns whether no child is left.
-    fn reap(&mut self, watch: &mut Watch) -> bool {
+    fn reap(&mut self, state: &mut GuardState) -> bool {
         loop {
             // rustix, because nix discards the status of a process that died of a real-time signal.
             let (pid, status) = match wait(WaitOptions::NOHANG) {
                 Ok(Some(ended)) => ended,
                 other => return other.is_err(),
             };
-            if Some(Pid::from_raw(pid.as_raw_pid())) == watch.main {
+            if Some(Pid::from_raw(pid.as_raw_pid())) == state.main {
                 self.report(FromGuard::Exited {
                     code: status.exit_status(),
                     signal: status.terminating_signal(),
                 });
-                (watch.main, watch.exited) = (None, true);
+                (state.main, state.exited) = (None, true);
             }
         }
     }
@@ -456,10 +458,10 @@ impl Guard<'_> {
     }
 
     /// Kills the workload and removes its cgroup. Does not return until every process is dead.
-    fn kill_all(&mut self, watch: &mut Watch) -> i32 {
+    fn kill_all(&mut self, state: &mut GuardState) -> i32 {
         loop {
             self.kill_round();
-            if self.reap(watch) {
+            if self.reap(state) {
                 let empty = if self.is_init {
                     self.group.pids().is_empty()
                 } else {
@@ -499,7 +501,7 @@ mod tests {
     #[test]
     fn messages_round_trip() {
         for message in [
-            ToGuard::Watch {
+            ToGuard::Deadlines {
                 freeze_at: 7,
                 kill_at: NEVER,
             },

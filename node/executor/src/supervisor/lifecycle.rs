@@ -182,9 +182,9 @@ impl Lifecycle {
 
     /// Whether the program may still be started, which requires that no applicable deadline has passed.
     pub fn may_launch(&self, now: u64) -> bool {
-        let lapsed = self.policy != DeadlinePolicy::Keep && now >= self.deadline_ms();
-        let over = self.run_until_ms.is_some_and(|until| now >= until);
-        self.phase == Phase::Launching && !lapsed && !over
+        let is_past_deadline = self.policy != DeadlinePolicy::Keep && now >= self.deadline_ms();
+        let has_expired = self.run_until_ms.is_some_and(|until| now >= until);
+        self.phase == Phase::Launching && !is_past_deadline && !has_expired
     }
 
     /// Records that the program has started.

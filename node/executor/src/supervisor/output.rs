@@ -61,19 +61,19 @@ impl OutputWriter {
                 }
                 continue;
             }
-            let (now, later) = bytes.split_at(bytes.len().min(usize::try_from(room).unwrap_or(usize::MAX)));
+            let (chunk, rest) = bytes.split_at(bytes.len().min(usize::try_from(room).unwrap_or(usize::MAX)));
             if let Some((index, wall_ms)) = self.index.as_mut().zip(self.wall_ms) {
                 index.mark(wall_ms(), self.end);
             }
-            let written = self.open.as_mut().map(|file| file.write_all(now));
+            let written = self.open.as_mut().map(|file| file.write_all(chunk));
             if !matches!(written, Some(Ok(()))) {
                 // Part of it may have been written. The next segment begins at the right offset again.
                 self.open = None;
                 return self.record_lost(bytes.len());
             }
-            self.open_bytes += now.len() as u64;
-            self.end += now.len() as u64;
-            bytes = later;
+            self.open_bytes += chunk.len() as u64;
+            self.end += chunk.len() as u64;
+            bytes = rest;
         }
     }
 

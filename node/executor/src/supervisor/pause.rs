@@ -39,14 +39,14 @@ pub struct Pause(UnixStream);
 impl Pause {
     /// Blocks until no process of a run executes.
     pub fn begin(directory: &Path) -> io::Result<Self> {
-        let run: Identity = record::read(directory, record::IDENTITY_FILE)?.ok_or(io::ErrorKind::NotFound)?;
+        let identity: Identity = record::read(directory, record::IDENTITY_FILE)?.ok_or(io::ErrorKind::NotFound)?;
         let mut stream = UnixStream::connect(short_path(&File::open(directory)?))?;
         // The snapshot of another volume may come first.
         stream.set_read_timeout(Some(Duration::from_millis(2 * PAUSE_MS_MAX)))?;
         stream.read_exact(&mut [0])?;
         stream.set_nonblocking(true)?;
         let deadline_ms = boot_ms() + PAUSE_MS_MAX / 2;
-        while !run.group.is_frozen() {
+        while !identity.group.is_frozen() {
             if boot_ms() > deadline_ms {
                 return Err(io::ErrorKind::TimedOut.into());
             }

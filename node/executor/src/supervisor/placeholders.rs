@@ -100,14 +100,15 @@ pub fn is_supported(run: &Path) -> bool {
     listen([run.to_owned()]).is_ok()
 }
 
-pub(super) struct Gate {
+/// The supervisor's fanotify listener, which holds each open of a placeholder until the file is filled.
+pub(super) struct PlaceholderListener {
     run: PathBuf,
     /// The fanotify group. The guard inherits it, so that opens stay blocked if the supervisor dies.
     group: Option<Fanotify>,
     waiting: BTreeMap<u64, Vec<FanotifyEvent>>,
 }
 
-impl Gate {
+impl PlaceholderListener {
     pub(super) fn open(run: &Path) -> io::Result<Self> {
         let inodes = inodes(&run.join(DIR))?;
         let links = inodes.iter().map(|inode| Paths::new(run, *inode).link);
@@ -166,7 +167,7 @@ impl Gate {
     }
 }
 
-impl Drop for Gate {
+impl Drop for PlaceholderListener {
     /// Denies pending opens. Closing the group would allow those of processes outside the workload.
     fn drop(&mut self) {
         if let Some(group) = &self.group {

@@ -37,7 +37,7 @@ pub enum NamespaceChoice {
 /// Output retention. Disk use is bounded by `segment_bytes` × `segments`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputLimits {
-    /// A segment file is closed when the next write would pass this size.
+    /// A segment file is closed when it reaches this size.
     pub segment_bytes: u64,
     /// Files kept, the open one included. At least 1.
     pub segments: u32,

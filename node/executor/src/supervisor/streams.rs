@@ -21,7 +21,8 @@ const STDIN_WAIT_MS: u64 = 30_000;
 
 struct Stream {
     pipe: Option<File>,
-    own: Option<OutputWriter>,
+    /// Records this stream separately, with `Setup::split_output`.
+    split_writer: Option<OutputWriter>,
 }
 
 pub(super) struct Streams {
@@ -31,7 +32,7 @@ pub(super) struct Streams {
     /// Keeps standard input open.
     stdin: Option<File>,
     /// The symlink through which a client claims standard input, and the deadline for doing so.
-    offer: Option<(PathBuf, u64)>,
+    stdin_link: Option<(PathBuf, u64)>,
 }
 
 impl Streams {
@@ -47,9 +48,15 @@ impl Streams {
                     ..limits
                 },
             );
-            let own = setup.split_output.then(|| fs::create_dir(&directory)).transpose()?;
-            let own = own.map(|()| OutputWriter::new(&directory, limits).timed(clock::wall_ms));
-            io::Result::Ok((Stream { pipe: Some(pipe), own }, input))
+            let split_writer = setup.split_output.then(|| fs::create_dir(&directory)).transpose()?;
+            let split_writer = split_writer.map(|()| OutputWriter::new(&directory, limits).timed(clock::wall_ms));
+            io::Result::Ok((
+                Stream {
+                    pipe: Some(pipe),
+                    split_writer,
+                },
+                input,
+            ))
         };
         let (first, stdout) = stream(STDOUT_DIR)?;
         let (second, stderr) = match setup.split_output {
@@ -60,7 +67,7 @@ impl Streams {
             streams: [first].into_iter().chain(second).collect(),
             merged: OutputWriter::new(run_dir, limits).timed(clock::wall_ms),
             stdin: None,
-            offer: None,
+            stdin_link: None,
         };
         if setup.stdin != Stdin::Null {
             let (read, write) = process::pipe(OFlag::empty())?;
@@ -68,7 +75,7 @@ impl Streams {
             if setup.stdin == Stdin::Client {
                 let link = run_dir.join(STDIN_LINK);
                 std::os::unix::fs::symlink(format!("/proc/{}/fd/{}", std::process::id(), write.as_raw_fd()), &link)?;
-                streams.offer = Some((link, clock::boot_ms() + STDIN_WAIT_MS));
+                streams.stdin_link = Some((link, clock::boot_ms() + STDIN_WAIT_MS));
             }
             streams.stdin = Some(write);
         }
@@ -88,8 +95,8 @@ impl Streams {
     /// Adds Holdfast's own text to standard error.
     pub(super) fn report(&mut self, text: &str) {
         self.merged.append(text.as_bytes());
-        if let Some(own) = self.streams.last_mut().and_then(|stream| stream.own.as_mut()) {
-            own.append(text.as_bytes());
+        if let Some(split_writer) = self.streams.last_mut().and_then(|stream| stream.split_writer.as_mut()) {
+            split_writer.append(text.as_bytes());
         }
     }
 
@@ -99,14 +106,17 @@ impl Streams {
             match stream.pipe.as_mut().map(|pipe| pipe.read(&mut buffer)) {
                 Some(Ok(count @ 1..)) => {
                     self.merged.append(&buffer[..count]);
-                    stream.own.iter_mut().for_each(|own| own.append(&buffer[..count]));
+                    stream
+                        .split_writer
+                        .iter_mut()
+                        .for_each(|split_writer| split_writer.append(&buffer[..count]));
                 }
                 Some(Err(error)) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
                 _ => stream.pipe = None,
             }
         }
         if let Some((link, _)) = self
-            .offer
+            .stdin_link
             .take_if(|(link, until_ms)| now_ms >= *until_ms || !link.is_symlink())
         {
             // Fails if a client has already removed the link.
@@ -117,6 +127,7 @@ impl Streams {
 
     /// Copies what is left. Nobody writes any more, so each pipe holds at most its capacity.
     pub(super) fn drain(&mut self) {
+        // Up to 2 MiB per pipe: twice Linux's default `pipe-max-size`.
         for _ in 0..32 {
             self.copy(u64::MAX);
         }

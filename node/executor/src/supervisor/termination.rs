@@ -99,7 +99,7 @@ impl Termination {
         }
     }
 
-    /// Signals the processes whose turn has come.
+    /// Signals the processes that are due.
     pub(super) fn advance(&mut self, members: &BTreeMap<i32, ProcessStat>, now_ms: u64) {
         for (pid, start_ticks) in self.take_due(members, now_ms) {
             procfs::signal(
@@ -155,19 +155,19 @@ mod tests {
 
     const GUARD: i32 = 1;
 
-    /// Processes as pid, parent and traits.
+    /// Processes as pid, parent, and the names of their `SignalProfile` flags.
     type Tree<'a> = &'a [(i32, i32, &'a str)];
 
     fn stop(tree: Tree<'_>) -> Termination {
         let mut stop = Termination::new(GUARD, None, &BTreeMap::new(), 0, 30_000);
         for (pid, _, words) in tree {
-            let traits = SignalProfile {
+            let profile = SignalProfile {
                 handles: words.contains("handles"),
                 shell: words.contains("shell"),
                 background: words.contains("background"),
                 filter: words.contains("filter"),
             };
-            stop.original.insert((*pid, 0), traits);
+            stop.original.insert((*pid, 0), profile);
         }
         stop
     }
@@ -184,6 +184,7 @@ mod tests {
 
     #[test]
     fn every_process_is_signalled_once_by_half_of_the_grace_period() {
+        // `expected` lists the pids signalled at once, after 1 s, and halfway through the 30 s grace period.
         let check = |tree: Tree<'_>, expected: [&[i32]; 3]| {
             let mut stop = stop(tree);
             assert_eq!([0, 1_000, 15_000].map(|now| due(&mut stop, tree, now)), expected);

@@ -51,42 +51,42 @@ fn user_namespace(ids: IdMap) -> io::Result<File> {
 }
 
 /// Mounts a private copy of a tree at a new `target`, with more restrictions and, with `users`, its owners mapped.
-fn bind(source: &Path, target: &Path, restrictions: u64, users: Option<&File>) -> io::Result<()> {
+fn bind(source: &Path, target: &Path, restrictions: u64, user_ns: Option<&File>) -> io::Result<()> {
     match source.metadata()?.is_dir() {
         true => fs::create_dir(target)?,
         false => drop(File::create(target)?),
     }
     let [source, target] = [source, target].map(|path| CString::new(path.as_os_str().as_bytes()));
-    let (source, target, whole) = (source?, target?, libc::AT_RECURSIVE.cast_unsigned());
+    let (source, target, recursive) = (source?, target?, libc::AT_RECURSIVE.cast_unsigned());
     let attributes = libc::mount_attr {
-        attr_set: restrictions | users.map_or(0, |_| libc::MOUNT_ATTR_IDMAP),
+        attr_set: restrictions | user_ns.map_or(0, |_| libc::MOUNT_ATTR_IDMAP),
         attr_clr: 0,
         propagation: libc::MS_PRIVATE,
-        userns_fd: users.map_or(0, |users| users.as_raw_fd().cast_unsigned().into()),
+        userns_fd: user_ns.map_or(0, |user_ns| user_ns.as_raw_fd().cast_unsigned().into()),
     };
-    let (here, none) = (libc::AT_FDCWD, c"".as_ptr());
-    let (copy, all) = (
-        libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | whole,
-        libc::AT_EMPTY_PATH.cast_unsigned() | whole,
+    let (cwd, empty_path) = (libc::AT_FDCWD, c"".as_ptr());
+    let (open_flags, setattr_flags) = (
+        libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursive,
+        libc::AT_EMPTY_PATH.cast_unsigned() | recursive,
     );
     // SAFETY: the calls only read the strings and the attributes, and the first returns a new descriptor.
     unsafe {
-        let tree = Errno::result(libc::syscall(libc::SYS_open_tree, here, source.as_ptr(), copy))?;
+        let tree = Errno::result(libc::syscall(libc::SYS_open_tree, cwd, source.as_ptr(), open_flags))?;
         let tree = OwnedFd::from_raw_fd(tree as i32);
         let (fd, size) = (tree.as_raw_fd(), size_of_val(&attributes));
         Errno::result(libc::syscall(
             libc::SYS_mount_setattr,
             fd,
-            none,
-            all,
+            empty_path,
+            setattr_flags,
             &raw const attributes,
             size,
         ))?;
         Errno::result(libc::syscall(
             libc::SYS_move_mount,
             fd,
-            none,
-            here,
+            empty_path,
+            cwd,
             target.as_ptr(),
             libc::MOVE_MOUNT_F_EMPTY_PATH,
         ))?;
@@ -176,14 +176,14 @@ pub(super) fn stage(config: &mut Value, run_dir: &Path, ids: IdMap) -> io::Resul
             entry["options"].as_array().cloned().unwrap_or_default(),
         );
         let has = |option: &str| options.iter().any(|known| known == option);
-        let sealed = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-        let fresh = |kind, flags, data: &str| {
+        let restricted = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        let mount_new = |kind, flags, data: &str| {
             fs::create_dir(&name)?;
             io::Result::Ok(mount(Some(kind), &*name, Some(kind), flags, Some(data))?)
         };
         match entry["type"].as_str() {
-            Some("proc") => fresh("proc", sealed, "hidepid=2")?,
-            Some("sysfs") => fresh("sysfs", sealed | MsFlags::MS_RDONLY, "")?,
+            Some("proc") => mount_new("proc", restricted, "hidepid=2")?,
+            Some("sysfs") => mount_new("sysfs", restricted | MsFlags::MS_RDONLY, "")?,
             _ if has("bind") || has("rbind") => {
                 let known = [
                     ("ro", libc::MOUNT_ATTR_RDONLY),

@@ -26,7 +26,7 @@ const FILTER_POLL: Duration = Duration::from_millis(5);
 /// Sets the network up, and leaves this process in it.
 pub(super) fn enter(slirp: Option<&Path>, extras: &Extras) -> io::Result<()> {
     const OWN: &str = "/proc/self/ns/net";
-    extras.filter.iter().try_for_each(hold_filter)?;
+    extras.filter.iter().try_for_each(load_filter)?;
     let Some(slirp) = slirp else { return Ok(()) };
     let host = File::open(OWN)?;
     File::create(NETWORK_FILE)?;
@@ -62,7 +62,7 @@ fn run(step: &Step) -> io::Result<()> {
 }
 
 /// Loads a table that belongs to one nft process. No reload of the host's firewall can flush it, and it ends with the PID namespace.
-fn hold_filter(filter: &Filter) -> io::Result<()> {
+fn load_filter(filter: &Filter) -> io::Result<()> {
     let (input, mut rules) = io::pipe()?;
     // nft inherits the writing end too, so that its input never ends.
     fcntl(&rules, FcntlArg::F_SETFD(FdFlag::empty()))?;

@@ -16,24 +16,24 @@ use crate::supervisor::process::try_in_child;
 use crate::supervisor::setup::{NETWORK_FILE, ProcessNetwork, STAGE};
 
 /// Moves the guard, which must have its own mount namespace, into a new network. Problems are written to the workload's `output`.
-pub(in crate::supervisor) fn enter(plan: &ProcessNetwork, run_dir: &Path, mut output: &File) -> io::Result<()> {
+pub(in crate::supervisor) fn enter(config: &ProcessNetwork, run_dir: &Path, mut output: &File) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWUTS)?;
     // In a child, because it changes the umask and the current directory.
     try_in_child(|| {
         Demotion::default().into_helpers().apply();
-        create(plan, run_dir)
+        create(config, run_dir)
             .inspect_err(|error| drop(writeln!(output, "holdfast: cannot set up the network: {error}")))
     })?;
     let namespace = File::open(Path::new(STAGE).join(NETWORK_FILE))?;
     Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
 }
 
-fn create(plan: &ProcessNetwork, run_dir: &Path) -> io::Result<()> {
-    fs::write("/proc/sys/kernel/hostname", &plan.hostname)?;
+fn create(config: &ProcessNetwork, run_dir: &Path) -> io::Result<()> {
+    fs::write("/proc/sys/kernel/hostname", &config.hostname)?;
     enter_bundle(run_dir)?;
     // First, so that slirp4netns keeps the host's resolv.conf in its own mount namespace.
-    network::enter(Some(&plan.slirp), &plan.extras)?;
-    for (name, text) in &plan.etc {
+    network::enter(Some(&config.slirp), &config.extras)?;
+    for (name, text) in &config.etc {
         fs::write(name, text)?;
         // Mount over the symlink, not its target: systemd-resolved replaces the target, which would detach the mount.
         let covered = OpenOptions::new()

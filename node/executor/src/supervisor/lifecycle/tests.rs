@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn lifecycle(policy: DeadlinePolicy) -> Lifecycle {
+fn launched(policy: DeadlinePolicy) -> Lifecycle {
     let mut spec = Spec::new("r", "root", vec!["true".into()], 1_000);
     spec.policy = policy;
     spec.freeze_max_ms = 500;
@@ -21,40 +21,40 @@ fn cause(lifecycle: &Lifecycle) -> Option<EndCause> {
 
 #[test]
 fn policy_selects_the_action_at_the_deadline() {
-    let check = |policy, expected| assert_eq!(lifecycle(policy).tick(1_000), expected, "{policy:?}");
+    let check = |policy, expected| assert_eq!(launched(policy).tick(1_000), expected, "{policy:?}");
     check(DeadlinePolicy::Freeze, Some(Action::Freeze));
     check(DeadlinePolicy::Stop, Some(Action::Kill));
     check(DeadlinePolicy::Keep, None);
-    assert_eq!(lifecycle(DeadlinePolicy::Freeze).tick(999), None);
+    assert_eq!(launched(DeadlinePolicy::Freeze).tick(999), None);
 }
 
 #[test]
 fn renewal_only_extends_the_deadline() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
     let renew = |until_boot_ms| RunRequest::Deadline {
         until_boot_ms,
         run_until_boot_ms: None,
     };
-    assert_eq!(course.handle(renew(2_000), 500), Ok(None));
-    assert_eq!(course.handle(renew(1_500), 600), Ok(None));
-    assert_eq!((course.next_wake(), course.tick(1_999)), (Some(2_000), None));
-    assert_eq!(course.tick(2_000), Some(Action::Freeze));
+    assert_eq!(lifecycle.handle(renew(2_000), 500), Ok(None));
+    assert_eq!(lifecycle.handle(renew(1_500), 600), Ok(None));
+    assert_eq!((lifecycle.next_wake(), lifecycle.tick(1_999)), (Some(2_000), None));
+    assert_eq!(lifecycle.tick(2_000), Some(Action::Freeze));
 }
 
 #[test]
 fn bound_only_shortens_the_deadline() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
     for (until_boot_ms, wakes_ms) in [(1_500, 1_000), (700, 700)] {
-        assert_eq!(course.handle(RunRequest::Bound { until_boot_ms }, 500), Ok(None));
-        assert_eq!(course.next_wake(), Some(wakes_ms));
+        assert_eq!(lifecycle.handle(RunRequest::Bound { until_boot_ms }, 500), Ok(None));
+        assert_eq!(lifecycle.next_wake(), Some(wakes_ms));
     }
 }
 
 #[test]
 fn renewal_does_not_thaw_and_expired_thaw_is_rejected() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
-    course.tick(1_000);
-    course
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
+    lifecycle.tick(1_000);
+    lifecycle
         .handle(
             RunRequest::Deadline {
                 until_boot_ms: 3_000,
@@ -63,33 +63,36 @@ fn renewal_does_not_thaw_and_expired_thaw_is_rejected() {
             1_100,
         )
         .expect("renewal is accepted");
-    assert_eq!(course.phase(), Phase::Frozen { since_boot_ms: 1_000 });
+    assert_eq!(lifecycle.phase(), Phase::Frozen { since_boot_ms: 1_000 });
     assert_eq!(
-        course.handle(RunRequest::Thaw { until_boot_ms: 1_200 }, 1_200),
+        lifecycle.handle(RunRequest::Thaw { until_boot_ms: 1_200 }, 1_200),
         Err(RunRejection::Lapsed)
     );
     assert_eq!(
-        course.handle(RunRequest::Thaw { until_boot_ms: 3_000 }, 1_200),
+        lifecycle.handle(RunRequest::Thaw { until_boot_ms: 3_000 }, 1_200),
         Ok(Some(Action::Thaw))
     );
-    assert_eq!((course.phase(), course.frozen_ms(9_000)), (Phase::Running, 200));
+    assert_eq!((lifecycle.phase(), lifecycle.frozen_ms(9_000)), (Phase::Running, 200));
 }
 
 #[test]
 fn workload_is_killed_after_freeze_max() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
-    course.tick(1_000);
-    assert_eq!(course.next_wake(), Some(1_500));
-    assert_eq!((course.tick(1_499), course.tick(1_500)), (None, Some(Action::Kill)));
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
+    lifecycle.tick(1_000);
+    assert_eq!(lifecycle.next_wake(), Some(1_500));
     assert_eq!(
-        (cause(&course), course.frozen_ms(2_000)),
+        (lifecycle.tick(1_499), lifecycle.tick(1_500)),
+        (None, Some(Action::Kill))
+    );
+    assert_eq!(
+        (cause(&lifecycle), lifecycle.frozen_ms(2_000)),
         (Some(EndCause::FreezeMax), 500)
     );
 }
 
 #[test]
 fn stop_escalates_to_kill_after_grace_or_at_the_deadline() {
-    let mut in_time = lifecycle(DeadlinePolicy::Freeze);
+    let mut in_time = launched(DeadlinePolicy::Freeze);
     assert_eq!(
         in_time.handle(RunRequest::Stop { grace_ms: 200 }, 100),
         Ok(Some(Action::Terminate))
@@ -97,7 +100,7 @@ fn stop_escalates_to_kill_after_grace_or_at_the_deadline() {
     assert_eq!((in_time.tick(299), in_time.tick(300)), (None, Some(Action::Kill)));
     assert_eq!(cause(&in_time), Some(EndCause::Stopped));
 
-    let mut late = lifecycle(DeadlinePolicy::Freeze);
+    let mut late = launched(DeadlinePolicy::Freeze);
     assert_eq!(
         late.handle(RunRequest::Stop { grace_ms: 5_000 }, 900),
         Ok(Some(Action::Terminate))
@@ -107,29 +110,29 @@ fn stop_escalates_to_kill_after_grace_or_at_the_deadline() {
 
 #[test]
 fn second_stop_only_shortens_the_grace_period() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
-    course
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
+    lifecycle
         .handle(RunRequest::Stop { grace_ms: 300 }, 0)
         .expect("stop is accepted");
-    assert_eq!(course.handle(RunRequest::Stop { grace_ms: 900 }, 10), Ok(None));
-    assert_eq!(course.next_wake(), Some(300));
-    course
+    assert_eq!(lifecycle.handle(RunRequest::Stop { grace_ms: 900 }, 10), Ok(None));
+    assert_eq!(lifecycle.next_wake(), Some(300));
+    lifecycle
         .handle(RunRequest::Stop { grace_ms: 50 }, 20)
         .expect("stop is accepted");
-    assert_eq!(course.next_wake(), Some(70));
+    assert_eq!(lifecycle.next_wake(), Some(70));
 }
 
 #[test]
 fn stopping_a_frozen_workload_kills_it() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
-    course.tick(1_000);
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
+    lifecycle.tick(1_000);
     assert_eq!(
-        course.handle(RunRequest::Stop { grace_ms: 9_000 }, 1_100),
+        lifecycle.handle(RunRequest::Stop { grace_ms: 9_000 }, 1_100),
         Ok(Some(Action::Kill))
     );
-    assert_eq!(cause(&course), Some(EndCause::Stopped));
+    assert_eq!(cause(&lifecycle), Some(EndCause::Stopped));
     assert_eq!(
-        course.handle(RunRequest::Thaw { until_boot_ms: 9_000 }, 1_200),
+        lifecycle.handle(RunRequest::Thaw { until_boot_ms: 9_000 }, 1_200),
         Err(RunRejection::Ending)
     );
 }
@@ -138,19 +141,19 @@ fn stopping_a_frozen_workload_kills_it() {
 #[test]
 fn expiry_applies_under_every_policy() {
     for policy in [DeadlinePolicy::Freeze, DeadlinePolicy::Stop, DeadlinePolicy::Keep] {
-        let mut course = lifecycle(policy);
+        let mut lifecycle = launched(policy);
         let renewal = RunRequest::Deadline {
             until_boot_ms: 9_000,
             run_until_boot_ms: Some(700),
         };
-        course.handle(renewal, 100).expect("renewal is accepted");
+        lifecycle.handle(renewal, 100).expect("renewal is accepted");
         assert_eq!(
-            (course.tick(699), course.tick(700)),
+            (lifecycle.tick(699), lifecycle.tick(700)),
             (None, Some(Action::Terminate)),
             "{policy:?}"
         );
         assert_eq!(
-            (cause(&course), course.tick(800)),
+            (cause(&lifecycle), lifecycle.tick(800)),
             (Some(EndCause::RunUntil), Some(Action::Kill))
         );
     }
@@ -158,8 +161,8 @@ fn expiry_applies_under_every_policy() {
 
 #[test]
 fn expiry_kills_a_frozen_workload_immediately() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
-    course
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
+    lifecycle
         .handle(
             RunRequest::Deadline {
                 until_boot_ms: 0,
@@ -168,16 +171,16 @@ fn expiry_kills_a_frozen_workload_immediately() {
             0,
         )
         .expect("renewal is accepted");
-    course.tick(1_000);
+    lifecycle.tick(1_000);
     assert_eq!(
-        (course.next_wake(), course.tick(1_200)),
+        (lifecycle.next_wake(), lifecycle.tick(1_200)),
         (Some(1_200), Some(Action::Kill))
     );
 }
 
 #[test]
 fn exit_kills_remaining_processes_and_keeps_the_first_cause() {
-    let mut exited = lifecycle(DeadlinePolicy::Freeze);
+    let mut exited = launched(DeadlinePolicy::Freeze);
     assert_eq!(exited.main_ended(EndCause::Exited, 5), Some(Action::Kill));
     assert_eq!(exited.main_ended(EndCause::GuardLost, 6), None);
     assert_eq!(exited.handle(RunRequest::Kill, 7), Ok(None));
@@ -189,7 +192,7 @@ fn exit_kills_remaining_processes_and_keeps_the_first_cause() {
         }
     );
 
-    let mut stopped = lifecycle(DeadlinePolicy::Freeze);
+    let mut stopped = launched(DeadlinePolicy::Freeze);
     stopped
         .handle(RunRequest::Stop { grace_ms: 300 }, 0)
         .expect("stop is accepted");
@@ -210,8 +213,8 @@ fn launch_is_denied_after_the_deadline() {
 
 #[test]
 fn failed_freeze_escalates_to_kill() {
-    let mut course = lifecycle(DeadlinePolicy::Freeze);
-    course.tick(1_000);
-    assert_eq!(course.freeze_failed(1_250), Some(Action::Kill));
-    assert_eq!(cause(&course), Some(EndCause::FreezeFailed));
+    let mut lifecycle = launched(DeadlinePolicy::Freeze);
+    lifecycle.tick(1_000);
+    assert_eq!(lifecycle.freeze_failed(1_250), Some(Action::Kill));
+    assert_eq!(cause(&lifecycle), Some(EndCause::FreezeFailed));
 }
