@@ -33,8 +33,8 @@ struct Counts {
 pub(crate) struct Permit(Arc<Quota>, TenantId);
 
 impl Quota {
-    /// Sets the limit to half of the per-address connection limit, because key holders share a load balancer's address
-    /// with anonymous clients.
+    /// Sets the limit to half of the per-address connection limit, which is itself half of `connections_max`, because
+    /// key holders share a load balancer's address with anonymous clients.
     pub(crate) fn set_connections(&self, connections_max: usize) {
         lock(&self.0).limit = connections_max / 4;
     }

@@ -75,10 +75,12 @@ pub struct Autoscaler {
     samples: VecDeque<(u64, Load, u32)>,
     /// A sliding-window maximum: timestamps and required instance counts, in descending order of count.
     peaks: VecDeque<(u64, u32)>,
-    /// The desired number as last seen and when it changed, and the last decision.
-    seen: Option<(u32, u64)>,
+    /// The desired instance count, and when it last changed.
+    last_resize: Option<(u32, u64)>,
+    /// The count that this autoscaler last chose.
     decided: Option<u32>,
-    /// Set while the service scales on latency: for all responses, and for event streams, which slow whole responses would hide.
+    /// Set while the service scales on latency: one for all responses, and one for event streams, whose queueing slow
+    /// non-streaming responses would hide.
     estimators: Option<[Estimator; 2]>,
     /// Open requests whose latency is unknown.
     untimed: f64,
@@ -110,8 +112,8 @@ impl Autoscaler {
         fleet: Fleet,
         load: Load,
     ) -> Option<(u32, String)> {
-        if self.seen.is_none_or(|(desired, _)| desired != fleet.desired) {
-            self.seen = Some((fleet.desired, now_ms));
+        if self.last_resize.is_none_or(|(desired, _)| desired != fleet.desired) {
+            self.last_resize = Some((fleet.desired, now_ms));
             // The size was set externally, for a reason that the samples do not show.
             if self.decided.take() != Some(fleet.desired) {
                 self.hold(now_ms, fleet.desired);
@@ -130,13 +132,13 @@ impl Autoscaler {
         self.peaks
             .retain(|(at_ms, _)| now_ms < at_ms + settings.scale_down_after_ms);
         let held = self.peaks.front().map_or(0, |(_, need)| *need);
-        let resized_ms = self.seen.map_or(now_ms, |(_, at_ms)| at_ms);
+        let resized_ms = self.last_resize.map_or(now_ms, |(_, at_ms)| at_ms);
         let needs = self.estimators.iter_mut().flatten().map(|estimator| {
             let need = estimator.need(now_ms, settings.scale_down_after_ms, fleet, resized_ms);
             (estimator.has_evidence(), need, estimator.goal_ms())
         });
-        let (_, learned, goal_ms) = needs.max().unwrap_or_default();
-        let peak = held.max(learned);
+        let (_, latency_need, goal_ms) = needs.max().unwrap_or_default();
+        let peak = held.max(latency_need);
         let to = peak
             .max(scheduled)
             .max(settings.instances_min)
@@ -147,7 +149,7 @@ impl Autoscaler {
             _ if to == fleet.desired || (to < fleet.desired && (is_cooling || fleet.starting > 0)) => return None,
             _ if to > fleet.desired && scheduled > peak => format!("a schedule keeps {scheduled} running"),
             _ if to > fleet.desired && fleet.desired == 0 => "a request arrived".to_owned(),
-            _ if to > fleet.desired && learned > held => format!(
+            _ if to > fleet.desired && latency_need > held => format!(
                 "{concurrency:.0} concurrent requests on {} ready, with a goal of {goal_ms} ms to the first byte",
                 fleet.ready
             ),
@@ -179,6 +181,7 @@ impl Autoscaler {
         }
     }
 
+    /// Adds a required instance count to the sliding-window maximum.
     fn hold(&mut self, now_ms: u64, need: u32) {
         self.peaks.retain(|(_, peak)| *peak > need);
         self.peaks.push_back((now_ms, need));
@@ -201,7 +204,7 @@ impl Autoscaler {
             true => mean(RATE_WINDOW_MS, |load, _| load.arrived) / (throughput * TARGET_UTILIZATION),
             false => f64::INFINITY,
         };
-        let is_covered = self
+        let has_full_window = self
             .samples
             .front()
             .is_some_and(|(at_ms, ..)| at_ms + SUSTAINED_WINDOW_MS <= now_ms);
@@ -216,7 +219,7 @@ impl Autoscaler {
         }) <= 0.0;
         // The backlog of a cold start is still draining when the new instances are ready.
         let is_settled = self.samples.iter().map(|(.., ready)| ready).is_sorted_by(|a, b| a >= b);
-        let sustained = if is_covered && keeps_pace && is_settled {
+        let sustained = if has_full_window && keeps_pace && is_settled {
             lowest / target
         } else {
             0.0
@@ -255,8 +258,9 @@ mod tests {
 
     const MINUTE: u64 = 60;
 
-    /// Plays a load, given by the second, on instances that start in `start_s`. Returns each decision's second and size.
-    fn play(range: (u32, u32), start_s: u64, seconds: u64, load: impl Fn(u64) -> [f64; 3]) -> Vec<(u64, u32)> {
+    /// Runs the autoscaler on instances that start in `start_s`. `load` gives each second's concurrency, arrived work
+    /// and served work. Returns each decision's second and instance count.
+    fn simulate(range: (u32, u32), start_s: u64, seconds: u64, load: impl Fn(u64) -> [f64; 3]) -> Vec<(u64, u32)> {
         let settings = ServiceSettings {
             instances_min: range.0,
             instances_max: range.1,
@@ -297,34 +301,34 @@ mod tests {
                 [0.0; 3]
             }
         };
-        assert_eq!(play((1, 100), 120, 20 * MINUTE, burst), [(100, 3), (731, 1)]);
+        assert_eq!(simulate((1, 100), 120, 20 * MINUTE, burst), [(100, 3), (731, 1)]);
     }
 
     #[test]
     fn concurrency_decides_when_nothing_finishes_or_it_lasts() {
-        assert_eq!(play((1, 100), 120, 5, |_| [32.0, 0.0, 0.0]), [(0, 4)]);
+        assert_eq!(simulate((1, 100), 120, 5, |_| [32.0, 0.0, 0.0]), [(0, 4)]);
         assert_eq!(
-            play((1, 100), 120, 100, |_| [64.0, 1_000.0, 1_000.0]),
+            simulate((1, 100), 120, 100, |_| [64.0, 1_000.0, 1_000.0]),
             [(0, 2), (60, 8)]
         );
     }
 
     #[test]
     fn load_at_the_threshold_changes_the_size_once() {
-        let wavering = |second| [if second % 40 < 20 { 7.9 } else { 8.1 }, 1_000.0, 1_000.0];
-        assert_eq!(play((1, 8), 30, 30 * MINUTE, wavering), [(21, 2)]);
+        let oscillating = |second| [if second % 40 < 20 { 7.9 } else { 8.1 }, 1_000.0, 1_000.0];
+        assert_eq!(simulate((1, 8), 30, 30 * MINUTE, oscillating), [(21, 2)]);
     }
 
     #[test]
     fn an_idle_service_stays_at_its_minimum() {
-        assert_eq!(play((2, 8), 30, 60 * MINUTE, |_| [0.0; 3]), []);
+        assert_eq!(simulate((2, 8), 30, 60 * MINUTE, |_| [0.0; 3]), []);
     }
 
     #[test]
     fn it_scales_to_zero_and_back_but_not_while_an_instance_starts() {
         let request = |second| if second == 1_000 { [0.01, 300.0, 0.0] } else { [0.0; 3] };
         assert_eq!(
-            play((0, 8), 900, 40 * MINUTE, request),
+            simulate((0, 8), 900, 40 * MINUTE, request),
             [(600, 0), (1_000, 1), (1_900, 0)]
         );
     }

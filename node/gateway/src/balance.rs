@@ -31,28 +31,28 @@ impl Prefixes {
 #[derive(Debug, Default)]
 pub(crate) struct Balancer {
     /// Empty until a body is long enough to have a prefix.
-    seen: Vec<Option<(u32, LeaseId)>>,
+    prefix_table: Vec<Option<(u32, LeaseId)>>,
     /// Rotates, so that ties do not all go to one instance.
-    turn: usize,
+    rotation: usize,
 }
 
 impl Balancer {
     /// Chooses among instances with their outstanding work.
     pub(crate) fn choose(&mut self, candidates: &[(LeaseId, u64)], prefixes: &Prefixes) -> Option<LeaseId> {
-        self.turn = (self.turn + 1) % candidates.len().max(1);
-        let (earlier, later) = candidates.split_at(self.turn);
+        self.rotation = (self.rotation + 1) % candidates.len().max(1);
+        let (earlier, later) = candidates.split_at(self.rotation);
         let &(idlest, least) = later.iter().chain(earlier).min_by_key(|(_, work)| *work)?;
         let warm = prefixes.0.iter().zip(PREFIX_BYTES).rev().find_map(|(hash, bytes)| {
-            let (seen, lease) = (*self.seen.get((*hash)? as usize % SLOTS)?)?;
+            let (stored_hash, lease) = (*self.prefix_table.get((*hash)? as usize % SLOTS)?)?;
             // Waiting behind more work than the cache saves would not pay, and one popular prompt must not overload an instance.
             let bound = least + (bytes as u64 / BYTES_PER_TOKEN).min(least / 2 + 8 * REQUEST_WORK) + REQUEST_WORK;
             let is_usable = candidates.iter().any(|(other, work)| *other == lease && *work <= bound);
-            (Some(seen) == *hash && is_usable).then_some(lease)
+            (Some(stored_hash) == *hash && is_usable).then_some(lease)
         });
         let chosen = warm.unwrap_or(idlest);
         for hash in prefixes.0.into_iter().flatten() {
-            self.seen.resize(SLOTS, None);
-            self.seen[hash as usize % SLOTS] = Some((hash, chosen));
+            self.prefix_table.resize(SLOTS, None);
+            self.prefix_table[hash as usize % SLOTS] = Some((hash, chosen));
         }
         Some(chosen)
     }

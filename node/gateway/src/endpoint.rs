@@ -58,7 +58,8 @@ pub(crate) struct Totals {
     pub(crate) latency_sum_us: u64,
 }
 
-pub(crate) struct Live {
+/// An endpoint's mutable state.
+pub(crate) struct EndpointState {
     service: Arc<Service>,
     targets: Vec<Target>,
     /// Why no instance can start, while none runs.
@@ -68,7 +69,7 @@ pub(crate) struct Live {
     pub(crate) open: u32,
     pub(crate) waiting: u32,
     /// The integral of `open` in request-microseconds, from `sampled_us` to `changed_us`.
-    area: u64,
+    open_integral: u64,
     changed_us: u64,
     sampled_us: u64,
     /// Since the last sample: requests rejected for lack of capacity, and work that arrived or got its first byte.
@@ -78,7 +79,7 @@ pub(crate) struct Live {
     timing: Timing,
     /// Requests on instances that have no first byte yet.
     pending: u32,
-    /// Open responses of [`Kind::Untimed`], now and at the last sample.
+    /// Open responses of [`ResponseKind::Untimed`], now and at the last sample.
     untimed: u32,
     untimed_before: u32,
     /// Ends the open requests of a key or token when it is revoked.
@@ -95,7 +96,7 @@ pub(crate) struct Live {
     pub(crate) totals: Totals,
 }
 
-impl Live {
+impl EndpointState {
     /// Returns a token that is cancelled when the principal loses access.
     fn revocation(&mut self, principal: &Principal) -> CancellationToken {
         let of_key = principal
@@ -125,16 +126,16 @@ impl Live {
         });
     }
 
-    fn end_pending(&mut self, kind: Kind, latency_us: u64, work: u64, was_idle: bool) {
+    fn end_pending(&mut self, kind: ResponseKind, latency_us: u64, work: u64, was_idle: bool) {
         self.pending -= 1;
         self.timing.record(latency_us, work, was_idle);
-        if kind == Kind::Stream {
+        if kind == ResponseKind::Stream {
             self.timing.streams.record(latency_us, was_idle);
         }
     }
 
     fn set_open(&mut self, open: u32, now_us: u64) {
-        self.area += u64::from(self.open) * now_us.saturating_sub(self.changed_us);
+        self.open_integral += u64::from(self.open) * now_us.saturating_sub(self.changed_us);
         (self.open, self.changed_us) = (open, now_us.max(self.changed_us));
     }
 }
@@ -145,7 +146,7 @@ pub(crate) struct Endpoint {
     pub(crate) created: Timestamp,
     /// The first label of its host name.
     pub(crate) label: String,
-    pub(crate) live: Mutex<Live>,
+    pub(crate) live: Mutex<EndpointState>,
     /// Wakes waiting requests when the instances change.
     pub(crate) changed: Notify,
 }
@@ -153,7 +154,7 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     pub(crate) fn new(name: ServiceName, service: Arc<Service>) -> Self {
         let (created, now_us) = (service.created, OsClock.boot_us());
-        let live = Live {
+        let live = EndpointState {
             service,
             targets: Vec::new(),
             obstacle: None,
@@ -161,7 +162,7 @@ impl Endpoint {
             balancer: Balancer::default(),
             open: 0,
             waiting: 0,
-            area: 0,
+            open_integral: 0,
             changed_us: now_us,
             sampled_us: now_us,
             rejected: 0,
@@ -216,11 +217,17 @@ impl Endpoint {
         let elapsed_us = now_us.saturating_sub(live.sampled_us).max(1) as f64;
         let load = Load {
             // A rejected request would have been open, had there been room.
-            concurrency: live.area as f64 / elapsed_us + f64::from(live.rejected),
+            concurrency: live.open_integral as f64 / elapsed_us + f64::from(live.rejected),
             arrived: live.arrived as f64 * 1e6 / elapsed_us,
             served: live.served as f64 * 1e6 / elapsed_us,
         };
-        (live.area, live.rejected, live.arrived, live.served, live.sampled_us) = (0, 0, 0, 0, now_us);
+        (
+            live.open_integral,
+            live.rejected,
+            live.arrived,
+            live.served,
+            live.sampled_us,
+        ) = (0, 0, 0, 0, now_us);
         let timing = Some(Timing {
             pending: live.pending,
             // A burst of short responses does not last for two samples.
@@ -234,9 +241,9 @@ impl Endpoint {
 
 /// How a response's time to first byte relates to queueing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ResponseKind {
     /// The first byte may come only after all processing.
-    Whole,
+    NonStreaming,
     /// The first byte marks the start of processing.
     Stream,
     /// Unrelated: requests can queue behind an open WebSocket or response to `GET`.
@@ -257,7 +264,7 @@ pub(crate) struct Ticket {
     /// Until its first byte: when it was assigned, and whether the instance was idle.
     pending: Option<(u64, bool)>,
     status: Option<StatusCode>,
-    kind: Kind,
+    kind: ResponseKind,
     is_waiting: bool,
     has_responded: bool,
     pub(crate) revoked: CancellationToken,
@@ -287,7 +294,7 @@ impl Ticket {
             assigned: None,
             pending: None,
             status: None,
-            kind: Kind::Whole,
+            kind: ResponseKind::NonStreaming,
             is_waiting: false,
             has_responded: false,
             revoked,
@@ -382,10 +389,10 @@ impl Ticket {
         self.status = Some(status);
         self.counts.errors = u64::from(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS);
         if status == StatusCode::SWITCHING_PROTOCOLS || method == Method::GET {
-            self.kind = Kind::Untimed;
+            self.kind = ResponseKind::Untimed;
             lock(&self.endpoint.live).untimed += 1;
         } else if is_event_stream && status.is_success() {
-            self.kind = Kind::Stream;
+            self.kind = ResponseKind::Stream;
         }
     }
 
@@ -420,7 +427,7 @@ impl Ticket {
     }
 }
 
-fn unassign(live: &mut Live, assigned: Option<(LeaseId, u64)>) -> Option<&mut Outstanding> {
+fn unassign(live: &mut EndpointState, assigned: Option<(LeaseId, u64)>) -> Option<&mut Outstanding> {
     let (lease, work) = assigned?;
     let load = live.outstanding.get_mut(&lease)?;
     (load.requests, load.work) = (load.requests - 1, load.work - work);
@@ -433,7 +440,7 @@ impl Drop for Ticket {
         let open = live.open - 1;
         let now_us = OsClock.boot_us();
         live.set_open(open, now_us);
-        live.untimed -= u32::from(self.kind == Kind::Untimed);
+        live.untimed -= u32::from(self.kind == ResponseKind::Untimed);
         if let Some((assigned_us, was_idle)) = self.pending {
             // Clients that time out must not hide a queue.
             live.end_pending(self.kind, now_us.saturating_sub(assigned_us), 0, was_idle);

@@ -87,7 +87,8 @@ fn instance_status(context: &Context, local: &Arc<Local>) -> Option<(Phase, Opti
     Some((member.phase(), path, member.health().cloned()))
 }
 
-/// Evaluates the recent requests of an instance on probation. Returns only new findings.
+/// Evaluates the recent requests of an instance whose revision is on probation, and so can still be rolled back.
+/// Returns only new findings. It needs cluster version (`level`) `UNATTENDED`.
 fn probation(context: &Context, local: &Local) -> Option<Finding> {
     let finding = crate::lock(&local.outcomes).evaluate(OsClock.boot_ms())?;
     let state = context.parts.source.state();
@@ -95,8 +96,9 @@ fn probation(context: &Context, local: &Local) -> Option<Finding> {
         .services
         .get(&local.service)
         .filter(|_| state.cluster.level >= UNATTENDED)?;
-    let is_tried = service.fallback().and(service.serving())?.number == service.instances.get(&local.lease)?.revision;
-    (is_tried && (finding != Finding::Serving || service.status.probation.since.is_none())).then_some(finding)
+    let is_on_probation =
+        service.fallback().and(service.serving())?.number == service.instances.get(&local.lease)?.revision;
+    (is_on_probation && (finding != Finding::Serving || service.status.probation.since.is_none())).then_some(finding)
 }
 
 async fn check(local: &Local, path: Option<&str>) -> Result<(), String> {

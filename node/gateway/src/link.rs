@@ -52,7 +52,7 @@ const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A link and its caller's credentials. Also the first frame sent to the lease's node.
 #[derive(Clone, Serialize, Deserialize)]
-struct Visit {
+struct LinkRequest {
     /// The first label of the host name.
     label: String,
     /// The access token that the cookie represents.
@@ -72,7 +72,7 @@ struct Target {
 }
 
 impl Target {
-    fn share_of(&self, slots: &TenantSlots, size: usize) -> Arc<Semaphore> {
+    fn tenant_semaphore(&self, slots: &TenantSlots, size: usize) -> Arc<Semaphore> {
         let (key, new) = ((self.tenant.clone(), self.public), || Arc::new(Semaphore::new(size)));
         lock(slots).entry(key).or_insert_with(new).clone()
     }
@@ -84,7 +84,7 @@ pub(crate) fn signed_in(context: &Context, label: &str, cookie: &str) -> Option<
     ticket::holder(context.ca.get()?, label, cookie, OsClock.wall_ms(), key)
 }
 
-impl Visit {
+impl LinkRequest {
     fn target(&self, state: &State) -> Result<Target, Page> {
         let (owner, port) = Owner::find(state, &self.label).ok_or(Page::Unknown)?;
         let gone = if owner.is_workspace { Page::Stopped } else { Page::Ended };
@@ -142,44 +142,51 @@ pub(crate) async fn sign_in(context: &Context, label: &str, ticket: &str) -> Res
             .and_then(|ca| ticket::redeem(ca, label, ticket, OsClock.wall_ms(), key));
         cookie.ok_or(Page::SignedOut)
     };
-    let (cookie, age_s) = (caught_up(context, redeem).await.ok(), ticket::COOKIE_LIFE_MS / 1_000);
+    let (cookie, age_s) = (
+        retry_after_catch_up(context, redeem).await.ok(),
+        ticket::COOKIE_LIFE_MS / 1_000,
+    );
     page::home(cookie.map(|value| format!("{COOKIE}={value}; Secure; Max-Age={age_s}")))
 }
 
 /// Retries a failed lookup after this replica catches up, so that a new lease or token works on every node at once.
-async fn caught_up<T>(context: &Context, mut look: impl FnMut() -> Result<T, Page>) -> Result<T, Page> {
-    if let Ok(found) = look() {
+async fn retry_after_catch_up<T>(context: &Context, mut lookup: impl FnMut() -> Result<T, Page>) -> Result<T, Page> {
+    if let Ok(found) = lookup() {
         return Ok(found);
     }
     drop(tokio::time::timeout(CATCH_UP_TIMEOUT, context.parts.linearize.linearize()).await);
-    look()
+    lookup()
 }
 
-/// Authorizes a request and takes a connection slot. `vouched` means that a voter-eligible node has already verified
-/// the cookie.
-async fn admit(context: &Context, visit: &mut Visit, vouched: bool) -> Result<(Target, OwnedSemaphorePermit), Page> {
-    let look = || {
-        if !vouched {
-            visit.token = visit
+/// Authorizes a request and takes a connection slot. `is_verified` means that a voter-eligible node has already
+/// verified the cookie.
+async fn admit(
+    context: &Context,
+    link_request: &mut LinkRequest,
+    is_verified: bool,
+) -> Result<(Target, OwnedSemaphorePermit), Page> {
+    let lookup = || {
+        if !is_verified {
+            link_request.token = link_request
                 .cookie
                 .as_ref()
-                .and_then(|cookie| signed_in(context, &visit.label, cookie));
+                .and_then(|cookie| signed_in(context, &link_request.label, cookie));
         }
-        visit.target(&context.parts.source.state())
+        link_request.target(&context.parts.source.state())
     };
-    let target = caught_up(context, look).await?;
-    let own = target.share_of(&context.link_slots, CONNECTIONS_MAX);
+    let target = retry_after_catch_up(context, lookup).await?;
+    let own = target.tenant_semaphore(&context.link_slots, CONNECTIONS_MAX);
     Ok((target, own.try_acquire_owned().map_err(|_| Page::Busy)?))
 }
 
 async fn handle(context: &Arc<Context>, label: String, request: Request<Upload>) -> Result<Response<Body>, Page> {
     let cookie = browser::cookie(request.headers(), COOKIE).map(str::to_owned);
-    let mut visit = Visit {
+    let mut link_request = LinkRequest {
         label,
         token: None,
         cookie,
     };
-    let (target, slot) = admit(context, &mut visit, false).await?;
+    let (target, slot) = admit(context, &mut link_request, false).await?;
     let public = target.public;
     if !public {
         browser::check_origin(&request, "https")?;
@@ -187,11 +194,11 @@ async fn handle(context: &Arc<Context>, label: String, request: Request<Upload>)
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
     if target.node == context.parts.node {
         let workload = dial(context, &target).await?;
-        tokio::spawn(bridge(context.clone(), visit, (target, slot), theirs, workload));
+        tokio::spawn(bridge(context.clone(), link_request, (target, slot), theirs, workload));
     } else {
-        let opened = tokio::time::timeout(RELAY_TIMEOUT, relay(context, visit.clone(), target.node)).await;
+        let opened = tokio::time::timeout(RELAY_TIMEOUT, relay(context, link_request.clone(), target.node)).await;
         let workload = tunnel::open(opened.ok().flatten().ok_or(Page::Waiting)??);
-        tokio::spawn(bridge(context.clone(), visit, (target, slot), theirs, workload));
+        tokio::spawn(bridge(context.clone(), link_request, (target, slot), theirs, workload));
     }
     let mut sender = handshake(ours).await.map_err(|_| Page::Failed)?;
     forward::exchange(&mut sender, request, "https", public).await
@@ -199,13 +206,13 @@ async fn handle(context: &Arc<Context>, label: String, request: Request<Upload>)
 
 async fn dial(context: &Context, target: &Target) -> Result<TcpStream, Page> {
     let (connect, &Target { lease, fence, port, .. }) = (context.parts.connect.clone(), target);
-    let turn = target.share_of(&context.link_dials, DIALS_MAX).acquire_owned();
-    let turn = tokio::time::timeout(RELAY_TIMEOUT / 2, turn)
+    let permit = target.tenant_semaphore(&context.link_dials, DIALS_MAX).acquire_owned();
+    let permit = tokio::time::timeout(RELAY_TIMEOUT / 2, permit)
         .await
         .map_err(|_| Page::Busy)?;
     let connecting = blocking(move || {
         // The thread outlasts a visitor who leaves.
-        let _turn = turn;
+        let _permit = permit;
         connect(lease, fence, port)
     });
     let connected = connecting.await.and_then(|stream| {
@@ -217,23 +224,27 @@ async fn dial(context: &Context, target: &Target) -> Result<TcpStream, Page> {
 }
 
 /// Asks the lease's node for a connection to the port. `None` if that node does not respond.
-async fn relay(context: &Context, mut visit: Visit, node: NodeId) -> Option<Result<Channel, Page>> {
+async fn relay(context: &Context, mut link_request: LinkRequest, node: NodeId) -> Option<Result<Channel, Page>> {
     // The lease's node could keep the cookie and replay it after a migration. Only a worker, whose own check is not
     // trusted, sends it.
-    visit
+    link_request
         .cookie
         .take_if(|_| context.parts.source.state().may_vote(context.parts.node));
     let mut channel = context.parts.transport.open(node, Class::Gateway).await.ok()?;
-    channel.sink.send(serde_json::to_vec(&visit).ok()?.into()).await.ok()?;
+    channel
+        .sink
+        .send(serde_json::to_vec(&link_request).ok()?.into())
+        .await
+        .ok()?;
     let problem: Option<Page> = serde_json::from_slice(&channel.source.next().await.ok()??).ok()?;
     Some(problem.map_or(Ok(channel), Err))
 }
 
 /// Serves another node's [`relay`].
 pub(crate) async fn accept(context: &Arc<Context>, from: NodeId, first: &[u8], mut channel: Channel) -> Option<()> {
-    let mut visit: Visit = serde_json::from_slice(first).ok()?;
-    let vouched = context.parts.source.state().may_vote(from);
-    let connected = match admit(context, &mut visit, vouched).await {
+    let mut link_request: LinkRequest = serde_json::from_slice(first).ok()?;
+    let is_verified = context.parts.source.state().may_vote(from);
+    let connected = match admit(context, &mut link_request, is_verified).await {
         Ok(admitted) => dial(context, &admitted.0).await.map(|workload| (admitted, workload)),
         Err(page) => Err(page),
     };
@@ -242,7 +253,7 @@ pub(crate) async fn accept(context: &Arc<Context>, from: NodeId, first: &[u8], m
     let Ok((admitted, workload)) = connected else {
         return channel.sink.finish().await.ok();
     };
-    bridge(context.clone(), visit, admitted, tunnel::open(channel), workload).await;
+    bridge(context.clone(), link_request, admitted, tunnel::open(channel), workload).await;
     Some(())
 }
 
@@ -250,13 +261,13 @@ pub(crate) async fn accept(context: &Arc<Context>, from: NodeId, first: &[u8], m
 /// streams and WebSockets.
 async fn bridge(
     context: Arc<Context>,
-    visit: Visit,
+    link_request: LinkRequest,
     (target, _slot): (Target, OwnedSemaphorePermit),
     visitor: impl AsyncRead + AsyncWrite,
     workload: impl AsyncRead + AsyncWrite,
 ) {
     let ended = async {
-        while visit.target(&context.parts.source.state()).as_ref() == Ok(&target) {
+        while link_request.target(&context.parts.source.state()).as_ref() == Ok(&target) {
             tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
         }
     };

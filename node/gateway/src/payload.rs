@@ -143,12 +143,12 @@ impl SpoolFile {
             let mut by_tenant = lock(&self.spool.by_tenant);
             let all: u64 = by_tenant.values().sum();
             let is_anonymous = self.account.1;
-            let alike = by_tenant.iter().filter(|(account, _)| account.1 == is_anonymous);
-            let alike: u64 = alike.map(|(_, bytes)| bytes).sum();
+            let class_bytes = by_tenant.iter().filter(|(account, _)| account.1 == is_anonymous);
+            let class_bytes: u64 = class_bytes.map(|(_, bytes)| bytes).sum();
             // Anonymous requests share 25 % of the spool, of which one tenant again gets at most half.
             let share = self.spool.bytes_max / if is_anonymous { 4 } else { 1 };
             let own = by_tenant.entry(self.account.clone()).or_default();
-            if all + more > self.spool.bytes_max || alike + more > share || *own + more > share / 2 {
+            if all + more > self.spool.bytes_max || class_bytes + more > share || *own + more > share / 2 {
                 return Err(Error::SpoolFull);
             }
             *own += more;

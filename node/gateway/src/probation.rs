@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strangers_fail_only_an_instance_that_has_never_served_such_a_request() {
+    fn anonymous_errors_count_only_until_that_method_class_has_succeeded() {
         for (method, is_anonymous, failed) in [(Method::GET, true, 0), (Method::POST, true, 1), (Method::GET, false, 1)]
         {
             let outcomes = Mutex::<Outcomes>::default();

@@ -51,8 +51,8 @@ pub(crate) async fn serve(context: &Context, client: &HeaderValue, request: Requ
 fn finish(outcome: Result<Response<Body>, Error>, origin: Option<HeaderValue>) -> Response<Body> {
     let mut response = match outcome {
         Ok(response) => response,
-        Err(Error::Origin) => return own(Error::Origin.response()),
-        Err(error) => own(error.response()),
+        Err(Error::Origin) => return boxed(Error::Origin.response()),
+        Err(error) => boxed(error.response()),
     };
     if let Some(origin) = origin {
         cors::allow(response.headers_mut(), origin);
@@ -60,7 +60,7 @@ fn finish(outcome: Result<Response<Body>, Error>, origin: Option<HeaderValue>) -
     response
 }
 
-fn own(response: Response<Bytes>) -> Response<Body> {
+fn boxed(response: Response<Bytes>) -> Response<Body> {
     response.map(|body| Full::new(body).map_err(|never| match never {}).boxed_unsync())
 }
 
@@ -77,11 +77,11 @@ async fn handle(
         // Under `/v1/`, only the request itself will show its service.
         let named = mount::service(&head.uri).and_then(|name| context.routes().endpoints.get(&*name).cloned());
         named.map_or(Ok(()), |endpoint| cors::check(&endpoint, origin))?;
-        return Ok(own(response));
+        return Ok(boxed(response));
     }
     let caller = authenticate(context, &head.headers).await;
     let (endpoint, principal, payload, mount) = match head.uri.path() {
-        "/v1/models" if head.method == Method::GET => return models(context, &caller?, origin).map(own),
+        "/v1/models" if head.method == Method::GET => return models(context, &caller?, origin).map(boxed),
         path if path.starts_with("/v1/") => {
             let caller = caller?;
             let payload = context.spool.receive(body, caller.tenant(), false).await?;
@@ -90,11 +90,11 @@ async fn handle(
         }
         _ => {
             let Some(name) = mount::service(&head.uri) else {
-                return caller.and_then(|_| mount::return_to_referrer(&head).map(own).ok_or(Error::Path));
+                return caller.and_then(|_| mount::return_to_referrer(&head).map(boxed).ok_or(Error::Path));
             };
             let (endpoint, principal) = find(context, |routes| admit(context, routes, &caller, &name)).await?;
             if let Some(redirect) = mount::add_slash(&head) {
-                return Ok(own(redirect));
+                return Ok(boxed(redirect));
             }
             if principal.is_anonymous() {
                 sandbox::prepare_request(&mut head.headers);
@@ -120,7 +120,7 @@ async fn handle(
     } else if response.status() == StatusCode::NOT_FOUND
         && let Some(model) = openai::model(&endpoint, &head)
     {
-        return Ok(own(model));
+        return Ok(boxed(model));
     }
     Ok(response)
 }
@@ -166,13 +166,13 @@ async fn forward(
 
 async fn authenticate(context: &Context, headers: &HeaderMap) -> Result<Caller, Error> {
     let bearer = auth::bearer(headers)?;
-    let look = || identify(context, &context.routes(), &bearer);
-    match look() {
+    let lookup = || identify(context, &context.routes(), &bearer);
+    match lookup() {
         Err(Error::Unauthorized(_)) => {}
         found => return found,
     }
     let is_current = catch_up(context).await;
-    match look() {
+    match lookup() {
         Err(Error::Unauthorized(_)) if !is_current => Err(Error::Stale),
         found => found,
     }
@@ -202,13 +202,13 @@ fn admit(
 }
 
 /// Looks something up, and again after catching up if it is unknown, so that a new key or service works on every node at once.
-async fn find<T>(context: &Context, look: impl Fn(&Routes) -> Result<T, Error>) -> Result<T, Error> {
-    match look(&context.routes()) {
+async fn find<T>(context: &Context, lookup: impl Fn(&Routes) -> Result<T, Error>) -> Result<T, Error> {
+    match lookup(&context.routes()) {
         Err(Error::Unauthorized(_) | Error::Service | Error::Model(_)) => {}
         found => return found,
     }
     let is_current = catch_up(context).await;
-    match look(&context.routes()) {
+    match lookup(&context.routes()) {
         // `Unauthorized` stands: the request has no well-formed key, or `authenticate` rejected it on current state.
         Err(Error::Service | Error::Model(_)) if !is_current => Err(Error::Stale),
         found => found,

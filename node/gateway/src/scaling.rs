@@ -38,7 +38,8 @@ pub(crate) async fn run(context: Arc<Context>) {
             .values()
             .map(|endpoint| (endpoint.name.clone(), endpoint.sample()));
         let loads: Vec<_> = loads.filter(|(_, report)| report.load != Load::default()).collect();
-        let has_news = std::mem::replace(&mut was_loaded, !loads.is_empty()) || was_loaded;
+        // Also report the first idle period, so that the leader sees the load drop to zero.
+        let must_report = std::mem::replace(&mut was_loaded, !loads.is_empty()) || was_loaded;
         if leadership.own_term_applied {
             lock(&context.loads).insert(context.parts.node, (OsClock.boot_ms(), loads));
             decide(&context, &mut autoscalers);
@@ -47,7 +48,7 @@ pub(crate) async fn run(context: Arc<Context>) {
         autoscalers.clear();
         if let Some(leader) = leadership
             .leader
-            .filter(|leader| has_news && *leader != context.parts.node)
+            .filter(|leader| must_report && *leader != context.parts.node)
         {
             let report = serde_json::to_vec(&loads).unwrap_or_default();
             let call = context.parts.transport.call(leader, Class::Gateway, report.into());

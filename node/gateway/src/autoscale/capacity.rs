@@ -88,19 +88,20 @@ pub(super) struct Estimator {
     /// Whether `idle_ms` is known to exclude queueing.
     is_confirmed: bool,
     /// Since when an unconfirmed latency has exceeded the user's goal, and on how many instances.
-    doubt: Option<(u64, u32)>,
+    unconfirmed_since: Option<(u64, u32)>,
     /// The share of 429 responses attributed to the application's own rate limit.
     rate_limited: Option<f64>,
     ignores_throttling: bool,
+    /// Responses collected for the next upper bound on the idle latency.
     batch: Latencies,
     capacity: Option<Capacity>,
     goal_ms: f64,
     /// When the instances were last saturated.
     saturated_ms: Option<u64>,
     /// When a standing queue was last seen, and the instance count then. Overrides a lower result from a replay.
-    too_few: Option<(u64, u32)>,
+    undersized: Option<(u64, u32)>,
     /// The time and the result of the last replay.
-    latest: Option<(u64, u32)>,
+    last_replay: Option<(u64, u32)>,
     /// The instance count needed to clear a backlog.
     surge: u32,
     /// Results of replays with their times, in descending order.
@@ -117,9 +118,9 @@ impl Estimator {
         }
     }
 
-    /// Without evidence of queueing, [`Self::need`] only probes downwards.
+    /// Whether queueing has been measured or is suspected. If not, [`Self::need`] only probes downwards.
     pub(super) fn has_evidence(&self) -> bool {
-        self.capacity().is_some() || self.doubt.is_some()
+        self.capacity().is_some() || self.unconfirmed_since.is_some()
     }
 
     /// The goal in force, which is higher than the user's if an idle instance is slow.
@@ -139,8 +140,9 @@ impl Estimator {
             self.samples.pop_front();
         }
         self.learn_idle_latency(at_ms, &timing);
-        let is_doubtful = !self.is_confirmed && self.idle_ms.unwrap_or(self.batch.mean_ms()) > goal_ms as f64;
-        self.doubt = is_doubtful.then_some(self.doubt.unwrap_or((at_ms, ready)));
+        let is_unconfirmed_and_slow =
+            !self.is_confirmed && self.idle_ms.unwrap_or(self.batch.mean_ms()) > goal_ms as f64;
+        self.unconfirmed_since = is_unconfirmed_and_slow.then_some(self.unconfirmed_since.unwrap_or((at_ms, ready)));
         self.learn_rate_limit(ready);
         self.goal_ms = (goal_ms as f64).max(IDLE_FACTOR * self.idle_ms.unwrap_or(0.0));
         if let Some(measured) = self
@@ -154,7 +156,7 @@ impl Estimator {
                 return;
             }
             if !is_uneven && self.saturation(RATE_WINDOW_MS as f64, 1.0).is_some() {
-                self.too_few = Some((at_ms, ready));
+                self.undersized = Some((at_ms, ready));
             }
             let known = self.capacity.insert(self.capacity().unwrap_or_default());
             known.periods = AVERAGED_PERIODS.min(known.periods + 1.0);
@@ -193,7 +195,7 @@ impl Estimator {
             .filter(|ms| *ms > 0.0 && self.had_idle_instance(now_ms, *ms as u64))
         {
             // A stream's latency says nothing about that of non-streaming responses.
-            if self.doubt.is_some() && timing.streams.idle_ms.is_none() {
+            if self.unconfirmed_since.is_some() && timing.streams.idle_ms.is_none() {
                 self.idle_ms = None;
             }
             // The first request may have warmed the engine up.
@@ -236,7 +238,7 @@ impl Estimator {
                 && after.work <= before.work.midpoint(expected);
             self.rate_limited = is_futile.then_some(after.throttled_share());
             if is_futile {
-                (self.capacity, self.too_few) = (None, None);
+                (self.capacity, self.undersized) = (None, None);
             }
         }
         self.rate_limited
@@ -326,7 +328,7 @@ impl Estimator {
     /// Returns the instances that the load of the last `delay_ms` needs. The size last changed at `resized_ms`.
     pub(super) fn need(&mut self, now_ms: u64, delay_ms: u64, fleet: Fleet, resized_ms: u64) -> u32 {
         let is_due = |(at_ms, _): (u64, u32)| at_ms + REPLAY_PERIOD_MS.min(delay_ms / 10) <= now_ms;
-        if self.saturated_ms == Some(now_ms) || self.latest.is_none_or(is_due) {
+        if self.saturated_ms == Some(now_ms) || self.last_replay.is_none_or(is_due) {
             let first = self.samples.partition_point(|sample| sample.at_ms + delay_ms < now_ms);
             let open = self
                 .samples
@@ -341,12 +343,12 @@ impl Estimator {
             };
             let standing = self.need_of_standing_queue(now_ms, delay_ms, fleet.ready);
             if standing > fleet.ready {
-                self.too_few = Some((now_ms, fleet.ready));
+                self.undersized = Some((now_ms, fleet.ready));
             }
-            self.too_few.take_if(|(at_ms, _)| *at_ms + delay_ms <= now_ms);
-            let need = need.max(standing).max(self.too_few.map_or(0, |(_, size)| size + 1));
+            self.undersized.take_if(|(at_ms, _)| *at_ms + delay_ms <= now_ms);
+            let need = need.max(standing).max(self.undersized.map_or(0, |(_, size)| size + 1));
             // The latency may come from a queue that predates this leader. Adding an instance reveals the idle latency.
-            let need = need.max(self.doubt.map_or(0, |(at_ms, size)| {
+            let need = need.max(self.unconfirmed_since.map_or(0, |(at_ms, size)| {
                 fleet
                     .desired
                     .max(size + u32::from(at_ms + SUSTAINED_WINDOW_MS <= now_ms))
@@ -355,9 +357,10 @@ impl Estimator {
             let is_recovering = self
                 .saturated_ms
                 .is_some_and(|at_ms| now_ms < at_ms + COOLDOWN_MS.min(delay_ms));
-            let most = open.ceil() as u32;
-            let need = need.min(most);
-            self.latest = Some((now_ms, need));
+            // More instances than open requests cannot help.
+            let open_max = open.ceil() as u32;
+            let need = need.min(open_max);
+            self.last_replay = Some((now_ms, need));
             // An overload's first measurements are noisy, so record no peak until a replay after recovery.
             let (surge, need) = if is_recovering {
                 (
@@ -370,7 +373,7 @@ impl Estimator {
             } else {
                 (0, need)
             };
-            self.surge = surge.min(most);
+            self.surge = surge.min(open_max);
             // The replay covers at most `HISTORY_MS` of the scale-down delay. `peaks` keeps its result for the rest.
             self.peaks
                 .retain(|(at_ms, peak)| *peak > need && now_ms + HISTORY_MS < at_ms + delay_ms);
@@ -383,7 +386,9 @@ impl Estimator {
     fn need_by_replay(&self, first: usize, capacity: Capacity, fleet: Fleet) -> u32 {
         let trend = self.trend();
         // Hysteresis does not keep the instances that were added for a backlog.
-        let current = self.latest.map_or(fleet.desired, |(_, need)| fleet.desired.min(need));
+        let current = self
+            .last_replay
+            .map_or(fleet.desired, |(_, need)| fleet.desired.min(need));
         let is_too_few = |size: &u32| {
             let late = |headroom| self.late_share(first, *size, capacity, headroom);
             if *size < current {
@@ -441,7 +446,7 @@ impl Estimator {
     fn late_share(&self, first: usize, size: u32, capacity: Capacity, headroom: f64) -> f64 {
         let (size, period_s) = (f64::from(size), PERIOD_MS as f64 / 1e3);
         let rate = size * capacity.throughput / headroom;
-        let room = size * SPARE_CAPACITY_THRESHOLD * capacity.concurrency.max(1.0) / headroom.powi(2);
+        let concurrency_limit = size * SPARE_CAPACITY_THRESHOLD * capacity.concurrency.max(1.0) / headroom.powi(2);
         // Long responses share a batch, which absorbs a backlog without delaying first bytes.
         let goal_s = self.goal_ms / 1e3;
         let slack_s = (QUEUE_SHARE * goal_s).max(BATCH_SHARE * (capacity.streaming_s - goal_s));
@@ -452,12 +457,12 @@ impl Estimator {
         {
             let work = load.arrived * period_s;
             // Requests stay open longer on fewer instances.
-            let is_crowded = load.concurrency * (f64::from(*ready) / size).max(1.0) > room;
+            let is_over_limit = load.concurrency * (f64::from(*ready) / size).max(1.0) > concurrency_limit;
             // A load that fewer instances served in time needs no more, even if they have slowed down since.
             let was_served = f64::from(*ready) < size
                 && timing.all.responses >= timing.pending.max(1)
                 && timing.all.slowest_ms <= MEAN_SHARE * self.goal_ms;
-            if is_crowded && !was_served && backlog > rate * slack_s {
+            if is_over_limit && !was_served && backlog > rate * slack_s {
                 late += f64::from(work > 0.0);
             }
             backlog = (backlog + work - rate * period_s).max(0.0);

@@ -85,12 +85,12 @@ impl Loopback {
             return Err(Page::CrossOrigin);
         }
         let name = format!("holdfast-link-{}", self.port);
-        if let Some(shown) = browser::ticket(request.uri()) {
-            let used = lock(&self.ticket).take_if(|valid| constant_time_eq(valid.as_bytes(), shown.as_bytes()));
+        if let Some(presented) = browser::ticket(request.uri()) {
+            let used = lock(&self.ticket).take_if(|valid| constant_time_eq(valid.as_bytes(), presented.as_bytes()));
             return Ok(page::home(used.map(|_| format!("{name}={}", self.secret))));
         }
         if !browser::cookie(request.headers(), &name)
-            .is_some_and(|shown| constant_time_eq(shown.as_bytes(), self.secret.as_bytes()))
+            .is_some_and(|presented| constant_time_eq(presented.as_bytes(), self.secret.as_bytes()))
         {
             return Err(Page::SignedOutLocally);
         }

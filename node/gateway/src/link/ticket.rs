@@ -17,14 +17,14 @@ pub const PATH: &str = "/.holdfast/sign-in/";
 pub const LIFE_MS: u64 = 5 * 60_000;
 pub(super) const COOKIE_LIFE_MS: u64 = 7 * 86_400_000;
 
-fn statement(label: &str, claim: &str) -> String {
+fn signed_text(label: &str, claim: &str) -> String {
     format!("link {label} {claim}")
 }
 
 /// Returns a ticket, if `sign` has the CA's key.
 pub fn issue(label: &str, token: TokenId, now_ms: u64, sign: impl FnOnce(&str) -> Option<Vec<u8>>) -> Option<String> {
     let claim = format!("{token}.{now_ms}");
-    let signature = URL_SAFE_NO_PAD.encode(sign(&statement(label, &claim))?);
+    let signature = URL_SAFE_NO_PAD.encode(sign(&signed_text(label, &claim))?);
     Some(format!("{claim}.{signature}"))
 }
 
@@ -33,11 +33,11 @@ fn verify(ca_cert: &CertificateDer<'_>, label: &str, ticket: &str, since_ms: u64
     let (claim, signature) = ticket.rsplit_once('.')?;
     let ((token, issued_ms), signature) = (claim.split_once('.')?, URL_SAFE_NO_PAD.decode(signature).ok()?);
     let is_valid =
-        issued_ms.parse::<u64>().ok()? > since_ms && ca::verify(ca_cert, &statement(label, claim), &signature);
+        issued_ms.parse::<u64>().ok()? > since_ms && ca::verify(ca_cert, &signed_text(label, claim), &signature);
     token.parse().ok().filter(|_| is_valid)
 }
 
-fn seal(ticket: &str, key: Digest) -> String {
+fn append_mac(ticket: &str, key: Digest) -> String {
     format!("{ticket}.{}", blake3::keyed_hash(&key.0, ticket.as_bytes()))
 }
 
@@ -50,7 +50,7 @@ pub(super) fn redeem(
     key: impl FnOnce(TokenId) -> Option<Digest>,
 ) -> Option<String> {
     let token = verify(ca_cert, label, ticket, now_ms.saturating_sub(LIFE_MS))?;
-    Some(seal(ticket, key(token)?))
+    Some(append_mac(ticket, key(token)?))
 }
 
 /// Verifies a cookie and returns its token ID.
@@ -63,7 +63,7 @@ pub(super) fn holder(
 ) -> Option<TokenId> {
     let (ticket, _) = cookie.rsplit_once('.')?;
     let token = verify(ca_cert, label, ticket, now_ms.saturating_sub(COOKIE_LIFE_MS))?;
-    constant_time_eq(seal(ticket, key(token)?).as_bytes(), cookie.as_bytes()).then_some(token)
+    constant_time_eq(append_mac(ticket, key(token)?).as_bytes(), cookie.as_bytes()).then_some(token)
 }
 
 #[cfg(test)]
@@ -86,6 +86,6 @@ mod tests {
         assert_eq!(holder(ca, "a", &cookie, NOW + COOKIE_LIFE_MS, key), None);
         assert_eq!(holder(ca, "b", &cookie, NOW, key), None);
         assert_eq!(holder(ca, "a", &cookie, NOW, |_| None), None);
-        assert_eq!(holder(ca, "a", &seal(&ticket, Digest::default()), NOW, key), None);
+        assert_eq!(holder(ca, "a", &append_mac(&ticket, Digest::default()), NOW, key), None);
     }
 }

@@ -7,7 +7,7 @@ use hyper::header::{HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Request, Response};
 
-use super::{authenticate, cors, find, finish, forward, own};
+use super::{authenticate, boxed, cors, find, finish, forward};
 use crate::auth::{Principal, may_use_service};
 use crate::context::Context;
 use crate::endpoint::Endpoint;
@@ -30,7 +30,7 @@ pub(crate) async fn serve(
     if let Some(ticket) = browser::ticket(request.uri()) {
         return link::sign_in(context, label, ticket).await;
     }
-    let (origin, cookie_use) = (
+    let (origin, origin_check) = (
         cors::foreign_origin(request.headers()),
         browser::check_origin(&request, "https"),
     );
@@ -41,11 +41,11 @@ pub(crate) async fn serve(
     };
     let allowed = cors::check(&endpoint, origin.as_ref());
     if let Some(response) = cors::preflight(&head).filter(|_| origin.is_some()) {
-        return finish(allowed.map(|()| own(response)), origin);
+        return finish(allowed.map(|()| boxed(response)), origin);
     }
     let (principal, origin) = match (admit(context, &endpoint, &head.headers).await, allowed) {
         // Never grant CORS access to a request that a cookie authenticated.
-        (Ok(principal @ Principal::Browser(_)), _) => match cookie_use {
+        (Ok(principal @ Principal::Browser(_)), _) => match origin_check {
             Ok(()) => (principal, None),
             Err(page) => return page.response(),
         },
@@ -70,11 +70,11 @@ async fn admit(context: &Context, endpoint: &Arc<Endpoint>, headers: &HeaderMap)
         let token = link::signed_in(context, &endpoint.label, cookie)?;
         may_use_service(&context.parts.source.state(), token, &endpoint.name).then_some(Principal::Browser(token))
     };
-    let look = |routes: &Routes| match super::admit(context, routes, &caller, &name) {
+    let lookup = |routes: &Routes| match super::admit(context, routes, &caller, &name) {
         Ok((found, principal)) => Arc::ptr_eq(&found, endpoint).then_some(principal).ok_or(Error::Service),
         Err(error) => signed_in().ok_or(error),
     };
-    find(context, look).await
+    find(context, lookup).await
 }
 
 async fn exchange(

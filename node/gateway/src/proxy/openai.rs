@@ -50,7 +50,7 @@ pub(super) async fn route(
     }
     let boundary = multipart::boundary(&head.headers);
     if let Some(model) = payload.model(boundary).await.or_else(|| model_in(&head.uri)) {
-        let look = |routes: &Routes| {
+        let lookup = |routes: &Routes| {
             let found = routes
                 .by_model(caller.tenant(), &model, |name| {
                     caller.may_call(&context.parts.source.state(), name)
@@ -58,7 +58,7 @@ pub(super) async fn route(
                 .cloned();
             found.ok_or_else(|| Error::Model(model.clone()))
         };
-        return find(context, look).await;
+        return find(context, lookup).await;
     }
     let routes = context.routes();
     let mut services = Vec::from_iter(routes.of_tenant(caller.tenant()));

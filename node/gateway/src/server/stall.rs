@@ -22,7 +22,7 @@ use super::client::CountedBody;
 
 tokio::task_local! {
     /// When hyper took a frame, unless it has since polled for the next.
-    static TAKEN: Cell<Option<u64>>;
+    static FRAME_TAKEN_MS: Cell<Option<u64>>;
 }
 
 /// Runs each stream until it ends or stalls.
@@ -31,7 +31,7 @@ pub(super) struct Executor;
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, stream: F) {
-        tokio::spawn(TAKEN.scope(Cell::new(None), async {
+        tokio::spawn(FRAME_TAKEN_MS.scope(Cell::new(None), async {
             tokio::select! {
                 biased;
                 () = stream => {}
@@ -43,7 +43,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 
 async fn stalled() {
     let waited = || {
-        TAKEN
+        FRAME_TAKEN_MS
             .with(Cell::get)
             .map(|taken| std::time::Duration::from_millis(OsClock.boot_ms() - taken))
             .unwrap_or_default()
@@ -80,7 +80,7 @@ impl Body for WatchedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let (frame, _permit) = (Pin::new(&mut self.body).poll_frame(context), self.permit.clone());
-        TAKEN.with(|taken| taken.set(frame.is_ready().then(|| OsClock.boot_ms())));
+        FRAME_TAKEN_MS.with(|taken| taken.set(frame.is_ready().then(|| OsClock.boot_ms())));
         frame.map_ok(|frame| frame.map_data(|data| Bytes::from_owner(Unsent { data, _permit })))
     }
 

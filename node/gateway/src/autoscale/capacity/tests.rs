@@ -3,8 +3,8 @@ use holdfast_proto::service::ServiceSettings;
 use super::super::{Autoscaler, LATENCY_GOAL_MS, Report};
 use super::*;
 
-/// Clients that each wait for a whole response before the next request, on instances that start in 30 s.
-struct Scene {
+/// Closed-loop clients, which each wait for a response before the next request, on instances that start in 30 s.
+struct Simulation {
     autoscaler: Autoscaler,
     now_ms: u64,
     ready_at_ms: Vec<u64>,
@@ -14,11 +14,11 @@ struct Scene {
     slots: usize,
     response_ms: u64,
     scheduled: u32,
-    /// The clients stream, and a whole response of a minute ends every 10 s.
+    /// The clients stream, and a one-minute non-streaming response ends every 10 s.
     is_mixed: bool,
 }
 
-impl Scene {
+impl Simulation {
     fn new(slots: usize, response_ms: u64) -> Self {
         Self {
             autoscaler: Autoscaler::default(),
@@ -92,49 +92,49 @@ impl Scene {
     }
 
     /// Returns the highest size and the last.
-    fn play(&mut self, clients: usize, minutes: u64) -> (usize, usize) {
+    fn run(&mut self, clients: usize, minutes: u64) -> (usize, usize) {
         (0..minutes * 60_000 / PERIOD_MS)
             .map(|_| self.step(clients))
-            .fold((0, 0), |(most, _), size| (most.max(size), size))
+            .fold((0, 0), |(peak, _), size| (peak.max(size), size))
     }
 }
 
 #[test]
 fn slow_responses_that_do_not_queue_add_no_instances_except_one_trial_by_a_new_leader() {
     for response_ms in [3_000, 30_000, 200_000] {
-        let mut scene = Scene::new(64, response_ms);
-        scene.play(0, 1);
-        assert_eq!(scene.play(40, 15), (1, 1), "{response_ms} ms");
-        scene.autoscaler = Autoscaler::default();
-        assert_eq!(scene.play(40, 15), (2, 1), "{response_ms} ms");
+        let mut sim = Simulation::new(64, response_ms);
+        sim.run(0, 1);
+        assert_eq!(sim.run(40, 15), (1, 1), "{response_ms} ms");
+        sim.autoscaler = Autoscaler::default();
+        assert_eq!(sim.run(40, 15), (2, 1), "{response_ms} ms");
     }
 }
 
 #[test]
 fn queueing_clients_get_enough_instances_from_zero_and_back() {
     for (slots, response_ms, needed) in [(1, 500, 6), (4, 10_000, 3), (2, 100_000, 6)] {
-        let mut scene = Scene::new(slots, response_ms);
-        assert_eq!(scene.play(0, 11).1, 0);
-        let (most, last) = scene.play(24, 50);
-        assert!(last >= needed && most <= 2 * needed, "{response_ms} ms: {most} {last}");
-        assert_eq!(scene.play(0, 16).1, 0);
+        let mut sim = Simulation::new(slots, response_ms);
+        assert_eq!(sim.run(0, 11).1, 0);
+        let (peak, last) = sim.run(24, 50);
+        assert!(last >= needed && peak <= 2 * needed, "{response_ms} ms: {peak} {last}");
+        assert_eq!(sim.run(0, 16).1, 0);
     }
 }
 
 #[test]
 fn a_slower_revision_is_not_mistaken_for_overload_for_long() {
-    let mut scene = Scene::new(64, 500);
-    scene.play(40, 5);
-    scene.response_ms = 20_000;
-    let (most, last) = scene.play(40, 40);
-    assert!(most <= 4 && last == 1, "{most} {last}");
+    let mut sim = Simulation::new(64, 500);
+    sim.run(40, 5);
+    sim.response_ms = 20_000;
+    let (peak, last) = sim.run(40, 40);
+    assert!(peak <= 4 && last == 1, "{peak} {last}");
 }
 
 #[test]
 fn a_new_leader_holds_the_size_and_then_probes_down_to_the_schedule() {
-    let mut scene = Scene::new(64, 500);
-    (scene.ready_at_ms, scene.scheduled) = (vec![0; 4], 2);
-    assert_eq!([9, 10, 30].map(|minutes| scene.play(40, minutes).1), [4, 3, 2]);
+    let mut sim = Simulation::new(64, 500);
+    (sim.ready_at_ms, sim.scheduled) = (vec![0; 4], 2);
+    assert_eq!([9, 10, 30].map(|minutes| sim.run(40, minutes).1), [4, 3, 2]);
 }
 
 #[test]
@@ -154,54 +154,54 @@ fn status_429_triggers_a_scale_up() {
         work: 2_500.0,
         ..Timing::default()
     });
-    let mut scene = Scene::new(0, 0);
-    assert_eq!((0..40).map(|_| scene.decide(&Report { load, timing })).max(), Some(2));
+    let mut sim = Simulation::new(0, 0);
+    assert_eq!((0..40).map(|_| sim.decide(&Report { load, timing })).max(), Some(2));
 }
 
 #[test]
-fn slow_whole_responses_do_not_hide_queueing_streams() {
+fn slow_non_streaming_responses_do_not_hide_queueing_streams() {
     for (slots, response_ms, sizes) in [(1, 500, 6..=12), (64, 500, 1..=1), (64, 5_000, 1..=1)] {
-        let mut scene = Scene::new(slots, response_ms);
-        scene.is_mixed = true;
-        scene.play(0, 2);
-        let (most, last) = scene.play(24, 30);
-        assert!(sizes.contains(&most) && sizes.contains(&last), "{slots}: {most} {last}");
+        let mut sim = Simulation::new(slots, response_ms);
+        sim.is_mixed = true;
+        sim.run(0, 2);
+        let (peak, last) = sim.run(24, 30);
+        assert!(sizes.contains(&peak) && sizes.contains(&last), "{slots}: {peak} {last}");
     }
 }
 
 #[test]
 fn neither_a_warm_up_nor_a_burst_through_several_gateways_sets_the_idle_latency() {
-    let mut warmed = Scene::new(1, 20_000);
+    let mut warmed = Simulation::new(1, 20_000);
     warmed.step(1);
     warmed.response_ms = 500;
-    warmed.play(0, 1);
-    let mut burst = Scene::new(1, 500);
-    burst.play(1, 1);
+    warmed.run(0, 1);
+    let mut burst = Simulation::new(1, 500);
+    burst.run(1, 1);
     burst.step(24);
     // Each gateway's first request finds the instance idle, as far as it knows.
     burst.open.iter_mut().step_by(8).for_each(|request| request.3 = true);
-    assert_eq!([warmed, burst].map(|mut scene| scene.play(24, 20).1 >= 6), [true; 2]);
+    assert_eq!([warmed, burst].map(|mut sim| sim.run(24, 20).1 >= 6), [true; 2]);
 }
 
 #[test]
 fn a_new_leader_does_not_take_a_standing_queue_for_the_idle_latency() {
-    let mut scene = Scene::new(1, 500);
-    scene.ready_at_ms = vec![0; 4];
+    let mut sim = Simulation::new(1, 500);
+    sim.ready_at_ms = vec![0; 4];
     for _ in 0..60 {
-        scene.step(64);
-        scene.autoscaler = Autoscaler::default();
+        sim.step(64);
+        sim.autoscaler = Autoscaler::default();
     }
-    assert_eq!(scene.ready_at_ms.len(), 4);
-    let (most, last) = scene.play(64, 30);
-    assert!(last >= 16 && most <= 32, "{most} {last}");
+    assert_eq!(sim.ready_at_ms.len(), 4);
+    let (peak, last) = sim.run(64, 30);
+    assert!(last >= 16 && peak <= 32, "{peak} {last}");
 }
 
 #[test]
 fn instances_are_added_for_429_only_while_they_help() {
     // Of 100 requests per period, `accepted` gives those that a number of instances serves.
-    let play = |scene: &mut Scene, accepted: fn(u32, u32) -> u32| {
-        (0..7_200).fold((0, 0), |(most, _), period| {
-            let accepted = accepted(scene.ready() as u32, period).min(100);
+    let run = |sim: &mut Simulation, accepted: fn(u32, u32) -> u32| {
+        (0..7_200).fold((0, 0), |(peak, _), period| {
+            let accepted = accepted(sim.ready() as u32, period).min(100);
             let load = Load {
                 concurrency: 60.0,
                 arrived: 1e5,
@@ -218,15 +218,15 @@ fn instances_are_added_for_429_only_while_they_help() {
                 work: f64::from(accepted) * 500.0,
                 ..Timing::default()
             });
-            let size = scene.decide(&Report { load, timing });
-            (size.max(most), size)
+            let size = sim.decide(&Report { load, timing });
+            (size.max(peak), size)
         })
     };
-    let mut scene = Scene::new(0, 0);
-    assert_eq!(play(&mut scene, |_, period| 60 + period % 21), (2, 1));
-    for mut scene in [scene, Scene::new(0, 0)] {
-        let (most, last) = play(&mut scene, |ready, _| 8 * ready);
-        assert!(last >= 12 && most <= 16, "{most} {last}");
+    let mut sim = Simulation::new(0, 0);
+    assert_eq!(run(&mut sim, |_, period| 60 + period % 21), (2, 1));
+    for mut sim in [sim, Simulation::new(0, 0)] {
+        let (peak, last) = run(&mut sim, |ready, _| 8 * ready);
+        assert!(last >= 12 && peak <= 16, "{peak} {last}");
     }
 }
 
@@ -240,6 +240,6 @@ fn reports_cross_versions_and_untimed_requests_use_the_fixed_target() -> serde_j
         serde_json::from_str::<Load>(&serde_json::to_string(&total)?)?,
         total.load
     );
-    assert_eq!(Scene::new(0, 0).decide(&total), 3);
+    assert_eq!(Simulation::new(0, 0).decide(&total), 3);
     Ok(())
 }
