@@ -15,6 +15,7 @@ macro_rules! constructible {
 }
 
 // Never add a field here: that breaks callers. Add an option instead; see "Add a lease option" in docs/contributing.md.
+// A `*Order` type is the body of an API request.
 #[test]
 fn request_types_are_frozen() {
     constructible! {

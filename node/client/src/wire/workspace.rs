@@ -16,7 +16,7 @@ pub const SNAPSHOT_PENDING: &str = "snapshot-pending";
 /// How long the client retries after [`SNAPSHOT_PENDING`].
 pub(crate) const SNAPSHOT_TIMEOUT: std::time::Duration = std::time::Duration::from_hours(1);
 
-/// Members that describe the GPUs. A start that has `devices` replaces them all.
+/// Request fields that describe the GPUs. A start that has `devices` replaces them all.
 const GPU_FIELDS: [&str; 12] = [
     "devices",
     "devices_max",
@@ -31,9 +31,9 @@ const GPU_FIELDS: [&str; 12] = [
     "cpu_milli_per_device",
     "memory_mib_per_device",
 ];
-/// Members that describe how GPUs are paid for, and on which nodes. A start without GPUs does not inherit them.
+/// Request fields for the GPUs' pricing plan and node selection. A start without GPUs does not inherit them.
 const GPU_TERMS_FIELDS: [&str; 4] = ["plan", "spot_ceiling_micros", "labels", "rdma"];
-/// Members that apply to one start only.
+/// Request fields that apply to one start only.
 const SINGLE_START_FIELDS: [&str; 6] = [
     "duration_ms",
     "start_by_ms",
@@ -53,7 +53,7 @@ impl WorkspaceStart {
         self.0.get("devices").and_then(Value::as_f64) == Some(0.0)
     }
 
-    /// Returns these defaults with the members of a start. `environment` and `job` are merged member by member.
+    /// Returns these defaults overridden by the fields of `start`. `environment` and `job` are merged key by key.
     #[must_use]
     pub fn merged(&self, start: &Self) -> Self {
         let mut merged = self.0.clone();
@@ -86,14 +86,14 @@ impl WorkspaceStart {
     /// Returns the defaults for the next start. A start without GPUs keeps the previous GPU settings.
     #[must_use]
     pub fn after(&self, start: &Self) -> Self {
-        let mut lasting = start.clone();
+        let mut persistent = start.clone();
         let keeps_gpus = start.has_no_gpus() && self.0.contains_key("devices") && !self.has_no_gpus();
-        let is_once = |name: &str| {
+        let is_single_start = |name: &str| {
             SINGLE_START_FIELDS.contains(&name)
                 || (keeps_gpus && (GPU_FIELDS.contains(&name) || GPU_TERMS_FIELDS.contains(&name)))
         };
-        lasting.0.retain(|name, _| !is_once(name));
-        self.merged(&lasting)
+        persistent.0.retain(|name, _| !is_single_start(name));
+        self.merged(&persistent)
     }
 
     /// Returns the lease request, with defaults for what a workspace may leave out.
