@@ -78,13 +78,13 @@ impl AckTracker {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records an append result and returns false if the node is excluded. `before` is the committed index that it had
-    /// acknowledged when the request was sent.
+    /// Records an append result and returns false if the node is excluded. `acked_before` is the committed index that
+    /// it had acknowledged when the request was sent.
     pub(crate) fn check_append<RT: AsyncRuntime>(
         &self,
         node: u64,
         leader: LeaderId,
-        before: Option<u64>,
+        acked_before: Option<u64>,
         result: &StreamAppendResult<Types<RT>>,
     ) -> bool {
         let mut inner = self.lock();
@@ -93,7 +93,7 @@ impl AckTracker {
         if matched.leader != leader {
             *matched = fresh;
         }
-        let acked = matched.index.max(before.unwrap_or(0));
+        let acked = matched.index.max(acked_before.unwrap_or(0));
         match result {
             Ok(Some(matching)) => matched.index = matched.index.max(matching.index),
             // Responses to one leader are read in order, so its match index is a valid lower bound too.
@@ -106,12 +106,12 @@ impl AckTracker {
         !inner.excluded.contains_key(&node)
     }
 
-    /// Checks the last log ID in a vote response against `before`, the node's acknowledged index when the request was
-    /// sent. Returns false if the node is excluded.
-    pub(crate) fn check_vote(&self, node: u64, before: Option<u64>, end: Option<LogId>) -> bool {
+    /// Checks the last log ID in a vote response against `acked_before`, the node's acknowledged index when the
+    /// request was sent. Returns false if the node is excluded.
+    pub(crate) fn check_vote(&self, node: u64, acked_before: Option<u64>, last_log_id: Option<LogId>) -> bool {
         let mut inner = self.lock();
-        if end.map(|end| end.index) < before {
-            let acked = before.unwrap_or(0);
+        if last_log_id.map(|id| id.index) < acked_before {
+            let acked = acked_before.unwrap_or(0);
             inner.excluded.entry(node).or_insert(LostEntries { acked, entry: None });
         }
         !inner.excluded.contains_key(&node)
@@ -122,28 +122,28 @@ impl AckTracker {
     pub(crate) fn readmit(&self, node: NodeId, started_with: Option<LogId>) -> bool {
         let mut inner = self.lock();
         // Log ids are ordered by leader first, so a long tail from an older leader does not pass for the entry.
-        let has = |missing: &LostEntries| {
-            started_with >= missing.entry && started_with.is_some_and(|end| end.index >= missing.acked)
+        let has_entries = |missing: &LostEntries| {
+            started_with >= missing.entry && started_with.is_some_and(|id| id.index >= missing.acked)
         };
-        let is_intact = inner.excluded.get(&node.0).is_none_or(has);
+        let is_intact = inner.excluded.get(&node.0).is_none_or(has_entries);
         if is_intact {
             inner.excluded.remove(&node.0);
         }
         is_intact
     }
 
-    pub(crate) fn record_start(&self, end: Option<LogId>) {
-        self.lock().started_with = end;
+    pub(crate) fn record_start(&self, last_log_id: Option<LogId>) {
+        self.lock().started_with = last_log_id;
     }
 
     pub(crate) fn started_with(&self) -> Option<LogId> {
         self.lock().started_with
     }
 
-    /// Whether the node is not excluded and a log ending at `end` covers its acknowledged index.
-    pub(crate) fn covers_acked(&self, node: u64, end: Option<LogId>) -> bool {
+    /// Whether the node is not excluded and a log ending at `last_log_id` covers its acknowledged index.
+    pub(crate) fn covers_acked(&self, node: u64, last_log_id: Option<LogId>) -> bool {
         let inner = self.lock();
-        !inner.excluded.contains_key(&node) && end.map(|end| end.index) >= inner.committed.get(&node).copied()
+        !inner.excluded.contains_key(&node) && last_log_id.map(|id| id.index) >= inner.committed.get(&node).copied()
     }
 
     /// Merges acknowledged committed indexes, given as `(node, index)`. Indexes never decrease.
@@ -171,19 +171,19 @@ impl AckTracker {
     }
 }
 
-/// Periodically saves the indexes if they have changed.
+/// Periodically saves the acknowledged indexes to `file`, if they have changed.
 async fn persist<RT: AsyncRuntime>(acks: std::sync::Weak<AckTracker>, file: PromiseFile) {
     let mut persisted = AckedIndexes::new();
     loop {
         RT::sleep(SYNC_INTERVAL).await;
         let Some(acks) = acks.upgrade() else { return };
-        let now = acks.committed();
-        if now == persisted {
+        let current = acks.committed();
+        if current == persisted {
             continue;
         }
-        let (file, saving) = (file.clone(), now.clone());
+        let (file, saving) = (file.clone(), current.clone());
         match RT::spawn_blocking(move || file.save(&saving)).await {
-            Ok(Ok(())) => persisted = now,
+            Ok(Ok(())) => persisted = current,
             Ok(Err(error)) => tracing::warn!(%error, "cannot persist acknowledged indexes yet"),
             Err(error) => tracing::warn!(%error, "cannot persist acknowledged indexes yet"),
         }
@@ -259,10 +259,10 @@ mod tests {
         let acks = AckTracker::default();
         acks.note([(2, 8)]);
         acks.note([(2, 5)]);
-        let before = acks.of(NodeId(2));
-        assert_eq!(before, Some(8));
-        assert!(acks.check_append::<Rt>(2, leader(7), before, &conflict(9)));
-        assert!(!acks.check_append::<Rt>(2, leader(7), before, &conflict(8)));
+        let acked_before = acks.of(NodeId(2));
+        assert_eq!(acked_before, Some(8));
+        assert!(acks.check_append::<Rt>(2, leader(7), acked_before, &conflict(9)));
+        assert!(!acks.check_append::<Rt>(2, leader(7), acked_before, &conflict(8)));
     }
 
     #[test]
@@ -278,11 +278,11 @@ mod tests {
     #[test]
     fn delayed_response_does_not_exclude_its_sender() {
         let acks = AckTracker::from_persisted(AckedIndexes::from([(2, 8)]));
-        let before = acks.of(NodeId(2));
+        let acked_before = acks.of(NodeId(2));
         // While the response is in flight, another leader reports a newer acknowledgement.
         acks.note([(2, 12)]);
-        assert!(acks.check_vote(2, before, Some(id(9))));
-        assert!(acks.check_append::<Rt>(2, leader(7), before, &conflict(11)));
+        assert!(acks.check_vote(2, acked_before, Some(id(9))));
+        assert!(acks.check_append::<Rt>(2, leader(7), acked_before, &conflict(11)));
         assert!(acks.excluded().is_empty());
     }
 

@@ -135,7 +135,7 @@ where
         }
     }
 
-    /// Returns an error message if this replica has diverged at the claim's position.
+    /// Returns an error message if this replica has diverged at the position of `claim`, a state hash from the log.
     async fn compare(&mut self, claim: StateClaim, disputed: bool) -> Option<String> {
         let at = claim.at;
         let hashes = self.local.hashes.clone();

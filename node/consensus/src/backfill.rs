@@ -92,7 +92,8 @@ pub(crate) struct EventFetcher {
 }
 
 impl EventFetcher {
-    /// Requests the events after `after`, and adopts the sender's telemetry floor, capped at `upto` if set.
+    /// Requests the events after `after`. Adopts the sender's telemetry floor (the position up to which its telemetry
+    /// events have expired), capped at `upto` if set.
     async fn request<RT: AsyncRuntime>(
         &self,
         node: NodeId,
@@ -233,7 +234,7 @@ where
     /// Fetches the next chunk of a gap from any member that has it. Returns whether the gap shrank.
     async fn fetch(&mut self, gap: Gap) -> bool {
         let Some(others) = self.others() else { return false };
-        let (mut gone, mut all_lack_them) = (gap.upto, true);
+        let (mut gone, mut gone_everywhere) = (gap.upto, true);
         for node in others {
             match self.fetcher.request::<RT>(node, gap.after, Some(gap.upto)).await {
                 Ok(EventsResponse::Events(events)) if !events.is_empty() => {
@@ -246,14 +247,14 @@ where
                         }
                         Err(error) => tracing::warn!(%node, %error, "cannot backfill missing events"),
                     }
-                    all_lack_them = false;
+                    gone_everywhere = false;
                 }
                 Ok(EventsResponse::Gone(through)) if through > gap.after => gone = gone.min(through),
                 // It may not have applied them yet, or be down.
-                _ => all_lack_them = false,
+                _ => gone_everywhere = false,
             }
         }
-        all_lack_them && self.mark_gone(gap, gone).await
+        gone_everywhere && self.mark_gone(gap, gone).await
     }
 
     /// Returns the other members: the last source, then voters, then learners. `None` means that the membership is
@@ -325,11 +326,11 @@ mod tests {
                 }])
                 .unwrap();
         }
-        let none = Retention {
+        let keep_nothing = Retention {
             bytes_max: 0,
             since: at,
         };
-        while source.expire_telemetry(none, 0).unwrap() {}
+        while source.expire_telemetry(keep_nothing, 0).unwrap() {}
         events.reset(Cursor { index: 101, sub: 0 }, at).unwrap();
         let network = Network::default();
         network.add_service(

@@ -92,7 +92,7 @@ impl ClusterClock {
         self.with(|stamper, _| stamper.change_leader());
     }
 
-    /// Sets whether a running cluster's time is prevented from jumping.
+    /// Sets whether forward jumps of a running cluster's time are postponed.
     #[doc(hidden)]
     pub fn defer_jump(&self, defers: bool) {
         self.with(|stamper, _| stamper.defer_jump(defers));
@@ -161,6 +161,7 @@ pub const SKEW_MS_MAX: u64 = 60_000;
 /// Returns a warning's code and message if cluster time differs from the voters' wall clock.
 pub fn skew_warning(time: Timestamp, wall: Timestamp) -> Option<(&'static str, String)> {
     let skew_ms = Some(time.0.abs_diff(wall.0)).filter(|skew| *skew > SKEW_MS_MAX)?;
+    // Round to minutes, and print whole days from 48 hours on.
     let skew = match (skew_ms + 30_000) / 60_000 {
         minutes @ ..2_880 => Span::seconds(minutes * 60).to_string(),
         minutes => format!("{} days", minutes / 1_440),

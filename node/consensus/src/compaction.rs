@@ -31,12 +31,12 @@ const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_secs(60);
 /// Tracks the snapshots being sent to followers.
 #[derive(Debug, Default)]
 pub struct SnapshotTransfers {
-    by_ticket: Mutex<ActiveTransfers>,
+    active: Mutex<ActiveTransfers>,
 }
 
 #[derive(Debug, Default)]
 struct ActiveTransfers {
-    next: u64,
+    last_id: u64,
     last_indexes: BTreeMap<u64, u64>,
 }
 
@@ -44,23 +44,23 @@ struct ActiveTransfers {
 #[derive(Debug)]
 pub struct TransferGuard {
     transfers: Arc<SnapshotTransfers>,
-    ticket: u64,
+    id: u64,
 }
 
 impl SnapshotTransfers {
     fn lock(&self) -> MutexGuard<'_, ActiveTransfers> {
-        self.by_ticket.lock().unwrap_or_else(PoisonError::into_inner)
+        self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers the transfer of a snapshot whose last log index is `end`.
     pub fn begin(self: &Arc<Self>, end: u64) -> TransferGuard {
-        let mut sending = self.lock();
-        sending.next += 1;
-        let ticket = sending.next;
-        sending.last_indexes.insert(ticket, end);
+        let mut active = self.lock();
+        active.last_id += 1;
+        let id = active.last_id;
+        active.last_indexes.insert(id, end);
         TransferGuard {
             transfers: self.clone(),
-            ticket,
+            id,
         }
     }
 
@@ -72,7 +72,7 @@ impl SnapshotTransfers {
 
 impl Drop for TransferGuard {
     fn drop(&mut self) {
-        self.transfers.lock().last_indexes.remove(&self.ticket);
+        self.transfers.lock().last_indexes.remove(&self.id);
     }
 }
 

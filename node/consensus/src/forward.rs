@@ -74,6 +74,7 @@ where
                     key.map(|key| key.expose().clone()).unwrap_or_default(),
                 ))
             }
+            // The leader broadcasts each node's acknowledged index.
             ControlRequest::Promised(acked) => {
                 self.require_voter(from)?;
                 self.promises.note(acked);
@@ -90,6 +91,7 @@ where
             ControlRequest::StartedWith => Ok(ControlResponse::StartedWith(
                 self.promises.started_with().map(Into::into),
             )),
+            // A voter reports that this node has lost acknowledged entries.
             ControlRequest::Forgot => {
                 self.require_voter(from)?;
                 (self.on_forgot)(from);
@@ -144,12 +146,12 @@ where
 
     fn require_voter(&self, from: NodeId) -> Result<(), Refusal> {
         let metrics = self.replica.raft.metrics();
-        let votes = metrics
+        let is_voter = metrics
             .borrow_watched()
             .committed_membership_config
             .voter_ids()
             .any(|voter| voter == from.0);
-        if votes && (self.may_vote)(from) {
+        if is_voter && (self.may_vote)(from) {
             return Ok(());
         }
         tracing::warn!(%from, "rejected a voter-only request");
@@ -225,7 +227,7 @@ mod tests {
     const HERE: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
-    fn check(origin: NodeId, principal: Principal, worker: bool) -> bool {
+    fn check(origin: NodeId, principal: Principal, is_worker: bool) -> bool {
         let envelope = Envelope {
             stamp: Timestamp(0),
             principal,
@@ -234,7 +236,7 @@ mod tests {
             request: None,
             command: Command::RevokeToken { token: TokenId(1) },
         };
-        let may_vote: MayVote = Arc::new(move |_| !worker);
+        let may_vote: MayVote = Arc::new(move |_| !is_worker);
         check_sender(HERE, &envelope, &may_vote).is_ok()
     }
 

@@ -39,13 +39,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const REPORT_BYTES: usize = 128;
 
 type Proposer<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Sender<PendingGroup<RT>>;
-type Arrival = (GangAttempt, NodeId, Report, oneshot::Sender<SubmitResult>);
+type QueuedReport = (GangAttempt, NodeId, Report, oneshot::Sender<SubmitResult>);
 
 /// Handle for submitting reports to the batching task.
 pub(crate) struct ReportBatcher {
     me: NodeId,
     state: ReadState,
-    inbox: mpsc::Sender<Arrival>,
+    inbox: mpsc::Sender<QueuedReport>,
 }
 
 impl ReportBatcher {
@@ -66,6 +66,7 @@ impl ReportBatcher {
         // The leader proposes the batch as itself, so the state machine cannot check the report's sender.
         let is_own = envelope.origin == node && envelope.principal == Principal::Node(node);
         let may_batch = |state: &State| {
+            // `level` is the cluster version.
             state.cluster.level >= RESILIENCE
                 && state.cluster.voters.contains(&self.me)
                 && Gang::find(state, gang_attempt).is_some_and(|gang| !gang.is_urgent(node, &report))
@@ -159,7 +160,7 @@ fn applied(index: u64) -> SubmitResult {
 /// Adds a report to the open batch of its kind. It replaces the node's earlier report and inherits its callers.
 fn enqueue<RT: AsyncRuntime>(
     open: &mut BTreeMap<GangAttempt, Vec<Batch<RT>>>,
-    (gang_attempt, node, report, caller): Arrival,
+    (gang_attempt, node, report, caller): QueuedReport,
 ) {
     let batches = open.entry(gang_attempt).or_default();
     let found = batches
@@ -182,7 +183,7 @@ fn enqueue<RT: AsyncRuntime>(
 async fn run<RT: AsyncRuntime>(
     me: NodeId,
     state: ReadState,
-    mut arrivals: mpsc::Receiver<Arrival>,
+    mut arrivals: mpsc::Receiver<QueuedReport>,
     proposer: Proposer<RT>,
 ) {
     let (mut open, mut arrived) = (BTreeMap::new(), Vec::new());
@@ -196,9 +197,9 @@ async fn run<RT: AsyncRuntime>(
             return;
         }
         arrived.drain(..).for_each(|arrival| enqueue::<RT>(&mut open, arrival));
-        let (now, mut due) = (state(), Vec::new());
+        let (applied_state, mut due) = (state(), Vec::new());
         open.retain(|gang_attempt, batches| {
-            let closed = batches.extract_if(.., |batch| batch.poll_flush(&now, *gang_attempt));
+            let closed = batches.extract_if(.., |batch| batch.poll_flush(&applied_state, *gang_attempt));
             due.extend(
                 closed
                     .filter(|batch| !batch.buffered.is_empty())

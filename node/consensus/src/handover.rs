@@ -67,9 +67,10 @@ where
     pub async fn hand_over(&self, successors: &BTreeSet<NodeId>) {
         let (metrics, before) = (self.raft.metrics().borrow_watched().clone(), self.leadership());
         let voters = metrics.membership_config.voter_ids().map(NodeId);
-        let able = voters.filter(|node| *node != self.me && successors.contains(node) && is_caught_up(*node, &metrics));
+        let eligible =
+            voters.filter(|node| *node != self.me && successors.contains(node) && is_caught_up(*node, &metrics));
         // openraft cannot cancel a transfer: if it fails, nothing commits until an election timeout. So only a fresh response counts.
-        let mut probes = FuturesUnordered::from_iter(able.map(|node| async move {
+        let mut probes = FuturesUnordered::from_iter(eligible.map(|node| async move {
             // `Wall` requests the peer's wall clock, and serves here as a ping.
             let response = self
                 .call_with_timeout(RESPONSE_TIMEOUT, node, &ControlRequest::Wall)
@@ -122,9 +123,9 @@ pub(crate) fn is_caught_up<RT: AsyncRuntime>(node: NodeId, metrics: &RaftMetrics
 /// remaining voters have it. `has_key` lists the nodes that have just responded.
 pub(crate) fn is_safe(old: &BTreeSet<NodeId>, new: &BTreeSet<NodeId>, has_key: &BTreeMap<NodeId, bool>) -> bool {
     let has_quorum = |set: &BTreeSet<NodeId>| 2 * has_key.keys().filter(|node| set.contains(node)).count() > set.len();
-    let holder_goes = old.difference(new).any(|node| has_key.get(node) == Some(&true));
-    let all_have_it = old.intersection(new).filter_map(|node| has_key.get(node)).min() == Some(&true);
-    has_quorum(old) && has_quorum(new) && (all_have_it || !holder_goes)
+    let demotes_key_holder = old.difference(new).any(|node| has_key.get(node) == Some(&true));
+    let remaining_have_key = old.intersection(new).filter_map(|node| has_key.get(node)).min() == Some(&true);
+    has_quorum(old) && has_quorum(new) && (remaining_have_key || !demotes_key_holder)
 }
 
 #[cfg(test)]
@@ -134,6 +135,7 @@ mod tests {
     #[test]
     fn a_change_waits_for_both_quorums_and_for_the_key() {
         let set = |digits: &str| BTreeSet::from_iter(digits.bytes().map(|digit| NodeId(digit.into())));
+        // Each digit is a node: old voters, new voters, responding nodes and holders of the CA key.
         for (old, new, responding, holders, safe) in [
             ("123", "2", "123", "12", true),
             ("123", "2", "123", "13", false),

@@ -22,10 +22,10 @@ const LINGER_DIVISOR: u32 = 16;
 /// no leader.
 const HEARTBEAT_GAP_PER_LEARNER: Duration = Duration::from_millis(20);
 const HEARTBEAT_GAP_MAX: Duration = Duration::from_millis(900);
-/// With at least this many learners, heartbeat responses are passed to openraft together, [`ALIGNED_AFTER`] the round
-/// began.
-const ALIGNED_FROM: usize = 16;
-const ALIGNED_AFTER: Duration = Duration::from_millis(20);
+/// With at least this many learners, heartbeat responses are passed to openraft together, [`ALIGN_DELAY`] after the
+/// round began.
+const ALIGN_LEARNERS_MIN: usize = 16;
+const ALIGN_DELAY: Duration = Duration::from_millis(20);
 /// A learner that is sent this many entries at once is catching up, and is not held back.
 const CATCHING_UP_ENTRIES: usize = 1_024;
 /// Maximum concurrent snapshot transfers to learners. More would only slow each other and the leader's log.
@@ -81,10 +81,10 @@ impl<RT: AsyncRuntime> Learners<RT> {
     pub(crate) async fn align_response(&self, node: u64, sent: RT::Instant) {
         let is_aligned = {
             let all = self.all();
-            all.len() >= ALIGNED_FROM && all.contains_key(&node)
+            all.len() >= ALIGN_LEARNERS_MIN && all.contains_key(&node)
         };
         if is_aligned {
-            RT::sleep_until(sent + ALIGNED_AFTER).await;
+            RT::sleep_until(sent + ALIGN_DELAY).await;
         }
     }
 
@@ -132,9 +132,9 @@ where
                         request.vote,
                         request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
                     );
-                    let follows =
+                    let contiguous =
                         std::pin::Pin::new(&mut input).next_if(|next| next.vote == vote && next.prev_log_id == last);
-                    let Some(Some(next)) = follows.now_or_never() else {
+                    let Some(Some(next)) = contiguous.now_or_never() else {
                         break;
                     };
                     request.entries.extend(next.entries);
@@ -160,7 +160,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_learners_consecutive_appends_are_joined() {
+    async fn only_a_learners_consecutive_appends_are_merged() {
+        // Node 1 is a voter and node 10 a learner. `sizes` are the entry counts of the requests that are sent.
         for (node, sizes) in [(1, &[1, 2, 0, 1, 1][..]), (10, &[1, 3, 1])] {
             let requests = [1..2, 2..4, 4..4, 4..5, 9..10].map(|indexes| request(indexes, 1));
             let sent = batched::<Rt, _>(node, learners(), futures_util::stream::iter(requests));

@@ -166,7 +166,10 @@ where
         let departures = self.replica.departures.get().and_then(|read| read());
         let voters = BTreeSet::from_iter(metrics.membership_config.voter_ids().map(NodeId));
         let mut candidates = self.candidates(&view, metrics);
-        for learner in candidates.iter_mut().filter(|one| !voters.contains(&one.node)) {
+        for learner in candidates
+            .iter_mut()
+            .filter(|candidate| !voters.contains(&candidate.node))
+        {
             learner.may_vote &= departures
                 .as_ref()
                 .is_none_or(|all| !all.departing.contains(&learner.node));
@@ -196,8 +199,8 @@ where
         let me = self.replica.me;
         let healthy = candidates
             .iter()
-            .filter(|one| one.alive && one.caught_up)
-            .map(|one| one.node);
+            .filter(|candidate| candidate.alive && candidate.caught_up)
+            .map(|candidate| candidate.node);
         let responsive = BTreeSet::from_iter(
             healthy.filter(|node| *node == me || self.since_last_ack(*node, metrics) <= ALIVE_WITHIN),
         );
@@ -243,15 +246,15 @@ where
     fn candidates(&self, view: &MembershipView, metrics: &RaftMetrics<Types<RT>>) -> Vec<Candidate> {
         let excluded = self.acks.excluded();
         let to_candidate = |member: &MemberInfo| {
-            let me = member.node == self.replica.me;
+            let is_self = member.node == self.replica.me;
             let since_last_ack = self.since_last_ack(member.node, metrics);
-            let votes = metrics
+            let is_voter = metrics
                 .membership_config
                 .voter_ids()
                 .any(|voter| voter == member.node.0);
             let responsive = since_last_ack <= ALIVE_WITHIN;
             // A voter keeps its vote through a restart, but an unreachable learner is not promoted.
-            let alive = if votes {
+            let alive = if is_voter {
                 responsive || !(member.lost || since_last_ack > LOST_AFTER)
             } else {
                 responsive
@@ -261,8 +264,8 @@ where
                 zone: member.zone.clone(),
                 may_vote: member.role != NodeRole::Worker,
                 removed: member.removed,
-                alive: me || (alive && !excluded.contains(&member.node)),
-                caught_up: me || is_caught_up(member.node, metrics),
+                alive: is_self || (alive && !excluded.contains(&member.node)),
+                caught_up: is_self || is_caught_up(member.node, metrics),
                 witness: member.role == NodeRole::Witness,
             }
         };
@@ -317,7 +320,7 @@ where
                 _ => false,
             };
             if has_lost_writes {
-                // The node may be down or already notified; the next round retries.
+                // `Forgot` tells the node to stop. It may be down or already notified; the next round retries.
                 let _ = self.replica.call(node, &ControlRequest::Forgot).await;
             }
         }
@@ -429,13 +432,13 @@ fn next_change(view: &MembershipView, members: &Members, candidates: &[Candidate
     if let Some(wanted) = plan(candidates, &voting) {
         return Some(Change::SetVoters(wanted.into_iter().map(|node| node.0).collect()));
     }
-    let gone: BTreeSet<u64> = view
+    let removed: BTreeSet<u64> = view
         .nodes
         .iter()
         .filter(|member| member.removed && members.all.contains(&member.node.0) && !voters.contains(&member.node.0))
         .map(|member| member.node.0)
         .collect();
-    (!gone.is_empty()).then_some(Change::RemoveLearners(gone))
+    (!removed.is_empty()).then_some(Change::RemoveLearners(removed))
 }
 
 /// Spawns the membership task.
@@ -478,6 +481,7 @@ mod tests {
         }
     }
 
+    /// `nodes` are `(id, removed, caught up)`, `voters` the Raft voter sets, and `all` the voters and learners.
     fn next(nodes: &[(u64, bool, bool)], voters: &[&[u64]], all: &[u64]) -> Option<Change> {
         let view = MembershipView {
             nodes: nodes.iter().map(|(node, removed, _)| member(*node, *removed)).collect(),

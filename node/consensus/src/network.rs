@@ -130,16 +130,16 @@ where
     }
 
     /// Requests a vote or pre-vote. Fails if the voter has lost acknowledged entries.
-    async fn campaign(
+    async fn request_vote(
         &self,
         rpc: &VoteRequest<Types<RT>>,
         kind: u16,
         option: &RPCOption,
     ) -> Result<VoteResponse<Types<RT>>, RPCError<Types<RT>>> {
-        let before = self.acks.of(self.to);
+        let acked_before = self.acks.of(self.to);
         let response = self.call(wire::vote(rpc, kind), option.hard_ttl()).await?;
         let voted: VoteResponse<Types<RT>> = wire::read_voted(&response).map_err(|error| decode_error(&error))?;
-        match self.acks.check_vote(self.to.0, before, voted.last_log_id) {
+        match self.acks.check_vote(self.to.0, acked_before, voted.last_log_id) {
             true => Ok(voted),
             false => Err(lost_writes_error(self.to)),
         }
@@ -159,13 +159,14 @@ where
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types<RT>>, RPCError<Types<RT>>> {
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let (before, sent) = (self.acks.of(self.to), RT::Instant::now());
+        let (acked_before, sent) = (self.acks.of(self.to), RT::Instant::now());
         let response = self.call(wire::append(&rpc), option.hard_ttl()).await?;
         let result = wire::read_appended::<RT>(&response).map_err(|error| decode_error(&error))?;
-        check_acked::<RT>(&self.acks, self.to, rpc.vote.leader_id, before, &result)?;
+        check_acked::<RT>(&self.acks, self.to, rpc.vote.leader_id, acked_before, &result)?;
         self.heartbeat_acks.learners.align_response(self.to.0, sent).await;
-        let follows = !matches!(result, Err(StreamAppendError::HigherVote(_)));
-        self.heartbeat_acks.record(self.to.0, rpc.vote.leader_id, sent, follows);
+        let accepts_leader = !matches!(result, Err(StreamAppendError::HigherVote(_)));
+        self.heartbeat_acks
+            .record(self.to.0, rpc.vote.leader_id, sent, accepts_leader);
         Ok(match result {
             Ok(matching) if matching != last => AppendEntriesResponse::PartialSuccess(matching),
             other => other.into(),
@@ -219,7 +220,7 @@ where
         rpc: VoteRequest<Types<RT>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types<RT>>, RPCError<Types<RT>>> {
-        self.campaign(&rpc, wire::kind::VOTE, &option).await
+        self.request_vote(&rpc, wire::kind::VOTE, &option).await
     }
 
     async fn pre_vote(
@@ -227,7 +228,7 @@ where
         rpc: VoteRequest<Types<RT>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types<RT>>, RPCError<Types<RT>>> {
-        self.campaign(&rpc, wire::kind::PRE_VOTE, &option).await
+        self.request_vote(&rpc, wire::kind::PRE_VOTE, &option).await
     }
 
     async fn full_snapshot(
@@ -275,10 +276,10 @@ fn check_acked<RT: AsyncRuntime>(
     acks: &AckTracker,
     node: NodeId,
     leader: LeaderId,
-    before: Option<u64>,
+    acked_before: Option<u64>,
     result: &StreamAppendResult<Types<RT>>,
 ) -> Result<(), RPCError<Types<RT>>> {
-    if acks.check_append::<RT>(node.0, leader, before, result) {
+    if acks.check_append::<RT>(node.0, leader, acked_before, result) {
         return Ok(());
     }
     Err(lost_writes_error(node))
@@ -303,8 +304,8 @@ fn decode_error<RT: AsyncRuntime>(error: &WireError) -> RPCError<Types<RT>> {
     Unreachable::new(error).into()
 }
 
-fn timeout_error<RT: AsyncRuntime>(node: NodeId, wait: Duration) -> RPCError<Types<RT>> {
-    NetworkError::from_string(format!("node {node} did not respond within {} ms", wait.as_millis())).into()
+fn timeout_error<RT: AsyncRuntime>(node: NodeId, timeout: Duration) -> RPCError<Types<RT>> {
+    NetworkError::from_string(format!("node {node} did not respond within {} ms", timeout.as_millis())).into()
 }
 
 /// Returns the follower's matching log ID once it has accepted the request.

@@ -7,7 +7,8 @@
 //!
 //! A node acts only under an unexpired renewal, measured from when it sent the request. The leader marks a node
 //! unreachable when its requests stop. It marks the node lost only once every renewal that any leader could have
-//! granted has expired, allowing for a clock drift of `rho`.
+//! granted has expired, allowing for a clock drift of `rho`. Renewals belong to a *generation* of the node's lease.
+//! Marking a node unreachable revokes its generation, and the node gets a new one when it returns.
 
 use holdfast_proto::limits;
 use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};

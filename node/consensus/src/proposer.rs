@@ -61,7 +61,7 @@ pub enum SubmitResult {
 /// The results for a group of proposals. Retryable ones (`NotLeader` and `Unknown`) come with their envelope.
 pub(crate) type GroupResults = Vec<(SubmitResult, Option<Box<Envelope>>)>;
 
-/// Returns whether every replica can read trimmed frames.
+/// Returns whether every replica can read frames whose trailing zeros are trimmed.
 pub type Trims = Arc<dyn Fn() -> bool + Send + Sync>;
 
 type Responder<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<GroupResults>;
@@ -89,7 +89,7 @@ where
     pub(crate) trims: Trims,
     /// The leader ID for which the clock was last switched to leader mode.
     pub(crate) leader_id: Option<LeaderId>,
-    /// Each batch with a rewind holds a clone until it is applied.
+    /// Counts unapplied rewinds of cluster time: each batch with one holds a clone until it is applied.
     pub(crate) rewinds: Arc<()>,
 }
 
@@ -199,12 +199,12 @@ fn encode<RT: AsyncRuntime>(
 ) -> (Vec<EncodedGroup<RT>>, Vec<Proposal>) {
     let size = |pending: &PendingGroup<RT>| pending.bytes + pending.envelopes.len() * ENVELOPE_BYTES;
     let mut buffer = Vec::with_capacity(batch.iter().map(size).sum());
-    let mut placed = Vec::with_capacity(batch.len());
+    let mut encoded = Vec::with_capacity(batch.len());
     for PendingGroup {
         envelopes, responder, ..
     } in batch
     {
-        let mut place = |mut envelope: Envelope| {
+        let mut encode_one = |mut envelope: Envelope| {
             envelope.stamp = stamp;
             if is_rewind(&envelope) {
                 stamp = UNSTAMPED;
@@ -219,11 +219,14 @@ fn encode<RT: AsyncRuntime>(
             }
             range
         };
-        placed.push((envelopes.into_iter().map(&mut place).collect::<Vec<_>>(), responder));
+        encoded.push((
+            envelopes.into_iter().map(&mut encode_one).collect::<Vec<_>>(),
+            responder,
+        ));
     }
     let buffer = Bytes::from(buffer);
     let mut proposals = Vec::new();
-    let mut place = |range: Range<usize>| match range.len() {
+    let mut to_slot = |range: Range<usize>| match range.len() {
         bytes if bytes > COMMAND_BYTES_MAX => Slot::TooLarge(bytes),
         _ => {
             let proposal = Proposal(buffer.slice(range));
@@ -231,8 +234,8 @@ fn encode<RT: AsyncRuntime>(
             Slot::InLog(proposal)
         }
     };
-    let groups = placed.into_iter().map(|(ranges, responder)| EncodedGroup {
-        slots: ranges.into_iter().map(&mut place).collect(),
+    let groups = encoded.into_iter().map(|(ranges, responder)| EncodedGroup {
+        slots: ranges.into_iter().map(&mut to_slot).collect(),
         responder,
     });
     (groups.collect(), proposals)

@@ -20,7 +20,7 @@ type Sender<RT> = <<RT as AsyncRuntime>::Watch as Watch>::Sender<Responses<RT>>;
 struct HeartbeatResponse<RT: AsyncRuntime> {
     leader: LeaderId,
     sent: RT::Instant,
-    follows: bool,
+    accepts_leader: bool,
 }
 
 /// Tracks each node's latest heartbeat response.
@@ -42,10 +42,17 @@ impl<RT: AsyncRuntime> Default for Heartbeats<RT> {
 
 impl<RT: AsyncRuntime> Heartbeats<RT> {
     /// Records the response to a heartbeat that `leader` sent at time `sent`.
-    pub(crate) fn record(&self, node: u64, leader: LeaderId, sent: RT::Instant, follows: bool) {
+    pub(crate) fn record(&self, node: u64, leader: LeaderId, sent: RT::Instant, accepts_leader: bool) {
         let responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
         responses.send_if_modified(|responses| {
-            responses.insert(node, HeartbeatResponse { leader, sent, follows });
+            responses.insert(
+                node,
+                HeartbeatResponse {
+                    leader,
+                    sent,
+                    accepts_leader,
+                },
+            );
             true
         });
     }
@@ -80,7 +87,7 @@ fn followers<RT: AsyncRuntime>(
 ) -> Option<BTreeSet<u64>> {
     let mut followers = BTreeSet::from([leader.node_id]);
     for (node, response) in responses.iter().filter(|(_, response)| response.leader == leader) {
-        if !response.follows {
+        if !response.accepts_leader {
             return None;
         }
         if response.sent >= begun {

@@ -56,7 +56,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// rejection.
 pub type Gate = Arc<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
 
-/// Reads the departures from applied state; `None` in a cluster version that has none.
+/// Reads the pending drains and removals from applied state; `None` if the cluster version predates them.
 pub(crate) type ReadDepartures = Arc<dyn Fn() -> Option<Departures> + Send + Sync>;
 
 type ReadKey = Arc<dyn Fn() -> Option<Secret<String>> + Send + Sync>;
@@ -100,18 +100,18 @@ where
         heartbeats: Arc<Heartbeats<RT>>,
         trims: Trims,
     ) -> Arc<Self> {
-        let (queue, waiting) = RT::Mpsc::channel(QUEUE);
-        let wall_clocks = ClockSampler::new(me, transport.clone(), clock.clone());
+        let (queue, receiver) = RT::Mpsc::channel(QUEUE);
+        let clock_sampler = ClockSampler::new(me, transport.clone(), clock.clone());
         let proposer = Proposer {
             raft: raft.clone(),
             clock: clock.clone(),
-            clock_sampler: wall_clocks,
+            clock_sampler,
             trims,
             leader_id: None,
             rewinds: Arc::default(),
         };
         // Detach the tasks. They exit when the queue closes and when openraft stops, respectively.
-        drop(RT::spawn(proposer.run(waiting)));
+        drop(RT::spawn(proposer.run(receiver)));
         drop(RT::spawn(advance_clock(raft.clone(), clock.clone())));
         Arc::new(Self {
             raft,
@@ -145,8 +145,8 @@ where
     pub async fn wall_time(&self) -> Option<Timestamp> {
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let voters: Vec<NodeId> = members.voter_ids().map(NodeId).collect();
-        let wall_clocks = ClockSampler::<RT>::new(self.me, self.transport.clone(), self.clock.clone());
-        wall_clocks.median(&voters).await.map(Timestamp)
+        let clock_sampler = ClockSampler::<RT>::new(self.me, self.transport.clone(), self.clock.clone());
+        clock_sampler.median(&voters).await.map(Timestamp)
     }
 
     /// Milliseconds since the last message from the leader or, on the leader, since the last quorum acknowledgement.
@@ -237,23 +237,23 @@ where
                 .unwrap_or_default(),
         };
         let (mut returned, mut unresolved) = (returned.into_iter(), Vec::new());
-        let settle = |(at, admitted): (usize, Result<(), Outcome>)| match admitted {
+        let to_outcome = |(at, admitted): (usize, Result<(), Outcome>)| match admitted {
             Err(rejected) => rejected,
             Ok(()) => match returned.next() {
                 Some((SubmitResult::Decided(reply), _)) => outcome(reply, events),
                 Some((SubmitResult::TooLarge(bytes), _)) => oversize(bytes),
-                Some((left, Some(envelope))) => {
-                    unresolved.push((at, *envelope, matches!(left, SubmitResult::Unknown(_))));
+                Some((result, Some(envelope))) => {
+                    unresolved.push((at, *envelope, matches!(result, SubmitResult::Unknown(_))));
                     no_quorum()
                 }
                 Some((_, None)) | None => no_quorum(),
             },
         };
-        let mut outcomes: Vec<Outcome> = outcomes.into_iter().enumerate().map(settle).collect();
-        let settling = unresolved.into_iter().map(|(at, envelope, maybe_applied)| async move {
+        let mut outcomes: Vec<Outcome> = outcomes.into_iter().enumerate().map(to_outcome).collect();
+        let retries = unresolved.into_iter().map(|(at, envelope, maybe_applied)| async move {
             (at, self.propose_with_retries(envelope, maybe_applied).await)
         });
-        for (at, outcome) in join_all(settling).await {
+        for (at, outcome) in join_all(retries).await {
             outcomes[at] = outcome;
         }
         outcomes

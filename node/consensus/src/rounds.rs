@@ -49,14 +49,14 @@ impl Rounds {
         let round = match pending {
             Some(round) => round.clone(),
             None => {
-                let before = newest.take().map(|round| round.ended);
+                let previous = newest.take().map(|round| round.ended);
                 let begun = Arc::new(AtomicBool::new(false));
-                let begins = begun.clone();
+                let begun_flag = begun.clone();
                 let ended = async move {
-                    if let Some(before) = before {
-                        RT::select2(before, RT::sleep(DELAY_MAX)).await;
+                    if let Some(previous) = previous {
+                        RT::select2(previous, RT::sleep(DELAY_MAX)).await;
                     }
-                    begins.store(true, Ordering::SeqCst);
+                    begun_flag.store(true, Ordering::SeqCst);
                     confirm().await
                 };
                 let ended = ended.boxed().shared();
@@ -115,10 +115,10 @@ mod tests {
         let (rounds, counter) = (Rounds::default(), Arc::new(AtomicU64::new(0)));
         let hung = tokio::spawn(rounds.join::<Rt, _>(std::future::pending));
         tokio::task::yield_now().await;
-        let left = rounds.join::<Rt, _>(numbered(&counter));
-        let stays = rounds.join::<Rt, _>(numbered(&counter));
-        drop(left);
-        assert_eq!(stays.await, confirmed(1));
+        let dropped = rounds.join::<Rt, _>(numbered(&counter));
+        let remaining = rounds.join::<Rt, _>(numbered(&counter));
+        drop(dropped);
+        assert_eq!(remaining.await, confirmed(1));
         hung.abort();
     }
 }

@@ -127,12 +127,12 @@ impl Stamper {
                 .boot_ms
                 .saturating_sub(self.at_boot_ms)
                 .saturating_mul(DRIFT_US_PER_MS);
-            let least_us = if self.tracks_leader {
+            let min_us = if self.tracks_leader {
                 self.at(now.boot_ms).saturating_sub(drift_us)
             } else {
                 0
             };
-            self.time_us = stamp_us.max(least_us);
+            self.time_us = stamp_us.max(min_us);
             self.at_boot_ms = now.boot_ms;
         }
         self.tracks_leader = live;
@@ -171,7 +171,7 @@ impl Stamper {
     pub fn check_skew(&mut self, median_wall_ms: Option<u64>, now: Reading) {
         self.agrees = median_wall_ms.is_none_or(|median| median.abs_diff(now.wall_ms) <= TRUST_MS);
         if median_wall_ms.is_some() && self.agrees {
-            // The median vouches for the current reading, so forget any earlier step.
+            // The median confirms the current reading, so forget any earlier step.
             self.trusted_offset = offset(now);
         }
         if let Some(median) = median_wall_ms.filter(|_| self.leading && !self.defers_jump) {
@@ -246,6 +246,7 @@ impl Stamper {
         Timestamp(self.floor_ms.max(self.at(now.boot_ms) / 1_000))
     }
 
+    /// Extrapolates the estimate to `boot_ms`, in microseconds.
     fn at(&self, boot_ms: u64) -> u64 {
         self.time_us
             .saturating_add(boot_ms.saturating_sub(self.at_boot_ms).saturating_mul(1_000))
@@ -448,7 +449,8 @@ mod tests {
 
     #[test]
     fn only_a_plausible_jump_is_taken_at_start() {
-        for (gap, synchronized, by_boot_clock, taken) in [
+        // The outage by the wall clock, NTP status, the outage by the boot clock if known, and the expected jump.
+        for (gap, synchronized, anchored_gap, jump) in [
             (JUMP_MS_MAX, false, None, JUMP_MS_MAX),
             (JUMP_MS_MAX + 1, false, None, 0),
             (8 * HOUR, false, None, 0),
@@ -458,10 +460,10 @@ mod tests {
             (2 * DAY, false, Some(HOUR), HOUR),
             (HOUR, false, Some(200 * DAY), HOUR),
         ] {
-            let mut stamper = restarted(NOON + gap, synchronized, by_boot_clock.map(|gap| NOON + gap));
+            let mut stamper = restarted(NOON + gap, synchronized, anchored_gap.map(|gap| NOON + gap));
             assert_eq!(
                 stamp_after_check(&mut stamper, NOON + gap, synchronized) - NOON,
-                taken,
+                jump,
                 "{gap}"
             );
         }
@@ -499,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_synchronized_leader_does_not_vouch_for_other_clocks() {
+    fn a_leaders_ntp_status_does_not_apply_to_other_clocks() {
         let mut stamper = Stamper::new(Timestamp(NOON), at(0, NOON));
         stamper.set_synchronized(true);
         stamper.lead(Some(NOON + DAY), at(0, NOON));

@@ -151,16 +151,16 @@ where
     SM::SnapshotData: Clone + Send + Sync,
     LS: RaftLogStorage<Types<RT>>,
 {
-    let acknowledgements = parts.promises.load().map_err(StartError::Promises)?;
-    let acknowledgements = Arc::new(AckTracker::from_persisted(acknowledgements));
+    let acks = parts.promises.load().map_err(StartError::Promises)?;
+    let acks = Arc::new(AckTracker::from_persisted(acks));
     // Replayed entries say nothing about the current time.
-    let replayed_to = check_log(&mut parts, &acknowledgements).await?;
-    let (departures, heartbeats) = (Arc::new(SnapshotTransfers::default()), Arc::new(Heartbeats::default()));
+    let replayed_to = check_log(&mut parts, &acks).await?;
+    let (transfers, heartbeats) = (Arc::new(SnapshotTransfers::default()), Arc::new(Heartbeats::default()));
     let network = Network::<RT, SM::SnapshotData>::new(
         parts.transport.clone(),
         parts.files.clone(),
-        acknowledgements.clone(),
-        departures.clone(),
+        acks.clone(),
+        transfers.clone(),
         heartbeats.clone(),
     );
     let (liveness, election_ms) = (Arc::new(LeaderLiveness::default()), parts.config.election_timeout_max);
@@ -168,7 +168,7 @@ where
     let raft = raft.map_err(|error| StartError::Raft {
         reason: error.to_string(),
     })?;
-    let event_source = Arc::new(EventFetcher {
+    let event_fetcher = Arc::new(EventFetcher {
         events: parts.events.clone(),
         transport: parts.transport.clone(),
         clock: parts.clock.clone(),
@@ -191,51 +191,51 @@ where
         raft: raft.clone(),
         may_vote: parts.may_vote.clone(),
         heard: Arc::new(move || last_contact.beat(cluster_clock.boot_ms())),
-        promises: acknowledgements.clone(),
+        promises: acks.clone(),
         signs: liveness,
     };
-    compaction::start(Compaction::new(raft.clone(), parts.kept, departures));
-    acknowledged::start::<RT>(&acknowledgements, parts.promises);
-    let backfill: BoxFuture<'static, ()> = Box::pin(Backfill::new(raft.clone(), event_source.clone()).run());
+    compaction::start(Compaction::new(raft.clone(), parts.kept, transfers));
+    acknowledged::start::<RT>(&acks, parts.promises);
+    let backfill: BoxFuture<'static, ()> = Box::pin(Backfill::new(raft.clone(), event_fetcher.clone()).run());
     drop(RT::spawn(backfill));
     let snapshot_service = SnapshotService {
         raft,
         files: parts.files,
-        fetcher: event_source,
+        fetcher: event_fetcher,
         may_vote: parts.may_vote.clone(),
     };
     serve::<RT>(&parts.router, raft_service, snapshot_service, parts.events);
 
     let state_hashes = Arc::new(LocalHashes::new(parts.hashes));
     agreement::start(Agreement::new(replica.clone(), state_hashes.clone(), parts.on_diverged));
-    let membership = Membership::new(replica.clone(), parts.picture, acknowledgements.clone());
+    let membership = Membership::new(replica.clone(), parts.picture, acks.clone());
     crate::membership::start(membership.with_key(parts.authority_key.clone()));
     let control_service = Arc::new(ControlService {
         replica: replica.clone(),
         may_vote: parts.may_vote,
         authority_key: parts.authority_key,
-        promises: acknowledgements.clone(),
+        promises: acks.clone(),
         hashes: state_hashes,
         on_forgot: parts.on_forgot,
     });
     Ok(RunningReplica {
         replica,
         questions: control_service,
-        promises: acknowledgements,
+        promises: acks,
     })
 }
 
 /// Registers the services that other nodes call.
 fn serve<RT: AsyncRuntime>(router: &Router, raft: impl Service, snapshots: impl Service, events: EventLog) {
-    let fresh = router.register(Class::Raft, Arc::new(raft))
+    let registered = router.register(Class::Raft, Arc::new(raft))
         && router.register(Class::Snapshot, Arc::new(snapshots))
         && router.register(Class::Events, Arc::new(BackfillService::<RT>::new(events)));
-    debug_assert!(fresh, "a router serves one replica");
+    debug_assert!(registered, "a router serves one replica");
 }
 
 /// Checks that the log has every acknowledged entry and leaves no gap after the applied state. Aligns the log if the
 /// state is ahead of it. Returns the last log index before alignment.
-async fn check_log<RT, SM, LS>(parts: &mut Parts<RT, SM, LS>, acknowledgements: &AckTracker) -> Result<u64, StartError>
+async fn check_log<RT, SM, LS>(parts: &mut Parts<RT, SM, LS>, acks: &AckTracker) -> Result<u64, StartError>
 where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
@@ -252,9 +252,9 @@ where
     }
     align(&mut parts.log, applied).await.map_err(StartError::Log)?;
     let aligned = parts.log.get_log_state().await.map_err(StartError::Log)?;
-    acknowledgements.record_start(aligned.last_log_id);
+    acks.record_start(aligned.last_log_id);
     let end = aligned.last_log_id.map_or(0, |last| last.index);
-    match acknowledgements.of(parts.me).filter(|promised| *promised > end) {
+    match acks.of(parts.me).filter(|promised| *promised > end) {
         Some(promised) => Err(StartError::Forgot { end, promised }),
         None => Ok(log.last_log_id.map_or(0, |last| last.index)),
     }

@@ -85,7 +85,7 @@ type DivergedHashes = Arc<Mutex<BTreeMap<u64, Digest>>>;
 /// Reports the same hash at every log position.
 struct FixedHash {
     node: u64,
-    other: DivergedHashes,
+    diverged: DivergedHashes,
     claim: Arc<Mutex<Option<StateClaim>>>,
 }
 
@@ -95,8 +95,8 @@ impl Hashes for FixedHash {
     }
 
     fn hash_at(&self, _: Cursor) -> Option<Digest> {
-        let other = self.other.lock().unwrap().get(&self.node).copied();
-        Some(other.unwrap_or(HEALTHY_HASH))
+        let diverged = self.diverged.lock().unwrap().get(&self.node).copied();
+        Some(diverged.unwrap_or(HEALTHY_HASH))
     }
 }
 
@@ -209,12 +209,13 @@ impl Cluster {
             applied_stamp: Arc::new(move || stamps.stamp()),
             trims: self.trims(),
             picture: Arc::new(move || view.lock().unwrap().clone()),
+            // Node 99 stands for a worker.
             may_vote: Arc::new(|node| node != NodeId(99)),
             authority_key: Arc::new(move || (node == CA_KEY_HOLDER).then(|| Secret::new("the key".to_owned()))),
             on_forgot: Arc::new(|_| {}),
             hashes: Arc::new(FixedHash {
                 node,
-                other: self.hashes.clone(),
+                diverged: self.hashes.clone(),
                 claim: self.claim.clone(),
             }),
             on_diverged: {
@@ -345,10 +346,10 @@ async fn joined_nodes_become_voters_and_serve_writes_and_linearizable_reads() {
 async fn leader_fetches_the_ca_key_from_another_voter() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;
-    let lacking = cluster.until_leader().await;
-    assert_ne!(lacking, CA_KEY_HOLDER);
-    let others = (1..=3).filter(|node| *node != lacking).map(NodeId);
-    let key = cluster.nodes[&lacking].started.replica.fetch_ca_key(others).await;
+    let leader = cluster.until_leader().await;
+    assert_ne!(leader, CA_KEY_HOLDER);
+    let others = (1..=3).filter(|node| *node != leader).map(NodeId);
+    let key = cluster.nodes[&leader].started.replica.fetch_ca_key(others).await;
     assert_eq!(key.unwrap().expose(), "the key");
 }
 
@@ -370,12 +371,12 @@ async fn leader_failover_keeps_acknowledged_commands() {
     let leader = cluster.until_leader().await;
     cluster.commit(leader, "before").await;
     cluster.stop(leader).await;
-    let left: Vec<u64> = cluster.nodes.keys().copied().collect();
-    cluster.commit(left[0], "after").await;
-    cluster.nodes[&left[1]].started.replica.linearize().await.unwrap();
-    let texts = cluster.applied_texts(left[1]);
-    let place = |text: &str| texts.iter().position(|other| other == text).unwrap();
-    assert!(place("before") < place("after"));
+    let survivors: Vec<u64> = cluster.nodes.keys().copied().collect();
+    cluster.commit(survivors[0], "after").await;
+    cluster.nodes[&survivors[1]].started.replica.linearize().await.unwrap();
+    let texts = cluster.applied_texts(survivors[1]);
+    let position_of = |text: &str| texts.iter().position(|other| other == text).unwrap();
+    assert!(position_of("before") < position_of("after"));
 
     cluster.start(leader).await;
     cluster
@@ -566,13 +567,14 @@ async fn stamps_never_decrease_across_leaders() {
             cluster.commit(leader, &format!("{round} {number}")).await;
         }
         cluster.stop(leader).await;
-        let left = *cluster.nodes.keys().next().unwrap();
-        cluster.commit(left, "next").await;
+        let survivor = *cluster.nodes.keys().next().unwrap();
+        cluster.commit(survivor, "next").await;
         cluster.start(leader).await;
     }
     let node = *cluster.nodes.keys().next().unwrap();
     let stamps = cluster.nodes[&node].recorder.stamps();
     assert!(stamps.windows(2).all(|pair| pair[0] <= pair[1]), "{stamps:?}");
+    // Later than 2020-01-01, so the time came from a wall clock.
     assert!(stamps[0].0 > 1_577_836_800_000);
 }
 
@@ -615,15 +617,15 @@ async fn removed_voter_is_replaced_and_leaves_the_membership() {
         .await;
     let leader = cluster.until_leader().await;
     let voters = cluster.voters(leader);
-    let gone = *voters.iter().find(|node| **node != leader).unwrap();
+    let removed_node = *voters.iter().find(|node| **node != leader).unwrap();
     for member in &mut cluster.view.lock().unwrap().nodes {
-        member.removed |= member.node == NodeId(gone);
+        member.removed |= member.node == NodeId(removed_node);
     }
-    let left: BTreeSet<u64> = (1..=4).filter(|node| *node != gone).collect();
+    let remaining: BTreeSet<u64> = (1..=4).filter(|node| *node != removed_node).collect();
     cluster
         .until("the fourth votes instead", |cluster| {
             let raft = cluster.nodes[&leader].started.replica.raft();
-            raft.voter_ids().collect::<BTreeSet<_>>() == left && raft.learner_ids().count() == 0
+            raft.voter_ids().collect::<BTreeSet<_>>() == remaining && raft.learner_ids().count() == 0
         })
         .await;
 }
@@ -635,7 +637,7 @@ async fn concurrent_join_and_removal_converge() {
         .until("three voters of four", |cluster| cluster.voters(1).len() == 3)
         .await;
     let leader = cluster.until_leader().await;
-    let gone = *cluster.voters(leader).iter().find(|node| **node != leader).unwrap();
+    let removed_node = *cluster.voters(leader).iter().find(|node| **node != leader).unwrap();
     // Make both changes under one lock, so that the leader sees them together.
     let added = MemberInfo {
         node: NodeId(5),
@@ -648,13 +650,13 @@ async fn concurrent_join_and_removal_converge() {
     {
         let mut view = cluster.view.lock().unwrap();
         for member in &mut view.nodes {
-            member.removed |= member.node == NodeId(gone);
+            member.removed |= member.node == NodeId(removed_node);
         }
         view.nodes.push(added);
     }
     cluster.start(5).await;
-    cluster.stop(gone).await;
-    let left: BTreeSet<u64> = (1..=5).filter(|node| *node != gone).collect();
+    cluster.stop(removed_node).await;
+    let remaining: BTreeSet<u64> = (1..=5).filter(|node| *node != removed_node).collect();
     let settled = |cluster: &Cluster| {
         cluster.nodes.values().all(|node| {
             let metrics = node.started.replica.raft().metrics();
@@ -664,7 +666,7 @@ async fn concurrent_join_and_removal_converge() {
                 .membership()
                 .clone();
             let all: BTreeSet<u64> = members.nodes().map(|(node, _)| *node).collect();
-            members.get_joint_config().len() == 1 && members.voter_ids().count() == 3 && all == left
+            members.get_joint_config().len() == 1 && members.voter_ids().count() == 3 && all == remaining
         })
     };
     cluster
@@ -683,11 +685,11 @@ async fn wall_clock_steps_do_not_affect_reads_or_stamps() {
     let leader = cluster.until_leader().await;
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     cluster.commit(leader, "before").await;
-    for (stepped, by) in [(leader, HOUR), (leader, -HOUR), (follower, HOUR), (follower, -HOUR)] {
+    for (stepped, step_ms) in [(leader, HOUR), (leader, -HOUR), (follower, HOUR), (follower, -HOUR)] {
         let begun = OsClock.boot_ms();
         let before = *cluster.nodes[&leader].recorder.stamps().last().unwrap();
-        cluster.nodes[&stepped].clock.0.store(by, Ordering::SeqCst);
-        let text = format!("{stepped} by {by}");
+        cluster.nodes[&stepped].clock.0.store(step_ms, Ordering::SeqCst);
+        let text = format!("{stepped} by {step_ms}");
         for (writer, reader) in [(leader, follower), (follower, leader), (stepped, stepped)] {
             let index = cluster.commit(writer, &text).await;
             let read = cluster.nodes[&reader].started.replica.linearize().await.unwrap();
@@ -768,17 +770,17 @@ async fn delayed_vote_request_is_not_mistaken_for_data_loss() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_follower_or_leader_is_notified() {
-    for wrong_leads in [false, true] {
+    for leader_diverges in [false, true] {
         let cluster = Cluster::of(3, |_| {}).await;
         cluster.until_voters(&[1, 2, 3]).await;
         let leader = cluster.until_leader().await;
-        let wrong = if wrong_leads { leader } else { leader % 3 + 1 };
+        let wrong = if leader_diverges { leader } else { leader % 3 + 1 };
         let other = Digest([9; 32]);
         cluster.hashes.lock().unwrap().insert(wrong, other);
         let claim = StateClaim {
             at: Cursor { index: 5, sub: 0 },
             // The leader proposes its own state hash.
-            hash: if wrong_leads { other } else { HEALTHY_HASH },
+            hash: if leader_diverges { other } else { HEALTHY_HASH },
         };
         *cluster.claim.lock().unwrap() = Some(claim);
         let notified = |cluster: &Cluster| {

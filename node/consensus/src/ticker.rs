@@ -48,7 +48,7 @@ where
     SM: RaftStateMachine<Types<RT>>,
 {
     let timeout = Duration::from_millis(election_ms);
-    let mut ticks = true;
+    let mut is_ticking = true;
     while raft.metrics().borrow_watched().running_state.is_ok() {
         let is_learner = {
             let metrics = raft.metrics();
@@ -65,12 +65,12 @@ where
         } else {
             timeout.saturating_sub(liveness.elapsed())
         };
-        let needed = left.is_zero();
-        if needed != ticks {
-            raft.runtime_config().tick(needed);
-            ticks = needed;
+        let should_tick = left.is_zero();
+        if should_tick != is_ticking {
+            raft.runtime_config().tick(should_tick);
+            is_ticking = should_tick;
         }
-        RT::sleep(if needed { timeout } else { left }).await;
+        RT::sleep(if should_tick { timeout } else { left }).await;
     }
 }
 

@@ -38,9 +38,9 @@ pub struct Candidate {
 /// Returns the new voter set, or `None` if no change is needed.
 pub fn plan(candidates: &[Candidate], voters: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
     let by_id: BTreeMap<NodeId, &Candidate> = candidates.iter().map(|candidate| (candidate.node, candidate)).collect();
-    let fit =
+    let is_ready =
         |candidate: &&Candidate| candidate.may_vote && !candidate.removed && candidate.alive && candidate.caught_up;
-    let ready: Vec<&Candidate> = candidates.iter().filter(fit).collect();
+    let ready: Vec<&Candidate> = candidates.iter().filter(is_ready).collect();
 
     // Keep unreachable voters that cannot be replaced: a smaller set would be no safer.
     let staying: BTreeSet<NodeId> = voters
@@ -174,7 +174,7 @@ mod tests {
         (candidates, voters)
     }
 
-    pub(super) fn listed(planned: Option<BTreeSet<NodeId>>) -> String {
+    pub(super) fn describe_plan(planned: Option<BTreeSet<NodeId>>) -> String {
         planned.map_or("same".to_owned(), |voters| {
             voters
                 .iter()
@@ -186,7 +186,7 @@ mod tests {
 
     fn check(layout: &str, expected: &str) {
         let (candidates, voters) = parse(layout);
-        assert_eq!(listed(plan(&candidates, &voters)), expected, "{layout}");
+        assert_eq!(describe_plan(plan(&candidates, &voters)), expected, "{layout}");
     }
 
     #[test]

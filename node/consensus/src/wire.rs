@@ -607,6 +607,7 @@ mod tests {
             log_id: id(index),
             payload: Payload::Blank,
         };
+        // The previous index, the indexes sent, and the index that the error reports as expected.
         for (prev, indexes, wanted) in [(Some(4), [6, 7], 5), (Some(4), [5, 7], 6), (None, [1, 2], 0)] {
             let request = AppendEntriesRequest::<Types<Rt>> {
                 vote: leader(),

@@ -41,7 +41,7 @@ fn set_status(state: &mut State, node: NodeId, status: NodeStatus) {
 }
 
 /// A gang on three nodes, whose start has been accepted.
-fn starting() -> State {
+fn starting_gang() -> State {
     let mut state = State::default();
     (state.cluster.level, state.cluster.voters) = (RESILIENCE, vec![NODES[0]]);
     let lease = json!({
@@ -89,7 +89,7 @@ fn batch(nodes: &[u64]) -> Batch<Rt> {
 
 #[test]
 fn a_batch_waits_for_reachable_ranks_until_its_window_ends() {
-    let mut state = starting();
+    let mut state = starting_gang();
     assert!(batch(&[1, 2, 3]).poll_flush(&state, GANG_ATTEMPT));
     let mut partial = batch(&[1, 2, 2]);
     assert!(!partial.poll_flush(&state, GANG_ATTEMPT));
@@ -100,8 +100,8 @@ fn a_batch_waits_for_reachable_ranks_until_its_window_ends() {
 }
 
 #[test]
-fn a_report_that_the_state_has_is_not_proposed_again() {
-    let (mut state, mut batch) = (starting(), batch(&[1, 2, 3]));
+fn an_applied_report_is_not_proposed_again() {
+    let (mut state, mut batch) = (starting_gang(), batch(&[1, 2, 3]));
     apply_event(&mut state, "allocation-started", json!({ "node": NODES[0] }));
     assert!(batch.poll_flush(&state, GANG_ATTEMPT));
     assert!(batch.buffered.keys().eq(&NODES[1..]));
@@ -128,7 +128,8 @@ fn first_failures_node_faults_and_reports_for_another_node_are_never_batched() {
     };
     let exits =
         |state: &State| [Exit::Code(0), Exit::Code(1), Exit::Vanished].map(|exit| is_batched(state, NODES[1], exit));
-    let mut state = starting();
+    let mut state = starting_gang();
+    // Whether a success, a failure and a vanished process are batched, in that order.
     assert_eq!(exits(&state), [true, false, false]);
     assert!(!is_batched(&state, NODES[2], Exit::Code(0)));
     apply_event(&mut state, "attempt-ended", json!({}));

@@ -67,9 +67,9 @@ impl<'a> Gang<'a> {
             Report::Exited(exit, _) => (
                 is_current && has_exited && self.run_time_request(member).is_none(),
                 match exit {
-                    // These blame the node, and their time decides the bill.
+                    // These are node faults, and their timestamp determines the bill.
                     Exit::Vanished | Exit::LaunchFailed(_) => false,
-                    // The first failure stops the other ranks.
+                    // The first failure stops the other ranks. Once the attempt is `over`, later ones can wait.
                     _ => exit.is_success() || self.placement.over || self.lease.end_reason().is_some(),
                 },
             ),
@@ -98,6 +98,7 @@ impl<'a> Gang<'a> {
         }
     }
 
+    /// Whether billing is waiting for this rank to report its run time; `None` once its exit is settled.
     fn run_time_request(&self, member: &Member) -> Option<bool> {
         self.state
             .requests_run_time(self.gang_attempt.lease, self.gang_attempt.epoch, member.allocation.node)

@@ -137,7 +137,7 @@ mod tests {
         StoredSnapshots::new(SnapshotStore::open(Arc::new(MemoryDisk::new(seed)), Path::new("/s")).unwrap())
     }
 
-    fn saved(at: &StoredSnapshots, body: &[u8]) -> SnapshotFile {
+    fn saved(snapshots: &StoredSnapshots, body: &[u8]) -> SnapshotFile {
         let header = Header {
             last: None,
             members: MembersAt::default(),
@@ -145,7 +145,7 @@ mod tests {
             body_hash: *blake3::hash(body).as_bytes(),
             body_bytes: body.len() as u64,
         };
-        at.store.save(&header, body).unwrap()
+        snapshots.store.save(&header, body).unwrap()
     }
 
     /// If transfers restarted from zero, a snapshot that always times out would never arrive.

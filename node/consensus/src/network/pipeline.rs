@@ -227,13 +227,13 @@ impl<RT: AsyncRuntime> Session<RT> {
 
     fn on_response(&mut self, frame: &[u8]) -> Poll<Step<RT>> {
         self.watchdog = None;
-        let before = self.in_flight.count.load(Ordering::SeqCst);
+        let in_flight_count = self.in_flight.count.load(Ordering::SeqCst);
         let leader = *self
             .in_flight
             .leader
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
-        let (Some(leader), true) = (leader, before > 0) else {
+        let (Some(leader), true) = (leader, in_flight_count > 0) else {
             let unsolicited = NetError::Lost {
                 node: self.peer,
                 why: "unsolicited response".into(),

@@ -91,6 +91,7 @@ where
             kind::APPEND => {
                 let request = wire::read_append(request).map_err(refusal)?;
                 self.check_sender(from, &request.vote)?;
+                // Record contact with the leader.
                 (self.heard)();
                 let mut responses = Box::pin(self.raft.stream_append(stream::once(std::future::ready(request))));
                 let response = responses

@@ -195,8 +195,8 @@ where
         bytes: offer.bytes,
         digest: offer.digest,
     };
-    let begun = files.clone();
-    let mut offset = blocking::<RT, _>(move || begun.begin(&fingerprint)).await?;
+    let task_files = files.clone();
+    let mut offset = blocking::<RT, _>(move || task_files.begin(&fingerprint)).await?;
     channel
         .sink
         .send(frame::encode(
@@ -219,8 +219,8 @@ where
         offset += length;
     }
 
-    let finished = files.clone();
-    let result = match blocking::<RT, _>(move || finished.finish(&fingerprint)).await? {
+    let task_files = files.clone();
+    let result = match blocking::<RT, _>(move || task_files.finish(&fingerprint)).await? {
         None => SnapshotResult::Damaged,
         Some(snapshot) => SnapshotResult::Installed((&replica.install(offer, snapshot).await?).into()),
     };

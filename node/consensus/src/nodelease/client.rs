@@ -86,6 +86,7 @@ struct SentRequest {
 struct Renewal {
     until_ms: u64,
     generation: Generation,
+    /// The log index that must be applied locally before acting on this renewal.
     barrier: u64,
 }
 
@@ -129,11 +130,13 @@ pub struct LeaseClient {
     deadline_ms: Option<u64>,
     restart_deadline_ms: Option<u64>,
     run_until: BTreeMap<LeaseId, RunUntil>,
+    /// The local applied state. Its `standing` is this node's registration.
     applied: LocalView,
     /// A generation learned from a response, which the local replica may not have applied yet.
     reported_generation: Option<Generation>,
     /// Whether this incarnation's registration has been applied locally.
     registered: bool,
+    /// The generation that the leader has revoked, and the challenge to send in `ReturnNode`.
     revoked: Option<(Generation, Nonce)>,
     /// When `RegisterNeeded` or `ReturnNeeded` was last emitted.
     proposed_ms: Option<u64>,
@@ -210,6 +213,7 @@ impl LeaseClient {
         self.registered
     }
 
+    /// Whether the cluster is large enough that its size, not the request timeout, sets the retry interval.
     fn is_large(&self) -> bool {
         self.retry_gap_ms > self.timing.reask_after_ms
     }
@@ -366,13 +370,14 @@ impl LeaseClient {
                     return vec![self.request(now_ms, leader)];
                 }
             }
+            // The leader has revoked this generation.
             Refusal::GivenUp { generation, challenge } => {
                 if generation == request.generation {
                     // Emit only on the first rejection of a generation; `tick` handles the retries.
-                    let first = self.revoked.is_none_or(|(known, _)| known < generation);
+                    let is_first = self.revoked.is_none_or(|(known, _)| known < generation);
                     self.revoked = Some((generation, challenge));
                     self.round_done = true;
-                    if first {
+                    if is_first {
                         self.proposed_ms = Some(now_ms);
                         return vec![Output::ReturnNeeded {
                             generation,
@@ -381,6 +386,7 @@ impl LeaseClient {
                     }
                 }
             }
+            // The request's generation or incarnation was stale.
             Refusal::Moved { generation } => self.observe_generation(generation),
             Refusal::Unknown => self.round_done = true,
         }
@@ -523,8 +529,8 @@ impl LeaseClient {
     /// In a large cluster, retries stay with a voter that responds: each change of voter costs a TLS handshake.
     fn retry_target(&mut self) -> NodeId {
         self.retries = (self.retries + 1) % RETRIES_PER_VOTER;
-        let stays = self.is_large() && self.retries != 0;
-        let responsive = self.responsive.take().filter(|_| stays);
+        let keep_voter = self.is_large() && self.retries != 0;
+        let responsive = self.responsive.take().filter(|_| keep_voter);
         responsive.unwrap_or_else(|| self.next_voter())
     }
 
@@ -535,13 +541,13 @@ impl LeaseClient {
     }
 
     fn request(&mut self, now_ms: u64, to: NodeId) -> Output {
-        let replica = self
+        let applied_generation = self
             .applied
             .standing
             .map_or(Generation(0), |registration| registration.generation);
         let generation = self
             .reported_generation
-            .map_or(replica, |reported| reported.max(replica));
+            .map_or(applied_generation, |reported| reported.max(applied_generation));
         let nonce = Nonce(mix(self.config.nonce_seed.wrapping_add(self.request_count)));
         self.request_count += 1;
         self.sent_ms = Some(now_ms);

@@ -33,14 +33,14 @@ pub(super) fn apply(
         zones.values().map(|count| count.nodes).sum(),
     );
     let is_capped = |node: NodeId| down.is_none() || view.zone(node) != down;
-    let mut room = timing
+    let mut budget = timing
         .losses_per_minute(nodes)
         .saturating_sub(observations.losses().filter(|node| is_capped(*node)).count());
     lost.retain(|loss| {
         // A loss that was already proposed has already been counted.
-        let is_free = observations.has_lost(*loss) || !is_capped(loss.0);
-        let fits = is_free || room > 0;
-        room -= usize::from(fits && !is_free);
+        let is_exempt = observations.has_lost(*loss) || !is_capped(loss.0);
+        let fits = is_exempt || budget > 0;
+        budget -= usize::from(fits && !is_exempt);
         fits
     });
 }
@@ -77,6 +77,7 @@ mod tests {
 
     #[test]
     fn a_zone_is_down_only_while_the_others_are_up() {
+        // `(nodes, ready nodes)` for each zone, and the index of the zone that is down.
         for (zones, down) in [
             (&[(42, 42), (42, 40), (41, 0)][..], Some(2)),
             (&[(42, 42), (42, 42), (41, 25)], None),

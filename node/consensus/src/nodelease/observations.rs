@@ -18,7 +18,9 @@ const MINUTE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 struct NodeObservation {
+    /// The generation that was marked unreachable, and when that was observed.
     unreachable: Option<(Generation, u64)>,
+    /// The restart grace period: its end in cluster time, which identifies it, and its local deadlines.
     quiet: Option<(Timestamp, RestartDeadlines)>,
     lost: Option<Generation>,
 }

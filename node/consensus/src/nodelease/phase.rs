@@ -29,8 +29,9 @@ pub(super) fn next_request_delay_ms(
     let groups = (nodes / GROUP_SIZE + 1) as u64;
     let offset = period * (node.0 % groups) / groups;
     let since_shared_tick = ticks % (period / tick).max(1) * tick;
-    // One of this group's slots. The others are whole periods away.
+    // One of this group's slots, shifted a quarter tick early. The others are whole periods away.
     let slot = ticked_ms + 2 * period + offset - since_shared_tick - tick / 4;
+    // Return the delay until the first slot that is at least a quarter period from now.
     let earliest = now_ms + period / 4;
     period / 4 + (slot + (earliest / period + 1) * period - earliest) % period
 }

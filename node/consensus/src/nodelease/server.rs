@@ -67,7 +67,8 @@ pub struct Now {
 #[derive(Debug, Clone, Copy)]
 struct PendingRequest {
     renew: Renew,
-    /// Whether the request was valid on arrival. Used only by mutation tests that disable `judged_at_sending`.
+    /// Whether the request was valid on arrival. Used only by mutation tests that disable `judged_at_sending`, the rule
+    /// that validates it when responding.
     valid_on_arrival: bool,
 }
 
@@ -99,6 +100,7 @@ struct LeaderState {
     waiting: BTreeMap<NodeId, PendingRequest>,
     round: Option<Round>,
     round_began_ms: Option<u64>,
+    /// Whether a quorum round has succeeded since the last tick.
     round_ended: bool,
     ticked_ms: Option<u64>,
     /// Time of the last healthy tick.
@@ -317,16 +319,16 @@ impl LeaseServer {
 
     /// Starts a round for the pending requests if the minimum interval has passed. Call it at `wake_ms`.
     pub fn poll(&mut self, now_ms: u64) -> Option<Output> {
-        let waits = self.leading.as_ref().is_some_and(|leading| !leading.waiting.is_empty());
-        if waits { self.begin_round(now_ms) } else { None }
+        let has_pending = self.leading.as_ref().is_some_and(|leading| !leading.waiting.is_empty());
+        if has_pending { self.begin_round(now_ms) } else { None }
     }
 
     /// Returns when `poll` should next be called, or `None` if no request is pending or a round is in flight.
     #[must_use]
     pub fn wake_ms(&self) -> Option<u64> {
         let leading = self.leading.as_ref()?;
-        let idle = !leading.waiting.is_empty() && leading.round.is_none();
-        idle.then(|| {
+        let can_begin_round = !leading.waiting.is_empty() && leading.round.is_none();
+        can_begin_round.then(|| {
             leading
                 .round_began_ms
                 .map_or(0, |began| began + self.timing.round_gap_ms)
@@ -362,10 +364,10 @@ impl LeaseServer {
         }
         self.rounds += 1;
         leading.round_began_ms = Some(now_ms);
-        let covers = std::mem::take(&mut leading.waiting).into_values().collect();
+        let requests = std::mem::take(&mut leading.waiting).into_values().collect();
         leading.round = Some(Round {
             number: self.rounds,
-            requests: covers,
+            requests,
         });
         Some(Output::BeginRound(self.rounds))
     }
@@ -391,7 +393,10 @@ impl LeaseServer {
             match self.decide(&waiting, view) {
                 Decision::Grant => {
                     self.trackers.entry(node).or_default().renewed_ms = Some(now.boot_ms);
-                    let ticks = self.leading.as_ref().and_then(|led| Some((led.ticks, led.ticked_ms?)));
+                    let ticks = self
+                        .leading
+                        .as_ref()
+                        .and_then(|leading| Some((leading.ticks, leading.ticked_ms?)));
                     let again_ms =
                         phase::next_request_delay_ms(&self.timing, now.boot_ms, ticks, node, self.trackers.len());
                     outputs.push(grant(now, barrier, again_ms, waiting.renew, view));
@@ -441,6 +446,7 @@ impl LeaseServer {
         Decision::Grant
     }
 
+    /// Rejects a revoked generation, with a fresh nonce that the node must echo in `ReturnNode`.
     fn challenge(&mut self, renew: Renew) -> Refusal {
         let Some(leading) = &mut self.leading else {
             return Refusal::NotLeader { leader: None };

@@ -283,8 +283,8 @@ impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
         self.lock().client.observe_generation(generation);
     }
 
-    /// Extends the deadline for a planned restart once `QuietNode` is applied. The quiet time is measured from when it
-    /// was requested.
+    /// Extends the deadline by a quiet time (the grace period for a planned restart) once `QuietNode` is applied. It is
+    /// measured from when it was requested.
     pub fn quiet(&self, sent_ms: u64, for_ms: u64) {
         self.lock().client.quiet(sent_ms, for_ms);
     }
@@ -382,16 +382,16 @@ impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
         }
     }
 
-    /// Runs the timers of both state machines and returns the next wake time. `ticks` is whether a server tick is due,
-    /// and `drained` whether the inbox is empty.
-    fn run_timers(self: &Arc<Self>, ticks: bool, drained: bool) -> u64 {
+    /// Runs the timers of both state machines and returns the next wake time. `tick_due` is whether a server tick is
+    /// due, and `drained` whether the inbox is empty.
+    fn run_timers(self: &Arc<Self>, tick_due: bool, drained: bool) -> u64 {
         let view = self.host.view();
         let now = self.now();
         // A learner does not tick its server. Once promoted, it observes status changes late, which only lengthens its
         // waits.
-        let leadership = ticks.then(|| self.host.leadership());
+        let leadership = tick_due.then(|| self.host.leadership());
         let mut core = self.lock();
-        if ticks {
+        if tick_due {
             core.client.set_timing(view.timing());
         }
         if leadership.is_some_and(|known| known.leads || known.voters.contains(&self.node)) {
@@ -561,10 +561,10 @@ async fn run<S: LeaseHost, RT: AsyncRuntime>(
             RT::sleep(LINGER).await;
         }
         let Some(driver) = driver.upgrade() else { return };
-        let now = driver.host.leadership();
-        if now != leadership {
-            driver.on_leadership_change(&leadership, &now);
-            leadership = now;
+        let current = driver.host.leadership();
+        if current != leadership {
+            driver.on_leadership_change(&leadership, &current);
+            leadership = current;
         }
         if let Ok(Some(input)) = first {
             driver.handle_input(input);
@@ -578,8 +578,8 @@ async fn run<S: LeaseHost, RT: AsyncRuntime>(
         if now_ms >= count_ms {
             (nodes, count_ms) = (driver.count_nodes(), now_ms + COUNT_EVERY_MS);
         }
-        let ticks = now_ms >= tick_ms;
-        if ticks {
+        let tick_due = now_ms >= tick_ms;
+        if tick_due {
             // Tick at a fixed rate, but skip the ticks missed in a stall.
             let next = tick_ms + driver.timing.tick_ms;
             tick_ms = if next > now_ms {
@@ -588,7 +588,7 @@ async fn run<S: LeaseHost, RT: AsyncRuntime>(
                 now_ms + driver.timing.tick_ms
             };
         }
-        let wake = driver.run_timers(ticks, inbox.is_empty());
+        let wake = driver.run_timers(tick_due, inbox.is_empty());
         // A learner runs no failure detector, so while its lease is valid it wakes only to renew.
         let is_idle = !leadership.leads && !leadership.voters.contains(&driver.node) && driver.in_force();
         let latest_ms = tick_ms + u64::from(is_idle) * driver.timing.renew_every_ms;

@@ -22,8 +22,8 @@ pub trait ClusterView {
     fn timing(&self) -> LeaseTiming {
         LeaseTiming::Metro
     }
-    /// Whether a node is back in contact. Its quiet time then still delays marking it lost, but no longer excuses
-    /// missed renewals.
+    /// Whether a node is back in contact. Its quiet time (restart grace period) then still delays marking it lost, but
+    /// missed renewals count again.
     fn is_back(&self, _node: NodeId) -> bool {
         false
     }

@@ -26,7 +26,7 @@ where
     };
     let begun = RT::Instant::now();
     // Read the metrics once: a term that began between two reads would have no entry applied yet.
-    let led = {
+    let leader_id = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         heartbeats
@@ -34,7 +34,7 @@ where
             .set(metrics.membership_config.membership().learner_ids());
         leading(&metrics).filter(|_| Leadership::of(&metrics).own_term_applied)
     };
-    let Some(leader) = led else {
+    let Some(leader) = leader_id else {
         return Err(failed(
             &"this replica is not the leader, or has not applied an entry of its term yet",
         ));
@@ -54,7 +54,7 @@ where
     let index = index.map_err(|_| failed(&"timed out waiting for a quorum"))??;
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
-    if leading(&metrics) != led {
+    if leading(&metrics) != leader_id {
         return Err(failed(&"leader changed"));
     }
     let leadership = Leadership::of(&metrics);

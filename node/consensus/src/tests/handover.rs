@@ -15,6 +15,7 @@ async fn the_only_holder_of_the_ca_key_keeps_its_vote() {
     let departures = Departures {
         successors: &all - &holder,
         departing: holder.clone(),
+        // Must be demoted.
         yielding: holder,
         reserves: BTreeSet::new(),
     };

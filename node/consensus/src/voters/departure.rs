@@ -20,8 +20,8 @@ pub struct Departures {
 }
 
 impl Departures {
-    /// Returns the next set of voters, if one must go, their number is even or a reserve is needed. The set always includes the
-    /// leader, and a quorum of it is `responsive`.
+    /// Returns the next set of voters, if one must be demoted, their number is even or a drained node must vote. The
+    /// set always includes the leader, and a quorum of it is `responsive`.
     pub(crate) fn plan(
         &self,
         candidates: &[Candidate],
@@ -32,23 +32,23 @@ impl Departures {
         if voters.is_disjoint(&self.yielding) && !voters.len().is_multiple_of(2) {
             return self.with_reserve(voters, responsive);
         }
-        let is_eligible = |one: &&Candidate| match voters.contains(&one.node) {
-            true => !one.removed && !self.yielding.contains(&one.node),
-            false => self.successors.contains(&one.node) && responsive.contains(&one.node),
+        let is_eligible = |candidate: &&Candidate| match voters.contains(&candidate.node) {
+            true => !candidate.removed && !self.yielding.contains(&candidate.node),
+            false => self.successors.contains(&candidate.node) && responsive.contains(&candidate.node),
         };
-        let pool = Vec::from_iter(candidates.iter().filter(is_eligible).map(|one| Candidate {
-            alive: responsive.contains(&one.node),
-            ..one.clone()
+        let pool = Vec::from_iter(candidates.iter().filter(is_eligible).map(|candidate| Candidate {
+            alive: responsive.contains(&candidate.node),
+            ..candidate.clone()
         }));
         // A node that is still catching up must not cost the cluster its fault tolerance.
-        let live = pool.iter().filter(|one| one.alive).count();
+        let live = pool.iter().filter(|candidate| candidate.alive).count();
         if live == 0 || (live < 3 && self.successors.len() >= 3) {
             return None;
         }
         let all = Vec::from_iter(&pool);
         let size = target_size(&all, &BTreeSet::new()).min(2 * live - 1);
-        let known = pool.iter().map(|one| (one.node, one)).collect();
-        let chosen = choose(&all, voters, &known, size, Some(leader));
+        let by_id = pool.iter().map(|candidate| (candidate.node, candidate)).collect();
+        let chosen = choose(&all, voters, &by_id, size, Some(leader));
         // Only a voter can fetch the CA key and take over leadership, so the successors first vote beside this leader.
         let next = if chosen.contains(&leader) {
             chosen
@@ -70,16 +70,16 @@ impl Departures {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{listed, parse};
+    use super::super::tests::{describe_plan, parse};
     use super::*;
 
-    /// Further marks: `L` leads, `d` is drained and keeps any vote, `y` must yield its vote.
+    /// Extends the layout syntax of `parse`: `L` leader, `d` drained but keeps any vote, `y` must be demoted.
     fn planned(layout: &str) -> String {
         let (candidates, voters) = parse(layout);
         let marked = |marks: &[char], has: bool| {
             let words = layout.split_whitespace().zip(&candidates);
             let found = words.filter(|(word, _)| word[2..].contains(marks) == has);
-            BTreeSet::from_iter(found.map(|(_, one)| one.node))
+            BTreeSet::from_iter(found.map(|(_, candidate)| candidate.node))
         };
         let departures = Departures {
             departing: marked(&['d', 'y'], true),
@@ -88,7 +88,7 @@ mod tests {
             successors: marked(&['d', 'y', '!', 't', 'x'], false),
         };
         let leader = marked(&['L'], true).pop_first().expect("a leader");
-        listed(departures.plan(&candidates, &voters, &marked(&['!', '-'], false), leader))
+        describe_plan(departures.plan(&candidates, &voters, &marked(&['!', '-'], false), leader))
     }
 
     #[test]

@@ -16,10 +16,11 @@ const NODES: u64 = 1_000;
 const VOTERS: usize = 3;
 const STEP_MS: u64 = 10;
 /// Worst-case leaderless time per change: two split votes in a row.
-const GAP_MS: u64 = 1_600;
+const LEADERLESS_MS: u64 = 1_600;
 /// QUIC's first probe timeout on this network: RTT, RTT variance and the peer's ACK delay.
 const RETRANSMIT_MS: u64 = 50;
 
+/// A cluster in which every node is ready. Node IDs start at 100, to keep them apart from the voters'.
 struct Healthy;
 
 impl ClusterView for Healthy {
@@ -101,13 +102,13 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Self {
         let client = |id: u64| {
-            let setup = LeaseClientConfig {
+            let config = LeaseClientConfig {
                 node: NodeId(100 + id),
                 incarnation: Incarnation(1),
                 nonce_seed: mix(seed ^ id),
                 rebooted: false,
             };
-            let mut client = LeaseClient::new(Timing::METRO, setup, (0..VOTERS as u64).map(NodeId).collect());
+            let mut client = LeaseClient::new(Timing::METRO, config, (0..VOTERS as u64).map(NodeId).collect());
             let registration = NodeRegistration {
                 incarnation: Some(Incarnation(1)),
                 generation: Generation(1),
@@ -267,25 +268,25 @@ impl Run {
 }
 
 #[test]
-fn a_thousand_healthy_nodes_outlive_five_leader_changes() {
-    outlive_five_leader_changes(Run::new(20_261_130));
+fn a_thousand_healthy_nodes_survive_five_leader_changes() {
+    assert_survives_five_leader_changes(Run::new(20_261_130));
 }
 
 /// Paced retries are too rare to make up for lost messages, so they rely on the transport for that.
 #[test]
-fn a_thousand_nodes_with_paced_retries_outlive_five_leader_changes() {
+fn a_thousand_nodes_with_paced_retries_survive_five_leader_changes() {
     let mut run = Run::new(20_261_130);
     run.network.retransmits = true;
     run.clients.iter_mut().for_each(|client| client.set_nodes(NODES));
-    outlive_five_leader_changes(run);
+    assert_survives_five_leader_changes(run);
 }
 
-fn outlive_five_leader_changes(mut run: Run) {
+fn assert_survives_five_leader_changes(mut run: Run) {
     run.elect(0);
     run.advance(2_000);
     for change in 1..=5 {
         run.kill();
-        run.advance(GAP_MS);
+        run.advance(LEADERLESS_MS);
         run.elect(change % VOTERS);
         run.advance(3_000);
     }

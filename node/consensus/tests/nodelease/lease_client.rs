@@ -6,16 +6,17 @@ use holdfast_consensus::nodelease::{Rules, Timing, client};
 use holdfast_proto::id::{Generation, Incarnation, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
 
-const T: Timing = Timing::METRO;
+const TIMING: Timing = Timing::METRO;
 
+/// A client of node 1, with voters 7, 8 and 9, that has applied the log up to index 10.
 pub(super) fn registered_client(rules: Rules, rebooted: bool) -> LeaseClient {
-    let setup = LeaseClientConfig {
+    let config = LeaseClientConfig {
         node: NodeId(1),
         incarnation: Incarnation(1),
         nonce_seed: 3,
         rebooted,
     };
-    let mut client = LeaseClient::with_rules(T, rules, setup, vec![NodeId(7), NodeId(8), NodeId(9)]);
+    let mut client = LeaseClient::with_rules(TIMING, rules, config, vec![NodeId(7), NodeId(8), NodeId(9)]);
     client.applied(applied(10, 1));
     client
 }
@@ -55,6 +56,7 @@ fn target_of(outputs: &[client::Output]) -> Option<NodeId> {
     })
 }
 
+/// A renewal that the client may act on once it has applied the log up to index `barrier`.
 fn grant(renew: Renew, barrier: u64, run_for: Vec<RunFor>) -> Reply {
     let Renew {
         node,
@@ -69,14 +71,14 @@ fn grant(renew: Renew, barrier: u64, run_for: Vec<RunFor>) -> Reply {
         incarnation,
         generation,
         barrier,
-        again_ms: T.renew_every_ms,
+        again_ms: TIMING.renew_every_ms,
         run_for,
     })
 }
 
 #[test]
 fn a_renewal_of_another_generation_permits_nothing() {
-    let play = |rules: Rules| {
+    let has_permit = |rules: Rules| {
         let mut client = registered_client(rules, false);
         let request = request_of(&client.tick(0));
         client.reply(1, NodeId(7), &grant(request, 5, Vec::new()));
@@ -84,8 +86,8 @@ fn a_renewal_of_another_generation_permits_nothing() {
         client.applied(applied(11, 2));
         client.permit(2).is_some()
     };
-    assert!(!play(Rules::ALL));
-    assert!(play(Rules {
+    assert!(!has_permit(Rules::ALL));
+    assert!(has_permit(Rules {
         step_generation: false,
         ..Rules::ALL
     }));
@@ -98,15 +100,18 @@ fn lagging_replica_can_use_an_older_unexpired_renewal() {
         let request = request_of(&client.tick(now_ms));
         client.reply(now_ms, NodeId(7), &grant(request, barrier, Vec::new()));
     }
-    assert_eq!(client.permit(1_001).map(|permit| permit.until_ms), Some(T.node_ttl_ms));
-    assert_eq!(client.deadline_ms(), Some(1_000 + T.node_ttl_ms));
     assert_eq!(
-        client.permit(T.node_ttl_ms),
+        client.permit(1_001).map(|permit| permit.until_ms),
+        Some(TIMING.node_ttl_ms)
+    );
+    assert_eq!(client.deadline_ms(), Some(1_000 + TIMING.node_ttl_ms));
+    assert_eq!(
+        client.permit(TIMING.node_ttl_ms),
         None,
         "the later renewals' barriers are not applied"
     );
     client.applied(applied(11, 1));
-    assert!(client.permit(T.node_ttl_ms).is_some());
+    assert!(client.permit(TIMING.node_ttl_ms).is_some());
 }
 
 #[test]
@@ -140,7 +145,7 @@ fn leaderless_client_retries_every_100_ms_and_follows_redirects() {
     let next = client.reply(105, NodeId(8), &hint);
     assert_eq!(target_of(&next), Some(NodeId(9)));
     client.reply(110, NodeId(9), &grant(request_of(&next), 5, Vec::new()));
-    assert_eq!(client.deadline_ms(), Some(105 + T.node_ttl_ms));
+    assert_eq!(client.deadline_ms(), Some(105 + TIMING.node_ttl_ms));
     assert_eq!(client.leader(), Some(NodeId(9)));
 }
 
@@ -153,7 +158,7 @@ fn response_sets_the_next_renewal_time() {
         if target_of(&outputs).is_some() {
             sent.push(now_ms);
             client.reply(now_ms + 3, NodeId(7), &grant(request_of(&outputs), 5, Vec::new()));
-            assert_eq!(client.wake_ms(now_ms + 3), now_ms + 3 + T.renew_every_ms);
+            assert_eq!(client.wake_ms(now_ms + 3), now_ms + 3 + TIMING.renew_every_ms);
         }
     }
     assert_eq!(sent, [0, 510, 1_020, 1_530]);
@@ -183,6 +188,7 @@ fn rebooted_node_waits_out_the_lease_of_a_possible_clone() {
         }
         first_permit = first_permit.or(client.permit(now_ms).map(|_| now_ms));
     }
+    // The first step after `lost_wait_ms`, which is 4,336 ms.
     assert_eq!(first_permit, Some(4_400));
 }
 
@@ -205,13 +211,13 @@ fn superseded_incarnation_stops() {
 
 #[test]
 fn registration_and_return_are_retried_until_applied() {
-    let setup = LeaseClientConfig {
+    let config = LeaseClientConfig {
         node: NodeId(1),
         incarnation: Incarnation(5),
         nonce_seed: 3,
         rebooted: false,
     };
-    let mut client = LeaseClient::new(T, setup, vec![NodeId(7)]);
+    let mut client = LeaseClient::new(TIMING, config, vec![NodeId(7)]);
     client.applied(applied(10, 1));
     let register = [client::Output::RegisterNeeded {
         replaces: Some(Incarnation(1)),
@@ -280,6 +286,7 @@ fn retries(nodes: u64, new_leader_ms: Option<u64>) -> Vec<(u64, u64)> {
 
 #[test]
 fn retries_in_a_large_cluster_are_no_more_frequent_than_renewals() {
+    // Retries are 150 ms apart up to 37 nodes, then 4 ms per node, capped at the renewal period of 500 ms.
     assert_eq!(retries(37, None).len(), 14);
     assert_eq!(retries(60, None).len(), 9);
     for nodes in [125, 1_000] {

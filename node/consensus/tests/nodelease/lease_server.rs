@@ -11,7 +11,7 @@ use holdfast_proto::time::Timestamp;
 
 use super::lease_client::{registered_client, request_of};
 
-const T: Timing = Timing::METRO;
+const TIMING: Timing = Timing::METRO;
 
 #[derive(Default)]
 struct View {
@@ -62,7 +62,7 @@ struct Leader {
 
 impl Leader {
     fn new(rules: Rules, view: &View) -> Self {
-        let mut server = LeaseServer::with_rules(T, rules);
+        let mut server = LeaseServer::with_rules(TIMING, rules);
         server.applied(0, view);
         server.lead(0, 9);
         server.own_term_applied(0);
@@ -109,14 +109,14 @@ impl Leader {
     }
 
     fn tick(&mut self, view: &View) {
-        self.now_ms += T.tick_ms;
+        self.now_ms += TIMING.tick_ms;
         let outputs = self.server.tick(self.now(), true, view);
         self.handle(outputs);
     }
 
     /// Advances time in punctual ticks, finishing each one's quorum round.
     fn advance(&mut self, ms: u64, view: &View) {
-        self.ticks(ms / T.tick_ms, view);
+        self.ticks(ms / TIMING.tick_ms, view);
     }
 
     fn ticks(&mut self, count: u64, view: &View) {
@@ -169,7 +169,7 @@ fn loss_wait_covers_worst_case_clock_drift() {
                 rho_permille,
                 node_ttl_ms,
                 stop_bound_ms,
-                ..T
+                ..TIMING
             };
             // Compare a fast leader's wait with a slow node's lease in real time, cross-multiplied to avoid division.
             let least_waited = timing.lost_wait_ms() * (1_000 - rho_permille);
@@ -177,10 +177,14 @@ fn loss_wait_covers_worst_case_clock_drift() {
             assert!(least_waited >= longest_held);
         }
     }
-    assert_eq!(T.lost_wait_ms(), 4_336);
+    assert_eq!(TIMING.lost_wait_ms(), 4_336);
     // The stop bound also runs on the node's clock, so adding it after the drift correction is not enough.
-    let stop_added = (T.node_ttl_ms * (1_000 + T.rho_permille)).div_ceil(1_000 - T.rho_permille) + T.stop_bound_ms;
-    assert!(stop_added * (1_000 - T.rho_permille) < (T.node_ttl_ms + T.stop_bound_ms) * (1_000 + T.rho_permille));
+    let stop_added = (TIMING.node_ttl_ms * (1_000 + TIMING.rho_permille)).div_ceil(1_000 - TIMING.rho_permille)
+        + TIMING.stop_bound_ms;
+    assert!(
+        stop_added * (1_000 - TIMING.rho_permille)
+            < (TIMING.node_ttl_ms + TIMING.stop_bound_ms) * (1_000 + TIMING.rho_permille)
+    );
 }
 
 #[test]
@@ -192,10 +196,10 @@ fn request_is_validated_when_the_response_is_sent() {
         // flight.
         while leader.unreachable() == 0 {
             leader.request(1, 6, false, &view);
-            let out = std::mem::take(&mut leader.open_rounds);
+            let in_flight = std::mem::take(&mut leader.open_rounds);
             leader.replies.clear();
             leader.tick(&view);
-            for number in out {
+            for number in in_flight {
                 let outputs = leader.server.round_finished(leader.now(), number, 7, &view);
                 leader.handle(outputs);
             }
@@ -215,7 +219,7 @@ fn request_is_validated_when_the_response_is_sent() {
 
 #[test]
 fn losses_are_capped_per_minute() {
-    let play = |rules: Rules| {
+    let run = |rules: Rules| {
         let mut view = View::of(100);
         let mut leader = Leader::new(rules, &view);
         leader.advance(2_000, &view);
@@ -235,9 +239,10 @@ fn losses_are_capped_per_minute() {
         lost.dedup();
         (lost.len(), leader)
     };
-    assert_eq!(play(Rules::ALL).0, 12);
+    // One in eight of the 100 nodes.
+    assert_eq!(run(Rules::ALL).0, 12);
     assert_eq!(
-        play(Rules {
+        run(Rules {
             loss_cap: false,
             ..Rules::ALL
         })
@@ -247,7 +252,7 @@ fn losses_are_capped_per_minute() {
 }
 
 #[test]
-fn the_cap_on_losses_outlives_a_leader_change() {
+fn the_loss_rate_limit_survives_a_leader_change() {
     let mut view = View::of(100);
     let mut leader = Leader::new(Rules::ALL, &view);
     leader.ticks(1, &view);
@@ -269,9 +274,10 @@ fn the_cap_on_losses_outlives_a_leader_change() {
     );
 }
 
+/// A quiet period is the grace period of a planned restart.
 #[test]
 fn node_is_not_marked_unreachable_during_a_quiet_period() {
-    let play = |rules: Rules| {
+    let run = |rules: Rules| {
         let mut view = View::of(1);
         let mut leader = Leader::new(rules, &view);
         view.edit(1).quiet = Some(Quiet {
@@ -284,10 +290,10 @@ fn node_is_not_marked_unreachable_during_a_quiet_period() {
         leader.advance(4_000, &view);
         (during, leader.unreachable())
     };
-    let (during, after) = play(Rules::ALL);
+    let (during, after) = run(Rules::ALL);
     assert!(during == 0 && after > 0);
     assert!(
-        play(Rules {
+        run(Rules {
             quiet: false,
             ..Rules::ALL
         })
@@ -352,7 +358,7 @@ fn an_unreachable_node_has_time_to_return_once_the_quorum_is_back() {
     view.edit(1).status = NodeStatus::Unreachable;
     (0..120).for_each(|_| leader.tick(&view));
     leader.finish(&view);
-    leader.advance(T.node_ttl_ms, &view);
+    leader.advance(TIMING.node_ttl_ms, &view);
     assert_eq!((leader.unreachable(), leader.lost()), (1, 0));
     leader.ticks(3, &view);
     assert_eq!(leader.lost(), 1);
@@ -367,7 +373,7 @@ fn an_unreachable_node_has_time_to_find_a_new_leader() {
     leader.now_ms += 30_000;
     leader.server.lead(leader.now_ms, 9);
     leader.server.own_term_applied(leader.now_ms);
-    leader.ticks(u64::from(T.silence_ticks) - 1, &view);
+    leader.ticks(u64::from(TIMING.silence_ticks) - 1, &view);
     assert_eq!(leader.lost(), 0);
     leader.ticks(1, &view);
     assert_eq!(leader.lost(), 1);
@@ -382,7 +388,7 @@ fn requests_of_a_failed_round_move_to_the_next() {
     let failed = leader.open_rounds.pop().unwrap();
     leader.server.round_failed(failed);
     assert!(leader.replies.is_empty());
-    leader.now_ms += T.round_gap_ms;
+    leader.now_ms += TIMING.round_gap_ms;
     assert!(leader.server.wake_ms().unwrap() <= leader.now_ms);
     let begun = leader.server.poll(leader.now_ms);
     leader.handle(begun.into_iter().collect());
@@ -399,7 +405,7 @@ fn concurrent_requests_share_a_round() {
     assert_eq!(leader.open_rounds.len(), 1);
     leader.finish(&view);
     assert_eq!(leader.replies.len(), 1, "the first round covers only the first request");
-    leader.now_ms += T.round_gap_ms;
+    leader.now_ms += TIMING.round_gap_ms;
     let begun = leader.server.poll(leader.now_ms);
     leader.handle(begun.into_iter().collect());
     leader.finish(&view);
@@ -477,13 +483,13 @@ fn next_renewal_times(leader: &mut Leader, ids: &[u64], view: &View) -> Vec<u64>
     leader.finish(view);
     leader.start_round();
     leader.finish(view);
-    let again = |(_, reply): (NodeId, Reply)| match reply {
+    let next_renewal_ms = |(_, reply): (NodeId, Reply)| match reply {
         Reply::Renewed(renewed) => Some(leader.now_ms + renewed.again_ms),
         Reply::Refused { .. } => None,
     };
     std::mem::take(&mut leader.replies)
         .into_iter()
-        .filter_map(again)
+        .filter_map(next_renewal_ms)
         .collect()
 }
 
@@ -500,11 +506,11 @@ fn small_cluster_renewals_align_just_before_a_tick() {
         leader.now_ms -= 60 * id;
     }
     assert_eq!(times.len(), 3);
-    let moment = times[0] % T.renew_every_ms;
-    assert!(times.iter().all(|at| at % T.renew_every_ms == moment), "{times:?}");
-    let before_tick = T.tick_ms - times[0] % T.tick_ms;
+    let moment = times[0] % TIMING.renew_every_ms;
+    assert!(times.iter().all(|at| at % TIMING.renew_every_ms == moment), "{times:?}");
+    let before_tick = TIMING.tick_ms - times[0] % TIMING.tick_ms;
     assert!(
-        before_tick < T.tick_ms / 2,
+        before_tick < TIMING.tick_ms / 2,
         "{before_tick} ms before a tick is too early to share its quorum round"
     );
 }
@@ -517,10 +523,10 @@ fn large_cluster_renewals_spread_over_the_interval() {
     let ids: Vec<_> = (1..=1_000).collect();
     next_renewal_times(&mut leader, &ids, &view);
     leader.ticks(2, &view);
-    let mut at_once = BTreeMap::<u64, usize>::new();
+    let mut nodes_per_slot = BTreeMap::<u64, usize>::new();
     for at in next_renewal_times(&mut leader, &ids, &view) {
-        *at_once.entry(at % T.renew_every_ms).or_default() += 1;
+        *nodes_per_slot.entry(at % TIMING.renew_every_ms).or_default() += 1;
     }
-    assert_eq!(at_once.values().sum::<usize>(), 1_000);
-    assert!(at_once.values().all(|nodes| *nodes <= 64), "{at_once:?}");
+    assert_eq!(nodes_per_slot.values().sum::<usize>(), 1_000);
+    assert!(nodes_per_slot.values().all(|nodes| *nodes <= 64), "{nodes_per_slot:?}");
 }

@@ -10,7 +10,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::time::Timestamp;
 
-use crate::world::extensions::QUIET_MS;
+use crate::world::extensions::RESTART_GRACE_MS;
 
 pub(crate) const NODES: usize = 3;
 pub(crate) const VOTERS: usize = 3;
@@ -35,7 +35,7 @@ pub(crate) struct ModelRules {
     /// `NodeReturned` restores lost allocations that have not been replaced.
     pub(crate) revive: bool,
     /// `Prepared` names the previous attempt, and an attempt starts only after all ranks of that one have ended.
-    pub(crate) attempts_follow: bool,
+    pub(crate) sequential_attempts: bool,
     /// An accepted attempt is spawned only by the incarnation that prepared it.
     pub(crate) same_incarnation: bool,
     /// The supervisor enforces the deadline while the daemon is down.
@@ -56,7 +56,7 @@ impl ModelRules {
         start_command: true,
         earlier_ended: true,
         revive: true,
-        attempts_follow: true,
+        sequential_attempts: true,
         same_incarnation: true,
         supervisor: true,
         fence_first: true,
@@ -70,7 +70,7 @@ impl ModelRules {
 pub(crate) enum Command {
     Blank,
     /// Changes the lease timing from the first value to the second.
-    Retime(LeaseTiming, LeaseTiming),
+    SetTiming(LeaseTiming, LeaseTiming),
     /// Starts a quiet period, in which a restarting node need not renew. Holds the node, incarnation and end time.
     Quiet(usize, u64, u64),
     EndQuiet(usize, u64, u64),
@@ -99,7 +99,7 @@ pub(crate) enum Command {
     Prepared {
         node: usize,
         epoch: u32,
-        follows: u32,
+        previous_attempt: u32,
         incarnation: u64,
     },
     Start {
@@ -125,7 +125,7 @@ pub(crate) struct NodeState {
     /// End time of its quiet period, until `EndQuiet` clears it.
     pub(crate) quiet: Option<u64>,
     /// It has not registered or returned since its quiet period began.
-    is_away: bool,
+    is_restarting: bool,
 }
 
 /// One rank of a placement.
@@ -134,7 +134,7 @@ pub(crate) struct Rank {
     pub(crate) epoch: u32,
     pub(crate) node: usize,
     /// Whether the rank may still be running.
-    pub(crate) open: bool,
+    pub(crate) may_run: bool,
     pub(crate) lost: bool,
     /// The accepted attempt; 0 when none, or when it has ended.
     pub(crate) attempt: u32,
@@ -157,7 +157,7 @@ impl StateMachine {
         let rank = |node| Rank {
             epoch: 1,
             node,
-            open: true,
+            may_run: true,
             lost: false,
             attempt: 1,
             incarnation: 1,
@@ -168,7 +168,7 @@ impl StateMachine {
                 incarnation: 1,
                 status: NodeStatus::Ready,
                 quiet: None,
-                is_away: false,
+                is_restarting: false,
             }; NODES],
             timing: LeaseTiming::Metro,
             epoch: 1,
@@ -185,7 +185,7 @@ impl StateMachine {
     /// Whether this attempt should be running on `node`.
     pub(crate) fn current(&self, node: usize, epoch: u32, attempt: u32) -> bool {
         (epoch, attempt) == (self.epoch, self.attempt)
-            && self.current_ranks().all(|rank| rank.open && rank.attempt == attempt)
+            && self.current_ranks().all(|rank| rank.may_run && rank.attempt == attempt)
             && self.current_ranks().any(|rank| rank.node == node)
     }
 
@@ -200,33 +200,35 @@ impl StateMachine {
     pub(crate) fn owns(&self, node: usize, epoch: u32, attempt: u32) -> bool {
         self.ranks
             .iter()
-            .any(|m| (m.node, m.epoch, m.attempt, m.open) == (node, epoch, attempt, true))
+            .any(|rank| (rank.node, rank.epoch, rank.attempt, rank.may_run) == (node, epoch, attempt, true))
     }
 
     pub(crate) fn needs_placement(&self) -> bool {
-        self.current_ranks().any(|rank| !rank.open)
+        self.current_ranks().any(|rank| !rank.may_run)
     }
 
     pub(crate) fn can_start(&self, rules: ModelRules) -> bool {
-        let ended = |rank: &Rank| rank.epoch == self.epoch || !rank.open;
+        let ended = |rank: &Rank| rank.epoch == self.epoch || !rank.may_run;
         let idle = |rank: &&Rank| rank.attempt == 0;
         self.current_ranks()
-            .all(|rank| rank.open && self.prepared.contains(&rank.node))
+            .all(|rank| rank.may_run && self.prepared.contains(&rank.node))
             && (!rules.earlier_ended || self.ranks.iter().all(ended))
-            && (!rules.attempts_follow || self.current_ranks().all(|rank| idle(&rank)))
+            && (!rules.sequential_attempts || self.current_ranks().all(|rank| idle(&rank)))
     }
 
     pub(crate) fn apply(&mut self, rules: ModelRules, command: &Command) {
         match *command {
             Command::Blank => {}
-            Command::Retime(..) | Command::Quiet(..) | Command::EndQuiet(..) => self.extend(rules, command),
+            Command::SetTiming(..) | Command::Quiet(..) | Command::EndQuiet(..) => {
+                self.apply_lease_extension(rules, command)
+            }
             Command::Register {
                 node,
                 incarnation,
                 replaces,
             } => {
                 if self.nodes[node].incarnation == replaces {
-                    (self.nodes[node].incarnation, self.nodes[node].is_away) = (incarnation, false);
+                    (self.nodes[node].incarnation, self.nodes[node].is_restarting) = (incarnation, false);
                     self.prepared.remove(&node);
                 }
             }
@@ -246,10 +248,10 @@ impl StateMachine {
             Command::Prepared {
                 node,
                 epoch,
-                follows,
+                previous_attempt,
                 incarnation,
             } => {
-                self.prepared(rules, node, epoch, follows, incarnation);
+                self.prepared(rules, node, epoch, previous_attempt, incarnation);
             }
             Command::Start { epoch, attempt } => {
                 if epoch == self.epoch && attempt == self.attempt + 1 && self.can_start(rules) {
@@ -257,30 +259,32 @@ impl StateMachine {
                     self.prepared.clear();
                     self.ranks
                         .iter_mut()
-                        .filter(|m| m.epoch == epoch)
-                        .for_each(|m| m.attempt = attempt);
+                        .filter(|rank| rank.epoch == epoch)
+                        .for_each(|rank| rank.attempt = attempt);
                 }
             }
             Command::Exited { node, epoch, attempt } => {
-                let hit = |m: &&mut Rank| (m.node, m.epoch, m.attempt) == (node, epoch, attempt);
-                self.ranks.iter_mut().filter(hit).for_each(|m| m.attempt = 0);
+                let is_match = |rank: &&mut Rank| (rank.node, rank.epoch, rank.attempt) == (node, epoch, attempt);
+                self.ranks.iter_mut().filter(is_match).for_each(|rank| rank.attempt = 0);
             }
             Command::Ended { node, epoch } => {
                 let current_epoch = self.epoch;
-                let hit = |m: &&mut Rank| (m.node, m.epoch, m.open) == (node, epoch, true) && epoch < current_epoch;
+                let is_match = |rank: &&mut Rank| {
+                    (rank.node, rank.epoch, rank.may_run) == (node, epoch, true) && epoch < current_epoch
+                };
                 self.ranks
                     .iter_mut()
-                    .filter(hit)
-                    .for_each(|m| (m.open, m.attempt) = (false, 0));
+                    .filter(is_match)
+                    .for_each(|rank| (rank.may_run, rank.attempt) = (false, 0));
             }
         }
     }
 
-    fn extend(&mut self, rules: ModelRules, command: &Command) {
+    fn apply_lease_extension(&mut self, rules: ModelRules, command: &Command) {
         match *command {
-            Command::Retime(from, to) if from == self.timing => self.timing = to,
+            Command::SetTiming(from, to) if from == self.timing => self.timing = to,
             Command::Quiet(node, incarnation, until) if self.nodes[node].incarnation == incarnation => {
-                (self.nodes[node].quiet, self.nodes[node].is_away) = (Some(until), true);
+                (self.nodes[node].quiet, self.nodes[node].is_restarting) = (Some(until), true);
             }
             Command::EndQuiet(node, incarnation, until) if self.nodes[node].incarnation == incarnation => {
                 self.nodes[node]
@@ -304,7 +308,7 @@ impl StateMachine {
             let rank = |&node| Rank {
                 epoch,
                 node,
-                open: true,
+                may_run: true,
                 lost: false,
                 attempt,
                 incarnation: 0,
@@ -313,15 +317,15 @@ impl StateMachine {
         }
     }
 
-    fn prepared(&mut self, rules: ModelRules, node: usize, epoch: u32, follows: u32, incarnation: u64) {
+    fn prepared(&mut self, rules: ModelRules, node: usize, epoch: u32, previous_attempt: u32, incarnation: u64) {
         let is_valid = epoch == self.epoch
             && self.nodes[node].incarnation == incarnation
-            && (!rules.attempts_follow || follows == self.attempt);
+            && (!rules.sequential_attempts || previous_attempt == self.attempt);
         let rank = self
             .ranks
             .iter_mut()
-            .find(|m| (m.epoch, m.node, m.open) == (epoch, node, true));
-        if let Some(rank) = rank.filter(|rank| is_valid && (!rules.attempts_follow || rank.attempt == 0)) {
+            .find(|rank| (rank.epoch, rank.node, rank.may_run) == (epoch, node, true));
+        if let Some(rank) = rank.filter(|rank| is_valid && (!rules.sequential_attempts || rank.attempt == 0)) {
             rank.incarnation = incarnation;
             self.prepared.insert(node);
         }
@@ -334,8 +338,8 @@ impl StateMachine {
             state.status = NodeStatus::Lost;
             self.ranks
                 .iter_mut()
-                .filter(|m| m.node == node && m.open)
-                .for_each(|m| (m.open, m.lost) = (false, true));
+                .filter(|rank| rank.node == node && rank.may_run)
+                .for_each(|rank| (rank.may_run, rank.lost) = (false, true));
             self.prepared.remove(&node);
         }
     }
@@ -344,13 +348,14 @@ impl StateMachine {
         let state = &mut self.nodes[node];
         if state.incarnation == incarnation && state.generation == generation && state.status != NodeStatus::Ready {
             (state.generation, state.status) = (generation + 1, NodeStatus::Ready);
-            state.is_away = false;
+            state.is_restarting = false;
             let epoch = self.epoch;
-            let back = |m: &&mut Rank| rules.revive && (m.node, m.lost, m.epoch) == (node, true, epoch);
+            let is_revived =
+                |rank: &&mut Rank| rules.revive && (rank.node, rank.lost, rank.epoch) == (node, true, epoch);
             self.ranks
                 .iter_mut()
-                .filter(back)
-                .for_each(|m| (m.open, m.lost) = (true, false));
+                .filter(is_revived)
+                .for_each(|rank| (rank.may_run, rank.lost) = (true, false));
         }
     }
 }
@@ -365,7 +370,7 @@ impl ClusterView for StateMachine {
         // Voters observe each entry as it is applied, when the whole quiet period remains.
         let quiet = state.quiet.map(|until| Quiet {
             until: Timestamp(until),
-            left_ms: QUIET_MS,
+            left_ms: RESTART_GRACE_MS,
         });
         Some(NodeView {
             node,
@@ -381,7 +386,7 @@ impl ClusterView for StateMachine {
     }
 
     fn is_back(&self, node: NodeId) -> bool {
-        self.state_of(node).is_some_and(|state| !state.is_away)
+        self.state_of(node).is_some_and(|state| !state.is_restarting)
     }
 
     fn has_ended_quiet(&self, node: NodeId) -> bool {

@@ -10,7 +10,7 @@ use crate::world::{Packet, STEP_MS, Workload, World};
 
 type Scenario = fn(&mut World);
 
-pub(crate) fn play(rules: Rules, model: ModelRules, gang: bool, rates: [u64; 6], scenario: Scenario) -> World {
+pub(crate) fn run_scenario(rules: Rules, model: ModelRules, gang: bool, rates: [u64; 6], scenario: Scenario) -> World {
     let mut world = World::new(rules, model, gang, rates);
     world.advance(1_000);
     scenario(&mut world);
@@ -21,32 +21,32 @@ pub(crate) const NO_DRIFT: [u64; VOTERS + NODES] = [1_000; 6];
 /// Clock rates in thousandths. Fast voters and slow nodes leave the smallest safety margin.
 pub(crate) const SLOW_NODES: [u64; VOTERS + NODES] = [1_100, 1_100, 1_100, 900, 900, 900];
 
-/// Asserts that the scenario passes with all rules, and violates one of the invariants in `kind` after `off` disables
-/// one.
-fn assert_needs_rule(off: impl Fn(&mut Rules), rates: [u64; 6], gang: bool, kind: &str, scenario: Scenario) {
-    let clean = play(Rules::ALL, ModelRules::ALL, gang, rates, scenario);
+/// Asserts that the scenario passes with all rules, and violates one of the space-separated invariant `codes` once
+/// `disable` has turned a rule off.
+fn assert_needs_rule(disable: impl Fn(&mut Rules), rates: [u64; 6], gang: bool, codes: &str, scenario: Scenario) {
+    let clean = run_scenario(Rules::ALL, ModelRules::ALL, gang, rates, scenario);
     assert_eq!(clean.violations, Vec::<String>::new(), "with all rules");
     let mut rules = Rules::ALL;
-    off(&mut rules);
-    assert_violated(&play(rules, ModelRules::ALL, gang, rates, scenario), kind);
+    disable(&mut rules);
+    assert_violated(&run_scenario(rules, ModelRules::ALL, gang, rates, scenario), codes);
 }
 
-pub(crate) fn assert_needs_model_rule(off: impl Fn(&mut ModelRules), gang: bool, kind: &str, scenario: Scenario) {
-    let clean = play(Rules::ALL, ModelRules::ALL, gang, NO_DRIFT, scenario);
+pub(crate) fn assert_needs_model_rule(disable: impl Fn(&mut ModelRules), gang: bool, codes: &str, scenario: Scenario) {
+    let clean = run_scenario(Rules::ALL, ModelRules::ALL, gang, NO_DRIFT, scenario);
     assert_eq!(clean.violations, Vec::<String>::new(), "with all rules");
     let mut model = ModelRules::ALL;
-    off(&mut model);
-    assert_violated(&play(Rules::ALL, model, gang, NO_DRIFT, scenario), kind);
+    disable(&mut model);
+    assert_violated(&run_scenario(Rules::ALL, model, gang, NO_DRIFT, scenario), codes);
 }
 
-fn assert_violated(world: &World, kind: &str) {
+fn assert_violated(world: &World, codes: &str) {
     let hit = world
         .violations
         .iter()
-        .any(|violation| kind.split(' ').any(|kind| violation.starts_with(kind)));
+        .any(|violation| codes.split(' ').any(|code| violation.starts_with(code)));
     assert!(
         hit,
-        "expected a violation of {kind}: {:?}, counts {:?}",
+        "expected a violation of {codes}: {:?}, counts {:?}",
         world.violations, world.counts
     );
 }
@@ -66,7 +66,7 @@ fn deposed_leader_grants_no_renewals() {
             // Node 0 can reach only voter 0, which does not know that voter 1 was elected.
             world.uplinks[0] = [true, false, false];
             world.downlinks[0] = [true, false, false];
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.isolate(0);
             world.elect(1, 2);
             world.advance(12_000);
@@ -83,7 +83,7 @@ fn deadline_counts_from_the_request_time() {
         false,
         "L P6",
         |world| {
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.downlinks[0] = [false; VOTERS];
             world.advance(1_000);
             world.partition(0);
@@ -113,7 +113,7 @@ fn response_to_a_forgotten_request_is_ignored() {
         false,
         "L P6",
         |world| {
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.downlinks[0] = [false; VOTERS];
             world.advance(500);
             world.partition(0);
@@ -132,7 +132,7 @@ fn expired_lease_permits_no_executor_step() {
         false,
         "L P6",
         |world| {
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.partition(0);
             world.advance_until(lost(0));
             world.advance(500);
@@ -152,10 +152,10 @@ fn restarted_daemon_with_a_stale_replica_waits_for_the_barrier() {
             world.advance_until(|world| world.nodes[0].workload.is_some_and(|workload| workload.attempt == 2));
             world.kill_daemon(0);
             world.start_daemon(0);
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.advance(2_000);
             assert_eq!(world.committed().nodes[0].incarnation, 2);
-            world.nodes[0].follows = true;
+            world.nodes[0].replica_applies = true;
             world.advance(1_000);
             world.advance_until(World::all_ranks_running);
         },
@@ -171,7 +171,7 @@ fn new_leader_renews_only_after_applying_an_entry_of_its_term() {
         "L P6",
         |world| {
             // Voter 0 declares node 0 lost. Voter 1 has that entry, but does not know that it is committed.
-            world.schedules = false;
+            world.scheduler_enabled = false;
             world.voters[1].applies = false;
             world.partition(0);
             let loss = Command::Lost { node: 0, generation: 1 };
@@ -181,7 +181,7 @@ fn new_leader_renews_only_after_applying_an_entry_of_its_term() {
                 world.tick_clients();
                 world.tick_voters();
             }
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.replicate(0, 1);
             assert!(lost(0)(world));
             world.isolate(0);
@@ -201,7 +201,7 @@ fn new_leader_renews_only_after_applying_an_entry_of_its_term() {
 
 /// Node 0's request arrives just after its loss is proposed.
 fn request_races_with_loss(world: &mut World) {
-    world.nodes[0].follows = false;
+    world.nodes[0].replica_applies = false;
     world.partition(0);
     let loss = Command::Lost { node: 0, generation: 1 };
     while !world.is_logged(&loss) {
@@ -251,7 +251,7 @@ fn loss_waits_for_every_renewal_to_expire() {
         false,
         "L",
         |world| {
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.partition(0);
             world.advance(3_000);
         },
@@ -267,7 +267,7 @@ fn leader_resets_its_renewal_times_each_term() {
         "L",
         |world| {
             // Voter 1 granted the latest renewal. Once re-elected, voter 0 must not count from its own older one.
-            world.nodes[0].follows = false;
+            world.nodes[0].replica_applies = false;
             world.elect(1, 2);
             world.advance(6_000);
             assert_eq!(world.counted("unreachable"), 0);
@@ -295,7 +295,7 @@ fn a_loss_of_an_older_generation_is_rejected() {
             let leader = &mut world.voters[0];
             let entry = (leader.term, Command::Lost { node: 0, generation: 1 });
             leader.log.push(entry);
-            world.schedules = false;
+            world.scheduler_enabled = false;
             world.advance(500);
         },
     );
@@ -324,7 +324,7 @@ fn a_gangs_next_epoch_starts_only_after_the_earlier_one_has_ended_everywhere() {
         |world| {
             // Node 0 is lost. Node 1 keeps running epoch 1 because its replica lags.
             world.partition(0);
-            world.nodes[1].follows = false;
+            world.nodes[1].replica_applies = false;
             world.advance_until(|world| world.committed().epoch == 2);
             world.advance(2_000);
         },
@@ -338,7 +338,7 @@ fn store_is_fenced_before_the_workload_starts() {
         false,
         "P2",
         |world| {
-            world.store_open = false;
+            world.store_reachable = false;
             world.upload(0);
             world.exit(0);
             world.advance_until(|world| world.nodes[0].workload.is_some_and(|workload| workload.attempt == 2));
@@ -354,13 +354,13 @@ fn lost_node_keeps_its_workload_unless_replaced() {
         false,
         "P5 Q5",
         |world| {
-            world.schedules = false;
+            world.scheduler_enabled = false;
             world.partition(0);
             world.advance_until(lost(0));
             world.advance(1_000);
             world.heal(0);
             world.advance(3_000);
-            world.schedules = true;
+            world.scheduler_enabled = true;
             world.advance_until(World::all_ranks_running);
             assert_eq!(
                 world.committed().epoch,
@@ -372,22 +372,22 @@ fn lost_node_keeps_its_workload_unless_replaced() {
 
 #[test]
 fn a_late_duplicate_of_prepared_starts_no_second_attempt() {
-    // `attempts_follow` disables both of its checks, because either alone suffices in the model.
+    // `sequential_attempts` disables both of its checks, because either alone suffices in the model.
     assert_needs_model_rule(
-        |model| (model.attempts_follow, model.earlier_ended) = (false, false),
+        |model| (model.sequential_attempts, model.earlier_ended) = (false, false),
         true,
         "P1",
         |world| {
-            let again = |node| Command::Prepared {
+            let duplicate = |node| Command::Prepared {
                 node,
                 epoch: 1,
-                follows: 0,
+                previous_attempt: 0,
                 incarnation: 1,
             };
             let term = world.voters[0].term;
-            world.nodes[1].follows = false;
-            world.voters[0].log.push((term, again(0)));
-            world.voters[0].log.push((term, again(1)));
+            world.nodes[1].replica_applies = false;
+            world.voters[0].log.push((term, duplicate(0)));
+            world.voters[0].log.push((term, duplicate(1)));
             world.nodes[0].workload = None;
             world.advance(2_000);
         },
@@ -408,8 +408,8 @@ fn attempt_is_spawned_only_by_the_incarnation_that_prepared_it() {
             world.kill_daemon(0);
             world.nodes[0].journal = (0, 0);
             world.start_daemon(0);
-            world.nodes[0].follows = false;
-            world.nodes[0].acts = false;
+            world.nodes[0].replica_applies = false;
+            world.nodes[0].executor_runs = false;
             world.advance(1_000);
             // Its replica sees all but the newest entry, which says that attempt 2 is over.
             while world.apply_node(0) {}
@@ -423,9 +423,9 @@ fn attempt_is_spawned_only_by_the_incarnation_that_prepared_it() {
                 },
             ));
             world.advance(STEP_MS);
-            world.nodes[0].acts = true;
+            world.nodes[0].executor_runs = true;
             world.advance(1_000);
-            world.nodes[0].follows = true;
+            world.nodes[0].replica_applies = true;
             world.advance_until(World::all_ranks_running);
         },
     );
@@ -439,14 +439,14 @@ fn paused_leader_marks_no_node_unreachable() {
         world.voters[0].paused = false;
         world.advance(2_000);
     };
-    let clean = play(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, scenario);
+    let clean = run_scenario(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, scenario);
     assert_eq!((clean.counted("unreachable"), clean.counted("freeze")), (0, 0));
     let rules = Rules {
         good_ticks: false,
         ..Rules::ALL
     };
     assert_eq!(
-        play(rules, ModelRules::ALL, false, NO_DRIFT, scenario).counted("unreachable"),
+        run_scenario(rules, ModelRules::ALL, false, NO_DRIFT, scenario).counted("unreachable"),
         NODES as u64
     );
 }
@@ -459,7 +459,7 @@ fn one_way_partition(world: &mut World) {
 
 #[test]
 fn one_way_partition_causes_failover() {
-    let clean = play(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
+    let clean = run_scenario(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
     assert_eq!(clean.violations, Vec::<String>::new());
     assert!(
         clean.all_ranks_running() && clean.committed().epoch == 2,
@@ -469,9 +469,9 @@ fn one_way_partition_causes_failover() {
         deaf_is_silent: false,
         ..Rules::ALL
     };
-    let hung = play(weakened, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
+    let stuck = run_scenario(weakened, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
     assert!(
-        !hung.all_ranks_running() && hung.committed().epoch == 1,
+        !stuck.all_ranks_running() && stuck.committed().epoch == 1,
         "without the rule, the workload stays frozen"
     );
 }
@@ -482,16 +482,16 @@ fn return_requires_the_nonce_from_a_rejection() {
         return_nonce: false,
         ..Rules::ALL
     };
-    let hung = play(weakened, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
+    let stuck = run_scenario(weakened, ModelRules::ALL, false, NO_DRIFT, one_way_partition);
     assert!(
-        hung.committed().nodes[0].generation > 2 && hung.committed().epoch == 1,
+        stuck.committed().nodes[0].generation > 2 && stuck.committed().epoch == 1,
         "without the rule, the node keeps returning and its workload stays frozen"
     );
 }
 
 #[test]
 fn partitioned_node_returns_renews_and_thaws() {
-    let world = play(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, |world| {
+    let world = run_scenario(Rules::ALL, ModelRules::ALL, false, NO_DRIFT, |world| {
         world.partition(0);
         world.advance(4_500);
         world.heal(0);

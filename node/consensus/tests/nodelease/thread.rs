@@ -183,11 +183,11 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 
 #[test]
 fn all_nodes_renew_and_a_partitioned_node_returns() {
-    let rig = fixture();
+    let fixture = fixture();
     until("a permit on every node", || {
-        rig.drivers.iter().all(|driver| driver.permit().is_some())
+        fixture.drivers.iter().all(|driver| driver.permit().is_some())
     });
-    for (id, driver) in (1..).zip(&rig.drivers) {
+    for (id, driver) in (1..).zip(&fixture.drivers) {
         let limits = driver.run_until();
         assert!(
             matches!(limits[..], [(lease, until_ms)] if lease.index == id && until_ms > 60_000),
@@ -196,30 +196,30 @@ fn all_nodes_renew_and_a_partitioned_node_returns() {
     }
 
     let isolated = NodeId(3);
-    rig.cluster.network.partition(isolated);
+    fixture.cluster.network.partition(isolated);
     // On a heavily loaded machine, other nodes may time out in the same tick.
     let is_unreachable = |action: &(NodeId, HostAction)| matches!(&action.1, HostAction::Verdict(Verdict::Unreachable(nodes)) if nodes.contains(&(isolated, Generation(1))));
     until("the unreachable verdict", || {
-        rig.cluster.find_action(is_unreachable).is_some()
+        fixture.cluster.find_action(is_unreachable).is_some()
     });
-    rig.cluster.set_status(isolated, 1, NodeStatus::Unreachable);
-    rig.cluster.network.heal(isolated);
+    fixture.cluster.set_status(isolated, 1, NodeStatus::Unreachable);
+    fixture.cluster.network.heal(isolated);
     let returns = |action: &(NodeId, HostAction)| action.0 == isolated && matches!(action.1, HostAction::Return { .. });
-    until("the return request", || rig.cluster.find_action(returns).is_some());
-    let Some((_, HostAction::Return { generation, nonce })) = rig.cluster.find_action(returns) else {
+    until("the return request", || fixture.cluster.find_action(returns).is_some());
+    let Some((_, HostAction::Return { generation, nonce })) = fixture.cluster.find_action(returns) else {
         panic!("expected a return request")
     };
-    assert!(rig.drivers[0].admits_return(isolated, generation, nonce));
-    assert!(!rig.drivers[0].admits_return(isolated, generation, Nonce(nonce.0 ^ 1)));
+    assert!(fixture.drivers[0].admits_return(isolated, generation, nonce));
+    assert!(!fixture.drivers[0].admits_return(isolated, generation, Nonce(nonce.0 ^ 1)));
     assert!(
-        !rig.drivers[1].admits_return(isolated, generation, nonce),
+        !fixture.drivers[1].admits_return(isolated, generation, nonce),
         "a follower must not admit a return"
     );
 
-    rig.cluster.set_status(isolated, 2, NodeStatus::Ready);
-    rig.drivers[2].observe_generation(Generation(2));
+    fixture.cluster.set_status(isolated, 2, NodeStatus::Ready);
+    fixture.drivers[2].observe_generation(Generation(2));
     until("a permit of the new generation", || {
-        rig.drivers[2]
+        fixture.drivers[2]
             .permit()
             .is_some_and(|permit| permit.generation == Generation(2))
     });
@@ -227,14 +227,14 @@ fn all_nodes_renew_and_a_partitioned_node_returns() {
 
 #[test]
 fn new_leader_is_discovered_and_a_forged_sender_is_rejected() {
-    let rig = fixture();
+    let fixture = fixture();
     until("a permit on every node", || {
-        rig.drivers.iter().all(|driver| driver.permit().is_some())
+        fixture.drivers.iter().all(|driver| driver.permit().is_some())
     });
-    *rig.cluster.leader.lock().unwrap() = Some(NodeId(2));
-    let before = rig.drivers[2].deadline_ms();
+    *fixture.cluster.leader.lock().unwrap() = Some(NodeId(2));
+    let before = fixture.drivers[2].deadline_ms();
     until("renewals by the new leader", || {
-        rig.drivers[2].deadline_ms() > before.map(|before| before + 2_000)
+        fixture.drivers[2].deadline_ms() > before.map(|before| before + 2_000)
     });
 
     let request = |node| Renew {
@@ -246,8 +246,10 @@ fn new_leader_is_discovered_and_a_forged_sender_is_rejected() {
     };
     let send = |to: usize, from: u64, renew: Renew| {
         let frame = wire::encode(&Message::Question(renew));
-        let service: Arc<LeaseDriver<TestNode>> = rig.drivers[to].clone();
-        rig.runtimes[to].handle().block_on(service.call(NodeId(from), frame))
+        let service: Arc<LeaseDriver<TestNode>> = fixture.drivers[to].clone();
+        fixture.runtimes[to]
+            .handle()
+            .block_on(service.call(NodeId(from), frame))
     };
     assert!(send(1, 3, request(NodeId(1))).is_err(), "another node's renewal");
     let response = wire::decode(&send(0, 3, request(NodeId(3))).unwrap()).unwrap();
@@ -261,9 +263,9 @@ fn new_leader_is_discovered_and_a_forged_sender_is_rejected() {
             refusal: rejection
         })
     );
-    let service: Arc<LeaseDriver<TestNode>> = rig.drivers[0].clone();
+    let service: Arc<LeaseDriver<TestNode>> = fixture.drivers[0].clone();
     assert!(
-        rig.runtimes[0]
+        fixture.runtimes[0]
             .handle()
             .block_on(service.call(NodeId(3), Bytes::from_static(b"rubbish")))
             .is_err()

@@ -5,7 +5,7 @@ use holdfast_consensus::nodelease::Rules;
 
 use crate::machine::{ModelRules, NODES, VOTERS};
 use crate::mix;
-use crate::world::extensions::QUIET_MS;
+use crate::world::extensions::RESTART_GRACE_MS;
 use crate::world::{Packet, World};
 
 struct Random(u64);
@@ -39,13 +39,13 @@ fn random_step(world: &mut World, random: &mut Random) {
         9 => world.voters[voter].paused = random.chance(30),
         10 => world.voters[voter].applies = random.chance(60),
         // Stall or resume the node's replica.
-        11 => world.nodes[node].follows = random.chance(60),
+        11 => world.nodes[node].replica_applies = random.chance(60),
         12 if random.chance(30) => world.kill_daemon(node),
         13 if world.nodes[node].client.is_none() => world.start_daemon(node),
         14 if random.chance(10) => world.reboot(node),
         15 if random.chance(20) => world.exit(node),
         // Delay or deliver uploads.
-        16 => world.store_open = random.chance(70),
+        16 => world.store_reachable = random.chance(70),
         17 => world.upload(node),
         18 | 19 => {
             for _ in 0..random.below(8) {
@@ -77,7 +77,7 @@ fn random_step(world: &mut World, random: &mut Random) {
 
 /// Toggles the longer node lease of WAN clusters, or starts or ends a quiet period: an announced restart, during which
 /// a node need not renew.
-fn extend(world: &mut World, random: &mut Random) {
+fn random_lease_extension(world: &mut World, random: &mut Random) {
     let node = random.index();
     match random.below(40) {
         0 | 1 => world.wan ^= true,
@@ -99,7 +99,7 @@ fn walk(rules: Rules, model: ModelRules, seed: u64, steps: usize) -> World {
     for _ in 0..steps {
         random_step(&mut world, &mut random);
         if seed >= WALKS {
-            extend(&mut world, &mut random);
+            random_lease_extension(&mut world, &mut random);
         }
         if !world.violations.is_empty() {
             break;
@@ -115,11 +115,11 @@ fn settle(world: &mut World, dead: Option<usize>) {
         .voters
         .iter_mut()
         .for_each(|voter| (voter.paused, voter.applies) = (false, true));
-    world.store_open = true;
+    world.store_reachable = true;
     for node in 0..NODES {
         world.heal(node);
         // Resume its replica and its executor.
-        (world.nodes[node].follows, world.nodes[node].acts) = (true, true);
+        (world.nodes[node].replica_applies, world.nodes[node].executor_runs) = (true, true);
         if Some(node) == dead {
             world.reboot(node);
         } else if world.nodes[node].client.is_none() {
@@ -137,7 +137,7 @@ fn settle(world: &mut World, dead: Option<usize>) {
     let highest = world.voters.iter().map(|voter| voter.term).max().unwrap();
     world.voters[best].term = highest;
     world.elect(best, (best + 1) % VOTERS);
-    world.advance(30_000 + QUIET_MS * world.counted("quiet").min(1));
+    world.advance(30_000 + RESTART_GRACE_MS * world.counted("quiet").min(1));
 }
 
 /// Enough for every kind of event to occur many times. The simulator covers more seeds.
@@ -183,9 +183,9 @@ fn random_walks_keep_invariants_and_recover() {
 
 #[test]
 fn walks_find_a_lease_that_is_shortened_too_early() {
-    let (mut hasty_leader, mut hasty_node) = (ModelRules::ALL, ModelRules::ALL);
-    (hasty_leader.shortening_wait, hasty_node.shorten_first) = (false, false);
-    for model in [hasty_leader, hasty_node] {
+    let (mut no_leader_wait, mut no_node_shortening) = (ModelRules::ALL, ModelRules::ALL);
+    (no_leader_wait.shortening_wait, no_node_shortening.shorten_first) = (false, false);
+    for model in [no_leader_wait, no_node_shortening] {
         let caught = (WALKS..2 * WALKS).any(|seed| !walk(Rules::ALL, model, seed, 120).violations.is_empty());
         assert!(caught, "{model:?}");
     }

@@ -57,7 +57,7 @@ pub(crate) enum Packet {
     Proposal {
         node: usize,
         command: Command,
-        proof: Option<(Generation, Nonce)>,
+        challenge: Option<(Generation, Nonce)>,
     },
     Upload {
         epoch: u32,
@@ -72,11 +72,14 @@ pub(crate) struct Voter {
     pub(crate) commit: usize,
     pub(crate) applied: usize,
     pub(crate) machine: StateMachine,
+    /// Clock speed, in thousandths.
     pub(crate) rate: u64,
     pub(crate) server: LeaseServer,
     /// Length of the log up to the first entry of its own term.
     term_start: usize,
+    /// Quorum rounds in flight: the number and the commit index of each.
     rounds: Vec<(u64, u64)>,
+    /// The nodes and generations that it has marked unreachable in this term.
     unreachable: Vec<(usize, u64)>,
     /// The renewal thread is paused, so requests queue up.
     pub(crate) paused: bool,
@@ -97,6 +100,7 @@ pub(crate) struct Workload {
 pub(crate) struct Node {
     pub(crate) client: Option<LeaseClient>,
     pub(crate) incarnation: u64,
+    /// Clock speed, in thousandths.
     pub(crate) rate: u64,
     booted_ms: u64,
     pub(crate) applied: usize,
@@ -110,12 +114,12 @@ pub(crate) struct Node {
     reported: Vec<Command>,
     reported_ms: u64,
     prepared_ms: u64,
-    /// End time of the last requested quiet period. End times are unique.
+    /// End time of the last requested quiet period (restart grace period). End times are unique.
     requested_quiet: u64,
     /// Whether its replica applies new entries.
-    pub(crate) follows: bool,
+    pub(crate) replica_applies: bool,
     /// Whether its executor is running.
-    pub(crate) acts: bool,
+    pub(crate) executor_runs: bool,
 }
 
 pub(crate) struct World {
@@ -131,14 +135,16 @@ pub(crate) struct World {
     pub(crate) downlinks: [[bool; VOTERS]; NODES],
     pub(crate) peers: [[bool; VOTERS]; VOTERS],
     /// Whether uploads reach the store immediately.
-    pub(crate) store_open: bool,
+    pub(crate) store_reachable: bool,
     /// Whether leaders place and start the workload.
-    pub(crate) schedules: bool,
+    pub(crate) scheduler_enabled: bool,
     /// Whether WAN lease timing is configured.
     pub(crate) wan: bool,
     committed: StateMachine,
     committed_len: usize,
+    /// The newest epoch and attempt that the store has seen. It rejects older writes.
     fencing_token: (u32, u32),
+    /// The newest epoch and attempt that was spawned.
     started: (u32, u32),
     gang: bool,
     seed: u64,
@@ -195,8 +201,8 @@ impl Node {
             reported_ms: 0,
             prepared_ms: 0,
             requested_quiet: 0,
-            follows: true,
-            acts: true,
+            replica_applies: true,
+            executor_runs: true,
         }
     }
 }
@@ -218,8 +224,8 @@ impl World {
             uplinks: [[true; VOTERS]; NODES],
             downlinks: [[true; VOTERS]; NODES],
             peers: [[true; VOTERS]; VOTERS],
-            store_open: true,
-            schedules: true,
+            store_reachable: true,
+            scheduler_enabled: true,
             wan: false,
             committed: machine,
             committed_len: 1,
@@ -242,7 +248,7 @@ impl World {
             self.pass_time();
             self.tick_clients();
             self.tick_voters();
-            self.retime();
+            self.step_lease_timing();
             self.exchange();
         }
     }
@@ -321,8 +327,8 @@ impl World {
     /// Reboots the machine: resets the boot clock and kills all processes.
     pub(crate) fn reboot(&mut self, node: usize) {
         let now_ms = self.now_ms;
-        let place = &mut self.nodes[node];
-        (place.client, place.workload, place.booted_ms, place.deadline_ms) = (None, None, now_ms, 0);
+        let state = &mut self.nodes[node];
+        (state.client, state.workload, state.booted_ms, state.deadline_ms) = (None, None, now_ms, 0);
     }
 
     /// Makes the node's workload exit.
@@ -357,10 +363,10 @@ impl World {
         }
     }
 
-    /// Delivers one held packet. With `again`, a duplicate stays held.
-    pub(crate) fn release_one(&mut self, index: usize, again: bool) {
+    /// Delivers one held packet. With `duplicate`, a copy stays held.
+    pub(crate) fn release_one(&mut self, index: usize, duplicate: bool) {
         if let Some(packet) = self.held.remove(index) {
-            if again {
+            if duplicate {
                 self.held.push_back(packet.clone());
             }
             self.deliver(packet);
@@ -441,8 +447,8 @@ impl World {
                 continue;
             }
             let now = self.voter_now(index);
-            let (voter, drained) = (&mut self.voters[index], self.now_ms);
-            if drained % (2 * STEP_MS) == 0 {
+            let (voter, now_ms) = (&mut self.voters[index], self.now_ms);
+            if now_ms % (2 * STEP_MS) == 0 {
                 let drained = voter.queue.is_empty();
                 let outputs = voter.server.tick(now, drained, &voter.machine);
                 self.server_outputs(index, outputs);
@@ -457,23 +463,23 @@ impl World {
     /// Replicates, applies and schedules until nothing changes, for at most 12 rounds.
     pub(crate) fn exchange(&mut self) {
         for _ in 0..12 {
-            let mut moved = false;
+            let mut changed = false;
             for leader in 0..VOTERS {
                 for peer in 0..VOTERS {
-                    moved |= self.peers[leader][peer] && self.replicate(leader, peer);
+                    changed |= self.peers[leader][peer] && self.replicate(leader, peer);
                 }
-                moved |= self.voters[leader].applies && self.apply_voter(leader);
+                changed |= self.voters[leader].applies && self.apply_voter(leader);
             }
             for node in 0..NODES {
-                while self.nodes[node].follows && self.apply_node(node) {
-                    moved = true;
+                while self.nodes[node].replica_applies && self.apply_node(node) {
+                    changed = true;
                 }
-                moved |= self.nodes[node].acts && self.step_executor(node);
+                changed |= self.nodes[node].executor_runs && self.step_executor(node);
             }
-            if self.schedules {
+            if self.scheduler_enabled {
                 self.schedule();
             }
-            if !moved {
+            if !changed {
                 return;
             }
         }
@@ -497,13 +503,13 @@ impl World {
     fn start_client(&mut self, index: usize, rebooted: bool) {
         self.seed += 1;
         let incarnation = Incarnation(self.nodes[index].incarnation);
-        let setup = LeaseClientConfig {
+        let config = LeaseClientConfig {
             node: node_id(index),
             incarnation,
             nonce_seed: mix(self.seed),
             rebooted,
         };
-        let mut client = LeaseClient::with_rules(TIMING, self.rules, setup, (0..VOTERS).map(voter_id).collect());
+        let mut client = LeaseClient::with_rules(TIMING, self.rules, config, (0..VOTERS).map(voter_id).collect());
         let outputs = client.applied(applied_state(&self.nodes[index], index));
         self.nodes[index].client = Some(client);
         self.client_outputs(index, outputs);
@@ -555,7 +561,7 @@ impl World {
                     self.voters[index].rounds.push((number, barrier));
                 }
                 server::Output::Reply { to, reply } => self.send_reply(index, to, reply),
-                server::Output::Propose(verdict) => self.verdict(index, verdict),
+                server::Output::Propose(verdict) => self.propose_verdict(index, verdict),
             }
         }
     }
@@ -574,7 +580,7 @@ impl World {
         });
     }
 
-    fn verdict(&mut self, index: usize, verdict: Verdict) {
+    fn propose_verdict(&mut self, index: usize, verdict: Verdict) {
         let (pairs, unreachable) = match verdict {
             Verdict::Unreachable(pairs) => (pairs, true),
             Verdict::Lost(pairs) => (pairs, false),
@@ -598,7 +604,7 @@ impl World {
             Packet::Request { node, voter, .. } => self.uplinks[node][voter],
             Packet::Reply { voter, node, .. } => self.downlinks[node][voter],
             Packet::Proposal { .. } => true,
-            Packet::Upload { .. } => self.store_open,
+            Packet::Upload { .. } => self.store_reachable,
         };
         if open {
             self.deliver(packet);
@@ -631,7 +637,7 @@ impl World {
                     .map(|client| client.reply(now_ms, voter_id(voter), &reply));
                 self.client_outputs(node, outputs.unwrap_or_default());
             }
-            Packet::Proposal { command, proof, .. } => self.append(command, proof),
+            Packet::Proposal { command, challenge, .. } => self.append(command, challenge),
             Packet::Upload { epoch, attempt } => {
                 if (epoch, attempt) >= self.fencing_token {
                     self.fencing_token = (epoch, attempt);
@@ -643,14 +649,18 @@ impl World {
         }
     }
 
-    fn propose(&mut self, node: usize, command: Command, proof: Option<(Generation, Nonce)>) {
+    fn propose(&mut self, node: usize, command: Command, challenge: Option<(Generation, Nonce)>) {
         if (0..VOTERS).any(|voter| self.voters[voter].leads && self.uplinks[node][voter]) {
-            self.send(Packet::Proposal { node, command, proof });
+            self.send(Packet::Proposal {
+                node,
+                command,
+                challenge,
+            });
         }
     }
 
     /// Appends a node's command on the leader with the highest term, unless it is already pending there.
-    fn append(&mut self, command: Command, proof: Option<(Generation, Nonce)>) {
+    fn append(&mut self, command: Command, challenge: Option<(Generation, Nonce)>) {
         let Some(index) = (0..VOTERS)
             .filter(|&voter| self.voters[voter].leads)
             .max_by_key(|&voter| self.voters[voter].term)
@@ -658,7 +668,7 @@ impl World {
             return;
         };
         let voter = &mut self.voters[index];
-        if let (Command::Returned { node, .. }, Some((generation, nonce))) = (&command, proof)
+        if let (Command::Returned { node, .. }, Some((generation, nonce))) = (&command, challenge)
             && !voter.server.admits_return(node_id(*node), generation, nonce)
         {
             return;
@@ -690,17 +700,17 @@ impl World {
             self.voters[leader].log.clone(),
             self.voters[leader].commit,
         );
-        let mut moved = false;
+        let mut changed = false;
         let follower = &mut self.voters[peer];
         if follower.term < term || follower.log != log || follower.commit < commit {
             (follower.term, follower.log, follower.commit) = (term, log, follower.commit.max(commit));
             self.step_down(peer, Some(leader));
-            moved = true;
+            changed = true;
         }
         let voter = &mut self.voters[leader];
         if voter.log.last().is_some_and(|entry| entry.0 == voter.term) && voter.commit < voter.log.len() {
             voter.commit = voter.log.len();
-            moved = true;
+            changed = true;
         }
         self.update_committed(leader);
         let now = self.voter_now(leader);
@@ -708,9 +718,9 @@ impl World {
             let voter = &mut self.voters[leader];
             let outputs = voter.server.round_finished(now, number, barrier, &voter.machine);
             self.server_outputs(leader, outputs);
-            moved = true;
+            changed = true;
         }
-        moved
+        changed
     }
 
     fn update_committed(&mut self, index: usize) {
@@ -756,13 +766,14 @@ impl World {
             .for_each(|client| client.set_timing(machine.timing));
         node.outbox.retain(|report| match *report {
             Command::Exited { node, epoch, attempt } => {
-                let held = |m: &crate::machine::Rank| (m.node, m.epoch, m.attempt) == (node, epoch, attempt);
+                let held =
+                    |rank: &crate::machine::Rank| (rank.node, rank.epoch, rank.attempt) == (node, epoch, attempt);
                 machine.ranks.iter().any(held) || (machine.epoch, machine.attempt) < (epoch, attempt)
             }
             Command::Ended { node, epoch } => machine
                 .ranks
                 .iter()
-                .any(|m| (m.node, m.epoch, m.open) == (node, epoch, true)),
+                .any(|rank| (rank.node, rank.epoch, rank.may_run) == (node, epoch, true)),
             _ => false,
         });
         let view = applied_state(&self.nodes[index], index);
@@ -798,7 +809,7 @@ impl World {
         permitted
             && (self.end_superseded(index)
                 || self.thaw(index)
-                || self.close(index)
+                || self.report_stopped_ranks(index)
                 || self.prepare(index)
                 || self.spawn(index))
     }
@@ -831,7 +842,7 @@ impl World {
         if self.committed.current(index, workload.epoch, workload.attempt) {
             self.violate("P5 current workload killed");
         }
-        let present = |m: &crate::machine::Rank| m.epoch != workload.epoch || m.attempt == workload.attempt;
+        let present = |rank: &crate::machine::Rank| rank.epoch != workload.epoch || rank.attempt == workload.attempt;
         if (self.committed.epoch, self.committed.attempt) == (workload.epoch, workload.attempt)
             && self.committed.ranks.iter().all(present)
         {
@@ -860,14 +871,14 @@ impl World {
     }
 
     /// Reports the end of ranks that are not running on this node and never will.
-    fn close(&mut self, index: usize) -> bool {
+    fn report_stopped_ranks(&mut self, index: usize) -> bool {
         let node = &mut self.nodes[index];
         if node.workload.is_some() {
             return false;
         }
         let (epoch, machine) = (node.machine.epoch, &node.machine);
         let mut reports = Vec::new();
-        for rank in machine.ranks.iter().filter(|rank| rank.node == index && rank.open) {
+        for rank in machine.ranks.iter().filter(|rank| rank.node == index && rank.may_run) {
             if rank.epoch < epoch {
                 reports.push(Command::Ended {
                     node: index,
@@ -894,11 +905,11 @@ impl World {
         let now_ms = self.node_ms(index);
         let node = &self.nodes[index];
         let machine = &node.machine;
-        let mine = machine
+        let has_idle_rank = machine
             .ranks
             .iter()
-            .any(|m| (m.epoch, m.node, m.open, m.attempt) == (machine.epoch, index, true, 0));
-        if !mine || machine.prepared.contains(&index) || node.workload.is_some() || !node.outbox.is_empty() {
+            .any(|rank| (rank.epoch, rank.node, rank.may_run, rank.attempt) == (machine.epoch, index, true, 0));
+        if !has_idle_rank || machine.prepared.contains(&index) || node.workload.is_some() || !node.outbox.is_empty() {
             return false;
         }
         if now_ms / 500 == self.nodes[index].prepared_ms / 500 {
@@ -907,16 +918,16 @@ impl World {
         self.nodes[index].prepared_ms = now_ms;
         let node = &self.nodes[index];
         let machine = &node.machine;
-        let (epoch, follows, incarnation) = (machine.epoch, machine.attempt, node.incarnation);
+        let (epoch, previous_attempt, incarnation) = (machine.epoch, machine.attempt, node.incarnation);
         if self.model.fence_first {
-            self.fencing_token = self.fencing_token.max((epoch, follows + 1));
+            self.fencing_token = self.fencing_token.max((epoch, previous_attempt + 1));
         }
         self.propose(
             index,
             Command::Prepared {
                 node: index,
                 epoch,
-                follows,
+                previous_attempt,
                 incarnation,
             },
             None,
@@ -927,13 +938,16 @@ impl World {
     fn spawn(&mut self, index: usize) -> bool {
         let node = &mut self.nodes[index];
         let (epoch, attempt) = (node.machine.epoch, node.machine.attempt);
-        let bound = node
+        let prepared_by_this_daemon = node
             .machine
             .ranks
             .iter()
-            .any(|m| (m.epoch, m.node, m.incarnation) == (epoch, index, node.incarnation));
+            .any(|rank| (rank.epoch, rank.node, rank.incarnation) == (epoch, index, node.incarnation));
         let fresh = (epoch, attempt) > node.journal && attempt > 0 && node.workload.is_none();
-        if !fresh || !node.machine.current(index, epoch, attempt) || (self.model.same_incarnation && !bound) {
+        if !fresh
+            || !node.machine.current(index, epoch, attempt)
+            || (self.model.same_incarnation && !prepared_by_this_daemon)
+        {
             return false;
         }
         node.workload = Some(Workload {
@@ -969,7 +983,7 @@ impl World {
                     machine
                         .ranks
                         .iter()
-                        .any(|m| m.node == *index && m.epoch == machine.epoch)
+                        .any(|rank| rank.node == *index && rank.epoch == machine.epoch)
                 };
                 let mut nodes: Vec<usize> = (0..NODES).filter(free).collect();
                 nodes.sort_by_key(|index| used(index));
@@ -1012,7 +1026,7 @@ impl World {
                 .committed
                 .ranks
                 .iter()
-                .any(|m| (m.open, m.epoch, m.node) == (true, workload.epoch, index))
+                .any(|rank| (rank.may_run, rank.epoch, rank.node) == (true, workload.epoch, index))
             {
                 self.violate("L lost or ended rank running");
             }

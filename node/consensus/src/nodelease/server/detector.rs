@@ -39,7 +39,8 @@ impl LeaseServer {
     /// Counts a healthy tick against a ready node. Returns true if it should be proposed unreachable, in which case its
     /// generation is revoked.
     fn check_unreachable(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
-        let quiet = self.rules.quiet
+        // `quiet` is the grace period of a planned restart.
+        let is_restarting = self.rules.quiet
             && self
                 .observations
                 .quiet(node.node)
@@ -55,7 +56,7 @@ impl LeaseServer {
                 .challenges
                 .retain(|(generation, _)| *generation >= node.generation);
         }
-        if quiet {
+        if is_restarting {
             tracker.missed_ticks = 0;
             tracker.contact_ms = now_ms;
             return false;
@@ -82,7 +83,7 @@ impl LeaseServer {
     /// stop, even with maximum clock drift.
     fn check_lost(&mut self, now_ms: u64, ready_ms: u64, node: NodeView) -> bool {
         let observed = self.observations.unreachable_ms(node.node, node.generation);
-        let quiet_until = self.observations.quiet(node.node).map_or(0, |quiet| quiet.stopped_ms);
+        let restart_stopped_ms = self.observations.quiet(node.node).map_or(0, |quiet| quiet.stopped_ms);
         let tracker = self.trackers.entry(node.node).or_default();
         // Any renewal from an earlier leader was requested before this one was elected. The wait can therefore start at
         // `ready_ms`, even if `NodeUnreachable` was applied later.
@@ -94,7 +95,7 @@ impl LeaseServer {
         let discovery_ms = ready_ms + u64::from(self.timing.silence_ticks) * self.timing.tick_ms;
         let waited = now_ms
             >= (base_ms + self.timing.lost_wait_ms())
-                .max(quiet_until)
+                .max(restart_stopped_ms)
                 .max(discovery_ms);
         if self.rules.lost_wait && !waited {
             return false;

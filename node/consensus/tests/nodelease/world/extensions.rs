@@ -6,8 +6,9 @@ use holdfast_proto::node_lease::{LeaseTiming, WAN_TTL_MS};
 use super::{Packet, TIMING, World};
 use crate::machine::{Command, VOTERS};
 
-/// Longer than any node lease, and short enough to expire during a random walk.
-pub(crate) const QUIET_MS: u64 = 18_000;
+/// Length of a quiet period, in which a restarting node need not renew. Longer than any node lease, and short enough
+/// to expire during a random walk.
+pub(crate) const RESTART_GRACE_MS: u64 = 18_000;
 
 /// The shortest safe wait under this model's clock drift.
 const SHORTEN_MS: u64 = Timing {
@@ -19,7 +20,7 @@ const SHORTEN_MS: u64 = Timing {
 impl World {
     /// Starts a quiet period, and extends the supervisor's deadline if that commits immediately.
     pub(crate) fn start_quiet(&mut self, node: usize) {
-        let (incarnation, until) = (self.nodes[node].incarnation, self.now_ms + QUIET_MS);
+        let (incarnation, until) = (self.nodes[node].incarnation, self.now_ms + RESTART_GRACE_MS);
         if self.nodes[node].client.is_none() || self.nodes[node].requested_quiet == until {
             return;
         }
@@ -29,13 +30,13 @@ impl World {
         let requested_ms = self.node_ms(node);
         if self.committed.nodes[node].quiet == Some(until) {
             let state = &mut self.nodes[node];
-            state.client.as_mut().unwrap().quiet(requested_ms, QUIET_MS);
-            state.deadline_ms = state.deadline_ms.max(requested_ms + QUIET_MS);
+            state.client.as_mut().unwrap().quiet(requested_ms, RESTART_GRACE_MS);
+            state.deadline_ms = state.deadline_ms.max(requested_ms + RESTART_GRACE_MS);
             self.count("quiet");
         }
     }
 
-    /// A renewed daemon ends the quiet period that its replica shows. The network keeps a copy of the command.
+    /// Ends the quiet period in the node's replica, if its lease is valid. A duplicate of the command is held back.
     pub(crate) fn end_quiet(&mut self, node: usize) {
         let now_ms = self.node_ms(node);
         let state = &mut self.nodes[node];
@@ -47,18 +48,18 @@ impl World {
         if self.model.shorten_first {
             state.deadline_ms = state.deadline_ms.min(deadline_ms);
         }
-        let (command, shows) = (Command::EndQuiet(node, state.incarnation, until), None);
-        self.propose(node, command.clone(), shows);
+        let (command, challenge) = (Command::EndQuiet(node, state.incarnation, until), None);
+        self.propose(node, command.clone(), challenge);
         self.hold(Packet::Proposal {
             node,
             command,
-            proof: shows,
+            challenge,
         });
         self.count("end of quiet");
     }
 
     /// Each leader takes a step towards the configured timing.
-    pub(super) fn retime(&mut self) {
+    pub(super) fn step_lease_timing(&mut self) {
         for index in 0..VOTERS {
             let now_ms = self.voter_ms(index);
             let voter = &mut self.voters[index];
@@ -78,8 +79,8 @@ impl World {
                 (_, false) => (LeaseTiming::Metro, "shortened"),
             };
             let mut pending = voter.log[voter.applied..].iter();
-            if !pending.any(|entry| matches!(entry.1, Command::Retime(..))) {
-                voter.log.push((voter.term, Command::Retime(timing, next)));
+            if !pending.any(|entry| matches!(entry.1, Command::SetTiming(..))) {
+                voter.log.push((voter.term, Command::SetTiming(timing, next)));
                 self.count(name);
             }
         }
