@@ -97,7 +97,7 @@ async fn respond(State(shared): State<Arc<ProxyState>>, mut request: Request) ->
         }
         if path == "/" || path == "/licenses.txt" || path.starts_with("/assets/") {
             let response = shared.upstream.send(&head, None).await?;
-            let (status, headers) = (response.status(), passed_headers(&response));
+            let (status, headers) = (response.status(), forwarded_headers(&response));
             return Ok((status, headers, Body::from_stream(response.bytes_stream())).into_response());
         }
     }
@@ -107,11 +107,11 @@ async fn respond(State(shared): State<Arc<ProxyState>>, mut request: Request) ->
         return Err(link_required());
     }
     if path == "/v1/session" && head.method == Method::DELETE {
-        // Passing it on would revoke the CLI's token.
+        // Forwarding it would revoke the CLI's token.
         let cookie = [(SET_COOKIE, shared.sessions.end(&session))];
         head.method = Method::GET;
         let response = shared.upstream.send(&head, Some(Default::default())).await?;
-        let (status, headers) = (response.status(), passed_headers(&response));
+        let (status, headers) = (response.status(), forwarded_headers(&response));
         return Ok((status, headers, cookie, Body::from_stream(response.bytes_stream())).into_response());
     }
     let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|_| {
@@ -121,9 +121,9 @@ async fn respond(State(shared): State<Arc<ProxyState>>, mut request: Request) ->
     Ok(relay(shared.upstream.send(&head, Some(body)).await?, upgrade, session))
 }
 
-/// Passes a response or a WebSocket on, for as long as the session lasts.
+/// Relays a response or a WebSocket until the session ends.
 fn relay(response: reqwest::Response, browser: OnUpgrade, session: Session) -> Response {
-    let (status, headers) = (response.status(), passed_headers(&response));
+    let (status, headers) = (response.status(), forwarded_headers(&response));
     let ended = session.ended().shared();
     if status == StatusCode::SWITCHING_PROTOCOLS {
         tokio::spawn(async move {
@@ -142,12 +142,12 @@ fn relay(response: reqwest::Response, browser: OnUpgrade, session: Session) -> R
         .map_err(io::Error::other)
         .take_until(ended.clone());
     // End with an error, so that an interrupted download does not look complete.
-    let cut = stream::once(async move { ended.now_or_never() })
+    let abort = stream::once(async move { ended.now_or_never() })
         .filter_map(async |ended| ended.map(|()| Err(io::Error::other("signed out"))));
-    (status, headers, Body::from_stream(data.chain(cut))).into_response()
+    (status, headers, Body::from_stream(data.chain(abort))).into_response()
 }
 
-fn passed_headers(response: &reqwest::Response) -> HeaderMap {
+fn forwarded_headers(response: &reqwest::Response) -> HeaderMap {
     let mut headers = response.headers().clone();
     // A node's cookie holds a token.
     headers.remove(SET_COOKIE);

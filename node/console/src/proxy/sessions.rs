@@ -43,7 +43,7 @@ impl Sessions {
         self.secrets().link.insert(random()).clone()
     }
 
-    /// Uses the link up, and returns the `Set-Cookie` value of a new session.
+    /// Consumes the link, and returns the `Set-Cookie` value of a new session.
     pub(super) fn redeem(&self, link: &str) -> Option<String> {
         let mut secrets = self.secrets();
         secrets

@@ -43,7 +43,7 @@ impl Upstream {
     /// Sends an API request with its body and the token, or with `None` the request for a public file.
     pub(super) async fn send(&self, head: &Parts, body: Option<Bytes>) -> Result<reqwest::Response, Failure> {
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
-        let may_repeat = is_read || head.headers.contains_key(REQUEST_ID);
+        let may_retry = is_read || head.headers.contains_key(REQUEST_ID);
         let (addresses, mut unavailable, mut was_sent) = (self.addresses().clone(), None, false);
         for address in &addresses {
             let result = tokio::select! {
@@ -52,7 +52,7 @@ impl Upstream {
             };
             match result {
                 // One node may be partitioned from the quorum. A second 503 means that the cluster is unavailable.
-                Some(Ok(response)) if response.status() == StatusCode::SERVICE_UNAVAILABLE && may_repeat => {
+                Some(Ok(response)) if response.status() == StatusCode::SERVICE_UNAVAILABLE && may_retry => {
                     if unavailable.replace(response).is_some() {
                         break;
                     }
@@ -65,7 +65,7 @@ impl Upstream {
                 _ => was_sent = true,
             }
             self.demote(address);
-            if was_sent && !may_repeat {
+            if was_sent && !may_retry {
                 break;
             }
         }
@@ -125,13 +125,16 @@ impl Upstream {
 
     /// Puts a node first, followed by the nodes that its response names.
     fn prefer(&self, address: &str, response: &reqwest::Response) {
-        let named = response.headers().get(NODES).and_then(|value| value.to_str().ok());
+        let advertised = response.headers().get(NODES).and_then(|value| value.to_str().ok());
         let mut known = self.addresses();
         let earlier = std::mem::take(&mut *known);
-        let named = named.unwrap_or_default().split(',').filter(|name| !name.is_empty());
+        let advertised = advertised
+            .unwrap_or_default()
+            .split(',')
+            .filter(|name| !name.is_empty());
         for address in [address]
             .into_iter()
-            .chain(named)
+            .chain(advertised)
             .chain(earlier.iter().map(String::as_str))
         {
             if known.len() < ADDRESSES_MAX && !known.iter().any(|other| other == address) {
