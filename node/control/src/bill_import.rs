@@ -23,6 +23,7 @@ const BACKFILL_WAITS: u32 = 120;
 /// the ledger.
 pub(crate) async fn run<RT: AsyncRuntime>(me: NodeId, source: Arc<dyn CommittedSource>, propose: Arc<dyn Propose>) {
     let (mut importer, mut after, mut waits) = (Importer::default(), Cursor::default(), 0);
+    // `books` is the billing state.
     while source.state().books.is_importing() {
         let reader = source.clone();
         let read = RT::spawn_blocking(move || {

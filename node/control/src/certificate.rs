@@ -235,15 +235,15 @@ fn rpc_error(error: impl std::fmt::Display) -> Refusal {
 
 /// Fetches the CA key once this node is a voter, so that nodes can join through any voter. The standby of a two-node
 /// cluster fetches it too, because it may have to take over.
-pub fn sync_ca_key(parts: &Shared, path: PathBuf) {
-    let (state, me, replica) = (parts.state.clone(), parts.me, parts.replica.clone());
-    let mut arranged = parts.source.arranged();
+pub fn sync_ca_key(shared: &Shared, path: PathBuf) {
+    let (state, me, replica) = (shared.state.clone(), shared.me, shared.replica.clone());
+    let mut workload_changes = shared.source.arranged();
     tokio::spawn(async move {
         while !path.exists() {
             let voters = state().cluster.voters.clone();
             let is_voter = voters.contains(&me);
             if !is_voter && !is_standby(&state(), me) {
-                match arranged.changed().await {
+                match workload_changes.changed().await {
                     Some(_) => continue,
                     None => return,
                 }
@@ -271,8 +271,8 @@ pub fn read_key(path: &Path) -> Option<Secret<String>> {
 
 /// Fetches the CA key from before a restore, which decrypts restored secrets, wherever the current key is kept.
 #[doc(hidden)]
-pub fn keep_previous_key(parts: &Shared, path: PathBuf) {
-    let (state, me, replica) = (parts.state.clone(), parts.me, Arc::downgrade(&parts.replica));
+pub fn keep_previous_key(shared: &Shared, path: PathBuf) {
+    let (state, me, replica) = (shared.state.clone(), shared.me, Arc::downgrade(&shared.replica));
     let holders = move || {
         let state = state();
         let is_entitled = state.cluster.voters.contains(&me) || is_standby(&state, me);
@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn a_node_gets_a_certificate_only_for_its_own_host() {
         let (voter, worker) = (NodeId(1), NodeId(2));
-        for (voters, workers, requester, host, allowed) in [
+        for (voter_host, worker_host, requester, host, allowed) in [
             ("gpu1", "gpu2", worker, "gpu2", true),
             ("gpu1", "gpu2", worker, "gpu1", false),
             ("gpu1", "gpu2", worker, "console.example", false),
@@ -321,11 +321,14 @@ mod tests {
             ("gpu1.example", "*.example", worker, "*.example", false),
             ("127.0.0.1", "127.0.0.1", worker, "127.0.0.1", true),
         ] {
-            let nodes = [(voter, NodeRole::Replica, voters), (worker, NodeRole::Worker, workers)];
+            let nodes = [
+                (voter, NodeRole::Replica, voter_host),
+                (worker, NodeRole::Worker, worker_host),
+            ];
             assert_eq!(
                 is_authorized_for_host(requester, host, nodes.into_iter()),
                 allowed,
-                "{host} of {workers}"
+                "{host} of {worker_host}"
             );
         }
     }

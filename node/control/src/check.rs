@@ -72,26 +72,26 @@ impl Checks {
         }
     }
 
-    /// Starts checking the devices in `found`. Returns the inventory to report, once each GPU is checked or withheld
+    /// Starts checking the devices in `detected`. Returns the inventory to report, once each GPU is checked or withheld
     /// from scheduling.
-    pub async fn start(self, found: watch::Receiver<Vec<Device>>) -> watch::Receiver<Vec<Device>> {
-        let (offer, mut offered) = watch::channel(Vec::new());
+    pub async fn start(self, detected: watch::Receiver<Vec<Device>>) -> watch::Receiver<Vec<Device>> {
+        let (publisher, mut published) = watch::channel(Vec::new());
         let has_kernel = self.checks.iter().any(Check::is_kernel);
-        tokio::spawn(self.run(found.clone(), offer));
-        if has_kernel && offered.changed().await.is_ok() {
-            offered
+        tokio::spawn(self.run(detected.clone(), publisher));
+        if has_kernel && published.changed().await.is_ok() {
+            published
         } else {
-            found
+            detected
         }
     }
 
-    /// Waits until checks have left the GPUs of a lease that has been placed on them.
+    /// Waits until no check runs on the GPUs of a newly placed lease.
     pub async fn vacated(&self, devices: &[DeviceId]) -> Result<(), String> {
         self.kill_orphans().await;
         let mut busy = self.busy.subscribe();
-        let left = busy.wait_for(|busy| devices.iter().all(|device| !busy.contains(device)));
-        let left = timeout(STOP_TIMEOUT, left).await.map(drop);
-        left.map_err(|_| "a GPU check is stuck in the driver".to_owned())
+        let released = busy.wait_for(|busy| devices.iter().all(|device| !busy.contains(device)));
+        let released = timeout(STOP_TIMEOUT, released).await.map(drop);
+        released.map_err(|_| "a GPU check is stuck in the driver".to_owned())
     }
 
     /// Runs the kernel check on a lease's GPUs. A busy node has no idle moment for it, and CUDA can break at any time.
@@ -158,7 +158,7 @@ impl Checks {
         while !is_met(&(self.shared.state)()) && applied.changed().await.is_some() {}
     }
 
-    async fn run(self, mut found: watch::Receiver<Vec<Device>>, offer: watch::Sender<Vec<Device>>) {
+    async fn run(self, mut detected: watch::Receiver<Vec<Device>>, publisher: watch::Sender<Vec<Device>>) {
         let (node, incarnation) = (self.shared.me, Some(self.shared.incarnation));
         // Until this daemon has registered, the applied state may lack running leases.
         self.until(|state| {
@@ -170,12 +170,12 @@ impl Checks {
         .await;
         self.kill_orphans().await;
         let mut schedule = Schedule::new(node, self.checks.clone());
-        let (mut runs, mut has_offered) = (JoinSet::<Finished>::new(), false);
+        let (mut runs, mut has_published) = (JoinSet::<Finished>::new(), false);
         let mut finished = None;
         loop {
-            let mut inventory = found.borrow_and_update().clone();
+            let mut inventory = detected.borrow_and_update().clone();
             let state = (self.shared.state)();
-            let at = self.snapshot(&state, &inventory);
+            let snapshot = self.snapshot(&state, &inventory);
             for (check, devices, verdict) in finished
                 .take()
                 .into_iter()
@@ -183,20 +183,22 @@ impl Checks {
                 .flatten()
                 .chain(self.unscheduled.send_replace(Vec::new()))
             {
-                schedule.finish(&at, &check, &devices, verdict);
+                schedule.finish(&snapshot, &check, &devices, verdict);
             }
-            schedule.observe(&at);
+            schedule.observe(&snapshot);
             let busy = self.busy.borrow().clone();
-            for (check, devices) in schedule.start(&at, busy) {
-                runs.spawn(self.clone().perform(check, devices));
+            for (check, devices) in schedule.start(&snapshot, busy) {
+                runs.spawn(self.clone().run_check(check, devices));
             }
             // The monitor publishes a new GPU in its inventory just before it does in its view.
             let is_new = |gpu: &Device| gpu.kind == DeviceKind::Gpu && !state.devices.contains_key(&gpu.id);
-            let awaits =
-                |gpu: &Device| (is_new(gpu) || at.listed.contains(&gpu.id)) && schedule.is_unverified(&state, gpu.id);
-            let is_settled = !inventory.iter().any(awaits);
+            let awaits_check = |gpu: &Device| {
+                (is_new(gpu) || snapshot.listed.contains(&gpu.id)) && schedule.is_unverified(&state, gpu.id)
+            };
+            let is_settled = !inventory.iter().any(awaits_check);
             if (state.cluster.level < version::ACCOUNTING || self.report(&mut schedule).await) && is_settled {
-                // A new cluster reaches the version that records holds only after its first inventory.
+                // A new cluster can record check results only after its first inventory, so leave out the new GPUs
+                // whose check is pending or has failed.
                 let holds = || {
                     schedule
                         .unreported
@@ -204,8 +206,8 @@ impl Checks {
                         .filter(|result| matches!(result.outcome, Pending | Failed))
                 };
                 inventory.retain(|gpu| !is_new(gpu) || holds().all(|hold| hold.device != gpu.id));
-                if !std::mem::replace(&mut has_offered, true) || *offer.borrow() != inventory {
-                    offer.send_replace(inventory);
+                if !std::mem::replace(&mut has_published, true) || *publisher.borrow() != inventory {
+                    publisher.send_replace(inventory);
                 }
             }
             if self.checks.is_empty() && schedule.unreported.is_empty() && state.checks_on(node).is_empty() {
@@ -214,7 +216,7 @@ impl Checks {
             drop(state);
             tokio::select! {
                 Some(run) = runs.join_next() => finished = Some(run),
-                Ok(()) = found.changed() => {}
+                Ok(()) = detected.changed() => {}
                 () = sleep(TICK) => {}
             }
         }
@@ -264,8 +266,8 @@ impl Checks {
         true
     }
 
-    async fn perform(self, check: Check, devices: Vec<DeviceId>) -> Finished {
-        let yields = |state: &State| {
+    async fn run_check(self, check: Check, devices: Vec<DeviceId>) -> Finished {
+        let is_preempted = |state: &State| {
             devices
                 .iter()
                 .any(|device| must_yield(state, self.shared.me, &check, *device))
@@ -280,9 +282,9 @@ impl Checks {
         // the mark.
         self.busy.send_modify(|busy| busy.extend(&devices));
         let (mut verdict, mut child) = (None, None);
-        if !yields(&(self.shared.state)()) {
+        if !is_preempted(&(self.shared.state)()) {
             exempt(true);
-            (verdict, child) = process::run(&check, self.environment(&check, &devices), self.until(yields)).await;
+            (verdict, child) = process::run(&check, self.environment(&check, &devices), self.until(is_preempted)).await;
             exempt(false);
         }
         let (busy, marked) = (self.busy.clone(), devices.clone());

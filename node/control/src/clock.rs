@@ -1,6 +1,7 @@
 //! Carries cluster time across a restart of the daemon, and logs when it differs from the wall clock.
 //!
-//! Within one boot, the boot clock knows how long the daemon was stopped. The anchor file ties cluster time to it.
+//! Within one boot, the boot clock measures how long the daemon was stopped. The anchor file stores the boot ID and
+//! the anchor: cluster time minus the boot clock.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -20,11 +21,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two warnings about the same difference.
 const WARN_INTERVAL_MS: u64 = 600_000;
 
-/// Loads and maintains the anchor at `path`. `founds` means that this node bootstraps the cluster, possibly from a
-/// backup, and so trusts its own wall clock.
-pub fn start(replica: &Arc<NodeReplica>, path: PathBuf, founds: bool) {
+/// Loads and maintains the anchor at `path`. `is_bootstrap` means that this node bootstraps the cluster, possibly from
+/// a backup, and so trusts its own wall clock.
+pub fn start(replica: &Arc<NodeReplica>, path: PathBuf, is_bootstrap: bool) {
     let (clock, boot) = (replica.clock(), boot_id());
-    let by_wall = founds.then(|| clock.wall_ms().saturating_sub(clock.boot_ms()));
+    let by_wall = is_bootstrap.then(|| clock.wall_ms().saturating_sub(clock.boot_ms()));
     if let Some(anchor_ms) = by_wall.or_else(|| parse_anchor(&std::fs::read_to_string(&path).ok()?, &boot)) {
         clock.anchor(anchor_ms);
     }
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_anchor_counts_only_in_its_own_boot() {
+    fn an_anchor_from_another_boot_is_ignored() {
         for (text, anchor_ms) in [
             ("this 17\n", Some(17)),
             ("other 17\n", None),

@@ -35,7 +35,7 @@ pub fn departures(state: &State) -> Option<Departures> {
     })
 }
 
-/// Spares the cluster an election timeout when its leader's daemon stops.
+/// Transfers leadership before this daemon stops, to avoid an election timeout.
 pub async fn resign(shared: &Shared) {
     let state = (shared.state)();
     if !state.is_quorum_stopping() {

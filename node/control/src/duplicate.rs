@@ -22,7 +22,7 @@ use crate::context::{Fatal, Shared};
 const MEMBER_WAIT: Duration = Duration::from_secs(1);
 /// Time between two rounds of probes.
 const ROUND: Duration = Duration::from_millis(500);
-/// Members probed in one round: all voters, or the next part of a large fleet.
+/// Members probed in one round: all voters, or the next page of a large fleet.
 const PER_ROUND: usize = 8;
 /// Probes in flight: rounds overlap, because a member that is down takes four of them to time out.
 const IN_FLIGHT_MAX: usize = 4 * PER_ROUND;
@@ -39,16 +39,16 @@ pub async fn check(
 ) -> Result<(), Fatal> {
     let (me, state, stopper) = (shared.me, shared.state.clone(), shared.stopper.clone());
     let registered = book.addresses(me, Lane::Main);
-    let (prober, mut places) = (quic.clone(), registered.clone());
+    let (prober, mut addresses) = (quic.clone(), registered.clone());
     let checking = tokio::spawn(async move {
         // Probe the registered address again: it may have been unreachable for as long as the members were.
-        places.extend(known_at(me, &state, &prober, &book, &admission).await);
-        let verdict = prober.rule_out_duplicate(&places).await;
-        match verdict {
+        addresses.extend(addresses_from_members(me, &state, &prober, &book, &admission).await);
+        let result = prober.rule_out_duplicate(&addresses).await;
+        match result {
             Ok(()) => admission.set_quarantined(false),
             Err(at) => stopper.stop(message(at)),
         }
-        verdict
+        result
     });
     let with_members = async {
         let finished = tokio::time::timeout(MEMBER_WAIT, checking).await;
@@ -67,7 +67,7 @@ fn message(at: SocketAddr) -> String {
 }
 
 /// Waits for the first member to respond, and returns the addresses that it knows for this node.
-async fn known_at(
+async fn addresses_from_members(
     me: NodeId,
     state: &ReadState,
     quic: &Quic,
@@ -88,8 +88,8 @@ async fn known_at(
             tokio::time::sleep(ROUND).await;
         }
         let members = members();
-        let parts = members.len().div_ceil(PER_ROUND).max(1);
-        stream::iter(members.into_iter().skip(round % parts * PER_ROUND).take(PER_ROUND))
+        let pages = members.len().div_ceil(PER_ROUND).max(1);
+        stream::iter(members.into_iter().skip(round % pages * PER_ROUND).take(PER_ROUND))
     });
     let probes = rounds.flatten().map(|member| quic.known_at(member).boxed()).boxed();
     let mut responses = probes.buffer_unordered(IN_FLIGHT_MAX).filter_map(ready).boxed();

@@ -9,13 +9,13 @@ use holdfast_executor::worker::Worker;
 use crate::context::Shared;
 
 /// Wakes the executor on each entry that may affect it, and stops the node if the executor fails.
-pub fn watch_executor(parts: &Shared, worker: &Arc<Worker>) {
+pub fn watch_executor(shared: &Shared, worker: &Arc<Worker>) {
     // `arranged` is the watch for log entries that may affect the executor.
-    let (waker, mut arranged) = (worker.waker(), parts.source.arranged());
-    let (worker, stopper) = (Arc::downgrade(worker), parts.stopper.clone());
+    let (waker, mut workload_changes) = (worker.waker(), shared.source.arranged());
+    let (worker, stopper) = (Arc::downgrade(worker), shared.stopper.clone());
     tokio::spawn(async move {
         loop {
-            let advanced = tokio::time::timeout(aligned(Duration::from_secs(1)), arranged.changed()).await;
+            let advanced = tokio::time::timeout(aligned(Duration::from_secs(1)), workload_changes.changed()).await;
             if advanced.is_ok() {
                 waker.wake();
             }

@@ -30,9 +30,9 @@ const BUSY_MIN: u32 = 90;
 struct GpuTracker {
     history: History,
     /// When its health grade last changed. Clearing a GPU resets its history.
-    graded: Timestamp,
+    grade_changed_at: Timestamp,
     /// When it was last busy, or not measured.
-    busy: Timestamp,
+    last_busy_at: Timestamp,
 }
 
 #[derive(Default)]
@@ -40,15 +40,15 @@ struct HealthMonitor(BTreeMap<DeviceId, GpuTracker>);
 
 /// Runs until it is dropped.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bool) {
-    let (mut watch, mut last) = (HealthMonitor::default(), Timestamp(0));
+    let (mut monitor, mut last) = (HealthMonitor::default(), Timestamp(0));
     loop {
         let (state, now, now_ms) = ((shared.state)(), shared.replica.clock().time(), telemetry.now_ms());
         // A step of cluster time is not idle time.
         if std::mem::replace(&mut last, now).0.abs_diff(now.0) > CHECK_INTERVAL_MS + SKEW_MS_MAX {
-            watch.0.values_mut().for_each(|tracker| tracker.busy = now);
+            monitor.0.values_mut().for_each(|tracker| tracker.last_busy_at = now);
         }
-        watch.observe(&state, shared.me, &telemetry.lock(), (now, now_ms));
-        let risks = watch
+        monitor.observe(&state, shared.me, &telemetry.lock(), (now, now_ms));
+        let risks = monitor
             .0
             .iter()
             .filter_map(|(device, tracker)| tracker.risk(*device, state.risk_of(*device), (now, now_ms)));
@@ -57,15 +57,15 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
             state
                 .leases
                 .get(lease)
-                .is_some_and(|lease| watch.is_idle(&state, shared.me, lease, now))
+                .is_some_and(|lease| monitor.is_idle(&state, shared.me, lease, now))
         });
         let health = NodeHealth {
             risks: risks.collect(),
             idle: idle.collect(),
             maintainable,
         };
-        let is_known = state.cluster.level >= version::FLEET_HEALTH;
-        let is_new = is_known && health != state.health_of(shared.me).cloned().unwrap_or_default();
+        let is_supported = state.cluster.level >= version::FLEET_HEALTH;
+        let is_new = is_supported && health != state.health_of(shared.me).cloned().unwrap_or_default();
         drop(state);
         if is_new {
             let outcome = shared
@@ -75,7 +75,7 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
             tracing::debug!(?outcome, "health report");
         }
         // A new cluster reaches its version within a second, and its operator may be waiting to start maintenance.
-        tokio::time::sleep(Duration::from_millis(if is_known {
+        tokio::time::sleep(Duration::from_millis(if is_supported {
             CHECK_INTERVAL_MS
         } else {
             CHECK_INTERVAL_MS / 10
@@ -86,7 +86,7 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bo
 
 impl HealthMonitor {
     fn observe(&mut self, state: &State, node: NodeId, telemetry: &Telemetry, (now, now_ms): (Timestamp, u64)) {
-        let fresh = |slot: &Slot| {
+        let fresh_sample = |slot: &Slot| {
             telemetry
                 .newest(slot.device.id)
                 .filter(|(at_ms, _)| at_ms + CHECK_INTERVAL_MS >= now_ms)
@@ -105,10 +105,10 @@ impl HealthMonitor {
             .retain(|device, _| state.devices.get(device).is_some_and(|slot| slot.node == node));
         for slot in state.devices_of(node) {
             let tracker = self.0.entry(slot.device.id).or_insert_with(|| GpuTracker {
-                busy: now,
+                last_busy_at: now,
                 ..GpuTracker::default()
             });
-            if std::mem::replace(&mut tracker.graded, slot.since) != slot.since
+            if std::mem::replace(&mut tracker.grade_changed_at, slot.since) != slot.since
                 && state.risk_of(slot.device.id).is_none()
             {
                 tracker.history = History::default();
@@ -122,14 +122,16 @@ impl HealthMonitor {
                     .as_ref()
                     .is_ok_and(|percent| *percent <= IDLE_MAX)
             });
-            if !is_idle || fresh(slot).is_none() {
-                tracker.busy = now;
+            if !is_idle || fresh_sample(slot).is_none() {
+                tracker.last_busy_at = now;
             }
-            let Some((at_ms, sample)) = fresh(slot) else { continue };
+            let Some((at_ms, sample)) = fresh_sample(slot) else {
+                continue;
+            };
             let peers = state
                 .devices_of(node)
                 .filter(|peer| peer.device.model == slot.device.model && peer.device.id != slot.device.id);
-            let peers: Vec<_> = peers.filter_map(|peer| under_load(fresh(peer)?.1)).collect();
+            let peers: Vec<_> = peers.filter_map(|peer| under_load(fresh_sample(peer)?.1)).collect();
             let compared = under_load(sample)
                 .and_then(|own| behind_peers(own, &peers))
                 .into_iter()
@@ -158,7 +160,7 @@ impl HealthMonitor {
                 let is_idle = |device| {
                     self.0
                         .get(device)
-                        .is_some_and(|tracker| now.since(tracker.busy.max(lease.since)).0 >= after_ms)
+                        .is_some_and(|tracker| now.since(tracker.last_busy_at.max(lease.since)).0 >= after_ms)
                 };
                 !member.allocation.devices.is_empty() && member.allocation.devices.iter().all(is_idle)
             })
@@ -202,7 +204,7 @@ impl GpuTracker {
         let findings = self.history.findings(now_ms);
         let (score, warns) = findings.first().map_or((0, false), |first| (first.score, first.warns));
         match known {
-            // Errors stop when a lease moves away, so a warning outlasts its evidence, and a restart of the daemon.
+            // Errors stop when a lease moves away, so keep a warning for `HORIZON`, even across a daemon restart.
             Some(known)
                 if known.warned.is_some_and(|warned| now.since(warned) < HORIZON)
                     && score < known.score + SCORE_STEP =>

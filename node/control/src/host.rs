@@ -20,10 +20,11 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
     let mut host = shared.host.subscribe();
     tokio::spawn(async move {
         loop {
-            let now = state();
-            let known = now.nodes.get(&node);
+            let applied_state = state();
+            let known = applied_state.nodes.get(&node);
             let registered = known.is_some_and(|node| node.incarnation == Some(incarnation));
-            let supports = |version| registered && now.cluster.level >= version;
+            // `level` is the cluster version.
+            let supports = |version| registered && applied_state.cluster.level >= version;
             let mut report = host.borrow_and_update().clone();
             report.fabric.take_if(|_| !supports(version::SHARDS));
             report.containers.take_if(|_| !supports(version::JOBS));
@@ -46,13 +47,13 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let allowed =
                 |label: &&Label| supports(version::FLEETS) || (label.key.is_dns_label() && label.value.is_dns_label());
             let labels: Vec<Label> = labels.iter().filter(allowed).cloned().collect();
-            let stale = now.host_of(node).cloned().unwrap_or_default() != report;
+            let stale = applied_state.host_of(node).cloned().unwrap_or_default() != report;
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
-            let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::RESILIENCE);
+            let due = fields.host.is_some() || (supports(version::LABELS) && applied_state.labels_of(node) != labels);
+            let supports_all_fields = supports(version::RESILIENCE);
             // Holding a state across the wait would pin its copy of every map.
-            drop(now);
+            drop(applied_state);
             if due {
                 let command = Command::ReportLabels {
                     node,
@@ -64,7 +65,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
-            let running = match settled {
+            let running = match supports_all_fields {
                 true => host.changed().await.is_ok(),
                 false => tokio::select! {
                     changed = host.changed() => changed.is_ok(),

@@ -66,8 +66,9 @@ pub fn start(shared: &Shared, driver: &Arc<NodeLeaseDriver>, worker: &Arc<Worker
 
 /// Announces a non-voter's orderly stop, so that the voters do not log it as a loss. A voter announces its own anyway.
 pub async fn announce_stop(shared: &Shared) {
-    let is_due = |state: &State| state.cluster.level >= RESILIENCE && !state.cluster.voters.contains(&shared.me);
-    if is_due(&(shared.state)()) {
+    let should_announce =
+        |state: &State| state.cluster.level >= RESILIENCE && !state.cluster.voters.contains(&shared.me);
+    if should_announce(&(shared.state)()) {
         let stopping = by_node(
             shared.me,
             NodeLeaseAction::Stopping(shared.me, shared.incarnation).into(),
@@ -77,11 +78,11 @@ pub async fn announce_stop(shared: &Shared) {
 }
 
 async fn follow_events(shared: Shared) -> Option<()> {
-    let mut arranged = shared.source.arranged();
+    let mut workload_changes = shared.source.arranged();
     let incarnation = || (shared.state)().nodes.get(&shared.me)?.incarnation;
     // Until this daemon leads or has registered, the replica is replaying history.
     while !shared.replica.leadership().own_term_applied && incarnation() != Some(shared.incarnation) {
-        arranged.changed().await?;
+        workload_changes.changed().await?;
     }
     let (mut cursor, mut describer) = ((shared.state)().cluster.cursor, events::Describer::default());
     loop {
@@ -108,7 +109,7 @@ async fn follow_events(shared: Shared) -> Option<()> {
         // Holding a state across the wait would pin its copy of every map.
         drop((state, records));
         if cursor == newest {
-            arranged.changed().await?;
+            workload_changes.changed().await?;
         }
     }
 }
@@ -128,8 +129,8 @@ async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: W
         let is_waiting = is_leader_reachable && !is_renewed && !leadership.is_self;
         let stalled_ms = stall.since_ms(now_ms, is_waiting, (shared.state)().applied.index);
         shared.replica.set_stalled(stalled_ms);
-        let work = worker.upgrade()?.live_runs();
-        if let Some(line) = adopted.line(now_ms, is_renewed, &work) {
+        let workloads = worker.upgrade()?.live_runs();
+        if let Some(line) = adopted.line(now_ms, is_renewed, &workloads) {
             line.log();
         }
         let observation = Observation {
@@ -137,7 +138,7 @@ async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: W
             leader: leadership.leader.map(|leader| (leader, leadership.term)),
             has_quorum: is_renewed || (is_leader_reachable && stalled_ms.is_none()),
             deadline_ms,
-            leases: work.iter().map(|work| work.lease).collect(),
+            leases: workloads.iter().map(|workload| workload.lease).collect(),
         };
         contact
             .lines(&(shared.state)(), &observation)
@@ -154,7 +155,7 @@ fn label(state: &State, node: NodeId) -> String {
     known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
 }
 
-/// Names the first few and counts the rest.
+/// Joins the first `NAMED_MAX` names and counts the rest.
 fn list(all: impl Iterator<Item = String>) -> String {
     let mut all = all.fuse();
     let named = Vec::from_iter(all.by_ref().take(NAMED_MAX)).join(", ");

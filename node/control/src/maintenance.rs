@@ -63,7 +63,7 @@ impl Task {
         let checks = checks.as_ref();
         loop {
             tokio::time::sleep(aligned(POLL_INTERVAL)).await;
-            // After a start, the applied state may be one from long ago.
+            // After a restart, the applied state may be stale, so confirm it with a linearizable read.
             if self.active_run().is_none() || self.shared.replica.linearize().await.is_err() {
                 continue;
             }
@@ -97,11 +97,11 @@ impl Task {
     fn active_run(&self) -> Option<(u64, Duration)> {
         let state = (self.shared.state)();
         let run = state.maintenance()?;
-        let is_turn = run
+        let is_running_here = run
             .steps
             .iter()
             .any(|step| step.node == self.shared.me && step.phase == StepPhase::Running);
-        is_turn.then(|| (run.run, Duration::from_millis(run.terms.timeout_ms)))
+        is_running_here.then(|| (run.run, Duration::from_millis(run.terms.timeout_ms)))
     }
 
     fn write_marker(&self, run: u64, stage: &Stage) -> Result<(), String> {
@@ -165,7 +165,7 @@ impl Task {
         let mut doctor = Command::new(&self.doctor.0);
         doctor.args(&self.doctor.1);
         let (Some(failure), output) = script::run(doctor, limit).await else {
-            // The next node goes down only once this one takes part again.
+            // Wait until this node is ready and has reported its inventory, before the next one is drained.
             while !(self.shared.state)().nodes.get(&self.shared.me).is_some_and(|node| {
                 node.status == holdfast_proto::node::NodeStatus::Ready
                     && node.inventory_by == Some(self.shared.incarnation)

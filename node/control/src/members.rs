@@ -17,7 +17,7 @@ const LINGER: Duration = Duration::from_secs(2);
 /// Keeps the address book and the set of removed nodes at the applied state. Both are current when this returns.
 pub fn follow(shared: &Shared, book: Arc<AddressBook>, admission: Arc<Admission>) {
     let (state, me, stopper) = (shared.state.clone(), shared.me, shared.stopper.clone());
-    let mut arranged = shared.source.arranged();
+    let mut workload_changes = shared.source.arranged();
     let (mut seen, mut voters) = (Map::new(), Vec::new());
     let mut update = move |stopper: &Stopper| {
         let state = state();
@@ -44,7 +44,7 @@ pub fn follow(shared: &Shared, book: Arc<AddressBook>, admission: Arc<Admission>
     };
     update(&stopper);
     tokio::spawn(async move {
-        while arranged.changed().await.is_some() {
+        while workload_changes.changed().await.is_some() {
             update(&stopper);
         }
         stopper.stop("replica stopped: cannot read or write its log or state; see the errors above");

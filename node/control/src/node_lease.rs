@@ -211,12 +211,14 @@ impl HostActionTask {
         mut actions: mpsc::UnboundedReceiver<HostAction>,
         last_heard: impl Fn(NodeId) -> Option<Timestamp>,
     ) {
-        let busy = Arc::new(SingleFlight::default());
+        let single_flight = Arc::new(SingleFlight::default());
         while let Some(action) = actions.recv().await {
             match action {
-                HostAction::Register { replaces } => self.propose_single_flight::<RT>(&busy, self.register(replaces)),
+                HostAction::Register { replaces } => {
+                    self.propose_single_flight::<RT>(&single_flight, self.register(replaces))
+                }
                 HostAction::Return { generation, nonce } => self.propose_single_flight::<RT>(
-                    &busy,
+                    &single_flight,
                     Command::ReturnNode {
                         node: self.me,
                         incarnation: self.incarnation,
@@ -243,16 +245,17 @@ impl HostActionTask {
 
     /// Proposes a command unless one is in flight. Dropping it is safe, because the node lease repeats it until it is
     /// applied.
-    fn propose_single_flight<RT: AsyncRuntime>(&self, busy: &Arc<SingleFlight>, command: Command) {
-        if busy.in_flight.swap(true, Ordering::SeqCst) {
+    fn propose_single_flight<RT: AsyncRuntime>(&self, single_flight: &Arc<SingleFlight>, command: Command) {
+        if single_flight.in_flight.swap(true, Ordering::SeqCst) {
             return;
         }
-        let (propose, envelope, busy) = (self.propose.clone(), by_node(self.me, command), busy.clone());
+        let (propose, envelope, single_flight) =
+            (self.propose.clone(), by_node(self.me, command), single_flight.clone());
         drop(RT::spawn(async move {
             let outcome = propose.propose(envelope).await;
-            busy.record_outcome(&outcome);
+            single_flight.record_outcome(&outcome);
             log(outcome);
-            busy.in_flight.store(false, Ordering::SeqCst);
+            single_flight.in_flight.store(false, Ordering::SeqCst);
         }));
     }
 
@@ -282,7 +285,7 @@ impl HostActionTask {
 #[derive(Debug, Default)]
 struct SingleFlight {
     in_flight: AtomicBool,
-    superseded: AtomicU32,
+    stale_rejections: AtomicU32,
 }
 
 impl SingleFlight {
@@ -290,10 +293,10 @@ impl SingleFlight {
         let stale = |rejection: &Rejection| matches!(rejection, Rejection::IncarnationStale { .. });
         let rejections = match outcome {
             Outcome::Refused { rejection, .. } if stale(rejection) => {
-                self.superseded.fetch_add(1, Ordering::SeqCst) + 1
+                self.stale_rejections.fetch_add(1, Ordering::SeqCst) + 1
             }
             _ => {
-                self.superseded.store(0, Ordering::SeqCst);
+                self.stale_rejections.store(0, Ordering::SeqCst);
                 return;
             }
         };

@@ -34,7 +34,7 @@ const FRESH_MS: u64 = NODE_QUIET_MS_MAX - 10_000;
 pub struct Progress {
     is_stopping: bool,
     is_proposing: bool,
-    /// The deadlines that an earlier daemon left have been shortened.
+    /// The supervisors' deadlines, which an earlier daemon may have extended, have been shortened again.
     has_shortened: bool,
 }
 
@@ -72,33 +72,33 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
 
     /// Commits a stopping daemon's quiet period, and gives the executor time to extend its supervisors' deadlines.
     pub async fn protect_workloads(&self) {
-        if self.take_quiet().await {
+        if self.request_quiet_period().await {
             RT::sleep(SETTLE).await;
         }
     }
 
     async fn announce_voter(&self) {
-        let votes = |state: &State| state.cluster.level >= RESILIENCE && state.cluster.voters.contains(&self.me);
+        let is_voter = |state: &State| state.cluster.level >= RESILIENCE && state.cluster.voters.contains(&self.me);
         let stopping = NodeLeaseAction::Stopping(self.me, self.incarnation);
-        if !votes(&(self.state)()) || !self.commit(stopping.into()).await {
+        if !is_voter(&(self.state)()) || !self.commit(stopping.into()).await {
             return;
         }
         // Idle nodes need no quiet period, but must learn of the stop too, or they would report a lost quorum.
-        let mut settled = ((self.state)().nodes.len() == 1).then(Vec::new);
+        let mut last_ends = ((self.state)().nodes.len() == 1).then(Vec::new);
         loop {
             let state = (self.state)();
             let nodes = state.nodes.keys().copied();
             let others = nodes.filter(|node| *node != self.me && has_workloads(&state, *node));
-            let quiet = Vec::from_iter(others.map(|node| state.quiet_of(node)));
-            let fresh = Some(state.applied.stamp.plus(Span(FRESH_MS)));
+            let quiet_ends = Vec::from_iter(others.map(|node| state.quiet_of(node)));
+            let min_end = Some(state.applied.stamp.plus(Span(FRESH_MS)));
             if state.is_stopping(self.me) {
-                if !state.is_quorum_stopping() || settled.as_ref() == Some(&quiet) {
+                if !state.is_quorum_stopping() || last_ends.as_ref() == Some(&quiet_ends) {
                     return;
                 }
                 // A proposal to end an earlier restart's quiet period may be in flight, so require the periods to stay
                 // unchanged for `SETTLE`.
-                if quiet.iter().all(|until| *until >= fresh) {
-                    settled = Some(quiet);
+                if quiet_ends.iter().all(|until| *until >= min_end) {
+                    last_ends = Some(quiet_ends);
                     RT::sleep(SETTLE).await;
                 }
             }
@@ -112,8 +112,8 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
     /// later deadline is in flight to a supervisor.
     pub fn follow(self: &Arc<Self>, shorten: &mut dyn FnMut(u64) -> bool) {
         let (mut progress, state) = (self.progress(), (self.state)());
-        let is_free = !progress.is_stopping && !progress.is_proposing && state.cluster.level >= RESILIENCE;
-        let Some(driver) = self.driver.upgrade().filter(|_| is_free) else {
+        let may_propose = !progress.is_stopping && !progress.is_proposing && state.cluster.level >= RESILIENCE;
+        let Some(driver) = self.driver.upgrade().filter(|_| may_propose) else {
             return;
         };
         let action = if state.is_quorum_stopping() {
@@ -126,11 +126,11 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
             if end.is_some() || !progress.has_shortened {
                 progress.has_shortened = driver.end_quiet().is_some_and(shorten);
             }
-            let is_away = state.nodes.get(&self.me).is_some_and(|node| node.quiet_until.is_some());
+            let is_restarting = state.nodes.get(&self.me).is_some_and(|node| node.quiet_until.is_some());
             Some(match end {
                 Some(until) if progress.has_shortened => NodeLeaseAction::EndQuiet(self.me, self.incarnation, until),
                 // Billing and failure detection do not wait for a slow launch or stop.
-                Some(until) if is_away => NodeLeaseAction::Reconnect(self.me, self.incarnation, until),
+                Some(until) if is_restarting => NodeLeaseAction::Reconnect(self.me, self.incarnation, until),
                 _ => return,
             })
         };
@@ -139,7 +139,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
         drop(RT::spawn(async move {
             match action {
                 Some(action) => this.commit(action.into()).await,
-                None => this.take_quiet().await,
+                None => this.request_quiet_period().await,
             };
             // Lets this replica apply it, and paces retries.
             RT::sleep(SETTLE).await;
@@ -148,20 +148,20 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
     }
 
     /// Requests a quiet period (announced downtime) for this node, and returns whether it was granted.
-    async fn take_quiet(&self) -> bool {
+    async fn request_quiet_period(&self) -> bool {
         let requested_ms = self.clock.boot_ms();
         let (node, incarnation, span) = (self.me, self.incarnation, Span(NODE_QUIET_MS_MAX));
-        let is_taken = self
+        let is_granted = self
             .commit(Command::QuietNode {
                 node,
                 incarnation,
                 span,
             })
             .await;
-        if let Some(driver) = self.driver.upgrade().filter(|_| is_taken) {
+        if let Some(driver) = self.driver.upgrade().filter(|_| is_granted) {
             driver.quiet(requested_ms, span.0);
         }
-        is_taken
+        is_granted
     }
 
     async fn commit(&self, command: Command) -> bool {

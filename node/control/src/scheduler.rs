@@ -78,7 +78,7 @@ pub fn start_with(shared: &Shared, awaits_logs: impl Fn(NodeId) -> bool + Send +
     tokio::spawn(leader_loop.run_with::<TokioRuntime>(awaits_logs));
 }
 
-/// Whether a node has a daemon, unlike a modelled host.
+/// Whether a node has a daemon, unlike a host that a benchmark only models.
 fn has_daemon(state: &State, node: NodeId) -> bool {
     let known = state.nodes.get(&node);
     known.is_some_and(|node| node.spec.address.host != MODELLED_HOST)
@@ -91,19 +91,19 @@ impl LeaderLoop {
     }
 
     async fn run_with<RT: AsyncRuntime>(self, awaits_logs: impl Fn(NodeId) -> bool) {
-        let (mut arranged, clock) = (self.source.arranged(), self.clock.clone());
+        let (mut workload_changes, clock) = (self.source.arranged(), self.clock.clone());
         let mut scheduler = Scheduler::new();
         let (mut term, mut hashed_ms, mut hashed_at) = (None, clock.boot_ms(), Cursor::default());
         let (mut heartbeat_ms, mut import) = (0, (0, Arc::new(())));
-        let (mut last_stamp, mut inherited) = (Timestamp(0), 0);
-        let (settled, mut unplaced) = mpsc::unbounded_channel();
+        let (mut last_stamp, mut term_start_index) = (Timestamp(0), 0);
+        let (failed_tx, mut failed_rx) = mpsc::unbounded_channel();
         loop {
             let leadership = self.lead.leadership();
             clock.defer_jump(self.source.state().restarting_with_workloads(clock.time()).is_some());
             if !leadership.own_term_applied {
                 term = None;
                 // Sleep until leadership or the state changes.
-                match RT::select2(self.lead.changed(leadership), arranged.changed()).await {
+                match RT::select2(self.lead.changed(leadership), workload_changes.changed()).await {
                     Select2::Second(None) => return,
                     Select2::First(_) | Select2::Second(Some(_)) => continue,
                 }
@@ -111,43 +111,45 @@ impl LeaderLoop {
             if term != Some(leadership.term) {
                 // Scheduler state does not carry over between terms.
                 scheduler = Scheduler::new();
-                (term, inherited) = (Some(leadership.term), self.source.state().applied.index);
+                (term, term_start_index) = (Some(leadership.term), self.source.state().applied.index);
             }
-            while let Ok(lease) = unplaced.try_recv() {
+            while let Ok(lease) = failed_rx.try_recv() {
                 scheduler.proposal_failed(lease);
             }
-            let now = self.source.state();
+            let state = self.source.state();
             // A gap in the log counts as an outage for every reservation that it overlaps, so heartbeats start before a
-            // window does.
-            let soon = clock.time().plus(Span(silence::SILENCE_MS_MIN));
-            if now.applied.stamp < std::mem::replace(&mut last_stamp, now.applied.stamp) {
+            // reservation's window does.
+            let lookahead = clock.time().plus(Span(silence::SILENCE_MS_MIN));
+            if state.applied.stamp < std::mem::replace(&mut last_stamp, state.applied.stamp) {
                 // Cluster time was rewound, which invalidates the times in the scheduler's plans.
                 scheduler = Scheduler::new();
             }
-            let idle = now.leases.len() == now.ended.len()
-                && !now.meters_reservations(now.applied.stamp, soon)
-                && !now.nodes.keys().any(|node| now.is_leaving(*node))
-                && !now.awaits_deletion();
+            let idle = state.leases.len() == state.ended.len()
+                && !state.meters_reservations(state.applied.stamp, lookahead)
+                && !state.nodes.keys().any(|node| state.is_leaving(*node))
+                && !state.awaits_deletion();
             let began_ms = clock.boot_ms();
-            let mut commands = scheduler.step(began_ms, clock.time(), &now);
-            let held = scheduler.hold_drains(&mut commands, &|node| has_daemon(&now, node) && awaits_logs(node));
-            commands.retain(|one| !matches!(one, Command::FinishDrain { node } if now.awaits_handover(*node, self.me)));
+            let mut commands = scheduler.step(began_ms, clock.time(), &state);
+            let is_holding_drains =
+                scheduler.hold_drains(&mut commands, &|node| has_daemon(&state, node) && awaits_logs(node));
+            commands
+                .retain(|one| !matches!(one, Command::FinishDrain { node } if state.awaits_handover(*node, self.me)));
             if clock.awaits_jump() {
-                commands.retain_mut(|command| defer_first_placement(command, &now, inherited));
+                commands.retain_mut(|command| defer_first_placement(command, &state, term_start_index));
             }
-            if !idle && needs_heartbeat(&now, clock.time()) && began_ms >= heartbeat_ms + KEEP_TIME_MS {
+            if !idle && needs_heartbeat(&state, clock.time()) && began_ms >= heartbeat_ms + KEEP_TIME_MS {
                 heartbeat_ms = began_ms;
                 commands.push(Command::KeepTime);
             }
             if !commands.is_empty() {
-                self.propose::<RT>(commands, settled.clone());
+                self.propose::<RT>(commands, failed_tx.clone());
             }
-            if now.books.is_importing() {
+            if state.books.is_importing() {
                 self.import::<RT>(began_ms, &mut import);
             }
-            if clock.boot_ms().saturating_sub(hashed_ms) >= self.hash_every_ms && now.cluster.cursor > hashed_at {
-                (hashed_ms, hashed_at) = (clock.boot_ms(), now.cluster.cursor);
-                self.record_hash::<RT>(now, settled.clone());
+            if clock.boot_ms().saturating_sub(hashed_ms) >= self.hash_every_ms && state.cluster.cursor > hashed_at {
+                (hashed_ms, hashed_at) = (clock.boot_ms(), state.cluster.cursor);
+                self.record_hash::<RT>(state, failed_tx.clone());
             }
             // A pass over a large cluster is slow. Pausing batches new requests, and leaves CPU for replication and
             // clients.
@@ -155,18 +157,19 @@ impl LeaderLoop {
             if pass_ms > 0 {
                 RT::sleep(Duration::from_millis(pass_ms * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
-            let wait = if idle && !held {
+            let wait = if idle && !is_holding_drains {
                 IDLE_PASS_INTERVAL
             } else {
                 PASS_INTERVAL
             };
-            if let Ok(None) = RT::timeout(wait, arranged.changed()).await {
+            if let Ok(None) = RT::timeout(wait, workload_changes.changed()).await {
                 return;
             }
         }
     }
 
-    /// Starts the import of old charges, unless it still holds `running` or has only just failed.
+    /// Starts importing old charges into the ledger, unless an import is in progress (it holds a clone of `running`) or
+    /// it is not yet `retry_ms`.
     fn import<RT: AsyncRuntime>(&self, now_ms: u64, (retry_ms, running): &mut (u64, Arc<()>)) {
         if Arc::strong_count(running) == 1 && now_ms >= *retry_ms {
             *retry_ms = now_ms + IMPORT_RETRY_MS;
@@ -183,33 +186,34 @@ impl LeaderLoop {
 
     /// Proposes the state hash at a point that all replicas retain, or of the current state if there is no new such
     /// point.
-    fn record_hash<RT: AsyncRuntime>(&self, now: Arc<State>, settled: mpsc::UnboundedSender<LeaseId>) {
+    fn record_hash<RT: AsyncRuntime>(&self, state: Arc<State>, failed_tx: mpsc::UnboundedSender<LeaseId>) {
         let (me, propose, source) = (self.me, self.propose.clone(), self.source.clone());
         drop(RT::spawn(async move {
             let hashed = RT::spawn_blocking(move || {
-                let recorded = now.cluster.hashed.map(|recorded| recorded.at);
+                let recorded = state.cluster.hashed.map(|recorded| recorded.at);
                 let point = source.hash_point().filter(|point| Some(*point) > recorded);
                 let at_point = point.and_then(|at| Some((at, source.hash_at(at)?)));
-                at_point.unwrap_or_else(|| (now.cluster.cursor, now.hash()))
+                at_point.unwrap_or_else(|| (state.cluster.cursor, state.hash()))
             });
             if let Ok((at, hash)) = hashed.await {
-                propose_batch(me, &*propose, vec![Command::RecordStateHash { at, hash }], &settled).await;
+                propose_batch(me, &*propose, vec![Command::RecordStateHash { at, hash }], &failed_tx).await;
             }
         }));
     }
 
     /// Proposes the commands of one pass as a batch, without waiting.
-    fn propose<RT: AsyncRuntime>(&self, commands: Vec<Command>, settled: mpsc::UnboundedSender<LeaseId>) {
+    fn propose<RT: AsyncRuntime>(&self, commands: Vec<Command>, failed_tx: mpsc::UnboundedSender<LeaseId>) {
         let (me, propose) = (self.me, self.propose.clone());
         drop(RT::spawn(async move {
-            propose_batch(me, &*propose, commands, &settled).await;
+            propose_batch(me, &*propose, commands, &failed_tx).await;
         }));
     }
 }
 
-/// Defers the first placement of a lease that was queued up to log index `inherited`: a jump would end it at once. Later requests come
-/// from clients whose clocks agree with cluster time. Returns whether anything is left to propose.
-fn defer_first_placement(command: &mut Command, state: &State, inherited: u64) -> bool {
+/// Defers the first placement of a lease that was queued up to `term_start_index`: the pending forward jump of cluster
+/// time would expire it at once. Later requests come from clients whose clocks agree with cluster time. Returns whether
+/// anything is left to propose.
+fn defer_first_placement(command: &mut Command, state: &State, term_start_index: u64) -> bool {
     const REASON: &str = "cluster time is not confirmed yet; see `holdfast cluster status`";
     let &mut Command::CommitPlacement { lease, .. } = command else {
         return true;
@@ -217,7 +221,7 @@ fn defer_first_placement(command: &mut Command, state: &State, inherited: u64) -
     let found = state
         .leases
         .get(&lease)
-        .filter(|found| found.expires.is_none() && lease.index <= inherited);
+        .filter(|found| found.expires.is_none() && lease.index <= term_start_index);
     found.is_none_or(|found| {
         *command = Command::DeferPlacement {
             lease,
@@ -237,7 +241,7 @@ async fn propose_batch(
     me: NodeId,
     propose: &dyn Propose,
     commands: Vec<Command>,
-    settled: &mpsc::UnboundedSender<LeaseId>,
+    failed_tx: &mpsc::UnboundedSender<LeaseId>,
 ) {
     let lease = |command: &Command| match command {
         Command::CommitPlacement { lease, .. } | Command::EndLease { lease, .. } => Some(*lease),
@@ -256,7 +260,7 @@ async fn propose_batch(
             tracing::info!(?outcome, "scheduler proposal did not take effect");
             if let Some(lease) = lease {
                 // The receiver is dropped during shutdown.
-                let _ = settled.send(lease);
+                let _ = failed_tx.send(lease);
             }
         }
     }

@@ -66,10 +66,10 @@ pub(crate) fn recorded(script: &str, exit_file: &Path) -> Command {
 /// Waits for a [`recorded`] script, and returns its exit code unless it was killed together with its shell.
 pub(crate) async fn recorded_exit(exit_file: &Path) -> Option<u8> {
     let arguments = format!("sh\0-c\0{RECORDER}\0{}\0", exit_file.display());
-    let is_it = |process: std::fs::DirEntry| {
+    let is_recorder = |process: std::fs::DirEntry| {
         std::fs::read(process.path().join("cmdline")).is_ok_and(|line| line.starts_with(arguments.as_bytes()))
     };
-    while std::fs::read_dir("/proc").ok()?.flatten().any(is_it) {
+    while std::fs::read_dir("/proc").ok()?.flatten().any(is_recorder) {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     std::fs::read_to_string(exit_file).ok()?.trim().parse().ok()

@@ -22,16 +22,16 @@ use holdfast_proto::version;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use self::window::{GAP_MS, Gpu, Sign, Window};
+use self::window::{Evidence, GAP_MS, Gpu, Window};
 use crate::context::Shared;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times per stall timeout the files of a rank without progress are scanned. Scans are at most a minute apart,
 /// or small writes could add up and look like a save.
-const WALKS: u64 = 20;
-const WALK_INTERVAL_MS_MAX: u64 = 60_000;
-/// A walk is followed by a pause of this many times its duration, so that one large tree cannot occupy the daemon.
-const WALK_PAUSE_FACTOR: u64 = 20;
+const SCANS_PER_TIMEOUT: u64 = 20;
+const SCAN_INTERVAL_MS_MAX: u64 = 60_000;
+/// A scan is followed by a pause of this many times its duration, so that one large tree cannot occupy the daemon.
+const SCAN_PAUSE_FACTOR: u64 = 20;
 
 /// Runs until it is dropped. `runs` is the executor's directory.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
@@ -56,21 +56,26 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
             let (directory, stalled) = (runs.join(format!("lease-{run}")), state.stalled_since(lease));
             let (timeout, now_ms) = (state.stall_timeout(run.lease), telemetry.now_ms());
             let mut rank = earlier.remove(&run).unwrap_or_else(|| Rank::new(now_ms, stalled));
-            let mut sign = rank.gpus(&state, lease, &assigned.member.allocation.devices, &telemetry);
-            let may_walk = now_ms >= rank.rested_ms;
-            if sign == Sign::Quiet && may_walk && (now_ms >= rank.walk_ms || rank.window.is_due(now_ms, timeout)) {
-                rank.walk_ms = now_ms + (timeout.0 / WALKS).min(WALK_INTERVAL_MS_MAX);
-                sign = rank.files(&directory).await;
-                rank.rested_ms = now_ms + (telemetry.now_ms() - now_ms) * WALK_PAUSE_FACTOR;
+            let mut evidence = rank.gpus(&state, lease, &assigned.member.allocation.devices, &telemetry);
+            let may_scan = now_ms >= rank.pause_end_ms;
+            if evidence == Evidence::NoProgress
+                && may_scan
+                && (now_ms >= rank.next_scan_ms || rank.window.is_due(now_ms, timeout))
+            {
+                rank.next_scan_ms = now_ms + (timeout.0 / SCANS_PER_TIMEOUT).min(SCAN_INTERVAL_MS_MAX);
+                evidence = rank.files(&directory).await;
+                rank.pause_end_ms = now_ms + (telemetry.now_ms() - now_ms) * SCAN_PAUSE_FACTOR;
             }
-            sign = sign.max(rank.counters(&state, lease, read(&directory, Counters::read).await.flatten(), now_ms));
-            rank.window.observe(sign, now_ms, stalled.is_some());
-            if may_walk {
+            evidence =
+                evidence.max(rank.counters(&state, lease, read(&directory, Counters::read).await.flatten(), now_ms));
+            rank.window.observe(evidence, now_ms, stalled.is_some());
+            if may_scan {
                 rank.window
                     .evaluate((shared.replica.clock().time(), now_ms), timeout, lease.since);
             }
             ranks.insert(run, rank);
         }
+        // A quiet rank is one that has shown no progress for the stall timeout.
         let quiet = ranks
             .iter()
             .filter_map(|(run, rank)| Some((run.lease, rank.window.quiet_since?)));
@@ -101,8 +106,8 @@ struct Rank {
     /// The start of the lease's status, and the frozen time. Without a quorum, only the latter reveals a freeze.
     pauses: Option<(Timestamp, u64)>,
     files: Option<Files>,
-    walk_ms: u64,
-    rested_ms: u64,
+    next_scan_ms: u64,
+    pause_end_ms: u64,
 }
 
 impl Rank {
@@ -112,15 +117,15 @@ impl Rank {
             progress: None,
             pauses: None,
             files: None,
-            walk_ms: 0,
-            rested_ms: 0,
+            next_scan_ms: 0,
+            pause_end_ms: 0,
         }
     }
 
-    fn gpus(&mut self, state: &State, lease: &Lease, devices: &[DeviceId], telemetry: &SharedTelemetry) -> Sign {
+    fn gpus(&mut self, state: &State, lease: &Lease, devices: &[DeviceId], telemetry: &SharedTelemetry) -> Evidence {
         let (now_ms, telemetry) = (telemetry.now_ms(), telemetry.lock());
-        let signs = devices.iter().map(|&id| {
-            let listed = || {
+        let per_gpu = devices.iter().map(|&id| {
+            let catalog_limit_mw = || {
                 Some(
                     catalog::find(state.devices.get(&id)?.device.model.as_str())
                         .ok()?
@@ -128,7 +133,7 @@ impl Rank {
                 )
             };
             let details = state.gpu_details(id);
-            match details.and_then(|gpu| gpu.power_limit_mw).or_else(listed) {
+            match details.and_then(|gpu| gpu.power_limit_mw).or_else(catalog_limit_mw) {
                 Some(limit_mw) if details.is_none_or(|gpu| gpu.mig_parent.is_none()) => {
                     let is_fraction = state.milli_of(lease.id()) < DEVICE_MILLI;
                     self.window.read(
@@ -141,23 +146,23 @@ impl Rank {
                         now_ms,
                     )
                 }
-                _ => Sign::Unknown,
+                _ => Evidence::Unknown,
             }
         });
-        signs.max().unwrap_or(Sign::Unknown)
+        per_gpu.max().unwrap_or(Evidence::Unknown)
     }
 
-    async fn files(&mut self, directory: &Path) -> Sign {
+    async fn files(&mut self, directory: &Path) -> Evidence {
         match read(directory, Files::read).await {
-            Some(files) if self.files.replace(files).is_some_and(|earlier| files.differ(earlier)) => Sign::Progress,
-            Some(_) => Sign::Quiet,
-            None => Sign::Unknown,
+            Some(files) if self.files.replace(files).is_some_and(|earlier| files.differ(earlier)) => Evidence::Progress,
+            Some(_) => Evidence::NoProgress,
+            None => Evidence::Unknown,
         }
     }
 
-    fn counters(&mut self, state: &State, lease: &Lease, counters: Option<Counters>, now_ms: u64) -> Sign {
+    fn counters(&mut self, state: &State, lease: &Lease, counters: Option<Counters>, now_ms: u64) -> Evidence {
         let Some(counters) = counters.filter(|counters| counters.at_ms + GAP_MS >= now_ms) else {
-            return Sign::Unknown;
+            return Evidence::Unknown;
         };
         let committed = state.checkpoints_of(lease.id()).map_or(0, |set| set.committed);
         let members = lease.placement.iter().flat_map(|placement| &placement.members);
@@ -169,9 +174,9 @@ impl Rank {
         let pauses = (lease.since, counters.frozen_ms);
         let was_paused = self.pauses.replace(pauses) != Some(pauses) || lease.status != LeaseStatus::Active;
         match self.progress.replace(progress) {
-            Some(earlier) if earlier != progress => Sign::Progress,
-            _ if was_paused => Sign::Unknown,
-            _ => Sign::Quiet,
+            Some(earlier) if earlier != progress => Evidence::Progress,
+            _ if was_paused => Evidence::Unknown,
+            _ => Evidence::NoProgress,
         }
     }
 }

@@ -23,7 +23,7 @@ use openraft_rt::AsyncRuntime;
 
 /// Slots begin at the same wall-clock times on all nodes. Their length divides the period of rollups.
 const SLOT_MS: u64 = 15_000;
-const SLOTS_FROM_NODES: usize = 16;
+const SLOTS_NODES_MIN: usize = 16;
 
 /// Returns a GPU's health grade in the applied state; `None` if it is not recorded yet.
 pub type AppliedGrade = Arc<dyn Fn(DeviceId) -> Option<Grade> + Send + Sync>;
@@ -42,7 +42,7 @@ pub async fn report<RT: AsyncRuntime>(
 #[doc(hidden)]
 pub fn slots(state: ReadState, clock: &dyn Clock) -> impl Fn() -> Option<u64> + use<> {
     let offset_ms = clock.wall_ms().saturating_sub(clock.boot_ms()) % SLOT_MS;
-    move || (state().nodes.len() >= SLOTS_FROM_NODES).then_some(offset_ms)
+    move || (state().nodes.len() >= SLOTS_NODES_MIN).then_some(offset_ms)
 }
 
 /// As [`report`], but rollups close only at the start of a slot. Those of many nodes then share one append, which every replica
@@ -90,8 +90,11 @@ fn due(
     let now_ms = shared.now_ms();
     let mut telemetry = shared.lock();
     telemetry.check_sample_timeout(now_ms);
-    let edges = telemetry.due_edges(now_ms, |device| applied(device));
-    let health = (!edges.is_empty()).then_some(Command::ReportHealth { node, edges });
+    let transitions = telemetry.due_edges(now_ms, |device| applied(device));
+    let health = (!transitions.is_empty()).then_some(Command::ReportHealth {
+        node,
+        edges: transitions,
+    });
     let rollup = unconfirmed.or_else(|| {
         let rollups = telemetry.due_rollups(slot_ms)?;
         Some(Command::ReportRollup { node, rollups })
@@ -99,7 +102,7 @@ fn due(
     health.into_iter().chain(rollup).collect()
 }
 
-/// Treats memory that a script leaks like leftover memory on a real GPU.
+/// Reports the memory that a fault script leaks on a simulated GPU, like leftover memory on a real one.
 pub async fn report_leaks(gpus: SimDevices, telemetry: SharedTelemetry, state: ReadState) {
     loop {
         tokio::time::sleep(aligned(Duration::from_millis(SAMPLE_PERIOD_MS))).await;
@@ -203,7 +206,7 @@ mod tests {
         task.abort();
     }
 
-    async fn next_edge(proposed: &mut UnboundedReceiver<Envelope>) -> (NodeId, Grade) {
+    async fn next_transition(proposed: &mut UnboundedReceiver<Envelope>) -> (NodeId, Grade) {
         loop {
             if let Command::ReportHealth { node, edges } = proposed.recv().await.unwrap().command {
                 return (node, edges[0].grade);
@@ -229,7 +232,7 @@ mod tests {
 
         devices.act(OsClock.boot_ms(), 0, Action::Lose);
 
-        assert_eq!(next_edge(&mut proposed).await, (node, Grade::Missing));
+        assert_eq!(next_transition(&mut proposed).await, (node, Grade::Missing));
         sampler.inventory.wait_for(|here| here.len() == 1).await.unwrap();
         let mut text = Exposition::default();
         shared.write_metrics("box", &mut text);

@@ -59,6 +59,7 @@ impl ClusterView for LeaseView {
 }
 
 fn node_view(state: &State, node: &Node) -> NodeView {
+    // `Quiet` is the grace period of a planned restart.
     let quiet = |until: Timestamp| Quiet {
         until,
         left_ms: until.since(state.applied.stamp).0,
@@ -77,14 +78,14 @@ fn node_view(state: &State, node: &Node) -> NodeView {
 
 /// Returns this node's registration and the applied index.
 pub fn registration(state: &State, me: NodeId) -> LocalView {
-    let standing = state.nodes.get(&me).map(|node| client::NodeRegistration {
+    let registration = state.nodes.get(&me).map(|node| client::NodeRegistration {
         incarnation: node.incarnation,
         generation: node.generation,
         status: node.status,
     });
     LocalView {
         index: state.applied.index,
-        standing,
+        standing: registration,
     }
 }
 

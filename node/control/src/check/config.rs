@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_tables_are_rejected_with_a_reason() {
         for (tables, message) in [
             (r#"{"a":{"every":"1d"}}"#, "`a` needs a `command`"),
             (r#"{"a":{"command":"x"}}"#, "`a` needs `every` or `after`"),

@@ -24,10 +24,10 @@ impl Checks {
             .devices_of(self.shared.me)
             .filter(|slot| slot.device.kind == DeviceKind::Gpu && slot.grade != Grade::Missing);
         // A GPU that was out of service before says nothing about the maintenance.
-        let (faulty, sound): (Vec<_>, Vec<_>) = gpus.partition(|slot| {
+        let (faulty, healthy): (Vec<_>, Vec<_>) = gpus.partition(|slot| {
             slot.grade == Grade::Quarantined || state.checks_of(slot.device.id).any(|result| result.outcome == Failed)
         });
-        let sound: Vec<_> = sound.iter().map(|slot| slot.device.id).collect();
+        let healthy: Vec<_> = healthy.iter().map(|slot| slot.device.id).collect();
         let uuid = |device: &DeviceId| state.gpu_details(*device).map_or(device.to_string(), |gpu| gpu.uuid());
         for check in self
             .checks
@@ -35,14 +35,14 @@ impl Checks {
             .filter(|check| check.is_kernel() || check.after.contains(&Trigger::Maintenance))
         {
             // GPUs are named only if necessary: the maintenance may have changed the MIG layout.
-            let is_whole = faulty.is_empty() && (check.is_kernel() || !check.per_gpu);
-            for devices in sound.chunks(if is_whole { usize::MAX } else { 1 }) {
+            let is_whole_node = faulty.is_empty() && (check.is_kernel() || !check.per_gpu);
+            for devices in healthy.chunks(if is_whole_node { usize::MAX } else { 1 }) {
                 let uuids = devices.iter().map(uuid).collect::<Vec<_>>().join(",");
                 let mut env =
-                    BTreeMap::from_iter((!is_whole).then(|| ("CUDA_VISIBLE_DEVICES".to_owned(), uuids.clone())));
-                if check.is_kernel() && (is_whole || state.gpu_details(devices[0]).is_some()) {
+                    BTreeMap::from_iter((!is_whole_node).then(|| ("CUDA_VISIBLE_DEVICES".to_owned(), uuids.clone())));
+                if check.is_kernel() && (is_whole_node || state.gpu_details(devices[0]).is_some()) {
                     self.retry_kernel(check, env, check.timeout.min(limit / 2)).await?;
-                } else if !check.is_kernel() && (is_whole || check.per_gpu) {
+                } else if !check.is_kernel() && (is_whole_node || check.per_gpu) {
                     env = self.environment(check, devices);
                     // The driver is closed, so the GPUs have no indexes.
                     env.extend(
@@ -65,9 +65,9 @@ impl Checks {
         &self,
         kernel: &Check,
         env: BTreeMap<String, String>,
-        patience: Duration,
+        retry_timeout: Duration,
     ) -> Result<(), String> {
-        let deadline = self.now() + patience;
+        let deadline = self.now() + retry_timeout;
         loop {
             match self.while_drained(kernel, env.clone()).await {
                 Some(Verdict { outcome: Passed, .. }) | None => return Ok(()),

@@ -85,7 +85,7 @@ pub(super) async fn kill_tagged(prefix: String) {
         let environment = std::fs::read(process.path().join("environ")).ok()?;
         environment
             .split(|byte| *byte == 0)
-            .find(|one| one.starts_with(entry.as_bytes()))?;
+            .find(|variable| variable.starts_with(entry.as_bytes()))?;
         kill_process(pid, Signal::KILL).ok()
     };
     let sweep = move || {
@@ -132,7 +132,8 @@ async fn read_tail(mut pipe: pipe::Receiver, output: &mut Vec<u8>) {
 /// `status` is `Ok(None)` after a timeout.
 fn interpret_exit(check: &Check, status: io::Result<Option<ExitStatus>>, output: &[u8]) -> Verdict {
     let output = String::from_utf8_lossy(output).into_owned();
-    let (code, ending) = match status {
+    // The codes follow the shell: 128 plus the signal, 124 for a timeout and 126 if it cannot run.
+    let (code, exit_summary) = match status {
         Ok(Some(status)) => {
             let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
             (code, format!("exit code {code}"))
@@ -150,11 +151,14 @@ fn interpret_exit(check: &Check, status: io::Result<Option<ExitStatus>>, output:
         (126 | 127 | 130 | 137 | 143, false) => CheckOutcome::Inconclusive,
         _ => CheckOutcome::Failed,
     };
-    let detail = match (cuda_problem(&output).filter(|_| check.is_kernel()), evidence(&output)) {
+    let detail = match (
+        cuda_problem(&output).filter(|_| check.is_kernel()),
+        failure_line(&output),
+    ) {
         _ if code == 0 => String::new(),
         (Some(problem), _) => problem,
-        (None, Some(line)) => format!("{ending}: {line}"),
-        (None, None) => ending,
+        (None, Some(line)) => format!("{exit_summary}: {line}"),
+        (None, None) => exit_summary,
     };
     let detail = text::plain(&detail);
     Verdict {
@@ -173,7 +177,7 @@ fn cuda_problem(output: &str) -> Option<String> {
 }
 
 /// Picks the last line that mentions a failure, or else the last with any words. Tools often end with a table's border.
-fn evidence(output: &str) -> Option<String> {
+fn failure_line(output: &str) -> Option<String> {
     let is_failure = |line: &&str| ["fail", "error"].iter().any(|word| line.to_lowercase().contains(word));
     let line = output.lines().rfind(is_failure);
     let line = line.or_else(|| output.lines().rfind(|line| line.contains(char::is_alphanumeric)))?;

@@ -1,4 +1,4 @@
-//! Decides which checks are due, what to report, and when GPUs may be offered. It does no I/O.
+//! Decides which checks are due, what to report, and when GPUs may be scheduled. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub(super) struct Schedule {
     idle_since: BTreeMap<DeviceId, Duration>,
     /// The latest occurrence of each trigger.
     triggers: BTreeMap<(Trigger, DeviceId), Timestamp>,
-    /// The holders at the previous snapshot: a lease that stalls may leave its GPUs before the next.
+    /// The leases on each GPU at the previous snapshot: a lease that stalls may leave its GPUs before the next.
     holders: Vec<(LeaseId, DeviceId)>,
     /// When the node was last seen drained, which makes its GPUs suspect without a fault.
     drained_at: Timestamp,
@@ -70,7 +70,7 @@ fn is_drained(state: &State, node: NodeId) -> bool {
     state.drains.get(&node).is_some_and(|drain| drain.drained.is_some())
 }
 
-/// Whether a check must stay off a GPU, or leave it.
+/// Whether a check must not start on a GPU, or must be preempted if it is running.
 pub(super) fn must_yield(state: &State, node: NodeId, check: &Check, device: DeviceId) -> bool {
     let needs_kernel = |result: &CheckResult| result.is_kernel() && matches!(result.outcome, Pending | Failed);
     let blocks_commands = || state.drains.contains_key(&node) || state.checks_of(device).any(needs_kernel);
@@ -111,7 +111,7 @@ impl Schedule {
 
     fn report(&mut self, state: &State, result: CheckResult) {
         let key = (result.check.clone(), result.device);
-        let is_news = match self.stored(state, &key) {
+        let should_report = match self.stored(state, &key) {
             // Retries must not fill the log.
             Some(old) => {
                 old.outcome != Failed
@@ -120,16 +120,22 @@ impl Schedule {
             None => result.outcome != Skipped,
         };
         self.unreported.remove(&key);
-        self.unreported.extend(is_news.then_some((key, result)));
+        self.unreported.extend(should_report.then_some((key, result)));
     }
 
     /// Records the end of a run, which has no verdict if it was preempted.
-    pub(super) fn finish(&mut self, at: &Snapshot<'_>, check: &Check, devices: &[DeviceId], verdict: Option<Verdict>) {
+    pub(super) fn finish(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        check: &Check,
+        devices: &[DeviceId],
+        verdict: Option<Verdict>,
+    ) {
         self.running.retain(|(_, device)| !devices.contains(device));
         let Some(Verdict { outcome, detail, .. }) = verdict else {
             return;
         };
-        let state = at.state;
+        let state = snapshot.state;
         let is_faulty = |device: &DeviceId| {
             state
                 .devices
@@ -138,6 +144,8 @@ impl Schedule {
                 || state.checks_of(*device).any(|result| result.outcome == Failed)
         };
         for device in devices {
+            // A missing libcuda is a failure once CUDA has worked. A multi-GPU failure is not attributed to a healthy
+            // GPU if another one is known to be faulty.
             let (outcome, detail) = match outcome {
                 Skipped if had_cuda(state, self.node) => (Failed, detail.clone()),
                 Failed if !is_faulty(device) && devices.iter().any(is_faulty) => {
@@ -148,37 +156,47 @@ impl Schedule {
             let key = (check.name.clone(), *device);
             let previous = self.last_runs.get(&key).and_then(|run| run.backoff).unwrap_or_default();
             let backoff = (outcome == Failed).then(|| (previous * 2).clamp(BACKOFF_MIN, BACKOFF_MAX));
-            self.last_runs.insert(key, LastRun { ended: at.now, backoff });
+            self.last_runs.insert(
+                key,
+                LastRun {
+                    ended: snapshot.now,
+                    backoff,
+                },
+            );
             let mut result = CheckResult::new(check.name.clone(), check.revision(), *device, outcome, &detail);
             result.whole_node = !check.per_gpu;
             self.report(state, result);
         }
     }
 
-    pub(super) fn observe(&mut self, at: &Snapshot<'_>) {
-        let idle = at.listed.iter().filter(|device| !is_held(at.state, **device));
+    pub(super) fn observe(&mut self, snapshot: &Snapshot<'_>) {
+        let idle = snapshot
+            .listed
+            .iter()
+            .filter(|device| !is_held(snapshot.state, **device));
         self.idle_since = idle
-            .map(|device| (*device, *self.idle_since.get(device).unwrap_or(&at.now)))
+            .map(|device| (*device, *self.idle_since.get(device).unwrap_or(&snapshot.now)))
             .collect();
-        self.observe_triggers(at.state);
-        self.hold_unverified(at);
-        for result in at.state.checks_on(self.node) {
-            let slot = at
+        self.observe_triggers(snapshot.state);
+        self.hold_unverified(snapshot);
+        for result in snapshot.state.checks_on(self.node) {
+            let slot = snapshot
                 .state
                 .devices
                 .get(&result.device)
                 .filter(|slot| slot.node == self.node);
-            let is_gone = !at.listed.contains(&result.device) && slot.is_none_or(|slot| slot.grade == Grade::Missing);
+            let is_gone =
+                !snapshot.listed.contains(&result.device) && slot.is_none_or(|slot| slot.grade == Grade::Missing);
             let is_obsolete = is_gone || self.checks.iter().all(|check| check.name != result.check);
             let key = (result.check.clone(), result.device);
             if is_obsolete && (result.is_kernel() || result.outcome != Failed) {
                 self.report(
-                    at.state,
+                    snapshot.state,
                     CheckResult::new(result.check.clone(), 0, result.device, Skipped, ""),
                 );
-            } else if self.outcome(at.state, &key) == Some(Running) && !self.running.contains(&key) {
+            } else if self.outcome(snapshot.state, &key) == Some(Running) && !self.running.contains(&key) {
                 self.report(
-                    at.state,
+                    snapshot.state,
                     CheckResult::new(key.0, result.revision, key.1, Pending, "it was preempted"),
                 );
             }
@@ -215,23 +233,23 @@ impl Schedule {
     }
 
     /// Marks the kernel check pending on GPUs where it is slow, or whose driver is closed and may be replaced.
-    fn hold_unverified(&mut self, at: &Snapshot<'_>) {
+    fn hold_unverified(&mut self, snapshot: &Snapshot<'_>) {
         let Some(name) = self.kernel().map(|kernel| kernel.name.clone()) else {
             return;
         };
-        let state = at.state;
+        let state = snapshot.state;
         self.last_runs
-            .retain(|(check, device), _| *check != name || at.listed.contains(device));
+            .retain(|(check, device), _| *check != name || snapshot.listed.contains(device));
         let slow = self
             .idle_since
             .iter()
-            .filter(|(_, since)| at.now >= **since + INVENTORY_WAIT);
+            .filter(|(_, since)| snapshot.now >= **since + INVENTORY_WAIT);
         let mut pending: Vec<_> = slow.map(|(device, _)| (*device, "it is still running")).collect();
         if had_cuda(state, self.node) {
             let gpus = state
                 .devices_of(self.node)
                 .filter(|slot| slot.device.kind == DeviceKind::Gpu);
-            let closed = gpus.filter(|slot| slot.grade != Grade::Missing && !at.listed.contains(&slot.device.id));
+            let closed = gpus.filter(|slot| slot.grade != Grade::Missing && !snapshot.listed.contains(&slot.device.id));
             pending.extend(closed.map(|slot| (slot.device.id, "the driver was unavailable")));
         }
         for (device, detail) in pending {
@@ -250,17 +268,17 @@ impl Schedule {
         })
     }
 
-    fn is_due(&self, at: &Snapshot<'_>, check: &Check, device: DeviceId) -> bool {
+    fn is_due(&self, snapshot: &Snapshot<'_>, check: &Check, device: DeviceId) -> bool {
         let key = (check.name.clone(), device);
         let last = self.last_runs.get(&key);
-        let elapsed = last.map(|run| at.now.saturating_sub(run.ended));
+        let elapsed = last.map(|run| snapshot.now.saturating_sub(run.ended));
         if check.is_kernel() && last.is_none_or(|run| run.backoff.is_some() && elapsed >= run.backoff) {
             return true;
         }
-        let Some(stored) = self.stored(at.state, &key) else {
+        let Some(stored) = self.stored(snapshot.state, &key) else {
             return last.is_none();
         };
-        let age = Duration::from_millis(at.state.applied.stamp.since(stored.at.unwrap_or_default()).0);
+        let age = Duration::from_millis(snapshot.state.applied.stamp.since(stored.at.unwrap_or_default()).0);
         let has_fired = |trigger: &Trigger| self.triggers.get(&(*trigger, device)).copied() > stored.at;
         match stored.outcome {
             _ if self.unreported.contains_key(&key) => false,
@@ -273,30 +291,36 @@ impl Schedule {
         }
     }
 
-    fn may_start(&self, at: &Snapshot<'_>, check: &Check, device: DeviceId) -> bool {
-        let suits_command = || {
-            at.state.cluster.level >= version::ACCOUNTING
-                && !at.unusable.contains(&device)
+    fn may_start(&self, snapshot: &Snapshot<'_>, check: &Check, device: DeviceId) -> bool {
+        let can_run_command = || {
+            snapshot.state.cluster.level >= version::ACCOUNTING
+                && !snapshot.unusable.contains(&device)
                 && self
                     .idle_since
                     .get(&device)
-                    .is_some_and(|since| at.now >= *since + IDLE_MIN)
-                && (self.outcome(at.state, &(check.name.clone(), device)) != Some(Failed)
-                    || self.is_due(at, check, device))
+                    .is_some_and(|since| snapshot.now >= *since + IDLE_MIN)
+                && (self.outcome(snapshot.state, &(check.name.clone(), device)) != Some(Failed)
+                    || self.is_due(snapshot, check, device))
         };
-        !must_yield(at.state, self.node, check, device) && (check.is_kernel() || suits_command())
+        !must_yield(snapshot.state, self.node, check, device) && (check.is_kernel() || can_run_command())
     }
 
     /// Returns the runs to start, on GPUs other than the `busy` ones.
-    pub(super) fn start(&mut self, at: &Snapshot<'_>, mut busy: BTreeSet<DeviceId>) -> Vec<(Check, Vec<DeviceId>)> {
+    pub(super) fn start(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        mut busy: BTreeSet<DeviceId>,
+    ) -> Vec<(Check, Vec<DeviceId>)> {
         busy.extend(self.running.iter().map(|(_, device)| device));
         let mut runs = Vec::new();
         for check in &self.checks {
             let size = if check.per_gpu { 1 } else { usize::MAX };
-            let may_start = |devices: &&[DeviceId]| devices.iter().all(|device| self.may_start(at, check, *device));
-            let is_due = |devices: &&[DeviceId]| devices.iter().any(|device| self.is_due(at, check, *device));
+            let may_start =
+                |devices: &&[DeviceId]| devices.iter().all(|device| self.may_start(snapshot, check, *device));
+            let is_due = |devices: &&[DeviceId]| devices.iter().any(|device| self.is_due(snapshot, check, *device));
             runs.extend(
-                at.listed
+                snapshot
+                    .listed
                     .chunks(size)
                     .filter(is_due)
                     .filter(may_start)
@@ -318,7 +342,7 @@ impl Schedule {
                 self.running.insert((check.name.clone(), *device));
                 if !check.is_kernel() {
                     self.report(
-                        at.state,
+                        snapshot.state,
                         CheckResult::new(check.name.clone(), check.revision(), *device, Running, ""),
                     );
                 }

@@ -33,21 +33,21 @@ pub(super) struct Contact {
 }
 
 impl Contact {
-    pub(super) fn lines(&mut self, state: &State, now: &Observation) -> Vec<Line> {
-        let quorum = match now.has_quorum {
-            true => self.leader(state, now),
-            false => self.no_quorum(state, now.now_ms),
+    pub(super) fn lines(&mut self, state: &State, observation: &Observation) -> Vec<Line> {
+        let quorum = match observation.has_quorum {
+            true => self.leader(state, observation),
+            false => self.no_quorum(state, observation.now_ms),
         };
-        quorum.into_iter().chain(self.node_lease(state, now)).collect()
+        quorum.into_iter().chain(self.node_lease(state, observation)).collect()
     }
 
-    fn leader(&mut self, state: &State, now: &Observation) -> Option<Line> {
+    fn leader(&mut self, state: &State, observation: &Observation) -> Option<Line> {
         // A node that is joining does not know the leader's label yet.
-        let (leader, term) = now.leader.filter(|_| now.deadline_ms.is_some())?;
+        let (leader, term) = observation.leader.filter(|_| observation.deadline_ms.is_some())?;
         let (before, name) = (self.leader.replace((leader, term)), label(state, leader));
         self.no_quorum_since_ms = None;
         let text = match (before, self.no_quorum_is_fault.take()) {
-            (Some(_), None) if before == now.leader => return None,
+            (Some(_), None) if before == observation.leader => return None,
             (Some(_), None) => format!("{name} was elected leader in term {term}"),
             _ => format!("leader found: {name}, elected in term {term}"),
         };
@@ -72,20 +72,23 @@ impl Contact {
         Some(Line { is_fault, text })
     }
 
-    fn node_lease(&mut self, state: &State, now: &Observation) -> Option<Line> {
-        let deadline_ms = now.deadline_ms?;
-        let is_fault = deadline_ms <= now.now_ms;
+    fn node_lease(&mut self, state: &State, observation: &Observation) -> Option<Line> {
+        let deadline_ms = observation.deadline_ms?;
+        let is_fault = deadline_ms <= observation.now_ms;
         let text = if !is_fault {
-            let lapse = Span(now.now_ms - self.expired_ms.take()?);
+            let lapse = Span(observation.now_ms - self.expired_ms.take()?);
             format!("this node's lease was renewed after {lapse}; frozen workloads thaw unless they have moved")
-        } else if self.expired_ms.is_none() && !now.leases.is_empty() {
+        } else if self.expired_ms.is_none() && !observation.leases.is_empty() {
             self.expired_ms = Some(deadline_ms);
             let effect = |id: &LeaseId| match state.leases.get(id).map(|lease| lease.requested.terms.isolation) {
                 Some(Isolation::Keep) => format!("{id} keeps running"),
                 Some(Isolation::Stop) => format!("{id} is stopped"),
                 Some(Isolation::Freeze) | None => format!("{id} is frozen"),
             };
-            format!("this node's lease expired: {}", list(now.leases.iter().map(effect)))
+            format!(
+                "this node's lease expired: {}",
+                list(observation.leases.iter().map(effect))
+            )
         } else {
             return None;
         };
@@ -97,10 +100,11 @@ impl Contact {
 mod tests {
     use super::*;
 
-    /// The second, the term of a reachable leader, the deadline's second, and the lines that are due.
+    /// The time in seconds, the term of a reachable leader, the node lease deadline in seconds, and the expected lines
+    /// as `(is_fault, text)`.
     type Step = (u64, Option<u64>, Option<u64>, &'static [(bool, &'static str)]);
 
-    fn play(steps: &[Step]) {
+    fn check_steps(steps: &[Step]) {
         let mut contact = Contact::default();
         for (second, term, deadline, expected) in steps {
             let observation = Observation {
@@ -120,7 +124,7 @@ mod tests {
 
     #[test]
     fn each_election_partition_and_recovery_is_logged_once() {
-        play(&[
+        check_steps(&[
             (0, None, None, &[]),
             (1, Some(1), Some(5), &[(false, "leader found")]),
             (4, Some(1), Some(8), &[]),
@@ -135,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_start_without_a_quorum_is_a_fault_only_after_two_minutes() {
-        play(&[
+        check_steps(&[
             (0, None, None, &[]),
             (3, None, None, &[(false, "waiting for a leader")]),
             (120, None, None, &[]),

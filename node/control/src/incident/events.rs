@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_is_no_failover() {
+    fn a_drain_is_not_logged_as_a_failover() {
         let (lease, epoch, node, reason) = (LeaseId::from_index(3), Epoch(1), NodeId(2), String::new());
         let migrating = Event::LeaseMigrating { lease, epoch, reason };
         let evicted = Event::LeaseEvicted { lease, epoch, node };

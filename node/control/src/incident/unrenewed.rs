@@ -7,7 +7,7 @@ use super::{Line, list};
 /// A leader with a quorum renews an expired node lease, or commits something, within this time.
 const STALL_MS: u64 = 3_000;
 /// Supervisors have reported their frozen time this long after the first renewal.
-const REPORTED_MS: u64 = 10_000;
+const FROZEN_REPORT_MS: u64 = 10_000;
 
 /// Detects a leader that is reachable but has no quorum. Holds the applied index and when it was first seen.
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl AdoptedWorkloads {
 
     pub(super) fn line(&mut self, now_ms: u64, is_renewed: bool, work: &[NodeWork]) -> Option<Line> {
         self.renewed_ms = self.renewed_ms.or(is_renewed.then_some(now_ms));
-        if now_ms > self.renewed_ms? + REPORTED_MS || !is_renewed {
+        if now_ms > self.renewed_ms? + FROZEN_REPORT_MS || !is_renewed {
             self.work.clear();
         }
         let frozen = self.work.extract_if(.., |old| {

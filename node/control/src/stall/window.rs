@@ -19,8 +19,8 @@ const FLAT_POWER_RANGE: u32 = 5;
 
 /// The evidence in a reading. When readings differ, the greatest variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Sign {
-    Quiet,
+pub(super) enum Evidence {
+    NoProgress,
     Unknown,
     Progress,
 }
@@ -57,27 +57,32 @@ impl Window {
     }
 
     /// Reads those of a GPU's samples that are new.
-    pub(super) fn read<'a>(&mut self, gpu: Gpu, samples: impl Iterator<Item = (u64, &'a Sample)>, now_ms: u64) -> Sign {
+    pub(super) fn read<'a>(
+        &mut self,
+        gpu: Gpu,
+        samples: impl Iterator<Item = (u64, &'a Sample)>,
+        now_ms: u64,
+    ) -> Evidence {
         let after_ms = self.read_ms.get(&gpu.id).copied().unwrap_or(self.started_ms);
         let gap = |from_ms: u64, until_ms| {
             if from_ms + GAP_MS < until_ms {
-                Sign::Unknown
+                Evidence::Unknown
             } else {
-                Sign::Quiet
+                Evidence::NoProgress
             }
         };
-        let (mut sign, mut last_ms) = (Sign::Quiet, after_ms);
+        let (mut evidence, mut last_ms) = (Evidence::NoProgress, after_ms);
         for (at_ms, sample) in samples.filter(|(at_ms, _)| *at_ms > after_ms) {
-            sign = sign.max(gap(last_ms, at_ms)).max(self.sample(gpu, sample));
+            evidence = evidence.max(gap(last_ms, at_ms)).max(self.sample(gpu, sample));
             last_ms = at_ms;
         }
         self.read_ms.insert(gpu.id, last_ms);
-        sign.max(gap(last_ms, now_ms))
+        evidence.max(gap(last_ms, now_ms))
     }
 
-    fn sample(&mut self, gpu: Gpu, sample: &Sample) -> Sign {
+    fn sample(&mut self, gpu: Gpu, sample: &Sample) -> Evidence {
         let (&Ok(percent), &Ok(power_mw)) = (&sample.utilisation_percent, &sample.power_mw) else {
-            return Sign::Unknown;
+            return Evidence::Unknown;
         };
         let moves_data = sample
             .memory_utilisation_percent
@@ -86,32 +91,32 @@ impl Window {
         // A fraction of a GPU draws little power even at full speed.
         let spins = percent >= SPINNING_MIN && !moves_data && !gpu.is_fraction;
         if power_mw > gpu.limit_mw / 100 * LOW_POWER_MAX || (percent > IDLE_MAX && !spins) {
-            return Sign::Progress;
+            return Evidence::Progress;
         }
         let (lowest, highest) = self.power_mw.entry(gpu.id).or_insert((power_mw, power_mw));
         (*lowest, *highest) = (power_mw.min(*lowest), power_mw.max(*highest));
         // Power also drifts with temperature, so a change does not prove progress.
         match *highest - *lowest > gpu.limit_mw / 100 * FLAT_POWER_RANGE {
-            true => Sign::Unknown,
-            false => Sign::Quiet,
+            true => Evidence::Unknown,
+            false => Evidence::NoProgress,
         }
     }
 
-    /// Any doubt restarts the window, but only progress ends a stall, so that it is announced once.
-    pub(super) fn observe(&mut self, sign: Sign, now_ms: u64, is_stalled: bool) {
-        if sign != Sign::Quiet {
+    /// `Unknown` also restarts the window, but only progress ends a stall, so that it is announced once.
+    pub(super) fn observe(&mut self, evidence: Evidence, now_ms: u64, is_stalled: bool) {
+        if evidence != Evidence::NoProgress {
             (self.started_ms, self.is_full) = (now_ms, false);
             self.power_mw.clear();
         }
         self.quiet_since
-            .take_if(|_| sign == Sign::Progress || !(is_stalled || self.is_full));
+            .take_if(|_| evidence == Evidence::Progress || !(is_stalled || self.is_full));
     }
 
     pub(super) fn is_due(&self, now_ms: u64, timeout: Span) -> bool {
         !self.is_full && now_ms >= self.started_ms + timeout.0
     }
 
-    /// Marks the rank as quiet once the timeout has passed. `active` is when its lease last started or thawed.
+    /// Sets `quiet_since` once the timeout has passed. `active` is when its lease last started or thawed.
     pub(super) fn evaluate(&mut self, (now, now_ms): (Timestamp, u64), timeout: Span, active: Timestamp) {
         if self.is_due(now_ms, timeout) {
             self.is_full = true;

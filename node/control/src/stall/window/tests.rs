@@ -40,19 +40,20 @@ fn reported_at(gpu: Gpu, at: impl Fn(u32) -> Option<Sample>) -> Option<u32> {
     let mut window = Window::new(0, None);
     (1..300).find(|second| {
         let now_ms = u64::from(*second) * 1_000;
-        let sign = window.read(gpu, at(*second).iter().map(|sample| (now_ms, sample)), now_ms);
-        window.observe(sign, now_ms, false);
+        let evidence = window.read(gpu, at(*second).iter().map(|sample| (now_ms, sample)), now_ms);
+        window.observe(evidence, now_ms, false);
         window.evaluate((Timestamp(now_ms * 86_400), now_ms), TIMEOUT, Timestamp(0));
         window.quiet_since.is_some()
     })
 }
 
 #[test]
-fn only_a_gpu_that_spins_or_waits_is_quiet() {
+fn only_a_spinning_or_idle_gpu_shows_no_progress() {
     let fraction = Gpu {
         is_fraction: true,
         ..H100
     };
+    // Kernel and memory utilization in percent, power in watts, and the second at which the rank is reported.
     for (case, gpu, (kernel, memory, watts), expected) in [
         ("stuck collective", H100, (100, 0, 152), Some(60)),
         ("the rank that it waits for", H100, (0, 0, 129), Some(60)),
@@ -93,11 +94,11 @@ fn missing_readings_restart_the_window() {
 
 #[test]
 fn a_stall_outlasts_a_restart_of_the_daemon_until_any_rank_makes_progress() {
-    for (sign, is_stalled) in [(Sign::Progress, true), (Sign::Quiet, false)] {
+    for (evidence, is_stalled) in [(Evidence::Progress, true), (Evidence::NoProgress, false)] {
         let mut window = Window::new(0, Some(Timestamp(7)));
-        window.observe(Sign::Unknown, 1_000, true);
+        window.observe(Evidence::Unknown, 1_000, true);
         assert_eq!(window.quiet_since, Some(Timestamp(7)));
-        window.observe(sign, 2_000, is_stalled);
+        window.observe(evidence, 2_000, is_stalled);
         assert_eq!(window.quiet_since, None);
     }
 }
