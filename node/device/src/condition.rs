@@ -50,7 +50,7 @@ impl Condition {
         }
     }
 
-    /// Whether a stored grade came from a condition that ends by itself.
+    /// Whether a stored health grade came from a transient condition.
     pub(crate) fn explains(grade: Grade, reason: &str) -> bool {
         grade == Grade::Suspect && reason.starts_with(DRIVER) || grade == Grade::Dirty && reason.starts_with(IN_USE)
     }

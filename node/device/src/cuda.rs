@@ -25,7 +25,7 @@ pub const COMMAND: &str = "gpu-check";
 /// The exit code on a host with neither a usable `libcuda` nor NVIDIA's kernel driver. A failure exits with 1.
 pub const NO_LIBRARY: u8 = 69;
 const KERNEL_DRIVER: &str = "/proc/driver/nvidia/version";
-const USAGE: u8 = 64;
+const EXIT_USAGE: u8 = 64;
 const HOLD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Run a test kernel on the GPUs in CUDA_VISIBLE_DEVICES
@@ -52,7 +52,7 @@ pub unsafe fn main() -> ExitCode {
         Ok(flags) => flags,
         Err(error) => {
             drop(error.print());
-            return ExitCode::from(if error.use_stderr() { USAGE } else { 0 });
+            return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };
     let uuids = |name| -> Option<Vec<DeviceId>> {
@@ -183,6 +183,7 @@ mod tests {
 
     #[test]
     fn the_gpu_that_corrupted_copies_have_in_common_is_blamed() {
+        // The corrupted copies as `[from, to]`, and which of the three GPUs are blamed.
         for (corrupted, blamed) in [
             (&[[1, 0], [1, 2]][..], [false, true, false]),
             (&[[0, 1], [2, 1]], [false, true, false]),

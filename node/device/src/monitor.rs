@@ -129,20 +129,20 @@ impl Gpus {
         }
         let now_ms = OsClock.boot_ms();
         self.refresh();
-        let mut obstacle = Some("the NVIDIA driver is not responding".to_owned());
-        // An obstacle is waited out: it may be the previous tenant's memory, about to be freed. If it stays, the GPU's
-        // grade is committed in the meantime, and the lease is not placed on it again.
+        let mut blocker = Some("the NVIDIA driver is not responding".to_owned());
+        // Wait for a blocker to clear: it may be the previous tenant's memory, about to be freed. If it stays, the
+        // GPU's health grade is committed in the meantime, and the lease is not placed on it again.
         let clear = self.view.wait_for(|view| {
             if let Some(view) = view.as_ref().filter(|view| view.as_of_ms >= now_ms) {
-                obstacle = gpus.iter().find_map(|id| view.obstacle(*id));
+                blocker = gpus.iter().find_map(|id| view.obstacle(*id));
             }
-            obstacle.is_none()
+            blocker.is_none()
         });
         drop(tokio::time::timeout(PREFLIGHT_TIMEOUT, clear).await);
-        obstacle.map_or(Ok(()), Err)
+        blocker.map_or(Ok(()), Err)
     }
 
-    /// Names a workload's GPUs in its environment as CUDA sees them now.
+    /// Sets `CUDA_VISIBLE_DEVICES` and `HOLDFAST_DEVICES` for a workload's GPUs, as CUDA currently sees them.
     pub fn name_devices(&self, devices: &[DeviceId], env: &mut BTreeMap<String, String>) {
         if let Some(view) = &*self.view.borrow() {
             env.insert("CUDA_VISIBLE_DEVICES".to_owned(), view.visible_devices(devices));
@@ -332,7 +332,7 @@ impl Monitor {
                 DeviceKind::Gpu => view.condition_of(slot.device.id),
                 _ => Some(Condition::Absent),
             };
-            // While the driver cannot say, a known GPU stays in the inventory: dropping it would end its workload.
+            // While its state is unknown, a known GPU stays in the inventory: dropping it would end its workload.
             if condition != Some(Condition::Absent) {
                 inventory.push(slot.device.clone());
             }

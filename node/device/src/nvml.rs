@@ -43,7 +43,7 @@ const REGISTRATION_MS: u64 = 10_000;
 pub fn query(deadline: Duration) -> View {
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let mut tracker = Tracker::new(OsClock.boot_ms(), deadline_ms);
-    let patient_until_ms = OsClock.boot_ms() + REGISTRATION_MS.min(deadline_ms / 2);
+    let registration_deadline_ms = OsClock.boot_ms() + REGISTRATION_MS.min(deadline_ms / 2);
     let (sender, messages) = mpsc::channel();
     let mut probe = child::Probe::spawn(move |message| drop(sender.send(message)));
     probe.request(OsClock.boot_ms());
@@ -55,7 +55,7 @@ pub fn query(deadline: Duration) -> View {
         }
         if let Some(view) = tracker.view(OsClock.boot_ms()) {
             let is_registering = view.devices.values().any(|found| found.fabric == Fabric::Unregistered);
-            if !is_registering || OsClock.boot_ms() >= patient_until_ms {
+            if !is_registering || OsClock.boot_ms() >= registration_deadline_ms {
                 return view;
             }
         }

@@ -1,4 +1,5 @@
-//! Also checks the GPU catalog against the parser of typed names and the driver's product list, which proto cannot import.
+//! Tests workload classes. Also checks the GPU catalog against the model name parser and the driver's product list,
+//! which proto cannot import.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +22,9 @@ fn every_spelling_in_the_catalog_resolves_to_its_model() {
 }
 
 #[test]
-fn a_name_means_what_the_nodes_call_that_product() {
-    for (typed, present, meant) in [
+fn a_typed_name_resolves_to_the_model_that_the_nodes_report() {
+    // The user's input, the models present in the cluster, and the resolved model.
+    for (typed, present, expected) in [
         ("RTX 4090", &["rtx4090", "rtx4090-48gb"][..], "rtx4090"),
         ("RTX 4090 48GB", &["rtx4090", "rtx4090-48gb"], "rtx4090-48gb"),
         ("A100-80GB", &["a100-40gb"], "a100"),
@@ -40,7 +42,7 @@ fn a_name_means_what_the_nodes_call_that_product() {
         ("gpu-x", &[], "gpu-x"),
         ("h1000", &["h100"], "h1000"),
     ] {
-        assert_eq!(resolved(typed, present), meant, "{typed}");
+        assert_eq!(resolved(typed, present), expected, "{typed}");
     }
 }
 

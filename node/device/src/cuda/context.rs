@@ -89,6 +89,7 @@ impl Context {
         self.download()?;
         for (index, (input, output)) in (0..).zip(input.as_chunks().0.iter().zip(self.host().as_chunks().0)) {
             let (thread, found) = (index % THREADS, u32::from_le_bytes(*output));
+            // The formula in kernel.ptx.
             let expected =
                 u32::from_le_bytes(*input).wrapping_mul(1_664_525).wrapping_add(index) ^ (thread * thread + thread);
             if found != expected {

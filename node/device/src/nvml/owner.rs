@@ -119,7 +119,7 @@ pub(crate) fn foreign_use(usage: &Usage, leased: bool, owner_of: impl Fn(u32) ->
             _ => {}
         }
     }
-    let intruders = clients.iter().filter_map(|(client, owner)| {
+    let foreign_processes = clients.iter().filter_map(|(client, owner)| {
         let is_desktop = client.graphics && desktop_mib <= GRAPHICS_MIB_MAX;
         let what = match owner {
             // Other tenants read the reason, so it does not name a tenant's program.
@@ -130,11 +130,11 @@ pub(crate) fn foreign_use(usage: &Usage, leased: bool, owner_of: impl Fn(u32) ->
         };
         Some((client.mib, what))
     });
-    if let Some((_, largest)) = intruders.max() {
+    if let Some((_, largest)) = foreign_processes.max() {
         return Some(largest);
     }
-    let excused_mib = allowed_mib.saturating_add(desktop_mib.min(GRAPHICS_MIB_MAX));
-    leftover(usage.allocated_mib?.saturating_sub(excused_mib)).filter(|_| !ours)
+    let tolerated_mib = allowed_mib.saturating_add(desktop_mib.min(GRAPHICS_MIB_MAX));
+    leftover(usage.allocated_mib?.saturating_sub(tolerated_mib)).filter(|_| !ours)
 }
 
 /// Describes the memory allocated on an idle GPU, if it is too much.

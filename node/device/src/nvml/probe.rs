@@ -165,8 +165,8 @@ fn serve_gpu<'a>(scope: &'a Scope<'a, '_>, nvml: &'a Nvml, index: u32) {
         }
         // Links that the fabric manager trains after discovery change the NVLink groups.
         if let Some(gpu) = described.as_mut().filter(|_| links.active > active_max) {
-            let wired = read::describe(index, &device, gpu.units.clone())?;
-            (gpu.nvswitch, gpu.peers, active_max) = (wired.nvswitch, wired.peers, links.active);
+            let rediscovered = read::describe(index, &device, gpu.units.clone())?;
+            (gpu.nvswitch, gpu.peers, active_max) = (rediscovered.nvswitch, rediscovered.peers, links.active);
             send(&Message::Found(Box::new(gpu.clone())));
         }
         Ok(Status {
@@ -205,7 +205,8 @@ fn forward_events(index: u32, events: &EventSet<'_>) {
                     Some(XidError::Unknown) => UNKNOWN_XID,
                     None => continue,
                 };
-                // Any other Xid is forwarded without another call to a GPU that may be hung.
+                // Only NVLink errors (144 to 150) and a changed recovery action (154) need the recovery action. Any
+                // other Xid is forwarded without another call to a GPU that may be hung.
                 let recovery = matches!(xid, 144..=150 | 154)
                     .then(|| read::recovery_action(&event.device))
                     .flatten();
