@@ -257,6 +257,7 @@ fn is_segment(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "seg")
 }
 
+/// Whether `path` is named like the external log directories that `stage` creates.
 fn is_generated(path: &Path) -> bool {
     path.file_name()
         .is_some_and(|name| name.as_bytes().starts_with(PREFIX.as_bytes()))
@@ -283,7 +284,7 @@ mod tests {
         let cases = moves
             .into_iter()
             .flat_map(|(from, to)| [(from, to, to), (from, to, from)]);
-        for ((from, to, then), step) in cases.flat_map(|case| (0..4).map(move |step| (case, step))) {
+        for ((from, to, restart_in), step) in cases.flat_map(|case| (0..4).map(move |step| (case, step))) {
             let root = tempfile::tempdir().unwrap();
             let at = |name: &str| root.path().join(name);
             for name in ["data/raft", "a", "b"] {
@@ -303,23 +304,24 @@ mod tests {
             };
             start(from);
             stage(&at("data"), &at(to), NODE).unwrap();
+            // Simulate a crash: 0 after the symlink, 1 during the copy, 2 before the exchange, 3 after it.
             match step {
                 0 => fs::remove_dir_all(at("data/raft.moving").canonicalize().unwrap()).unwrap(),
                 1 => fs::write(at("data/raft.moving/1.seg"), "vo").unwrap(),
                 2 => {}
                 _ => exchange(&at("data")).unwrap(),
             }
-            start(then);
+            start(restart_in);
             assert_eq!(fs::read(at("data/raft/1.seg")).unwrap(), b"vote");
-            assert!(is_same(&at("data/raft/.."), &at(then)));
-            if step == 0 && to != "data" && then == from {
+            assert!(is_same(&at("data/raft/.."), &at(restart_in)));
+            if step == 0 && to != "data" && restart_in == from {
                 // The dangling link stays.
                 fs::remove_file(at("data/raft.moving")).unwrap();
             }
             for name in ["data", "a", "b"] {
                 assert_eq!(
                     entries(&at(name)).unwrap().len(),
-                    usize::from(name == "data" || name == then)
+                    usize::from(name == "data" || name == restart_in)
                 );
             }
         }

@@ -1,8 +1,8 @@
 //! Recovers from permanent quorum loss by making one surviving voter or learner the only voter.
 //!
 //! First, [`recover`] runs offline. It applies the survivor's whole log and writes a snapshot with the new membership,
-//! which other survivors later receive. At the next start, [`start_new_era`] increments the era before any request is
-//! served. That invalidates any fencing tokens that the lost voters issued.
+//! which other survivors later receive. At the next start, [`start_new_era`] increments the era, the cluster's
+//! generation number, before any request is served. That invalidates any fencing tokens that the lost voters issued.
 //!
 //! Entries that the survivor had not received are lost.
 
@@ -113,16 +113,16 @@ struct StoredRaftState {
 }
 
 async fn read_raft_state(log: &mut Log, machine: &mut Adapter<TokioRuntime>) -> std::io::Result<StoredRaftState> {
-    let (applied, in_state) = machine.applied_state().await?;
+    let (applied, applied_membership) = machine.applied_state().await?;
     raft_log::align(log, applied).await?;
     let state = log.get_log_state().await?;
-    let mut members = in_state.membership().clone();
+    let mut members = applied_membership.membership().clone();
     let last = state.last_log_id;
     let mut next = state.last_purged_log_id.map_or(0, |purged| purged.index + 1);
     let end = last.map_or(0, |last| last.index + 1);
     while next < end {
         let entries = log.limited_get_log_entries(next, end).await?;
-        let Some(read) = entries.last().map(|entry| entry.log_id.index) else {
+        let Some(last_read) = entries.last().map(|entry| entry.log_id.index) else {
             break;
         };
         for entry in entries {
@@ -130,7 +130,7 @@ async fn read_raft_state(log: &mut Log, machine: &mut Adapter<TokioRuntime>) -> 
                 members = changed;
             }
         }
-        next = read + 1;
+        next = last_read + 1;
     }
     Ok(StoredRaftState {
         last,

@@ -27,6 +27,7 @@ pub(super) struct StoredSettings {
     // Whether this node was started to bootstrap the cluster.
     pub(super) founds: bool,
     pub(super) simulate: Option<String>,
+    // Whether an operator may kill this daemon through the API, to test failover.
     #[serde(default)]
     pub(super) drills: bool,
     pub(super) bind: IpAddr,
@@ -57,7 +58,7 @@ impl StoredSettings {
         write_durably(&path, &text, 0o600).map_err(|error| write_error(&path, &error))
     }
 
-    /// Returns `config` with its unset values taken from these settings.
+    /// Returns `config` with its unset values taken from these settings. `label` is the node's name.
     ///
     /// # Errors
     /// Fails if `config` changes the node's zone or name.

@@ -30,7 +30,8 @@ pub(super) async fn hold_launch() {
     }
 }
 
-/// Returns at once if only the daemon is stopping.
+/// Migrates this node's leases that have checkpoints or writable volumes. Returns at once if only the daemon is
+/// stopping, not the host.
 pub(super) async fn evacuate(shared: &Shared) {
     let state = (shared.state)();
     let attempts: Vec<_> = state
@@ -43,6 +44,7 @@ pub(super) async fn evacuate(shared: &Shared) {
         .filter(|lease| lease.nodes().any(|node| node == shared.me))
         .filter_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)))
         .collect();
+    // `level` is the cluster version.
     if state.cluster.level >= version::ACCOUNTING && is_host_stopping().await {
         IS_EVACUATING.store(true, Ordering::Relaxed);
         tracing::info!(
@@ -69,7 +71,7 @@ async fn stop(shared: &Shared, lease: LeaseId, fence: Fence) {
         return;
     }
     // Ranks report their exits only once the last checkpoint is replicated.
-    let runs = || {
+    let is_running = || {
         let state = (shared.state)();
         let current = state
             .leases
@@ -79,7 +81,7 @@ async fn stop(shared: &Shared, lease: LeaseId, fence: Fence) {
         placement.is_some_and(|placement| placement.members.iter().any(|member| !member.released))
     };
     let ended = async {
-        while runs() {
+        while is_running() {
             sleep(POLL).await;
         }
     };

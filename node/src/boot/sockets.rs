@@ -21,6 +21,7 @@ pub(super) struct Sockets {
     pub(super) address: NodeAddress,
 }
 
+/// Maximum number of attempts to find an ephemeral port that is free for both TCP and UDP.
 const ANY_PORT_TRIES: u32 = 20;
 
 /// Binds the HTTPS port and checks the UDP ports, which are released on return for QUIC to bind. All three are held
@@ -43,14 +44,16 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
         }
     }
     let [port, lease_port, bulk_port] = wanted;
-    let both = || {
+    let bind_main_port = || {
         let https = TcpListener::bind((ip, port)).map_err(|error| bind_error("TCP", ip, port, &error))?;
         let main_port = https.local_addr().map_err(|error| DaemonError::failed(&error))?.port();
         Ok((https, main_port, udp(ip, main_port)?))
     };
     // A port that is free for TCP may be taken for UDP.
-    let found = (0..ANY_PORT_TRIES).filter(|_| port == 0).find_map(|_| both().ok());
-    let (https, main_port, main) = found.map_or_else(both, Ok)?;
+    let found = (0..ANY_PORT_TRIES)
+        .filter(|_| port == 0)
+        .find_map(|_| bind_main_port().ok());
+    let (https, main_port, main) = found.map_or_else(bind_main_port, Ok)?;
     let (lease, bulk) = (udp(ip, lease_port)?, udp(ip, bulk_port)?);
     let port = |socket: &UdpSocket| {
         let local = socket.local_addr().map_err(|error| DaemonError::failed(&error))?;
@@ -103,6 +106,7 @@ fn advertised(host: Option<&str>, ip: IpAddr, toward: Option<IpAddr>) -> Result<
         None if !ip.is_unspecified() => Ok(ip.to_string()),
         None => {
             // Connecting a UDP socket sends nothing, but makes the kernel choose a source address.
+            // 192.0.2.1 is reserved for documentation, so it takes the default route. Port 9 is the discard service.
             let remote = toward.unwrap_or(IpAddr::from([192, 0, 2, 1]));
             let local = UdpSocket::bind((ip, 0)).and_then(|socket| {
                 socket.connect((remote, 9))?;

@@ -31,21 +31,21 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, api: 
         Ok(bound) => bound,
         Err(error) => return tracing::warn!(%error, "cannot listen for SSH; clients must use another node"),
     };
-    let (server, mut report) = (Server::start(listener, Arc::new(api.clone())), SshServer::default());
-    (report.port, report.address) = (port, setup.config.ssh.address.clone());
+    let (server, mut advertised) = (Server::start(listener, Arc::new(api.clone())), SshServer::default());
+    (advertised.port, advertised.address) = (port, setup.config.ssh.address.clone());
     let (identity, directory, host) = (
         setup.identity.clone(),
         setup.data_dir.part("identity"),
         shared.host.clone(),
     );
     tokio::spawn(async move {
-        while report.host_key.is_none() {
+        while advertised.host_key.is_none() {
             if let Ok(Some(ca)) = identity.load_ca(&directory) {
                 let key = KeyPair::from_seed(ca.derive("holdfast 2026 SSH host key", &[]).expose());
-                report.host_key = Some(key.public());
+                advertised.host_key = Some(key.public());
                 server.set_host_key(key);
             }
-            host.send_if_modified(|host| host.ssh.replace(report.clone()) != host.ssh);
+            host.send_if_modified(|host| host.ssh.replace(advertised.clone()) != host.ssh);
             tokio::time::sleep(aligned(KEY_CHECK_INTERVAL)).await;
         }
     });

@@ -47,6 +47,7 @@ pub(super) fn start_lease_driver(
     let last_boot = (shared.state)().nodes.get(&shared.me).and_then(|node| node.boot);
     let (lease_driver, task) = NodeLeaseDriver::new(LeaseDriverConfig {
         timing: Timing::METRO,
+        // `asker` configures the node lease client; `surroundings` is the driver's interface to the rest of the node.
         asker: LeaseClientConfig {
             node: shared.me,
             incarnation: shared.incarnation,
@@ -64,6 +65,7 @@ pub(super) fn start_lease_driver(
     (lease_driver, actions)
 }
 
+/// Returns the kernel's boot ID and the time since boot.
 fn boot_proof(clock: &dyn Clock) -> BootProof {
     let text: String = procfs::boot_id().chars().filter(char::is_ascii_hexdigit).collect();
     BootProof {

@@ -3,7 +3,7 @@
 //! `chaos/e2e/write_fixtures.py` writes the archives. A failure here means that an upgrade would change stored data or
 //! halt a replica: fix the code, not the archive.
 //!
-//! The archives of 5746a61 hold only replicated data. Later ones hold a whole [`data_directory`].
+//! The archives of commit 5746a61 hold only replicated data. Later ones hold a whole [`data_directory`].
 
 mod data_directory;
 mod offline;

@@ -1,4 +1,4 @@
-//! Reads everything that a release from 07fe530 on leaves on a node, through the code that a daemon reads it with.
+//! Upgrade tests: the daemon's own code must read every file in a data directory written by release 07fe530 or later.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -118,14 +118,14 @@ impl Fixture {
 }
 
 /// Whether `value` or anything within it is an object with these members.
-fn holds(value: &Value, members: &Value) -> bool {
+fn contains_object(value: &Value, members: &Value) -> bool {
     match value {
         Value::Object(object) => {
             let mut wanted = members.as_object().unwrap().iter();
             wanted.all(|(key, member)| object.get(key) == Some(member))
-                || object.values().any(|inner| holds(inner, members))
+                || object.values().any(|inner| contains_object(inner, members))
         }
-        Value::Array(array) => array.iter().any(|inner| holds(inner, members)),
+        Value::Array(array) => array.iter().any(|inner| contains_object(inner, members)),
         _ => false,
     }
 }
@@ -140,6 +140,7 @@ async fn the_archives_hold_every_feature() {
         let invoice = format!("invoices/{}?tenant=blue&explain=true", fixture.scenario.month);
         let checkpoints = format!("leases/{}/checkpoints", fixture.scenario.gang);
         let events = "events?from=start&limit=1000&consistency=stale";
+        // A request path, and the fields that some object in its response must have.
         let features = [
             ("invoices", json!({"month": fixture.scenario.month, "is_final": true})),
             (&invoice, json!({"kind": "gpu", "plan": "spot"})),
@@ -168,7 +169,7 @@ async fn the_archives_hold_every_feature() {
         ];
         for (path, members) in features {
             assert!(
-                holds(fixture.response(path), &members),
+                contains_object(fixture.response(path), &members),
                 "{archive}: {path} lacks {members}"
             );
         }
@@ -248,7 +249,10 @@ async fn saved_tokens_and_keys_still_work() {
         );
         let (status, models) = gateway.get("/v1/models", key).await;
         assert_eq!(status, 200, "{models}");
-        assert!(holds(&serde_json::from_str(&models).unwrap(), &json!({"id": "chat"})));
+        assert!(contains_object(
+            &serde_json::from_str(&models).unwrap(),
+            &json!({"id": "chat"})
+        ));
         let (head, last) = key.split_at(key.len() - 1);
         let wrong = format!("{head}{}", if last == "0" { 1 } else { 0 });
         assert_eq!(gateway.get("/v1/models", &wrong).await.0, 401);
@@ -355,11 +359,11 @@ async fn the_chunk_store_gives_the_upload_the_outputs_and_each_shard() {
             assert_same_files(&read_bundle(&engine, lease, output).await, &project("result", "out"));
         }
         for shard in &checkpoint.shards {
-            let mut alone = checkpoint.clone();
-            alone.shards = vec![shard.clone()];
+            let mut single_shard = checkpoint.clone();
+            single_shard.shards = vec![shard.clone()];
             let name = format!("shard{}", shard.rank);
             let expected = project(&name, &format!("step_7/{name}"));
-            assert_same_files(&read_checkpoint(&engine, lease, alone).await, &expected);
+            assert_same_files(&read_checkpoint(&engine, lease, single_shard).await, &expected);
         }
     }
 }
@@ -395,8 +399,8 @@ async fn node_local_records_decode() {
         let settings = StoredSettings::read(&fixture.node.data).unwrap();
         assert_eq!(settings.simulate.as_deref(), Some("4xh100"));
         round_trip::<StoredSettings>(data, "settings.json").unwrap();
-        let promises = PromiseFile::in_data(Arc::new(RealDisk), data).load().unwrap();
-        assert!(promises[&fixture.node.identity.node.0] > 0);
+        let acknowledged_indexes = PromiseFile::in_data(Arc::new(RealDisk), data).load().unwrap();
+        assert!(acknowledged_indexes[&fixture.node.identity.node.0] > 0);
 
         let (executor, mut ended, mut prepared) = (fixture.path("executor"), 0, 0);
         let runs = attach::recorded(&executor).unwrap();
