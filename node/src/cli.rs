@@ -435,16 +435,16 @@ fn execute(invocation: Invocation, daemon: &dyn Daemon, console: &mut Console<'_
         let message = "--stale and --at apply only to commands that read cluster state";
         return Err(CliError::Usage(message.to_owned()));
     }
-    let named = matches.get_one::<String>("context").map(String::as_str);
+    let context_name = matches.get_one::<String>("context").map(String::as_str);
     match cli.command {
-        Command::Login(args) => login::login(&args, named, console).map(|()| code::DONE),
-        Command::Init(_) | Command::Join(_) | Command::Serve(_) | Command::Demo(_) if named.is_some() => Err(
+        Command::Login(args) => login::login(&args, context_name, console).map(|()| code::DONE),
+        Command::Init(_) | Command::Join(_) | Command::Serve(_) | Command::Demo(_) if context_name.is_some() => Err(
             CliError::Usage("--context does not apply to commands that run a node".to_owned()),
         ),
-        Command::Bench(_) | Command::Chaos(_) if named.is_some() => Err(CliError::Usage(
+        Command::Bench(_) | Command::Chaos(_) if context_name.is_some() => Err(CliError::Usage(
             "set HOLDFAST_CONTEXT instead of --context for this command".to_owned(),
         )),
-        other => context::with_context(named, console, |console| {
+        other => context::with_context(context_name, console, |console| {
             amount::check_currencies(&invocation.parser, &matches, console)?;
             verb::run(invocation.spelling, other, &matches, daemon, console)
         }),

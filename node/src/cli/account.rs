@@ -37,10 +37,10 @@ impl Tenant {
         format!("/v1/tenants/{}/{resource}", segment(self.name()))
     }
 
-    /// Sets a tenant setting, or deletes it if `order` is `None`.
-    async fn set(&self, resource: &str, order: Option<impl Serialize>, client: &Client) -> Result<Applied, CliError> {
-        let method = if order.is_some() { Method::PUT } else { Method::DELETE };
-        Ok(client.command(method, &self.path(resource), &order).await?.body)
+    /// Sets a tenant setting, or deletes it if `body` is `None`.
+    async fn set(&self, resource: &str, body: Option<impl Serialize>, client: &Client) -> Result<Applied, CliError> {
+        let method = if body.is_some() { Method::PUT } else { Method::DELETE };
+        Ok(client.command(method, &self.path(resource), &body).await?.body)
     }
 }
 

@@ -43,6 +43,7 @@ pub(super) fn check_currencies(
         .flatten();
     for text in values.filter_map(|value| value.to_str()) {
         let Ok(money) = text.parse::<Money>() else { continue };
+        // Such as `.90`, which is what a shell leaves of an unquoted `$2.90`.
         if text.starts_with('.') && text.len() == 3 {
             console.note(&format!(
                 "warning: reading {text} as 0{text}; a shell turns an unquoted $2{text} into {text}"

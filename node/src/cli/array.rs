@@ -60,7 +60,7 @@ async fn page(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, 
 }
 
 /// Like [`page`], but returns an empty list if the task records were deleted. The array keeps its counts after that.
-async fn sample(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, CliError> {
+async fn page_or_empty(array: LeaseId, query: &str, client: &Client) -> Result<TaskList, CliError> {
     match page(array, query, client).await {
         Err(error) if error.error_code() == "array-unknown" => Ok(TaskList::default()),
         list => list,
@@ -69,9 +69,11 @@ async fn sample(array: LeaseId, query: &str, client: &Client) -> Result<TaskList
 
 /// Returns the first tasks that failed.
 pub(super) async fn failed(array: LeaseId, client: &Client) -> Result<Vec<TaskView>, CliError> {
-    Ok(sample(array, &format!("status=failed&limit={NAMED_MAX}"), client)
-        .await?
-        .tasks)
+    Ok(
+        page_or_empty(array, &format!("status=failed&limit={NAMED_MAX}"), client)
+            .await?
+            .tasks,
+    )
 }
 
 /// Whether a task has yet to get its lease.
@@ -133,7 +135,7 @@ pub(super) async fn retry_during_outage<T, F: Future<Output = Result<T, CliError
     }
 }
 
-/// Such as `1,000 tasks`.
+/// Formats a number of tasks, such as `1,000 tasks`.
 pub(super) fn format_task_count(tasks: u32) -> String {
     format!(
         "{} task{}",
@@ -142,7 +144,7 @@ pub(super) fn format_task_count(tasks: u32) -> String {
     )
 }
 
-/// Such as `3 of 10 succeeded, 1 failed, 6 running`.
+/// Formats an array's progress, such as `3 of 10 succeeded, 1 failed, 6 running`.
 pub(super) fn counts(progress: &ArrayProgress) -> String {
     let others = [
         (progress.failed, "failed"),
@@ -164,15 +166,15 @@ pub(super) fn counts(progress: &ArrayProgress) -> String {
     text
 }
 
-/// Such as `tasks 1, 4-7`.
+/// Sorts task indexes and formats them as ranges, such as `tasks 1, 4-7`.
 pub(super) fn named(indexes: &mut [u32]) -> String {
     indexes.sort_unstable();
-    let mut runs = indexes.chunk_by(|one, next| next - one == 1);
-    let parts = Vec::from_iter(runs.by_ref().take(NAMED_MAX).map(|run| match run {
+    let mut ranges = indexes.chunk_by(|one, next| next - one == 1);
+    let parts = Vec::from_iter(ranges.by_ref().take(NAMED_MAX).map(|range| match range {
         [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
+        _ => range[0].to_string(),
     }));
-    match runs.flatten().count() {
+    match ranges.flatten().count() {
         _ if indexes.len() == 1 => format!("task {}", parts[0]),
         0 => format!("tasks {}", parts.join(", ")),
         more => format!("tasks {} and {more} more", parts.join(", ")),

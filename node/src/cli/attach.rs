@@ -37,9 +37,9 @@ pub async fn attach(
 /// How `holdfast run` differs from `holdfast lease create` while attached.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Options {
-    /// The workload's standard error goes to ours.
+    /// Write the workload's stderr to this process's stderr, instead of merging it into stdout.
     pub(super) split: bool,
-    /// Our standard input goes to the workload.
+    /// Forward this process's stdin to the workload.
     pub(super) stdin: bool,
     /// No status lines.
     pub(super) quiet: bool,
@@ -56,11 +56,11 @@ pub(super) async fn attach_with(
         "{lease} has not ended: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
     );
     let mut output = Output::new(lease, options.split && !console.json, client, console.json);
-    let followed = tokio::select! {
-        followed = follow(lease, options, client, console, &mut output) => followed,
+    let result = tokio::select! {
+        result = follow(lease, options, client, console, &mut output) => result,
         exit_code = interrupts.next() => Err(interrupted(exit_code, still_active.clone())),
     };
-    followed
+    result
         .inspect_err(|_| drop(output.finish(console)))
         .map_err(|error| match error {
             CliError::Io(source) => CliError::Unread {

@@ -38,7 +38,7 @@ pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> 
         .mode(0o600)
         .open(&temporary)
         .map_err(CliError::at(&temporary))?;
-    let fetched = client.fetch("/v1/cluster/backup", |piece| out.write_all(piece)).await;
+    let fetched = client.fetch("/v1/cluster/backup", |chunk| out.write_all(chunk)).await;
     let verified = match fetched {
         Ok(()) => out
             .sync_all()
@@ -70,7 +70,7 @@ pub fn verify(file: &Path, console: &mut Console<'_>) -> Result<(), CliError> {
 pub fn restore(args: RestoreArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
     let backup = read(&args.file)?;
     let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
-    Ok(daemon.restore(config, backup, args.adopt, &mut |serving| announce(serving, console))?)
+    Ok(daemon.restore(config, backup, args.adopt, &mut |summary| announce(summary, console))?)
 }
 
 /// Makes this machine's node the only voter of its cluster.

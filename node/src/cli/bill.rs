@@ -107,12 +107,12 @@ fn other_entries(console: &Console<'_>, full: &FullBill, explain: bool) -> Strin
     let mut head = vec!["other entries", "invoice", "quantity", "rate", &amount];
     head.extend(explain.then_some("posted at"));
     let running = bill.open.map_or(0, |open| open.so_far_micros);
-    let mut all = round(signed(bill.total_micros.saturating_add(running)), currency);
+    let mut total_micros = round(signed(bill.total_micros.saturating_add(running)), currency);
     // An older node reports only exact amounts.
     let mut invoiced = full.other_rounded_micros.iter().copied();
     let row = |entry: &BillEntry| {
         let micros = round(invoiced.next().unwrap_or(entry.amount_micros), currency);
-        all = all.saturating_add(micros);
+        total_micros = total_micros.saturating_add(micros);
         let what = words::annotated(words::title(entry.kind), &entry.reference, &entry.note);
         let mut cells = vec![what, entry.month.to_string()];
         cells.extend(words::metered(entry.kind, entry.quantity, entry.unit_micros, currency));
@@ -123,16 +123,16 @@ fn other_entries(console: &Console<'_>, full: &FullBill, explain: bool) -> Strin
     let table = render::table(console.width, &head, full.other_entries.iter().map(row));
     format!(
         "\n{table}with other entries {} {currency}\n",
-        display::rounded(all, currency)
+        display::rounded(total_micros, currency)
     )
 }
 
 fn format_bill(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
-    let (an_hour, amount) = (
+    let (per_hour, amount) = (
         format!("{} per hour", bill.currency),
         format!("amount {}", bill.currency),
     );
-    let mut head = vec!["what", "from", "for", "unmetered", an_hour.trim(), amount.trim()];
+    let mut head = vec!["what", "from", "for", "unmetered", per_hour.trim(), amount.trim()];
     if explain {
         head.extend(["opened at", "charged at"]);
     }
@@ -174,8 +174,8 @@ fn format_bill(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
         }
         text.push('\n');
     }
-    let open = bill.open.as_ref().map_or(0, |open| open.unpaid_ms);
-    if open > 0 || bill.lines.iter().any(|line| line.unpaid_ms > 0) {
+    let open_unmetered_ms = bill.open.as_ref().map_or(0, |open| open.unpaid_ms);
+    if open_unmetered_ms > 0 || bill.lines.iter().any(|line| line.unpaid_ms > 0) {
         text.push_str(
             "unmetered time (an outage or a daemon restart) is free, unless a reported-time line shows that the workload ran\n",
         );

@@ -84,9 +84,9 @@ pub struct DeleteArgs {
 }
 
 pub(super) fn commit(args: &CommitArgs, console: &mut Console<'_>) -> Result<(), CliError> {
-    let outside =
+    let not_in_workload =
         || CliError::Usage("HOLDFAST_CHECKPOINT_DIR is not set; run this command inside a workload".to_owned());
-    let root = (console.env)("HOLDFAST_CHECKPOINT_DIR").ok_or_else(outside)?;
+    let root = (console.env)("HOLDFAST_CHECKPOINT_DIR").ok_or_else(not_in_workload)?;
     let (failed, name) = (CliError::at(&args.directory), args.directory.display());
     let declared = Declared::new(root.as_ref(), &args.directory).map_err(&failed)?;
     let deadline_ms = console.clock.boot_ms().saturating_add(args.timeout.0);
@@ -240,17 +240,17 @@ async fn unpack(
         read_report(reader)
     });
     let (total_mib, mut received, mut local_failure) = ((bytes >> 20) as usize, 0, false);
-    let take = |piece: &[u8]| {
+    let on_chunk = |chunk: &[u8]| {
         let before = received >> 20;
-        received += piece.len();
+        received += chunk.len();
         if received >> 20 > before && before < total_mib {
             console.progress("MiB", (received >> 20).min(total_mib), total_mib);
         }
-        writer.write_all(piece).inspect_err(|_| local_failure = true)
+        writer.write_all(chunk).inspect_err(|_| local_failure = true)
     };
     let mut interrupts = Interrupts::listen();
     let fetched = tokio::select! {
-        fetched = client.fetch(path, take) => fetched.map_err(CliError::from),
+        fetched = client.fetch(path, on_chunk) => fetched.map_err(CliError::from),
         exit_code = interrupts.next() => Err(interrupted(exit_code, "nothing was downloaded")),
     };
     drop(writer);

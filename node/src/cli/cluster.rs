@@ -145,7 +145,7 @@ pub async fn cluster(command: ClusterCommand, client: &Client, console: &mut Con
     match command {
         ClusterCommand::Status => status(client, console).await,
         ClusterCommand::State => state(client, console).await,
-        ClusterCommand::Preemption { keeps } => preemption(keeps, client, console).await,
+        ClusterCommand::Preemption { keeps: min_run_time } => preemption(min_run_time, client, console).await,
         ClusterCommand::Backup { file } => backup::backup(&file, client, console).await,
         ClusterCommand::SupportBundle { file } => super::support::bundle(file, console).await,
         ClusterCommand::SetTime { rewind, yes } => set_time(rewind, yes, client, console).await,
@@ -227,6 +227,7 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
             ),
             ("node lease", node_lease.map(|ttl| ttl.to_string()).unwrap_or_default()),
             ("preemption", format_preemption(view.preemption_run_ms)),
+            // `machine_level` is the cluster version. The era increases with each restore or quorum recovery.
             ("version", format!("{}, era {}", view.machine_level, view.era)),
             ("served by", labels.of(view.served_by)),
             ("node drills", drills(view)),
@@ -303,7 +304,7 @@ fn leader(view: &ClusterView, labels: &Labels) -> String {
     }
 }
 
-/// Empty if drills are disabled, which omits the row.
+/// Says that failover drills may kill this daemon. Empty if they are disabled, which omits the row.
 fn drills(view: &ClusterView) -> String {
     match view.drills {
         true => "allowed: an operator can kill this daemon with `holdfast chaos live`".to_owned(),

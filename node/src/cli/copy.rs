@@ -76,6 +76,7 @@ enum Remote {
     Lease(LeaseId),
     /// An array and its number of tasks.
     Array((LeaseId, u32)),
+    /// A volume, or a workspace's saved files.
     Stored(Box<StoredVolume>),
 }
 
@@ -93,7 +94,7 @@ fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
 }
 
 impl CopyArgs {
-    /// A name means an active lease, or else a volume or workspace, or else an ended lease.
+    /// Resolves a name to an active lease, or else a volume or workspace, or else an ended lease.
     async fn find(&self, name: &str, client: &Client) -> Result<Remote, CliError> {
         if let Some(index) = self.task {
             let array = lease_ref::parse(name).map_err(CliError::Usage)?;
@@ -147,18 +148,19 @@ impl CopyArgs {
                 }
             }
         };
-        let start = found
+        let workspace_lease = found
             .view
             .lease
             .as_ref()
             .filter(|lease| found.view.kind == VolumeKind::Workspace && lease.end_reason.is_none() && !is_snapshot);
-        Ok(start
+        Ok(workspace_lease
             .filter(|_| found.view.state != VolumeState::Queued)
             .map(|lease| lease.id)
             .map_or_else(|| Remote::Stored(Box::new(found)), Remote::Lease))
     }
 }
 
+/// Whether a path selects a directory's contents rather than the directory itself.
 fn is_contents(source: &str) -> bool {
     source == "." || source.ends_with("/.") || source == "./"
 }
@@ -228,7 +230,7 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
     console.show(&done, |_, _| String::new())
 }
 
-pub(super) fn warn_of_conflicts(report: &CopyReport, taken: &str, console: &mut Console<'_>) {
+pub(super) fn warn_of_conflicts(report: &CopyReport, chosen_version: &str, console: &mut Console<'_>) {
     let named = &report.differing[..report.differing.len().min(NAMED_MAX)];
     let more = match report.differing_count.saturating_sub(named.len()) {
         0 => String::new(),
@@ -236,7 +238,7 @@ pub(super) fn warn_of_conflicts(report: &CopyReport, taken: &str, console: &mut 
     };
     if !named.is_empty() {
         console.note(&format!(
-            "several ranks wrote {}{more}; took {taken}, and --rank selects another",
+            "several ranks wrote {}{more}; took {chosen_version}, and --rank selects another",
             named.join(", ")
         ));
     }
@@ -312,15 +314,16 @@ async fn receive(
         read_report(reader)
     };
     let mut received = 0_u64;
-    let progress = |piece: &[u8]| {
+    let progress = |chunk: &[u8]| {
         let before = received >> PROGRESS_SHIFT;
-        received += piece.len() as u64;
+        received += chunk.len() as u64;
         if received >> PROGRESS_SHIFT > before && console.is_terminal && !console.json {
             write!(console.err, "\r\x1b[K{}\r", render::size(received))?;
         }
         Ok(())
     };
     let report = unpack(url, &target, write, client, progress).await;
+    // Erase the progress line.
     console.progress("", 1, 1);
     report
 }
@@ -336,11 +339,11 @@ async fn unpack(
     let (reader, mut writer) = io::pipe().map_err(CliError::Io)?;
     let unpacking = tokio::task::spawn_blocking(move || write(reader));
     let mut local_failure = false;
-    let take = |piece: &[u8]| {
-        progress(piece)?;
-        writer.write_all(piece).inspect_err(|_| local_failure = true)
+    let on_chunk = |chunk: &[u8]| {
+        progress(chunk)?;
+        writer.write_all(chunk).inspect_err(|_| local_failure = true)
     };
-    let fetched = client.fetch(url, take).await.map_err(CliError::from);
+    let fetched = client.fetch(url, on_chunk).await.map_err(CliError::from);
     drop(writer);
     let unpacked = unpacking
         .await

@@ -105,23 +105,23 @@ async fn run(args: DoctorArgs, console: &mut Console<'_>) -> Result<Vec<Check>, 
     };
     let config = flags.config(console.env, nix::unistd::geteuid().is_root())?;
     let timeout = Duration::from_millis(args.timeout.0);
-    let daemon = node::running(&config.data);
+    let daemon_pid = node::running(&config.data);
     let rdma_ports = rdma::ports(&args.sysfs);
 
     let gpus = nvml::query(timeout);
     let mut checks = driver::checks(&gpus, driver::has_pci_gpu(&args.sysfs));
     checks.extend(framework::checks(&args.python, timeout, !gpus.devices.is_empty()).await);
     checks.extend(rdma::checks(&rdma_ports));
-    checks.extend([host::cgroups(), host::memlock(daemon, !rdma_ports.is_empty())]);
+    checks.extend([host::cgroups(), host::memlock(daemon_pid, !rdma_ports.is_empty())]);
     checks.extend(containers::checks(
         &config,
         &gpus,
-        daemon.is_some(),
+        daemon_pid.is_some(),
         &*console.clock,
         args.timeout.0,
     ));
-    checks.extend(node::ports(&config, daemon.is_some()));
-    checks.extend(protection::checks(&config.data, daemon, &args.sysfs));
+    checks.extend(node::ports(&config, daemon_pid.is_some()));
+    checks.extend(protection::checks(&config.data, daemon_pid, &args.sysfs));
     checks.extend([host::disk(&config.data), host::clock()]);
     let credentials = credentials(console).map(|found| Ok(found?));
     checks.extend(cluster::checks(credentials, &*console.clock, timeout).await);

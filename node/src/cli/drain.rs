@@ -94,7 +94,7 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
             console.note(&line);
         }
         if view.leases.is_empty() {
-            let lines = dependencies(client, &view).await.unwrap_or_default();
+            let lines = replica_and_quorum_warnings(client, &view).await.unwrap_or_default();
             for line in lines.iter().filter(|line| !reported.contains(*line)) {
                 console.note(line);
             }
@@ -121,7 +121,7 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
 }
 
 /// Describes the data and the votes that draining nodes still hold. The drain does not depend on this request.
-async fn dependencies(client: &Client, view: &DrainView) -> Option<Vec<String>> {
+async fn replica_and_quorum_warnings(client: &Client, view: &DrainView) -> Option<Vec<String>> {
     let status: ClusterStatus = client.get("/v1/cluster").await.ok()?.body;
     let warning = |code: &str| Some(&status.warnings.iter().find(|warning| warning.code == code)?.message);
     let is_drained = view.drained_ms.is_some();
@@ -142,12 +142,12 @@ async fn dependencies(client: &Client, view: &DrainView) -> Option<Vec<String>> 
 }
 
 /// Describes the leases that have changed or left since the last poll, and updates `previous`.
-fn describe_changes(previous: &mut Vec<DrainLease>, now: &[DrainLease], deadline: &str) -> Vec<String> {
+fn describe_changes(previous: &mut Vec<DrainLease>, current: &[DrainLease], deadline: &str) -> Vec<String> {
     let gone = previous
         .iter()
-        .filter(|old| now.iter().all(|lease| lease.lease != old.lease));
+        .filter(|old| current.iter().all(|lease| lease.lease != old.lease));
     let mut lines: Vec<String> = gone.map(|old| format!("{} has left the node", old.lease)).collect();
-    for lease in now.iter().filter(|lease| !previous.contains(lease)) {
+    for lease in current.iter().filter(|lease| !previous.contains(lease)) {
         let how = match lease.leaves.as_str() {
             "when-placed" => "moves once it fits elsewhere",
             "at-deadline" => &format!("may run until the deadline, {deadline}, which --deadline changes"),
@@ -162,7 +162,7 @@ fn describe_changes(previous: &mut Vec<DrainLease>, now: &[DrainLease], deadline
             step.unwrap_or_default()
         ));
     }
-    *previous = now.to_vec();
+    *previous = current.to_vec();
     lines
 }
 

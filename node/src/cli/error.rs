@@ -125,8 +125,8 @@ pub enum CliError {
     },
 }
 
-/// Rewords an older node's rejection of what it does not know. Such a node has no error code for that.
-fn outdated(problem: &Problem) -> Option<String> {
+/// Rewords an older node's rejection of an unknown endpoint or field. Such a node has no error code for that.
+fn explain_outdated_node(problem: &Problem) -> Option<String> {
     const UPGRADE: &str = "the cluster must be upgraded";
     let detail = &problem.detail;
     if problem.code == NO_SUCH_PATH && detail.contains("endpoint") {
@@ -210,7 +210,9 @@ impl CliError {
     /// Formats the error and its causes for the user.
     pub fn message(&self) -> String {
         match self {
-            Self::Client(ClientError::Refused { problem }) => outdated(problem).unwrap_or_else(|| chain(self)),
+            Self::Client(ClientError::Refused { problem }) => {
+                explain_outdated_node(problem).unwrap_or_else(|| chain(self))
+            }
             _ => chain(self),
         }
     }

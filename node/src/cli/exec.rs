@@ -1,4 +1,4 @@
-//! `holdfast exec`, interactive sessions, and this process's standard input as a workload's.
+//! `holdfast exec`, interactive sessions, and forwarding of stdin to a workload.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
@@ -28,7 +28,7 @@ use super::terminal::Console;
 const DEFAULT_SHELL: [&str; 3] = ["sh", "-c", "command -v bash >/dev/null && exec bash || exec sh"];
 const READ_BYTES: usize = 64 << 10;
 /// Maximum backoff between attempts to connect to a lease that has not started.
-const WAIT_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// A command to run in a lease.
 #[derive(Debug, Args)]
@@ -69,6 +69,7 @@ pub(super) fn has_input() -> bool {
         .as_fd()
         .try_clone_to_owned()
         .and_then(|fd| File::from(fd).metadata());
+    // Character device 1:3 is /dev/null.
     found.is_ok_and(|found| {
         !found.file_type().is_char_device() || std::os::unix::fs::MetadataExt::rdev(&found) != rustix::fs::makedev(1, 3)
     })
@@ -101,11 +102,11 @@ pub(super) fn raw_stdin() -> Result<File, CliError> {
         .map_err(CliError::Io)
 }
 
-/// Sends `input` and passes each frame to `take`, until the server ends the connection or `take` returns false.
+/// Sends `input` and passes each frame to `on_frame`, until the server ends the connection or `on_frame` returns false.
 pub(super) async fn relay(
     (mut sender, mut receiver): (Sender, Receiver),
     mut input: mpsc::Receiver<Frame>,
-    mut take: impl AsyncFnMut(Frame) -> Result<bool, CliError>,
+    mut on_frame: impl AsyncFnMut(Frame) -> Result<bool, CliError>,
 ) -> Result<u8, CliError> {
     let send = async {
         while let Some(frame) = input.recv().await
@@ -118,7 +119,7 @@ pub(super) async fn relay(
             match receiver.next().await? {
                 Frame::Control(Control::Exit(code)) => return Ok(code),
                 Frame::Control(Control::Error(text)) => return Err(CliError::NotTaken(text)),
-                frame => match take(frame).await? {
+                frame => match on_frame(frame).await? {
                     true => {}
                     false => return Ok(0),
                 },
@@ -128,21 +129,21 @@ pub(super) async fn relay(
     tokio::select! { never = send => never, ended = receive => ended }
 }
 
-/// Connects as soon as the lease runs. Until then, reports the wait reason to `waiting`.
+/// Connects as soon as the lease runs. Until then, reports the wait reason to `on_wait`.
 pub(super) async fn connect(
     client: &Client,
     lease: LeaseId,
     rank: u32,
-    first: Control,
-    mut waiting: impl FnMut(&str),
+    first_message: Control,
+    mut on_wait: impl FnMut(&str),
 ) -> Result<(Sender, Receiver), ClientError> {
-    let (mut pause, mut last_reason) = (WAIT_MAX / 32, String::new());
+    let (mut backoff, mut last_reason) = (BACKOFF_MAX / 32, String::new());
     loop {
-        match client.connect(lease, rank, first.clone()).await {
+        match client.connect(lease, rank, first_message.clone()).await {
             Err(error) if error.problem().is_some_and(|problem| problem.code == NOT_STARTED) => {}
             connected => return connected,
         }
-        if pause == WAIT_MAX {
+        if backoff == BACKOFF_MAX {
             let view: LeaseView = client.get(&format!("/v1/leases/{lease}")).await?.body;
             let reason = view
                 .waits_because
@@ -150,12 +151,12 @@ pub(super) async fn connect(
                 .filter(|reason| !reason.is_empty())
                 .unwrap_or(view.status);
             if reason != last_reason {
-                waiting(&format!("Waiting for {lease}: {reason}"));
+                on_wait(&format!("Waiting for {lease}: {reason}"));
                 last_reason = reason;
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = WAIT_MAX.min(pause * 2);
+        tokio::time::sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(backoff * 2);
     }
 }
 
@@ -207,14 +208,14 @@ async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Cons
     let terminal = tty.then(|| ((console.env)("TERM").unwrap_or_else(|| "xterm".to_owned()), size()));
     let mut resized = signal(SignalKind::window_change()).map_err(CliError::Io)?;
     let command = Some(args.command).filter(|words| !words.is_empty());
-    let first = if args.as_ssh {
+    let first_message = if args.as_ssh {
         let command = command.map(|words| words.join(" "));
         Control::Ssh(SshRequest::Shell { command, terminal })
     } else {
         let command = command.unwrap_or_else(|| DEFAULT_SHELL.map(str::to_owned).into());
         Control::Exec { command, terminal }
     };
-    let connection = connect(client, lease, args.rank, first, |text| console.note(text)).await?;
+    let connection = connect(client, lease, args.rank, first_message, |text| console.note(text)).await?;
     let (_raw, (to, input)) = (tty.then(RawMode::enter), mpsc::channel(4));
     match args.no_stdin {
         true => pump(io::empty(), to.clone()),

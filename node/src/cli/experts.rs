@@ -94,17 +94,17 @@ impl PlanArgs {
     }
 
     fn plan(mut self, loads: &Loads, (gpus, nodes): (Option<usize>, Option<usize>)) -> Result<Plan, CliError> {
-        let topology = |gpus: usize, slots: usize, before: Option<&Plan>| Topology {
+        let topology = |gpus: usize, slots: usize, previous: Option<&Plan>| Topology {
             gpus,
             redundant: self.redundant.map_or(
                 slots.max(loads.experts().next_multiple_of(gpus)) - loads.experts(),
                 usize::from,
             ),
-            nodes: nodes.or(before.map(|plan| plan.nodes)).unwrap_or(1).max(1),
+            nodes: nodes.or(previous.map(|plan| plan.nodes)).unwrap_or(1).max(1),
             groups: self
                 .groups
                 .map(usize::from)
-                .or(before.map(|plan| plan.groups))
+                .or(previous.map(|plan| plan.groups))
                 .unwrap_or(1)
                 .max(1),
         };
@@ -112,19 +112,23 @@ impl PlanArgs {
             return Plan::new(loads, topology(gpus.unwrap_or(1), 0, None)).map_err(CliError::Usage);
         };
         let invalid = |why: String| CliError::Usage(format!("{}: {why}", file.display()));
-        let mut before: Plan = serde_json::from_value(model::read_json(file, FILE_BYTES_MAX)?)
+        let mut previous: Plan = serde_json::from_value(model::read_json(file, FILE_BYTES_MAX)?)
             .map_err(|error| invalid(error.to_string()))?;
         self.lost.sort_unstable();
         self.lost.dedup();
-        if before.gpus == 0 {
-            before.gpus =
+        if previous.gpus == 0 {
+            previous.gpus =
                 gpus.ok_or_else(|| invalid("it does not state its GPUs; pass --gpus".to_owned()))? + self.lost.len();
         }
-        let gpus = gpus.unwrap_or(before.gpus.saturating_sub(self.lost.len())).max(1);
-        let per_gpu = before.physical_to_logical_map.first().map_or(0, Vec::len) / before.gpus;
+        let gpus = gpus.unwrap_or(previous.gpus.saturating_sub(self.lost.len())).max(1);
+        let per_gpu = previous.physical_to_logical_map.first().map_or(0, Vec::len) / previous.gpus;
         // The previous plan's node and group counts apply only if the GPU count is unchanged.
-        let topology = topology(gpus, per_gpu * gpus, Some(&before).filter(|before| before.gpus == gpus));
-        before
+        let topology = topology(
+            gpus,
+            per_gpu * gpus,
+            Some(&previous).filter(|previous| previous.gpus == gpus),
+        );
+        previous
             .adapt(loads, topology, &self.lost, self.goal.unwrap_or(0.95))
             .map_err(CliError::Usage)
     }
@@ -142,9 +146,9 @@ pub(super) async fn experts(
         let experts = model
             .experts
             .ok_or_else(|| CliError::Usage(format!("{name} has no experts")))?;
-        let is_shaped =
+        let layers_match =
             [model.layers, model.layers - experts.first_layer.min(model.layers)].contains(&(loads.layers() as u32));
-        if !is_shaped || loads.experts() != experts.count as usize {
+        if !layers_match || loads.experts() != experts.count as usize {
             let (layers, count) = (experts.layers, experts.count);
             return Err(CliError::Usage(format!(
                 "{name} has {layers} layers of {count} experts, but the loads have {} of {}",

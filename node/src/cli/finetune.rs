@@ -68,6 +68,7 @@ pub struct FinetuneArgs {
     lease: LeaseArgs,
 }
 
+/// Adjusts the defaults and help of the flags inherited from `lease create`, and hides those that do not apply.
 fn adapt(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "devices" => arg
@@ -153,11 +154,11 @@ impl FinetuneArgs {
         } else {
             Task::Lora
         };
-        let usual = Workload::new(&found.architecture, task);
+        let defaults = Workload::new(&found.architecture, task);
         let workload = Workload {
-            context: self.context_length.unwrap_or(usual.context),
+            context: self.context_length.unwrap_or(defaults.context),
             lora_rank: self.lora_rank,
-            ..usual
+            ..defaults
         };
         let requested = Some(&self.lease.shape.place.devices)
             .filter(|devices| devices.models.first().is_none_or(|model| model.as_str() != AUTO));
@@ -246,10 +247,10 @@ pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) 
     let directory = tempfile::tempdir().map_err(CliError::Io)?;
     let converted = directory.path().join("data.jsonl");
     std::fs::write(&converted, data.to_jsonl()).map_err(CliError::at(&converted))?;
-    let own = recipe::copy("finetune.py", directory.path())?
+    let recipe_files = recipe::copy("finetune.py", directory.path())?
         .into_iter()
         .chain([converted]);
-    files.extend(own.map(|path| (path.clone(), path.file_name().unwrap_or_default().into())));
+    files.extend(recipe_files.map(|path| (path.clone(), path.file_name().unwrap_or_default().into())));
     let (run, detach) = (
         Run {
             project: Some(Upload::of_files(files)?),

@@ -19,7 +19,7 @@ use super::terminal::Console;
 use super::{render, resource};
 
 /// Maximum number of configurations listed.
-const SHOWN: usize = 5;
+const CONFIGURATIONS_MAX: usize = 5;
 const RANKS: std::ops::RangeInclusive<i64> = 1..=1_024;
 
 /// How a model is loaded and spread over GPUs.
@@ -68,20 +68,21 @@ pub(super) fn fraction(text: &str) -> Result<f64, String> {
 
 impl EngineArgs {
     pub(super) fn plan(&self, model: &Architecture, task: Task) -> Result<(Workload, Fixed), CliError> {
-        let usual = Workload::new(model, task);
-        if task != Task::Inference && (self.kv_dtype.is_some() || self.quant.is_some_and(|quant| quant != usual.quant))
+        let defaults = Workload::new(model, task);
+        if task != Task::Inference
+            && (self.kv_dtype.is_some() || self.quant.is_some_and(|quant| quant != defaults.quant))
         {
             return Err(CliError::Usage(
                 "--quant and --kv-dtype apply to inference; for 4-bit training, use --task qlora".to_owned(),
             ));
         }
         let workload = Workload {
-            context: self.context_length.unwrap_or(usual.context),
-            quant: self.quant.unwrap_or(usual.quant),
-            kv_dtype: self.kv_dtype.unwrap_or(usual.kv_dtype),
-            utilization: self.utilization.unwrap_or(usual.utilization),
-            batch: self.batch.unwrap_or(usual.batch),
-            ..usual
+            context: self.context_length.unwrap_or(defaults.context),
+            quant: self.quant.unwrap_or(defaults.quant),
+            kv_dtype: self.kv_dtype.unwrap_or(defaults.kv_dtype),
+            utilization: self.utilization.unwrap_or(defaults.utilization),
+            batch: self.batch.unwrap_or(defaults.batch),
+            ..defaults
         };
         let mut fixed = Fixed {
             tp: self.tp,
@@ -168,6 +169,7 @@ struct Report {
     notes: Vec<String>,
 }
 
+/// Returns the GPU models and prices to choose from: the cluster's, or else those of the built-in catalog.
 async fn market(args: &FitArgs, console: &mut Console<'_>) -> Result<Market, CliError> {
     let offers = match console.client() {
         _ if args.catalog => return Ok(Market::of_catalog()),
@@ -214,7 +216,7 @@ pub(super) async fn fit(mut args: FitArgs, console: &mut Console<'_>) -> Result<
     };
     let configurations: Vec<_> = choices
         .iter()
-        .take(SHOWN)
+        .take(CONFIGURATIONS_MAX)
         .map(|choice| configuration(&name, choice))
         .collect();
     let report = Report {
@@ -239,14 +241,14 @@ pub(super) async fn fit(mut args: FitArgs, console: &mut Console<'_>) -> Result<
 
 fn notes(model: &Architecture, workload: &Workload, first: Option<&Choice<'_>>, market: &Market) -> Vec<String> {
     let quant = render::variant_name(&workload.quant);
-    let beyond = model.context_max.filter(|trained| *trained < workload.context);
+    let exceeded_context = model.context_max.filter(|trained| *trained < workload.context);
     let all = [
         model.basis.caveat().map(|caveat| format!("This is {caveat}.")),
         first.is_none().then(|| match market.is_cluster {
             true => "Nothing in the cluster fits; try a shorter context, --quant, or --catalog.".to_owned(),
             false => "Nothing fits; try a shorter context, --quant, or other parallelism.".to_owned(),
         }),
-        beyond.map(|trained| {
+        exceeded_context.map(|trained| {
             format!("The model's context is {trained} tokens; an engine needs RoPE scaling to go beyond that.")
         }),
         needs_other_checkpoint(model, workload)
@@ -263,14 +265,14 @@ fn notes(model: &Architecture, workload: &Workload, first: Option<&Choice<'_>>, 
 /// Returns the command that runs the model on the chosen GPUs.
 fn launch_command(model: &str, choice: &Choice<'_>) -> String {
     let (case, gpus) = (choice.case, choice.devices());
-    let (workload, layout, usual) = (
+    let (workload, layout, defaults) = (
         case.workload,
         case.layout,
         Workload::new(case.model, case.workload.task),
     );
     let model = render::command(&[model.to_owned()]);
-    let flag = |name: &str, value: String, usual: String| {
-        if value == usual {
+    let flag = |name: &str, value: String, default: String| {
+        if value == default {
             String::new()
         } else {
             format!(" --{name} {value}")
@@ -279,7 +281,7 @@ fn launch_command(model: &str, choice: &Choice<'_>) -> String {
     let context = flag(
         "context-length",
         workload.context.to_string(),
-        usual.context.to_string(),
+        defaults.context.to_string(),
     );
     match workload.task {
         Task::Inference => {
@@ -294,17 +296,17 @@ fn launch_command(model: &str, choice: &Choice<'_>) -> String {
                 flag(
                     "quant",
                     render::variant_name(&workload.quant),
-                    render::variant_name(&usual.quant),
+                    render::variant_name(&defaults.quant),
                 ),
                 flag(
                     "kv-dtype",
                     render::variant_name(&workload.kv_dtype),
-                    render::variant_name(&usual.kv_dtype),
+                    render::variant_name(&defaults.kv_dtype),
                 ),
                 flag(
                     "gpu-memory-utilization",
                     workload.utilization.to_string(),
-                    usual.utilization.to_string(),
+                    defaults.utilization.to_string(),
                 ),
                 sizes
                     .map(|(name, size)| flag(name, size.to_string(), "1".to_owned()))

@@ -39,6 +39,7 @@ pub struct QuarantineArgs {
     reason: String,
 }
 
+/// Sets a GPU's health status, which the API calls its grade.
 async fn set_grade(client: &Client, gpu: DeviceId, grade: Grade, reason: String) -> Result<Applied, CliError> {
     let path = format!("/v1/gpus/{gpu}/grade");
     Ok(client
@@ -60,13 +61,17 @@ pub(super) async fn quarantine(
 
 pub(super) async fn clear(args: ClearArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let done = set_grade(client, args.uuid, Grade::Healthy, args.reason).await?;
-    let message = verdict(args.uuid, client, console).await?;
+    let message = wait_for_kernel_check(args.uuid, client, console).await?;
     console.show(&done, |_, _| message)
 }
 
 /// Waits for the kernel check of a cleared GPU, if its node runs one.
-async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -> Result<String, CliError> {
-    let later = |when: &str| {
+async fn wait_for_kernel_check(
+    device: DeviceId,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<String, CliError> {
+    let check_pending = |when: &str| {
         Ok(format!(
             "GPU cleared; it stays out of service until it passes the kernel check, {when}"
         ))
@@ -98,7 +103,7 @@ async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -
             )));
         }
         if gpu.leased {
-            return later("which runs when its lease has ended");
+            return check_pending("which runs when its lease has ended");
         }
         let nodes = client.get::<NodeList>("/v1/nodes").await?.body.nodes;
         let node = nodes
@@ -108,12 +113,12 @@ async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -
         if node
             .is_none_or(|node| node.cordoned.is_some() && node.host.is_some_and(|host| host.driver_problem.is_some()))
         {
-            return later("which runs when its node is back in service");
+            return check_pending("which runs when its node is back in service");
         }
         if poll == 0 {
             console.note("Running the kernel check");
         }
         tokio::time::sleep(POLL).await;
     }
-    later("which has not finished; see `holdfast gpu list`")
+    check_pending("which has not finished; see `holdfast gpu list`")
 }

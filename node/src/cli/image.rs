@@ -53,6 +53,7 @@ pub struct VariantArgs {
     cuda: Option<u16>,
 }
 
+/// Parses a version into tenths: `12.4` is 124.
 fn version(text: &str) -> Result<u16, &'static str> {
     parse_version(text)
         .filter(|version| *version < 500)
@@ -73,14 +74,14 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
             .map(|image| image.variants.clone())
             .unwrap_or_default()
     };
-    let keeps = matches!(command, ImageCommand::Add(_));
+    let keep_existing = matches!(command, ImageCommand::Add(_));
     let (name, variants) = match command {
         ImageCommand::List => return show(&list, client, console).await,
         ImageCommand::Save(args) => return workspace::copy(args, VolumeKind::Image, client, console).await,
         ImageCommand::Delete(args) => return args.delete(VolumeKind::Image, client, console).await,
         ImageCommand::Set(args) | ImageCommand::Add(args) => {
             let mut variants = variants_of(&args.name);
-            variants.retain(|variant| keeps && variant.reference != args.reference);
+            variants.retain(|variant| keep_existing && variant.reference != args.reference);
             let (compute_min, compute_max) = args
                 .compute_capability
                 .map_or((None, None), |(min, max)| (Some(min), max));

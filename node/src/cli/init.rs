@@ -163,17 +163,17 @@ fn access_hint(error: &CliError, has_token: bool) -> String {
     )
 }
 
-/// Adds the node to the credentials, setting those of another cluster aside.
+/// Adds the node to the credentials. Credentials of another cluster are first moved to a backup file.
 pub(super) fn save_credentials(summary: &StartupSummary, console: &mut Console<'_>) -> Result<Credentials, CliError> {
     let path = console.credentials_path()?;
-    let known = Credentials::read(&path).ok().flatten();
-    let same = known.as_ref().filter(|known| known.cluster == summary.cluster);
-    let known_token = same.and_then(|known| known.bearer.clone());
+    let saved = Credentials::read(&path).ok().flatten();
+    let same_cluster = saved.as_ref().filter(|saved| saved.cluster == summary.cluster);
+    let saved_token = same_cluster.and_then(|saved| saved.bearer.clone());
     // Prefer the local node, and keep the others for failover.
     let mut addresses = vec![summary.address.clone()];
-    let others = same.into_iter().flat_map(|known| &known.addresses);
+    let others = same_cluster.into_iter().flat_map(|saved| &saved.addresses);
     addresses.extend(others.filter(|address| **address != summary.address).cloned());
-    if let Some(other) = known.as_ref().filter(|known| known.cluster != summary.cluster) {
+    if let Some(other) = saved.as_ref().filter(|saved| saved.cluster != summary.cluster) {
         let backup_path = path.with_file_name(format!("credentials-{}.toml", other.cluster));
         std::fs::rename(&path, &backup_path).map_err(CliError::at(&backup_path))?;
         console.note(&format!(
@@ -184,7 +184,7 @@ pub(super) fn save_credentials(summary: &StartupSummary, console: &mut Console<'
     }
     let credentials = Credentials {
         addresses,
-        bearer: summary.operator.clone().or(known_token),
+        bearer: summary.operator.clone().or(saved_token),
         authority: summary.authority.clone(),
         cluster: summary.cluster,
     };

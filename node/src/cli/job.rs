@@ -306,6 +306,7 @@ impl JobArgs {
             bitstream: self.bitstream,
             ..Job::default()
         };
+        // If every bucket URL is an input, there is nothing to upload periodically.
         if job.sync_interval.is_some() && job.urls().count() == job.inputs.len() {
             return Err(CliError::Usage(
                 "--sync-interval needs --output PATH:s3://… or --checkpoint-mirror".to_owned(),
@@ -315,7 +316,7 @@ impl JobArgs {
     }
 }
 
-/// The rows of `holdfast show`.
+/// Returns the rows of `holdfast show` that describe a lease's image, secrets and data.
 pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 9] {
     let job = lease.job.clone().unwrap_or_default();
     let list = |items: Vec<String>| items.join(", ");

@@ -295,7 +295,7 @@ async fn create_and_attach(
     let is_session = matches!(args.kind, KindArg::Session);
     let (is_gated, tasks) = (args.job.is_gated(), args.job.sweep.spec()?.map(|spec| spec.count()));
     let (archive, quiet) = (args.job.archive(), run.as_ref().map_or(args.job.quiet, |run| run.quiet));
-    let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
+    let (optional_models, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
     let lease_options = args.options(client).await?;
     let mut request = args.into_request(console)?;
     // An interactive command runs through `exec`, which gives it a terminal. The workload itself is an idle shell that
@@ -318,18 +318,18 @@ async fn create_and_attach(
     warn_of_mig(&request, lease_options.stall_ms.is_some(), console);
     super::workspace::warn_unmounted(&request, &lease_options, client, console).await;
     array::warn::request(&request, &lease_options, client, console).await;
-    optional.warn(client, console).await;
+    optional_models.warn(client, console).await;
     resource::rank_by_fp64(&mut request, fp64, client).await?;
-    // A released node rejects options that it does not know, even those that leave the price alone.
-    let quoted = if is_gated {
+    // A node of an earlier release rejects unknown options, even those that do not affect the price.
+    let quote_options = if is_gated {
         &lease_options
     } else {
         &LeaseOptions::default()
     };
     if !yes {
-        confirm(&mut request, quoted, tasks, client, console).await?;
+        confirm(&mut request, quote_options, tasks, client, console).await?;
     } else if tasks.is_some() && !quiet {
-        print_quote(&request, quoted, tasks, client, console).await?;
+        print_quote(&request, quote_options, tasks, client, console).await?;
     }
     if let Some(project) = project.filter(|project| !project.is_empty()) {
         request.job.upload = Some(project.send(request.tenant.as_ref(), quiet, client, console).await?);
@@ -446,7 +446,7 @@ async fn report(
     console: &mut Console<'_>,
 ) {
     if request.plan == Plan::Reserved && request.reservation.is_none() {
-        report_claim(accepted, client, console).await;
+        report_reservation(accepted, client, console).await;
     }
     if options.ports.is_some() || options.templates.is_some() {
         for (title, target) in link::lines(client, accepted.lease, &accepted.lease.to_string()).await {
@@ -456,7 +456,7 @@ async fn report(
 }
 
 /// Says whether a `reserved` lease got a reservation. The lease exists, so a failure to read it does not fail the command.
-async fn report_claim(accepted: &LeaseAccepted, client: &Client, console: &mut Console<'_>) {
+async fn report_reservation(accepted: &LeaseAccepted, client: &Client, console: &mut Console<'_>) {
     match client.get::<LeaseView>(&format!("/v1/leases/{}", accepted.lease)).await {
         Ok(shown) => match shown.body.reservation {
             Some(reservation) => console.note(&quote::reservation_notice(reservation)),

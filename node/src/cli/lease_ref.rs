@@ -117,8 +117,8 @@ fn parse_lease(text: &str) -> Result<LeaseRef, String> {
 }
 
 impl LeaseRef {
-    /// Names a task of this array. The enum is released and gains no variants, so this is a label that nobody can type:
-    /// `parse_lease` takes it for a mistyped ID.
+    /// Refers to a task of this array. The enum is public API and cannot gain a variant, so the task is encoded as the
+    /// name `lease-INDEX.ARRAY`. Users cannot enter such a name: `parse_lease` treats it as an ID.
     pub(super) fn task(&self, index: u32) -> Result<Self, String> {
         let label = format!("lease-{index}.{self}").parse().map(Self::Label);
         label.map_err(|_| format!("the name is too long for a task; use the array's ID, as in lease-7_{index}"))
@@ -142,9 +142,9 @@ impl LeaseRef {
     pub(super) async fn find_workspace_first(&self, client: &Client) -> Result<LeaseId, CliError> {
         if let Self::Label(label) = self
             && self.as_task().is_none()
-            && let Some(own) = workspace(label, None, client).await?
+            && let Some(found_workspace) = workspace(label, None, client).await?
         {
-            return last_start(&own);
+            return last_workspace_lease(&found_workspace);
         }
         self.find(client).await
     }
@@ -163,34 +163,34 @@ impl LeaseRef {
             }
             Self::Label(label) => label,
         };
-        if let Some(own) = workspace(label, tenant, client).await? {
+        if let Some(found_workspace) = workspace(label, tenant, client).await? {
             // A workspace's leases carry its name, so they compete with the other leases of its tenant.
-            let found = named(label, Some(&own.tenant), client).await?;
+            let found = named(label, Some(&found_workspace.tenant), client).await?;
             // An older lease may belong to a deleted workspace.
-            return match found.filter(|lease| lease.status != "ended" || lease.since_ms > own.created_ms) {
+            return match found.filter(|lease| lease.status != "ended" || lease.since_ms > found_workspace.created_ms) {
                 Some(lease) => Ok(LeaseTarget::Lease(lease.id)),
-                None => last_start(&own).map(LeaseTarget::Lease),
+                None => last_workspace_lease(&found_workspace).map(LeaseTarget::Lease),
             };
         }
-        let own = named(label, tenant, client).await?;
-        if own
+        let named_lease = named(label, tenant, client).await?;
+        if named_lease
             .as_ref()
-            .is_none_or(|own| own.status == "ended" || own.task.is_some())
+            .is_none_or(|lease| lease.status == "ended" || lease.task.is_some())
             && let Some((array, index)) = split_task(label.as_str())
         {
             // A task hides an ended lease of the same name only if its array is newer.
             match (
                 array
-                    .task_since(index, own.as_ref().map(|own| own.id), tenant, client)
+                    .task_since(index, named_lease.as_ref().map(|lease| lease.id), tenant, client)
                     .await,
-                &own,
+                &named_lease,
             ) {
                 (Ok(Some(task)), _) => return Ok(task),
-                (Err(error), own) if own.is_none() || array::is_outage(&error) => return Err(error),
+                (Err(error), named_lease) if named_lease.is_none() || array::is_outage(&error) => return Err(error),
                 _ => {}
             }
         }
-        own.map(|own| LeaseTarget::Lease(own.id)).ok_or_else(|| {
+        named_lease.map(|lease| LeaseTarget::Lease(lease.id)).ok_or_else(|| {
             let scope = tenant.map(|tenant| format!(" in tenant {tenant}")).unwrap_or_default();
             CliError::LeaseUnknown(format!(
                 "no lease named {label}{scope}; see `holdfast lease list`, `holdfast workspace list` or `holdfast volume list`"
@@ -225,7 +225,7 @@ async fn workspace(name: &Name, tenant: Option<&Name>, client: &Client) -> Resul
     }
 }
 
-fn last_start(workspace: &VolumeView) -> Result<LeaseId, CliError> {
+fn last_workspace_lease(workspace: &VolumeView) -> Result<LeaseId, CliError> {
     let name = &workspace.name;
     let advice = format!("workspace {name} is stopped; start it with `holdfast workspace start {name}`");
     workspace.last_lease.ok_or(CliError::LeaseUnknown(advice))

@@ -124,7 +124,8 @@ pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) ->
 /// Prints log lines, prefixed with their rank if the lease has several.
 pub struct Printer {
     lease: LeaseId,
-    gang: Option<bool>,
+    /// Whether the lease has several ranks; `None` until it has been looked up.
+    is_gang: Option<bool>,
     /// Only one rank was requested.
     one_rank: bool,
     /// Whether to write to stderr instead of stdout.
@@ -132,7 +133,7 @@ pub struct Printer {
     epoch: u32,
     merge: Merge,
     /// The timer that runs while one rank's partial line blocks the output of the others.
-    hold: Option<Pin<Box<Sleep>>>,
+    partial_line_timer: Option<Pin<Box<Sleep>>>,
     /// Standard output does not end with a newline.
     line_open: bool,
     /// The terminal, which also shows stderr, is in the middle of a line.
@@ -144,12 +145,12 @@ impl Printer {
     pub fn new(lease: LeaseId) -> Self {
         Self {
             lease,
-            gang: None,
+            is_gang: None,
             one_rank: false,
             to_stderr: false,
             epoch: 0,
             merge: Merge::default(),
-            hold: None,
+            partial_line_timer: None,
             line_open: false,
             screen_open: false,
         }
@@ -166,7 +167,7 @@ impl Printer {
     /// Creates a printer for one rank, without prefixes.
     pub fn for_single_rank(lease: LeaseId) -> Self {
         Self {
-            gang: Some(false),
+            is_gang: Some(false),
             one_rank: true,
             ..Self::new(lease)
         }
@@ -188,48 +189,48 @@ impl Printer {
             self.note(note, console);
             return Ok(());
         }
-        if self.gang.is_none() {
+        if self.is_gang.is_none() {
             let view = client
                 .get::<LeaseView>(&format!("/v1/leases/{}?consistency=stale", self.lease))
                 .await;
-            self.gang = Some(view.is_ok_and(|view| view.body.members.len() > 1));
+            self.is_gang = Some(view.is_ok_and(|view| view.body.members.len() > 1));
         }
-        if self.gang == Some(false) {
+        if self.is_gang == Some(false) {
             if line.rank == 0 || self.one_rank {
                 return self.write(&line.bytes(), console);
             }
             // The current placement has more ranks than the one that was looked up.
             self.end_lines(console)?;
-            self.gang = Some(true);
+            self.is_gang = Some(true);
         }
         let blocker = self.merge.blocker();
         let merged = self.merge.push(line.rank, &line.bytes());
         self.write(&merged, console)?;
         // Bulk data also restarts the timer, so that a long line is not split while it is still arriving.
         if self.merge.blocker() != blocker || merged.len() >= BULK_BYTES {
-            self.hold = self.merge.blocker().map(|_| Box::pin(sleep(PARTIAL_LINE_TIMEOUT)));
+            self.partial_line_timer = self.merge.blocker().map(|_| Box::pin(sleep(PARTIAL_LINE_TIMEOUT)));
         }
         Ok(())
     }
 
     /// Waits until output has been held back for too long; call [`Self::flush`] then.
     pub(super) async fn overdue(&mut self) {
-        match &mut self.hold {
-            Some(hold) => hold.await,
+        match &mut self.partial_line_timer {
+            Some(partial_line_timer) => partial_line_timer.await,
             None => std::future::pending().await,
         }
     }
 
     /// Prints the output that is held back.
     pub(super) fn flush(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {
-        self.hold = None;
+        self.partial_line_timer = None;
         let held = self.merge.flush();
         self.write(&held, console)
     }
 
     /// Ends the output. A single rank's output gets no trailing newline, because it may be binary data in a pipe.
     pub(super) fn finish(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {
-        if self.gang == Some(true) {
+        if self.is_gang == Some(true) {
             self.end_lines(console)?;
         }
         if console.is_terminal {

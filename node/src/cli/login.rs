@@ -57,14 +57,14 @@ fn block_on(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliE
 }
 
 /// Signs in. A context that `--context` names becomes the current one.
-pub(super) fn login(args: &LoginArgs, named: Option<&str>, console: &mut Console<'_>) -> Result<(), CliError> {
+pub(super) fn login(args: &LoginArgs, context_name: Option<&str>, console: &mut Console<'_>) -> Result<(), CliError> {
     if args.print_invitation {
-        return context::with_context(named, console, |console| block_on(print_invitation(console)));
+        return context::with_context(context_name, console, |console| block_on(print_invitation(console)));
     }
     let contexts = Contexts::locate(console.env)?;
-    let name = named.map_or_else(|| contexts.selected(console.env), |name| Ok(name.to_owned()))?;
+    let name = context_name.map_or_else(|| contexts.selected(console.env), |name| Ok(name.to_owned()))?;
     let mut credentials = match (args.sso || args.tenant.is_some()) && args.invitation.is_empty() {
-        true => context::with_context(named, console, |console| console.credentials())?,
+        true => context::with_context(context_name, console, |console| console.credentials())?,
         false => accept(read_invitation(&args.invitation, console)?, console)?,
     };
     credentials
@@ -87,7 +87,7 @@ pub(super) fn login(args: &LoginArgs, named: Option<&str>, console: &mut Console
             )));
         }
         credentials.write(&path)?;
-        named.map(|name| contexts.select(name)).transpose()?;
+        context_name.map(|name| contexts.select(name)).transpose()?;
         context::warn_of_overrides(&name, console);
         let result = json!({ "context": name, "cluster": credentials.cluster, "session": session });
         console.show(&result, |console, _| {
@@ -225,7 +225,7 @@ async fn check_replaceable(name: &str, path: &Path, new: &Credentials, console: 
         return Ok(());
     };
     let id = |credentials: &Credentials| credentials.bearer.as_ref().map(|bearer| bearer.id);
-    let held = if old.cluster != new.cluster {
+    let contents = if old.cluster != new.cluster {
         format!("the credentials of cluster {}", old.cluster)
     } else if id(&old).is_none() || id(&old) == id(new) {
         return Ok(());
@@ -239,7 +239,7 @@ async fn check_replaceable(name: &str, path: &Path, new: &Credentials, console: 
         }
     };
     Err(CliError::Usage(format!(
-        "context {name} holds {held}; pass --context NAME to keep both, or --force to overwrite it"
+        "context {name} holds {contents}; pass --context NAME to keep both, or --force to overwrite it"
     )))
 }
 

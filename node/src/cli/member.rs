@@ -135,7 +135,7 @@ pub struct Change {
 }
 
 impl Change {
-    fn order(&self) -> MemberOrder {
+    fn to_request(&self) -> MemberOrder {
         MemberOrder {
             role: self.role.map(|role| match role {
                 RoleArg::Member => MemberRole::Member,
@@ -148,7 +148,7 @@ impl Change {
 
     async fn apply(&self, client: &Client) -> Result<Applied, CliError> {
         Ok(client
-            .command(Method::PUT, &self.user.path(""), &self.order())
+            .command(Method::PUT, &self.user.path(""), &self.to_request())
             .await?
             .body)
     }
@@ -231,32 +231,34 @@ async fn invite(args: InviteArgs, client: &Client, console: &mut Console<'_>) ->
         return console.show(&json!({ "sign_in_url": link }), |_, _| link.clone());
     }
     let life_ms = args.life.map(|life| life.0);
-    let made: TokenMade = client
+    let issued: TokenMade = client
         .command(Method::POST, &user.path("/tokens"), &MemberTokenOrder { life_ms })
         .await?
         .body;
-    let until = made
+    let until = issued
         .expires_ms
         .map_or("revoked".to_owned(), |at| render::timestamp(at, &console.zone));
     console.note(&format!(
         "# {name} pastes this into `holdfast login`; it is valid until {until} and not shown again"
     ));
-    console.show(&made, |_, made| made.invitation.as_ref().unwrap_or(&made.token).clone())
+    console.show(&issued, |_, issued| {
+        issued.invitation.as_ref().unwrap_or(&issued.token).clone()
+    })
 }
 
 async fn set(change: Change, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    if change.order() == MemberOrder::default() {
+    if change.to_request() == MemberOrder::default() {
         return Err(CliError::Usage("specify --role, --gpus or --budget".to_owned()));
     }
     // Check membership first: the PUT is an upsert, and would invite a misspelled or removed user.
     let (list, name) = (change.user.of.members(client).await?, &change.user.name);
-    let order = change.order();
-    let only_lifts =
-        order.role.is_none() && order.devices_max.flatten().is_none() && order.budget_micros.flatten().is_none();
+    let request = change.to_request();
+    let only_removes_limits =
+        request.role.is_none() && request.devices_max.flatten().is_none() && request.budget_micros.flatten().is_none();
     let mut present = list
         .members
         .iter()
-        .filter(|member| only_lifts || member.status != MembershipStatus::Removed);
+        .filter(|member| only_removes_limits || member.status != MembershipStatus::Removed);
     if !present.any(|member| member.user == *name || (name.contains('@') && member.user.eq_ignore_ascii_case(name))) {
         return Err(CliError::NotTaken(format!(
             "no member is named {}; see `holdfast member list`",

@@ -389,8 +389,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_that_is_a_number_counts_tokens() {
-        for (typed, meant) in [
+    fn a_numeric_context_flag_is_rewritten_to_context_length() {
+        for (typed, expected) in [
             (
                 "--context 1 fit m --context 8K --context lab",
                 "--context 1 fit m --context-length 8K --context lab",
@@ -403,12 +403,12 @@ mod tests {
         ] {
             let mut words: Vec<OsString> = typed.split(' ').map(Into::into).collect();
             rewrite_context_flag(&mut words);
-            assert_eq!(words.join(" ".as_ref()), meant);
+            assert_eq!(words.join(" ".as_ref()), expected);
         }
     }
 
     #[test]
-    fn contexts_and_names_are_read_as_people_write_them() {
+    fn parses_token_counts_and_hub_names() {
         assert_eq!(
             ["8192", "128K", "200k", "1M", "1,000,000"].map(tokens),
             [8_192, 131_072, 200_000, 1 << 20, 1_000_000].map(Ok)

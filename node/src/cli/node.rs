@@ -107,7 +107,7 @@ pub fn table(console: &Console<'_>, nodes: &[NodeView]) -> String {
 }
 
 fn row(node: &NodeView) -> Vec<String> {
-    let votes = match (node.leader, node.voter) {
+    let role = match (node.leader, node.voter) {
         (true, _) => "leader".to_owned(),
         (false, true) => "voter".to_owned(),
         (false, false) => variant_name(&node.role),
@@ -163,7 +163,7 @@ fn row(node: &NodeView) -> Vec<String> {
         node.label.to_string(),
         node.zone.to_string(),
         status.join(","),
-        votes,
+        role,
         format!("{}/{}", node.devices_free, node.devices),
         node.isolation.as_ref().map(variant_name).unwrap_or_default(),
         node.address.clone(),
@@ -188,16 +188,16 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
             let holder = |lease: Option<LeaseId>| lease.map_or("leased".to_owned(), |lease| lease.to_string());
             let part = |part: &PartView| format!("{} {}", percent(part.milli), holder(part.lease));
             let running = gpu.checks.iter().find(|check| check.outcome == CheckOutcome::Running);
-            let outage = down.iter().find(|node| node.id == gpu.node);
-            // An unreachable node cannot report a fault, so its last `healthy` is stale.
-            let grade = if outage.is_some() && gpu.grade == Grade::Healthy {
+            let down_node = down.iter().find(|node| node.id == gpu.node);
+            // An unreachable node cannot report a fault, so a `healthy` grade (health status) is stale.
+            let grade = if down_node.is_some() && gpu.grade == Grade::Healthy {
                 "unknown".to_owned()
             } else {
                 variant_name(&gpu.grade)
             };
-            let held = match (gpu.parts.as_slice(), gpu.leased) {
+            let allocation = match (gpu.parts.as_slice(), gpu.leased) {
                 ([], true) => holder(gpu.lease),
-                ([], false) if outage.is_some() => "unavailable".to_owned(),
+                ([], false) if down_node.is_some() => "unavailable".to_owned(),
                 ([], false) => running.map_or("free".to_owned(), |check| format!("free (check {})", check.name)),
                 (parts, _) => parts.iter().map(part).collect::<Vec<_>>().join(", "),
             };
@@ -205,14 +205,14 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
             let fault = xid.map(|xid| format!("Xid {xid} ")).unwrap_or_default();
             let passed_ms = gpu.checks.iter().filter_map(|check| check.passed_ms).max();
             let age = passed_ms.map(|at_ms| render::duration(console.clock.wall_ms().saturating_sub(at_ms)));
-            let mut notes = Vec::from_iter(outage.map(|node| format!("node {}", variant_name(&node.status))));
+            let mut notes = Vec::from_iter(down_node.map(|node| format!("node {}", variant_name(&node.status))));
             notes.push(format!("{fault}{}", gpu.reason));
             notes.extend(age.map(|age| format!("last passed a check {age} ago")));
-            let doubtful = gpu
+            let inconclusive = gpu
                 .checks
                 .iter()
                 .filter(|check| check.outcome == CheckOutcome::Inconclusive);
-            notes.extend(doubtful.map(|check| format!("{} check inconclusive", check.name)));
+            notes.extend(inconclusive.map(|check| format!("{} check inconclusive", check.name)));
             notes.retain(|note| !note.is_empty());
             vec![
                 gpu.label.clone(),
@@ -220,7 +220,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
                 gpu.model.to_string(),
                 format!("{} MiB", gpu.memory_mib),
                 grade,
-                held,
+                allocation,
                 gpu.uuid.clone().unwrap_or_else(|| gpu.id.to_string()),
                 notes.join("; "),
             ]
@@ -278,8 +278,8 @@ async fn remove(args: RemoveArgs, client: &Client, console: &mut Console<'_>) ->
     let (name, now_ms) = (render::plain(&args.node), console.clock.wall_ms());
     // Read first: the node that responds may be the one that is removed.
     let nodes = client.get::<NodeList>("/v1/nodes?consistency=stale").await?.body.nodes;
-    let may_vote = nodes.iter().filter(|node| node.role != NodeRole::Worker);
-    let may_vote = Vec::from_iter(may_vote.map(|node| node.id));
+    let voter_candidates = nodes.iter().filter(|node| node.role != NodeRole::Worker);
+    let voter_candidates = Vec::from_iter(voter_candidates.map(|node| node.id));
     let node = Labels::of_nodes(nodes).find(&args.node).ok();
     let logs = match node {
         Some(node) => drain::logs::leases_on(client, node, now_ms).await,
@@ -308,7 +308,7 @@ async fn remove(args: RemoveArgs, client: &Client, console: &mut Console<'_>) ->
             "warning: only {name} has logs of {leases}; to keep them, copy `executor/` from its data directory"
         ));
     }
-    if may_vote.len() <= 3 && node.is_some_and(|node| may_vote.contains(&node)) {
+    if voter_candidates.len() <= 3 && node.is_some_and(|node| voter_candidates.contains(&node)) {
         console.note("warning: fewer than three nodes can vote, so no voter may fail; join a replica or a witness");
     }
     console.show(&done, |_, _| format!("{name} removed"))

@@ -87,12 +87,12 @@ pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<
     let Some(ticket) = ticket.filter(|_| args.local_port.is_none()) else {
         let current = Cell::new(lease);
         let connect = async |stream| {
-            let carried = tunnel(stream, current.get(), port, client).await;
-            if !matches!(carried, Ok(()) | Err(CliError::Io(_))) {
+            let result = tunnel(stream, current.get(), port, client).await;
+            if !matches!(result, Ok(()) | Err(CliError::Io(_))) {
                 // Each start of a workspace is another lease.
                 current.set(args.lease.find_workspace_first(client).await.unwrap_or(current.get()));
             }
-            carried
+            result
         };
         return serve(args.local_port, args.no_open, connect, console).await;
     };
@@ -126,7 +126,7 @@ pub(super) async fn serve(
             accepted = listener.accept() => drop(tokio::spawn(proxy.clone().serve(accepted.map_err(CliError::Io)?.0))),
             Some(()) = enter.recv() => show(console, &proxy.issue())?,
             Some(stream) = streams.recv() => open.push(connect(stream)),
-            Some(carried) = open.next() => match carried {
+            Some(result) = open.next() => match result {
                 Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status == 401) => return Err(error.into()),
                 // A browser drops connections all the time.
                 Ok(()) | Err(CliError::Io(_)) => {}

@@ -88,6 +88,7 @@ pub fn format_preview(console: &Console<'_>, preview: &Preview) -> String {
             render::timestamp(ms, &console.zone)
         ));
     }
+    // `give_way` counts the leases that would be preempted, and `before` those ahead in the queue.
     if preview.give_way > 0 {
         text.push_str(&format!(
             "would preempt once first in the queue: {} leases\n",

@@ -101,7 +101,7 @@ async fn listen(lease: LeaseId, args: &PortArgs, client: &Client, console: &mut 
     loop {
         tokio::select! {
             Some((socket, port)) = accepted.next() => open.push(tunnel(socket.map_err(CliError::Io)?.0, lease, args.rank, port, client)),
-            Some(carried) = open.next() => match carried {
+            Some(result) = open.next() => match result {
                 Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status < 500) => return Err(error.into()),
                 // A browser drops connections all the time.
                 Ok(()) | Err(CliError::Io(_)) => {}
@@ -122,11 +122,11 @@ pub(super) async fn splice(
     stream: impl AsyncRead + AsyncWrite,
     connection: (Sender, Receiver),
 ) -> Result<(), CliError> {
-    let ((mut from, mut back), (to, input)) = (tokio::io::split(stream), mpsc::channel(4));
+    let ((mut reader, mut writer), (to, input)) = (tokio::io::split(stream), mpsc::channel(4));
     let requests = async {
         loop {
             let mut data = BytesMut::with_capacity(64 << 10);
-            let count = from.read_buf(&mut data).await.map_err(CliError::Io)?;
+            let count = reader.read_buf(&mut data).await.map_err(CliError::Io)?;
             if to.send(Frame::Stdin(data.freeze())).await.is_err() || count == 0 {
                 return std::future::pending().await;
             }
@@ -134,8 +134,8 @@ pub(super) async fn splice(
     };
     let responses = relay(connection, input, async |frame| {
         match frame {
-            Frame::Stdout(data) if data.is_empty() => back.shutdown().await.map_err(CliError::Io)?,
-            Frame::Stdout(data) => back.write_all(&data).await.map_err(CliError::Io)?,
+            Frame::Stdout(data) if data.is_empty() => writer.shutdown().await.map_err(CliError::Io)?,
+            Frame::Stdout(data) => writer.write_all(&data).await.map_err(CliError::Io)?,
             _ => {}
         }
         Ok(true)

@@ -84,7 +84,7 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
         .sort_by(|a, b| (&a.model, a.plan).cmp(&(&b.model, b.plan)));
     let done: Applied = client.command(Method::PUT, "/v1/tariff", &shown).await?.body;
     let costs = money(amount, &shown.tariff.currency);
-    let under = match plan {
+    let plan_suffix = match plan {
         Plan::OnDemand => "",
         Plan::Reserved => " reserved",
         Plan::Spot => " as spot",
@@ -109,7 +109,7 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
     {
         console.note("warning: the spot price is above the on-demand price, which is charged instead");
     }
-    console.show(&done, |_, _| format!("{model} now costs {costs} per hour{under}"))
+    console.show(&done, |_, _| format!("{model} now costs {costs} per hour{plan_suffix}"))
 }
 
 /// The listed prices, and the spot prices that follow from them.

@@ -87,7 +87,11 @@ pub(super) async fn list(args: QueueArgs, client: &Client, console: &mut Console
         text.push_str(&format!("{} waiting for GPUs\n{NOT_QUEUED}\n", queue.waiting));
         if !queue.tenants.is_empty() {
             let head = ["tenant", "waiting", "in use", "recent usage"];
-            text.push_str(&render::table(console.width, &head, queue.tenants.iter().map(share)));
+            text.push_str(&render::table(
+                console.width,
+                &head,
+                queue.tenants.iter().map(tenant_row),
+            ));
         }
         text
     })?;
@@ -117,7 +121,7 @@ fn row(lease: &QueueLease, console: &Console<'_>) -> Vec<String> {
     ]
 }
 
-fn share(tenant: &QueueTenant) -> Vec<String> {
+fn tenant_row(tenant: &QueueTenant) -> Vec<String> {
     vec![
         tenant.tenant.to_string(),
         tenant.waiting.to_string(),

@@ -131,8 +131,8 @@ fn table(console: &Console<'_>, comparison: &Comparison, request: &ComparisonOrd
     let mut columns: Vec<Column> = parts.into();
     columns.retain(|(_, of)| plans.iter().any(|cost| of(cost) > 0));
     columns.push(("total", |cost| cost.total_micros));
-    let floats = plans.iter().any(|cost| cost.most_micros > cost.total_micros);
-    columns.extend(floats.then_some::<Column>(("at most", |cost| cost.most_micros)));
+    let price_can_rise = plans.iter().any(|cost| cost.most_micros > cost.total_micros);
+    columns.extend(price_can_rise.then_some::<Column>(("at most", |cost| cost.most_micros)));
     let share = request
         .share_milli
         .map(|milli| format!(":{}", percent(u32::from(milli) * 1_000)));
@@ -200,6 +200,7 @@ fn hourly(micros_per_hour: u64, devices: u32, currency: &str) -> String {
     }
 }
 
+/// Explains how many GPUs are billed when a lease's share of a node's CPU or memory exceeds its share of the GPUs.
 fn share_note(share: BilledShare, model: &Name, devices: u32) -> String {
     let [least, most] = [share.milli, share.most_milli].map(|milli| f64::from(milli) * f64::from(devices) / 1e3);
     let gpus = match share.milli < share.most_milli {
@@ -266,7 +267,7 @@ pub(super) fn priced(quote: &Quote, request: &LeaseOrder) -> Vec<String> {
         quote
             .offers
             .iter()
-            .map(|offer| offered(offer, request, &quote.currency)),
+            .map(|offer| format_offer(offer, request, &quote.currency)),
     );
     let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
     let requested = request.models.iter().map(|model| catalog::resolve(model, &offered));
@@ -299,7 +300,7 @@ pub(super) fn priced_tasks(quote: &Quote, tasks: u32, devices: u32, length: Span
     with_terms(quote, devices, lines)
 }
 
-/// Surrounds the lines of the offers with the plan, the fees and the highest total.
+/// Adds the reservation notice before the offers' lines, and the fees and the maximum total after them.
 fn with_terms(quote: &Quote, devices: u32, offers: Vec<String>) -> Vec<String> {
     let (currency, fees) = (&quote.currency, quote.fees.as_ref());
     let mut lines = Vec::from_iter(quote.overage.then(|| OVERAGE.to_owned()));
@@ -331,7 +332,7 @@ fn with_terms(quote: &Quote, devices: u32, offers: Vec<String>) -> Vec<String> {
     lines
 }
 
-fn offered(offer: &Offer, request: &LeaseOrder, currency: &str) -> String {
+fn format_offer(offer: &Offer, request: &LeaseOrder, currency: &str) -> String {
     let mut text = match request.devices_max {
         _ if request.devices == 0 => {
             let (cpu_milli, memory_mib) = request.reserved_per_device();

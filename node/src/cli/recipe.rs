@@ -129,14 +129,14 @@ pub(super) fn apply(
         .or(options.image.clone().filter(|_| !is_simulated));
     lease.job.image = image.filter(|image| image != "none");
     lease.checkpoint_dir = options.checkpoint_dir.clone();
-    let kept = options.output.iter().map(|path| super::job::OutputArg {
+    let outputs = options.output.iter().map(|path| super::job::OutputArg {
         output: Output {
             path: path.clone(),
             url: None,
         },
         in_workspace: false,
     });
-    lease.job.output.extend(kept);
+    lease.job.output.extend(outputs);
     options
 }
 

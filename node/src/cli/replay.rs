@@ -116,8 +116,8 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
     if !console.json {
         console.print(&table(console.width, &runs))?;
     }
-    for finding in runs.iter().flat_map(|(_, _, outcome)| &outcome.found) {
-        console.note(finding);
+    for violation in runs.iter().flat_map(|(_, _, outcome)| &outcome.found) {
+        console.note(violation);
     }
     summaries(&runs, console)
 }
@@ -233,16 +233,16 @@ fn table(width: u16, runs: &[(String, &Order, Outcome)]) -> String {
 /// Prints one line of JSON per policy, aggregated over its arrival orders.
 fn summaries(runs: &[(String, &Order, Outcome)], console: &mut Console<'_>) -> Result<(), CliError> {
     for runs in runs.chunk_by(|a, b| a.0 == b.0) {
-        let of = || runs.iter().map(|run| &run.2);
-        let mean = |figure: &dyn Fn(&Outcome) -> f64| of().map(figure).sum::<f64>() / runs.len() as f64;
-        let percent = |figure: &dyn Fn(&Outcome) -> f64| (mean(figure) * 10_000.0).round() / 10_000.0;
+        let outcomes = || runs.iter().map(|run| &run.2);
+        let mean = |metric: &dyn Fn(&Outcome) -> f64| outcomes().map(metric).sum::<f64>() / runs.len() as f64;
+        let percent = |metric: &dyn Fn(&Outcome) -> f64| (mean(metric) * 10_000.0).round() / 10_000.0;
         console.print_json(&json!({
             "policy": runs[0].0,
             "orders": runs.len(),
             "allocated_at_100": percent(&|outcome| outcome.allocated_at_100),
             "allocated_at_130": percent(&|outcome| outcome.allocated_at_130),
-            "unplaced": of().map(|outcome| outcome.unplaced).sum::<u64>(),
-            "violations": of().map(|outcome| outcome.violations).sum::<u64>(),
+            "unplaced": outcomes().map(|outcome| outcome.unplaced).sum::<u64>(),
+            "violations": outcomes().map(|outcome| outcome.violations).sum::<u64>(),
             "decisions_per_s": mean(&|outcome| outcome.decisions_per_s).round(),
         }))?;
     }

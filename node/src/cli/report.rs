@@ -209,7 +209,7 @@ async fn print(
     // Buffered, so that a broken download never leaves half an invoice in a file.
     let mut body = Vec::new();
     let path = format!("{path}?format={format}{}", query.concat());
-    let mut fetched = client.fetch(&path, |piece| body.write_all(piece)).await;
+    let mut fetched = client.fetch(&path, |chunk| body.write_all(chunk)).await;
     if let Err(ClientError::Refused { problem }) = &mut fetched
         && problem.code == code::NO_SUCH_PATH
     {
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn months_are_read_as_people_write_them() {
+    fn parses_months_and_month_ranges() {
         for (text, first, last) in [
             ("2027-01", "2027-01", "2027-01"),
             ("2027/1", "2027-01", "2027-01"),

@@ -39,10 +39,13 @@ pub(super) async fn offers(tenant: Option<&Name>, client: &Client) -> Result<Off
 }
 
 /// With `--fp64`, ranks the requested models using the cluster's prices.
-pub(super) async fn rank_by_fp64(order: &mut LeaseOrder, fp64: Option<u32>, client: &Client) -> Result<(), CliError> {
+pub(super) async fn rank_by_fp64(request: &mut LeaseOrder, fp64: Option<u32>, client: &Client) -> Result<(), CliError> {
     if fp64.is_some() {
-        let (list, is_spot) = (offers(order.tenant.as_ref(), client).await?, order.plan == Plan::Spot);
-        catalog::rank_by_fp64(&mut order.models, |model| {
+        let (list, is_spot) = (
+            offers(request.tenant.as_ref(), client).await?,
+            request.plan == Plan::Spot,
+        );
+        catalog::rank_by_fp64(&mut request.models, |model| {
             let offer = list.offers.iter().find(|offer| offer.model == *model)?;
             if is_spot {
                 offer.spot_micros

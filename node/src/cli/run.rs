@@ -219,8 +219,8 @@ fn words(
         return Ok(Vec::new());
     }
     let chooses_gpus = ["devices", "no_gpu"];
-    let is_typed = |id: &&str| given.value_source(id) == Some(ValueSource::CommandLine);
-    if chooses_gpus.contains(&arg.get_id().as_str()) && chooses_gpus.iter().any(is_typed) {
+    let is_on_command_line = |id: &&str| given.value_source(id) == Some(ValueSource::CommandLine);
+    if chooses_gpus.contains(&arg.get_id().as_str()) && chooses_gpus.iter().any(is_on_command_line) {
         return Ok(Vec::new());
     }
     let flag = arg.get_long().map(|long| format!("--{long}"));
@@ -248,12 +248,12 @@ fn words(
         })
         .collect();
     // Checked here too, so that the error names the file and the key.
-    let alone = ["run".to_owned()]
+    let single_option_line = ["run".to_owned()]
         .into_iter()
         .chain((run.get_name() != "run").then(|| "name".to_owned()))
         .chain(arg.is_last_set().then(|| "--".to_owned()))
         .chain(words.clone());
-    match run.clone().try_get_matches_from(alone) {
+    match run.clone().try_get_matches_from(single_option_line) {
         Ok(_) => Ok(words),
         Err(error) => Err(error
             .to_string()
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_file_adds_what_the_command_line_leaves_open() {
+    fn the_command_line_overrides_the_job_file() {
         let file = "gpus = '8xh100'\nfor = '2h'\nSecrets = ['A', 'B']\ncheckpoints = true\nrdma = false\ncommand = 'a && b'\n[env]\nLR = 0.10";
         assert_eq!(
             expanded(file, "").unwrap(),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_a_job_file_is_located() {
+    fn job_file_errors_name_the_line_or_key() {
         for (file, error) in [
             ("gpus = '1xt4'\nfor = 2h", "line 2: `for`: "),
             ("imgae = 'pytorch'", "line 1: unknown key `imgae`"),

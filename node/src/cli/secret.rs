@@ -103,13 +103,14 @@ impl Owner {
 
 /// Reads one line without echo from a terminal, or all of a pipe, and strips the trailing newline.
 pub(super) fn read_value(name: &str, console: &mut Console<'_>) -> Result<String, CliError> {
+    // Twice the maximum size allows for UTF-16; the 8 bytes are for a byte order mark and a line ending.
     let (mut bytes, limit) = (Vec::new(), 2 * SECRET_BYTES_MAX as u64 + 8);
     let read = match termios::tcgetattr(io::stdin()).ok().filter(|_| console.is_terminal) {
         Some(before) => {
-            let mut silent = before.clone();
-            silent.local_modes = (silent.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+            let mut no_echo = before.clone();
+            no_echo.local_modes = (no_echo.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
             let set = |modes| termios::tcsetattr(io::stdin(), OptionalActions::Now, modes).map_err(io::Error::from);
-            let read = set(&silent)
+            let read = set(&no_echo)
                 .and_then(|()| write!(console.err, "{name}: "))
                 .and_then(|()| console.input.read_until(b'\n', &mut bytes));
             set(&before).and(read)

@@ -42,23 +42,23 @@ pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) ->
         "starting the node in {}: loading state",
         config.data.display()
     ));
-    Ok(daemon.serve(config, &mut |serving| print_ready(serving, console))?)
+    Ok(daemon.serve(config, &mut |startup| print_ready(startup, console))?)
 }
 
 /// Prints the node's address. Writes credentials only when it completes an interrupted bootstrap.
-fn print_ready(serving: &StartupSummary, console: &mut Console<'_>) -> Result<(), CliError> {
-    if serving.operator.is_some() {
+fn print_ready(startup: &StartupSummary, console: &mut Console<'_>) -> Result<(), CliError> {
+    if startup.operator.is_some() {
         // The bootstrap was interrupted before the operator token was saved.
-        let mut serving = serving.clone();
+        let mut startup = startup.clone();
         // Keep the join token out of the systemd journal, whose readers may not be allowed to add a voter.
-        serving.join_line.take_if(|_| (console.env)("JOURNAL_STREAM").is_some());
-        return announce(&serving, console);
+        startup.join_line.take_if(|_| (console.env)("JOURNAL_STREAM").is_some());
+        return announce(&startup, console);
     }
-    let summary = json!({ "cluster": serving.cluster, "node": serving.node, "address": serving.address });
+    let summary = json!({ "cluster": startup.cluster, "node": startup.node, "address": startup.address });
     console.show(&summary, |_, _| {
         format!(
             "node {} of cluster {} serves at {}\n",
-            serving.node, serving.cluster, serving.address
+            startup.node, startup.cluster, startup.address
         )
     })
 }

@@ -118,10 +118,10 @@ impl PlaceArgs {
     /// # Errors
     /// If none of the accepted models meets `--fp64`.
     pub fn order(self, length_ms: u64, command: Vec<String>) -> Result<LeaseOrder, CliError> {
-        let mut order = LeaseOrder::new(self.devices.count, length_ms, command);
-        order.devices_max = self.devices.most;
-        order.tenant = self.tenant;
-        order.models = match self.fp64 {
+        let mut request = LeaseOrder::new(self.devices.count, length_ms, command);
+        request.devices_max = self.devices.most;
+        request.tenant = self.tenant;
+        request.models = match self.fp64 {
             None => self.devices.models,
             Some(gflops) => {
                 let fast = catalog::fast_enough(&self.devices.models, gflops);
@@ -130,31 +130,35 @@ impl PlaceArgs {
                 fast
             }
         };
-        order.share_milli = self.devices.share_milli;
-        order.same_model = self.same_model;
-        order.single_node = self.single_node;
-        order.zones = self.zone;
-        order.cpu_milli_per_device = self.cpu.unwrap_or(NODE_SHARE);
-        order.memory_mib_per_device = self.memory.unwrap_or(NODE_SHARE);
-        order.spread = if self.spread { Spread::Zones } else { Spread::Pack };
-        order.device_memory_mib_min = self.gpu_memory.unwrap_or(0);
-        order.compute_capability_min = self.compute_capability.unwrap_or(0);
-        order.device_kind = self.kind_of_device;
-        order.same_island = self.same_island;
-        order.device_ids = self.device;
-        order.labels = self.label;
+        request.share_milli = self.devices.share_milli;
+        request.same_model = self.same_model;
+        request.single_node = self.single_node;
+        request.zones = self.zone;
+        request.cpu_milli_per_device = self.cpu.unwrap_or(NODE_SHARE);
+        request.memory_mib_per_device = self.memory.unwrap_or(NODE_SHARE);
+        request.spread = if self.spread { Spread::Zones } else { Spread::Pack };
+        request.device_memory_mib_min = self.gpu_memory.unwrap_or(0);
+        request.compute_capability_min = self.compute_capability.unwrap_or(0);
+        request.device_kind = self.kind_of_device;
+        request.same_island = self.same_island;
+        request.device_ids = self.device;
+        request.labels = self.label;
         let suited = self.work.map(WorkClass::preferred).unwrap_or_default();
-        let canonical: Vec<Name> = order.models.iter().map(|model| catalog::resolve(model, &[])).collect();
+        let canonical: Vec<Name> = request
+            .models
+            .iter()
+            .map(|model| catalog::resolve(model, &[]))
+            .collect();
         let accepted = |model: &Name| canonical.is_empty() || canonical.contains(model);
-        order.prefer_models = suited.into_iter().filter(|(model, _)| accepted(model)).collect();
+        request.prefer_models = suited.into_iter().filter(|(model, _)| accepted(model)).collect();
         for Preference { zone, name, weight } in self.prefer {
             let weights = match zone {
-                true => &mut order.prefer_zones,
-                false => &mut order.prefer_models,
+                true => &mut request.prefer_zones,
+                false => &mut request.prefer_models,
             };
             weights.insert(name, weight);
         }
-        Ok(order)
+        Ok(request)
     }
 }
 
@@ -164,19 +168,20 @@ impl ShapeArgs {
     /// # Errors
     /// As [`PlaceArgs::order`].
     pub fn order(self, length_ms: u64, command: Vec<String>) -> Result<LeaseOrder, CliError> {
-        let mut order = self.place.order(length_ms, command)?;
-        order.rdma = self.rdma;
-        order.priority = self.priority;
+        let mut request = self.place.order(length_ms, command)?;
+        request.rdma = self.rdma;
+        request.priority = self.priority;
         // One node needs no even split, so it also suits an elastic lease.
-        order.single_node |= self.nodes == Some(1);
-        order.nodes = self.nodes.filter(|nodes| *nodes > 1);
-        Ok(order)
+        request.single_node |= self.nodes == Some(1);
+        request.nodes = self.nodes.filter(|nodes| *nodes > 1);
+        Ok(request)
     }
 }
 
 /// A weighted preference for a model or a zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preference {
+    /// Whether `name` is a zone rather than a model.
     pub(super) zone: bool,
     pub(super) name: Name,
     pub(super) weight: u16,

@@ -153,9 +153,9 @@ pub async fn release(args: ShowArgs, client: &Client, console: &mut Console<'_>)
 /// If the cluster is unreachable or rejects the request.
 pub async fn renew(args: RenewArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
-    let order = LeaseRenewal { more_ms: args.more.0 };
+    let request = LeaseRenewal { more_ms: args.more.0 };
     let done: Applied = client
-        .command(Method::POST, &format!("/v1/leases/{lease}/renew"), &order)
+        .command(Method::POST, &format!("/v1/leases/{lease}/renew"), &request)
         .await?
         .body;
     console.show(&done, |_, _| format!("{lease} extended by {}", args.more))
@@ -167,9 +167,9 @@ pub async fn renew(args: RenewArgs, client: &Client, console: &mut Console<'_>) 
 /// If the cluster is unreachable or rejects the request.
 pub async fn resize(args: ResizeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
-    let order = LeaseSize { devices: args.devices };
+    let request = LeaseSize { devices: args.devices };
     let done: Applied = client
-        .command(Method::POST, &format!("/v1/leases/{lease}/resize"), &order)
+        .command(Method::POST, &format!("/v1/leases/{lease}/resize"), &request)
         .await?
         .body;
     console.show(&done, |_, _| {
@@ -207,7 +207,7 @@ fn format_rate(lease: &LeaseView) -> Option<String> {
     })
 }
 
-fn at_risk(lease: &LeaseView, failover: &FailoverView) -> String {
+fn describe_failover_loss(lease: &LeaseView, failover: &FailoverView) -> String {
     let is_workspace = lease.mounts.iter().any(|mount| mount.is_root() && mount.writable);
     match (failover.would_lose_ms.map(render::duration), &failover.checkpoint) {
         (None, _) => String::new(),
@@ -361,7 +361,7 @@ pub(super) fn describe(console: &Console<'_>, shown: &LeaseWithNotice, task_rows
                 .or(lease.checkpoint_step.map(|number| format!("#{number}")))
                 .unwrap_or_default(),
         ),
-        ("failover", at_risk(lease, &failover)),
+        ("failover", describe_failover_loss(lease, &failover)),
         ("retries", retries(&failover)),
         ("warning", failover.warning.unwrap_or_default()),
         (

@@ -153,11 +153,14 @@ struct DeleteSummary {
 impl DeleteSummary {
     async fn lease(&mut self, lease: LeaseId, client: &Client) -> Result<(), CliError> {
         let path = format!("/v1/leases/{lease}/storage");
-        let left: StorageDeleted = client.command(Method::DELETE, &path, &()).await?.body;
+        let remaining: StorageDeleted = client.command(Method::DELETE, &path, &()).await?.body;
         self.leases.push(lease);
-        if left != StorageDeleted::default() {
+        if remaining != StorageDeleted::default() {
             let all = self.nodes.entry("scratch").or_default();
-            for (all, own) in [(&mut all.in_use, left.in_use), (&mut all.unreachable, left.unreachable)] {
+            for (all, own) in [
+                (&mut all.in_use, remaining.in_use),
+                (&mut all.unreachable, remaining.unreachable),
+            ] {
                 all.extend(own);
                 all.sort_unstable();
                 all.dedup();
@@ -199,25 +202,28 @@ async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) ->
         ("uploads", args.uploads),
     ] {
         if is_requested || args.all {
-            let left = client
+            let remaining = client
                 .command(Method::DELETE, &args.of.path(&format!("/{files}")), &())
                 .await?;
-            deleted.nodes.insert(files, left.body);
+            deleted.nodes.insert(files, remaining.body);
         }
     }
     console.show(&deleted, |_, deleted| {
         let leases = deleted.leases.iter().map(|lease| format!("files of {lease} deleted"));
-        let nodes = deleted.nodes.iter().map(|(files, left)| {
+        let nodes = deleted.nodes.iter().map(|(files, remaining)| {
             let reasons = [
-                ("what is in use on", &left.in_use),
-                ("on unreachable", &left.unreachable),
+                ("what is in use on", &remaining.in_use),
+                ("on unreachable", &remaining.unreachable),
             ];
-            let left = reasons.into_iter().filter(|(_, nodes)| !nodes.is_empty());
-            left.fold(format!("{files} deleted"), |line, (why, nodes)| {
+            let remaining = reasons.into_iter().filter(|(_, nodes)| !nodes.is_empty());
+            remaining.fold(format!("{files} deleted"), |line, (why, nodes)| {
                 format!("{line}, except {why} {}", names(nodes))
             })
         });
-        let is_partial = deleted.nodes.values().any(|left| *left != StorageDeleted::default());
+        let is_partial = deleted
+            .nodes
+            .values()
+            .any(|remaining| *remaining != StorageDeleted::default());
         let advice = is_partial.then(|| "to delete what is left, run this again later".to_owned());
         leases.chain(nodes).chain(advice).collect::<Vec<_>>().join("\n")
     })

@@ -145,9 +145,9 @@ async fn get_or_create(args: &SubscribeArgs, labels: &Labels, client: &Client) -
         Err(error) if is_unknown(&error) => {}
         Err(error) => return Err(error.into()),
     }
-    let order = order(args.name.clone(), args.from.clone(), &args.filter, labels)?;
+    let request = order(args.name.clone(), args.from.clone(), &args.filter, labels)?;
     let create_url = format!("/v1/subscriptions{}", owner_query(args.owner.as_ref()));
-    client.command::<Applied>(Method::POST, &create_url, &order).await?;
+    client.command::<Applied>(Method::POST, &create_url, &request).await?;
     Ok(client.get::<SubscriptionView>(&url).await?.body)
 }
 

@@ -51,7 +51,7 @@ async fn suggest_top_up(account: &AccountView, client: &Client, console: &mut Co
         && (account.balance_micros < 0 || account.limits.iter().any(is_low))
         && payment::methods(client)
             .await
-            .is_ok_and(|offer| !offer.methods.is_empty())
+            .is_ok_and(|top_up| !top_up.methods.is_empty())
     {
         let tenant = &account.tenant;
         console.note(&format!(
@@ -75,7 +75,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
             balances(account),
             display::amount(account.billed_micros.unwrap_or(account.spent_micros), &account.currency),
             money(account.micros_per_hour, &account.currency),
-            lasts(account.lasts_ms),
+            format_time_left(account.lasts_ms),
             limits.collect::<Vec<_>>().join(", "),
         ]
     });
@@ -101,7 +101,7 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
         ("balance", balances(account)),
         ("spent", format!("{spent} in {}, before tax", account.month)),
         ("rate", format!("{} per hour", money(account.micros_per_hour, currency))),
-        ("lasts", lasts(account.lasts_ms)),
+        ("lasts", format_time_left(account.lasts_ms)),
         ("limits", if account.limits.is_empty() { "none" } else { "" }.to_owned()),
         ("warning", blocked_reason(account).unwrap_or_default()),
     ]);
@@ -112,7 +112,7 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
         vec![
             name(limit, currency),
             spendable(limit.left_micros, currency),
-            lasts(limit.lasts_ms),
+            format_time_left(limit.lasts_ms),
             variant_name(&limit.level),
             if limit.stop { "stops workloads" } else { "warns" }.to_owned(),
         ]
@@ -132,16 +132,18 @@ fn name(limit: &SpendLimitView, currency: &str) -> String {
     }
 }
 
-fn lasts(ms: Option<u64>) -> String {
+fn format_time_left(ms: Option<u64>) -> String {
     ms.map(render::duration).unwrap_or_default()
 }
 
-/// Formats what is left of a limit, rounded down so that all of it can be spent.
+/// Formats the unspent part of a limit. A positive amount is rounded down, so that all of it can be spent. A negative
+/// one is rounded to the nearest cent.
 fn spendable(micros: i64, currency: &str) -> String {
     display::amount(micros - micros.max(0) % minor_unit(currency), currency)
 }
 
-/// Rounds a balance as its invoice does, but never turns a fraction of a cent into a whole one.
+/// Formats a balance, rounded to the nearest cent (the currency's minor unit) as on an invoice. A positive balance
+/// below one cent is shown exactly; a negative one is rounded like any other.
 fn balance_amount(micros: i64, currency: &str) -> String {
     if (0..minor_unit(currency)).contains(&micros) {
         return display::price(micros, currency);
@@ -182,11 +184,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fraction_of_a_cent_is_not_shown_as_a_cent() {
+    fn a_positive_fraction_of_a_cent_is_not_shown_as_a_cent() {
+        // An amount, and how it is shown as a balance and as the unspent part of a limit.
         for (micros, currency, balance, left) in [
             (6_700, "USD", "0.0067 USD", "0.00 USD"),
             (10_000, "USD", "0.01 USD", "0.01 USD"),
             (1_006_700, "USD", "1.01 USD", "1.00 USD"),
+            // A negative amount is rounded to the nearest cent.
             (-6_700, "USD", "-0.01 USD", "-0.01 USD"),
             (670_000, "JPY", "0.67 JPY", "0 JPY"),
         ] {

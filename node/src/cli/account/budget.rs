@@ -55,7 +55,7 @@ pub(in crate::cli) async fn budget(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let (tenant, project, order) = match command {
+    let (tenant, project, request) = match command {
         BudgetCommand::Set { target, project, stop } => {
             let (tenant, amount) = target.split()?;
             let amount_micros = parse_amount(&amount, None, client).await?;
@@ -63,26 +63,26 @@ pub(in crate::cli) async fn budget(
         }
         BudgetCommand::Remove { tenant, project } => (tenant, project, None),
     };
-    let (resource, whose) = match project {
+    let (resource, owner) = match project {
         Some(project) => (
             format!("budget?project={}", segment(project.as_str())),
             format!("project {project} of tenant {}", tenant.name()),
         ),
         None => ("budget".to_owned(), format!("tenant {}", tenant.name())),
     };
-    let done = tenant.set(&resource, order.as_ref(), client).await?;
+    let done = tenant.set(&resource, request.as_ref(), client).await?;
     let currency = amount::currency(client).await;
-    console.show(&done, |_, _| match order {
+    console.show(&done, |_, _| match request {
         Some(BudgetOrder { amount_micros, stop }) => {
             let effect = match stop {
                 true => "workloads stop when it is spent",
                 false => "it only warns (`--stop` also stops workloads)",
             };
             format!(
-                "{whose} has a budget of {} per month; {effect}",
+                "{owner} has a budget of {} per month; {effect}",
                 display::exact(amount_micros, &currency)
             )
         }
-        None => format!("{whose} has no budget"),
+        None => format!("{owner} has no budget"),
     })
 }

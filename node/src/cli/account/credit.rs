@@ -136,7 +136,7 @@ async fn set_limit(target: TenantAmount, client: &Client, console: &mut Console<
     report(&done, &text, &tenant, client, console).await
 }
 
-/// Prints what was done and the balance that results. The change stands even if the balance cannot be read.
+/// Prints what was done and the balance that results. The command succeeds even if the balance cannot be read.
 async fn report(
     done: &Applied,
     text: &str,
@@ -149,7 +149,7 @@ async fn report(
         && let Ok(account) = client.get::<AccountView>(&tenant.path("account")).await
     {
         text += &format!("; balance {}", balance::balances(&account.body));
-        text.extend(balance::blocked_reason(&account.body).map(|obstacle| format!("\n{obstacle}")));
+        text.extend(balance::blocked_reason(&account.body).map(|reason| format!("\n{reason}")));
     }
     console.show(done, |_, _| text)
 }

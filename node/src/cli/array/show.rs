@@ -24,7 +24,7 @@ pub(in crate::cli) async fn array(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let first = super::sample(shown.lease.id, &format!("limit={GRID_TASKS_MAX}"), client).await?;
+    let first = super::page_or_empty(shown.lease.id, &format!("limit={GRID_TASKS_MAX}"), client).await?;
     let failed = super::failed(shown.lease.id, client).await?;
     let mut value = json!(shown);
     (value["tasks"], value["tasks_next"]) = (json!(first.tasks), json!(first.next));
@@ -67,17 +67,17 @@ pub(in crate::cli) async fn task(
         (value["variables"], value["earlier"]) = (json!(task.variables), json!(task.earlier));
         return console.show(&value, |console, _| describe(console, &shown, &rows));
     }
-    let (waits, ended) = match (task.status, super::lookup(array, client).await?) {
+    let (wait_reason, ended) = match (task.status, super::lookup(array, client).await?) {
         (TaskStatus::Waiting, Some(view)) => (view.waits_because.or(Some("earlier tasks go first".to_owned())), None),
         (TaskStatus::Cancelled, Some(view)) => (None, view.ended_because),
         _ => (None, None),
     };
     let mut value = json!(task);
-    (value["waits_because"], value["ended_because"]) = (json!(waits), json!(ended));
+    (value["waits_because"], value["ended_because"]) = (json!(wait_reason), json!(ended));
     let head = [
         ("task", format!("{} of {array}", task.index)),
         ("status", outcome(task)),
-        ("wait reason", waits.unwrap_or_default()),
+        ("wait reason", wait_reason.unwrap_or_default()),
         ("ended because", ended.unwrap_or_default()),
     ];
     console.show(&value, |_, _| render::fields(&[&head[..], &rows].concat()))
@@ -135,7 +135,7 @@ fn variables(task: &TaskView) -> String {
     ))
 }
 
-/// Such as `failed (exit code 3)`.
+/// Formats a task's status, such as `failed (exit code 3)`.
 pub(in crate::cli) fn outcome(task: &TaskView) -> String {
     match (task.status, task.end_reason, task.exit_code) {
         (TaskStatus::Failed, Some(EndReason::Capped), _) => "failed (spending limit)".to_owned(),

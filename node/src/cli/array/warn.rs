@@ -18,7 +18,7 @@ use crate::cli::terminal::Console;
 const OVERRIDDEN: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"];
 
 pub(in crate::cli) async fn request(
-    order: &LeaseOrder,
+    request: &LeaseOrder,
     options: &LeaseOptions,
     client: &Client,
     console: &mut Console<'_>,
@@ -35,7 +35,7 @@ pub(in crate::cli) async fn request(
             ));
         }
     }
-    let mentions = |text: &str| order.command.iter().any(|word| word.contains(text));
+    let mentions = |text: &str| request.command.iter().any(|word| word.contains(text));
     if options.array.is_some() && mentions("SLURM_ARRAY_TASK_ID") && !mentions("HOLDFAST_ARRAY_INDEX") {
         console.note("warning: Holdfast does not set SLURM_ARRAY_TASK_ID; use HOLDFAST_ARRAY_INDEX");
     }

@@ -1,4 +1,4 @@
-//! The output of an attached lease: one merged log, or standard output and standard error apart.
+//! Streams the output of an attached lease, either as one merged log or as separate stdout and stderr.
 
 use futures_util::FutureExt;
 use futures_util::future::select_all;
@@ -75,12 +75,12 @@ impl<'a> Output<'a> {
             .iter_mut()
             .enumerate()
             .filter(|(_, source)| !source.exhausted);
-        let waits = open.map(|(at, Source { log, printer, .. })| {
+        let waits = open.map(|(index, Source { log, printer, .. })| {
             let next = async move {
                 tokio::select! {
                     biased;
-                    line = log.next() => Ok((at, line?.map_or(Next::End, Next::Line))),
-                    () = printer.overdue() => Ok((at, Next::Overdue)),
+                    line = log.next() => Ok((index, line?.map_or(Next::End, Next::Line))),
+                    () = printer.overdue() => Ok((index, Next::Overdue)),
                 }
             };
             next.boxed_local()
@@ -90,17 +90,17 @@ impl<'a> Output<'a> {
 
     pub(super) async fn print(
         &mut self,
-        (at, next): (usize, Next),
+        (index, next): (usize, Next),
         client: &Client,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
-        let source = &mut self.sources[at];
+        let source = &mut self.sources[index];
         match next {
             Next::Line(line) => {
                 let is_gap = line.note.as_ref().is_some_and(|note| note.contains(GAP_MARKER));
                 self.gap |= is_gap;
                 // Both streams carry the same notes about epochs and nodes.
-                match at == 0 || line.note.is_none() || is_gap {
+                match index == 0 || line.note.is_none() || is_gap {
                     true => source.printer.print(&line, client, console).await,
                     false => Ok(()),
                 }
@@ -115,7 +115,7 @@ impl<'a> Output<'a> {
 
     /// Prints a status line.
     pub(super) fn note(&mut self, text: &str, console: &mut Console<'_>) {
-        // An open line of standard output shares the screen with it only on a terminal.
+        // End a partial stdout line first, unless stdout is a separate stream that is not on a terminal.
         let (first, last) = (console.is_terminal || self.sources.len() == 1, self.sources.len() - 1);
         if first {
             self.sources[0].printer.end_screen_line(console);

@@ -1,4 +1,4 @@
-//! The status lines of an attached lease: three for an uneventful job. `holdfast why` has the full history.
+//! The status lines of an attached lease: a job without problems gets three. `holdfast why` has the full history.
 
 use std::collections::BTreeSet;
 
@@ -27,12 +27,13 @@ pub(super) struct Status {
     view: Option<LeaseView>,
     /// A description of that placement.
     placement: String,
+    /// The `Running on` line has been printed for the current attempt.
     announced: bool,
     launched: bool,
     /// A stop notice is in force.
-    warned: bool,
+    has_stop_notice: bool,
     /// The lease was cancelled before it could be queued, for example because a dependency failed.
-    failed_at_gate: bool,
+    cancelled_before_queued: bool,
     /// The lease is frozen and has a failover delay, so it may still resume in place.
     may_resume: bool,
     /// The line that announces the failover, held back until the failover happens.
@@ -50,8 +51,8 @@ impl Status {
             placement: String::new(),
             announced: false,
             launched: false,
-            warned: false,
-            failed_at_gate: false,
+            has_stop_notice: false,
+            cancelled_before_queued: false,
             may_resume: false,
             failover: None,
             failures: Vec::new(),
@@ -72,7 +73,7 @@ impl Status {
             ..
         } = event
         {
-            self.warned = false;
+            self.has_stop_notice = false;
             let path = format!("/v1/leases/{}?consistency=stale", self.lease);
             let (labels, view) = tokio::join!(Labels::fetch(client), client.get(&path));
             (self.labels, self.view) = (labels, view.ok().map(|view| view.body));
@@ -81,11 +82,11 @@ impl Status {
             if let Some(restore) = restore {
                 let path = format!("/v1/leases/{}/checkpoints?consistency=stale", self.lease);
                 let list: Option<CheckpointList> = client.get(&path).await.ok().map(|list| list.body);
-                let mut kept = list
+                let mut checkpoints = list
                     .iter()
                     .flat_map(|list| &list.checkpoints)
                     .map(|view| &view.checkpoint);
-                let name = kept
+                let name = checkpoints
                     .find(|one| (one.step, one.manifest) == (restore.step, restore.manifest))
                     .map(|one| one.name.as_str());
                 self.placement += &format!(", resuming from {}", checkpoint_label(name, restore.step));
@@ -150,20 +151,20 @@ impl Status {
             // The workload may not have survived the outage.
             Event::LeaseThawed { node, .. } => Some(format!("Reconnected: {} is reachable", self.labels.of(*node))),
             Event::FieldsSet(set) if let Some(notice) = set.fields.notice => {
-                self.warned = notice.cause.is_some();
+                self.has_stop_notice = notice.cause.is_some();
                 Some(format!("Notice: {}", self.labels.describe(event)))
             }
             // The reason would be `capped` or `released`; the summary has the real one.
             Event::LeaseEnding {
                 reason: EndReason::Capped | EndReason::Released,
                 ..
-            } if self.warned => Some("Stopping the workload".to_owned()),
+            } if self.has_stop_notice => Some("Stopping the workload".to_owned()),
             Event::FieldsSet(set) if set.fields.gate_failure.is_some() => {
-                self.failed_at_gate = true;
+                self.cancelled_before_queued = true;
                 None
             }
             // The event's text is about the start deadline; the summary has the real cause.
-            Event::LeaseEnding { .. } if self.failed_at_gate => None,
+            Event::LeaseEnding { .. } if self.cancelled_before_queued => None,
             // A failed preparation is in the output too, where `logs` finds it.
             Event::FieldsSet(set) if let Some(text) = &set.fields.progress => {
                 Some(text.clone()).filter(|text| text.starts_with(char::is_uppercase))
@@ -240,7 +241,7 @@ impl Status {
             .collect()
     }
 
-    /// Such as `gpu1 (8 × H100, $23.20/h)`.
+    /// Formats a placement, such as `gpu1 (8 × H100, $23.20/h)`.
     fn describe(&self, allocations: &[Allocation], models: &BTreeSet<Name>, micros_per_hour: u64) -> String {
         let named = allocations
             .iter()

@@ -121,6 +121,7 @@ impl StoredVolume {
         } else {
             Vec::new()
         };
+        // `dirty_on` names a node that may have files newer than the last snapshot, so take a snapshot first.
         if snapshot.is_none() && view.dirty_on.is_some() {
             let saved = client
                 .command::<Applied>(Method::POST, &target.path(view.kind, "/snapshots"), &())
@@ -153,7 +154,7 @@ impl StoredVolume {
             console.note(&format!("warning: {warning}"));
         }
         let measured = tokio::task::spawn_blocking(move || measure(&source).map(|sizes| (sizes, source))).await;
-        let ((all, bytes), source) = measured
+        let ((total_bytes, bytes), source) = measured
             .unwrap_or_else(|error| Err(error.into()))
             .map_err(CliError::Io)?;
         let connection = client
@@ -171,12 +172,13 @@ impl StoredVolume {
         let progress = async {
             loop {
                 tokio::time::sleep(PROGRESS_INTERVAL).await;
-                let done = sent.load(Relaxed).min(all);
-                let verb = if done < all { "Uploading" } else { "Replicating" };
+                let done = sent.load(Relaxed).min(total_bytes);
+                let verb = if done < total_bytes { "Uploading" } else { "Replicating" };
+                // The total is one too high, so that the bar stays visible during replication.
                 console.progress(
-                    &format!("{verb} {}", render::size(all)),
+                    &format!("{verb} {}", render::size(total_bytes)),
                     done as usize,
-                    all as usize + 1,
+                    total_bytes as usize + 1,
                 );
             }
         };

@@ -1,4 +1,4 @@
-//! Finds the leases whose logs would leave the cluster with a node, because no drain has copied them.
+//! Finds the leases whose logs would be lost with a node, because no drain has copied them.
 
 use std::time::Duration;
 
@@ -58,6 +58,7 @@ async fn search(client: &Client, node: NodeId, now_ms: u64, found: &mut Vec<Stri
                 continue;
             }
             let mut ran_there = lease.members.iter().any(|member| member.node == node);
+            // `members` shows at most the latest placement. Look for earlier ones in the event log.
             if !ran_there && lease.epoch > u32::from(!lease.members.is_empty()) {
                 let path = format!("/v1/events?from=start&limit=100&type=placement-committed&lease={id}");
                 let placements: Value = client.get(&path).await.ok()?.body;

@@ -27,6 +27,7 @@ pub(super) async fn utilization(
         "/v1/utilization?since_ms={}",
         console.clock.wall_ms().saturating_sub(args.since.0)
     );
+    // Each request makes the node read more of its event log. Repeat until it is done or makes no progress.
     let mut read_until = None;
     loop {
         let report: Utilization = client.get(&path).await?.body;

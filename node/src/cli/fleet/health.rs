@@ -86,6 +86,7 @@ pub(super) async fn health(args: HealthArgs, client: &Client, console: &mut Cons
 fn format_health(console: &Console<'_>, health: &FleetHealth, all: bool) -> String {
     let shown: Vec<_> = health.gpus.iter().filter(|gpu| all || gpu.score > 0).collect();
     let rows = shown.iter().map(|gpu| {
+        // `grade` is the GPU's health status; `ends_work` means that it is quarantined or missing.
         let status = if gpu.warned_ms.is_some() && !gpu.grade.ends_work() {
             "at risk".to_owned()
         } else {
@@ -110,9 +111,9 @@ fn format_health(console: &Console<'_>, health: &FleetHealth, all: bool) -> Stri
             ) + "\n"
         }
     };
-    let clear = health.gpus.iter().filter(|gpu| gpu.score == 0).count();
+    let fault_free = health.gpus.iter().filter(|gpu| gpu.score == 0).count();
     text += &format!(
-        "{clear} of {} GPUs show no sign of a fault. Most failures give no warning.\n",
+        "{fault_free} of {} GPUs show no sign of a fault. Most failures give no warning.\n",
         health.gpus.len()
     );
     if !health.idle_leases.is_empty() {

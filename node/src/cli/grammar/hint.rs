@@ -54,6 +54,7 @@ fn for_words(words: &[&str]) -> Option<String> {
     const STOP: &str =
         "end a lease with `holdfast release LEASE`, or stop a workspace with `holdfast workspace stop NAME`";
     const DELETE: &str = "end a lease with `holdfast release LEASE`, or delete a workspace and its files with `holdfast workspace delete NAME`";
+    // `count` is the number of words that make up the unrecognized command.
     let (count, tip) = match words {
         ["job" | "jobs" | "pod" | "pods", ..] => (1, LIST),
         ["describe" | "get" | "inspect", ..] => (1, SHOW),

@@ -17,7 +17,7 @@ pub(in crate::cli) enum Action {
     CreateSubscription,
 }
 
-/// A command that is defined in terms of another.
+/// A documented command, `path`, that is implemented by the parser's command `target`.
 #[derive(Debug)]
 pub(in crate::cli) struct Spelling {
     pub(in crate::cli) path: &'static str,

@@ -1,4 +1,4 @@
-//! Text files that people write: their encodings, TOML values, and `--env-file`.
+//! Reads user-written text files: decodes them, converts TOML values, and parses `--env-file`.
 
 use std::io::Read;
 use std::path::Path;
@@ -73,22 +73,22 @@ fn value<'a>(text: &'a str, rest: &mut &'a str) -> Option<String> {
         let comment = [" #", "\t#"].iter().filter_map(|start| line.find(start)).min();
         return Some(line[..comment.unwrap_or(line.len())].trim().to_owned());
     };
-    let (mut value, mut letters) = (String::new(), trimmed[1..].chars());
+    let (mut value, mut chars) = (String::new(), trimmed[1..].chars());
     loop {
-        match letters.next()? {
-            letter if letter == quote => break,
-            '\\' if quote == '"' && letters.as_str().starts_with(['"', '\\', 'n']) => {
+        match chars.next()? {
+            character if character == quote => break,
+            '\\' if quote == '"' && chars.as_str().starts_with(['"', '\\', 'n']) => {
                 value.push(
-                    letters
+                    chars
                         .next()
                         .map(|escaped| if escaped == 'n' { '\n' } else { escaped })?,
                 );
             }
-            letter => value.push(letter),
+            character => value.push(character),
         }
     }
-    let tail = letters.as_str().lines().next().unwrap_or_default();
-    *rest = &letters.as_str()[tail.len()..];
+    let tail = chars.as_str().lines().next().unwrap_or_default();
+    *rest = &chars.as_str()[tail.len()..];
     (tail.trim().is_empty() || tail.trim().starts_with('#')).then_some(value)
 }
 

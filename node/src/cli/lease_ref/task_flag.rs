@@ -8,22 +8,22 @@ use super::LeaseRef;
 
 const ID: &str = "array_task";
 
-fn is_subject(arg: &Arg) -> bool {
+fn is_lease_argument(arg: &Arg) -> bool {
     arg.get_value_parser().type_id() == TypeId::of::<LeaseRef>() && (arg.is_positional() || arg.get_id() == "lease")
 }
 
 /// Adds the flag to a command and its subcommands.
 pub(in crate::cli) fn add(command: Command) -> Command {
-    let subject = command
+    let lease_argument = command
         .get_arguments()
-        .find(|arg| is_subject(arg))
+        .find(|arg| is_lease_argument(arg))
         .map(|arg| arg.get_id().clone());
-    let flag = subject.map(|subject| {
+    let flag = lease_argument.map(|lease_argument| {
         Arg::new(ID)
             .long("task")
             .value_name("INDEX")
             .value_parser(value_parser!(u32))
-            .requires(subject)
+            .requires(lease_argument)
             .help("Select one task of an array; the same as NAME_INDEX")
     });
     command.args(flag).mut_subcommands(add)
@@ -41,6 +41,12 @@ pub(in crate::cli) fn given(matches: &ArgMatches) -> Option<u32> {
 pub(in crate::cli) fn select(command: Command, index: u32) -> Command {
     let parse = move |text: &str| super::parse(text)?.task(index);
     command
-        .mut_args(|arg| if is_subject(&arg) { arg.value_parser(parse) } else { arg })
+        .mut_args(|arg| {
+            if is_lease_argument(&arg) {
+                arg.value_parser(parse)
+            } else {
+                arg
+            }
+        })
         .mut_subcommands(|inner| select(inner, index))
 }

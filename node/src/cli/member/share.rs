@@ -52,8 +52,11 @@ pub(super) async fn set(
         Kind::Service => ShareKind::Service,
         Kind::Secret => ShareKind::Secret,
     };
-    let order = ShareOrder { kind, name, shared };
-    let done: Applied = client.command(Method::PUT, &args.of.path("shares"), &order).await?.body;
+    let request = ShareOrder { kind, name, shared };
+    let done: Applied = client
+        .command(Method::PUT, &args.of.path("shares"), &request)
+        .await?
+        .body;
     let state = if shared { "shared with all members" } else { "private" };
-    console.show(&done, |_, _| format!("{} is {state}", render::plain(&order.name)))
+    console.show(&done, |_, _| format!("{} is {state}", render::plain(&request.name)))
 }

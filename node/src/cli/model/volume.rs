@@ -45,8 +45,8 @@ pub(in crate::cli) struct Location {
 
 /// Returns the innermost mount that contains an absolute path.
 pub(in crate::cli) fn mount_of<'a>(path: &Path, mounts: &'a [Volume]) -> Option<&'a Volume> {
-    let around = mounts.iter().filter(|mount| path.starts_with(&mount.target));
-    around.max_by_key(|mount| Path::new(&mount.target).iter().count())
+    let containing = mounts.iter().filter(|mount| path.starts_with(&mount.target));
+    containing.max_by_key(|mount| Path::new(&mount.target).iter().count())
 }
 
 impl fmt::Display for Location {
@@ -116,14 +116,15 @@ impl Location {
         // The trailing slash makes the node follow a symlink; every file in a Hugging Face cache is a symlink.
         let query = format!("path={}", segment(&format!("/{}/{file}/", self.path.display())));
         let (url, mut bytes) = (self.target().query(VolumeKind::Volume, "/files", &query), Vec::new());
+        // `on_chunk` aborts the download with an error once this many bytes have arrived.
         let enough = HEADER_BYTES + limit;
-        let take = |piece: &[u8]| {
-            bytes.extend_from_slice(piece);
+        let on_chunk = |chunk: &[u8]| {
+            bytes.extend_from_slice(chunk);
             (bytes.len() < enough)
                 .then_some(())
                 .ok_or(io::Error::from(io::ErrorKind::FileTooLarge))
         };
-        let fetched = client.fetch(&url, take).await;
+        let fetched = client.fetch(&url, on_chunk).await;
         match fetched {
             Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => return Ok(None),
             Err(error) if bytes.len() < enough => return Err(error.into()),

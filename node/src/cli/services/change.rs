@@ -40,11 +40,11 @@ pub(super) struct Removals {
 }
 
 impl Removals {
-    pub(super) fn apply(&self, order: &mut LeaseOrder) -> Result<(), CliError> {
+    pub(super) fn apply(&self, request: &mut LeaseOrder) -> Result<(), CliError> {
         let missing = |what: &str, name: &str| CliError::Usage(format!("the service has no {what} {name:?}"));
-        let job = &mut order.job;
+        let job = &mut request.job;
         for name in &self.remove_env {
-            order
+            request
                 .environment
                 .remove(name)
                 .ok_or_else(|| missing("variable", name))?;
@@ -72,12 +72,12 @@ fn is_same(path: &str, other: &str) -> bool {
     parts(path) == parts(other)
 }
 
-/// Merges `named` into `before`, replacing the entries that match.
-fn merge<T: Clone + PartialEq>(before: &[T], named: &[T], matches: impl Fn(&T, &T) -> bool) -> Vec<T> {
+/// Merges `updates` into `before`, replacing the entries that match.
+fn merge<T: Clone + PartialEq>(before: &[T], updates: &[T], matches: impl Fn(&T, &T) -> bool) -> Vec<T> {
     let kept = before
         .iter()
-        .filter(|old| named.contains(old) || !named.iter().any(|new| matches(old, new)));
-    kept.chain(named.iter().filter(|new| !before.contains(new)))
+        .filter(|old| updates.contains(old) || !updates.iter().any(|new| matches(old, new)));
+    kept.chain(updates.iter().filter(|new| !before.contains(new)))
         .cloned()
         .collect()
 }
@@ -120,10 +120,11 @@ pub(super) fn overlay(
         isolation: Isolation::Keep,
         ..LeaseOrder::new(1, TERM_MS_DEFAULT, Vec::new())
     };
-    let [mut merged, flags, defaults] = [&before, &flags, &defaults].map(|order| match serde_json::to_value(order) {
-        Ok(Value::Object(members)) => members,
-        _ => Default::default(),
-    });
+    let [mut merged, flags, defaults] =
+        [&before, &flags, &defaults].map(|request| match serde_json::to_value(request) {
+            Ok(Value::Object(members)) => members,
+            _ => Default::default(),
+        });
     for member in FIELDS_BY_FLAG
         .iter()
         .filter(|(id, _)| given.contains(*id))
@@ -222,32 +223,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_update_keeps_what_its_flags_leave_out() {
-        let order = |members: Value| {
-            let mut order = json!({ "devices": 1, "duration_ms": TERM_MS_DEFAULT, "command": [], "isolation": "keep" });
-            order
+    fn an_update_preserves_options_that_it_does_not_set() {
+        let request = |members: Value| {
+            let mut request =
+                json!({ "devices": 1, "duration_ms": TERM_MS_DEFAULT, "command": [], "isolation": "keep" });
+            request
                 .as_object_mut()
                 .unwrap()
                 .extend(members.as_object().unwrap().clone());
-            serde_json::from_value::<LeaseOrder>(order).unwrap()
+            serde_json::from_value::<LeaseOrder>(request).unwrap()
         };
-        let before = order(
+        let before = request(
             json!({ "share_milli": 400, "models": ["t4"], "command": ["a"], "priority": 7,
             "environment": { "A": "1", "B": "1" }, "job": { "secrets": ["S"] } }),
         );
-        assert_eq!(overlay(&before, &order(json!({})), &BTreeSet::new()).unwrap(), before);
+        assert_eq!(overlay(&before, &request(json!({})), &BTreeSet::new()).unwrap(), before);
         let flags =
-            order(json!({ "environment": { "B": "2" }, "job": { "secrets": ["T"], "image": { "name": "i" } } }));
-        let after = order(
+            request(json!({ "environment": { "B": "2" }, "job": { "secrets": ["T"], "image": { "name": "i" } } }));
+        let after = request(
             json!({ "command": ["a"], "environment": { "A": "1", "B": "2" }, "job": { "secrets": ["S", "T"], "image": { "name": "i" } } }),
         );
         assert_eq!(
             overlay(&before, &flags, &["devices", "priority"].map(str::to_owned).into()).unwrap(),
             after
         );
-        let served = order(json!({ "environment": { "MODEL": "a/b", "HOLDFAST_MODELS": "a/b@1,a/bc" } }));
+        let served = request(json!({ "environment": { "MODEL": "a/b", "HOLDFAST_MODELS": "a/b@1,a/bc" } }));
         for (model, pins) in [("a/b", "a/b@1,a/bc"), ("c/d", "a/bc")] {
-            let flags = order(json!({ "environment": { "MODEL": model } }));
+            let flags = request(json!({ "environment": { "MODEL": model } }));
             assert_eq!(
                 overlay(&served, &flags, &BTreeSet::new()).unwrap().environment[MODELS_VARIABLE],
                 pins

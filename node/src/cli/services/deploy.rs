@@ -92,7 +92,7 @@ impl Args for InstanceArgs {
             "isolation" => arg.default_value("keep"),
             "detach" => arg.help("Do not wait for the rollout, even on a terminal"),
             "command" => arg.help("Program and arguments; it must serve HTTP on $PORT"),
-            id if UNSUPPORTED_FLAGS.iter().any(|(unfit, _)| id == *unfit) => arg.hide(true),
+            id if UNSUPPORTED_FLAGS.iter().any(|(unsupported, _)| id == *unsupported) => arg.hide(true),
             _ => arg,
         })
     }
@@ -216,7 +216,7 @@ impl DeployArgs {
     /// Turns `--model` into the options that a user would otherwise write.
     async fn expand_model(
         &mut self,
-        kept: Option<&mut LeaseOrder>,
+        current: Option<&mut LeaseOrder>,
         client: &Client,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
@@ -229,11 +229,11 @@ impl DeployArgs {
             name: self.served_model_name.as_deref().unwrap_or(self.service.as_str()),
             flags: &self.engine,
             has_gpus: self.instance.given.contains("devices"),
-            kept: kept.as_deref(),
+            kept: current.as_deref(),
         };
         let engine = model::prepare(wanted, &mut self.instance.lease, client, console).await?;
-        if let Some(kept) = kept {
-            model::unmount_previous(kept, &self.instance.lease);
+        if let Some(current) = current {
+            model::unmount_previous(current, &self.instance.lease);
         }
         self.instance
             .given
@@ -309,6 +309,7 @@ impl DeployArgs {
         options.probation_ms = self.probation.map(|span| span.0);
         options.latency_goal_ms = self.scaling.latency_goal().map(|span| span.0);
         let cluster: serde_json::Value = client.get("/v1/cluster").await?.body;
+        // `machine_level` is the cluster version.
         if cluster["machine_level"].as_u64() >= Some(UNATTENDED.into()) {
             options.scale_on = self.scaling.signal();
             if defaults {
@@ -333,65 +334,64 @@ impl DeployArgs {
     }
 
     /// Builds the instances' lease request on top of `before`, asks the user to confirm the price, and uploads the
-    /// files.
-    /// Also returns the job as described by the flags alone.
-    async fn order(
+    /// files. Also returns the job as described by the flags alone.
+    async fn instance_request(
         self,
         before: Option<&LeaseOrder>,
-        (uploads, most): (bool, u32),
+        (uploads, instances_max): (bool, u32),
         client: &Client,
         console: &mut Console<'_>,
     ) -> Result<(LeaseOrder, Job), CliError> {
         let InstanceArgs { lease, given } = self.instance;
         let (yes, archive, source) = (lease.yes, lease.job.archive(), lease.resume_from.clone());
         let ports = lease.links.port.clone();
-        let mut order = lease.into_request(console)?;
-        set_port(&mut order, &ports)?;
-        (order.duration_ms, order.cap_micros) = (TERM_MS_DEFAULT, None);
+        let mut request = lease.into_request(console)?;
+        set_port(&mut request, &ports)?;
+        (request.duration_ms, request.cap_micros) = (TERM_MS_DEFAULT, None);
         if let Some(source) = source {
-            order.resume_from = Some(crate::cli::array::resume_source(&source, client).await?);
+            request.resume_from = Some(crate::cli::array::resume_source(&source, client).await?);
         }
-        let named = order.job.clone();
+        let job_from_flags = request.job.clone();
         if let Some(before) = before {
-            order = overlay(before, &order, &given)?;
+            request = overlay(before, &request, &given)?;
         }
-        if order.command.is_empty() && order.job.image.is_none() {
+        if request.command.is_empty() && request.job.image.is_none() {
             return Err(CliError::Usage(
                 "a command is required after `--`, such as `-- sh -c 'vllm serve MODEL --port $PORT'`".to_owned(),
             ));
         }
-        let directory =
-            (uploads && !self.no_upload && order.folder.is_none() && self.files.is_none()).then(std::env::current_dir);
+        let directory = (uploads && !self.no_upload && request.folder.is_none() && self.files.is_none())
+            .then(std::env::current_dir);
         let project = directory
             .transpose()
             .map_err(CliError::Io)?
             .map(|directory| {
-                let inputs = Vec::from_iter(order.job.inputs.iter().map(|input| input.path.as_str()));
-                Upload::of_project(&directory, &inputs, &order.job.volumes, console)
+                let inputs = Vec::from_iter(request.job.inputs.iter().map(|input| input.path.as_str()));
+                Upload::of_project(&directory, &inputs, &request.job.volumes, console)
             })
             .transpose()?
             .inspect(|project| project.warn(console))
             .or(self.files);
         let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
-        if !yes && before.is_none_or(|before| price_terms(before) != price_terms(&order)) {
-            confirm(&order, most, client, console).await?;
+        if !yes && before.is_none_or(|before| price_terms(before) != price_terms(&request)) {
+            confirm(&request, instances_max, client, console).await?;
         }
         if let Some(project) = project {
-            order.job.upload = match project.is_empty() {
+            request.job.upload = match project.is_empty() {
                 true => None,
-                false => Some(project.send(order.tenant.as_ref(), false, client, console).await?),
+                false => Some(project.send(request.tenant.as_ref(), false, client, console).await?),
             };
         }
-        if let Some((image, archive)) = order.job.image.as_mut().zip(archive) {
-            image.archive = Some(archive.send(order.tenant.as_ref(), false, client, console).await?);
+        if let Some((image, archive)) = request.job.image.as_mut().zip(archive) {
+            image.archive = Some(archive.send(request.tenant.as_ref(), false, client, console).await?);
         }
-        Ok((order, named))
+        Ok((request, job_from_flags))
     }
 }
 
-fn set_port(order: &mut LeaseOrder, ports: &[u16]) -> Result<(), CliError> {
+fn set_port(request: &mut LeaseOrder, ports: &[u16]) -> Result<(), CliError> {
     for port in ports.iter().map(u16::to_string) {
-        let set = order
+        let set = request
             .environment
             .entry(PORT_VARIABLE.to_owned())
             .or_insert_with(|| port.clone());
@@ -404,30 +404,35 @@ fn set_port(order: &mut LeaseOrder, ports: &[u16]) -> Result<(), CliError> {
     Ok(())
 }
 
-fn price_terms(order: &LeaseOrder) -> impl PartialEq {
+fn price_terms(request: &LeaseOrder) -> impl PartialEq {
     (
-        order.devices,
-        order.devices_max,
-        order.share_milli,
-        order.models.clone(),
-        order.plan,
-        order.reservation,
+        request.devices,
+        request.devices_max,
+        request.share_milli,
+        request.models.clone(),
+        request.plan,
+        request.reservation,
     )
 }
 
-async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+async fn confirm(
+    request: &LeaseOrder,
+    instances_max: u32,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
     if !console.is_terminal {
-        let wrong =
+        let message =
             "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost";
-        return Err(CliError::Usage(wrong.to_owned()));
+        return Err(CliError::Usage(message.to_owned()));
     }
-    let quote: Quote = client.query("/v1/quotes", order).await?.body;
+    let quote: Quote = client.query("/v1/quotes", request).await?.body;
     for offer in &quote.offers {
         let [one, all] =
-            [1, most].map(|count| money(offer.micros_per_hour.saturating_mul(count.into()), &quote.currency));
+            [1, instances_max].map(|count| money(offer.micros_per_hour.saturating_mul(count.into()), &quote.currency));
         console.note(&format!(
-            "{}x{}: {one} per instance and hour; {all} per hour with {most}",
-            order.devices, offer.model
+            "{}x{}: {one} per instance and hour; {all} per hour with {instances_max}",
+            request.devices, offer.model
         ));
     }
     console.note("Billed per second, before any added tax, until the service is deleted or scales to zero.");
@@ -452,16 +457,16 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
     // image's files.
     let uploads = args.instance.given.contains("command") || !args.instance.given.contains("port");
     let (instance, _) = args
-        .order(None, (uploads, settings.instances_max), client, console)
+        .instance_request(None, (uploads, settings.instances_max), client, console)
         .await?;
-    let order = ServiceOrder {
+    let request = ServiceOrder {
         name: target.service.clone(),
         instance,
         health,
         settings,
     };
     client
-        .command::<Applied>(Method::POST, "/v1/services", &WithOptions::new(order, options))
+        .command::<Applied>(Method::POST, "/v1/services", &WithOptions::new(request, options))
         .await?;
     follow(&target, detach, client, console).await
 }
@@ -470,12 +475,12 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     let (upload, replace, restart) = (args.upload, args.replace, args.restart);
     let (removals, mut args) = (args.removals, args.deploy);
     let before = args.target().get(client).await?;
-    let mut kept = before.instance.clone();
-    removals.apply(&mut kept)?;
+    let mut current = before.instance.clone();
+    removals.apply(&mut current)?;
     args.served_model_name = args
         .served_model_name
         .or(before.settings.model.clone().filter(|_| !replace));
-    args.expand_model((!replace).then_some(&mut kept), client, console)
+    args.expand_model((!replace).then_some(&mut current), client, console)
         .await?;
     let (target, detach, has_command) = (
         args.target(),
@@ -491,19 +496,19 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     };
     let (settings, health) = (args.settings(settings, console)?, args.health(health));
     let mut options = args.options(replace, client).await?;
-    let base = Some(&kept).filter(|_| !replace);
-    let (instance, named) = args
-        .order(base, (upload || has_command, settings.instances_max), client, console)
+    let base = Some(&current).filter(|_| !replace);
+    let (instance, job_from_flags) = args
+        .instance_request(base, (upload || has_command, settings.instances_max), client, console)
         .await?;
-    options.refresh = remounted(&before, &named);
+    options.refresh = remounted(&before, &job_from_flags);
     if before.own_network && !instance.environment.contains_key(PORT_VARIABLE) {
         options.own_network = Some(false);
     }
     // With a command, the tenant expects a restart even if nothing has changed.
-    let rolls = restart || has_command || instance != before.instance || health != before.health;
+    let needs_rollout = restart || has_command || instance != before.instance || health != before.health;
     let update = ServiceUpdate {
-        instance: rolls.then_some(instance),
-        health: rolls.then_some(health),
+        instance: needs_rollout.then_some(instance),
+        health: needs_rollout.then_some(health),
         settings: Some(settings),
     };
     client
@@ -514,16 +519,16 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
         )
         .await?;
     let after = target.get(client).await?;
-    let (changes, rolls) = (difference(&before, &after), after.revision != before.revision);
+    let (changes, is_rolling_out) = (difference(&before, &after), after.revision != before.revision);
     changes.iter().for_each(|line| console.note(line));
-    if rolls {
+    if is_rolling_out {
         console.note(&format!("rolling out revision {}", after.revision));
     } else if changes.is_empty() && after.status == before.status {
         console.note("nothing changed; --restart replaces the instances anyway");
     }
     follow(
         &target,
-        detach || !(rolls || before.status == "failed"),
+        detach || !(is_rolling_out || before.status == "failed"),
         client,
         console,
     )

@@ -67,15 +67,15 @@ pub(super) async fn logs(args: LogsArgs, client: &Client, console: &mut Console<
         ..LogOptions::default()
     };
     let (mut interrupts, mut seen, mut streams) = (Interrupts::listen(), BTreeSet::new(), SelectAll::new());
-    let mut looks = tokio::time::interval(POLL_INTERVAL);
-    for looked in 0.. {
-        let is_looking = args.follow || looked == 0;
-        if !is_looking && streams.is_empty() {
+    let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+    for iteration in 0.. {
+        let should_poll = args.follow || iteration == 0;
+        if !should_poll && streams.is_empty() {
             break;
         }
         tokio::select! {
             exit_code = interrupts.next() => return Err(interrupted(exit_code, "detached; the service is unaffected")),
-            _ = looks.tick(), if is_looking => {
+            _ = poll_timer.tick(), if should_poll => {
                 for lease in leases(&args.target, client).await?.into_iter().filter(|lease| seen.insert(*lease)) {
                     let log = client.log(lease, args.follow).with_options(options);
                     let lines = stream::try_unfold(log, |mut log| async move { log.next().await.map(|line| line.map(|line| (line, log))) });

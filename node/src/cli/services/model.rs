@@ -43,7 +43,7 @@ impl ModelRequest<'_> {
     async fn find(&self, lease: &LeaseArgs, console: &Console<'_>) -> Result<Model, CliError> {
         let named = &lease.job.volume;
         let stays = |old: &&Volume| named.iter().all(|new| Path::new(&new.target) != Path::new(&old.target));
-        let kept = self.kept.into_iter().flat_map(|order| &order.job.volumes);
+        let kept = self.kept.into_iter().flat_map(|current| &current.job.volumes);
         let mounts = &Vec::from_iter(kept.filter(stays).chain(named).cloned());
         let tenant = lease.shape.place.tenant.as_ref();
         Model::find_any(self.model, revision(&lease.command), Scope { tenant, mounts }, console).await
@@ -93,24 +93,24 @@ fn lora_flags(name: &str, rank: u32, files: &model::Files) -> Vec<String> {
 
 /// Sets the lease's GPUs and inference engine. Arguments after `--` become additional vLLM flags.
 pub(super) async fn prepare(
-    wanted: ModelRequest<'_>,
+    request: ModelRequest<'_>,
     lease: &mut LeaseArgs,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Engine, CliError> {
     // Carry over `HF_HUB_OFFLINE`, which decides whether the model is pinned and downloaded.
-    let offline = wanted
+    let offline = request
         .kept
-        .and_then(|order| order.environment.get_key_value(model::OFFLINE));
+        .and_then(|current| current.environment.get_key_value(model::OFFLINE));
     lease
         .env
         .splice(..0, offline.map(|(name, value)| (name.clone(), value.clone())));
-    let found = wanted.find(lease, console).await?;
-    found.require_size(wanted.has_gpus, console)?;
+    let found = request.find(lease, console).await?;
+    found.require_size(request.has_gpus, console)?;
     preflight::token(&found, lease, client, console).await?;
     let ((source, files), plan) = (
         found.for_workload(lease)?,
-        wanted.flags.plan(&found.architecture, Task::Inference)?,
+        request.flags.plan(&found.architecture, Task::Inference)?,
     );
     if needs_other_checkpoint(&found.architecture, &plan.0) {
         return Err(CliError::Usage(format!(
@@ -123,15 +123,15 @@ pub(super) async fn prepare(
         .choices(
             &found.architecture,
             plan,
-            Some(&lease.shape.place.devices).filter(|_| wanted.has_gpus),
+            Some(&lease.shape.place.devices).filter(|_| request.has_gpus),
         )
         .map_err(CliError::Usage)?;
     let choice = market::first_allowed(choices, lease, client)
         .await?
         .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit MODEL`".to_owned()))?;
     console.note(&market::apply(&choice, lease)?);
-    let (mut flags, mut name) = (vllm_flags(&choice.case), wanted.name.to_owned());
-    if let Some(tokens) = wanted.flags.context_length
+    let (mut flags, mut name) = (vllm_flags(&choice.case), request.name.to_owned());
+    if let Some(tokens) = request.flags.context_length
         && !flags.iter().any(|flag| flag == "--max-model-len")
     {
         flags.extend(["--max-model-len".to_owned(), tokens.to_string()]);

@@ -16,6 +16,7 @@ const DAYS: [&str; 7] = [
     "saturday",
     "sunday",
 ];
+/// A bit mask of days, with Monday in bit 0.
 const EVERY_DAY: u8 = 0x7f;
 
 /// The minimum and maximum number of instances.
@@ -137,6 +138,7 @@ fn days(text: &str) -> Result<u8, String> {
                     (day(first)?, day(last)?)
                 }
             };
+            // Set the bits from `first` to `last`, wrapping around the end of the week as in `sat-mon`.
             Ok::<u8, String>((0..=(last + 7 - first) % 7).fold(bits, |bits, offset| bits | 1 << ((first + offset) % 7)))
         })?;
     Ok(if bits == 0 { EVERY_DAY } else { bits })
@@ -179,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_read_as_people_write_them() {
+    fn parses_instance_ranges() {
         assert_eq!(
             ["1-8", "1..8", "1 – 8", "1:8"].map(str::parse),
             [0; 4].map(|_| Ok(Instances(1, 8)))
@@ -193,9 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn schedules_are_read_as_people_write_them() {
+    fn parses_and_formats_schedules() {
         let read = |text| schedule(text, Some("UTC")).map(|schedule| schedule_text(&schedule));
-        for (text, meant) in [
+        for (text, expected) in [
             ("Mon-Wed 08:00-18:00=4", "mon,tue,wed 08:00-18:00 UTC=4"),
             (
                 "sat-mon, thursday 10pm-12:30am Asia/Shanghai = 2",
@@ -204,7 +206,10 @@ mod tests {
             ("weekends 0-24=1", "sat,sun 00:00-24:00 UTC=1"),
             ("9-17=1", "mon,tue,wed,thu,fri,sat,sun 09:00-17:00 UTC=1"),
         ] {
-            assert_eq!((read(text).as_deref(), read(meant).as_deref()), (Ok(meant), Ok(meant)));
+            assert_eq!(
+                (read(text).as_deref(), read(expected).as_deref()),
+                (Ok(expected), Ok(expected))
+            );
         }
         assert!(
             ["mon 8-18", "mo 8-18=1", "mon 8-25=1", "mon=1", "8-9=x"]

@@ -1,4 +1,4 @@
-//! Services as text.
+//! Formats services for `holdfast service list`, `show` and `key list`.
 
 use holdfast_client::wire::service::{KeyView, ServiceList, ServiceView};
 use holdfast_gateway::autoscale::LATENCY_GOAL_MS;
@@ -129,11 +129,11 @@ fn origins(view: &ServiceView) -> String {
 }
 
 fn workload(view: &ServiceView) -> [(&'static str, String); 7] {
-    let (order, job) = (&view.instance, &view.instance.job);
-    let count = order
+    let (request, job) = (&view.instance, &view.instance.job);
+    let count = request
         .share_milli
-        .map_or(order.devices.into(), |milli| f64::from(milli) / 1e3);
-    let models = match &order.models[..] {
+        .map_or(request.devices.into(), |milli| f64::from(milli) / 1e3);
+    let models = match &request.models[..] {
         [] => "any".to_owned(),
         models => Vec::from_iter(models.iter().map(|model| model.as_str())).join(","),
     };
@@ -152,14 +152,17 @@ fn workload(view: &ServiceView) -> [(&'static str, String); 7] {
         .iter()
         .map(|one| format!("{}:{}{}", one.source, one.target, snapshot(&one.target)));
     let inputs = job.inputs.iter().map(|input| format!("{}:{}", input.url, input.path));
-    let variables = order.environment.iter().map(|(name, value)| format!("{name}={value}"));
+    let variables = request
+        .environment
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
     [
         (
             "GPUs",
-            format!("{count}x{models} per instance, {}", variant_name(&order.plan)),
+            format!("{count}x{models} per instance, {}", variant_name(&request.plan)),
         ),
         ("image", image.collect()),
-        ("command", command(&order.command)),
+        ("command", command(&request.command)),
         ("environment", command(&Vec::from_iter(variables))),
         ("secrets", job.secrets.join(", ")),
         ("volumes", Vec::from_iter(volumes).join(", ")),

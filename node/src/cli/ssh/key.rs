@@ -75,9 +75,9 @@ impl Owner {
     }
 
     pub(super) async fn add(&self, line: String, name: Option<Name>, client: &Client) -> Result<SshKeyView, CliError> {
-        let mut order = SshKeyOrder::default();
-        (order.public_key, order.name) = (line, name);
-        Ok(client.command(Method::POST, &self.path(""), &order).await?.body)
+        let mut request = SshKeyOrder::default();
+        (request.public_key, request.name) = (line, name);
+        Ok(client.command(Method::POST, &self.path(""), &request).await?.body)
     }
 }
 
@@ -113,9 +113,9 @@ fn parse(text: &str) -> Result<Vec<Key>, String> {
 }
 
 fn read(file: Option<PathBuf>, console: &mut Console<'_>) -> Result<Vec<Key>, CliError> {
-    let usual = ["id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub"].into_iter();
+    let default_names = ["id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub"].into_iter();
     let file = file.or_else(|| {
-        usual
+        default_names
             .filter_map(|name| Some(user_directory(console)?.join(name)))
             .find(|file| file.exists())
     });
