@@ -29,9 +29,11 @@ def submit(cluster: Cluster, token: str, names: list[str]) -> None:
     trust = ssl.create_default_context(cafile=node.data / "identity" / "ca.crt")
     with closing(HTTPSConnection(node.address, context=trust, timeout=TIMEOUT)) as connection:
         for name in names:
-            order = {"label": name, "devices": 1, "duration_ms": 3_600_000, "command": ["sleep", "3600"]}
+            lease_request = {"label": name, "devices": 1, "duration_ms": 3_600_000, "command": ["sleep", "3600"]}
             while True:
-                connection.request("POST", "/v1/leases", json.dumps(order), {"authorization": f"Bearer {token}"})
+                connection.request(
+                    "POST", "/v1/leases", json.dumps(lease_request), {"authorization": f"Bearer {token}"}
+                )
                 response = connection.getresponse()
                 body = response.read()
                 if response.status != HTTPStatus.TOO_MANY_REQUESTS:

@@ -26,9 +26,9 @@ def gbits(tenant: Tenant, lease: str) -> float:
 
 def main() -> None:
     results = []
-    with lab() as site:
-        machines = [site.machine(), site.machine()]
-        with site.cluster(*machines) as cluster:
+    with lab() as network:
+        machines = [network.machine(), network.machine()]
+        with network.cluster(*machines) as cluster:
             tenants = {"host": Tenant(cluster, "insider", "--trusted"), "private": Tenant(cluster, "stranger")}
             server = "exec iperf3 --server --forceflush"
             leases = {
@@ -38,7 +38,7 @@ def main() -> None:
                 cluster.prints(lease, "[0] Server listening", "[1] Server listening")
             for link in LINKS:
                 for machine in machines if link else ():
-                    with site.on(machine):
+                    with network.on(machine):
                         call("tc", *f"qdisc replace dev eth0 root tbf rate {link}gbit burst 4m latency 20ms".split())
                 runs = [{name: gbits(tenants[name], lease) for name, lease in leases.items()} for _ in range(RUNS)]
                 host, private = (statistics.median(run[name] for run in runs) for name in tenants)

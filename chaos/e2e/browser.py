@@ -11,10 +11,10 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from cluster import TIMEOUT, Node
 
-# Without these, Chromium contacts its maker's servers.
-QUIET = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
+# Without these, Chromium contacts Google's servers.
+OFFLINE_FLAGS = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
 AXE = Path(__file__).parents[2] / "node/console/node_modules/axe-core/axe.min.js"
-CUT_OFF = """async () => {
+FIND_OVERFLOW = """async () => {
     await new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)));
     const boxes = [...document.querySelectorAll("html, dialog, .table, .figures dd")];
     return boxes.filter(box => box.scrollWidth > box.clientWidth).map(box => box.innerText.slice(0, 60));
@@ -26,7 +26,7 @@ def chromium(*flags: str) -> Iterator[Browser]:
     expect.set_options(timeout=TIMEOUT * 500)
     with sync_playwright() as playwright:
         path = os.environ.get("CHROMIUM") or shutil.which("chromium")
-        yield playwright.chromium.launch(executable_path=path, args=["--disable-gpu", *QUIET, *flags])
+        yield playwright.chromium.launch(executable_path=path, args=["--disable-gpu", *OFFLINE_FLAGS, *flags])
 
 
 def new_page(browser: Browser, node: Node, locale: str = "en-US") -> Page:
@@ -45,7 +45,7 @@ def sign_in(page: Page, token: str) -> None:
     page.goto("/")
     field = page.get_by_label("Access token or invitation")
     field.wait_for(state="attached")
-    # The public page folds the form.
+    # On the public page, the form is collapsed.
     if not field.is_visible():
         page.get_by_text("Use a token").click()
     field.fill(token)
@@ -53,21 +53,21 @@ def sign_in(page: Page, token: str) -> None:
     page.get_by_role("navigation").wait_for()
 
 
-def inspect(page: Page, name: str) -> list[tuple[str, ...]]:
-    """Returns what axe finds serious in either theme, and what is cut off at the page's width or a phone's."""
+def audit_page(page: Page, name: str) -> list[tuple[str, ...]]:
+    """Returns serious accessibility violations (axe) in either theme, and overflow at desktop and phone width."""
     expect(page.get_by_role("heading", level=1)).to_be_visible()
     expect(page.locator(".loading")).to_have_count(0)
     if not page.evaluate("'axe' in window"):
         page.evaluate(AXE.read_text())
     found: list[tuple[str, ...]] = []
 
-    def look(view: str) -> None:
-        found.extend((name, view, "cut off", text) for text in page.evaluate(CUT_OFF))
+    def check_overflow(view: str) -> None:
+        found.extend((name, view, "cut off", text) for text in page.evaluate(FIND_OVERFLOW))
         if directory := os.environ.get("SCREENSHOTS"):
             page.screenshot(path=f"{directory}/{name}-{view}.png", full_page=True)
 
     for theme, only in [("light", {}), ("dark", {"runOnly": ["color-contrast"]})]:
-        look(theme)
+        check_overflow(theme)
         report = page.evaluate("only => axe.run({resultTypes: ['violations'], ...only})", only)
         serious = [rule for rule in report["violations"] if rule["impact"] in ("serious", "critical")]
         found.extend((name, theme, rule["id"], rule["nodes"][0]["html"]) for rule in serious)
@@ -75,6 +75,6 @@ def inspect(page: Page, name: str) -> list[tuple[str, ...]]:
     size = page.viewport_size
     assert size
     page.set_viewport_size({"width": 390, "height": 800})
-    look("phone")
+    check_overflow("phone")
     page.set_viewport_size(size)
     return found

@@ -100,7 +100,7 @@ class Background:
 
 @dataclass(frozen=True)
 class Machine:
-    """Where a node runs: its address, and the words that put a command there."""
+    """Where a node runs: its address, and the command prefix (such as `nsenter ...`) that runs a program there."""
 
     host: str = HOST
     enter: tuple[str, ...] = ()
@@ -159,7 +159,10 @@ class Node:
         cgroups: set[Path] = set()
         for record in self.data.glob("executor/lease-*/supervisor.json"):
             with suppress(OSError, ValueError):
-                cgroups |= {Path(seat["dir"]) for seat in json.loads(record.read_text())["group"]["seats"].values()}
+                # `seats` maps each cgroup controller to the workload's cgroup.
+                cgroups |= {
+                    Path(controller["dir"]) for controller in json.loads(record.read_text())["group"]["seats"].values()
+                }
         pids = self.workload_pids(trials=True)
         for pid in pids:
             # The records are gone if the node's disk has been unmounted.
@@ -311,7 +314,7 @@ class Cluster:
             return response.status, response.read().decode()
 
     def view(self) -> dict[str, Any]:
-        """Returns `holdfast nodes` by node name."""
+        """Returns `holdfast nodes` by node name, which the API calls `label`."""
         return {node["label"]: node for node in self.json("nodes")["nodes"]}
 
     def run(

@@ -28,7 +28,7 @@ class Argument:
     values: list[str]
 
 
-def note(text: str, label: str) -> str:
+def annotation(text: str, label: str) -> str:
     found = re.search(rf"\[{label}: ([^]]*)]", text)
     return found[1] if found else ""
 
@@ -38,9 +38,9 @@ def arguments(page: str) -> list[Argument]:
     for head, description in ENTRY.findall(page):
         text = " ".join(description.split())
         names, value = re.findall(r"((?:-[\w-]+(?:, )?)*) ?(.*)", head)[0]
-        spellings = re.findall(r"-[\w-]+", f"{names} {note(text, '(?:short )?alias(?:es)?')}")
-        values = note(text, "possible values").replace(",", "").split()
-        found.append(Argument(spellings, value, note(text, "default") or None, values))
+        spellings = re.findall(r"-[\w-]+", f"{names} {annotation(text, '(?:short )?alias(?:es)?')}")
+        values = annotation(text, "possible values").replace(",", "").split()
+        found.append(Argument(spellings, value, annotation(text, "default") or None, values))
     return found
 
 

@@ -1,7 +1,7 @@
 """Finds what breaks a Rust program that was written against a release, from the rustdoc JSON of both trees.
 
 cargo-semver-checks compares no types and follows no re-export into another crate, and its lints apply to all types
-alike. `breaks` therefore judges paths, signatures and growth, and `lint` reports the tool's other findings.
+alike. `breaks` therefore checks paths, signatures and added members, and `lint` reports the tool's other findings.
 """
 
 import json
@@ -197,7 +197,7 @@ class Tree:
                 members += [(path, key) for key in impl["items"]]
             elif (trait := self.render(crate, impl["trait"], owner)) not in UNSTABLE_TRAITS:
                 head = f"{path}: impl {trait} for {self.render(crate, impl['for'], owner)}"
-                # rustdoc also lists `impl From<T> for U` under T, but only within one crate. It is judged under U.
+                # rustdoc also lists `impl From<T> for U` under T, but only within one crate. It is checked under U.
                 target = impl["for"].get("resolved_path")
                 other = self.resolve((crate, target["id"])) if target else ref
                 if PRIVATE in head or (other != ref and other in self.names):
@@ -242,9 +242,9 @@ def leaf(path: str) -> str:
     return path.rpartition("::")[2]
 
 
-def growth(old: Tree, new: Tree, path: str, requests: set[Ref]) -> Iterator[str]:
+def added_member_breaks(old: Tree, new: Tree, path: str, requests: set[Ref]) -> Iterator[str]:
     before, after = old.paths[path], new.paths[path]
-    # rkyv derives these from a type that is judged itself.
+    # rkyv derives these from a type that is checked itself.
     source = re.sub(r"::Archived(\w+)$|::(\w+)Resolver$", r"::\1\2", path)
     if not (old.item(before) and new.item(after)) or (source != path and source in old.paths):
         return
@@ -276,7 +276,7 @@ def breaks(old: Tree, new: Tree, request_names: Collection[str]) -> Iterator[str
                 yield f"{name}: removed or hidden"
             elif current[name] != signature:
                 yield f"{name}: changed from `{signature}` to `{current[name]}`"
-        yield from growth(old, new, path, requests)
+        yield from added_member_breaks(old, new, path, requests)
 
 
 def lint(released: Path, current: Path) -> list[str]:

@@ -21,6 +21,7 @@ def pytest_runtest_makereport():
 
 @pytest.fixture(scope="session")
 def rental():
+    """A shared cluster of three voters that runs sandboxed tenants."""
     with rental_cluster() as cluster:
         yield cluster
 
@@ -35,6 +36,7 @@ def tenant(rental):
 
 @pytest.fixture(scope="session")
 def public(tmp_path_factory):
+    """An image registry that needs no login."""
     with services.registry(tmp_path_factory.mktemp("registry"), private=False) as registry:
         yield registry
 

@@ -97,7 +97,10 @@ class Customer:
 
 
 class Shop:
-    """`query` is that of `/v1/sign-in/oidc`: `sign_up="true"`, `tenant` and `language`."""
+    """A cluster with self-service sign-up, and its identity provider.
+
+    `query` is that of `/v1/sign-in/oidc`: `sign_up="true"`, `tenant` and `language`.
+    """
 
     def __init__(self, cluster: Cluster, provider: IdentityProvider) -> None:
         self.cluster, self.provider = cluster, provider

@@ -1,4 +1,4 @@
-"""Draws requests whose values are the extremes that an OpenAPI document allows."""
+"""Generates random requests with the boundary values that an OpenAPI document allows."""
 
 import json
 import random
@@ -19,7 +19,7 @@ STREAMS = ("/v1/events", "/v1/leases/{lease}/connect", "/v1/leases/{lease}/logs"
 class Extremes:
     document: Json
     random: random.Random
-    # Values that mean something in this cluster, by the name of a member or parameter.
+    # Values that exist in this cluster, such as lease IDs, by field or parameter name.
     known: Mapping[str, Sequence[Json]]
     # Valid bodies to start from, by schema. A body that is all extremes is rejected for the first of them.
     valid: Mapping[str, Json]
@@ -43,9 +43,15 @@ class Extremes:
             case "boolean":
                 return choose([False, True])
             case "integer" | "number":
-                least, most = schema.get("minimum", 0), schema.get("maximum", 2**63 - 1)
+                minimum, maximum = schema.get("minimum", 0), schema.get("maximum", 2**63 - 1)
                 return choose(
-                    [least, least + 1, most, most // 2, min(most, max(least, 2 ** self.random.randrange(20)))]
+                    [
+                        minimum,
+                        minimum + 1,
+                        maximum,
+                        maximum // 2,
+                        min(maximum, max(minimum, 2 ** self.random.randrange(20))),
+                    ]
                 )
             case "string":
                 return choose(["a", "x" * schema.get("maxLength", TEXT_MAX), "../../a", "$(a)\n\x1b[2J'", "显卡", ""])
@@ -53,10 +59,10 @@ class Extremes:
                 count = choose([schema.get("minItems", 0), 1, schema.get("maxItems", ITEMS_MAX) if depth < 2 else 1])
                 return [self.value(schema.get("items"), name, depth + 1) for _ in range(count)]
             case "object":
-                return self.members(schema, base, depth)
+                return self.object_value(schema, base, depth)
         return None
 
-    def members(self, schema: Json, base: Json, depth: int) -> Json:
+    def object_value(self, schema: Json, base: Json, depth: int) -> Json:
         members = {name: member for name, member in schema.get("properties", {}).items() if member}
         if isinstance(others := schema.get("additionalProperties"), dict):
             return {f"K{index}": self.value(others, "", depth + 1) for index in range(self.random.choice([1, 24]))}
@@ -72,8 +78,8 @@ class Extremes:
         """Returns the method, the target and the body."""
         operation, query = self.document["paths"][path][method], {}
         for parameter in operation.get("parameters", []):
-            drawn = self.value(parameter.get("schema"), parameter["name"])
-            text = drawn if isinstance(drawn, str) else json.dumps(drawn)
+            value = self.value(parameter.get("schema"), parameter["name"])
+            text = value if isinstance(value, str) else json.dumps(value)
             if parameter["in"] == "path":
                 path = path.replace(f"{{{parameter['name']}}}", quote(text or "a", safe=""))
             elif parameter["in"] == "query" and self.random.random() < 0.3:

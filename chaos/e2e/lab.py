@@ -100,7 +100,7 @@ def lab() -> Iterator[Lab]:
 
 
 class Marker(ThreadingHTTPServer):
-    """Responds `reached`, and counts its connections."""
+    """A canary HTTP server that shows whether an address was reached. It responds `reached` and counts connections."""
 
     def __init__(self, host: str, port: int) -> None:
         self.connections = 0

@@ -1,4 +1,4 @@
-"""Links under a made-up domain that leads to one node's gateway, and JupyterLab in Chromium.
+"""Helpers for links, the URLs of a workload's ports: a test domain for one node's gateway, and JupyterLab in Chromium.
 
 flags = configure(cluster, settings=links.settings(cluster))
 tenant.ok("workspace", "create", "dev", "1xh100", "--template", "jupyter", *links.offline_pip(cluster), "--yes")
@@ -54,6 +54,7 @@ def gateway(node: Node) -> str:
 
 
 def ticket(tenant: Tenant, name: str, *target: Arg) -> str:
+    """Returns the link's sign-in URL, as `holdfast open` prints it."""
     return tenant.ok("open", name, *target).strip()
 
 

@@ -1,4 +1,4 @@
-"""A read-only imitation of a registry, an S3 bucket and the Hugging Face Hub, which counts its downloads."""
+"""A read-only mock of a registry, an S3 bucket and the Hugging Face Hub, which counts its downloads."""
 
 import gzip
 import hashlib

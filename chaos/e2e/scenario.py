@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from cluster import HOST, TIMEOUT, Arg, Cluster, Node, new_request_id, wait
 
-ORDER = {"devices": 1, "models": ["h100"], "duration_ms": 60_000, "command": ["true"]}
+LEASE_REQUEST = {"devices": 1, "models": ["h100"], "duration_ms": 60_000, "command": ["true"]}
 SECRET = "made-up sécret"
 TARIFF = """
 gpus.h100 = { on_demand = 3600, spot = 1200 }
@@ -52,7 +52,7 @@ def config_flags(cluster: Cluster, more: str = "") -> list[Arg]:
 
 
 def populate(cluster: Cluster, tenant: str, webhook_url: str) -> None:
-    """Creates a tenant with leases in every lasting state. Needs four free H100s, and `holdfast` on the nodes' PATH."""
+    """Creates a tenant with leases in every stable state. Needs four free H100s, and `holdfast` on the nodes' PATH."""
     owner = ["--tenant", tenant]
     cluster.ok("tenant", "set", tenant, "--devices", 8)
     cluster.ok("tenant", "limit", tenant, "--model", "h100=7", "--per-hour", 60, "--priority", 200)
@@ -173,7 +173,7 @@ def reject_requests(cluster: Cluster, tenant: str, token: str) -> list[tuple[dic
         {"priority": 255},
         {"reservation": "reservation-1"},
     ]
-    requests = [("/v1/leases", {**ORDER, "tenant": tenant, **change}) for change in changes]
+    requests = [("/v1/leases", {**LEASE_REQUEST, "tenant": tenant, **change}) for change in changes]
     requests += [(f"/v1/leases/{ended}/renew", {"more_ms": 60_000})]
     requests += [("/v1/subscriptions", {"name": f"{tenant}-invoices"})]
     rejected = []

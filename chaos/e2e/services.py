@@ -1,4 +1,4 @@
-"""The outside software of the containers suite, on loopback: a registry with small images, and an S3 server."""
+"""Third-party servers for the containers suite, on loopback: a registry with small images, and an S3 server."""
 
 import json
 import shutil

@@ -70,6 +70,7 @@ class Service:
             raise
 
     def has(self, count: int) -> Json:
+        """Waits until the service has exactly `count` instances, all ready."""
         return self.until(lambda shown: [one["status"] for one in shown["instances"]] == ["ready"] * count)
 
     def url_at(self, node: Node) -> Json:

@@ -1,4 +1,4 @@
-"""A cluster that strangers rent from, for the containers suite."""
+"""A cluster with sandboxed (untrusted) tenants, for the containers suite."""
 
 import json
 import os

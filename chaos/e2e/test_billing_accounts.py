@@ -117,25 +117,26 @@ def test_a_budget_warns_through_events_and_a_suspension_holds_the_queue(cluster)
 
 
 @pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
-def test_an_outage_is_dated_to_the_kill(cluster, leads):
+def test_an_outage_starts_at_the_time_of_the_kill(cluster, leads):
     cluster.reset()
     leader = cluster.json("cluster", "status")["leader"]
     nodes = cluster.view()
     victim = next(node for node in cluster.nodes if (nodes[node.name]["id"] == leader) == leads)
 
-    def heard():
+    def last_heartbeats():
+        # `last_heard`, the time of a node's last heartbeat, is logged when the node becomes unreachable.
         return [one["fields"]["last_heard"] for one in events(cluster, "fields-set") if "last_heard" in one["fields"]]
 
-    known = len(heard())
+    known = len(last_heartbeats())
     before_ms = time.time() * 1000
     victim.power_off()
     after_ms = time.time() * 1000
-    last_heard = wait(lambda: heard()[known:], "the node to be unreachable")[0]
+    last_heartbeat_ms = wait(lambda: last_heartbeats()[known:], "the node to be unreachable")[0]
     # A healthy node renews within the 4 s of its lease, and detection takes at least 1.5 s.
-    assert before_ms - 4000 < last_heard < after_ms + 1400
+    assert before_ms - 4000 < last_heartbeat_ms < after_ms + 1400
 
 
-def test_a_workload_stops_at_its_funds_or_cap_while_its_daemon_is_away():
+def test_a_workload_stops_at_its_funds_or_cap_while_its_daemon_is_down():
     with Cluster() as cluster:
         node = cluster.add("--simulate", "2xh100")
         cluster.ok("tenant", "set", "capped", "--trusted")

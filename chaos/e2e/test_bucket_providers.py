@@ -14,6 +14,7 @@ import pytest
 
 from cluster import HOST, TIMEOUT, Cluster, Machine, wait
 
+# The quirks of each provider, which `Handler` implements.
 PROVIDERS = {
     "aws": {"region", "object-lock"},
     "ceph": {"unquoted"},
@@ -375,11 +376,11 @@ def test_a_rejected_file_does_not_stop_the_others(cluster, s3):
 def test_uploads_are_parallel(cluster, s3, script):
     together = threading.Barrier(3, timeout=20)
 
-    def meet(request):
+    def await_barrier(request):
         if request.command == "PUT" and request.key.startswith("run/"):
             together.wait()
 
-    s3.hook = meet
+    s3.hook = await_barrier
     run(cluster, s3, f"mkdir n; (cd n; {script}); mv n o", "--output=o:s3://lab/run")
     assert s3.objects and not together.broken
 
@@ -387,7 +388,7 @@ def test_uploads_are_parallel(cluster, s3, script):
 def test_transfers_resume(cluster, s3):
     starts, outage = [], []
 
-    def disturb(request):
+    def inject_faults(request):
         part = request.query.get("partNumber")
         if request.command == "GET" and request.key:
             request.cut = 1 << 20
@@ -397,7 +398,7 @@ def test_transfers_resume(cluster, s3):
             outage.append(part)
         return part == "2" and len(outage) < 6 and error(503, "SlowDown")
 
-    s3.hook, s3.objects["in"] = disturb, os.urandom(9 << 20)
+    s3.hook, s3.objects["in"] = inject_faults, os.urandom(9 << 20)
     run(cluster, s3, "true", "--input=s3://lab/in:f", "--output=f:s3://lab/out")
     assert s3.objects["out"] == s3.objects["in"] and starts == ["GET", "PUT"]
 

@@ -8,7 +8,7 @@ from cluster import Cluster, lease_args, wait
 DAY = 86400
 
 
-def shift(cluster, seconds):
+def shift_clock(cluster, seconds):
     """Steps the clock of every process that runs with the returned environment."""
     (cluster.root / "offset.new").write_text(f"{seconds:+}\n")
     return {
@@ -27,7 +27,7 @@ def restart(cluster, env):
         node.start()
 
 
-def warns(cluster, *codes, env=None):
+def await_time_warnings(cluster, *codes, env=None):
     """Waits until `cluster status` has exactly these warnings about time, and returns cluster time less real time."""
 
     def status():
@@ -54,8 +54,8 @@ def test_a_wrong_clock_expires_closes_and_renews_nothing():
         token = {"HOLDFAST_TOKEN": cluster.token("operator", "--for", "1h")}
         certificate = (node.data / "identity/node.crt").read_text()
 
-        restart(cluster, shift(cluster, 200 * DAY))
-        assert abs(warns(cluster, "cluster-time-behind", env=token)) < 60
+        restart(cluster, shift_clock(cluster, 200 * DAY))
+        assert abs(await_time_warnings(cluster, "cluster-time-behind", env=token)) < 60
         node.daemon.expect("run `holdfast cluster set-time`")
         assert "correct the wrong one first" in cluster.cli("cluster", "set-time", "--yes").stderr
         cluster.ok("release", blocking)
@@ -64,8 +64,8 @@ def test_a_wrong_clock_expires_closes_and_renews_nothing():
         assert cluster.run("true").returncode == 0
         assert (node.data / "identity/node.crt").read_text() == certificate
 
-        shift(cluster, 0)
-        assert abs(warns(cluster)) < 60
+        shift_clock(cluster, 0)
+        assert abs(await_time_warnings(cluster)) < 60
         cluster.reaches(lease, "active")
         assert cluster.ok("logs", lease).count("started") == 1
         assert '"is_final":true' not in cluster.ok("--json", "invoices")
@@ -76,24 +76,24 @@ def test_a_confirmed_jump_closes_months_and_a_rewind_reopens_them():
         cluster.add_voters("--simulate", "2xh100")
         cluster.ok("reserve", "1xh100", "--months", "36", "--yes")
         cluster.ok("credit", "add", "default", "100", "--reference", "before")
-        future = shift(cluster, 400 * DAY)
+        future = shift_clock(cluster, 400 * DAY)
         restart(cluster, future)
         # By that clock the certificates have expired, and yet clients connect with either.
         for env in (future, None):
-            assert abs(warns(cluster, "cluster-time-behind", env=env)) < 60
+            assert abs(await_time_warnings(cluster, "cluster-time-behind", env=env)) < 60
         set_time(cluster, env=future)
         wait(lambda: '"is_final":true' in cluster.ok("--json", "invoices", env=future), "months to close")
         cluster.ok("credit", "add", "default", "50", "--reference", "during", env=future)
         lease = cluster.ok(*lease_args("echo started; sleep 600", "--detach"), env=future).strip()
         cluster.prints(lease, "started")
 
-        shift(cluster, 0)
-        warns(cluster, "cluster-time-ahead")
+        shift_clock(cluster, 0)
+        await_time_warnings(cluster, "cluster-time-ahead")
         assert "holdfast cluster status" in cluster.run("true").stderr
         assert "--rewind" in cluster.cli("cluster", "set-time", "--yes").stderr
         set_time(cluster, "--rewind", "--address", cluster.nodes[2].address)
         for node in cluster.nodes:
-            assert abs(warns(cluster, env={"HOLDFAST_ADDRESS": node.address})) < 60
+            assert abs(await_time_warnings(cluster, env={"HOLDFAST_ADDRESS": node.address})) < 60
         assert cluster.run("true").returncode == 0
         assert 3000 < cluster.reaches(lease, "active")["expires_ms"] / 1000 - time.time() < 3660
         assert cluster.ok("logs", lease).count("started") == 1

@@ -32,7 +32,7 @@ def as_messages(events):
 def assert_conform(messages):
     assert messages
     assert sdk_errors(messages) == [None] * len(messages)
-    # The SDK neither checks the range of integers nor misses an id or a time, which it makes up.
+    # The SDK neither checks the range of integers nor rejects a missing id or time, which it generates.
     for event in (json.loads(message["body"]) for message in messages):
         assert event["id"] and event["time"]
         for name in event.keys() - {"data"}:

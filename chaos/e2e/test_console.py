@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from browser import chromium, inspect, new_page, sign_in
+from browser import audit_page, chromium, new_page, sign_in
 from cluster import Cluster, wait
 from identity_provider import IdentityProvider, Person
 
@@ -43,13 +43,13 @@ def browser():
 @pytest.fixture
 def page(browser, cluster):
     """A page that must throw nothing, break no content security policy and open no alert."""
-    page, faults = new_page(browser, cluster.nodes[0]), []
-    page.on("pageerror", lambda error: faults.append(error.stack))
-    page.on("dialog", lambda dialog: faults.append(dialog.message))
-    page.on("console", lambda message: "Content Security Policy" in message.text and faults.append(message.text))
+    page, errors = new_page(browser, cluster.nodes[0]), []
+    page.on("pageerror", lambda error: errors.append(error.stack))
+    page.on("dialog", lambda dialog: errors.append(dialog.message))
+    page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
     yield page
     page.context.close()
-    assert faults == []
+    assert errors == []
 
 
 def button(within, name):
@@ -89,7 +89,7 @@ def test_an_expired_or_revoked_token_ends_the_session(page, cluster):
     page.get_by_label("Access token or invitation").fill(brief)
     button(page, "Sign in").click()
     expect(page.get_by_role("alert")).to_contain_text("expired")
-    assert inspect(page, "sign-in") == []
+    assert audit_page(page, "sign-in") == []
 
     made = cluster.json("token", "create", "--role", "tenant", "--tenant", "blue")
     sign_in(page, made["invitation"])
@@ -106,7 +106,7 @@ def test_a_recipe_fills_the_launch_form(page):
         page.get_by_text(re.compile(r"^holdfast lease create 2xh100 .*--nodes 2 .*--mpi .*mpirun lmp", re.S))
     ).to_be_visible()
     expect(page.get_by_text("Would start now")).to_be_visible()
-    assert inspect(page, "recipe") == []
+    assert audit_page(page, "recipe") == []
 
 
 def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluster):
@@ -120,7 +120,7 @@ def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluste
         page.get_by_role("textbox", name=name, exact=True).fill(value)
     expect(page.get_by_text("Would start now")).to_be_visible()
     expect(page.get_by_text(re.compile(r"^holdfast .*2xh100.*--name tune"))).to_be_visible()
-    findings = inspect(page, "launch")
+    findings = audit_page(page, "launch")
     button(page, "Launch").click()
 
     logs = page.get_by_role("log", name="Log output")
@@ -144,7 +144,7 @@ def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluste
     expect(page.get_by_label("Lease status")).to_have_text("running")
     lost.start()
     tab(page, "Timeline")
-    findings += inspect(page, "lease")
+    findings += audit_page(page, "lease")
 
     button(page, "Release").click()
     button(page.get_by_role("dialog"), "Release").click()
@@ -155,7 +155,7 @@ def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluste
     page.get_by_role("button", name=f"Explain {lease}, GPU time").first.click()
     button(page, "Show events").first.click()
     expect(page.get_by_role("region", name="Events behind the charge")).to_contain_text("Lease charged")
-    findings += inspect(page, "invoice")
+    findings += audit_page(page, "invoice")
     assert findings == []
     assert page.evaluate("window.notReloaded")
 
@@ -206,7 +206,7 @@ def test_every_page_is_accessible_and_shows_markup_as_text(page, cluster):
         # A change of the fragment returns before the view is replaced. The first path is already open.
         if path != "#/":
             previous.wait_for_element_state("hidden")
-        findings += inspect(page, name)
+        findings += audit_page(page, name)
         expect(page.locator("main img, main b:text-is('bold'), main [role=alert]")).to_have_count(0)
         showing |= {name} if MARKUP in page.get_by_role("main").inner_text() else set()
     assert findings == []
@@ -225,7 +225,7 @@ def test_a_commitment_shows_its_availability_and_its_revenue_stays_in_view(page,
     cluster.ok("unreserve", made, "--yes")
     page.goto("/#/availability")
     expect(page.get_by_role("row").filter(has_text=made)).to_contain_text(re.compile(rf"{tenant}[\d.]+%"))
-    assert inspect(page, "commitment") == []
+    assert audit_page(page, "commitment") == []
     page.goto("/#/revenue")
     for name in ("Tenant (USD)", "GPU model (USD)"):
         table = page.get_by_role("region", name=name)
@@ -247,24 +247,24 @@ def test_a_service_shows_its_requests_and_is_scaled(page, cluster):
     button(page.get_by_role("dialog"), "Scale").click()
     expect(page.get_by_text("2 / 2")).to_be_visible(timeout=60_000)
     expect(page.get_by_role("row", name=f"{MARKUP} 1 0 0")).to_be_visible(timeout=60_000)
-    assert inspect(page, "service") == []
+    assert audit_page(page, "service") == []
     cluster.ok("service", "delete", "web")
 
 
 def test_an_operator_sees_gpu_risks_and_utilization(page, cluster):
     gpu = cluster.json("gpus")["gpus"][0]["id"]
     token = cluster.token("operator")
-    order = {"grade": "quarantined", "reason": MARKUP}
-    assert cluster.http("POST", f"/v1/gpus/{gpu}/grade", order, token=token)[0] == 200
+    spec = {"grade": "quarantined", "reason": MARKUP}
+    assert cluster.http("POST", f"/v1/gpus/{gpu}/grade", spec, token=token)[0] == 200
     sign_in(page, token)
     page.get_by_role("navigation").get_by_role("link", name="Health").click()
     expect(page.get_by_role("region", name="Risks")).to_contain_text(MARKUP)
-    findings = inspect(page, "health")
+    findings = audit_page(page, "health")
     cluster.ok("node", "clear-gpu", gpu)
     expect(page.get_by_text("No GPU shows a sign of a fault")).to_be_visible()
     page.get_by_role("link", name="GPU utilization").click()
     expect(page.get_by_role("region", name="By model")).to_contain_text("h100")
-    assert findings + inspect(page, "utilization") == []
+    assert findings + audit_page(page, "utilization") == []
 
 
 def test_a_dropped_request_does_not_stop_the_page_from_loading(page, cluster):
@@ -289,7 +289,7 @@ def test_an_operator_cordons_a_node_and_sees_the_quorum_go_and_return(page, clus
     page.goto("/#/raft")
     page.reload()
     expect(page.get_by_role("main").get_by_role("link", name="n2")).to_be_visible()
-    assert inspect(page, "no-quorum") == []
+    assert audit_page(page, "no-quorum") == []
     cluster.nodes[1].start()
     expect(page.get_by_text("The cluster has no quorum")).to_have_count(0)
 

@@ -5,7 +5,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from browser import chromium, inspect, new_page, sign_in
+from browser import audit_page, chromium, new_page, sign_in
 from cluster import Cluster
 
 MARKUP = "<img src=x>"
@@ -21,11 +21,11 @@ def cluster():
 @pytest.fixture
 def page(cluster):
     with chromium() as browser:
-        page, faults = new_page(browser, cluster.nodes[0]), []
-        page.on("pageerror", lambda error: faults.append(error.stack))
+        page, errors = new_page(browser, cluster.nodes[0]), []
+        page.on("pageerror", lambda error: errors.append(error.stack))
         sign_in(page, cluster.token("tenant", "--tenant", "default"))
         yield page
-        assert faults == []
+        assert errors == []
 
 
 def button(within, name):
@@ -44,10 +44,10 @@ def test_an_array_is_followed_released_and_rerun(page, cluster):
     best = submit(cluster, "best", "true", "--after", array)
     page.goto("/#/leases?search=lr")
     expect(page.locator("tbody tr")).to_have_text([re.compile("8 of 12 succeeded 1 failed")])
-    findings = inspect(page, "array-list")
+    findings = audit_page(page, "array-list")
     page.goto(f"/#/leases/{best}")
     expect(page.get_by_text(f"it starts after lr ({array}) has succeeded")).to_be_visible()
-    findings += inspect(page, "array-dependent")
+    findings += audit_page(page, "array-dependent")
     expect(page.get_by_text(re.compile("Would start now|ahead in the queue"))).to_have_count(0)
 
     page.get_by_role("link", name=array).click()
@@ -55,7 +55,7 @@ def test_an_array_is_followed_released_and_rerun(page, cluster):
     expect(cells.nth(10)).to_contain_text(f"10 runningLR={MARKUP}SEED=3")
     expect(page.get_by_role("tab")).to_have_text(["Tasks", "Cost", "Details"])
     expect(button(page, "Renew")).to_have_count(0)
-    findings += inspect(page, "array-grid")
+    findings += audit_page(page, "array-grid")
     button(page, "waiting 1").focus()
     for key in ("Tab", "ArrowDown", "ArrowRight", "ArrowUp", "Enter"):
         page.keyboard.press(key)
@@ -71,12 +71,12 @@ def test_an_array_is_followed_released_and_rerun(page, cluster):
     button(page, "Rerun failed tasks").click()
     page.get_by_label("Time per task").fill("2h")
     expect(page.get_by_role("dialog")).to_contain_text("GPU time for 8h$23.20")
-    findings += inspect(page, "array-rerun")
+    findings += audit_page(page, "array-rerun")
     button(page, "Rerun").click()
     expect(cells.filter(has_text="running")).to_have_text([re.compile("^9"), re.compile("^10")])
     page.get_by_role("tab", name="Cost").click()
     expect(page.get_by_text("Total so far")).to_be_visible()
-    findings += inspect(page, "array-cost")
+    findings += audit_page(page, "array-cost")
     cluster.ok("release", array)
     expect(page.get_by_label("Lease status")).to_have_text("released")
 
@@ -96,7 +96,7 @@ def test_the_largest_array_is_paged_and_its_tasks_show_on_their_node(page, clust
     expect(cells).to_have_count(10)
     button(page, "简体中文").click()
     expect(cells.last).to_have_text("99999 等待中")
-    assert inspect(page, "array-large") == []
+    assert audit_page(page, "array-large") == []
 
     operator = new_page(page.context.browser, cluster.nodes[0])
     sign_in(operator, cluster.token("operator"))

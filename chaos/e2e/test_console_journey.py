@@ -18,7 +18,7 @@ import pytest
 from playwright.sync_api import expect
 
 import links
-from browser import inspect, new_page
+from browser import audit_page, new_page
 from cluster import wait
 from customers import device_login, open_shop
 from smtp import SmtpServer
@@ -84,14 +84,14 @@ def site(tmp_path_factory):
 
 
 class Visitor:
-    """A browser of one's own. Methods take English texts, and look for them in the visitor's language."""
+    """One user's browser session. Methods take English texts, and look for them in the visitor's language."""
 
-    def __init__(self, site, language, faults):
-        self.shop, self.language, self.faults = site.shop, language, faults
+    def __init__(self, site, language, errors):
+        self.shop, self.language, self.errors = site.shop, language, errors
         self.page = page = new_page(site.browser, site.node, language)
-        page.on("pageerror", lambda error: faults.append(error.stack))
-        page.on("dialog", lambda dialog: faults.append(dialog.message))
-        page.on("console", lambda message: "Content Security Policy" in message.text and faults.append(message.text))
+        page.on("pageerror", lambda error: errors.append(error.stack))
+        page.on("dialog", lambda dialog: errors.append(dialog.message))
+        page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
         self.dialog, self.main = page.get_by_role("dialog"), page.get_by_role("main")
         self.bar = page.get_by_role("region", name=self.t("Your account"))
 
@@ -123,8 +123,8 @@ class Visitor:
     def sees(self, text, **values):
         expect(self.main).to_contain_text(self.t(text, **values))
 
-    def inspect(self, name):
-        self.faults += inspect(self.page, f"{name}-{self.language}")
+    def audit(self, name):
+        self.errors += audit_page(self.page, f"{name}-{self.language}")
         expect(self.page.locator("img, b")).to_have_count(0)
 
     def reaches(self, name, state):
@@ -156,87 +156,87 @@ class Visitor:
 @pytest.fixture(params=["en", "zh"])
 def visit(site, request):
     """Opens browsers, whose pages must throw nothing and pass every inspection."""
-    faults = []
+    errors = []
     with ExitStack() as stack:
 
         def visit():
-            visitor = Visitor(site, request.param, faults)
+            visitor = Visitor(site, request.param, errors)
             stack.enter_context(visitor.page.context)
             return visitor
 
         yield visit
-    assert faults == []
+    assert errors == []
 
 
 def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_path):
-    me = visit()
-    page, email = me.page, f"stranger-{me.language}@example.com"
+    customer = visit()
+    page, email = customer.page, f"stranger-{customer.language}@example.com"
     page.goto("/")
-    expect(me.main).to_contain_text(re.compile(r"H100.*¥18\.80.*GiB.*¥7\.50.*¥13\.16.*¥11\.28"))
+    expect(customer.main).to_contain_text(re.compile(r"H100.*¥18\.80.*GiB.*¥7\.50.*¥13\.16.*¥11\.28"))
     assert {model["disk_bytes"] for model in page.request.get("/v1/public").json()["models"]} == {500 << 20}
-    me.inspect("public")
+    customer.audit("public")
     began = time.monotonic()
-    me.click("Sign up")
+    customer.click("Sign up")
     site.shop.authenticate(page, email)
-    expect(me.bar).to_contain_text(re.compile(rf"{email}.*¥5\.00"))
-    me.click("Top up", me.bar)
-    me.pay("50.00")
-    expect(me.bar).to_contain_text("¥55.00")
-    me.click("Start a workspace")
-    me.click("Start Jupyter on {model}", model="H100")
-    assert me.run_cell("import pathlib; pathlib.Path('result').write_text('forty-two')") == "9"
+    expect(customer.bar).to_contain_text(re.compile(rf"{email}.*¥5\.00"))
+    customer.click("Top up", customer.bar)
+    customer.pay("50.00")
+    expect(customer.bar).to_contain_text("¥55.00")
+    customer.click("Start a workspace")
+    customer.click("Start Jupyter on {model}", model="H100")
+    assert customer.run_cell("import pathlib; pathlib.Path('result').write_text('forty-two')") == "9"
     print(f"from sign-up to a notebook's first result: {time.monotonic() - began:.0f} s")
 
     tile, data = page.get_by_role("article", name="notebook"), random.randbytes(3_000_001)
     # Its name is longer than a tar header.
     (dataset := tmp_path / f"{'数据 ' * 20}.bin").write_bytes(data)
-    me.upload(tile, "Files", dataset)
-    me.click("Create workspace")
-    me.field("Name").fill("large")
-    me.field("GPU model").select_option("b200")
-    me.confirm("Create workspace")
-    me.reaches("notebook", "stopped")
-    me.sees("Little or no balance is left.")
-    me.sees("the tenant's funds are insufficient")
-    me.inspect("home-no-funds")
-    me.click("Start", page.get_by_role("article", name="large"))
-    me.click("Start", me.dialog)
-    expect(me.dialog.get_by_role("alert")).to_contain_text(me.t("The balance is too low for this."))
-    me.click("Top up", me.dialog.get_by_role("alert"))
-    me.sees("Add funds")
+    customer.upload(tile, "Files", dataset)
+    customer.click("Create workspace")
+    customer.field("Name").fill("large")
+    customer.field("GPU model").select_option("b200")
+    customer.confirm("Create workspace")
+    customer.reaches("notebook", "stopped")
+    customer.sees("Little or no balance is left.")
+    customer.sees("the tenant's funds are insufficient")
+    customer.audit("home-no-funds")
+    customer.click("Start", page.get_by_role("article", name="large"))
+    customer.click("Start", customer.dialog)
+    expect(customer.dialog.get_by_role("alert")).to_contain_text(customer.t("The balance is too low for this."))
+    customer.click("Top up", customer.dialog.get_by_role("alert"))
+    customer.sees("Add funds")
 
     # The email's link leads to the same page, also through a sign-in.
-    mail = site.smtp.wait(email, {"en": "stopped for lack of funds", "zh": "任务已停止"}[me.language])
-    me.click("Sign out")
-    me.sees("Sign up")
+    mail = site.smtp.wait(email, {"en": "stopped for lack of funds", "zh": "任务已停止"}[customer.language])
+    customer.click("Sign out")
+    customer.sees("Sign up")
     page.goto(re.search(r"https://\S+/top-up", mail.text)[0])
     page.context.clear_cookies()
-    me.click("Sign in with {provider}", provider="Test SSO")
+    customer.click("Sign in with {provider}", provider="Test SSO")
     site.shop.authenticate(page, email)
-    me.pay("234,567.89")
-    me.click("Edit")
-    me.field("Name, address and tax ID").fill(MARKUP)
-    me.confirm("Save")
-    me.inspect("top-up")
+    customer.pay("234,567.89")
+    customer.click("Edit")
+    customer.field("Name, address and tax ID").fill(MARKUP)
+    customer.confirm("Save")
+    customer.audit("top-up")
 
-    me.go("Home")
+    customer.go("Home")
     (tmp_path / "notes/deep").mkdir(parents=True)
     (tmp_path / "notes/deep/more").write_text("+more")
-    me.upload(tile, "Or a whole directory", tmp_path / "notes")
-    me.act("Start", tile)
-    me.reaches("notebook", "running")
+    customer.upload(tile, "Or a whole directory", tmp_path / "notes")
+    customer.act("Start", tile)
+    customer.reaches("notebook", "running")
     lease = page.request.get("/v1/workspaces/notebook").json()["last_lease"]
     for path, content in [("result", b"forty-two"), ("notes/deep/more", b"+more"), (dataset.name, data)]:
         assert content in page.request.get(f"/v1/leases/{lease}/files", params={"path": path}).body()
     if not QUICK:
-        assert me.run_cell("!echo $(cat result notes/deep/more) *.bin") == f"forty-two+more {dataset.name}"
-        me.inspect("home")
-    me.act("Stop", tile)
+        assert customer.run_cell("!echo $(cat result notes/deep/more) *.bin") == f"forty-two+more {dataset.name}"
+        customer.audit("home")
+    customer.act("Stop", tile)
 
-    me.go("Invoices")
-    me.main.get_by_role("link", name=re.compile(r"20\d\d")).first.click()
-    for text in (MARKUP, "¥50.00", "¥234,567.89", me.t("GPU time")):
-        expect(me.main).to_contain_text(text)
+    customer.go("Invoices")
+    customer.main.get_by_role("link", name=re.compile(r"20\d\d")).first.click()
+    for text in (MARKUP, "¥50.00", "¥234,567.89", customer.t("GPU time")):
+        expect(customer.main).to_contain_text(text)
 
 
 def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, visit, tmp_path):
@@ -244,21 +244,21 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
     team, email = f"team-{admin.language}", f"colleague-{admin.language}@example.com"
     site.shop.enter(admin.page, f"{team}@example.com", sign_up="true", language=admin.language)
     admin.sees("Start Jupyter on {model}", model="H100")
-    admin.inspect("home-new")
+    admin.audit("home-new")
     admin.go("Members")
     admin.click("Invite")
     admin.field("Email address or sign-in name").fill(email)
     admin.field("GPU limit").fill("0")
     admin.field("Monthly budget in {currency}", currency="CNY").fill("¥123456")
-    admin.inspect("invite")
+    admin.audit("invite")
     admin.click("Invite", admin.dialog)
     expect(admin.dialog).to_contain_text("/v1/sign-in/oidc?tenant=")
     admin.confirm("Close")
-    admin.inspect("members")
+    admin.audit("members")
 
     site.shop.enter(member.page, email, sign_up="true", language=member.language)
     member.click("Invitations ({count})", count=1)
-    member.inspect("invitations")
+    member.audit("invitations")
     member.click("Accept invitation")
     expect(member.bar).to_contain_text(re.compile(f"{team}.* · {member.t('member')}"))
     member.click("Start Jupyter on {model}", model="H100")
@@ -273,7 +273,7 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
 
     member.go("Tokens")
     words = shlex.split(member.page.get_by_text("holdfast login hfi.").inner_text())
-    member.inspect("tokens")
+    member.audit("tokens")
     code, output = device_login(site.shop.cluster, email, {"HOLDFAST_CONFIG": str(tmp_path / "cli")}, *words[2:])
     assert code == 0 and f"role member, tenant {team}" in output, output
 
@@ -284,7 +284,7 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
         who.field("Value").fill("value")
         who.confirm("Set secret")
     admin.act("Share with team", admin.page.get_by_role("row").filter(has_text=team))
-    admin.inspect("secrets")
+    admin.audit("secrets")
     member.act("Share with team")
     expect(member.page.get_by_role("row", name=member.t("shared with team"))).to_have_count(2)
     member.act("Remove")
@@ -298,14 +298,14 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
     member.sees("No workspaces yet.")
     admin.page.get_by_role("link", name="common").click()
     admin.act("Share with team")
-    admin.inspect("workspace-shared")
+    admin.audit("workspace-shared")
     member.act("Stop")
     member.reaches("common", "stopped")
     expect(member.page.get_by_role("button", name=member.t("Delete"))).to_have_count(0)
     member.click("Upload")
     member.click("Upload", member.dialog)
     member.sees("Choose files or a directory.")
-    member.inspect("upload")
+    member.audit("upload")
     (empty := tmp_path / "empty").touch()
     member.field("Files").set_input_files(empty)
     member.field("Target directory").fill("../../outside")
@@ -317,7 +317,7 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
     member.confirm("Create volume")
     member.upload(member.page.get_by_role("row", name="data"), "Files", empty, "/new/place")
     assert member.page.request.get("/v1/volumes/data/files?path=new/place/empty").ok
-    member.inspect("volumes")
+    member.audit("volumes")
 
     admin.go("Members")
     admin.act("Remove member", admin.page.get_by_role("row", name=email))
@@ -326,45 +326,45 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
 
 def test_an_operator_requires_approval_and_sees_what_needs_attention(site, visit, request):
     request.addfinalizer(lambda: site.shop.storefront(name="Example GPU", sign_up="open"))
-    operator, me = visit(), visit()
+    operator, customer = visit(), visit()
     operator.page.request.post("/v1/session", headers={"authorization": f"Bearer {site.shop.operator.token}"})
     operator.page.goto("/#/storefront")
     operator.click("Edit")
     operator.field("Business name").fill(MARKUP)
     operator.field("Who can sign up").select_option("approval")
-    operator.inspect("storefront-edit")
+    operator.audit("storefront-edit")
     operator.confirm("Save")
     expect(operator.bar).not_to_contain_text("tok-")
 
-    me.page.goto("/")
-    me.sees("Sign in to {name}", name=MARKUP)
-    me.click("Sign up")
-    site.shop.authenticate(me.page, email := f"applicant-{me.language}@example.com")
-    me.sees("Your sign-up is waiting for approval. Sign in once the operator has approved it.")
-    me.inspect("pending")
+    customer.page.goto("/")
+    customer.sees("Sign in to {name}", name=MARKUP)
+    customer.click("Sign up")
+    site.shop.authenticate(customer.page, email := f"applicant-{customer.language}@example.com")
+    customer.sees("Your sign-up is waiting for approval. Sign in once the operator has approved it.")
+    customer.audit("pending")
     operator.go("Home")
-    operator.inspect("operator-home")
+    operator.audit("operator-home")
     operator.click("Sign-ups waiting for approval")
     operator.sees("needs approval")
-    operator.inspect("storefront")
+    operator.audit("storefront")
     operator.act("Reject")
-    me.click("Sign in with {provider}", provider="Test SSO")
-    me.sees("The operator has declined your sign-up.")
+    customer.click("Sign in with {provider}", provider="Test SSO")
+    customer.sees("The operator has declined your sign-up.")
     site.smtp.sender_reply = "451 try later"
     operator.act("Approve")
-    me.click("Sign in with {provider}", provider="Test SSO")
-    expect(me.bar).to_contain_text(email)
+    customer.click("Sign in with {provider}", provider="Test SSO")
+    expect(customer.bar).to_contain_text(email)
 
-    me.go("Top up")
-    me.check_out("10.001")
-    me.sees("The amount has too many decimals.")
-    me.check_out("10")
-    me.page.get_by_role("link", name="Back").click()
-    me.sees("The payment was cancelled.")
+    customer.go("Top up")
+    customer.check_out("10.001")
+    customer.sees("The amount has too many decimals.")
+    customer.check_out("10")
+    customer.page.get_by_role("link", name="Back").click()
+    customer.sees("The payment was cancelled.")
     paid = site.stripe.complete(list(site.stripe.sessions)[-1])
     paid["data"]["object"]["currency"] = "usd"
     site.stripe.deliver(paid)
-    me.pay("20.00")
+    customer.pay("20.00")
     dispute = site.stripe.dispute(list(site.stripe.sessions)[-1], 2000)
     site.stripe.deliver(site.stripe.event("charge.dispute.created", dispute, status="needs_response"))
     operator.go("Home")
@@ -373,7 +373,7 @@ def test_an_operator_requires_approval_and_sees_what_needs_attention(site, visit
     site.smtp.sender_reply = None
     operator.click("Payments received but not credited")
     expect(operator.main).to_contain_text("$10.00")
-    operator.inspect("payments")
+    operator.audit("payments")
 
-    me.page.get_by_role("button", name=re.compile("English|简体中文")).click()
-    wait(lambda: me.page.request.get("/v1/profile").json()["language"] != me.language, "the saved language")
+    customer.page.get_by_role("button", name=re.compile("English|简体中文")).click()
+    wait(lambda: customer.page.request.get("/v1/profile").json()["language"] != customer.language, "the saved language")

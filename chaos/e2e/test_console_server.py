@@ -68,7 +68,7 @@ def curl(node, path, *flags, ca=None):
     return subprocess.run(["curl", "-sS", *trust, *target, *flags], capture_output=True, timeout=TIMEOUT, check=False)
 
 
-def trusting(node):
+def tls_context(node):
     return ssl.create_default_context(cafile=node.data / "identity/ca.crt")
 
 
@@ -100,11 +100,11 @@ def test_http2_requests_are_relayed(cluster, lease):
     assert "relayed" in cluster.ok("events", "--after", "0", "--type", "annotated")
 
 
-def test_an_idle_http2_connection_is_closed_and_a_silent_stream_is_not(cluster, lease):
+def test_an_idle_http2_connection_is_closed_unless_it_has_an_open_stream(cluster, lease):
     # This timeout also limits TLS handshakes, so the nodes of the other tests keep the default.
     (config := cluster.root / "idle.toml").write_text("[api]\nheader_timeout_ms = 1000\n")
     node = cluster.add("--simulate", "1xa100", "--config", config, role="worker")
-    context = trusting(node)
+    context = tls_context(node)
     context.set_alpn_protocols(["h2"])
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
     idle = []
@@ -151,8 +151,8 @@ def test_the_certificate_follows_its_symlink_and_outlives_a_broken_pair(cluster)
 
     config, data = cluster.root / "broken.toml", cluster.root / "never"
     config.write_text(https_config(first, second))
-    refused = cluster.cli("init", "--config", config, "--data", data, "--bind", HOST, "--port=0")
-    assert refused.returncode == 78 and "does not match" in refused.stderr
+    rejected = cluster.cli("init", "--config", config, "--data", data, "--bind", HOST, "--port=0")
+    assert rejected.returncode == 78 and "does not match" in rejected.stderr
     assert not (data / "node.toml").exists()
 
 
@@ -161,7 +161,7 @@ def test_revocation_cuts_logs_downloads_and_terminals(cluster, lease):
     responses, shells = [], []
     for node in (cluster.nodes[0], cluster.nodes[2]):
         for path in ("logs?follow=true", "files?path=big"):
-            connection = HTTPSConnection(node.address, context=trusting(node), timeout=TIMEOUT)
+            connection = HTTPSConnection(node.address, context=tls_context(node), timeout=TIMEOUT)
             connection.request(
                 "GET", f"/v1/leases/{lease}/{path}", headers={"authorization": f"Bearer {made['token']}"}
             )

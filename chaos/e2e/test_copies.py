@@ -85,9 +85,9 @@ def test_every_copy_of_a_restarted_gang_has_what_each_rank_wrote_last(cluster, s
         if evicted is not None:
             expire_scratch(cluster.node_of(lease, evicted), lease)
         target, via = tmp_path / node.name, f"--address={node.address}"
-        said = copy(cluster, f"{lease}:out", target, via)
+        output = copy(cluster, f"{lease}:out", target, via)
         assert tree(target) == FILES | OTHERS
-        assert "wrote out/both, out/ckpt/last, out/ckpt/own;" in said and "missing" not in said
+        assert "wrote out/both, out/ckpt/last, out/ckpt/own;" in output and "missing" not in output
         assert [(target / name).stat().st_mode & 0o777 for name in ("uploaded", "empty1")] == [0o777, 0o750]
         assert not copy(cluster, f"{lease}:out/ckpt/changed1", target / "one", via)
         assert (target / "one").read_text() == "new\n"

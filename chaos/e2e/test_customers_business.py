@@ -1,4 +1,4 @@
-"""Running the business in Chromium, in yuan. Set SCREENSHOTS to a directory to keep pictures of each page."""
+"""The console's billing and administration pages in Chromium, in yuan. SCREENSHOTS names a directory for pictures."""
 
 import hashlib
 import json
@@ -13,10 +13,10 @@ from browser import chromium, new_page, sign_in
 from cluster import Cluster, wait
 from customers import open_shop
 from smtp import SmtpServer
-from test_console import MARKUP, button, inspect, tab
+from test_console import MARKUP, audit_page, button, tab
 
 # Lists the tables and figures that are cut off, and the amounts that span two lines.
-MISFITS = r"""async () => {
+FIND_LAYOUT_PROBLEMS = r"""async () => {
   await new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)));
   const boxes = [...document.querySelectorAll("html, dialog, .table, .figures dd, .months button")];
   const found = boxes.filter((box) => box.scrollWidth > box.clientWidth + 1).map((box) => box.innerText.slice(0, 60));
@@ -59,14 +59,14 @@ def browser():
 
 @pytest.fixture
 def visit(cluster, browser):
-    """Opens a page with a token, by default an operator's. Afterwards, none may have had a fault."""
-    pages, faults = [], []
+    """Opens a page with a token, by default an operator's. Afterwards, none may have had an error."""
+    pages, errors = [], []
 
     def visit(path, token=None, cluster=cluster):
         pages.append(page := new_page(browser, cluster.nodes[0]))
-        page.faults = faults
-        page.on("pageerror", lambda error: faults.append(error.stack))
-        page.on("dialog", lambda dialog: faults.append(dialog.message))
+        page.errors = errors
+        page.on("pageerror", lambda error: errors.append(error.stack))
+        page.on("dialog", lambda dialog: errors.append(dialog.message))
         sign_in(page, token or cluster.token("operator"))
         page.goto(f"/#{path}")
         return page
@@ -75,23 +75,23 @@ def visit(cluster, browser):
     for page in pages:
         page.unroute_all(behavior="wait")
         page.context.close()
-    assert not faults, "\n".join(map(str, faults))
+    assert not errors, "\n".join(map(str, errors))
 
 
-def review(page, name):
+def check_page(page, name):
     """Runs axe, and checks that everything fits in both languages, at 1,360 pixels and on a phone."""
     page.evaluate("scrollTo(0, 0)")
-    page.faults += inspect(page, name)
+    page.errors += audit_page(page, name)
     for language, other in [("en", "简体中文"), ("zh", "English")]:
         for width in (390, 1360):
             page.set_viewport_size({"width": width, "height": 860})
-            page.faults += [(name, language, width, text) for text in page.evaluate(MISFITS)]
+            page.errors += [(name, language, width, text) for text in page.evaluate(FIND_LAYOUT_PROBLEMS)]
             if language == "zh" and (directory := os.environ.get("SCREENSHOTS")):
                 page.screenshot(path=f"{directory}/{name}-zh-{width}.png", full_page=True)
         button(page, other).dispatch_event("click")
 
 
-def inflate(page, url):
+def inflate_costs(page, url):
     """Makes the costs in a route's responses those of a long run."""
 
     def respond(route):
@@ -123,35 +123,39 @@ def fill(within, fields):
         within.get_by_label(re.compile(f"^{label}")).first.fill(value)
 
 
-def ask(page, name, fields=()):
+def open_dialog(page, name, fields=()):
     button(page, name).click()
     fill(dialog := page.get_by_role("dialog"), fields)
     return dialog
 
 
-def act(page, name, fields=()):
-    button(dialog := ask(page, name, fields), name).click()
+def submit_dialog(page, name, fields=()):
+    button(dialog := open_dialog(page, name, fields), name).click()
     return dialog
 
 
 def test_a_tenant_is_onboarded_charged_refunded_paid_out_and_closed(visit, cluster):
     new_tenant(cluster, "taken", "1")
     page = visit("/tenants")
-    dialog = act(page, "Create tenant", {"Name": "taken", "Payment": "￥\uff1628,449.41", "Reference": "taken"})
+    dialog = submit_dialog(
+        page, "Create tenant", {"Name": "taken", "Payment": "￥\uff1628,449.41", "Reference": "taken"}
+    )
     expect(dialog).to_contain_text("already exists")
     fill(dialog, {"Name": "xinghe", "Name and address": MARKUP})
-    review(page, "onboard")
+    check_page(page, "onboard")
     button(dialog, "Create tenant").click()
     expect(dialog).to_contain_text("setup is incomplete")
     fill(dialog, {"Reference": "wire-1"})
     button(dialog, "Create tenant").click()
     customer = visit("/usage", dialog.locator("code").inner_text())
     expect(customer.get_by_role("row", name="Prepaid")).to_contain_text("628,449.4")
-    review(customer, "usage")
+    check_page(customer, "usage")
 
     dialog.get_by_role("link").click()
-    expect(act(page, "Refund charges", {"Amount": "1", "Reference": "early"}).get_by_role("alert")).to_be_visible()
-    review(page, "refund")
+    expect(
+        submit_dialog(page, "Refund charges", {"Amount": "1", "Reference": "early"}).get_by_role("alert")
+    ).to_be_visible()
+    check_page(page, "refund")
     button(dialog, "Cancel").click()
     for name, amount, left in [
         ("Add charge", "200000", 416_449.41),
@@ -159,10 +163,10 @@ def test_a_tenant_is_onboarded_charged_refunded_paid_out_and_closed(visit, clust
         ("Record payment", "0.59", 522_450),
         ("Record payout", "22450", 500_000),
     ]:
-        button(act(page, name, {"Amount": amount, "Reference": name}), "Close").click()
+        button(submit_dialog(page, name, {"Amount": amount, "Reference": name}), "Close").click()
         assert balance(cluster, "xinghe") == left
-    review(page, "tenant")
-    expect(act(page, "Close tenant", {"Type": "xing"})).to_contain_text("Nothing was changed")
+    check_page(page, "tenant")
+    expect(submit_dialog(page, "Close tenant", {"Type": "xing"})).to_contain_text("Nothing was changed")
     fill(dialog, {"Type": "xinghe"})
     button(dialog, "Close tenant").click()
     expect(page.get_by_text("This account is closed")).to_be_visible()
@@ -170,49 +174,49 @@ def test_a_tenant_is_onboarded_charged_refunded_paid_out_and_closed(visit, clust
     page.goto("/#/audit")
     expect(page.get_by_role("main")).to_contain_text("Refund · CN¥100,000.00")
     expect(page.get_by_role("main")).not_to_contain_text(re.compile("tok-|fields-set|ledger-posted"))
-    review(page, "audit")
+    check_page(page, "audit")
 
 
 def test_a_commitment_costs_its_quote_unless_the_operator_waives_the_fee(visit, cluster):
     page = visit("/commitments", new_tenant(cluster, tenant := "northernresearchinstitute", "900000"))
     operator = visit("/commitments")
     for waived in (True, False):
-        dialog = ask(page, "Buy commitment", {"Number": "9"})
+        dialog = open_dialog(page, "Buy commitment", {"Number": "9"})
         expect(dialog.get_by_role("alert")).to_be_visible()
         fill(dialog, {"Number": "2", "Name": "训练"})
         dialog.get_by_label("Commitment term").select_option("36")
         # 2 GPUs at half of 18.80 for 36 months of 730 hours, and 6 % tax.
         dialog.get_by_label("I agree to pay CN¥523,707.84").check()
         if waived:
-            review(page, "commitment-quote")
+            check_page(page, "commitment-quote")
         button(dialog, "Buy commitment").click()
         expect(page.get_by_role("heading", name="训练")).to_be_visible()
         if waived:
-            review(page, "commitments")
+            check_page(page, "commitments")
         before = balance(cluster, tenant)
-        dialog = ask(operator if waived else page, "End early")
+        dialog = open_dialog(operator if waived else page, "End early")
         expect(dialog).to_contain_text("Cancellation feeCN¥494,06")
         expect(dialog.get_by_label("Waive")).to_have_count(int(waived))
         if waived:
-            review(operator, "commitment-fee")
+            check_page(operator, "commitment-fee")
             dialog.get_by_label("Waive").check()
         button(dialog, "End early").click()
         expect(page.get_by_text("No current commitments")).to_be_visible()
         assert before - balance(cluster, tenant) == pytest.approx(0 if waived else 523_707.84, abs=1)
     page.get_by_role("link", name="SLA report").click()
     expect(page.get_by_role("region", name="Availability of reservations")).to_contain_text("训练")
-    review(page, "sla")
+    check_page(page, "sla")
     for path in ("revenue", "tenants", "invoices", f"invoices/current?tenant={tenant}"):
         operator.goto(f"/#/{path}")
-        review(operator, path.split("?")[0].replace("/", "-"))
+        check_page(operator, path.split("?")[0].replace("/", "-"))
 
 
 def test_the_tariff_is_reviewed_and_keeps_what_was_not_edited(visit):
     def from_a_newer_node(route):
         if route.request.method != "GET":
-            order = route.request.post_data_json
-            assert order["policy"].pop("later") == {"fee": 1}
-            return route.continue_(post_data=order)
+            body = route.request.post_data_json
+            assert body["policy"].pop("later") == {"fee": 1}
+            return route.continue_(post_data=body)
         pricing = route.fetch().json()
         pricing["policy"]["later"] = {"fee": 1}
         return route.fulfill(json=pricing)
@@ -230,11 +234,11 @@ def test_the_tariff_is_reviewed_and_keeps_what_was_not_edited(visit):
         fill(page, {"Core per": "0.3", "Unpaid": "730 days", "Billing time": "Asia/Shanghai"})
         button(page, "Review changes").click()
         expect(page.get_by_role("alert")).to_contain_text("Tax rate: Enter a percentage")
-        review(page, "tariff")
+        check_page(page, "tariff")
         fill(page, {"Tax rate": "6"})
         button(page, "Review changes").click()
         expect(page.get_by_role("row", name="h100 · On demand $2.90 CN¥18.80")).to_be_visible()
-        review(page, "tariff-diff")
+        check_page(page, "tariff-diff")
 
         cluster.ok("price", "set", "h100", "1.99", "--plan", "spot")
         button(page, "Save tariff").click()
@@ -243,7 +247,7 @@ def test_the_tariff_is_reviewed_and_keeps_what_was_not_edited(visit):
         for name in ("Keep editing", "Review changes", "Save tariff"):
             button(page, name).click()
         expect(page.get_by_text(re.compile("Tariff version .* CNY"))).to_be_visible()
-        review(page, "prices")
+        check_page(page, "prices")
         after = call(cluster, "GET", "/pricing")
         assert [price["micros_per_device_hour"] for price in after["tariff"]["prices"]] == [18_800_000, 1_990_000]
         assert after["policy"].pop("cpu")["core_micros_per_hour"] == 300_000
@@ -298,12 +302,12 @@ def test_uploaded_files_arrive_unchanged(visit, cluster, tmp_path):
         file.write_bytes(content)
     (script := tmp_path / "run").write_text("#!/bin/sh\nfind . -type f -exec sha256sum {} +; echo done; exec sleep 600")
     page = visit("/launch", new_tenant(cluster, "uploads"))
-    inflate(page, r"/v1/leases/[^/]+(/bill.*)?$")
+    inflate_costs(page, r"/v1/leases/[^/]+(/bill.*)?$")
     choose(page, "Add a directory", tmp_path / "project")
     choose(page, "Add files", script)
     fill(page, {"Command": "./run"})
     expect(page.get_by_text("Files: 13")).to_be_visible()
-    review(page, "upload")
+    check_page(page, "upload")
     button(page, "Launch").click()
     expect(log := page.get_by_role("log")).to_contain_text("done")
     for path, content in files.items():
@@ -314,28 +318,28 @@ def test_uploaded_files_arrive_unchanged(visit, cluster, tmp_path):
     for name in ("Terminal", "Timeline", "GPUs", "Files", "Cost", "Details", "Logs"):
         page.keyboard.press("ArrowRight")
         expect(page.get_by_role("tabpanel", name=name)).to_be_visible()
-        review(page, f"lease-{name.lower()}")
+        check_page(page, f"lease-{name.lower()}")
     tab(page, "GPUs")
     page.reload()
     expect(page.get_by_role("tabpanel", name="GPUs")).to_be_visible()
     recent = page.evaluate("Date.now()") - 20 * 60_000
     with page.expect_request(lambda sent: int(sent.url.partition("series?since_ms=")[2] or 0) > recent):
         button(page, "15m").click()
-    expect(act(page, "Release")).to_have_count(0)
+    expect(submit_dialog(page, "Release")).to_have_count(0)
 
 
 def test_a_service_is_created_called_rolled_back_and_deleted(visit, cluster, tmp_path):
     page = visit("/new-service", new_tenant(cluster, "serving"))
-    inflate(page, "/v1/services")
+    inflate_costs(page, "/v1/services")
     (file := tmp_path / "index.html").write_text("first")
     fill(page, {"Name": "web", "Health": "index.html"})
     button(page, "Create service").click()
     expect(page.get_by_role("alert")).to_contain_text("Give a command")
     fill(page, {"Command": "echo ${WORD:-} >>index.html; exec python3 -m http.server --bind 127.0.0.1 $PORT"})
     choose(page, "Add files", file)
-    review(page, "new-service")
+    check_page(page, "new-service")
     button(page, "Create service").click()
-    key = act(page, "Create key", {"Purpose": MARKUP}).locator("code").inner_text()
+    key = submit_dialog(page, "Create key", {"Purpose": MARKUP}).locator("code").inner_text()
     button(page, "Close").click()
     url = call(cluster, "GET", "/services/web?tenant=serving")["url"]
 
@@ -344,29 +348,29 @@ def test_a_service_is_created_called_rolled_back_and_deleted(visit, cluster, tmp
 
     assert get().text() == "first\n"
     wait(lambda: call(cluster, "GET", "/services/web?tenant=serving")["stable_revision"], "the rollout")
-    review(page, "service")
+    check_page(page, "service")
     page.goto("/#/services")
-    review(page, "services")
+    check_page(page, "services")
     page.go_back()
     cluster.ok("service", "update", "web", "--tenant", "serving", "--env", "WORD=2", "--wait", "-y")
     wait(lambda: get().text() == "first2\n", "the update")
-    expect(act(page, "Roll back")).to_have_count(0)
+    expect(submit_dialog(page, "Roll back")).to_have_count(0)
     wait(lambda: get().text() == "first\n", "the rollback")
-    expect(act(page, "Revoke")).to_have_count(0)
+    expect(submit_dialog(page, "Revoke")).to_have_count(0)
     wait(lambda: get().status == 401, "the key to stop working")
-    act(page, "Delete", {"Type": "web"})
+    submit_dialog(page, "Delete", {"Type": "web"})
     expect(page.get_by_text("No services yet")).to_be_visible()
 
 
 def test_a_lease_that_ran_out_of_funds_leads_to_top_up(visit, cluster):
     page = visit("/leases", new_tenant(cluster, "short", "0.04"))
-    inflate(page, r"/v1/leases\?")
+    inflate_costs(page, r"/v1/leases\?")
     lease = cluster.lease(["sleep", "600"], "--tenant", "short", "--cap", "100")
     expect(page.get_by_role("row", name=lease)).to_contain_text("out of funds")
-    review(page, "leases")
+    check_page(page, "leases")
     page.get_by_role("link", name=lease).click()
     expect(tab(page, "Timeline")).to_contain_text("Ended: out of funds")
-    review(page, "lease-funds")
+    check_page(page, "lease-funds")
     page.get_by_role("alert").filter(has_text="was stopped").get_by_role("link", name="Top up").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Top up")
 
@@ -381,21 +385,21 @@ def test_a_member_shares_a_lease_and_an_administrator_asks_for_email(visit, clus
         tokens.append(call(cluster, "POST", f"/members/{user}/tokens?tenant=team", {})["token"])
     page = visit("/gpus", tokens[0])
     expect(page.get_by_role("main")).to_contain_text(re.compile("CPU cores.*memory.*36-month commitmentCN¥9.40/h"))
-    review(page, "gpus")
+    check_page(page, "gpus")
     page.get_by_role("link", name="Launch on H100").click()
     fill(page, {"Name": "tune", "Command": "echo ours; exec sleep 600"})
     button(page, "Launch").click()
     expect(page.get_by_role("log")).to_contain_text("ours")
     colleague = visit("/leases", tokens[1])
     expect(colleague.get_by_text("No leases yet")).to_be_visible()
-    expect(act(page, "Share with team")).to_have_count(0)
+    expect(submit_dialog(page, "Share with team")).to_have_count(0)
     colleague.reload()
     expect(colleague.get_by_role("row", name="tune")).to_contain_text("owner shared")
-    review(colleague, "leases-shared")
+    check_page(colleague, "leases-shared")
     colleague.get_by_role("link", name="tune").click()
     expect(colleague.get_by_role("log")).to_contain_text("ours")
     expect(button(colleague, "Make private")).to_have_count(0)
-    expect(act(page, "Release")).to_have_count(0)
+    expect(submit_dialog(page, "Release")).to_have_count(0)
     page = visit("/usage?by=user", admin)
     expect(page.get_by_role("region", name="User (CNY)")).to_contain_text("owner")
     page.goto("/#/launch")
@@ -410,13 +414,13 @@ def test_an_operator_starts_maintenance_and_charts_utilization(visit, cluster):
     (config := cluster.root / "worker.toml").write_text(f'[maintenance]\ncommand = "touch {cluster.root}/maintained"')
     cluster.add("--simulate", "8xh100", "--config", config, role="worker")
     page = visit("/health")
-    dialog = ask(page, "Start maintenance")
+    dialog = open_dialog(page, "Start maintenance")
     for node in ("n0", "n1"):
         dialog.get_by_label(node).uncheck()
     button(dialog, "Start maintenance").click()
     expect(dialog).to_contain_text("at least one node")
     dialog.get_by_label("n1").check()
-    review(page, "maintenance")
+    check_page(page, "maintenance")
     button(dialog, "Start maintenance").click()
     wait((cluster.root / "maintained").exists, "the maintenance command")
     page.goto("/#/utilization")
@@ -424,4 +428,4 @@ def test_an_operator_starts_maintenance_and_charts_utilization(visit, cluster):
     expect(page.locator(".chart canvas")).to_be_visible()
     for path in ("utilization", "fleet", "health", "events", "queue", "raft", "nodes/n0"):
         page.goto(f"/#/{path}")
-        review(page, path.split("/")[0])
+        check_page(page, path.split("/")[0])

@@ -78,7 +78,7 @@ def test_an_approval_arrives_in_the_language_of_the_sign_up(shop, smtp, language
     assert shop.sign_in(person).tenant in smtp.wait(person, subject).text
 
 
-def test_a_tenant_hears_of_each_step_from_a_low_balance_to_deleted_files(shop, smtp):
+def test_a_tenant_is_notified_of_each_step_from_a_low_balance_to_deleted_files(shop, smtp):
     cluster, pricing = shop.cluster, shop.operator.ok("GET", "/v1/pricing")
     pricing["tariff"]["version"] += 1
     policy = pricing["policy"] | {"keep_unpaid": 20_000}
@@ -104,7 +104,7 @@ def test_a_tenant_hears_of_each_step_from_a_low_balance_to_deleted_files(shop, s
     await_empty(cluster)
 
 
-def test_a_member_hears_of_each_stop_and_is_not_asked_to_pay(shop, smtp):
+def test_a_member_is_notified_of_each_stop_and_is_not_asked_to_pay(shop, smtp):
     shop.storefront(sign_up="open")
     admin, cluster, name = shop.sign_up("payer@example.com"), shop.cluster, "member@example.com"
     cluster.ok("tenant", "set", admin.tenant, "--trusted")

@@ -1,4 +1,4 @@
-"""Members of one tenant: what stays private, what sharing opens and closes, limits, and removal."""
+"""Members of one tenant: private resources, sharing and unsharing, limits, and removal."""
 
 import json
 import re
@@ -23,7 +23,7 @@ IDLE = "trap exit TERM; echo up; sleep 3600 & wait"
 # Ann's private resources have this name, and this text inside.
 NAME, CONTENT = "hidden", "confidential"
 VOLUME, IMAGE = f"{NAME}-data", f"{NAME}-image"
-ORDER = {"devices": 1, "duration_ms": 60_000, "command": ["true"]}
+LEASE_REQUEST = {"devices": 1, "duration_ms": 60_000, "command": ["true"]}
 # Valid bodies by the path's last segment, so that only ownership stands in a request's way.
 BODIES = {
     "renew": {"more_ms": 60_000},
@@ -79,7 +79,7 @@ def read(who, *args):
     return json.loads(who.ok("--json", *args))
 
 
-def is_cut(response):
+def is_disconnected(response):
     with pytest.raises((IncompleteRead, OSError)):
         response.read(6_000)
     return True
@@ -103,7 +103,7 @@ def team(cluster):
     cluster.reset()
 
 
-def furnish(ann):
+def create_private_resources(ann):
     """Gives a member one of everything. Returns a running, an ended and a waiting lease."""
     ann.ok("volume", "create", VOLUME)
     ann.ok("workspace", "create", NAME, "1xh100", "--yes", f"-eTEXT={CONTENT}")
@@ -120,10 +120,10 @@ def furnish(ann):
 
 def test_no_route_reaches_a_colleagues_private_resources(cluster, team):
     admin, ann, bob = team
-    leases = furnish(ann)
+    leases = create_private_resources(ann)
     live = [lease["id"] for lease in read(ann, "leases")["leases"]]
     assert len(live) == 4
-    traces = re.compile("|".join([NAME, CONTENT, ann.user, *(rf"{lease}\b" for lease in [*live, *leases])]))
+    private_text = re.compile("|".join([NAME, CONTENT, ann.user, *(rf"{lease}\b" for lease in [*live, *leases])]))
     values = dict.fromkeys(["service", "webhook"], NAME) | {
         "tenant": admin.name,
         "user": ann.user,
@@ -133,7 +133,7 @@ def test_no_route_reaches_a_colleagues_private_resources(cluster, team):
         "month": "current",
         "files": "scratch",
     }
-    walked, own_traces = 0, set()
+    walked, routes_visible_to_owner = 0, set()
     for template, operations in json.loads(bob.http("GET", "/openapi.json")[1])["paths"].items():
         is_resource = re.match(r"/v1/(leases|workspaces|volumes|saved-images|services)/\{", template)
         for lease in {*live, *leases} if "{lease}" in template else [""]:
@@ -144,15 +144,26 @@ def test_no_route_reaches_a_colleagues_private_resources(cluster, team):
                 url = path + QUERIES.get(path, "") if method == "GET" else path
                 body = BODIES.get(path.rsplit("/", 1)[1], {}) if method in ("POST", "PUT") else None
                 status, text = bob.http(method, url, body)
-                assert all(trace in url for trace in traces.findall(text)), (method, url, text)
+                assert all(leak in url for leak in private_text.findall(text)), (method, url, text)
                 assert status == 404 if is_resource else status < 500, (method, url, text)
                 assert method == "GET" or status >= 400 or path == "/v1/session", (method, url, text)
-                if method == "GET" and (own := ann.http(method, url))[0] == 200 and traces.search(own[1]):
-                    own_traces.add(template.rsplit("/", 1)[1])
+                if method == "GET" and (own := ann.http(method, url))[0] == 200 and private_text.search(own[1]):
+                    routes_visible_to_owner.add(template.rsplit("/", 1)[1])
                 walked += 1
     assert walked > 200
     # The same walk finds the owner's resources.
-    assert own_traces >= {"state", "queue", "gpus", "events", "recent", "logs", "files", "bill", "usage", "storage"}
+    assert routes_visible_to_owner >= {
+        "state",
+        "queue",
+        "gpus",
+        "events",
+        "recent",
+        "logs",
+        "files",
+        "bill",
+        "usage",
+        "storage",
+    }
     assert [lease["id"] for lease in read(ann, "leases")["leases"]] == live
 
     closed = ["invoices", "invoices/current", "sla", "webhooks", "subscriptions", "events?subscription=a&limit=1"]
@@ -162,7 +173,7 @@ def test_no_route_reaches_a_colleagues_private_resources(cluster, team):
     jobs = [{"volumes": [{"source": VOLUME, "target": "/mnt"}]}, {"secrets": [NAME]}]
     for more in [{"resume_from": leases[1]}, {"from_workspace": NAME}, *({"job": job} for job in jobs)]:
         for path in ("/v1/leases", "/v1/previews"):
-            assert bob.http("POST", path, ORDER | more)[0] in (404, 422), (path, more)
+            assert bob.http("POST", path, LEASE_REQUEST | more)[0] in (404, 422), (path, more)
     assert "administrators" in ann.fails("share", "image", IMAGE)[1]
     for kind, name in {"workspace": NAME, "volume": VOLUME, "image": IMAGE, "service": NAME, "secret": NAME}.items():
         bob.fails("share", kind, name)
@@ -193,7 +204,7 @@ def test_sessions_in_a_lease_end_with_its_sharing(cluster, team, zone):
         assert ssh.stdout.readline() == b"up\n"
         ann.ok("unshare", "lease", lease)
         assert b"no longer shared" in ssh.communicate(timeout=TIMEOUT)[0]
-        assert is_cut(stream)
+        assert is_disconnected(stream)
     assert all(session.process.wait(TIMEOUT) for session in sessions[2:])
     assert all(session.alive() for session in sessions[:2])
     assert visitor.get().status == 403
@@ -226,8 +237,8 @@ def test_the_gateway_follows_a_services_sharing(cluster, team):
     assert statuses(bob.token) | statuses(key) | {browser.get().status} == {200}
     with host.open("/stream", {"x-api-key": key}) as by_key, browser.open("/stream", {}) as by_cookie:
         ann.ok("unshare", "service", "chat")
-        assert is_cut(by_key)
-        assert is_cut(by_cookie)
+        assert is_disconnected(by_key)
+        assert is_disconnected(by_cookie)
     assert (statuses(bob.token), statuses(key), browser.get().status) == ({404}, {401}, 401)
 
 

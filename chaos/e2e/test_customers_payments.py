@@ -57,8 +57,8 @@ class Payer:
         return self.cluster.cli(*args, env={"HOLDFAST_TOKEN": self.token})
 
     def request(self, amount=50, **options):
-        order = {"amount_micros": round(amount * 10**6), "language": "zh"}
-        status, body = self.cluster.http("POST", "/v1/top-ups", order, token=self.token, **options)
+        payload = {"amount_micros": round(amount * 10**6), "language": "zh"}
+        status, body = self.cluster.http("POST", "/v1/top-ups", payload, token=self.token, **options)
         return status, json.loads(body)
 
     def top_up(self, amount=50, **options):
@@ -247,7 +247,7 @@ def test_a_payment_that_was_credited_by_hand_is_refunded_in_proportion(cluster, 
 
 
 @pytest.mark.parametrize(("verb", "balance"), [("add", 50), ("charge", -50)])
-def test_another_entry_with_its_reference_swallows_no_payment(cluster, stripe, payer, verb, balance):
+def test_a_reference_collision_loses_no_payment(cluster, stripe, payer, verb, balance):
     paid, other = stripe.complete(url := payer.top_up()), Payer.create(cluster)
     reference = f"stripe:{stripe.sessions[url]['payment_intent']}"
     cluster.ok("credit", verb, other.name, 50, "--reference", reference, "--note", "a mistake")

@@ -1,4 +1,4 @@
-"""Stored data gives way to workloads. n0 has a small disk, and the other nodes have room."""
+"""Stored data is evicted or moved to make room for workloads. n0 has a small disk, and the other nodes have room."""
 
 import os
 import shutil
@@ -88,7 +88,7 @@ def test_a_replica_moves_before_the_disk_is_full(cluster):
     check()
 
 
-def test_a_cache_gives_way_to_a_replica_that_is_handed_over(cluster):
+def test_a_cache_is_evicted_for_a_replica_from_a_draining_node(cluster):
     add(cluster)
     third = add(cluster)
     cluster.ok("node", "drain", "n0")

@@ -172,7 +172,7 @@ def test_the_origin_replaces_a_corrupt_copy(rental, tenant, origin, zone):
     assert origin.gets[OBJECT] == 2
 
 
-def test_copies_give_way_under_disk_pressure(origin):
+def test_cached_downloads_are_evicted_under_disk_pressure(origin):
     with Cluster() as cluster:
         node = cluster.add(*(flags := configure(cluster)))
         node.stop()

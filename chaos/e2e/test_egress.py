@@ -91,13 +91,13 @@ def https(host, tls, respond):
     return serving(server)
 
 
-def test_a_pull_follows_no_redirect_and_asks_no_token_server_inside(tls):
-    with lab() as site, site.cluster(site.machine(), env={"SSL_CERT_FILE": str(tls[0])}) as cluster:
+def test_a_pull_follows_no_redirect_or_token_realm_to_an_internal_address(tls):
+    with lab() as network, network.cluster(network.machine(), env={"SSL_CERT_FILE": str(tls[0])}) as cluster:
         ip(f"address add {PUBLIC}/32 dev switch")
-        with site.on(cluster.nodes[0].machine):
-            loopback = site.marker("127.0.0.2")
+        with network.on(cluster.nodes[0].machine):
+            loopback = network.marker("127.0.0.2")
         tenant = Tenant(cluster, "stranger")
-        for marker in (site.marker(SWITCH), loopback):
+        for marker in (network.marker(SWITCH), loopback):
             inside = marker.url.replace("http", "https")
             for response in (307, {"location": inside}), (401, {"www-authenticate": f'Bearer realm="{inside}"'}):
                 with https(PUBLIC, tls, lambda _, response=response: response) as registry:
@@ -108,7 +108,7 @@ def test_a_pull_follows_no_redirect_and_asks_no_token_server_inside(tls):
 
 def test_one_proxy_serves_everything_and_keeps_the_egress_policy(tls, tmp_path):
     (tmp_path / "resolv.conf").write_text(f"nameserver {HOST}\n")
-    with lab() as site, ExitStack() as stack:
+    with lab() as network, ExitStack() as stack:
         registry = stack.enter_context(services.registry(tmp_path, private=False, tls=tls[1:]))
         registry.push(build_image(tmp_path, "proxied"), "team/app:1")
         paths = []
@@ -126,8 +126,8 @@ def test_one_proxy_serves_everything_and_keeps_the_egress_policy(tls, tmp_path):
             access_key_id = "a"
             secret_access_key = "b"
         """
-        machine = site.machine((tmp_path / "resolv.conf", "/etc/resolv.conf"))
-        cluster = stack.enter_context(site.cluster(machine, env={"SSL_CERT_FILE": str(tls[0])}, settings=settings))
+        machine = network.machine((tmp_path / "resolv.conf", "/etc/resolv.conf"))
+        cluster = stack.enter_context(network.cluster(machine, env={"SSL_CERT_FILE": str(tls[0])}, settings=settings))
         tenant = Tenant(cluster, "stranger")
         assert tenant.run("cat /marker", "--image", "registry.example/team/app:1") == "proxied"
         assert cluster.run("cat /marker", "--image", "registry.example/team/app:1").stdout == "proxied"
@@ -185,10 +185,10 @@ def test_a_mirror_is_asked_first(public, tmp_path):
 
 
 @pytest.mark.parametrize("host", [HOST, SWITCH])
-def test_a_mirrors_manifest_leads_nowhere_inside(host, tmp_path):
-    with lab() as site, services.registry(tmp_path, private=False, bind="0.0.0.0") as registry, Cluster() as cluster:
+def test_urls_in_a_mirrors_manifest_cannot_reach_internal_addresses(host, tmp_path):
+    with lab() as network, services.registry(tmp_path, private=False, bind="0.0.0.0") as registry, Cluster() as cluster:
         registry.push(build_image(tmp_path, "mirrored"), "team/app:1")
-        markers = [site.marker("127.0.0.2"), site.marker(SWITCH)]
+        markers = [network.marker("127.0.0.2"), network.marker(SWITCH)]
         url, kind = f"http://{registry.address}/v2/team/app/manifests", "application/vnd.oci.image.manifest.v1+json"
         with urlopen(Request(f"{url}/1", headers={"accept": kind})) as response:
             manifest = json.load(response)

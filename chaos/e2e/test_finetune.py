@@ -13,7 +13,7 @@ from cluster import Cluster, wait
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 OFFLINE = ["-e", f"HF_HOME={os.environ['HF_HOME']}", "-e", "HF_HUB_OFFLINE=1"]
-SLOW = 900
+TRAINING_TIMEOUT_S = 900
 
 
 @pytest.fixture(scope="module")
@@ -57,15 +57,17 @@ def test_a_model_is_tuned_through_a_node_kill_and_then_served(cluster):
         csv.writer(file, delimiter=";").writerows([("Prompt", "Completion"), *rows])
     flags = ["--name", "tune", "--epochs", 3, "--batch-size", 4, "--lr", 0.001, "-e", "SAVE_SECONDS=4", *OFFLINE]
     tuning = cluster.spawn("finetune", MODEL, "tickets.csv", "-y", *flags)
-    tuning.expect("before training: held-back loss", SLOW)
-    wait(lambda: cluster.checkpoints("tune"), "a checkpoint", SLOW)
+    tuning.expect("before training: held-back loss", TRAINING_TIMEOUT_S)
+    wait(lambda: cluster.checkpoints("tune"), "a checkpoint", TRAINING_TIMEOUT_S)
     cluster.node_of("tune").power_off()
-    assert tuning.process.wait(SLOW) == 0, tuning.output()
+    assert tuning.process.wait(TRAINING_TIMEOUT_S) == 0, tuning.output()
     assert "resuming from checkpoint-" in tuning.output()
     result = json.loads((cluster.root / "adapter" / "result.json").read_text())
     assert result["steps"] == 24 and result["held_back_loss"] < result["held_back_loss_before"] / 4
 
-    created = cluster.cli("service", "create", "chat", "--model", "adapter", "-y", "--wait", *OFFLINE, timeout=SLOW)
+    created = cluster.cli(
+        "service", "create", "chat", "--model", "adapter", "-y", "--wait", *OFFLINE, timeout=TRAINING_TIMEOUT_S
+    )
     assert created.returncode == 0, created.stderr + cluster.cli("service", "logs", "chat").stdout
     trust = ssl.create_default_context(cafile=cluster.nodes[0].data / "identity" / "ca.crt")
     client = openai.OpenAI(

@@ -72,11 +72,11 @@ def test_an_idle_lease_is_warned_and_then_released():
         metrics = cluster.http("GET", "/metrics", token=cluster.token("metrics"))[1]
         assert 'sensor="coolant_c"} 41.5' in metrics and 'sensor="optical_rx_dbm"' not in metrics
         assert "its GPUs stayed idle, so it is released" in cluster.ok("why", warnings(cluster)[0]["lease"])
-        order = {"devices": 1, "duration_ms": 600_000, "kind": "service", "command": ["sleep", "600"]}
-        posing = json.loads(
-            cluster.http("POST", "/v1/leases", order, token=cluster.token("operator", "--tenant", "default"))[1]
+        spec = {"devices": 1, "duration_ms": 600_000, "kind": "service", "command": ["sleep", "600"]}
+        fake_service = json.loads(
+            cluster.http("POST", "/v1/leases", spec, token=cluster.token("operator", "--tenant", "default"))[1]
         )["lease"]
-        assert cluster.reaches(posing, "ended")["end_reason"] == "released"
+        assert cluster.reaches(fake_service, "ended")["end_reason"] == "released"
 
 
 @pytest.fixture
@@ -93,8 +93,8 @@ def maintain(cluster, *flags):
 
     def step():
         for node in cluster.nodes:
-            if (asked := cluster.root / f"{node.name}.reboot").exists():
-                asked.unlink()
+            if (reboot_request := cluster.root / f"{node.name}.reboot").exists():
+                reboot_request.unlink()
                 assert not node.workload_pids()
                 node.stop(signal.SIGKILL)
                 node.start()

@@ -37,7 +37,8 @@ def gpus(cluster):
     return sorted(cluster.json("gpus")["gpus"], key=lambda gpu: gpu.get("details", {}).get("index", 0))
 
 
-def grades(cluster):
+def health_states(cluster):
+    """The API calls a GPU's health state its `grade`."""
     return [gpu["grade"] for gpu in gpus(cluster)]
 
 
@@ -45,7 +46,7 @@ def results(cluster, name, field="outcome"):
     return [check[field] for gpu in gpus(cluster) for check in gpu.get("checks", []) if check["name"] == name]
 
 
-def reaches(cluster, name, *outcomes):
+def await_outcomes(cluster, name, *outcomes):
     wait(lambda: results(cluster, name) == list(outcomes), f"{name} {outcomes}")
 
 
@@ -56,11 +57,11 @@ def kernel_check(node):
     return pid
 
 
-def test_a_host_on_which_cuda_cannot_start_is_not_sold_until_it_can(cluster, driver):
+def test_a_host_is_unschedulable_while_cuda_cannot_start(cluster, driver):
     driver.inject("driver cuda_init !802")
     start(cluster, "", env=driver.env)
-    assert set(grades(cluster)) == {"suspect"}
-    reaches(cluster, "kernel", "failed", "failed")
+    assert set(health_states(cluster)) == {"suspect"}
+    await_outcomes(cluster, "kernel", "failed", "failed")
     lease = cluster.lease("sleep 600")
     assert "802" in gpus(cluster)[0]["reason"]
     assert wait(lambda: cluster.json("show", lease)["waits_because"], "the scheduler")
@@ -85,8 +86,8 @@ def test_no_job_starts_where_cuda_has_broken_since_the_last_check(cluster, drive
         node.power_off()
         node.start()
     leases = leases or submit()
-    reaches(cluster, "kernel", "failed", "failed")
-    assert grades(cluster) == ["suspect"] * 2 and not starts.read_text()
+    await_outcomes(cluster, "kernel", "failed", "failed")
+    assert health_states(cluster) == ["suspect"] * 2 and not starts.read_text()
     driver.inject("driver cuda_init ok")
     for lease in leases:
         cluster.reaches(lease, "active")
@@ -95,14 +96,14 @@ def test_no_job_starts_where_cuda_has_broken_since_the_last_check(cluster, drive
 def test_a_host_without_libcuda_is_not_checked(cluster):
     start(cluster, "", env=FakeDriver(cluster.root / "driver", 2).env)
     assert cluster.run("true").returncode == 0
-    assert grades(cluster) == ["healthy"] * 2 and not results(cluster, "kernel")
+    assert health_states(cluster) == ["healthy"] * 2 and not results(cluster, "kernel")
 
 
 def test_a_kernel_driver_without_libcuda_is_a_fault(cluster):
     host = GpuHost(cluster)
     host.sh("mount -t tmpfs tmpfs /proc/driver; mkdir /proc/driver/nvidia; touch /proc/driver/nvidia/version")
     host.add()
-    reaches(cluster, "kernel", "failed", "failed")
+    await_outcomes(cluster, "kernel", "failed", "failed")
     assert "cannot load CUDA" in gpus(cluster)[0]["reason"]
 
 
@@ -117,7 +118,7 @@ def test_a_tenant_sees_the_check_before_its_launch(cluster, driver):
 def test_a_failed_lease_has_its_gpu_checked(cluster, driver):
     start(cluster, "", env=driver.env)
     assert cluster.run(f"echo gpu cuda_kernel wrong >>{driver.state}; sleep 1; false").returncode == 1
-    wait(lambda: sorted(grades(cluster)) == ["healthy", "suspect"], "the check")
+    wait(lambda: sorted(health_states(cluster)) == ["healthy", "suspect"], "the check")
 
 
 @pytest.mark.parametrize(("xid", "then"), [(74, "exit 1"), (74, "sleep 600"), (95, "exit 1")])
@@ -143,7 +144,7 @@ def test_a_stall_on_a_faulty_gpu_is_credited_although_the_job_saves_on_sigterm(c
     assert ended["exit_code"] == 0 and 0 < -account["balance_micros"] < ended["charged_micros"] / 2
 
 
-def test_a_crash_during_a_fabric_fault_is_excused_three_times(cluster, driver):
+def test_a_crash_during_a_fabric_fault_is_retried_three_times(cluster, driver):
     start(cluster, "", env=driver.env)
     lease = cluster.lease(f"echo gpu fabric_state 2 >>{driver.state}; sleep 6; false")
     for epoch in (1, 2, 3):
@@ -158,7 +159,7 @@ def test_maintenance_awaits_its_command_and_stops_at_a_failed_check(cluster, dri
     config = """maintenance.command = 'mkdir began || exit 0; sleep 10; exit 3'
         checks.diag = { command = '! test -e broken', after = ['maintenance'] }"""
     node = start(cluster, config, env=driver.env)
-    reaches(cluster, "diag", "passed", "passed")
+    await_outcomes(cluster, "diag", "passed", "passed")
     run = cluster.spawn("maintenance", "start", "n1")
     wait((cluster.root / "began").exists, "the command")
     node.stop(signal.SIGKILL)
@@ -172,15 +173,15 @@ def test_maintenance_awaits_its_command_and_stops_at_a_failed_check(cluster, dri
     assert cluster.run("true", gpus="2xh100").returncode == 0
 
 
-def test_a_cleared_gpu_is_not_sold_before_its_failed_command_passes(cluster, driver):
+def test_a_cleared_gpu_is_unschedulable_until_its_failed_check_passes(cluster, driver):
     config = "checks.diag = {{ command = 'sleep 2; echo >>runs; {} -e repaired', every = '1d' }}"
     node = start(cluster, config.format("ls --mistyped"), env=driver.env)
 
     def fails(times):
         wait(lambda: len((cluster.root / "runs").read_text()) == times, f"run {times}")
-        reaches(cluster, "diag", "failed", "failed")
+        await_outcomes(cluster, "diag", "failed", "failed")
 
-    reaches(cluster, "diag", "failed", "failed")
+    await_outcomes(cluster, "diag", "failed", "failed")
     lease = cluster.lease("true")
     node.stop()
     (cluster.root / "n0.toml").write_text(config.format("test"))
@@ -189,24 +190,24 @@ def test_a_cleared_gpu_is_not_sold_before_its_failed_command_passes(cluster, dri
     assert "until it passes the diag check" in cluster.ok("node", "clear-gpu", gpus(cluster)[1]["id"])
     fails(3)
     assert cluster.json("show", lease)["epoch"] == 0
-    faulty, sound = (gpu["id"] for gpu in gpus(cluster))
+    faulty, healthy = (gpu["id"] for gpu in gpus(cluster))
     cluster.ok("node", "quarantine-gpu", faulty)
-    cluster.ok("node", "clear-gpu", sound)
+    cluster.ok("node", "clear-gpu", healthy)
     assert cluster.reaches(lease, "ended")["exit_code"] == 0
-    assert grades(cluster) == ["quarantined", "healthy"]
+    assert health_states(cluster) == ["quarantined", "healthy"]
     (cluster.root / "repaired").touch()
     cluster.ok("node", "clear-gpu", faulty)
-    reaches(cluster, "diag", "passed", "passed")
-    assert grades(cluster) == ["healthy"] * 2
+    await_outcomes(cluster, "diag", "passed", "passed")
+    assert health_states(cluster) == ["healthy"] * 2
 
 
 def test_a_hang_holds_one_gpu_without_making_it_dirty(cluster, driver):
     driver.inject("gpu1 cuda_kernel hang")
     node = start(cluster, "checks.kernel.timeout = '20s'", env=driver.env)
-    reaches(cluster, "kernel", "passed", "pending")
+    await_outcomes(cluster, "kernel", "passed", "pending")
     driver.inject(f"gpu1 compute {kernel_check(node)}:900")
     assert cluster.run("sleep 4").returncode == 0
-    assert grades(cluster) == ["healthy", "suspect"]
+    assert health_states(cluster) == ["healthy", "suspect"]
     driver.inject("gpu1 compute none")
     wait(lambda: "timed out after 20s" in gpus(cluster)[1]["reason"], "the timeout")
     node.stop()
@@ -216,7 +217,7 @@ def test_a_hang_holds_one_gpu_without_making_it_dirty(cluster, driver):
 def test_a_restart_ends_the_hung_check_of_a_killed_daemon(cluster, driver):
     driver.inject("gpu1 cuda_kernel hang")
     node = start(cluster, "", env=driver.env)
-    reaches(cluster, "kernel", "passed", "pending")
+    await_outcomes(cluster, "kernel", "passed", "pending")
     pid = kernel_check(node)
     node.stop(signal.SIGKILL)
     node.start()
@@ -231,15 +232,15 @@ def test_a_restart_checks_only_idle_gpus(cluster, driver):
     driver.inject("gpu cuda_kernel wrong")
     node.stop()
     node.start()
-    reaches(cluster, "kernel", *("passed" if gpu["leased"] else "failed" for gpu in gpus(cluster)))
+    await_outcomes(cluster, "kernel", *("passed" if gpu["leased"] else "failed" for gpu in gpus(cluster)))
     cluster.reaches(lease, "active")
-    assert sorted(grades(cluster)) == ["healthy", "suspect"]
+    assert sorted(health_states(cluster)) == ["healthy", "suspect"]
     cluster.ok("release", lease)
-    reaches(cluster, "kernel", "failed", "failed")
+    await_outcomes(cluster, "kernel", "failed", "failed")
     node.stop()
     (cluster.root / "n0.toml").write_text("checks.kernel.enabled = false")
     node.start()
-    wait(lambda: grades(cluster) == ["healthy"] * 2, "the holds to end")
+    wait(lambda: health_states(cluster) == ["healthy"] * 2, "the holds to end")
 
 
 def test_clearing_and_maintenance_need_a_pass(cluster, driver):
@@ -251,20 +252,20 @@ def test_clearing_and_maintenance_need_a_pass(cluster, driver):
 
     def has_run(times):
         wait(lambda: len((cluster.root / "runs").read_text()) == times, f"run {times}")
-        reaches(cluster, "diag", "passed", "passed")
+        await_outcomes(cluster, "diag", "passed", "passed")
 
-    reaches(cluster, "diag", "passed", "passed")
+    await_outcomes(cluster, "diag", "passed", "passed")
     gpu = gpus(cluster)[0]["id"]
     assert cluster.ok("check", "show", "diag", gpu).endswith("99999\n100000\n")
     driver.inject("gpu0 xid 48", "gpu0 cuda_context !214")
     has_run(2)
-    assert grades(cluster) == ["quarantined", "healthy"]
+    assert health_states(cluster) == ["quarantined", "healthy"]
     cleared = cluster.cli("node", "clear-gpu", gpu)
     assert cleared.returncode == 65 and "214" in cleared.stderr
-    assert grades(cluster) == ["suspect", "healthy"]
+    assert health_states(cluster) == ["suspect", "healthy"]
     driver.inject("gpu0 cuda_context ok")
     cluster.ok("node", "clear-gpu", gpu)
-    assert grades(cluster) == ["healthy"] * 2
+    assert health_states(cluster) == ["healthy"] * 2
 
     driver.inject("driver cuda_init !802")
     assert cluster.cli("maintenance", "start", "n1").returncode == 65
@@ -273,32 +274,32 @@ def test_clearing_and_maintenance_need_a_pass(cluster, driver):
     assert "back in service" in cluster.ok("node", "clear-gpu", gpu)
     driver.inject("driver cuda_init ok")
     cluster.ok("maintenance", "start", "--resume")
-    wait(lambda: grades(cluster) == ["healthy"] * 2, "the kernel check")
+    wait(lambda: health_states(cluster) == ["healthy"] * 2, "the kernel check")
     has_run(3)
 
 
-def test_a_failure_outlasts_a_restart_and_a_missing_command_grades_nothing(cluster, driver):
+def test_a_failure_survives_a_restart_and_a_missing_command_is_inconclusive(cluster, driver):
     config = """[checks]
         missing = { command = 'no-such-program', every = '1s' }
         diag = { command = '. ./gpu$CUDA_VISIBLE_DEVICES', every = '1s', timeout = '3s', per_gpu = true }"""
     (cluster.root / "gpu0").write_text("echo '| Memory | Fail |'; echo +--+; exit 226")
     (cluster.root / "gpu1").write_text("true")
     node = start(cluster, config, env=driver.env)
-    reaches(cluster, "diag", "failed", "passed")
-    reaches(cluster, "missing", "inconclusive", "inconclusive")
+    await_outcomes(cluster, "diag", "failed", "passed")
+    await_outcomes(cluster, "missing", "inconclusive", "inconclusive")
     (cluster.root / "gpu0").write_text("true")
     node.stop(signal.SIGKILL)
     node.start()
     # The monitor lifts a suspect grade after a minute of good readings.
     time.sleep(65)
-    assert grades(cluster) == ["suspect", "healthy"]
+    assert health_states(cluster) == ["suspect", "healthy"]
     assert gpus(cluster)[0]["reason"] == "diag check failed: exit code 226: | Memory | Fail |"
     assert (
         'holdfast_gpu_checks{outcome="failed"} 1' in cluster.http("GET", "/metrics", token=cluster.token("operator"))[1]
     )
     (cluster.root / "gpu1").write_text("sleep 600")
     cluster.ok("node", "clear-gpu", gpus(cluster)[0]["id"])
-    reaches(cluster, "diag", "passed", "failed")
+    await_outcomes(cluster, "diag", "passed", "failed")
     assert gpus(cluster)[1]["reason"] == "diag check failed: timed out after 3s"
 
 
@@ -311,7 +312,7 @@ def test_a_command_yields_to_leases_and_drains_and_leaves_nothing_behind(cluster
     def is_running():
         wait((cluster.root / "up").exists, "the command")
         (cluster.root / "up").unlink()
-        reaches(cluster, "burn", "running", "running")
+        await_outcomes(cluster, "burn", "running", "running")
 
     is_running()
     assert "free (check burn)" in cluster.ok("gpus", env={"COLUMNS": "300"})
@@ -320,7 +321,7 @@ def test_a_command_yields_to_leases_and_drains_and_leaves_nothing_behind(cluster
     time.sleep(4)
     assert cluster.view()["n0"]["devices_free"] == 2 and not cluster.json("leases")["leases"]
     lease = cluster.lease(f"test -e {cluster.root}/clean && {is_alone}")
-    wait(lambda: "dirty" in grades(cluster), "the leftover process")
+    wait(lambda: "dirty" in health_states(cluster), "the leftover process")
     (cluster.root / "clean").touch()
     driver.inject("gpu compute none")
     assert cluster.reaches(lease, "ended")["exit_code"] == 0
@@ -332,7 +333,7 @@ def test_a_command_yields_to_leases_and_drains_and_leaves_nothing_behind(cluster
     assert cluster.run(is_alone).returncode == 0
     is_running()
     cluster.ok("node", "drain", "n0")
-    reaches(cluster, "burn", "pending", "pending")
+    await_outcomes(cluster, "burn", "pending", "pending")
     time.sleep(5)
     with (cluster.root / "lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -342,20 +343,20 @@ def test_a_stall_triggers_a_command_on_the_gpus_of_the_job(cluster):
     (cluster.root / "faults").write_text("0s gpu0 stall\n0s gpu1 stall")
     config = "checks.nccl = { command = '! test -e broken', after = ['stall'], per_gpu = true }"
     start(cluster, config, "--simulate", "2xh100", "--simulate-script", "faults")
-    reaches(cluster, "nccl", "passed", "passed")
+    await_outcomes(cluster, "nccl", "passed", "passed")
     (cluster.root / "broken").touch()
     used = cluster.reaches(cluster.lease("sleep 600", "--stall", "5s"), "ended")["members"][0]["devices"]
-    reaches(cluster, "nccl", *("failed" if gpu["id"] in used else "passed" for gpu in gpus(cluster)))
+    await_outcomes(cluster, "nccl", *("failed" if gpu["id"] in used else "passed" for gpu in gpus(cluster)))
 
 
 def test_only_an_operator_gets_an_unbilled_lease(cluster):
     cluster.add("--simulate", "1xh100")
-    order = {"devices": 1, "duration_ms": 60_000, "command": ["sleep", "1"], "unbilled": True}
+    spec = {"devices": 1, "duration_ms": 60_000, "command": ["sleep", "1"], "unbilled": True}
     tenant = cluster.token("tenant", "--tenant", "default")
-    assert cluster.http("POST", "/v1/leases", order, token=tenant)[0] == 403
-    status, body = cluster.http("POST", "/v1/services", {"name": "free", "instance": order}, token=tenant)
+    assert cluster.http("POST", "/v1/leases", spec, token=tenant)[0] == 403
+    status, body = cluster.http("POST", "/v1/services", {"name": "free", "instance": spec}, token=tenant)
     assert status >= 400 and "unbilled" in body
-    lease = json.loads(cluster.http("POST", "/v1/leases", order, token=cluster.token("operator"))[1])["lease"]
+    lease = json.loads(cluster.http("POST", "/v1/leases", spec, token=cluster.token("operator"))[1])["lease"]
     ended = cluster.reaches(lease, "ended")
     assert (ended["exit_code"], ended["charged_micros"]) == (0, 0)
 
@@ -366,6 +367,6 @@ def test_maintenance_passes_mig_instances_beside_a_quarantined_gpu(cluster, driv
     start(cluster, "", "--simulate", "1xa100")
     start(cluster, "maintenance.command = 'true'\nchecks.kernel.timeout = '10s'", env=driver.env)
     driver.inject("gpu1 xid 95")
-    wait(lambda: "quarantined" in grades(cluster), "the quarantine")
+    wait(lambda: "quarantined" in health_states(cluster), "the quarantine")
     wait(lambda: cluster.cli("maintenance", "start", "n1").returncode == 0, "the run")
     assert wait(lambda: re.findall(r"n1 +(done|failed)", cluster.ok("maintenance", "status")), "its end") == ["done"]

@@ -26,7 +26,7 @@ def host(cluster):
     return GpuHost(cluster, toolkit="1.20")
 
 
-def reports(cluster, text, kind="image_problem"):
+def await_problem(cluster, text, kind="image_problem"):
     def problem():
         host = cluster.view()["n0"].get("host") or {}
         return {**host, **host.get("containers", {})}.get(kind, "")
@@ -51,7 +51,7 @@ def waits_for_repair(tenant, flags, problem, repair):
         return json.loads(tenant.ok("balance", "--json"))["accounts"][0]["balance_micros"]
 
     before, lease = balance(), tenant.start("true", *flags)
-    reports(cluster, problem)
+    await_problem(cluster, problem)
     wait(lambda: cluster.json("show", lease)["status"] not in ("active", "starting"), "the launch to fail")
     assert cluster.json("show", lease)["status"] != "ended" and not cluster.view()["n0"]["cordoned"]
     assert balance() == before
@@ -146,7 +146,7 @@ def test_a_broken_device_node_holds_back_only_its_gpu(cluster, host, image_archi
     host.sh(fault)
     for flags in ([], ["--image", image_archive]):
         assert tenant.run("echo /dev/nvidia?", *flags) == "/dev/nvidia1\n"
-    reports(cluster, "GPU 0: /dev/nvidia0 is", "driver_problem")
+    await_problem(cluster, "GPU 0: /dev/nvidia0 is", "driver_problem")
     assert [doctor(host, name) for name in ("driver", "cdi")] == ["warning", "ok"]
     pinned = tenant.start("echo /dev/nvidia?", "--device", host.uuids[0])
     tenant.run("true")
@@ -260,7 +260,7 @@ def test_doctor_only_warns_on_a_node_that_never_ran_containers(cluster, host):
     assert "generate` failed: timed out" in host.cli("doctor", "--timeout=3s", "--data", cluster.root / "n0").stdout
     host.sh(NO_TOOLKIT)
     host.add()
-    reports(cluster, "nvidia-ctk is not installed")
+    await_problem(cluster, "nvidia-ctk is not installed")
     host.install(shutil.which("runc"), FAILING)
     assert [doctor(host, name) for name in ("cdi", "runc")] == ["warning"] * 2
 
@@ -295,7 +295,7 @@ def test_an_adapter_without_device_nodes_holds_back_only_rdma_leases(cluster, im
         cd infiniband/mlx5_1/ports/1; echo 4: ACTIVE >state; echo 400 Gb/sec >rate; echo InfiniBand >link_layer
         cd /dev/infiniband; mknod uverbs0 c 231 192; mknod rdma_cm c 231 255""")
     host.add()
-    reports(cluster, "/dev/infiniband/uverbs1", "rdma_problem")
+    await_problem(cluster, "/dev/infiniband/uverbs1", "rdma_problem")
     lease = cluster.lease("echo /dev/infiniband/*", "--rdma", "--image", image_archive)
     wait(lambda: "cannot use RDMA in a container" in cluster.ok("why", lease), "the reason")
     assert cluster.run("test ! -e /dev/infiniband", "--image", image_archive).returncode == 0
@@ -329,11 +329,11 @@ def test_a_rolling_driver_upgrade_moves_image_jobs_and_loses_none(cluster, image
     hosts[1].install_toolkit()
     assert cluster.cli("maintenance", "start", "--resume", timeout=300).returncode == 0
 
-    def said(lease, word):
+    def logged(lease, word):
         return [line.split()[1:] for line in tenant.ok("logs", lease).splitlines() if line.startswith(word)]
 
     for lease in leases:
-        wait(lambda lease=lease: len(said(lease, "resumed")) > len(said(lease, "stopped")), "the last move")
-        steps, drivers = zip(*said(lease, "resumed"), strict=True)
-        assert list(steps) == ["0", *(step for (step,) in said(lease, "stopped"))]
+        wait(lambda lease=lease: len(logged(lease, "resumed")) > len(logged(lease, "stopped")), "the last move")
+        steps, drivers = zip(*logged(lease, "resumed"), strict=True)
+        assert list(steps) == ["0", *(step for (step,) in logged(lease, "stopped"))]
         assert (drivers[0], drivers[-1]) == (f"libcuda.so.{DRIVER}", "libcuda.so.580.1.2")

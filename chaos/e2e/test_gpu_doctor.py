@@ -28,7 +28,7 @@ def expect(host, name, *patterns):
         assert re.match(pattern, row), row
 
 
-def grades(cluster, host):
+def health_states(cluster, host):
     by_uuid = {gpu["id"]: gpu["grade"] for gpu in cluster.json("gpus")["gpus"]}
     return [by_uuid[uuid] for uuid in host.uuids]
 
@@ -44,7 +44,7 @@ def assert_clean(cluster, host):
 
 
 def is_frozen(host):
-    """Asks the kernel about the node's leases."""
+    """Whether any lease's freezer cgroup is frozen. `seats` maps each cgroup controller to the lease's cgroup."""
     for record in host.node.data.glob("executor/lease-*/supervisor.json"):
         try:
             cgroup = Path(json.loads(record.read_text())["group"]["seats"]["freezer"]["dir"])
@@ -55,7 +55,7 @@ def is_frozen(host):
     return False
 
 
-def test_a_sound_host_passes_and_keeps_nothing(cluster, public, tmp_path):
+def test_a_healthy_host_passes_and_doctor_cleans_up(cluster, public, tmp_path):
     for library in re.findall(r"/\S+", services.call("ldd", cluster.binary)):
         (copy := tmp_path / f"root-glibc{library}").parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(library, copy)
@@ -89,7 +89,7 @@ def test_each_fault_is_reported_for_its_gpu(cluster):
     faults = ["wrong kernel result", "not in the lease", "timed out after 8s", "exited with 13"]
     expect(host, "kernel", *(f"error GPU {index} .*{fault}" for index, fault in enumerate(faults)))
     expect(host, "freeze", "skipped")
-    wait(lambda: grades(cluster, host) == ["quarantined", "suspect", "suspect", "suspect"], "the grades")
+    wait(lambda: health_states(cluster, host) == ["quarantined", "suspect", "suspect", "suspect"], "the grades")
     assert_clean(cluster, host)
 
 
@@ -101,7 +101,7 @@ def test_bad_links_and_a_host_without_runc(cluster):
     expect(host, "host-copy", "ok", "warning GPU 1: 0.1 GB/s")
     expect(host, "peer-copy", "error GPU 0 to GPU 1: .*corrupted", "warning .*access to 0 of 1; NVLink to GPU 0")
     expect(host, "health", "error GPU 0 .*corrupted data")
-    assert grades(cluster, host) == ["quarantined", "healthy"]
+    assert health_states(cluster, host) == ["quarantined", "healthy"]
     expect(host, "pcie", "warning .*GPU 1: x4 of x16")
     expect(host, "persistence", "warning GPU 1: off")
     expect(host, "gpudirect", "warning neither")

@@ -20,12 +20,12 @@ def cluster(tmp_path_factory):
     (port := classes / "infiniband/mlx5_0/ports/1").mkdir(parents=True)
     for name, text in {"link_layer": "Ethernet", "state": "4: ACTIVE", "rate": "200 Gb/sec (4X HDR)"}.items():
         (port / name).write_text(text)
-    with lab() as site:
-        machines = [site.machine((classes, "/sys/class")) for _ in range(2)]
-        with site.on(machines[1]):
+    with lab() as network:
+        machines = [network.machine((classes, "/sys/class")) for _ in range(2)]
+        with network.on(machines[1]):
             ip("link set eth0 down", "link set eth0 name ens5", "link set ens5 up", f"route add default via {SWITCH}")
             ip("link add docker0 up type bridge", "address add 172.17.0.1/16 dev docker0")
-        with site.cluster(*machines, settings='rdma.fabric = "one"') as cluster:
+        with network.cluster(*machines, settings='rdma.fabric = "one"') as cluster:
             yield cluster
 
 

@@ -1,4 +1,4 @@
-"""Host faults and desktop programs in a GPU's grade, on the fake NVML."""
+"""How host faults and desktop programs affect a GPU's health state (`grade` in the API), on the fake NVML."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ def cluster():
         yield cluster
 
 
-def graded(cluster, index, grade, reason=""):
+def await_health(cluster, index, grade, reason=""):
     def find():
         gpus = (gpu for gpu in cluster.json("gpus")["gpus"] if gpu.get("details", {}).get("index") == index)
         return next((gpu for gpu in gpus if gpu["grade"] == grade and reason in gpu["reason"]), None)
@@ -38,7 +38,7 @@ def test_an_older_driver_reports_its_fabric_too(cluster):
     host = GpuHost(cluster)
     host.driver.inject("gpu fabric_v2 !13", "gpu fabric_state 2")
     host.add()
-    graded(cluster, 0, "suspect", "fabric manager")
+    await_health(cluster, 0, "suspect", "fabric manager")
     assert cluster.ok("nodes").count("fabric manager") == 1
     assert doctor(host, "fabric") == "error"
     host.driver.inject("gpu fabric_state 3")
@@ -54,10 +54,10 @@ def test_uvm_is_loaded_on_demand_and_is_a_fault_if_that_fails(cluster):
     assert cluster.run("test -c /dev/nvidia-uvm").returncode == 0
     assert "nvidia-uvm is missing" not in cluster.ok("--json", "events", "--after=0")
     host.sh("touch /run/broken; rm /dev/nvidia-uvm")
-    graded(cluster, 1, "suspect", "/dev/nvidia-uvm is missing")
+    await_health(cluster, 1, "suspect", "/dev/nvidia-uvm is missing")
     assert doctor(host, "uvm") == "error"
     host.sh("rm /run/broken")
-    graded(cluster, 1, "healthy")
+    await_health(cluster, 1, "healthy")
 
 
 def test_uvm_is_loaded_without_nvidias_helper(cluster):
@@ -73,14 +73,14 @@ def test_a_link_that_is_down_holds_its_gpu_unless_the_operator_accepts_it(cluste
     driver = FakeDriver(tmp_path, 3)
     driver.inject("gpu nvlink1 switch", "gpu0 nvlink1_state 0", "gpu2 nvlink1_state 2")
     node = cluster.add(env=driver.env)
-    graded(cluster, 0, "suspect", "only 1 of 2 NVLinks")
+    await_health(cluster, 0, "suspect", "only 1 of 2 NVLinks")
     driver.inject("gpu0 nvlink1_state 1", "gpu1 nvlink0_state 0")
-    graded(cluster, 1, "suspect", "only 1 of 2 NVLinks")
+    await_health(cluster, 1, "suspect", "only 1 of 2 NVLinks")
     assert cluster.run("echo $CUDA_VISIBLE_DEVICES", gpus="2xh100").stdout == "0,2\n"
     node.stop()
     driver.inject("gpu1 fabric_state 2")
     node.start("serve", *configured(cluster, "ignore_nvlinks = true"))
-    graded(cluster, 1, "healthy")
+    await_health(cluster, 1, "healthy")
 
 
 def test_desktop_and_allowed_programs_leave_a_gpu_clean(cluster, tmp_path):
@@ -94,20 +94,20 @@ def test_desktop_and_allowed_programs_leave_a_gpu_clean(cluster, tmp_path):
         lines = f"compute {pid}:{mib}", f"graphics {pid}:{mib}", f"memory_used_mib {mib}"
         driver.inject(*(f"gpu{index} {line}" for line in lines))
     cluster.add(*configured(cluster, 'allowed_programs = ["sunshine", ""]'), env=driver.env)
-    graded(cluster, 2, "dirty", f"process {browser} (chrome)")
-    graded(cluster, 3, "dirty", f"process {leftover} (left by a lease)")
+    await_health(cluster, 2, "dirty", f"process {browser} (chrome)")
+    await_health(cluster, 3, "dirty", f"process {leftover} (left by a lease)")
     assert cluster.run("echo $CUDA_VISIBLE_DEVICES", gpus="2xh100").stdout == "0,1\n"
 
 
 def test_a_job_restarts_on_its_gpu_after_a_contained_memory_error(cluster, tmp_path):
     driver = FakeDriver(tmp_path, 4)
     cluster.add(env=driver.env)
-    lease = cluster.lease("echo start; exec sleep 600", "--device", graded(cluster, 0, "healthy")["id"])
+    lease = cluster.lease("echo start; exec sleep 600", "--device", await_health(cluster, 0, "healthy")["id"])
     cluster.prints(lease, "start")
     driver.inject("gpu ecc_double 1", *(f"gpu{index} xid 94" for index in range(3)))
     driver.inject("gpu1 remap_pending 1", "gpu2 xid 95")
     cluster.prints(lease, "start\nstart")
-    graded(cluster, 0, "healthy", "contained")
-    assert graded(cluster, 1, "suspect", "reset")["xid"] is None
-    graded(cluster, 2, "quarantined")
-    graded(cluster, 3, "quarantined")
+    await_health(cluster, 0, "healthy", "contained")
+    assert await_health(cluster, 1, "suspect", "reset")["xid"] is None
+    await_health(cluster, 2, "quarantined")
+    await_health(cluster, 3, "quarantined")

@@ -14,8 +14,8 @@ PLUGIN = "/opt/ofi/libnccl-net.so"
 @pytest.fixture(scope="module")
 def hosts():
     """Two InfiniBand nodes with two GPUs each."""
-    with lab() as site, Cluster() as cluster:
-        hosts = [GpuHost(cluster, on=site.machine()) for _ in range(2)]
+    with lab() as network, Cluster() as cluster:
+        hosts = [GpuHost(cluster, on=network.machine()) for _ in range(2)]
         (config := cluster.root / "node.toml").write_text('rdma.fabric = "one"')
         for host in hosts:
             host.add_adapter("InfiniBand")

@@ -65,7 +65,7 @@ def test_the_data_directory_may_be_below_a_closed_one():
 
 def test_without_nftables_a_lease_stays_on_one_node():
     broken = (shutil.which("false"), shutil.which("nft"))
-    with lab() as site, site.cluster(site.machine(broken), site.machine(broken)) as cluster:
+    with lab() as network, network.cluster(network.machine(broken), network.machine(broken)) as cluster:
         wait(lambda: json.dumps(cluster.view()).count("network_problem") == 2, "both nodes to report the problem")
         tenant = Tenant(cluster, "stranger")
         others = [cluster.lease("exec sleep 3600", f"--zone={zone}", gpus="7xh100") for zone in "ab"]

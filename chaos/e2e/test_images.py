@@ -48,8 +48,8 @@ def test_a_private_image_needs_the_tenants_own_credentials(tenant, rental, tmp_p
         pinned = rental.json("show", last_lease(rental)["id"])["job"]["image"]["pinned"]
         other = Tenant(rental, f"{tenant.name}-other")
         assert other.fails(*run_args("true", "--image", pinned))[0] == 65
-        order = {"devices": 1, "duration_ms": 1000, "command": ["true"]}
-        forged = {**order, "job": {"image": {"name": "x y", "pinned": pinned}}}
+        spec = {"devices": 1, "duration_ms": 1000, "command": ["true"]}
+        forged = {**spec, "job": {"image": {"name": "x y", "pinned": pinned}}}
         assert rental.http("POST", "/v1/leases", forged, token=other.token)[0] == 422
 
 
@@ -126,7 +126,7 @@ def test_a_broken_pull_costs_nothing_and_leaves_nothing(tenant, rental, public, 
     [blob] = public.storage.rglob(f"blobs/sha256/*/{layer['digest'].removeprefix('sha256:')}/data")
     whole = blob.read_bytes()
     blob.write_bytes(whole[:-100] + bytes(100))
-    # One more than it takes to cordon a node that is to blame.
+    # One more than it takes to cordon a node if the failures were its fault.
     for _ in range(4):
         code, error = tenant.fails(*run_args("true", "--image", reference, "--zone=a"))
         assert code == 126 and "cannot pull image" in error and "igest did not match" in error

@@ -25,24 +25,28 @@ SERVE = "echo $HOLDFAST_TENANT $(hostname) >index.html; exec /usr/bin/python3 -m
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory):
+def network(tmp_path_factory):
     """Three machines, of which the first two have an RDMA adapter."""
     classes = tmp_path_factory.mktemp("sys")
     port = classes / "infiniband/mlx5_0/ports/1"
     port.mkdir(parents=True)
     for name, text in {"link_layer": "Ethernet", "state": "4: ACTIVE", "rate": "200 Gb/sec (4X HDR)"}.items():
         (port / name).write_text(text)
-    with lab() as site:
-        machines = [site.machine((classes, "/sys/class")), site.machine((classes, "/sys/class")), site.machine()]
-        with site.cluster(*machines, settings='rdma.fabric = "one"') as site.nodes:
+    with lab() as network:
+        machines = [
+            network.machine((classes, "/sys/class")),
+            network.machine((classes, "/sys/class")),
+            network.machine(),
+        ]
+        with network.cluster(*machines, settings='rdma.fabric = "one"') as network.nodes:
             adapter = {"name": "mlx5_0", "containerEdits": {"env": ["ADAPTER=yes"]}}
             spec = {"cdiVersion": "0.5.0", "kind": "holdfast.local/rdma", "devices": [adapter]}
-            (site.nodes.root / "cdi/rdma.json").write_text(json.dumps(spec))
-            yield site
+            (network.nodes.root / "cdi/rdma.json").write_text(json.dumps(spec))
+            yield network
 
 
-def tenant_of(site, name):
-    tenant = Tenant(site.nodes, name)
+def tenant_of(network, name):
+    tenant = Tenant(network.nodes, name)
     (tenant.project / "probe.py").write_text(PROBE)
     return tenant
 
@@ -51,28 +55,28 @@ def probe(tenant, lease, *targets, rank=0):
     return tenant.ok("exec", lease, "--rank", rank, "--", "/usr/bin/python3", "probe.py", *targets).split()
 
 
-def filters(site):
+def nft_tables(network):
     tables = []
-    for machine in site.namespaces:
-        with site.on(machine):
+    for machine in network.namespaces:
+        with network.on(machine):
             tables += call("nft", "list", "tables").splitlines()
     return tables
 
 
-def host_markers(site, node):
+def host_markers(network, node):
     """Servers on a node's loopback and on its metadata address."""
-    with site.on(node.machine):
+    with network.on(node.machine):
         ip("address replace 169.254.169.254/32 dev lo")
-        return [site.marker("127.0.0.1"), site.marker("169.254.169.254")]
+        return [network.marker("127.0.0.1"), network.marker("169.254.169.254")]
 
 
 def address(marker):
     return marker.url.removeprefix("http://")
 
 
-def test_each_gang_has_a_network_of_its_own(site):
-    cluster, flags = site.nodes, ["--nodes", 2, "--zone=a", "--zone=b", "--grace=1s"]
-    blue, red = tenant_of(site, "blue"), tenant_of(site, "red")
+def test_each_gang_has_a_network_of_its_own(network):
+    cluster, flags = network.nodes, ["--nodes", 2, "--zone=a", "--zone=b", "--grace=1s"]
+    blue, red = tenant_of(network, "blue"), tenant_of(network, "red")
     leases = {tenant: tenant.start(SERVE, *flags, gpus="2xh100") for tenant in (blue, red)}
     for tenant, lease in leases.items():
         cluster.prints(lease, "[0] Serving", "[1] Serving")
@@ -80,8 +84,8 @@ def test_each_gang_has_a_network_of_its_own(site):
         seen = tenant.ok("exec", lease, "--rank=1", "--", "sh", "-c", fetch).splitlines()
         assert seen == [f"{tenant.name} {lease}-0", f"{tenant.name} {lease}-1", "198.19.0.1 198.19.0.1 eth0"]
 
-    node, outside = cluster.node_of(leases[red]), site.marker(SWITCH)
-    markers = host_markers(site, node)
+    node, outside = cluster.node_of(leases[red]), network.marker(SWITCH)
+    markers = host_markers(network, node)
     targets = [*map(address, markers), f"198.19.255.2:{markers[0].server_port}", f"{node.machine.host}:80"]
     assert probe(red, leases[red], address(outside), *targets) == ["True", "False", "False", "False", "False"]
     assert [marker.connections for marker in markers] == [0, 0]
@@ -103,45 +107,45 @@ def test_each_gang_has_a_network_of_its_own(site):
     wait(lambda: received() != before, "a node's own packet")
 
     cluster.reset()
-    assert not filters(site)
+    assert not nft_tables(network)
 
 
-def test_mpirun_spans_the_private_network(site):
-    tenant = tenant_of(site, "blue")
+def test_mpirun_spans_the_private_network(network):
+    tenant = tenant_of(network, "blue")
     call("mpicc", "-o", tenant.project / "allreduce", Path(__file__).with_name("jobs") / "allreduce.c")
     printed = tenant.ok("run", "4xh100", "--nodes", 2, "--for", "10m", "-y", "--", "mpirun", "./allreduce")
     assert printed.count("sum 6") == 4
 
 
-def test_rdma_in_a_sandbox_takes_whole_nodes_and_is_filtered(site):
-    cluster, blue = site.nodes, tenant_of(site, "blue")
+def test_rdma_in_a_sandbox_takes_whole_nodes_and_is_filtered(network):
+    cluster, blue = network.nodes, tenant_of(network, "blue")
     code, error = blue.fails(*run_args("true", "--rdma", gpus="4xh100"))
     assert code == 65 and "whole nodes" in error and "8 GPUs each" in error
     lease = blue.start("exec /usr/bin/python3 -m http.server 8000", "--rdma", "--grace=1s", gpus="16xh100")
     cluster.prints(lease, "[0] Serving", "[1] Serving")
     node, peer, other = cluster.node_of(lease), cluster.node_of(lease, 1), cluster.nodes[2]
-    with site.on(other.machine):
-        markers = [site.marker(other.machine.host)]
-    with site.on(node.machine):
-        markers += [site.marker(node.machine.host)]
-    markers += host_markers(site, node)
+    with network.on(other.machine):
+        markers = [network.marker(other.machine.host)]
+    with network.on(node.machine):
+        markers += [network.marker(node.machine.host)]
+    markers += host_markers(network, node)
     own = ["127.0.0.1:8000", f"{node.machine.host}:8000", f"{peer.machine.host}:8000"]
-    assert probe(blue, lease, *own, address(site.marker(SWITCH)), other.address) == ["True"] * 5
-    with site.on(node.machine):
+    assert probe(blue, lease, *own, address(network.marker(SWITCH)), other.address) == ["True"] * 5
+    with network.on(node.machine):
         call("nft", "flush", "ruleset")
     assert probe(blue, lease, *map(address, markers)) == ["False"] * 4
     assert [marker.connections for marker in markers] == [0] * 4
-    assert tenant_of(site, "red").run(f"/usr/bin/python3 probe.py {own[1]}") == "False\n"
+    assert tenant_of(network, "red").run(f"/usr/bin/python3 probe.py {own[1]}") == "False\n"
     cluster.reset()
-    assert not filters(site)
+    assert not nft_tables(network)
 
 
-def test_forwards_of_a_sandbox_on_the_hosts_network_reach_only_its_own_ports(site):
-    cluster, blue = site.nodes, tenant_of(site, "blue")
+def test_forwards_of_a_sandbox_on_the_hosts_network_reach_only_its_own_ports(network):
+    cluster, blue = network.nodes, tenant_of(network, "blue")
     lease = blue.start("exec /usr/bin/python3 -m http.server 8000", "--rdma", "--grace=1s", gpus="16xh100")
     cluster.prints(lease, "[0] Serving")
-    with site.on(cluster.node_of(lease).machine):
-        marker = site.marker("127.0.0.1")
+    with network.on(cluster.node_of(lease).machine):
+        marker = network.marker("127.0.0.1")
     assert "200 OK" in blue.ok("port-forward", lease, 8000, "--stdio", stdin=b"GET / HTTP/1.0\r\n\r\n")
     assert "does not listen" in blue.fails("port-forward", lease, address(marker).split(":")[1], "--stdio")[1]
     (config := blue.project / "config").write_text(blue.ok("ssh-config", lease))
@@ -162,11 +166,11 @@ def memory_has(pid, text):
     return False
 
 
-def test_a_worker_gets_a_grant_and_never_the_token(site):
-    cluster = site.nodes
+def test_a_worker_gets_a_grant_and_never_the_token(network):
+    cluster = network.nodes
     # Before the worker joins: a CLI on its machine calls it first, and would create the token there.
     env = {"HOLDFAST_TOKEN": (token := cluster.token("operator")), "HOLDFAST_ADDRESS": cluster.nodes[0].address}
-    worker = cluster.add("--simulate", "1xh100", role="worker", machine=site.machine())
+    worker = cluster.add("--simulate", "1xh100", role="worker", machine=network.machine())
     lease = cluster.lease("echo up | tee file; exec sleep 3600", "--zone=d")
     cluster.prints(lease, "up")
     cluster.spawn("logs", "-f", lease, env=env).expect("up")

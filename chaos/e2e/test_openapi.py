@@ -107,12 +107,12 @@ def api(node, session):
         del document["components"]["schemas"]["Job"]["properties"][member]
     # `POST /v1/leases` covers the optional members of an instance, which take a minute to generate.
     schemas = document["components"]["schemas"]
-    order = schemas["LeaseOrder"]
+    spec = schemas["LeaseOrder"]
     # Without an image, a lease needs a command of its own.
     for member in ("entrypoint", "image_args", "workspace_outputs"):
-        del order["properties"][member]
-    order["properties"]["command"]["minItems"] = 1
-    instance = {**order, "properties": {member: order["properties"][member] for member in order["required"]}}
+        del spec["properties"][member]
+    spec["properties"]["command"]["minItems"] = 1
+    instance = {**spec, "properties": {member: spec["properties"][member] for member in spec["required"]}}
     schemas["ServiceOrder"]["properties"]["instance"] = instance
     schemas["ServiceUpdate"]["properties"]["instance"] = {"oneOf": [{"type": "null"}, instance]}
     for workspace in (schemas["WorkspaceOrder"], schemas["WorkspaceStart"]):
@@ -139,9 +139,9 @@ def api(node, session):
 
 def is_safe(case):
     """Invalid requests are generated too, so editing the document is not enough."""
-    order = case.body.get("instance", case.body) if isinstance(case.body, dict) else None
-    job = order.get("job") if isinstance(order, dict) else None
-    if isinstance(order, list) and order:
+    spec = case.body.get("instance", case.body) if isinstance(case.body, dict) else None
+    job = spec.get("job") if isinstance(spec, dict) else None
+    if isinstance(spec, list) and spec:
         return False
     # serde reads a nested array as the fields in order.
     if (isinstance(job, list) and job) or (isinstance(job, dict) and not job.keys().isdisjoint(REMOTE)):
@@ -162,10 +162,10 @@ def cases(api, operation):
         max_examples=EXAMPLES, deadline=None, database=None, suppress_health_check=list(hypothesis.HealthCheck)
     )
     @hypothesis.given(operation.as_strategy())
-    def draw(case):
+    def collect_examples(case):
         found.append(case)
 
-    draw()
+    collect_examples()
     return filter(is_safe, found)
 
 
@@ -188,7 +188,7 @@ def check(case, response):
         assert RELATIONAL.search(problem["detail"]), "a valid request was rejected"
 
 
-def test_the_node_keeps_to_its_document(api, session, token, subtests):
+def test_the_node_conforms_to_its_openapi_document(api, session, token, subtests):
     statuses = Counter()
     operations = [result.ok() for result in api.get_all_operations()]
     for operation in sorted(operations, key=lambda operation: operation.label.startswith("DELETE")):

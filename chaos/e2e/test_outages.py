@@ -10,6 +10,7 @@ from cluster import Node, wait
 from money_model import SECOND, read_journals
 from money_scenario import FOREVER, PRICES, scenario
 
+# Seeds that give `scenario` a cluster of that size.
 ONE_NODE, THREE_NODES = 7, 1
 
 
@@ -17,17 +18,17 @@ def ranks(run, lease):
     return [rank for attempt in read_journals(run.journal, lease).values() for rank in attempt]
 
 
-def start(run, **members):
-    lease = run.lease(stops=[(0, 10)], **members)
+def start(run, **fields):
+    lease = run.lease(stops=[(0, 10)], **fields)
     wait(lambda: run.get(f"leases/{lease}")["status"] == "active", "the start")
     time.sleep(run.minimum + 1)
     return lease
 
 
-def assert_billed_as_run(run, lease):
+def assert_bill_matches_runtime(run, lease):
     run.release(lease)
     wait(lambda: run.get(f"leases/{lease}")["status"] == "ended", "the end")
-    ran = sum(rank.last - rank.forked for rank in ranks(run, lease)) / SECOND
+    ran = sum(rank.last_seen - rank.forked for rank in ranks(run, lease)) / SECOND
 
     def billed():
         bill = run.get(f"leases/{lease}/bill")
@@ -48,7 +49,7 @@ def test_unobserved_time_is_billed_after_a_power_loss(seed, fault, isolation):
         with run.fault(fault, [node], 15):
             time.sleep(10)
             node.kill_workloads()
-        assert_billed_as_run(run, lease)
+        assert_bill_matches_runtime(run, lease)
 
 
 def test_a_dead_job_is_not_billed_through_a_short_outage():
@@ -59,7 +60,7 @@ def test_a_dead_job_is_not_billed_through_a_short_outage():
         with run.fault("power", run.cluster.nodes, 2):
             pass
         wait(lambda: len(ranks(run, lease)) == 2, "the second attempt")
-        assert_billed_as_run(run, lease)
+        assert_bill_matches_runtime(run, lease)
 
 
 def test_a_lease_that_starts_as_its_daemon_dies_ends_in_time():
@@ -70,7 +71,7 @@ def test_a_lease_that_starts_as_its_daemon_dies_ends_in_time():
             time.sleep(0.001)
         node.stop(signal.SIGKILL)
         (rank,) = wait(lambda: [rank for rank in ranks(run, lease) if rank.exited], "the exit")
-        assert 1.5 < (rank.term - rank.forked) / SECOND < 7
+        assert 1.5 < (rank.sigterm - rank.forked) / SECOND < 7
 
 
 def test_a_lease_whose_funds_run_out_in_a_restart_is_not_started_again():
@@ -90,7 +91,7 @@ def test_a_reserved_gpu_is_free_if_its_node_misses_a_cluster_restart():
         wait(lambda: all(node["voter"] for node in run.get("nodes")["nodes"]), "the voters")
         # After the month's end, no part of the time is settled by a credit.
         wait(lambda: any(event.type == "month-closed" for event in run.events()), "the end of the month", 120)
-        run.commit([next(gpu for gpu in run.get("gpus")["gpus"] if gpu["label"] == dead.name)])
+        run.create_commitment([next(gpu for gpu in run.get("gpus")["gpus"] if gpu["label"] == dead.name)])
         for node in run.cluster.nodes:
             node.power_off()
         time.sleep(6)
@@ -99,8 +100,9 @@ def test_a_reserved_gpu_is_free_if_its_node_misses_a_cluster_restart():
         wait(lambda: run.cluster.view()[dead.name]["status"] != "ready", "the detection")
         run.cluster.ok("reservation", "delete", run.commitments[0].id, "--waive-fee", "--yes")
 
-        own = run.ids[dead.name]
-        last = {event.type: event for event in run.events() if event.data.get("node", own) == own}
+        dead_id = run.node_ids[dead.name]
+        last = {event.type: event for event in run.events() if event.data.get("node", dead_id) == dead_id}
+        # `silence-ended` ends a quorum outage. `had` is how long the reservation held its GPUs, in milliseconds.
         before = last["silence-ended"].data["since"] - last["reservation-made"].at
         undetected = last["node-unreachable"].at - last["silence-ended"].at
         assert last["reservation-charged"].data["had"] * SECOND / 1000 < before + undetected / 2

@@ -1,4 +1,6 @@
-"""Blame, on GPU hosts: no job runs where CUDA could not, none ends or pays for a host's fault, and no node is cordoned.
+"""Checks fault attribution on misconfigured GPU hosts (the Blame oracle in docs/testing.md).
+
+No job runs where CUDA would fail, none ends or is billed because of a host's fault, and no node is cordoned.
 
 A test's name ends in its seed and its fault. Seventeen consecutive seeds cover all faults.
 """
@@ -14,17 +16,17 @@ from gpu_host import GpuHost
 from tenancy import Tenant, await_sandboxes
 from test_promises import SEEDS
 
-NUMBERS = "busybox stat -c %t:%T"
+DEVICE_NUMBERS = "busybox stat -c %t:%T"
 ADAPTERS = "$(ls -d /dev/infiniband/* 2>/dev/null)"
 # One line for each run: its placement and GPU, and the device nodes, driver library and NCCL transport that it got.
-JOURNAL = f"""echo $HOLDFAST_EPOCH $HOLDFAST_DEVICES $({NUMBERS} /dev/nvidia-uvm /dev/nvidia[0-9] {ADAPTERS}) \\
+JOURNAL = f"""echo $HOLDFAST_EPOCH $HOLDFAST_DEVICES $({DEVICE_NUMBERS} /dev/nvidia-uvm /dev/nvidia[0-9] {ADAPTERS}) \\
     {LIBRARIES}/libcuda.so.*.* $NCCL_NET >>/journal/$HOLDFAST_LEASE"""
 VERBS_CLASS, VERBS_NODE = "/sys/class/infiniband_verbs/uverbs0", "/dev/infiniband/uverbs0"
 VERBS = f"""mkdir -p {VERBS_CLASS} /dev/infiniband; echo mlx5_0 >{VERBS_CLASS}/ibdev
     [ -e {VERBS_NODE} ] || mknod -m 666 {VERBS_NODE} c 231 192"""
 # A millisecond costs a cent, so that rounding hides nothing.
 TARIFF = "gpus.h100.on_demand = 36000"
-UVM = "rm -f /dev/nvidia-uvm; mknod -m 666 /dev/nvidia-uvm c 509 0"
+RENUMBER_UVM = "rm -f /dev/nvidia-uvm; mknod -m 666 /dev/nvidia-uvm c 509 0"
 
 
 def spec_without_uvm(host):
@@ -47,7 +49,7 @@ FAULTS = {
     "fabric manager down": lambda host: host.driver.inject("gpu fabric_state 2"),
     "UVM absent": lambda host: host.sh("rm /dev/nvidia-uvm"),
     "spec without UVM": spec_without_uvm,
-    "UVM renumbered": lambda host: host.sh(UVM),
+    "UVM renumbered": lambda host: host.sh(RENUMBER_UVM),
     "GPUs swapped": swapped_gpus,
     "hook fails": lambda host: host.install("/usr/bin/nvidia-cdi-hook", "#!/bin/sh\nexit 1\n"),
     "hook gone": lambda host: host.sh("rm /usr/bin/nvidia-cdi-hook"),
@@ -61,7 +63,7 @@ FAULTS = {
     # Billing has begun by then.
     "hook fails late": lambda host: host.install("/usr/bin/nvidia-cdi-hook", "#!/bin/sh\nsleep 3; exit 1\n"),
 }
-# Sampling finds these, once a second.
+# The node detects these by polling NVML once a second.
 SAMPLED = {"fabric manager down", "NVLink down", "driver mismatch"}
 # The journal cannot show these, so a workload must not run on their host at all.
 INVISIBLE = {*SAMPLED, "cuInit fails"}
@@ -72,34 +74,34 @@ def repair(host, rdma):
     host.driver.inject("driver fault ok", "driver cuda_init ok")
     if rdma:
         host.sh(VERBS)
-    host.sh(f"touch {SOCKET}; [ -e /dev/nvidia-uvm ] || {{ {UVM}; }}")
+    host.sh(f"touch {SOCKET}; [ -e /dev/nvidia-uvm ] || {{ {RENUMBER_UVM}; }}")
     host.install_toolkit()
     host.write_spec(host.generate())
 
 
-def grades(cluster, host):
+def health_states(cluster, host):
     return {gpu["grade"] for gpu in cluster.json("gpus")["gpus"] if gpu["uuid"] in host.uuids}
 
 
-def sound_run(host, gpu, rdma):
+def expected_journal_fields(host, gpu, rdma):
     """What a run on this GPU must have journalled."""
     nodes = f"/dev/nvidia-uvm /dev/nvidia{host.uuids.index(gpu)} {VERBS_NODE * rdma}"
-    return host.sh(f"{NUMBERS} {nodes}; echo {LIBRARIES}/libcuda.so.*.*").split() + ["IB"] * rdma
+    return host.sh(f"{DEVICE_NUMBERS} {nodes}; echo {LIBRARIES}/libcuda.so.*.*").split() + ["IB"] * rdma
 
 
 @pytest.mark.parametrize(("seed", "fault"), [(seed, list(FAULTS)[seed % len(FAULTS)]) for seed in SEEDS])
-def test_blame_on_gpu_hosts(seed, fault, archive):
-    draw, rdma = random.Random(seed), "RDMA" in fault
+def test_fault_attribution_on_gpu_hosts(seed, fault, archive):
+    rng, rdma = random.Random(seed), "RDMA" in fault
     with Cluster() as cluster:
         (journal := cluster.root / "journal").mkdir()
         journal.chmod(0o777)
         config = cluster.root / "holdfast.toml"
         config.write_text(f'workloads.volumes = [{{ path = "{journal}", writable = true }}]')
-        sound, broken = hosts = [
-            GpuHost(cluster, toolkit=draw.choice(["1.17", "1.20"]), cuda="cuInit" in fault) for _ in range(2)
+        healthy, broken = hosts = [
+            GpuHost(cluster, toolkit=rng.choice(["1.17", "1.20"]), cuda="cuInit" in fault) for _ in range(2)
         ]
         broken.write_spec(broken.generate())
-        if "spec" in fault or "swapped" in fault or draw.random() < 0.5:
+        if "spec" in fault or "swapped" in fault or rng.random() < 0.5:
             # The toolkit rejects Holdfast's flags, so the node depends on the operator's spec.
             broken.sh('sed -i \'2i [ "$2 $3" = "generate " ] || exit 1\' /usr/bin/nvidia-ctk')
         for host in hosts:
@@ -119,24 +121,24 @@ def test_blame_on_gpu_hosts(seed, fault, archive):
             payers[lease] = tenant
             return lease
 
-        def judge(lease, allowed):
+        def check_job(lease, allowed):
             assert cluster.reaches(lease, "ended")["exit_code"] == 0, cluster.cli("logs", lease).stdout
             [(epoch, gpu, *seen)] = [line.split() for line in (journal / lease).read_text().splitlines()]
-            assert [sound_run(host, gpu, rdma) for host in allowed if gpu in host.uuids] == [seen]
+            assert [expected_journal_fields(host, gpu, rdma) for host in allowed if gpu in host.uuids] == [seen]
             ran = [line for line in cluster.json("bill", lease)["lines"] if line["epoch"] == int(epoch)]
             assert -payers[lease].balance() == sum(line["amount_micros"] for line in ran)
 
         FAULTS[fault](broken)
         if fault in SAMPLED:
-            wait(lambda: "healthy" not in grades(cluster, broken), "the fault to be sampled")
+            wait(lambda: "healthy" not in health_states(cluster, broken), "the fault to be sampled")
         pinned = start("--zone=b", "--image", archive)
         for lease in [start("--prefer=zone:b=100", *flags) for flags in ([], ["--image", archive])]:
-            judge(lease, [sound] if fault in INVISIBLE else hosts)
+            check_job(lease, [healthy] if fault in INVISIBLE else hosts)
 
-        # A job that has no other node either runs soundly, or waits for the repair at no cost.
+        # A job that has no other node either runs correctly, or waits for the repair at no cost.
         wait(lambda: (shown := cluster.json("show", pinned))["status"] == "ended" or shown["waits_because"], "a reason")
         assert fault not in INVISIBLE or not (journal / pinned).exists()
         wait(lambda: (journal / pinned).exists() or payers[pinned].balance() == 0, "a balance of zero")
         repair(broken, rdma)
-        judge(pinned, [broken])
+        check_job(pinned, [broken])
         assert [node.get("cordoned") for node in cluster.view().values()] == [None, None]

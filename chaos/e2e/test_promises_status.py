@@ -1,4 +1,7 @@
-"""Status: `drained`, `protected`, `resuming from` and `ready` are true. Each scenario acts as soon as it reads one."""
+"""Checks that the statuses `drained`, `protected`, `resuming from` and `ready` are accurate (the Status oracle).
+
+Each scenario acts as soon as a status is reported. Those that `test_status` picks return the nodes they powered off.
+"""
 
 import random
 import re
@@ -10,7 +13,7 @@ import pytest
 from cluster import HOST, Cluster, read, wait
 from test_promises import SEEDS
 
-# Each rank journals the steps that it finds, and then those that it was told are protected.
+# Each rank journals the step that it resumes from, and then each step that `checkpoint commit` reports as replicated.
 TRAINER = """cd $HOLDFAST_CHECKPOINT_DIR; journal=$1/$HOLDFAST_EPOCH-$HOLDFAST_RANK
 step=$(cat step_*/rank$HOLDFAST_RANK | sort -n | tail -1); echo ${step:=0} >>$journal
 while step=$((step + 1)); do
@@ -26,17 +29,17 @@ def holders(cluster, content):
     return [node for node, packs in stores.items() if any(content in read(pack) for pack in packs)]
 
 
-def drained(cluster, draw, flags=()):
-    """Drains every holder of a finished job's results, and powers each off when it is called drained."""
-    (source := cluster.root / "source").write_bytes(content := draw.randbytes(draw.choice([100, 300_000, 5_000_000])))
+def check_drained(cluster, rng, flags=()):
+    """Drains every node with a replica of a job's results, and powers each off once it is reported as drained."""
+    (source := cluster.root / "source").write_bytes(content := rng.randbytes(rng.choice([100, 300_000, 5_000_000])))
     (project := cluster.root / "project").mkdir()
-    kind = draw.choice(["checkpoint", "output"])
+    kind = rng.choice(["checkpoint", "output"])
     flag, target = ("--checkpoints", "$HOLDFAST_CHECKPOINT_DIR") if kind == "checkpoint" else ("--output=source", ".")
     job = ["run", "1xh100", "--for=1h", "-y", "--name=results", flag, *flags]
     cluster.ok(*job, "--", "sh", "-c", f"cp {source} {target}", cwd=project)
     nodes = holders(cluster, content[:100])
     assert len(nodes) == 2
-    drains = {node: cluster.spawn("node", "drain", node.name) for node in draw.sample(nodes, 2)}
+    drains = {node: cluster.spawn("node", "drain", node.name) for node in rng.sample(nodes, 2)}
     for node, drain in drains.items():
         drain.expect("is drained")
         node.power_off()
@@ -46,23 +49,23 @@ def drained(cluster, draw, flags=()):
     return nodes
 
 
-def protected(cluster, draw):
-    """Powers off a node of a job when a step is called protected, and compares what each rank then finds."""
+def check_protected(cluster, rng):
+    """Powers off a node of a job once a step is reported as protected, and checks the step that each rank resumes."""
     (journal := cluster.root / "journal").mkdir()
-    ranks, least = range(draw.randint(1, 3)), draw.randint(1, 3)
-    command = ["sh", "-c", TRAINER, cluster.binary, journal, draw.choice([0.2, 0.5, 1])]
+    ranks, min_step = range(rng.randint(1, 3)), rng.randint(1, 3)
+    command = ["sh", "-c", TRAINER, cluster.binary, journal, rng.choice([0.2, 0.5, 1])]
     flags = ["--checkpoints", "--nodes", len(ranks), "--failover-after=0"]
     lease = cluster.lease(command, *flags, gpus=f"{len(ranks)}xh100")
 
     def steps(epoch, rank):
         return [int(step) for step in read(journal / f"{epoch}-{rank}").split()]
 
-    wait(lambda: least in steps(1, 0), "a protected step")
+    wait(lambda: min_step in steps(1, 0), "a protected step")
     before = [cluster.node_of(lease, rank) for rank in ranks]
-    time.sleep(draw.uniform(0, 1))
+    time.sleep(rng.uniform(0, 1))
     shown = cluster.json("show", lease)["failover"]
     assert (shown["zones"], shown.get("warning")) == (2, None)
-    (lost := draw.choice(before)).power_off()
+    (lost := rng.choice(before)).power_off()
     found = [wait(lambda rank=rank: steps(2, rank), "the restart")[0] for rank in ranks]
     (announced,) = set(re.findall(r"resuming from step.(\d+)", cluster.ok("why", lease)))
     assert set(found) == {int(announced)}
@@ -73,7 +76,7 @@ def protected(cluster, draw):
     return [lost]
 
 
-def ready_node(cluster, node):
+def check_node_ready(cluster, node):
     """A node that is off ceases to be ready. Once it is ready again, it runs a job at the first attempt."""
     wait(lambda: cluster.view()[node.name]["status"] != "ready", f"the loss of {node.name}", 30)
     cluster.ok("uncordon", node.name)
@@ -83,10 +86,10 @@ def ready_node(cluster, node):
     assert f"1.1 {node.data}/" in result.stdout, result.stderr
 
 
-def ready_service(cluster, draw):
-    """Connects to a slow server when its service is called ready."""
+def check_service_ready(cluster, rng):
+    """Connects to a slow server as soon as its service is reported as ready."""
     port = cluster.root / "port"
-    server = f"echo $PORT >{port}; sleep {draw.uniform(1, 3):.1f}; exec python3 -m http.server -b {HOST} $PORT"
+    server = f"echo $PORT >{port}; sleep {rng.uniform(1, 3):.1f}; exec python3 -m http.server -b {HOST} $PORT"
     cluster.ok("service", "create", "web", "1xh100", "--no-upload", "-y", "--wait", "--", "sh", "-c", server)
     socket.create_connection((HOST, int(port.read_text()))).close()
     return []
@@ -94,7 +97,7 @@ def ready_service(cluster, draw):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_status(seed):
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     with Cluster() as cluster:
         (config := cluster.root / "small.toml").write_text("storage = { segment_mib = 8, reserve_mib = 0 }")
         for _ in range(5):
@@ -102,6 +105,6 @@ def test_status(seed):
         wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
         # The only voter gets neither workloads nor replicas, so it is never powered off.
         cluster.ok("node", "drain", "n0")
-        for scenario in draw.sample([drained, protected, ready_service], 3):
-            for node in scenario(cluster, draw):
-                ready_node(cluster, node)
+        for scenario in rng.sample([check_drained, check_protected, check_service_ready], 3):
+            for node in scenario(cluster, rng):
+                check_node_ready(cluster, node)

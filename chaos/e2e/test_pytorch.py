@@ -64,11 +64,11 @@ def download_model():
 def test_a_sandboxed_tenant_uploads_trains_across_nodes_and_fetches_the_model():
     download_model()
     shared = sorted({sys.prefix, sys.base_prefix, os.environ["HF_HOME"]} - {"/usr"})
-    with lab() as site, Cluster() as cluster:
+    with lab() as network, Cluster() as cluster:
         config = cluster.root / "holdfast.toml"
         config.write_text("".join(f"[[workloads.volumes]]\npath = '{path}'\n" for path in shared))
         for _ in range(2):
-            cluster.add("--config", config, "--simulate", "2xh100", machine=site.machine())
+            cluster.add("--config", config, "--simulate", "2xh100", machine=network.machine())
         await_sandboxes(cluster)
         tenant = Tenant(cluster, "blue")
         shutil.copy(ROOT / "docs/examples/finetune.py", tenant.project)

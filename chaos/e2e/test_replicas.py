@@ -161,7 +161,7 @@ def test_migrate_leaves_a_preferred_node(cluster):
     assert cluster.node_of(lease) is other
 
 
-def test_older_steps_that_fill_the_replica_give_way_to_the_newest():
+def test_older_steps_that_fill_the_replica_are_evicted_for_the_newest():
     script = """cd $HOLDFAST_CHECKPOINT_DIR; for n in $(seq 14); do mkdir step$n; head -c 2M /dev/urandom >step$n/w
     $0 checkpoint commit step$n --timeout 40s || exit; done"""
     with Cluster() as pair:

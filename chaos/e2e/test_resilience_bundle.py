@@ -1,4 +1,4 @@
-"""`holdfast cluster support-bundle`: what it holds, what it must not hold, and that it works on a bad day."""
+"""`holdfast cluster support-bundle`: its contents, its redaction, and collection without a quorum or mid-upgrade."""
 
 import json
 import os
@@ -46,7 +46,7 @@ def bundle(cluster, *flags):
     return summary, files
 
 
-def lacks(summary):
+def missing_items(summary):
     return {item["path"].split("-")[0]: item["reason"] for item in summary["missing"]}
 
 
@@ -55,14 +55,14 @@ def cluster():
     """One voter, a learner and a worker."""
     with Cluster(env={"DAEMON_VARIABLE": MARKER}) as cluster:
         port, config = next(cluster.ports), cluster.root / "holdfast.toml"
-        cluster.closed = f"{HOST}:{port}"
-        config.write_text(CONFIG.format(m=MARKER, closed=cluster.closed, port=port))
+        cluster.closed_address = f"{HOST}:{port}"
+        config.write_text(CONFIG.format(m=MARKER, closed=cluster.closed_address, port=port))
         for role in ("replica", "replica", "worker"):
             cluster.add("--simulate", "2xh100", "--config", config, role=role)
         yield cluster
 
 
-def plant(cluster):
+def plant_marker(cluster):
     """Puts the marker wherever users' text goes. Returns a running lease and a token."""
     m = MARKER
     cluster.ok("tenant", "set", TENANT[1], "--trusted")
@@ -70,18 +70,18 @@ def plant(cluster):
     cluster.ok("secret", "set", m.upper(), m, *TENANT)
     cluster.ok("email", "contact", TENANT[1], f"{m}@example.com")
     cluster.ok("note", m, m)
-    cluster.ok("webhook", "add", f"http://{cluster.closed}/{m}?key={m}", "--name", m)
+    cluster.ok("webhook", "add", f"http://{cluster.closed_address}/{m}?key={m}", "--name", m)
     cluster.ok("volume", "create", m, *TENANT)
     cluster.ok("service", "create", m, "1xh100", *TENANT, "--instances", 0, "--no-upload", "-dy", "--", m)
     assert cluster.run([f"/{m}-program"], *TENANT).returncode
     assert cluster.run(f"echo {m} >&2; exit 3", *TENANT).returncode == 3
     assert cluster.run("true", *TENANT, "--folder", f"/{m}-directory").returncode
-    cluster.run("true", *TENANT, "--detach", "--image", f"{cluster.closed}/{m}-image")
+    cluster.run("true", *TENANT, "--detach", "--image", f"{cluster.closed_address}/{m}-image")
     cluster.run("true", *TENANT, "--detach", "--zone", m)
     assert cluster.cli("email", "test", f"{m}@example.com").returncode
     for method, path in [("GET", f"/{m}"), ("GET", f"/v1/leases/{m}?{m}"), ("POST", "/v1/leases"), (m, "/v1/nodes")]:
-        for shown in (token, m):
-            assert cluster.http(method, path, {m: m}, token=shown)[0] >= 400
+        for credential in (token, m):
+            assert cluster.http(method, path, {m: m}, token=credential)[0] >= 400
     script = f"echo {m}; mkdir -p {m}/{m}-1; echo {m} > {m}/{m}-1/{m}.pt; sleep 600"
     lease = cluster.lease(script, *TENANT, "--name", m, f"-e{m}={m}", "--secret", m.upper(), "--checkpoint-dir", m)
     wait(lambda: cluster.checkpoints(lease), "a checkpoint")
@@ -92,8 +92,8 @@ def plant(cluster):
     return lease, token
 
 
-def test_it_holds_every_node_and_nothing_that_users_wrote(cluster):
-    lease, token = plant(cluster)
+def test_a_bundle_covers_every_node_and_contains_no_user_text(cluster):
+    lease, token = plant_marker(cluster)
     operator = cluster.token("operator")
     for source in ("/metrics", "/v1/events/recent", "/v1/nodes", "/v1/gpus", "/v1/cluster"):
         assert MARKER in cluster.http("GET", source, token=operator)[1], source
@@ -133,19 +133,19 @@ def test_it_needs_an_operator_and_overwrites_nothing(cluster, tmp_path):
     assert cluster.cli("cluster", "support-bundle", tmp_path / "no/such").returncode == 74
 
 
-def test_without_a_quorum_it_has_the_log_from_before_a_crash_and_says_what_it_lacks(cluster):
+def test_without_a_quorum_a_bundle_has_pre_crash_logs_and_lists_missing_items(cluster):
     voter, learner, worker = cluster.nodes
     voter.stop(signal.SIGKILL)
     learner.stop(signal.SIGKILL)
     learner.start()
     summary, files = bundle(cluster, "--address", worker.address)
-    assert lacks(summary) == {"nodes/n0": "the node did not respond"}
+    assert missing_items(summary) == {"nodes/n0": "the node did not respond"}
     assert files["nodes/n1/daemon.log"].count("loaded the snapshot and Raft log") == 2
     assert "node-joined" in files["events.jsonl"]
 
     learner.daemon.process.send_signal(signal.SIGSTOP)
     summary, _ = bundle(cluster, "--address", ",".join(node.address for node in cluster.nodes))
-    assert (summary["collected_by"], set(lacks(summary))) == ("n2", {"nodes/n0", "nodes/n1"})
+    assert (summary["collected_by"], set(missing_items(summary))) == ("n2", {"nodes/n0", "nodes/n1"})
 
 
 def test_during_an_upgrade_a_new_node_collects_and_names_the_old_one():
@@ -155,5 +155,5 @@ def test_during_an_upgrade_a_new_node_collects_and_names_the_old_one():
         assert "upgraded" in cluster.cli("cluster", "support-bundle").stderr
         new = cluster.add(gpus=False)
         summary, files = bundle(cluster, "--address", f"{old.address},{new.address}")
-        assert "older release" in lacks(summary)["nodes/n0"]
+        assert "older release" in missing_items(summary)["nodes/n0"]
         assert "nodes/n1/daemon.log" in files

@@ -1,4 +1,4 @@
-"""What the daemon's log, `why`, `sla`, `nodes` and `service show` say while all is well, and while it is not."""
+"""What the daemon's log, `why`, `sla`, `nodes` and `service show` report, in normal operation and during faults."""
 
 import os
 import re
@@ -19,25 +19,25 @@ SERVER = ["--yes", "--", "sh", "-c", "exec python3 -m http.server --bind 127.0.0
 GPUS = ["--simulate", "2xh100"]
 
 
-def alarms(cluster):
-    """Leaves out the one warning that depends on the test's host."""
+def logged_warnings(cluster):
+    """Returns the WARN and ERROR lines of all logs, except one warning that depends on the test's host."""
     lines = (f"{child.path.name}: {line}" for child in cluster.children for line in child.output().splitlines())
     return [line for line in lines if re.search("Z +(WARN|ERROR) ", line) and "limits are not enforced" not in line]
 
 
-def running(cluster, *flags, gpus="1xh100"):
+def start_lease(cluster, *flags, gpus="1xh100"):
     lease = cluster.lease("exec sleep 600", *flags, gpus=gpus)
     cluster.reaches(lease, "active")
     return lease
 
 
-def logs_once(node, *texts):
+def assert_logged_once(node, *texts):
     for text in texts:
         node.daemon.expect(text)
         assert node.daemon.output().count(text) == 1, node.daemon.output()
 
 
-def outages(cluster, lease):
+def outage_causes(cluster, lease):
     """Checks that `why` and `sla` agree, and returns the causes."""
     listed, [month] = cluster.json("why", lease)["outages"], cluster.json("sla", lease)["leases"]
     assert (len(listed), sum(outage["down_ms"] for outage in listed)) == (month["outages"], month["down_ms"])
@@ -58,7 +58,7 @@ def paused(node):
 
 def restart(cluster, node):
     node.stop()
-    # Longer than a node lease and the wait after it.
+    # Longer than a node lease and the failover delay after it.
     time.sleep(7)
     node.start()
     node.daemon.expect("leader found")
@@ -66,7 +66,7 @@ def restart(cluster, node):
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_healthy_life_logs_no_warning(size):
+def test_normal_operation_logs_no_warning(size):
     with Cluster() as cluster:
         for _ in range(size):
             cluster.add(*GPUS)
@@ -75,19 +75,19 @@ def test_a_healthy_life_logs_no_warning(size):
             assert cluster.run("true", gpus=gpus).returncode == 0
         for node in cluster.nodes[:2]:
             restart(cluster, node)
-        gang = running(cluster, "--nodes=2", gpus="2xh100")
+        gang = start_lease(cluster, "--nodes=2", gpus="2xh100")
         cluster.ok("service", "create", "web", "1xh100", "--no-upload", "--wait", *SERVER)
         for node in cluster.nodes:
             restart(cluster, node)
-        assert outages(cluster, gang) == []
+        assert outage_causes(cluster, gang) == []
         assert "daemon" not in cluster.ok("why", gang)
         cluster.ok("release", gang)
-        node = cluster.node_of(running(cluster))
+        node = cluster.node_of(start_lease(cluster))
         cluster.ok("node", "drain", node.name, "--deadline=1s")
-        logs_once(node, f"node {node.name} is draining", f"incident: node {node.name} is drained")
+        assert_logged_once(node, f"node {node.name} is draining", f"incident: node {node.name} is drained")
         restart(cluster, node)
         assert any(f"node {node.name} has announced a stop" in child.output() for child in cluster.children)
-        assert not alarms(cluster), "\n".join(alarms(cluster))
+        assert not logged_warnings(cluster), "\n".join(logged_warnings(cluster))
 
 
 def test_an_election_a_failover_and_a_quarantine_are_logged_once():
@@ -97,43 +97,47 @@ def test_an_election_a_failover_and_a_quarantine_are_logged_once():
         others = [node for node in cluster.nodes if node is not old]
         for node in others:
             cluster.ok("cordon", node.name)
-        lease = running(cluster)
+        lease = start_lease(cluster)
         cluster.ok("uncordon", others[0].name)
         old.power_off()
         for node in others:
             node.daemon.expect("was elected leader")
-            logs_once(node, f"node {old.name} is unreachable", f"node {old.name} is lost: ", f"{lease} is frozen: ")
-            logs_once(node, f"{lease} is waiting for failover", f"{lease} is running again on {others[0].name}")
-        assert outages(cluster, lease) == [f"{old.name} was unreachable"]
+            assert_logged_once(
+                node, f"node {old.name} is unreachable", f"node {old.name} is lost: ", f"{lease} is frozen: "
+            )
+            assert_logged_once(
+                node, f"{lease} is waiting for failover", f"{lease} is running again on {others[0].name}"
+            )
+        assert outage_causes(cluster, lease) == [f"{old.name} was unreachable"]
         old.start()
-        logs_once(others[0], f"node {old.name} has returned")
+        assert_logged_once(others[0], f"node {old.name} has returned")
         [gpu] = cluster.json("show", lease)["members"][0]["devices"]
         cluster.ok("node", "quarantine-gpu", gpu)
-        logs_once(old, f"has a quarantined GPU, {gpu}", f"{lease} is running again")
-        assert len(outages(cluster, lease)) == 2
+        assert_logged_once(old, f"has a quarantined GPU, {gpu}", f"{lease} is running again")
+        assert len(outage_causes(cluster, lease)) == 2
         cluster.ok("node", "clear-gpu", gpu)
-        logs_once(old, f"has a healthy GPU, {gpu}")
-        assert not [line for line in alarms(cluster) if "ERROR" in line]
+        assert_logged_once(old, f"has a healthy GPU, {gpu}")
+        assert not [line for line in logged_warnings(cluster) if "ERROR" in line]
         restart(cluster, others[1])
         assert not re.search(f"{lease}|is lost|quarantined", others[1].daemon.output())
 
 
-def test_a_missing_quorum_and_a_silent_node_freeze_and_thaw():
+def test_quorum_loss_and_an_unresponsive_node_freeze_and_thaw_a_lease():
     with Cluster() as cluster:
         voter, worker = cluster.add(*GPUS), cluster.add(*GPUS, role="worker")
-        lease, kept = running(cluster, "--zone=b"), running(cluster, "--zone=b", "--isolation=keep")
+        lease, kept = start_lease(cluster, "--zone=b"), start_lease(cluster, "--zone=b", "--isolation=keep")
         with paused(voter):
-            logs_once(worker, "quorum lost", f"lease expired: {lease} is frozen, {kept} keeps running")
+            assert_logged_once(worker, "quorum lost", f"lease expired: {lease} is frozen, {kept} keeps running")
             time.sleep(3)
-        logs_once(worker, "quorum lost", "lease was renewed after")
+        assert_logged_once(worker, "quorum lost", "lease was renewed after")
         assert worker.daemon.output().count("leader found") == 2
         voter.daemon.expect("the quorum is back")
         # Without renewals in between, the two outages would be one.
         time.sleep(2)
         with paused(worker):
-            logs_once(voter, f"{lease} is frozen", f"{kept} is cut off")
-        logs_once(voter, f"{lease} is thawed")
-        assert [cause.split(";")[0] for cause in outages(cluster, lease)] == ["no quorum", "n1 was unreachable"]
+            assert_logged_once(voter, f"{lease} is frozen", f"{kept} is cut off")
+        assert_logged_once(voter, f"{lease} is thawed")
+        assert [cause.split(";")[0] for cause in outage_causes(cluster, lease)] == ["no quorum", "n1 was unreachable"]
         assert "frozen" not in cluster.ok("why", kept)
 
         command = cluster.spawn("exec", lease, "--", "sh", "-c", "echo entered; sleep 600")
@@ -156,12 +160,12 @@ def test_a_full_disk_is_shown_and_avoided():
             (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - (7 << 20)))
             wait(lambda: "ready,disk-full" in cluster.ok("nodes"), "the status")
             assert "too full to start workloads on n1" in cluster.ok("cluster", "status")
-            lease = running(cluster)
+            lease = start_lease(cluster)
             assert cluster.node_of(lease) is other
             assert "on n1" not in cluster.ok("why", lease)
             (disk / "filler").unlink()
             wait(lambda: "disk-full" not in cluster.ok("nodes"), "the recovery")
-            logs_once(full, "too full to start workloads", "has room for workloads again")
+            assert_logged_once(full, "too full to start workloads", "has room for workloads again")
         finally:
             subprocess.run(["umount", "--lazy", disk], check=False)
 

@@ -36,14 +36,14 @@ SHARD_BYTES = 8 << 20
 class TestInterruptions:
     @pytest.fixture(scope="class")
     @classmethod
-    def site(cls):
-        with lab() as site, site.cluster(*(site.machine() for _ in range(4))) as site.nodes:
-            wait(lambda: sum(node["voter"] for node in site.nodes.view().values()) == 3, "three voters")
-            yield site
+    def network(cls):
+        with lab() as network, network.cluster(*(network.machine() for _ in range(4))) as network.nodes:
+            wait(lambda: sum(node["voter"] for node in network.nodes.view().values()) == 3, "three voters")
+            yield network
 
     @pytest.mark.parametrize("who", ["learner", "follower", "leader", "everyone"])
-    def test_a_sandboxed_gang_continues_after_ten_seconds_without_a_network(self, site, who):
-        cluster = site.nodes
+    def test_a_sandboxed_gang_continues_after_ten_seconds_without_a_network(self, network, who):
+        cluster = network.nodes
         cluster.reset()
         roles = {
             "leader" if node["leader"] else "follower" if node["voter"] else "learner": node
@@ -61,10 +61,10 @@ class TestInterruptions:
 
         cut = [node.machine for node in cluster.nodes if who == "everyone" or node.name == chosen[0]["label"]]
         for machine in cut:
-            site.connect(machine, False)
+            network.connect(machine, False)
         time.sleep(10)
         for machine in cut:
-            site.connect(machine, True)
+            network.connect(machine, True)
         healed = time.time()
 
         wait(lambda: not cluster.cli("show", lease).returncode, "a leader")
@@ -140,15 +140,15 @@ def test_a_frozen_job_whose_gpu_stays_busy_is_spared_for_its_wait(tmp_path):
     driver = FakeDriver(tmp_path, 2)
     with Cluster() as cluster:
         voter, host = cluster.add("--simulate", "1xt4"), cluster.add(env=driver.env)
-        patient, hasty = (cluster.lease("exec sleep 600", f"--failover-after={wait}") for wait in ("5m", 0))
-        for lease in (patient, hasty):
+        long_wait, no_wait = (cluster.lease("exec sleep 600", f"--failover-after={wait}") for wait in ("5m", 0))
+        for lease in (long_wait, no_wait):
             cluster.reaches(lease, "active")
         driver.inject("gpu0 utilization 100", "gpu1 utilization 100")
         voter.stop(signal.SIGKILL)
         host.daemon.expect("is still running kernels")
         voter.start()
-        wait(lambda: (shown := cluster.json("show", hasty))["epoch"] + shown["attempt"] > 2, "the restart")
-        shown = cluster.reaches(patient, "active")
+        wait(lambda: (shown := cluster.json("show", no_wait))["epoch"] + shown["attempt"] > 2, "the restart")
+        shown = cluster.reaches(long_wait, "active")
         assert (shown["epoch"], shown["attempt"]) == (1, 1)
 
 

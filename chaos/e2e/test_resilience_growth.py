@@ -5,7 +5,7 @@ import json
 from cluster import Cluster, wait
 
 
-def test_telemetry_expires_alone():
+def test_telemetry_expires_and_other_events_are_kept():
     with Cluster() as cluster:
         (config := cluster.root / "holdfast.toml").write_text(
             "storage = { segment_mib = 8, reserve_mib = 0 }\nevents.telemetry_mib = 0"
@@ -17,9 +17,9 @@ def test_telemetry_expires_alone():
         rollup = wait(lambda: cluster.ok("events", "--type=rollup-reported"), "a rollup").splitlines()[0]
         # Leases that never start fill the first segment.
         cluster.ok("cordon", "n0")
-        order = {"devices": 1, "duration_ms": 60_000, "command": ["true", "x" * 60_000]}
+        body = {"devices": 1, "duration_ms": 60_000, "command": ["true", "x" * 60_000]}
         for _ in range(150):
-            status, text = cluster.http("POST", "/v1/leases", order, token=token)
+            status, text = cluster.http("POST", "/v1/leases", body, token=token)
             assert status == 201, text
             cluster.http("DELETE", f"/v1/leases/{json.loads(text)['lease']}", token=token)
         wait(lambda: (node.data / "events/0000000001.seg").stat().st_size < 8 << 20, "the compaction")

@@ -1,4 +1,4 @@
-"""The series about disks, fsync, renewals, clocks and certificates, against other tools and real faults."""
+"""Checks the metrics for disks, fsync, node leases, clocks and certificates against other tools and real faults."""
 
 import shutil
 import signal
@@ -31,7 +31,7 @@ def scrape(node):
     return {name.removeprefix("holdfast_"): float(value) for name, value in samples}
 
 
-def issue(root, days):
+def issue_certificate(root, days):
     request = f"openssl req -x509 -newkey ed25519 -nodes -subj /CN=web -days {days} -keyout web.key -out web.crt"
     subprocess.run(request.split(), cwd=root, check=True, capture_output=True)
 
@@ -49,7 +49,7 @@ def cluster():
         root, cluster.log_disk = cluster.root, disk
         compiler = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", root / "stall.so"]
         subprocess.run(compiler, input=STALLING_DISK, text=True, check=True)
-        issue(root, 5)
+        issue_certificate(root, 5)
         (root / "n1.toml").write_text(f"""
             https = {{ certificate = "{root}/web.crt", key = "{root}/web.key" }}
             storage = {{ raft_directory = "{disk}", segment_mib = 8, reserve_mib = 0 }}
@@ -78,7 +78,7 @@ def check_values(node):
     assert all(has_expiry(node, name, node.data / f"identity/{name}.crt") for name in ("node", "ca"))
 
 
-def test_values_are_true_in_every_role(cluster):
+def test_values_are_correct_in_every_role(cluster):
     for node in cluster.nodes:
         check_values(node)
     assert [scrape(node)["raft_leads_quorum"] for node in cluster.nodes] == [1, 0, 0]
@@ -86,7 +86,7 @@ def test_values_are_true_in_every_role(cluster):
 
 def test_expiry_follows_a_replaced_certificate(cluster):
     assert has_expiry(cluster.nodes[1], "https", cluster.root / "web.crt")
-    issue(cluster.root, 90)
+    issue_certificate(cluster.root, 90)
     wait(lambda: has_expiry(cluster.nodes[1], "https", cluster.root / "web.crt"), "the new expiry")
 
 
@@ -112,7 +112,7 @@ def test_a_hung_fsync_shows_before_it_returns_and_blocks_no_bundle(cluster):
     assert scrape(voter)["fsync_longest_seconds"] > 4
 
 
-def test_values_stay_true_without_a_quorum(cluster):
+def test_values_stay_correct_without_a_quorum(cluster):
     cluster.add(gpus=False)
     wait(lambda: sum(node["voter"] for node in cluster.view().values()) == 3, "three voters")
     view = cluster.view()

@@ -1,4 +1,7 @@
-"""What workloads inherit from the daemon, and the Raft log's own disk. The vm suite adds memory pressure."""
+"""Workloads must not inherit the daemon's OOM score or priority, and the Raft log may have a dedicated disk.
+
+The vm suite adds memory pressure.
+"""
 
 import json
 import os
@@ -14,10 +17,10 @@ import pytest
 from cluster import Arg, Cluster, Machine, Node, processes, wait
 from tenancy import Tenant, await_sandboxes, configure
 
-LOOK = "echo $(cat /proc/self/oom_score_adj) $(cut -d' ' -f19 /proc/self/stat)"
+PRINT_OOM_SCORE_AND_NICE = "echo $(cat /proc/self/oom_score_adj) $(cut -d' ' -f19 /proc/self/stat)"
 
 
-def standing(pid: int) -> tuple[int, int]:
+def oom_score_and_nice(pid: int) -> tuple[int, int]:
     return int(Path(f"/proc/{pid}/oom_score_adj").read_text()), os.getpriority(os.PRIO_PROCESS, pid)
 
 
@@ -26,33 +29,33 @@ def doctor(node: Node) -> dict[str, dict[str, str]]:
     return {check["name"]: check for check in json.loads(report.stdout)["checks"]}
 
 
-def test_only_supervisors_share_the_daemons_standing(archive: Path) -> None:
+def test_only_supervisors_inherit_the_daemons_oom_score(archive: Path) -> None:
     with Cluster() as cluster:
         hook = cluster.root / "hook"
-        flags = configure(cluster, egress=False, settings=f'sensors.command = "{LOOK} >{hook}"')
+        flags = configure(cluster, egress=False, settings=f'sensors.command = "{PRINT_OOM_SCORE_AND_NICE} >{hook}"')
         nice = str(-5 - os.getpriority(os.PRIO_PROCESS, 0))
         node = cluster.add(*flags, machine=Machine(enter=("nice", "-n", nice, "ionice", "-c2", "-n0")))
         await_sandboxes(cluster)
-        score = standing(node.daemon.process.pid)[0]
+        score = oom_score_and_nice(node.daemon.process.pid)[0]
         demoted = 0 if score < 0 else score + 100
         expected = f"{demoted} 0\n"
-        assert cluster.run(f"{LOOK}; ionice").stdout.startswith(f"{expected}none")
+        assert cluster.run(f"{PRINT_OOM_SCORE_AND_NICE}; ionice").stdout.startswith(f"{expected}none")
         assert wait(lambda: hook.exists() and hook.read_text(), "the hook") == expected
 
         tenant = Tenant(cluster, "stranger")
-        lease = tenant.start(f"{LOOK}; sleep 600", "--image", f"oci-archive:{archive}")
+        lease = tenant.start(f"{PRINT_OOM_SCORE_AND_NICE}; sleep 600", "--image", f"oci-archive:{archive}")
         cluster.prints(lease, expected)
-        assert tenant.ok("exec", lease, "--", "sh", "-c", LOOK) == expected
+        assert tenant.ok("exec", lease, "--", "sh", "-c", PRINT_OOM_SCORE_AND_NICE) == expected
         live = processes()
-        found = {Path(live[pid][1][0]).name: standing(pid) for pid in node.workload_pids()}
+        found = {Path(live[pid][1][0]).name: oom_score_and_nice(pid) for pid in node.workload_pids()}
         assert found.pop(cluster.binary.name)[0] == score
         assert "slirp4netns" in found
         assert set(found.values()) == {(demoted, 0)}
 
-        # The node offers more memory than the host has.
+        # The node offers more memory than the host has. `seats` maps each cgroup controller to the workload's cgroup.
         record = next(node.data.glob(f"executor/lease-0-{lease.removeprefix('lease-')}-*/supervisor.json"))
-        seat = json.loads(record.read_text())["group"]["seats"]["memory"]
-        limit = Path(seat["dir"]).with_name("memory.max" if seat["version"] == "v2" else "memory.limit_in_bytes")
+        cgroup = json.loads(record.read_text())["group"]["seats"]["memory"]
+        limit = Path(cgroup["dir"]).with_name("memory.max" if cgroup["version"] == "v2" else "memory.limit_in_bytes")
         assert int(limit.read_text()) == 512_000 << 20
 
         detail = doctor(node)["protection"]["detail"]
@@ -86,14 +89,14 @@ def rejected(cluster: Cluster, *args: Arg) -> str:
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    """Its log is on the disk `disk`, and has created a tenant."""
+    """A node whose Raft log is on the tmpfs `disk`, and holds the tenant `remembered`."""
     with Cluster() as cluster, mounted(cluster.root / "disk", 2048) as disk:
         node = cluster.add(*config(cluster, disk), gpus=False)
         cluster.ok("tenant", "set", "remembered")
         yield node
 
 
-def remembers(node: Node, *flags: Arg) -> None:
+def assert_starts_with_its_state(node: Node, *flags: Arg) -> None:
     node.start("serve", *flags)
     assert "remembered" in node.cluster.ok("tenant", "list")
 
@@ -106,7 +109,7 @@ def test_the_log_moves_between_disks_and_back(node: Node) -> None:
     (other := cluster.root / "100% 日志").mkdir()
     for setting, parent in [(None, disk), (other, other), (f"{other}/", other), (log, node.data), (disk, disk)]:
         node.stop(signal.SIGKILL)
-        remembers(node, *(config(cluster, setting) if setting else []))
+        assert_starts_with_its_state(node, *(config(cluster, setting) if setting else []))
         assert log.resolve().parent == parent
         assert [*disk.iterdir(), *other.iterdir()] == ([log.resolve()] if log.is_symlink() else [])
         assert not os.path.lexists(node.data / "raft.moving")
@@ -128,7 +131,7 @@ def test_a_bad_destination_changes_nothing(node: Node) -> None:
         ]:
             assert error in rejected(cluster, "serve", "--data", node.data, *config(cluster, directory))
         assert not any(small.iterdir())
-    remembers(node)
+    assert_starts_with_its_state(node)
 
 
 def test_a_missing_disk_never_becomes_an_empty_log(node: Node) -> None:
@@ -141,14 +144,14 @@ def test_a_missing_disk_never_becomes_an_empty_log(node: Node) -> None:
             for command in (["serve"], ["serve", *config(cluster, node.data)], ["cluster", "recover"]):
                 assert "mount its disk" in rejected(cluster, *command, "--data", node.data)
         assert not any(empty.rglob("*.seg"))
-    remembers(node)
+    assert_starts_with_its_state(node)
 
 
 def test_a_full_log_disk_gives_up_its_reserve(node: Node) -> None:
     node.stop()
     disk = node.cluster.root / "disk"
     subprocess.run(["mount", "-o", f"remount,size={shutil.disk_usage(disk).used}", disk], check=True)
-    remembers(node, *config(node.cluster, disk))
+    assert_starts_with_its_state(node, *config(node.cluster, disk))
     assert not (node.data / "raft" / "reserve").exists()
     assert (node.data / "reserve").exists()
 
@@ -161,7 +164,7 @@ def test_a_copy_cannot_use_the_log_but_a_moved_directory_can(node: Node) -> None
         assert "is a copy" in rejected(cluster, *command, "--data", copy)
     shutil.rmtree(node.data)
     node.data = copy
-    remembers(node)
+    assert_starts_with_its_state(node)
 
 
 def test_join_recover_and_restore_follow_the_log(node: Node) -> None:
@@ -173,7 +176,7 @@ def test_join_recover_and_restore_follow_the_log(node: Node) -> None:
     second.stop()
     node.stop()
     cluster.ok("cluster", "recover", "--yes", "--data", second.data)
-    remembers(second)
+    assert_starts_with_its_state(second)
     second.stop()
     cluster.env["HOLDFAST_CONFIG"] = str(cluster.root / "restored")
     third = Node(cluster, "n2", {})

@@ -1,4 +1,4 @@
-"""What lets a cluster grow: gathered reports, a thread for learners, and the priority of consensus."""
+"""Scalability mechanisms: batched rank reports, a replication thread for learners, and Raft's thread priority."""
 
 import json
 import os
@@ -21,14 +21,14 @@ def cluster():
         yield cluster
 
 
-def entries(cluster, lease, phase):
+def log_indexes(cluster, lease, phase):
     """Returns the log index of each rank's report."""
     lines = cluster.ok("events", "--json", "--lease", lease, "--type", f"allocation-{phase}").splitlines()
     return [json.loads(line)["id"].split(".")[0] for line in lines]
 
 
 def test_each_phase_of_a_gang_takes_one_entry(cluster):
-    gathered = set()
+    batched = set()
 
     def run():
         lease = cluster.lease("sleep 600", gpus="4xh100")
@@ -36,26 +36,26 @@ def test_each_phase_of_a_gang_takes_one_entry(cluster):
         cluster.ok("release", lease)
         cluster.reaches(lease, "ended")
         for phase in PHASES:
-            indexes = entries(cluster, lease, phase)
+            indexes = log_indexes(cluster, lease, phase)
             assert len(indexes) == 4
             if len(set(indexes)) == 1:
-                gathered.add(phase)
-        return len(gathered) == len(PHASES)
+                batched.add(phase)
+        return len(batched) == len(PHASES)
 
-    # On a busy machine, a rank may miss the window.
+    # On a busy machine, a rank may miss the batching window.
     wait(run, "one entry for each phase")
 
 
 def test_an_exit_is_recorded_while_other_ranks_run_and_a_failure_stops_them(cluster):
     lease = cluster.lease('test "$NODE_RANK" = 0 || exec sleep 600', "--retries", "0", gpus="4xh100")
-    wait(lambda: entries(cluster, lease, "exited"), "the exit of rank 0")
+    wait(lambda: log_indexes(cluster, lease, "exited"), "the exit of rank 0")
     cluster.reaches(lease, "active")
     pids = cluster.node_of(lease, 1).workload_pids()
     os.kill(
         next(pid for pid, (_, args) in processes().items() if pid in pids and args[:1] == ["sleep"]), signal.SIGKILL
     )
     assert cluster.reaches(lease, "ended")["exit_code"] == 137
-    _, failure, *stopped = entries(cluster, lease, "exited")
+    _, failure, *stopped = log_indexes(cluster, lease, "exited")
     assert len(stopped) == 2
     assert failure not in stopped
 

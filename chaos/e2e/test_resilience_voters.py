@@ -20,7 +20,7 @@ def cluster():
 
 
 def grow(cluster, size):
-    """Joins nodes through one that is running, which need not be the founder."""
+    """Joins nodes through one that is running, which need not be the first node."""
     flags = ["--config", cluster.root / "small.toml", "--simulate", "2xh100"]
     if not cluster.nodes:
         cluster.add(*flags).serve_flags = flags
@@ -29,6 +29,7 @@ def grow(cluster, size):
         node.serve_flags = flags
         token = cluster.token("replica")
         node.start("join", running[0].address, "--token", token, "--name", node.name, "--zone", node.name, *flags)
+    # The largest odd number up to `size`.
     wait(lambda: len(voters(cluster)) == (size - 1) | 1, "the voters")
 
 
@@ -178,8 +179,8 @@ def test_removing_a_restored_node_keeps_its_secrets_and_warns_of_its_backups(clu
 
 def test_a_follower_of_a_leader_without_a_quorum_reports_it(cluster):
     grow(cluster, 5)
-    token, head = cluster.token("operator"), leader(cluster)
-    follower, *others = (node for node in cluster.nodes if node is not head)
+    token, current_leader = cluster.token("operator"), leader(cluster)
+    follower, *others = (node for node in cluster.nodes if node is not current_leader)
     for node in others:
         node.power_off()
     follower.daemon.expect("quorum lost")

@@ -62,13 +62,13 @@ def configure(cluster, timing):
     return ["--config", path]
 
 
-def await_lease(cluster, seconds):
+def await_node_lease_duration(cluster, seconds):
     line = ["node", "lease", f"{seconds}s"]
     wait(lambda: line in map(str.split, cluster.cli("cluster", "status").stdout.splitlines()), " ".join(line))
 
 
 @pytest.fixture(scope="module")
-def distant():
+def wan_cluster():
     with lab() as network:
         machines = [network.machine() for _ in range(3)]
         with delayed(len(machines)), Cluster() as cluster:
@@ -76,19 +76,19 @@ def distant():
             for machine in machines:
                 cluster.add("--simulate", "2xh100", *flags, machine=machine).serve_flags = flags
             wait(lambda: all(node["voter"] for node in cluster.view().values()), "three voters")
-            await_lease(cluster, 10)
+            await_node_lease_duration(cluster, 10)
             yield cluster
 
 
 @pytest.fixture
-def cluster(distant):
-    distant.reset()
-    return distant
+def cluster(wan_cluster):
+    wan_cluster.reset()
+    return wan_cluster
 
 
 def leader(cluster):
-    known, view = cluster.json("cluster", "status")["leader"], cluster.view()
-    return next(node for node in cluster.nodes if view[node.name]["id"] == known)
+    leader_id, view = cluster.json("cluster", "status")["leader"], cluster.view()
+    return next(node for node in cluster.nodes if view[node.name]["id"] == leader_id)
 
 
 def test_the_loss_of_the_leader_freezes_no_other_job(cluster):
@@ -128,7 +128,7 @@ def test_the_timing_changes_under_a_job(cluster):
             node.stop()
             node.start()
             cluster.ok("nodes", "--address", node.address)
-        await_lease(cluster, seconds)
+        await_node_lease_duration(cluster, seconds)
     assert job.longest_pause() < 2
     assert job.downtime() == (0, 0)
 

@@ -76,7 +76,7 @@ def elsewhere(tenant, lease):
     return ["--address", next(node for node in tenant.cluster.nodes if node is not own).address]
 
 
-def test_the_three_commands_work_through_a_node_kill(tenant, rental, image):
+def test_run_exec_and_cp_work_through_a_node_kill(tenant, rental, image):
     rental.ok("image", "add", "pytorch", image, "--compute-capability", "9.0")
     tenant.ok("secret", "set", "HF_TOKEN", stdin=b"hf_12345\n")
     (tenant.project / "train.py").write_text(TRAIN)
@@ -161,7 +161,7 @@ def test_an_oversized_upload_is_rejected_at_once(tenant, rental):
 
 
 @pytest.mark.parametrize("trusted", ["false", "true"])
-def test_exec_has_the_workloads_surroundings_and_a_real_terminal(tenant, rental, trusted):
+def test_exec_has_the_workloads_environment_and_a_real_terminal(tenant, rental, trusted):
     rental.ok("tenant", "set", tenant.name, f"--trusted={trusted}")
     lease = tenant.start("echo here >file; exec sleep 3600", "-e", "A=1")
     via = elsewhere(tenant, lease)

@@ -1,4 +1,4 @@
-"""What a sandbox withholds, and that supervision is the same for processes, sandboxes and images."""
+"""What a sandbox isolates, and that supervision is the same for processes, sandboxes and images."""
 
 import json
 import os
@@ -39,7 +39,8 @@ def test_freeze_thaw_reattach_and_graceful_stop(tenant, rental, mode):
     lease = tenant.start(TICK, *mode, "--grace", "1h")
     rental.prints(lease, "up")
     node, directory = rental.node_of(lease), directory_of(rental, lease)
-    seats = json.loads((directory / "supervisor.json").read_text())["group"]["seats"].values()
+    # `seats` maps each cgroup controller to the workload's cgroup.
+    cgroups = json.loads((directory / "supervisor.json").read_text())["group"]["seats"].values()
     node.stop()
     wait(lambda: ticking(directory / "work/ticks"), "a tick without the daemon")
     node.start()
@@ -59,7 +60,7 @@ def test_freeze_thaw_reattach_and_graceful_stop(tenant, rental, mode):
     tenant.ok("release", lease)
     shown = rental.reaches(lease, "ended")
     assert (shown["epoch"], shown["attempt"], tenant.ok("logs", lease).split()[-1]) == (1, 1, "saved")
-    assert not [seat for seat in seats if Path(seat["dir"]).exists()]
+    assert not [cgroup for cgroup in cgroups if Path(cgroup["dir"]).exists()]
     # A supervisor records the exit, which ends the lease, before it exits itself.
     wait(lambda: not node.workload_pids(), "the supervisor to exit")
     assert str(directory) not in Path("/proc/self/mountinfo").read_text()

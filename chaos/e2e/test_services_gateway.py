@@ -186,7 +186,7 @@ def test_a_coalesced_connection_serves_every_link_and_no_other_name():
                 assert http.get(url, headers={"host": host}, extensions={"sni_hostname": first}).status_code == status
 
 
-def test_a_port_that_was_taken_is_used_once_it_is_free_beside_the_drawn_one():
+def test_the_configured_port_is_served_beside_the_fallback_once_it_is_free():
     with Cluster() as alone:
         config = alone.root / "holdfast.toml"
         with socket.create_server((HOST, 0)) as taken:

@@ -71,7 +71,7 @@ def ticket(service, token):
     return service.cluster.ok("service", "open", service.name, "--no-open", env={"HOLDFAST_TOKEN": token}).strip()
 
 
-def seen(reply):
+def echoed_request(reply):
     assert reply.status == 200, reply.text
     return json.loads(reply.text)
 
@@ -91,7 +91,7 @@ def test_a_host_serves_one_service_for_its_whole_life(cluster, service):
     service.ok("update", "--env", "VERSION=2", "--wait")
     for visitor in visitors(service, url):
         for path in ("/healthz", "/v1/models", "/services/red/other/"):
-            assert seen(visitor.get(path, **key))["path"] == path
+            assert echoed_request(visitor.get(path, **key))["path"] == path
             assert visitor.get(path).status == 401
         assert visitor.get(authorization=f"Bearer {stranger}").status == 404
     api = service.http.get(f"https://{cluster.nodes[0].address}/", headers={"host": visitor.url.netloc})
@@ -109,7 +109,7 @@ def test_a_sign_in_holds_for_one_host_token_and_mode(cluster, service):
     assert cluster.http("POST", path, token=cluster.token("tenant", "--tenant", "red"))[0] == 403
     token = cluster.json("token", "create", "--role", "tenant", "--tenant", "default")
     for visitor in visitors(service, ticket(service, token["token"])):
-        headers = seen(visitor.get(cookie=f"{visitor.cookie}; own=1", authorization="Bearer own"))["headers"]
+        headers = echoed_request(visitor.get(cookie=f"{visitor.cookie}; own=1", authorization="Bearer own"))["headers"]
         assert (headers["cookie"], headers["authorization"]) == ("own=1", "Bearer own")
     assert visitors(other)[0].get(cookie=visitor.cookie).status == 401
     assert service.http.get(service.urls[0], headers={"authorization": "", "cookie": visitor.cookie}).status_code == 401
@@ -132,7 +132,7 @@ def test_anyone_wakes_a_public_service_and_is_metered(service):
         ({"authorization": f"Bearer {service.key[:-1]}"}, None),
         ({"authorization": f"Basic {basic}"}, None),
     ]:
-        for got in (seen(visitor.get(**headers)), service.http.post(service.urls[1], headers=headers).json()):
+        for got in (echoed_request(visitor.get(**headers)), service.http.post(service.urls[1], headers=headers).json()):
             assert got["headers"].get("authorization") == forwarded and "hfk." not in str(got)
     service.until(lambda shown: (shown["usage"]["requests"], shown["keys"][0]["usage"]["requests"]) == (10, 4))
     with cut_stream(visitor):
@@ -199,7 +199,7 @@ def test_another_tenants_page_cannot_use_a_sign_in(cluster, service, context):
     assert (foreign.title(), context.cookies(foreign.url)) == ("static", [])
 
 
-def greets(page):
+def assert_gradio_works(page):
     for name in ("Ada", "Grace", "Edsger"):
         page.get_by_label("name").fill(name)
         page.get_by_role("button", name="Submit").click()
@@ -211,15 +211,15 @@ def test_a_default_gradio_app_with_two_instances_works_in_every_mode(cluster, se
     flags = ["--instances", "2", "--env", "GRADIO_ANALYTICS_ENABLED=False"]
     url = service.create(*flags, command=[sys.executable, "-c", GRADIO], mode="--detach").has(2)["host_url"]
     (local := cluster.spawn("service", "open", service.name, "--no-open")).expect("Press Enter")
-    greets(links.visit(context, local.output().split()[0]))
+    assert_gradio_works(links.visit(context, local.output().split()[0]))
 
     service.ok("update", "--access", "signed-in")
     expect(links.visit(context, url).get_by_role("heading")).to_have_text("You are not signed in")
-    greets(links.visit(context, service.ok("open", "--no-open")))
+    assert_gradio_works(links.visit(context, service.ok("open", "--no-open")))
 
     context.clear_cookies()
     service.ok("update", "--access", "public")
-    greets(links.visit(context, url))
+    assert_gradio_works(links.visit(context, url))
 
 
 def test_only_browsers_stay_on_an_instance(service):
@@ -228,7 +228,9 @@ def test_only_browsers_stay_on_an_instance(service):
     assert "set-cookie" not in everywhere[0].get().headers
     first = everywhere[0].get(cookie="__Host-holdfast-instance=lease-1", **browser)
     cookie = first.headers["set-cookie"].split(";")[0]
-    assert {seen(one.get(cookie=cookie, **browser))["lease"] for one in everywhere * 2} == {seen(first)["lease"]}
+    assert {echoed_request(one.get(cookie=cookie, **browser))["lease"] for one in everywhere * 2} == {
+        echoed_request(first)["lease"]
+    }
 
 
 def test_the_console_opens_a_service_and_shows_its_probation(cluster, service, context):

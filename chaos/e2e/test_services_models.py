@@ -62,8 +62,8 @@ def test_named_gpus_need_no_size(cluster):
     assert "--tensor-parallel-size 2" in result.stderr and "--max-model-len" not in result.stderr
     result = cluster.cli("service", "update", "new", "2xh100", "--model=lab/new", "--context=32K", "--ep", "--yes")
     assert "--max-model-len 32768" in result.stderr and "--enable-expert-parallel" in result.stderr
-    order = cluster.json(*tune, "2xh100")["order"]
-    assert (order["devices"], order["environment"]["SPREAD"]) == (2, "1")
+    spec = cluster.json(*tune, "2xh100")["order"]
+    assert (spec["devices"], spec["environment"]["SPREAD"]) == (2, "1")
 
 
 def test_weight_files_give_an_estimate_that_blocks_nothing(cluster):

@@ -1,4 +1,7 @@
-"""One cluster takes the five oracles in turn, with faults in between. Its voters are never killed and must not grow."""
+"""A soak test: repeats the five randomized checks of test_promises*.py on one cluster, with faults in between.
+
+The voters are never killed, and must not leak memory, threads or file descriptors.
+"""
 
 import copy
 import os
@@ -22,15 +25,15 @@ from money_model import SECOND
 from money_scenario import FAULTS, PRICES, Scenario, now
 from services import call
 from tenancy import await_sandboxes
-from test_promises import DISK_MIB, judge_blame, judge_neighbours, world
-from test_promises_data import STYLES, restart_and_judge, start_savers
+from test_promises import DISK_MIB, check_fault_attribution, check_tenant_isolation, make_testbed
+from test_promises_data import STYLES, restart_and_check, start_savers
 
 MINUTES = float(os.environ.get("HOLDFAST_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("HOLDFAST_SOAK_SEED") or random.randrange(10**6))
 VOTERS, WORKERS = 3, 2
 # Memory has room for the bounded caches that are still filling: recent events, ended leases and the index.
 # sled starts seven threads at its first flush, which can come late.
-ALLOWED = {"MiB": 16, "threads": 16, "descriptors": 8}
+GROWTH_MAX = {"MiB": 16, "threads": 16, "descriptors": 8}
 
 
 def measure(node):
@@ -56,10 +59,10 @@ def is_flat(series, allowed):
 
 @pytest.mark.parametrize(("what", "leak_per_minute"), [("MiB", 2), ("threads", 2), ("descriptors", 1)])
 def test_the_criterion_finds_a_planted_leak(what, leak_per_minute):
-    draw = random.Random(1)
-    sound = [min(at, 300) / 3 + draw.choice([0, 0, 1, 30, 200]) for at in range(1800)]
-    assert is_flat(sound, ALLOWED[what])
-    assert not is_flat([value + leak_per_minute * at / 60 for at, value in enumerate(sound)], ALLOWED[what])
+    rng = random.Random(1)
+    no_leak = [min(at, 300) / 3 + rng.choice([0, 0, 1, 30, 200]) for at in range(1800)]
+    assert is_flat(no_leak, GROWTH_MAX[what])
+    assert not is_flat([value + leak_per_minute * at / 60 for at, value in enumerate(no_leak)], GROWTH_MAX[what])
 
 
 @contextmanager
@@ -72,14 +75,14 @@ def background(work):
         thread.join()
 
 
-class Rental(Scenario):
-    """The Money scenario on a cluster that has a past, and keeps running."""
+class SoakScenario(Scenario):
+    """The billing scenario on an existing cluster, which keeps running afterwards."""
 
-    def __init__(self, seed, here):
-        super().__init__(seed, here.site, cluster := here.cluster)
-        self.offset, self.minimum, self.tax, self.paid, self.token = 0, 0, "0", here.paid, here.token
+    def __init__(self, seed, testbed):
+        super().__init__(seed, testbed.network, cluster := testbed.cluster)
+        self.offset, self.minimum, self.tax, self.paid, self.token = 0, 0, "0", testbed.paid, testbed.token
         self.machines = {node.name: node.machine for node in cluster.nodes}
-        self.ids = {name: str(node["id"]) for name, node in cluster.view().items()}
+        self.node_ids = {name: str(node["id"]) for name, node in cluster.view().items()}
         self.journal.mkdir()
         self.after = self.get("state")["cursor"]
         # Cluster time has drifted from the boot clock through earlier elections.
@@ -99,84 +102,84 @@ class Rental(Scenario):
         return is_back and all(node["status"] == "ready" for node in self.get("nodes")["nodes"])
 
 
-def money_round(here, draw):
-    cluster, run = here.cluster, Rental(draw.getrandbits(32), here)
+def billing_round(testbed, rng):
+    cluster, run = testbed.cluster, SoakScenario(rng.getrandbits(32), testbed)
     (tariff := cluster.root / "tariff.toml").write_text(
         f"gpus.h100 = {{ on_demand = {PRICES['on-demand']}, spot = {PRICES['spot']} }}"
     )
     cluster.ok("tariff", "apply", tariff)
     cluster.ok("credit", "add", "prepaid", 1, "--reference", run.seed)
     run.paid["prepaid"] += 10**6
-    kind = draw.choice(FAULTS)
-    victim = draw.choice(cluster.nodes if kind == "partition" else cluster.nodes[VOTERS:])
-    with background(run.probe):
-        for order in ({"isolation": "keep"}, {"tenant": "prepaid"}, run.gang()):
-            run.lease(prefer_zones={run.zone(victim): 1000}, **order)
-        run.act(3)
-        time.sleep(draw.uniform(2, 5))
-        with run.fault(kind, [victim], draw.uniform(5, 9)):
-            run.act(2)
-        findings = list(money.judge_drafts(run))
+    kind = rng.choice(FAULTS)
+    victim = rng.choice(cluster.nodes if kind == "partition" else cluster.nodes[VOTERS:])
+    with background(run.probe_latency):
+        for spec in ({"isolation": "keep"}, {"tenant": "prepaid"}, run.gang_fields()):
+            run.lease(prefer_zones={run.zone(victim): 1000}, **spec)
+        run.run_random_actions(3)
+        time.sleep(rng.uniform(2, 5))
+        with run.fault(kind, [victim], rng.uniform(5, 9)):
+            run.run_random_actions(2)
+        findings = list(money.check_draft_invoices(run))
         (run.journal / "hurry").touch()
         run.month = f"{datetime.now(UTC):%Y-%m}"
         run.finish()
-    run.history.lag += run.uncertainty
+    run.history.clock_lag += run.uncertainty
     lines = [line for tenant in run.paid for invoice in money.invoices(run, tenant) for line in invoice["lines"]]
-    findings += money.judge_leases(run, [line for line in lines if line["lease"] in run.orders])
-    findings += [finding for tenant in run.paid for finding in money.judge_account(run, tenant)]
+    findings += money.check_leases(run, [line for line in lines if line["lease"] in run.lease_specs])
+    findings += [finding for tenant in run.paid for finding in money.check_account(run, tenant)]
     assert not findings, "\n".join(findings + run.steps)
     cluster.ok("price", "set", "h100", "3.60")
 
 
-def data_round(here, draw):
-    jobs = start_savers(here.cluster, draw.getrandbits(16), draw, draw.sample(STYLES, 3), draw.choice("de"))
+def data_round(testbed, rng):
+    jobs = start_savers(testbed.cluster, rng.getrandbits(16), rng, rng.sample(STYLES, 3), rng.choice("de"))
     for fault in ("power", "migrate"):
-        restart_and_judge(here.cluster, jobs, fault, draw)
+        restart_and_check(testbed.cluster, jobs, fault, rng)
 
 
-def status_round(here, draw):
+def status_round(testbed, rng):
     # A worker holds the first replica, so that no two voters are cut off.
-    for scenario in (partial(status.drained, flags=[f"--zone={draw.choice('de')}"]), status.protected):
-        for node in scenario(here.cluster, draw):
-            status.ready_node(here.cluster, node)
+    for scenario in (partial(status.check_drained, flags=[f"--zone={rng.choice('de')}"]), status.check_protected):
+        for node in scenario(testbed.cluster, rng):
+            status.check_node_ready(testbed.cluster, node)
 
 
-def neighbours_round(here, draw):
-    cluster, names = here.cluster, ("blue", f"red-{draw.getrandbits(32)}")
-    judge_neighbours(here, draw, here.site.marker(SWITCH), names)
+def isolation_round(testbed, rng):
+    cluster, names = testbed.cluster, ("blue", f"red-{rng.getrandbits(32)}")
+    check_tenant_isolation(testbed, rng, testbed.network.marker(SWITCH), names)
     cluster.cli("tenant", "suspend", names[1])
     for service in cluster.json("service", "list")["services"]:
-        cluster.http("DELETE", f"/v1/services/{service['name']}?tenant={service['tenant']}", token=here.token)
+        cluster.http("DELETE", f"/v1/services/{service['name']}?tenant={service['tenant']}", token=testbed.token)
     for reservation in cluster.json("reservations")["reservations"]:
         cluster.cli("unreserve", reservation["id"], "--yes")
 
 
-def blame_round(here, draw):
-    # A job must be able to reach its scratch limit. If earlier rounds' data fills the disk first, the node is to blame.
-    disk = here.cluster.nodes[1].data
+def fault_round(testbed, rng):
+    # A job must be able to reach its scratch limit. If earlier rounds' data fills the disk first, it is a node fault.
+    disk = testbed.cluster.nodes[1].data
     call("mount", "-o", f"remount,size={2 * DISK_MIB}m", disk)
-    judge_blame(here, draw.getrandbits(16), here.archive)
+    check_fault_attribution(testbed, rng.getrandbits(16), testbed.archive)
     for big in disk.glob("executor/lease-*/work/big"):
         big.unlink(missing_ok=True)
     call("mount", "-o", f"remount,size={DISK_MIB}m", disk)
-    # A node tries its programs again when it starts.
-    here.cluster.nodes[-1].power_off()
+    # A node probes its helper programs again when it starts.
+    testbed.cluster.nodes[-1].power_off()
     # With the image unpacked, a later round would not need the `umoci` that it breaks.
-    for image in here.cluster.nodes[-1].data.glob("executor/images/*/"):
+    for image in testbed.cluster.nodes[-1].data.glob("executor/images/*/"):
         shutil.rmtree(image)
-    for program in here.programs[-1].iterdir():
+    for program in testbed.programs[-1].iterdir():
         program.unlink()
         program.symlink_to(shutil.which(program.name))
 
 
-def disturb(here, draw):
+def disrupt_voter(testbed, rng):
     """Cuts off or pauses a voter under some jobs, all of which must succeed."""
-    cluster, node = here.cluster, draw.choice(here.cluster.nodes[:VOTERS])
+    cluster, node = testbed.cluster, rng.choice(testbed.cluster.nodes[:VOTERS])
     leases = [cluster.lease("sleep 2") for _ in range(4)]
     pause = [partial(node.daemon.process.send_signal, number) for number in (signal.SIGSTOP, signal.SIGCONT)]
-    begin, end = draw.choice([pause, (node.power_off, node.start)])
+    begin, end = rng.choice([pause, (node.power_off, node.start)])
     begin()
-    time.sleep(draw.uniform(1, 7))
+    time.sleep(rng.uniform(1, 7))
     end()
     assert [cluster.reaches(lease, "ended")["exit_code"] for lease in leases] == [0] * len(leases)
 
@@ -189,17 +192,17 @@ def recover(cluster):
 
 
 def test_soak(archive):
-    draw, samples, cycles = random.Random(SEED), [], 0
+    rng, samples, cycles = random.Random(SEED), [], 0
     print(f"\nHOLDFAST_SOAK_SEED={SEED}")
-    with world(VOTERS + WORKERS, voters=VOTERS) as here:
-        cluster, voters = here.cluster, here.cluster.nodes[:VOTERS]
-        here.archive, here.token, here.paid = archive, cluster.token("operator"), {"postpaid": 0, "prepaid": 0}
-        for tenant in here.paid:
+    with make_testbed(VOTERS + WORKERS, voters=VOTERS) as testbed:
+        cluster, voters = testbed.cluster, testbed.cluster.nodes[:VOTERS]
+        testbed.archive, testbed.token, testbed.paid = archive, cluster.token("operator"), {"postpaid": 0, "prepaid": 0}
+        for tenant in testbed.paid:
             cluster.ok("tenant", "set", tenant, "--trusted")
         cluster.ok("credit", "limit", "prepaid", "prepaid")
         for node in voters:
             # An oracle that powers a voter off only cuts its network.
-            node.power_off, node.start = (partial(here.site.connect, node.machine, on) for on in (False, True))
+            node.power_off, node.start = (partial(testbed.network.connect, node.machine, on) for on in (False, True))
         recover(cluster)
 
         def sample(done):
@@ -209,20 +212,20 @@ def test_soak(archive):
         began = time.monotonic()
         with background(sample):
             while not cycles or time.monotonic() - began < MINUTES * 60:
-                for oracle in draw.sample([data_round, money_round, neighbours_round, blame_round, status_round], 5):
+                for oracle in rng.sample([data_round, billing_round, isolation_round, fault_round, status_round], 5):
                     print(f"{time.monotonic() - began:4.0f} s {oracle.__name__:16}", *map(measure, voters), flush=True)
-                    here.cluster = copy.copy(cluster)
-                    here.cluster.root = cluster.root / f"{oracle.__name__}{cycles}"
-                    here.cluster.root.mkdir()
-                    for step in (oracle, disturb):
-                        step(here, random.Random(draw.random()))
+                    testbed.cluster = copy.copy(cluster)
+                    testbed.cluster.root = cluster.root / f"{oracle.__name__}{cycles}"
+                    testbed.cluster.root.mkdir()
+                    for step in (oracle, disrupt_voter):
+                        step(testbed, random.Random(rng.random()))
                         assert all(node.daemon.alive() for node in voters)
                         recover(cluster)
                 cycles += 1
 
-    series = {(f"n{at}", what): [one[at][what] for one in samples] for at in range(VOTERS) for what in ALLOWED}
+    series = {(f"n{at}", what): [one[at][what] for one in samples] for at in range(VOTERS) for what in GROWTH_MAX}
     for key, values in series.items():
         print(*key, "by thirds:", *baselines(values))
     if cycles < 3:
         pytest.skip("the oracles passed, but growth is judged only after three cycles of them")
-    assert not [key for key, values in series.items() if not is_flat(values, ALLOWED[key[1]])]
+    assert not [key for key, values in series.items() if not is_flat(values, GROWTH_MAX[key[1]])]

@@ -79,8 +79,8 @@ def test_an_upload_counts_with_its_true_size(tenant, rental):
     (tenant.project / "data").write_bytes(os.urandom(MIB))
     first = tenant.start("true")
     upload = rental.reaches(first, "ended")["job"]["upload"]
-    order = {"devices": 1, "duration_ms": 60_000, "command": ["true"], "job": {"upload": {**upload, "bytes": 0}}}
-    status, body = rental.http("POST", "/v1/leases", order, token=tenant.token, node=rental.nodes[2])
+    spec = {"devices": 1, "duration_ms": 60_000, "command": ["true"], "job": {"upload": {**upload, "bytes": 0}}}
+    status, body = rental.http("POST", "/v1/leases", spec, token=tenant.token, node=rental.nodes[2])
     assert status == 201 and rental.reaches(json.loads(body)["lease"], "ended")["job"]["upload"]["bytes"] == MIB
 
 

@@ -49,13 +49,13 @@ def user(cluster):
 
 def test_a_dependent_job_and_cp_see_the_outputs_of_all_tasks(user):
     script = "mkdir out; printf $HOLDFAST_ARRAY_INDEX | tee out/n"
-    said = user.do(f"{RUN} -d --name lr --array 0-10:5%2 --output out", script)
-    array = said.split()[0]
-    assert "3 tasks, each on 1xh100" in said
+    output = user.do(f"{RUN} -d --name lr --array 0-10:5%2 --output out", script)
+    array = output.split()[0]
+    assert "3 tasks, each on 1xh100" in output
     assert sorted(user.do("logs -f lr").splitlines()) == ["[0] 0", "[10] 10", "[5] 5"]
     (user.project / "best").symlink_to("runs/5/n")
-    said = user.do(f"{RUN} --after lr --input lr:out:runs --input lr_10:out/n", "cat runs/0/n best n")
-    assert said.startswith("0510") and "warning" not in said
+    output = user.do(f"{RUN} --after lr --input lr:out:runs --input lr_10:out/n", "cat runs/0/n best n")
+    assert output.startswith("0510") and "warning" not in output
     for source, to in [("out", "a"), ("out", "a"), ("out/n", "b")]:
         user.do(f"cp lr:{source} {to}")
         assert user.files(to) == {"0/n": "0", "5/n": "5", "10/n": "10"}
@@ -79,14 +79,14 @@ def test_a_dependent_job_and_cp_see_the_outputs_of_all_tasks(user):
 def test_a_failure_ends_dependents_and_only_failed_tasks_are_rerun(user):
     code = user.project / "job.sh"
     code.write_text("[ $X = bad ] && exit 3; mkdir out; printf old > out/v")
-    said = user.do(f"{RUN} --name lr --matrix X=good,bad --output out", "sh job.sh", code=1)
-    for text in [said, user.do("show lr"), user.do("why lr")]:
+    output = user.do(f"{RUN} --name lr --matrix X=good,bad --output out", "sh job.sh", code=1)
+    for text in [output, user.do("show lr"), user.do("why lr")]:
         assert "Task 1 failed (exit code 3) X=bad" in text and "holdfast lease rerun" in text
     assert "lacks task 1" in user.do("cp lr:out runs", code=69)
     assert user.files("runs") == {"0/v": "old"} and not (user.project / "runs/1").exists()
     user.do("wait lr_0 lr_1", code=3)
-    said = user.do(f"{RUN} --name next --after lr", "true", code=66)
-    for text in [said, user.do("wait next", code=66), *map(user.do, ["show next", "why next", "leases --ended"])]:
+    output = user.do(f"{RUN} --name next --after lr", "true", code=66)
+    for text in [output, user.do("wait next", code=66), *map(user.do, ["show next", "why next", "leases --ended"])]:
         assert "its dependency lr" in text and "deadline" not in text
     assert "lr" in user.data("wait next", code=66)["ended_because"]
     user.do(f"{RUN} --after-any lr,next", "true")
@@ -126,8 +126,8 @@ def test_values_stay_as_typed(user):
     axes = (
         "--matrix A=range(1,4) --matrix B=choice(a,b) --matrix C=1..3 --matrix D=../x --matrix CUDA_VISIBLE_DEVICES=0"
     )
-    said = user.do(f"{RUN} -d --after hold {axes}", "echo $SLURM_ARRAY_TASK_ID")
-    assert said.count("is not expanded") == 3 and "overrides CUDA" in said and "use HOLDFAST_ARRAY_INDEX" in said
+    output = user.do(f"{RUN} -d --after hold {axes}", "echo $SLURM_ARRAY_TASK_ID")
+    assert output.count("is not expanded") == 3 and "overrides CUDA" in output and "use HOLDFAST_ARRAY_INDEX" in output
     for written in ["'0-20:5'", "0-20:5", "[0, 5, 10, 15, 20]"]:
         assert array(f"array = {written}") == ("0-20:5", [])
     for wrong in ["array = 1,3", "array =", *(f"[matrix]\nA = {a}" for a in ["[1 2]", "[]", "[1,,2]", "[1", "1\nA=2"])]:
@@ -149,8 +149,8 @@ def test_mistakes_are_rejected_before_the_upload(user):
         ("--input lr:../out", "relative", 64),
         ("--after foreign", "no lease named foreign", 65),
     ]:
-        said = user.do(f"{RUN} {flags}", "true", code=code)
-        assert error in said and "Uploaded" not in said
+        output = user.do(f"{RUN} {flags}", "true", code=code)
+        assert error in output and "Uploaded" not in output
     assert foreign in user.do(f"{RUN} --after {foreign}", "true", code=65)
     assert "does not apply" in user.do("service create web 1xh100 --yes --array 0-1", "true", code=64)
 
@@ -165,10 +165,10 @@ def test_an_operator_names_dependencies_within_the_paying_tenant(user, cluster):
 def test_waiting_for_quota_and_tasks_that_have_not_started(user):
     user.do("run 4xh100 --for 1h -y -d --name hold", "sleep 600")
     assert "--wait-for-quota" in user.do(RUN, "true", code=65)
-    said = user.do("run 8xh100 --for 1h -y", "true", code=65)
-    assert "the entire quota is 4" in said and "release a lease" not in said
-    said = user.do("run 8xh100 --for 1h -y --wait-for-quota", "true", code=65)
-    assert "request less" in said and "release a lease" not in said
+    output = user.do("run 8xh100 --for 1h -y", "true", code=65)
+    assert "the entire quota is 4" in output and "release a lease" not in output
+    output = user.do("run 8xh100 --for 1h -y --wait-for-quota", "true", code=65)
+    assert "request less" in output and "release a lease" not in output
     user.do(f"{RUN} -d --name one --wait-for-quota", "true")
     user.do(f"{RUN} -d --name big --array 0-99999", "true")
     assert user.data("show big_99999")["status"] == "waiting"
@@ -185,16 +185,16 @@ def test_waiting_for_quota_and_tasks_that_have_not_started(user):
 
 
 def test_an_exhausted_cap_is_named(user):
-    said = user.do(f"{RUN} --array 0-9 --cap 0.001", "sleep 600", code=66)
-    assert "reached its cost cap" in said and "--cap AMOUNT" in said
+    output = user.do(f"{RUN} --array 0-9 --cap 0.001", "sleep 600", code=66)
+    assert "reached its cost cap" in output and "--cap AMOUNT" in output
 
 
 def test_exhausted_funds_are_named(user, cluster):
     cluster.ok("credit", "limit", user.name, "prepaid")
     cluster.ok("credit", "add", user.name, "0.01", "--reference", user.name)
-    said = user.do("run 4xh100 --for 1h -y --name lr --array 0", "sleep 600", code=1)
-    assert "has only 0.01 USD left" in said
-    for text in [said, user.do("show lr"), user.do("why lr")]:
+    output = user.do("run 4xh100 --for 1h -y --name lr --array 0", "sleep 600", code=1)
+    assert "has only 0.01 USD left" in output
+    for text in [output, user.do("show lr"), user.do("why lr")]:
         assert "Task 0 failed (spending limit): the tenant's funds are insufficient" in text
 
 

@@ -1,4 +1,4 @@
-"""Arrays and dependencies over HTTP: validation, rights, money, and what remains once leases are forgotten."""
+"""Arrays and dependencies over HTTP: validation, authorization, billing, and leases that have been archived."""
 
 import json
 import uuid
@@ -13,7 +13,7 @@ ODD_FAIL = "echo task $HOLDFAST_ARRAY_INDEX | tee out; sleep 0.2; exit $((HOLDFA
 MATRIX = [{"name": "KEY", "values": ["hush-a", "hush-b"]}]
 
 
-def order(script="true", **options):
+def lease_request(script="true", **options):
     return {"devices": 1, "duration_ms": 600_000, "command": ["sh", "-c", script], **options}
 
 
@@ -34,7 +34,7 @@ class Client:
         return self(*args, status=[status], **options)["detail"]
 
     def submit(self, script="true", **options):
-        return self("leases", order(script, **options))["lease"]
+        return self("leases", lease_request(script, **options))["lease"]
 
     def reaches(self, lease, status="ended"):
         return wait(lambda: (view := self(f"leases/{lease}"))["status"] == status and view, status, 180)
@@ -71,11 +71,11 @@ def api(cluster):
     cluster.reset()
 
 
-def forget(cluster):
-    """Ends 1,000 leases and 1,000 tasks of another tenant, none of which runs."""
+def evict_ended_leases(cluster):
+    """Pushes ended leases out of the cluster state, by ending 1,000 leases and 1,000 tasks that never run."""
     other = new_client(cluster)
     cluster.ok("tenant", "set", other.tenant.name, "--devices", "100")
-    spot = order(array="1-32", plan="spot", spot_ceiling_micros=1)
+    spot = lease_request(array="1-32", plan="spot", spot_ceiling_micros=1)
     for _ in range(32):
         array = other("leases", spot)["lease"]
         wait(lambda array=array: other.tasks(array)[-1]["lease"], "all tasks to be queued")
@@ -90,12 +90,12 @@ def forget(cluster):
 def test_invalid_requests(api):
     for route in ("leases", "quotes", "previews"):
         for indexes, text in [("5-1", "empty"), ("", "empty"), ("0-100000", "at most 100000"), ("x", "such as")]:
-            assert text in api.error(422, route, order(array=indexes, job={"image": {"name": "no such"}}))
-        assert "at least one value" in api.error(422, route, order(matrix=[{"name": "A", "values": []}]))
-        assert "256" in api.error(422, route, order(after=["lease-1"] * 257))
-        api.error(404, route, order(after=["lease-999999"]))
+            assert text in api.error(422, route, lease_request(array=indexes, job={"image": {"name": "no such"}}))
+        assert "at least one value" in api.error(422, route, lease_request(matrix=[{"name": "A", "values": []}]))
+        assert "256" in api.error(422, route, lease_request(after=["lease-1"] * 257))
+        api.error(404, route, lease_request(after=["lease-999999"]))
     assert "workspace" in api.error(400, "workspaces", {"name": "dev", "devices": 1, "array": "0-1"})
-    assert "array" in api.error(400, "services", {"name": "web", "instance": order(array="0-1")})
+    assert "array" in api.error(400, "services", {"name": "web", "instance": lease_request(array="0-1")})
 
 
 def test_the_largest_array_is_one_row_and_fills_the_quota(api):
@@ -115,21 +115,21 @@ def test_the_largest_array_is_one_row_and_fills_the_quota(api):
     api.error(400, f"leases/{array}/tasks?status=odd")
     assert "still running" in api.error(409, f"leases/{array}/rerun", {})
 
-    one, many = api("quotes", order()), api("quotes", order(array="1-7"))
+    one, many = api("quotes", lease_request()), api("quotes", lease_request(array="1-7"))
     assert many["most_micros"] == 7 * one["most_micros"]
     assert 2 * many["offers"][0]["micros_per_hour"] == api(f"leases/{array}")["micros_per_hour"]
-    assert api("quotes", order(array="1-700", cap_micros=5_000_000))["most_micros"] == 5_000_000
-    assert "quota" in api("previews", order(wait_for_quota=True))["reason"]
-    assert array in api("previews", order(after=[array]))["reason"]
+    assert api("quotes", lease_request(array="1-700", cap_micros=5_000_000))["most_micros"] == 5_000_000
+    assert "quota" in api("previews", lease_request(wait_for_quota=True))["reason"]
+    assert array in api("previews", lease_request(after=[array]))["reason"]
     assert api.release(array)["array"]["cancelled"] == 100_000
 
 
-def test_a_full_reservation_still_pays_for_a_gated_lease(api):
+def test_a_full_reservation_still_covers_an_array_that_waits_for_it(api):
     reservation = api("reservations", {"devices": 1, "duration_ms": 3_600_000})["reservation"]
     holder = api.submit("sleep 600", reservation=reservation)
     api.reaches(holder, "active")
-    assert api("quotes", order(plan="reserved"))["overage"]
-    quote = api("quotes", order(plan="reserved", array="0-1"))
+    assert api("quotes", lease_request(plan="reserved"))["overage"]
+    quote = api("quotes", lease_request(plan="reserved", array="0-1"))
     assert (quote["reservation"], quote["most_micros"]) == (reservation, 0)
     array = api.submit(plan="reserved", array="0-1")
     api.release(holder)
@@ -199,7 +199,7 @@ def test_a_rerun_resumes_unless_it_is_fresh(api):
         assert output() == expected
 
 
-def test_forgotten_leases(api, cluster):
+def test_archived_leases(api, cluster):
     ann, bob = (
         Client(cluster, json.loads(api.tenant.ok("--json", "member", "invite", user))["token"])
         for user in ("ann", "bob")
@@ -209,7 +209,7 @@ def test_forgotten_leases(api, cluster):
     good, bad = ann.submit(after_any=[array]), ann.submit(after=[array])
     ann.reaches(good)
     before, tasks = ann(f"leases/{array}"), ann.tasks(array)
-    forget(cluster)
+    evict_ended_leases(cluster)
     assert not ann("state")["leases"]
 
     after = ann(f"leases/{array}")
@@ -230,18 +230,18 @@ def test_forgotten_leases(api, cluster):
     assert "deadline" not in ann.text(f"leases/{bad}/events")
     assert [(row["lease"], row["label"]) for row in ann("storage")["leases"]] == [(array, "lr")]
 
-    assert "never started" in ann.error(409, "leases", order(after=[bad]))
+    assert "never started" in ann.error(409, "leases", lease_request(after=[bad]))
     assert ann.reaches(ann.submit(after=[good, task], after_any=[bad]))["exit_code"] == 0
     for stranger in (bob, new_client(cluster)):
         for lease in (array, task, good, bad):
-            stranger.error(404, "leases", order(after=[lease]))
+            stranger.error(404, "leases", lease_request(after=[lease]))
             stranger.error(404, f"leases/{lease}/rerun", {})
             for route in ("", "/tasks", "/tasks/0", "/logs", "/files", "/bill", "/events", "/preview"):
                 stranger.error(404, f"leases/{lease}{route}")
         assert not stranger.ids("ended=true")
 
     changes, request = {"duration_ms": 120_000, "running_max": 1}, new_request_id()
-    price = ann("quotes", order(duration_ms=120_000))["most_micros"]
+    price = ann("quotes", lease_request(duration_ms=120_000))["most_micros"]
     assert ann(f"leases/{array}/rerun/quote", changes)["most_micros"] == 2 * price
     (rerun,) = {ann(f"leases/{array}/rerun", changes, request_id=request)["lease"] for _ in range(2)}
     view = ann.reaches(array)

@@ -1,4 +1,4 @@
-"""A sandboxed tenant's array and its dependent job through crashes, judged by the tasks' own journal."""
+"""A sandboxed tenant's array and its dependent job through crashes, checked against the tasks' own journal."""
 
 import json
 import signal
@@ -13,7 +13,7 @@ from tenancy import Tenant, await_sandboxes, configure, rental_cluster
 
 QUOTA = 4
 # Seconds for the 200 tasks.
-PATIENCE = 900
+SWEEP_TIMEOUT_S = 900
 # A task waits until the test allows its index, so that a fault finds a known set of them in mid-run.
 TASK = """note() { echo $1 $HOLDFAST_ARRAY_INDEX $HOLDFAST_LEASE >>/shared/$NAME.journal; }
 note start
@@ -63,7 +63,7 @@ class Sweep:
             assert (shown := self.get(f"leases/{self.array}"))["array"]["failed"] == 0, shown
             return len(dict(self.journal("start"))) >= count + QUOTA
 
-        wait(is_full, f"task {count + QUOTA - 1}", PATIENCE)
+        wait(is_full, f"task {count + QUOTA - 1}", SWEEP_TIMEOUT_S)
         progress = self.get(f"leases/{self.array}")["array"]
         assert (progress["succeeded"], progress["running"]) == (count, QUOTA)
         assert self.get(f"leases/{self.dependent}")["status"] == "pending"
@@ -79,7 +79,7 @@ class Sweep:
     def finish(self, client):
         """Every task succeeds once, and the bill is their sum."""
         self.allow(self.count)
-        assert client.process.wait(PATIENCE) == 0, client.output()
+        assert client.process.wait(SWEEP_TIMEOUT_S) == 0, client.output()
         done = self.journal("done")
         assert [index for index, _ in done] == list(range(self.count))
         assert set(self.journal("start")) == set(done)
@@ -112,7 +112,7 @@ def test_200_tasks_outlast_the_leader_a_node_and_the_client(cluster):
     # The leader dies while tasks start and end.
     leader = next(node for node in cluster.nodes if cluster.view()[node.name]["leader"])
     sweep.allow(80)
-    wait(lambda: len(sweep.journal("done")) >= 30, "30 tasks", PATIENCE)
+    wait(lambda: len(sweep.journal("done")) >= 30, "30 tasks", SWEEP_TIMEOUT_S)
     leader.stop(signal.SIGKILL)
     wait(lambda: any(n["leader"] and n["label"] != leader.name for n in sweep.get("nodes")["nodes"]), "an election")
     leader.start()

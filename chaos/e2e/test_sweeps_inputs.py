@@ -19,7 +19,7 @@ def ended(cluster, lease, code=0):
     return lease
 
 
-def free_failure(tenant, *flags):
+def unbilled_failure(tenant, *flags):
     code, error = tenant.fails(*run_args("echo ran", *flags))
     assert code == 126 and "$0.00" in error, error
     return error
@@ -38,7 +38,7 @@ def test_a_job_reads_what_each_task_saved(tenant, rental):
     assert (result.returncode, result.stdout) == (0, b"0 1 2 4 5 6 7 8 9 10 11\n11\n7\n750\nscore\n"), result.stderr
     assert b"did not succeed: task 5" in result.stderr and b"nothing at that path: task 3" in result.stderr
     assert "did not succeed: task 5" in tenant.ok("show", "pick")
-    assert "has that path" in free_failure(tenant, f"--input={array}:out/typo:in", f"--after-any={array}")
+    assert "has that path" in unbilled_failure(tenant, f"--input={array}:out/typo:in", f"--after-any={array}")
 
 
 def test_a_gang_reads_a_gang(tenant):
@@ -60,9 +60,9 @@ def test_tasks_share_an_image_archive_and_find_inputs_in_its_workdir(tenant, ren
 
 def test_an_input_that_cannot_be_placed_costs_nothing(tenant, rental):
     source = tenant.start("mkdir out; echo 1 >out/a; ln -s a out/link; ln -s . out/here", "--output=out")
-    assert "symlink" in free_failure(tenant, f"--input={source}:out:in", f"--input={source}:out:in/here/again")
+    assert "symlink" in unbilled_failure(tenant, f"--input={source}:out:in", f"--input={source}:out:in/here/again")
     large = tenant.start(f"truncate -s {SCRATCH_MIB // 2 + 1}M out", "--output=out")
-    assert "scratch limit" in free_failure(tenant, f"--input={large}:out:a", f"--input={large}:out:b")
+    assert "scratch limit" in unbilled_failure(tenant, f"--input={large}:out:a", f"--input={large}:out:b")
 
 
 def test_an_unsuccessful_source_is_read_only_with_after_any(tenant, rental):
@@ -103,7 +103,7 @@ def test_an_input_replaces_the_upload_and_its_warning_outlasts_a_model_download(
     assert found == "dir/one link/one one runs/0/new runs/object runs/one src/code src/one\n"
     shown = json.loads(tenant.ok("show", "fresh", "--json"))["progress"]
     assert "replaces the uploaded runs" in shown and "uploaded src" not in shown
-    assert "symlink" in free_failure(tenant, f"--input={single}:out:link/code")
+    assert "symlink" in unbilled_failure(tenant, f"--input={single}:out:link/code")
 
 
 @pytest.mark.parametrize("sandboxed", [True, False])
@@ -198,17 +198,17 @@ def test_holders_are_awaited_and_their_loss_is_named(workers, returns):
     assert workers.view()["n0"]["launch_failures"] == 0
 
 
-def test_forgotten_leases_are_read_and_a_backlog_of_outputs_gets_its_replicas():
+def test_archived_leases_are_read_and_a_backlog_of_outputs_gets_its_replicas():
     with Cluster() as cluster:
         cluster.add("--simulate=8xh100")
         single = ended(cluster, cluster.lease("echo single >out", "--output=out"))
         array = ended(cluster, cluster.lease("echo $HOLDFAST_ARRAY_INDEX >out", "--output=out", "--array=1-70"))
         token, blocker = cluster.token("operator"), cluster.lease("sleep 1h")
-        order = {"devices": 1, "duration_ms": 60_000, "command": ["true"], "after": [blocker]}
+        spec = {"devices": 1, "duration_ms": 60_000, "command": ["true"], "after": [blocker]}
 
         def end_a_lease(_):
             lease = wait(
-                lambda: json.loads(cluster.http("POST", "/v1/leases", order, token=token)[1]).get("lease"), "it"
+                lambda: json.loads(cluster.http("POST", "/v1/leases", spec, token=token)[1]).get("lease"), "it"
             )
             wait(lambda: cluster.http("DELETE", f"/v1/leases/{lease}", token=token)[0] < 300, "its release")
 

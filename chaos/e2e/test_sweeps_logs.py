@@ -1,4 +1,4 @@
-"""Logs outlast the state's memory of their leases, until they expire or the disk is short. Needs root for a tmpfs."""
+"""Logs are kept after their leases leave the cluster state, until they expire or disk space is low. Needs root."""
 
 import os
 import shutil
@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from cluster import Cluster, wait
-from test_sweeps_api import forget, new_client
+from test_sweeps_api import evict_ended_leases, new_client
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def cluster():
             subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-def test_logs_of_forgotten_leases(cluster):
+def test_logs_of_archived_leases(cluster):
     api, stranger, node = new_client(cluster), new_client(cluster), cluster.nodes[0]
     tenant, executor = api.tenant, node.data / "executor"
 
@@ -39,7 +39,7 @@ def test_logs_of_forgotten_leases(cluster):
     array = tenant.start(script, "--name", "lr", "--array", "0-1", "--output", "out")
     api.reaches(array)
     task = api.tasks(array)[1]["lease"]
-    forget(cluster)
+    evict_ended_leases(cluster)
     assert not api("state")["leases"]
     assert tenant.ok("logs", plain) == "plain\n"
     wait(lambda: all(map(stored, (plain, single, task))), "the logs to be stored")

@@ -8,9 +8,9 @@ from lab import lab
 
 
 def test_a_job_keeps_its_processes_through_a_cut_and_fails_over_after_a_kill(tmp_path):
-    with lab() as site, Cluster() as cluster:
+    with lab() as network, Cluster() as cluster:
         for _ in range(3):
-            cluster.add("--simulate", "1xh100", machine=site.machine())
+            cluster.add("--simulate", "1xh100", machine=network.machine())
         wait(lambda: all(node["voter"] for node in cluster.view().values()), "three voters")
         cluster.ok("cordon", "n0")
         command = ["torchrun", Path(__file__).parent / "jobs/all_reduce_loop.py", tmp_path]
@@ -24,10 +24,10 @@ def test_a_job_keeps_its_processes_through_a_cut_and_fails_over_after_a_kill(tmp
         cluster.ok("uncordon", "n0")
         victim, pids = cluster.node_of(lease, 1), [node.workload_pids() for node in cluster.nodes]
 
-        site.connect(victim.machine, False)
+        network.connect(victim.machine, False)
         time.sleep(10)
         done = len(steps())
-        site.connect(victim.machine, True)
+        network.connect(victim.machine, True)
         healed = time.time()
         wait(lambda: len(steps()) > done + 1, "the next steps")
         print(f"training again {time.time() - healed:.1f} s after the network was back")
@@ -35,7 +35,7 @@ def test_a_job_keeps_its_processes_through_a_cut_and_fails_over_after_a_kill(tmp
         assert [node.workload_pids() for node in cluster.nodes] == pids
 
         # A dead machine resets no connection, so the other rank blocks for the whole wait.
-        site.connect(victim.machine, False)
+        network.connect(victim.machine, False)
         killed = time.time()
         victim.power_off()
         wait(lambda: steps().count("0") == 2, "the restart", 600)

@@ -40,6 +40,7 @@ done"""
 
 
 def version(cluster):
+    """The cluster version, which the API calls `machine_level`."""
     return cluster.json("cluster", "status")["machine_level"]
 
 
@@ -149,7 +150,7 @@ def follows_over_quic(cluster, binary):
     return follower.alive() and not has_tcp_socket(follower.process.pid)
 
 
-def save_and_forget(cluster):
+def start_job_with_deleted_checkpoint(cluster):
     """Starts a job that deletes its checkpoint once it is committed, so that only the old stores have it."""
     committed = cluster.root / "committed"
     script = f"""cd $HOLDFAST_CHECKPOINT_DIR; [ $HOLDFAST_EPOCH = 1 ] || exec echo found *
@@ -168,7 +169,7 @@ def test_rolling_upgrade_from_5746a61(cluster, webhook):
     script = f"echo started; until [ -e {done} ]; do sleep 1; done; echo finished"
     leases = [cluster.lease(script, "--zone", zone) for zone in "abc"]
     before = [cluster.reaches(lease, "active") for lease in leases]
-    saved = save_and_forget(cluster)
+    saved = start_job_with_deleted_checkpoint(cluster)
     bills = [cluster.json("bill", lease["id"]) for lease in cluster.json("leases", "--ended")["leases"]]
     followers = [follow(cluster, binary) for binary in (OLD, NEW)]
     rejected = reject_requests(cluster, "blue", token)
@@ -435,7 +436,9 @@ def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(rel
             restart(cluster, node, NEW, token)
         for node, message in [(n0, "upgrade"), (n2, "unknown field")]:
             for option in ({"array": "0-3"}, {"after": [first]}, {"wait_for_quota": True}):
-                status, text = cluster.http("POST", "/v1/leases", scenario.ORDER | option, token=token, node=node)
+                status, text = cluster.http(
+                    "POST", "/v1/leases", scenario.LEASE_REQUEST | option, token=token, node=node
+                )
                 assert 400 <= status < 500, text
                 assert message in text.lower()
             for flag in ("--array=0-3", "--matrix=A=1,2", f"--after={first}", "--wait-for-quota"):
@@ -450,14 +453,19 @@ def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(rel
         script = f"echo task $HOLDFAST_ARRAY_INDEX; until [ -e {done} ]; do sleep 0.5; done"
         array = cluster.lease(script, "--array=0-3%2", binary=NEW)
         dependent, unwanted = (cluster.lease("echo last", "--after", array, binary=NEW) for _ in range(2))
-        doomed = cluster.lease("true", "--after", unwanted, binary=NEW)
+        transitive_dependent = cluster.lease("true", "--after", unwanted, binary=NEW)
 
         # The released CLI sees an array as one lease.
         cluster.reaches(array, "active")
-        assert {lease["id"] for lease in cluster.json("leases")["leases"]} == {array, dependent, unwanted, doomed}
+        assert {lease["id"] for lease in cluster.json("leases")["leases"]} == {
+            array,
+            dependent,
+            unwanted,
+            transitive_dependent,
+        }
         assert array in cluster.ok("why", dependent)
         cluster.ok("release", unwanted)
-        cluster.reaches(doomed, "ended")
+        cluster.reaches(transitive_dependent, "ended")
         assert_clis_work(cluster, release, READS if release == OLD else [*READS, "balance", "usage", "invoice"])
         done.touch()
         assert [cluster.reaches(lease, "ended")["exit_code"] for lease in (array, dependent)] == [0, 0]

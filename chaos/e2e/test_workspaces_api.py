@@ -79,12 +79,12 @@ def test_retries_have_one_effect_and_a_rejected_create_has_none(user):
         with ThreadPoolExecutor() as pool:
             return list(pool.map(lambda one: request(user, "POST", path, body, request_id=one), ids))
 
-    order, once = {"name": "dev", "devices": 1}, new_request_id()
-    first, *copies = at_once("/v1/workspaces", order, [once] * 4)
+    spec, once = {"name": "dev", "devices": 1}, new_request_id()
+    first, *copies = at_once("/v1/workspaces", spec, [once] * 4)
     assert (first[0], copies) == (201, [first] * 3)
-    assert request(user, "POST", "/v1/workspaces", order)[1]["detail"] == "workspace dev already exists"
+    assert request(user, "POST", "/v1/workspaces", spec)[1]["detail"] == "workspace dev already exists"
     (dev := Workspace(user)).do("stop")
-    assert at_once("/v1/workspaces", order, [once]) == [first]
+    assert at_once("/v1/workspaces", spec, [once]) == [first]
     assert dev.view()["state"] == "stopped"
     starts = dict(at_once("/v1/workspaces/dev/start", {}, [None, None]))
     assert f"already started as {starts[201]['lease']}" in starts[409]["detail"]

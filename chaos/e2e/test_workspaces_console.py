@@ -15,7 +15,7 @@ from browser import new_page, sign_in
 from cluster import TIMEOUT, Cluster, wait
 from services import call
 from tenancy import SCRATCH_MIB, Tenant, await_sandboxes, configure
-from test_console import MARKUP, button, inspect, tab
+from test_console import MARKUP, audit_page, button, tab
 
 
 @pytest.fixture(scope="module")
@@ -45,15 +45,15 @@ def tenant(cluster):
 
 @contextmanager
 def workspaces(browser, cluster, token):
-    page, faults = new_page(browser, cluster.nodes[0]), []
-    page.on("pageerror", lambda error: faults.append(error.stack))
-    page.on("console", lambda message: "Content Security Policy" in message.text and faults.append(message.text))
+    page, errors = new_page(browser, cluster.nodes[0]), []
+    page.on("pageerror", lambda error: errors.append(error.stack))
+    page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
     with page.context:
         page.context.grant_permissions(["clipboard-read", "clipboard-write"])
         sign_in(page, token)
         page.get_by_role("link", name="Workspaces").click()
         yield page
-    assert faults == []
+    assert errors == []
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, 
     expect(dialog.get_by_role("alert")).to_contain_text("whole number")
     dialog.get_by_label("Number").fill("2")
     expect(dialog).to_contain_text("H100$5.80/h")
-    assert inspect(page, "workspace-create") == []
+    assert audit_page(page, "workspace-create") == []
     button(dialog, "Create workspace").click()
     expect(dialog.get_by_role("alert")).to_contain_text("no spaces")
     dialog.get_by_label("Name", exact=True).fill("dev")
@@ -119,7 +119,7 @@ def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, 
     for name, text in [("Timeline", "without a GPU"), ("Files", "No checkpoints"), ("Cost", "memory time so far")]:
         expect(tab(page, name)).to_contain_text(text)
         expect(page.get_by_role("main")).not_to_contain_text(re.compile("GPU activity|GPU time|would lose|NaN"))
-    assert inspect(page, "lease-no-gpu") == []
+    assert audit_page(page, "lease-no-gpu") == []
 
     page.get_by_role("link", name="Workspace 实验").click()
     reaches(page, "实验", "running")
@@ -130,12 +130,12 @@ def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, 
     act(row := page.get_by_role("row").filter(has_text=f"#{first} "), "Restore")
     expect(row).to_contain_text("current")
     assert tenant.run("cat notes", "--from", "dev") == "one\n"
-    assert inspect(page, "workspace") == []
+    assert audit_page(page, "workspace") == []
 
     page.get_by_role("link", name="Workspaces").click()
     act(page, "Create volume", {"Name": "data"})
     reaches(page, "data", "available")
-    assert inspect(page, "workspaces") == []
+    assert audit_page(page, "workspaces") == []
     dialog = open_dialog(tile := page.get_by_role("article", name="dev"), "Delete", {"Type dev": "de"})
     button(dialog, "Delete").click()
     expect(dialog).to_contain_text("Nothing was deleted")
@@ -160,7 +160,7 @@ def test_the_copied_ssh_command_works_after_storing_a_key(page, tenant, image, t
     expect(dialog).to_contain_text("never a private key")
     assert sent == []
     dialog.get_by_label("Public key").fill(key.with_suffix(".pub").read_text())
-    assert inspect(page, "workspace-key") == []
+    assert audit_page(page, "workspace-key") == []
     button(dialog, "Add key and copy").click()
     program, *words = shlex.split(wait(lambda: page.evaluate("navigator.clipboard.readText()"), "the command"))
     options = ["-F", "none", "-i", key, "-oStrictHostKeyChecking=accept-new", f"-oUserKnownHostsFile={tmp_path}/hosts"]
@@ -168,7 +168,7 @@ def test_the_copied_ssh_command_works_after_storing_a_key(page, tenant, image, t
 
     page.get_by_role("link", name="dev").click()
     expect(keys := page.get_by_role("region", name="SSH keys")).to_contain_text(MARKUP)
-    assert inspect(page, "workspace-running") == []
+    assert audit_page(page, "workspace-running") == []
     act(keys, "Remove")
     expect(page.get_by_text("No SSH keys yet")).to_be_visible()
 
@@ -176,7 +176,7 @@ def test_the_copied_ssh_command_works_after_storing_a_key(page, tenant, image, t
 def test_open_jupyter_signs_a_new_tab_in(page, tenant, cluster):
     tenant.ok("workspace", "create", "dev", "1xh100", "--template", "jupyter", *links.offline_pip(cluster), "--yes")
     reaches(page, "dev", "running")
-    assert inspect(page, "workspaces-jupyter") == []
+    assert audit_page(page, "workspaces-jupyter") == []
     with page.context.expect_page() as opened:
         button(page, "Open Jupyter").click()
     assert links.run_cell(opened.value, "6 * 7") == "42"
@@ -192,14 +192,14 @@ def test_a_lost_node_shows_as_a_rollback_and_a_failed_gpu_as_a_restart(page, ten
     expect(page.get_by_text("Warning: node n1 was lost; files were rolled back to")).to_be_visible()
     expect(page.get_by_text("after the loss of n1")).to_be_visible()
     reaches(page, "dev", "running")
-    assert inspect(page, "workspace-rollback") == []
+    assert audit_page(page, "workspace-rollback") == []
     page.get_by_role("link", name="lease-").click()
     tab(page, "Timeline")
-    gpu, order = (
+    gpu, spec = (
         cluster.json("show", "dev", env=tenant.env)["members"][0]["devices"][0],
         {"grade": "quarantined", "reason": "test"},
     )
-    assert cluster.http("POST", f"/v1/gpus/{gpu}/grade", order, token=cluster.token("operator"))[0] == 200
+    assert cluster.http("POST", f"/v1/gpus/{gpu}/grade", spec, token=cluster.token("operator"))[0] == 200
     expect(page.get_by_role("list", name="Interruptions")).to_contain_text(
         re.compile("Restarted on n0.*Failover from n1")
     )
@@ -225,6 +225,6 @@ def test_without_a_domain_an_operator_gets_a_command_for_a_tenants_template(brow
             act(page, "Create workspace", {"Name": "dev", "Template": "files"})
             expect(page.get_by_role("article")).to_contain_text("blue")
             command = open_dialog(page, "Open Files").locator("code").inner_text()
-            assert inspect(page, "workspace-open") == []
+            assert audit_page(page, "workspace-open") == []
         (proxy := cluster.spawn(*shlex.split(command)[1:])).expect("Press Enter")
         links.Visitor(cluster.nodes[0], proxy.output().split()[0]).sees("Directory listing")

@@ -1,6 +1,7 @@
-"""Data: a workspace or a volume restarts in a state that its workload journalled, no older than `show` said.
+"""Checks the durability of workspaces and volumes (the Data oracle in docs/testing.md).
 
-Unless its node is lost for good, that is the last state.
+Each must restart in a state that its workload recorded in a journal. After a failover, that state must be no older
+than the snapshot that `show` reported. After any other restart, it must be the last state.
 """
 
 import fcntl
@@ -16,11 +17,11 @@ import pytest
 from cluster import Cluster, wait
 from tenancy import Tenant, await_sandboxes, configure
 from test_promises import SEEDS
-from test_promises_data import starts
-from workspace import OFTEN, Workspace
+from test_promises_data import read_attempts
+from workspace import FREQUENT_SNAPSHOTS, Workspace
 
 
-def strike(cluster, dev, fault, journals):
+def inject_fault(cluster, dev, fault, journals):
     node = dev.node()
     if fault == "stop":
         dev.do("stop")
@@ -30,8 +31,8 @@ def strike(cluster, dev, fault, journals):
     else:
         with ExitStack() as locks:
             for journal in journals:
-                locks.callback(os.close, turn := os.open(journal, os.O_RDONLY))
-                fcntl.flock(turn, fcntl.LOCK_EX)
+                locks.callback(os.close, lock := os.open(journal, os.O_RDONLY))
+                fcntl.flock(lock, fcntl.LOCK_EX)
             node.power_off()
         if fault == "loss":
             dev.leaves(node)
@@ -41,30 +42,33 @@ def strike(cluster, dev, fault, journals):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_data(seed):
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     with Cluster() as cluster:
-        (cluster.add_voters if seed % 2 else cluster.add)(*(flags := configure(cluster, workloads=OFTEN)))
+        (cluster.add_voters if seed % 2 else cluster.add)(*(flags := configure(cluster, workloads=FREQUENT_SNAPSHOTS)))
         for node in cluster.nodes:
             node.serve_flags = flags
         await_sandboxes(cluster)
         tenant, shared = Tenant(cluster, "stranger"), cluster.root / "shared"
         shutil.copy(Path(__file__).parent / "jobs/editor.py", shared)
         tenant.ok("volume", "create", "data")
-        subjects = {shared / "dev": (dev := Workspace(tenant)), shared / "data": Workspace(tenant, "data", "volume")}
-        for journal in subjects:
+        resources = {shared / "dev": (dev := Workspace(tenant)), shared / "data": Workspace(tenant, "data", "volume")}
+        for journal in resources:
             journal.mkdir()
             journal.chmod(0o777)
         edit = "/usr/bin/python3 /shared/editor.py"
         script = f"trap wait TERM; {edit} /shared/dev {seed} tree & {edit} /shared/data {seed} /data & wait"
         dev.do("create", "1xh100", f"--volume={shared}:/shared", "--volume=data:/data", "--", "sh", "-c", script)
-        for count, fault in enumerate(draw.sample(["stop", "migrate", "loss" if seed % 2 else "reboot"], 3), 1):
-            wait(lambda n=count: all(sum(map(len, starts(path)[n - 1 :])) > 15 for path in subjects), "some changes")
-            promised = {journal: subject.saved()["saved_ms"] / 1000 for journal, subject in subjects.items()}
-            time.sleep(draw.uniform(0, 1))
-            strike(cluster, dev, fault, subjects)
-            for journal, moment in promised.items():
-                found = wait(lambda path=journal, n=count: starts(path)[n:], "the restart")[0][0]["tree"]
-                before = starts(journal)[count - 1]
-                oldest = sum(line["at"] < moment for line in before) - 1 if fault == "loss" else -1
+        for count, fault in enumerate(rng.sample(["stop", "migrate", "loss" if seed % 2 else "reboot"], 3), 1):
+            wait(
+                lambda n=count: all(sum(map(len, read_attempts(path)[n - 1 :])) > 15 for path in resources),
+                "some changes",
+            )
+            recovery_points = {journal: resource.saved()["saved_ms"] / 1000 for journal, resource in resources.items()}
+            time.sleep(rng.uniform(0, 1))
+            inject_fault(cluster, dev, fault, resources)
+            for journal, recovery_point in recovery_points.items():
+                found = wait(lambda path=journal, n=count: read_attempts(path)[n:], "the restart")[0][0]["tree"]
+                before = read_attempts(journal)[count - 1]
+                oldest = sum(line["at"] < recovery_point for line in before) - 1 if fault == "loss" else -1
                 differences = [set(line["tree"].items()) ^ set(found.items()) for line in before[oldest:]]
                 assert not min(differences, key=len), f"{journal.name} after {fault}"

@@ -11,7 +11,7 @@ from cluster import Cluster, wait
 from lab import lab
 from services import call
 from tenancy import Tenant, await_sandboxes, configure, run_args
-from workspace import OFTEN, Workspace
+from workspace import FREQUENT_SNAPSHOTS, Workspace
 
 FILL = "for n in $(seq 200); do head -c 5M /dev/urandom >$n && sha1sum $n; sleep 0.1; done"
 
@@ -24,10 +24,12 @@ def dev(tenant):
 
 
 @pytest.fixture
-def alone():
+def single_node_tenant():
     """A tenant of one node, whose disk has 1,000 MiB."""
     with Cluster() as cluster:
-        flags = configure(cluster, settings="storage = { segment_mib = 8, reserve_mib = 0 }", workloads=OFTEN)
+        flags = configure(
+            cluster, settings="storage = { segment_mib = 8, reserve_mib = 0 }", workloads=FREQUENT_SNAPSHOTS
+        )
         (disk := cluster.root / "n0").mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1000m,mode=700", "tmpfs", disk], check=True)
         try:
@@ -137,15 +139,15 @@ def test_a_crash_just_after_a_restore_does_not_save_torn_files(dev):
     assert dev.sh("cat note") == "first\n"
 
 
-def test_a_full_quota_stops_growth_and_leaves_a_way_out(alone):
-    alone.cluster.ok("tenant", "set", alone.name, "--storage=10MiB")
-    (dev := Workspace(alone)).do("create", "1xh100")
+def test_a_full_quota_stops_growth_and_leaves_a_way_out(single_node_tenant):
+    single_node_tenant.cluster.ok("tenant", "set", single_node_tenant.name, "--storage=10MiB")
+    (dev := Workspace(single_node_tenant)).do("create", "1xh100")
     dev.sh("echo first >note; head -c 12M /dev/urandom >a")
     assert dev.saved()["over_quota"]
-    assert "storage quota" in alone.fails("workspace", "fork", "dev", "copy")[1]
-    alone.cli("exec", "dev", "--", "sh", "-c", "head -c 70M /dev/urandom >b")
+    assert "storage quota" in single_node_tenant.fails("workspace", "fork", "dev", "copy")[1]
+    single_node_tenant.cli("exec", "dev", "--", "sh", "-c", "head -c 70M /dev/urandom >b")
     assert "quota" in dev.reaches("stopped")["stopped_because"]
-    assert "--no-gpu" in alone.fails("workspace", "start", "dev", "--yes")[1]
+    assert "--no-gpu" in single_node_tenant.fails("workspace", "start", "dev", "--yes")[1]
     dev.do("start", "--no-gpu")
     assert int(dev.sh("cat a b | wc -c; rm a b")) >= 76 << 20
     dev.do("stop")
@@ -154,29 +156,29 @@ def test_a_full_quota_stops_growth_and_leaves_a_way_out(alone):
     assert dev.sh("cat note") == "first\n"
 
 
-def test_a_workspace_that_fills_the_disk_is_stopped_with_its_files(alone):
-    neighbour = Tenant(alone.cluster, "neighbour").start("while date >now; do sleep 0.1; done")
-    (dev := Workspace(alone)).do("create", "1xh100")
-    sums = alone.cli("exec", "dev", "--", "sh", "-c", FILL).stdout
+def test_a_workspace_that_fills_the_disk_is_stopped_with_its_files(single_node_tenant):
+    neighbour = Tenant(single_node_tenant.cluster, "neighbour").start("while date >now; do sleep 0.1; done")
+    (dev := Workspace(single_node_tenant)).do("create", "1xh100")
+    sums = single_node_tenant.cli("exec", "dev", "--", "sh", "-c", FILL).stdout
     assert 250 << 20 < dev.reaches("stopped")["bytes"] < 500 << 20
-    assert "no room to save" in alone.ok("logs", "dev")
+    assert "no room to save" in single_node_tenant.ok("logs", "dev")
     dev.do("start")
-    alone.ok("exec", "dev", "--", "sha1sum", "--check", stdin=sums)
-    assert alone.cluster.json("show", neighbour)["status"] == "active"
+    single_node_tenant.ok("exec", "dev", "--", "sha1sum", "--check", stdin=sums)
+    assert single_node_tenant.cluster.json("show", neighbour)["status"] == "active"
     dev.sh("touch last")
     dev.do("stop")
     dev.do("delete")
-    data = alone.cluster.nodes[0].data
+    data = single_node_tenant.cluster.nodes[0].data
     wait(lambda: not [*data.glob("executor/volumes/*"), *data.glob("checkpoints/*/stranger/*.pack")], "free space")
 
 
-def test_a_workspace_that_outgrows_its_node_moves(alone):
-    (dev := Workspace(alone)).do("create", "1xh100")
-    alone.cluster.add(*(small := dev.node()).serve_flags)
-    await_sandboxes(alone.cluster)
-    sums = alone.cli("exec", "dev", "--", "sh", "-c", FILL).stdout
+def test_a_workspace_that_outgrows_its_node_moves(single_node_tenant):
+    (dev := Workspace(single_node_tenant)).do("create", "1xh100")
+    single_node_tenant.cluster.add(*(small := dev.node()).serve_flags)
+    await_sandboxes(single_node_tenant.cluster)
+    sums = single_node_tenant.cli("exec", "dev", "--", "sh", "-c", FILL).stdout
     assert not dev.leaves(small).get("rollback")
-    alone.ok("exec", "dev", "--", "sha1sum", "--check", stdin=sums)
+    single_node_tenant.ok("exec", "dev", "--", "sha1sum", "--check", stdin=sums)
 
 
 def test_the_first_command_after_a_reboot_works(dev):

@@ -11,7 +11,9 @@ from cluster import Cluster, wait
 from tenancy import Tenant, await_sandboxes, configure, run_args
 
 NO_GPU = "--no-gpu"
-LOOK = 'echo "[${CUDA_VISIBLE_DEVICES-unset}]" $(ls /dev | grep ^gpu) $(cat /proc/self/oom_score_adj)'
+PRINT_GPUS_AND_OOM_SCORE = (
+    'echo "[${CUDA_VISIBLE_DEVICES-unset}]" $(ls /dev | grep ^gpu) $(cat /proc/self/oom_score_adj)'
+)
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +39,7 @@ def apply_tariff(cluster: Cluster, text: str, *flags: str) -> None:
 def test_a_default_cluster_runs_one_until_its_tariff_has_no_price() -> None:
     with Cluster() as cluster:
         cluster.add("--simulate", "8xh100")
-        result = cluster.run(LOOK, "-e", "CUDA_VISIBLE_DEVICES=0", gpus=NO_GPU)
+        result = cluster.run(PRINT_GPUS_AND_OOM_SCORE, "-e", "CUDA_VISIBLE_DEVICES=0", gpus=NO_GPU)
         assert result.stdout == "[] 1000\n", result.stderr
         assert "(no GPU, $0.05/h)" in result.stderr
         assert "0.04 USD per core-hour and 0.005 USD per GiB-hour" in cluster.ok("price", "list")
@@ -47,12 +49,12 @@ def test_a_default_cluster_runs_one_until_its_tariff_has_no_price() -> None:
 
 def test_a_sandbox_sees_no_gpu(cluster: Cluster) -> None:
     tenant = Tenant(cluster, "looking")
-    assert " gpu" in tenant.run(LOOK)
-    assert tenant.run(LOOK, gpus=NO_GPU) == "[] 1000\n"
+    assert " gpu" in tenant.run(PRINT_GPUS_AND_OOM_SCORE)
+    assert tenant.run(PRINT_GPUS_AND_OOM_SCORE, gpus=NO_GPU) == "[] 1000\n"
     (tenant.project / "job.toml").write_text('no_gpu = true\nfor = "1h"\ncommand = "sleep 600"')
     lease = tenant.ok("run", "-f", "job.toml", "--yes", "--detach").strip()
     cluster.reaches(lease, "active")
-    assert tenant.ok("exec", lease, "--", "sh", "-c", LOOK) == "[] 1000\n"
+    assert tenant.ok("exec", lease, "--", "sh", "-c", PRINT_GPUS_AND_OOM_SCORE) == "[] 1000\n"
     assert all(text in tenant.ok("leases") for text in ("no GPU", "n0"))
     assert "limits: 1 CPU, 2048 MiB of memory" in tenant.ok("show", lease)
 
@@ -66,7 +68,10 @@ def test_an_image_that_asks_for_all_gpus_gets_none(cluster: Cluster) -> None:
         "skopeo copy --quiet oci:layout:1 oci-archive:debian.tar",
     ):
         subprocess.run(command.split(), cwd=cluster.root, check=True)
-    assert Tenant(cluster, "debian").run(LOOK, "--image", cluster.root / "debian.tar", gpus=NO_GPU) == "[] 1000\n"
+    assert (
+        Tenant(cluster, "debian").run(PRINT_GPUS_AND_OOM_SCORE, "--image", cluster.root / "debian.tar", gpus=NO_GPU)
+        == "[] 1000\n"
+    )
 
 
 def test_its_cpu_and_memory_are_limits(cluster: Cluster) -> None:

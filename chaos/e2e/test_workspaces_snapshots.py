@@ -1,4 +1,4 @@
-"""A snapshot of a busy workspace is of one moment, and its pause neither lasts nor defeats fencing."""
+"""A snapshot of a busy workspace is point-in-time consistent, and its pause is bounded and does not undo fencing."""
 
 import json
 import signal
@@ -80,14 +80,14 @@ def test_a_busy_repository_is_intact(tenant):
         call("git", "-C", copy, "fsck")
 
 
-def test_a_busy_mapping_is_of_one_moment(tenant):
+def test_a_busy_mapping_is_captured_atomically(tenant):
     for copy in snapshots(start(tenant, "/usr/bin/python3", "-c", MAPPING)):
         words = memoryview((copy / "map").read_bytes()).cast("Q")
         assert words[-1] and words[0] - words[-1] in (0, 1)
 
 
 @pytest.mark.parametrize("mib", [1, 20, 600])
-def test_two_growing_files_are_of_one_moment(tenant, mib):
+def test_two_growing_files_are_captured_atomically(tenant, mib):
     for copy in snapshots(start(tenant, "/usr/bin/python3", "-c", INDEXED, str(mib))):
         assert (copy / "data").stat().st_size - int((copy / "index").read_text().split()[-1]) in (0, 100)
 
@@ -124,7 +124,7 @@ def test_a_log_needs_no_pause_and_a_missing_pause_is_reported(logger):
     assert all(map(str.startswith, logs[1:], logs)) and logs[0] != logs[-1]
     dev.sh(f"rm ready; cat >mapping.py <<END{MAPPING}END\n/usr/bin/python3 mapping.py >/dev/null 2>&1 &")
     wait(lambda: "ready" in dev.sh("ls").split(), "the mapping")
-    # The CPU limit can hold the writer back for a whole pass, whose snapshot is then of one moment.
+    # The CPU limit can hold the writer back for a whole pass, whose snapshot is then consistent.
     for count in range(50):
         dev.do("fork", name := f"torn{count}")
         if "snapshot has" in str(Workspace(dev.tenant, name).view()["warnings"]):

@@ -20,8 +20,8 @@ from services import call
 from tenancy import Tenant, await_sandboxes, configure
 
 IDLE = "trap exit TERM; sleep 3600 & wait"
-# A voter, which ends every connection, and a worker.
-HERE, THERE = ("--zone", "a"), ("--zone", "b")
+# The voter terminates every SSH connection, so sessions on the worker are relayed.
+ON_VOTER, ON_WORKER = ("--zone", "a"), ("--zone", "b")
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +95,7 @@ def user(pair):
     return User(pair, f"t{next(pair.numbers)}")
 
 
-@pytest.mark.parametrize("zone", [HERE, THERE])
+@pytest.mark.parametrize("zone", [ON_VOTER, ON_WORKER])
 def test_commands_get_their_streams_environment_and_exit_code(user, image_archive, zone):
     user.open("--image", image_archive, "--env", "GREETING=hello", *zone)
     done = user.sh("ssh box 'echo $GREETING $PWD; echo oops >&2; exit 7'", code=7)
@@ -110,7 +110,7 @@ def test_commands_get_their_streams_environment_and_exit_code(user, image_archiv
 
 
 def test_a_stalled_channel_holds_its_writer_back_and_no_other_channel(user):
-    user.open(*THERE)
+    user.open(*ON_WORKER)
     with user.session("-M", "-S", "master", "box", "echo up; head -c 190000000 /dev/zero; touch done") as stalled:
         assert stalled.stdout.readline() == b"up\n"
         user.sh("ssh -S master box 'sleep 5; test ! -e done'")
@@ -120,7 +120,7 @@ def test_a_stalled_channel_holds_its_writer_back_and_no_other_channel(user):
 @pytest.mark.parametrize("in_image", [True, False])
 def test_a_terminal_resizes_and_leaves_background_processes_running(user, debian, in_image):
     path = "/opt/conda/bin:/usr/bin:/bin"
-    user.open(*(["--image", debian] if in_image else []), "--env", f"PATH={path}", *THERE)
+    user.open(*(["--image", debian] if in_image else []), "--env", f"PATH={path}", *ON_WORKER)
     ours, theirs = pty.openpty()
     with (
         os.fdopen(ours, "wb", 0) as keyboard,
@@ -179,7 +179,7 @@ def make_tree(root):
 
 @pytest.mark.parametrize("protocol", ["-O", "-s"])
 def test_scp_works_in_busybox(user, image_archive, protocol):
-    user.open("--image", image_archive, *THERE)
+    user.open("--image", image_archive, *ON_WORKER)
     tree, scp = make_tree(user.project / "tree"), f"scp {protocol}"
     user.sh(f"{scp} -rp tree box:copy; {scp} -rp box:~/copy back; mkdir some; {scp} 'box:copy/b*' some")
     assert listing(user.project / "back") == tree
@@ -208,13 +208,13 @@ def test_sftp_has_the_users_view_and_permissions(user, pair):
 @pytest.mark.parametrize("trusted", ["true", "false"])
 def test_rsync_and_scp_work_without_an_image(user, pair, trusted):
     pair.ok("tenant", "set", user.name, f"--trusted={trusted}")
-    user.open(*THERE)
+    user.open(*ON_WORKER)
     tree = make_tree(user.project / "tree")
     user.sh("export RSYNC_RSH='ssh -F config'; rsync -a tree box:; rsync -a box:tree/ one; scp -rp box:tree two")
     assert listing(user.project / "one") == listing(user.project / "two") == tree
 
 
-@pytest.mark.parametrize("zone", [HERE, THERE])
+@pytest.mark.parametrize("zone", [ON_VOTER, ON_WORKER])
 def test_ports_are_forwarded_both_ways(user, pair, image_archive, zone):
     lease = user.open("--image", image_archive, *zone)
     user.remote("echo served >index.html; busybox httpd -p 8000 >/dev/null 2>&1")
@@ -283,7 +283,7 @@ def test_unusable_keys_are_rejected_before_they_are_sent(user, pair):
 
 @pytest.mark.parametrize("how", ["key", "token", "tenant"])
 def test_revocation_closes_sessions_and_rejects_logins(user, pair, how):
-    user.open(*THERE)
+    user.open(*ON_WORKER)
     [key] = json.loads(user.ok("--json", "ssh-key", "list"))["keys"]
     command, closed, rejected = {
         "key": (["ssh-key", "delete", key["fingerprint"], "--tenant", user.name], b"was removed", b"Permission denied"),

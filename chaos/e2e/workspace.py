@@ -8,7 +8,7 @@ from typing import Any
 from cluster import Arg, Node, wait
 from tenancy import Tenant
 
-OFTEN = "snapshot_interval_ms = 1000"
+FREQUENT_SNAPSHOTS = "snapshot_interval_ms = 1000"
 
 
 @dataclass
@@ -39,5 +39,6 @@ class Workspace:
         return wait(lambda: (view := self.view())["saved_ms"] > now_ms and view, f"a snapshot of {self.name}")
 
     def leaves(self, node: Node) -> Any:
+        """Waits until it runs on another node. `dirty_on` names the node that has its unsaved changes."""
         wait(lambda: self.view()["dirty_on"] not in (None, node.name), f"{self.name} to leave {node.name}")
         return self.reaches("running")

@@ -138,7 +138,7 @@ def capture(cluster: Cluster, month: str, gang: str) -> dict[str, Any] | None:
     backup = cluster.json("cluster", "backup", file)
     index = backup["index"]
     paths = request_paths(month, gang, [lease["id"] for lease in get("state")["leases"]])
-    # `at` makes a response independent of the clock.
+    # `at` makes a response independent of the clock. `machine_level` is the cluster version.
     paths = [f"{path}{'&' if '?' in path else '?'}at={index}" for path in paths]
     paths += [f"events?from=start&limit=1000&consistency=stale&version={get('cluster')['machine_level']}"]
     responses = {f"/v1/{path}": get(path) for path in paths}

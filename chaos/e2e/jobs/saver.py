@@ -15,14 +15,14 @@ import time
 from pathlib import Path
 
 journal, seed, style, pause = Path(sys.argv[1]), sys.argv[2], sys.argv[3], float(sys.argv[4])
-start = f"{os.environ['HOLDFAST_EPOCH']}-{os.environ['HOLDFAST_ATTEMPT']}"
-draw = random.Random(seed + start)
+attempt = f"{os.environ['HOLDFAST_EPOCH']}-{os.environ['HOLDFAST_ATTEMPT']}"
+rng = random.Random(seed + attempt)
 os.chdir(os.environ["HOLDFAST_CHECKPOINT_DIR"])
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
 
-def rest(seconds: float) -> None:
-    """SIGTERM strikes only here, also within a save, and never between a finished change and its journal entry."""
+def interruptible_sleep(seconds: float) -> None:
+    """SIGTERM is delivered only here, also within a save, and never between a finished change and its journal entry."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     time.sleep(seconds)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -36,28 +36,28 @@ def describe(path: Path) -> str:
     return f"{found.st_mode:o} {found.st_uid} {content}"
 
 
-def note(event: str) -> None:
+def record(event: str) -> None:
     paths = (Path(parent, name) for parent, directories, files in os.walk(".") for name in directories + files)
     line = {"event": event, "at": time.time(), "tree": {str(path): describe(path) for path in paths}}
-    with (journal / start).open("a") as file:
+    with (journal / attempt).open("a") as file:
         file.write(json.dumps(line) + "\n")
 
 
 def write(path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(draw.randbytes(40_000))
+    path.write_bytes(rng.randbytes(40_000))
 
 
-def plant(top: Path) -> None:
-    """Replaces the last start's side files."""
+def write_side_files(top: Path) -> None:
+    """Replaces the previous attempt's side files, which lie beside the checkpoints."""
     for old in Path().glob("side-*"):
         shutil.rmtree(old)
-    for name in draw.sample(["run.sh", "a b", "数据", ".hidden", "deep/er/x", "vocab.json", "-n"], 4):
+    for name in rng.sample(["run.sh", "a b", "数据", ".hidden", "deep/er/x", "vocab.json", "-n"], 4):
         write(top / name)
-        (top / name).chmod(draw.choice([0o755, 0o640, 0o444]))
-        os.chown(top / name, draw.choice([0, 1234]), 0)
-    (top / "empty").mkdir(draw.choice([0o700, 0o755]))
-    (top / "link").symlink_to(draw.choice(["/etc", "..", "missing", "empty"]))
+        (top / name).chmod(rng.choice([0o755, 0o640, 0o444]))
+        os.chown(top / name, rng.choice([0, 1234]), 0)
+    (top / "empty").mkdir(rng.choice([0o700, 0o755]))
+    (top / "link").symlink_to(rng.choice(["/etc", "..", "missing", "empty"]))
 
 
 def save(step: int) -> None:
@@ -66,28 +66,28 @@ def save(step: int) -> None:
         Path("last.pt.tmp").rename("last.pt")
     elif style == "pair":
         write(Path("model.pt"))
-        rest(pause / 8)
+        interruptible_sleep(pause / 8)
         write(Path("optim.pt"))
     elif style == "linked":
         write(Path(f"step_{step}.pt"))
-        note("saved")
+        record("saved")
         Path("latest.tmp").symlink_to(f"step_{step}.pt")
         Path("latest.tmp").rename("latest.pt")
     else:
         write(Path(f"checkpoint-{step}/training_args.bin"))
-        rest(pause / 2)
+        interruptible_sleep(pause / 2)
         write(Path(f"checkpoint-{step}/optimizer.pt"))
         Path(f"checkpoint-{step}/trainer_state.json").write_text("{}")
         if style == "rotated":
-            note("saved")
+            record("saved")
             shutil.rmtree(f"checkpoint-{step - 2}", ignore_errors=True)
-    note("saved")
+    record("saved")
 
 
-note("found")
-plant(Path(f"side-{start}"))
-note("planted")
-rest(4)
+record("found")
+write_side_files(Path(f"side-{attempt}"))
+record("planted")
+interruptible_sleep(4)
 for number in itertools.count(1000 * len(list(journal.iterdir()))):
     save(number)
-    rest(pause)
+    interruptible_sleep(pause)
