@@ -227,5 +227,5 @@ def test_soak(archive):
     for key, values in series.items():
         print(*key, "by thirds:", *baselines(values))
     if cycles < 3:
-        pytest.skip("the oracles passed, but growth is judged only after three cycles of them")
+        pytest.skip("the oracles passed, but growth is checked only after three cycles of them")
     assert not [key for key, values in series.items() if not is_flat(values, GROWTH_MAX[key[1]])]

@@ -93,7 +93,7 @@ def test_a_stale_writer_cannot_replace_newer_files():
         dev.do("restore", recovered)
         dev.do("start")
         assert dev.sh("cat note; touch more") == "stale\n"
-        assert "brought back" not in str(dev.saved()["warnings"])
+        assert "recovered from a lost node" not in str(dev.saved()["warnings"])
 
 
 def test_a_stop_is_finished_when_its_node_returns(dev):

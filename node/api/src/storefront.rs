@@ -31,7 +31,7 @@ pub(crate) async fn show(reading: Reading) -> Response {
     reading.respond(&reading.state.storefront().cloned().unwrap_or_default())
 }
 
-/// Replaces the storefront's settings. Omitted members are turned off.
+/// Replaces the storefront's settings. Omitted settings are turned off.
 #[utoipa::path(put, path = "/v1/storefront", tag = "tenants", request_body = Storefront,
     responses((status = 200, description = "Settings replaced", body = Applied)))]
 pub(crate) async fn set(

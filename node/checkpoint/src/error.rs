@@ -21,7 +21,7 @@ pub enum Error {
     #[error("chunk {0} is missing")]
     Missing(Digest),
     /// A file was restored as a placeholder, and no retained checkpoint has its data.
-    #[error("no kept checkpoint has it any more")]
+    #[error("no retained checkpoint contains the file")]
     Expired,
     /// No node holds a snapshot. The fields are the volume's name and the snapshot's ID.
     #[error("every replica of snapshot {1} of {0} is lost; restore another snapshot, or its mirror")]

@@ -151,7 +151,7 @@ pub fn describe_condition(condition: &Condition) -> String {
 
 fn labels(labels: &[Label]) -> String {
     match labels {
-        [] => "with no labels".to_owned(),
+        [] => "no labels".to_owned(),
         labels => labels.iter().map(Label::to_string).collect::<Vec<_>>().join(", "),
     }
 }
@@ -334,7 +334,7 @@ fn node_sentence(event: &Event, node_name: NodeName<'_>) -> Option<String> {
         Event::NodeLabelled {
             node,
             labels: new_labels,
-        } => format!("{} is labelled {}", node_name(*node), labels(new_labels)),
+        } => format!("{} is labelled with {}", node_name(*node), labels(new_labels)),
         Event::NodeRemoved { node } => format!("{} was removed", node_name(*node)),
         Event::NodeQuieted { node, .. } => format!("{} announced planned downtime", node_name(*node)),
         Event::DeviceGraded { node, edge } => {

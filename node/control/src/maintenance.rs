@@ -111,7 +111,11 @@ impl Task {
     }
 
     async fn perform(&self, run: u64, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
-        let command = self.config.command.as_ref().ok_or("it has no maintenance command")?;
+        let command = self
+            .config
+            .command
+            .as_ref()
+            .ok_or("the node has no maintenance command")?;
         drop(std::fs::remove_file(self.exit_file()));
         self.write_marker(run, &Stage::Begun)?;
         for (name, script) in [("command", command)]
@@ -139,7 +143,7 @@ impl Task {
         }
         if self.config.reboot.is_some() {
             tokio::time::sleep(limit).await;
-            return Err("it did not restart".to_owned());
+            return Err("the node did not reboot".to_owned());
         }
         self.check(limit, checks).await
     }

@@ -37,7 +37,7 @@ pub(crate) enum Error {
         "this gateway cannot catch up with the cluster to look up the key or service; retry, or use another gateway"
     )]
     Stale,
-    #[error("every instance is serving as many requests as it may")]
+    #[error("every instance is at its concurrency limit")]
     Overloaded,
     #[error("this gateway has too many open requests without a key; retry, or send an API key")]
     AnonymousLimit,

@@ -243,7 +243,7 @@ pub(super) async fn exec(args: ExecArgs, client: &Client, console: &mut Console<
     let mut interrupts = Interrupts::listen();
     tokio::select! {
         code = run(lease, args, client, console) => code,
-        code = interrupts.next() => Err(interrupted(code, format!("the command was hung up; {lease} is unaffected"))),
+        code = interrupts.next() => Err(interrupted(code, format!("disconnected from the command; {lease} is unaffected"))),
     }
 }
 

@@ -70,7 +70,7 @@ pub(crate) fn bounded(
     {
         return Err(too_long(
             lifetime,
-            format!("over by {latest}, when the creating token expires"),
+            format!("short enough to end by {latest}, when the creating token expires"),
         ));
     }
     Ok(token)

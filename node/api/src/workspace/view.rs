@@ -146,7 +146,7 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
     view
 }
 
-/// Returns the snapshots of files that a lost node brought back, except the current one.
+/// Returns the snapshots of files recovered from a lost node, except the current one.
 fn recovered(volume: VolumeRef<'_>) -> Vec<u64> {
     let all = volume.files.list.iter().filter(|snapshot| snapshot.name == RECOVERED);
     all.map(|snapshot| snapshot.id)
@@ -268,7 +268,7 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
         .iter()
         .filter(|id| parents.clone().all(|parent| parent != **id));
     warnings.extend(unused.map(|id| {
-        format!("snapshot {id} has files that a lost node brought back; to make them current, stop using the {kind} and run `holdfast {kind} restore {name} {id}`")
+        format!("snapshot {id} has files recovered from a lost node; to make them current, stop using the {kind} and run `holdfast {kind} restore {name} {id}`")
     }));
     let mut storage_nodes = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);
     match view.snapshot.as_ref().map_or(&[][..], |head| &head.replicas) {

@@ -20,7 +20,7 @@ pub(super) fn describe(event: &Event, currency: &str) -> Option<String> {
         Event::VolumeUnpaid(notice) => describe_unpaid(notice),
         Event::TariffScheduled { change } => match change.as_ref().and_then(|change| change.effective) {
             Some(effective) => format!("a new tariff applies from {effective}"),
-            None => "no tariff is scheduled any more".to_owned(),
+            None => "no tariff change is pending".to_owned(),
         },
         Event::PolicySet(_) => "the tariff's fees and billing rules changed".to_owned(),
         Event::SpotPriceAnnounced(spot) => format!(

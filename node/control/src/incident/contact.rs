@@ -66,7 +66,7 @@ impl Contact {
         let voters = state.cluster.voters.iter().filter_map(|voter| state.nodes.get(voter));
         let voters = list(voters.map(|voter| format!("{} at {}", voter.spec.label, voter.spec.address)));
         let text = match is_fault {
-            true => format!("quorum lost: this node is cut off, or too few voters respond ({voters})"),
+            true => format!("quorum lost: this node is partitioned, or too few voters respond ({voters})"),
             false => format!("waiting for a leader: a quorum of voters must be running and connected ({voters})"),
         };
         Some(Line { is_fault, text })

@@ -63,7 +63,7 @@ impl Describer {
                 }
             }
             Event::LeaseFrozen { node, .. } => {
-                let status = if freezes { "frozen" } else { "cut off" };
+                let status = if freezes { "frozen" } else { "unreachable" };
                 (
                     true,
                     format!("{id} is {status}: {} does not respond", label(state, *node)),
