@@ -665,7 +665,7 @@ mod tests {
     fn corrupt_or_truncated_frames_are_rejected() {
         let request = AppendEntriesRequest::<Types<Rt>> {
             vote: leader(),
-            prev_log_id: None,
+            prev_log_id: Some(id(5)),
             leader_commit: None,
             entries: vec![Entry {
                 log_id: id(6),
@@ -673,6 +673,7 @@ mod tests {
             }],
         };
         let bytes = append(&request);
+        assert!(read_append::<Rt>(&bytes).is_ok());
         for offset in 0..bytes.len() {
             let mut changed = bytes.to_vec();
             changed[offset] ^= 0x41;
