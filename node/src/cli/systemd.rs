@@ -32,7 +32,8 @@ const CONFIG: &str = "/etc/holdfast/holdfast.toml";
 const READY_TIMEOUT_MS: u64 = 150_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Prepares the node that `origin` finds for the data directory, starts the service and waits until it serves.
+/// Prepares the node, starts the service and waits until it is ready. `origin` decides from the data directory how
+/// the node gets its cluster.
 pub(super) fn install<'a>(
     mut flags: NodeFlags,
     origin: impl FnOnce(&Path) -> Origin<'a>,
@@ -43,8 +44,8 @@ pub(super) fn install<'a>(
         return Err(CliError::Usage("--service needs root; run it with sudo".to_owned()));
     }
     if !Path::new("/run/systemd/system").is_dir() {
-        let wrong = "--service needs systemd, which is not running here; without it the node runs in the foreground";
-        return Err(CliError::Usage(wrong.to_owned()));
+        let message = "--service needs systemd, which is not running here; without it the node runs in the foreground";
+        return Err(CliError::Usage(message.to_owned()));
     }
     let file = flags
         .config
@@ -125,7 +126,7 @@ pub(crate) fn prevent_restart() {
     }
 }
 
-/// If this process is the service, makes its unit wait for the Raft log's disk, and for no former one.
+/// If this process is the service, makes its unit require the Raft log's current mount, replacing any earlier one.
 pub(crate) fn require_raft_mount(log: Option<&Path>) {
     if is_service()
         && let Err(error) = write_raft_drop_in(log)
@@ -188,15 +189,15 @@ fn client(credentials: Credentials, address: &str, console: &Console<'_>) -> Res
 }
 
 /// Waits for the service. Returns the join command of a new cluster.
-async fn wait_ready(client: &Client, origin: Origin<'_>, founds: bool) -> Result<Option<String>, CliError> {
-    let began = OsClock.boot_ms();
+async fn wait_ready(client: &Client, origin: Origin<'_>, is_new_cluster: bool) -> Result<Option<String>, CliError> {
+    let started_ms = OsClock.boot_ms();
     let (role, life_ms) = (NodeRole::Replica, None);
-    let order = TokenOrder::Join { role, life_ms };
+    let request = TokenOrder::Join { role, life_ms };
     loop {
         let ready = match origin {
-            _ if founds => {
-                let made = client.command::<TokenMade>(Method::POST, "/v1/tokens", &order).await;
-                made.map(|made| made.body.join_line)
+            _ if is_new_cluster => {
+                let created = client.command::<TokenMade>(Method::POST, "/v1/tokens", &request).await;
+                created.map(|created| created.body.join_line)
             }
             // Its cluster may still be down.
             Origin::Existing => client.text("/healthz").await.map(|_| None),
@@ -204,7 +205,7 @@ async fn wait_ready(client: &Client, origin: Origin<'_>, founds: bool) -> Result
         };
         let Err(error) = ready else { return Ok(ready?) };
         let restarted = systemctl(&["show", "--value", "--property=NRestarts", SERVICE])?.trim() != "0";
-        if restarted || OsClock.boot_ms() - began > READY_TIMEOUT_MS {
+        if restarted || OsClock.boot_ms() - started_ms > READY_TIMEOUT_MS {
             let log = Command::new("journalctl")
                 .args(["-u", SERVICE, "-t", "holdfast", "-n1", "-o", "cat"])
                 .output();
@@ -243,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_stay_paths_in_the_unit() {
+    fn paths_are_escaped_in_the_unit() {
         let paths = [("--config", Some("/etc/$a b.toml".into())), ("--simulate-script", None)];
         let text = drop_in(
             Path::new("/srv/100% 数据"),

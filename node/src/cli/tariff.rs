@@ -113,11 +113,11 @@ fn in_force(view: &PricingView) -> String {
 
 async fn apply(args: ApplyArgs, view: PricingView, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let invalid = |why: &dyn std::fmt::Display| CliError::Usage(format!("{}: {why}", args.file.display()));
-    let (old, present) = (Terms::new(&view.tariff, &view.policy), resource::present(client).await?);
-    let read = file::read(&text::read(&args.file)?, &old, &present, args.replace);
-    let (new, dated) = read.map_err(|error| invalid(&error))?;
+    let (old, cluster_models) = (Terms::new(&view.tariff, &view.policy), resource::present(client).await?);
+    let read = file::read(&text::read(&args.file)?, &old, &cluster_models, args.replace);
+    let (new, file_effective) = read.map_err(|error| invalid(&error))?;
     new.check_against(&old, args.replace).map_err(|why| invalid(&why))?;
-    let effective_ms = match args.effective.or(dated) {
+    let effective_ms = match args.effective.or(file_effective) {
         None | Some(Moment::After(Span(0))) => None,
         Some(moment) => {
             // Never the local zone: a file must mean the same on every machine.
@@ -128,28 +128,29 @@ async fn apply(args: ApplyArgs, view: PricingView, client: &Client, console: &mu
     };
     let changes = old.diff(&new);
     let is_scheduled = |next: &ScheduledTariff| Some(next.effective_ms) == effective_ms && terms_of(next) == new;
-    let is_done = changes.is_empty() || view.scheduled.as_ref().is_some_and(is_scheduled);
-    if !is_done {
+    let is_unchanged = changes.is_empty() || view.scheduled.as_ref().is_some_and(is_scheduled);
+    if !is_unchanged {
         resource::warn_absent(
-            new.models().filter(|model| old.models().all(|had| had != *model)),
-            &present,
+            new.models()
+                .filter(|model| old.models().all(|old_model| old_model != *model)),
+            &cluster_models,
             console,
         );
-        let order = PricingOrder {
+        let request = PricingOrder {
             tariff: new.tariff(view.tariff.version.saturating_add(1)),
             policy: new.policy,
             effective_ms,
             dry_run: args.dry_run,
         };
         client
-            .command::<Applied>(Method::PUT, "/v1/pricing", &order.replacing(&view.policy))
+            .command::<Applied>(Method::PUT, "/v1/pricing", &request.replacing(&view.policy))
             .await?;
     }
     let outcome = Outcome {
-        changes: if is_done { Vec::new() } else { changes },
+        changes: if is_unchanged { Vec::new() } else { changes },
         effective_ms,
-        drops_scheduled_ms: view.scheduled.filter(|_| !is_done).map(|next| next.effective_ms),
-        applied: !is_done && !args.dry_run,
+        drops_scheduled_ms: view.scheduled.filter(|_| !is_unchanged).map(|next| next.effective_ms),
+        applied: !is_unchanged && !args.dry_run,
     };
     console.show(&outcome, |_, outcome| report(outcome))
 }

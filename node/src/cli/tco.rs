@@ -190,11 +190,11 @@ fn cluster_rates(args: &TcoArgs, model: &Name, console: &mut Console<'_>) -> Res
         }
         client => client?,
     };
-    let order = json!({ "tenant": args.tenant, "devices": 1, "models": [model], "duration_ms": STANDARD_MONTH });
+    let request = json!({ "tenant": args.tenant, "devices": 1, "models": [model], "duration_ms": STANDARD_MONTH });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let comparison: Comparison = match runtime
         .map_err(CliError::Io)?
-        .block_on(client.query("/v1/quotes/compare", &order))
+        .block_on(client.query("/v1/quotes/compare", &request))
     {
         Ok(response) => response.body,
         Err(error) => {
@@ -207,8 +207,8 @@ fn cluster_rates(args: &TcoArgs, model: &Name, console: &mut Console<'_>) -> Res
         }
     };
     // A plain reservation lasts at most a month, so it is excluded from a comparison over years.
-    let lasting = |cost: &&PlanCost| cost.plan != Plan::Reserved || cost.months.is_some();
-    let plans = comparison.plans.iter().filter(lasting);
+    let is_long_term = |cost: &&PlanCost| cost.plan != Plan::Reserved || cost.months.is_some();
+    let plans = comparison.plans.iter().filter(is_long_term);
     Ok(Some(Rates {
         model: comparison.plans.first().map_or(model, |cost| &cost.model).clone(),
         rates: plans
@@ -234,9 +234,9 @@ fn catalog_rates(model: &Name) -> Result<Rates, String> {
 
 fn assumptions(args: &TcoArgs, Rates { model, currency, .. }: &Rates) -> Result<Assumptions, String> {
     let known = catalog::find(model.as_str()).ok();
-    let listed = |flag: &str, of: fn(&GpuModel) -> u64| {
+    let from_catalog = |flag: &str, field: fn(&GpuModel) -> u64| {
         known
-            .map(of)
+            .map(field)
             .ok_or_else(|| format!("{flag} is required, because the catalog has no {model}"))
     };
     let price = |flag: &str, given: &Option<Money>, default: Result<u64, String>| match given {
@@ -250,7 +250,9 @@ fn assumptions(args: &TcoArgs, Rates { model, currency, .. }: &Rates) -> Result<
              --hosting and --staff are in {DEFAULT_CURRENCY}"
         )),
     };
-    let power = |flag, given: Option<u32>, of| given.map_or_else(|| listed(flag, of).map(|mw| (mw / 1_000) as u32), Ok);
+    let power = |flag, given: Option<u32>, field| {
+        given.map_or_else(|| from_catalog(flag, field).map(|mw| (mw / 1_000) as u32), Ok)
+    };
     let gpu_watts = power("--gpu-power", args.gpu_power, |model| model.power_limit_mw.into())?;
     let idle_watts = power("--idle-power", args.idle_power, |model| model.power_idle_mw.into())?;
     if idle_watts > gpu_watts {
@@ -258,7 +260,7 @@ fn assumptions(args: &TcoArgs, Rates { model, currency, .. }: &Rates) -> Result<
             "--idle-power is {idle_watts} W, above the {gpu_watts} W of --gpu-power"
         ));
     }
-    let purchase = listed("--purchase", |model| model.micros_per_hour * PURCHASE_HOURS);
+    let purchase = from_catalog("--purchase", |model| model.micros_per_hour * PURCHASE_HOURS);
     Ok(Assumptions {
         gpus: args.devices.count,
         years: args.years,

@@ -73,9 +73,9 @@ fn as_file(_: &Console<'_>, view: &TemplateView) -> String {
     let is_script = |text: &str| {
         text.ends_with('\n') && !text.contains("'''") && !text.contains(|c: char| c.is_control() && c != '\n')
     };
-    let members = serde_json::json!(view.template);
+    let fields = serde_json::json!(view.template);
     // JSON's strings, numbers and lists are also TOML's.
-    let lines = members
+    let lines = fields
         .as_object()
         .into_iter()
         .flatten()

@@ -196,7 +196,7 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
 
 async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let tenant = args.tenant;
-    let order = LimitsOrder {
+    let request = LimitsOrder {
         models: args
             .models
             .into_iter()
@@ -209,7 +209,7 @@ async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> R
         .command(
             Method::PUT,
             &format!("/v1/tenants/{}/limits", segment(tenant.as_str())),
-            &order,
+            &request,
         )
         .await?
         .body;

@@ -219,7 +219,7 @@ impl Console<'_> {
         };
         let lane = bearer.and_then(|bearer| EventLane::new(&credentials, bearer).ok());
         Ok(match lane {
-            // Without a QUIC lane, events are streamed over HTTPS.
+            // Without the QUIC event transport (`EventLane`), events are streamed over HTTPS.
             None => client,
             Some(lane) => client.with_lane(lane),
         })
@@ -237,6 +237,7 @@ impl Console<'_> {
     /// errors.
     pub fn save_addresses(&self, client: &Client) {
         let overrides = self.overrides();
+        // With another address or CA (`authority`), the client may have reached a different cluster.
         let overridden = overrides.address.is_some() || overrides.authority.is_some();
         let Ok(path) = Credentials::path(self.env) else { return };
         let Ok(Some(mut credentials)) = Credentials::read(&path) else {

@@ -165,13 +165,14 @@ async fn operator() -> (Arc<World>, CliUser) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_have_their_exit_code_in_text_and_json() {
     let (world, user) = operator().await;
-    let free = std::net::TcpListener::bind("127.0.0.1:0")
+    let unused_address = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
         .unwrap()
         .to_string();
     let reader = world.token(Role::ReadOnly, None, None);
     let long = format!("lease 1xh100 --for 1h --name {} --yes -- true", "漢".repeat(3_400));
+    // (command line, caller, exit code, JSON error code)
     let cases = [
         ("leases --colour", user.clone(), code::USAGE, "usage"),
         (
@@ -201,7 +202,7 @@ async fn errors_have_their_exit_code_in_text_and_json() {
         ("join host --token hf1.nonsense", user.clone(), code::USAGE, "usage"),
         (
             "nodes",
-            user.clone().with("HOLDFAST_ADDRESS", &free),
+            user.clone().with("HOLDFAST_ADDRESS", &unused_address),
             code::UNAVAILABLE,
             "unreachable",
         ),
@@ -286,7 +287,7 @@ async fn errors_have_their_exit_code_in_text_and_json() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_attached_lease_confirms_its_price_and_exits_with_the_workloads_code() {
-    for wanted in [0, 1, 3] {
+    for exit_code in [0, 1, 3] {
         let (world, mut user) = operator().await;
         user.is_terminal = true;
         user.stdin = "y\n".to_owned();
@@ -301,20 +302,20 @@ async fn an_attached_lease_confirms_its_price_and_exits_with_the_workloads_code(
             };
             let epoch = world.run(lease);
             world.write(lease, epoch, "step 1\nstep 2\n", false);
-            world.finish(lease, wanted);
+            world.finish(lease, exit_code);
         };
-        let (ended, ()) = tokio::join!(command, cluster);
-        assert_eq!(i32::from(ended.code), wanted, "{ended:?}");
-        assert_eq!(ended.out, "step 1\nstep 2\n");
+        let (output, ()) = tokio::join!(command, cluster);
+        assert_eq!(i32::from(output.code), exit_code, "{output:?}");
+        assert_eq!(output.out, "step 1\nstep 2\n");
         for expected in [
             "5.00 USD per hour",
             "10.00 USD for 2h",
             "lease? [y/N]",
             "Submitted lease-",
             "Running on n1 (2 × H100, $5.00/h)",
-            &format!("(exit code {wanted}, $"),
+            &format!("(exit code {exit_code}, $"),
         ] {
-            assert!(ended.err.contains(expected), "{expected}: {}", ended.err);
+            assert!(output.err.contains(expected), "{expected}: {}", output.err);
         }
     }
 }
@@ -325,15 +326,19 @@ async fn declining_the_price_creates_no_lease() {
     user.is_terminal = true;
     for answer in ["n\n", "\n", "", "yess\n", "maybe\nno\n"] {
         user.stdin = answer.to_owned();
-        let ended = user.run("lease 1xh100 --for 2h -- true").await;
-        assert_eq!(ended.code, code::REJECTED, "{ended:?}");
-        let prompted_again = ended.err.contains("please answer y or n");
-        assert_eq!(prompted_again, ["yess\n", "maybe\nno\n"].contains(&answer), "{ended:?}");
+        let output = user.run("lease 1xh100 --for 2h -- true").await;
+        assert_eq!(output.code, code::REJECTED, "{output:?}");
+        let prompted_again = output.err.contains("please answer y or n");
+        assert_eq!(
+            prompted_again,
+            ["yess\n", "maybe\nno\n"].contains(&answer),
+            "{output:?}"
+        );
     }
     assert!(world.state().leases.is_empty());
     user.stdin = "maybe\ny\n".to_owned();
-    let ended = user.run("lease 1xh100 --for 2h --detach -- true").await;
-    assert_eq!(ended.code, code::DONE, "{ended:?}");
+    let output = user.run("lease 1xh100 --for 2h --detach -- true").await;
+    assert_eq!(output.code, code::DONE, "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -442,8 +447,10 @@ async fn a_lease_is_found_by_id_or_name() {
         .split_whitespace()
         .map(str::to_owned)
         .chain(["echo hi; sleep 5".to_owned()]);
-    let (same, words) = (user.clone(), words.collect());
-    let first = tokio::task::spawn_blocking(move || same.run_args(words)).await.unwrap();
+    let (caller, words) = (user.clone(), words.collect());
+    let first = tokio::task::spawn_blocking(move || caller.run_args(words))
+        .await
+        .unwrap();
     let lease = first.out.trim().to_owned();
     world.run(lease.parse().unwrap());
     let shown = user.run("show training").await;
@@ -519,8 +526,8 @@ async fn a_reservation_is_quoted_claimed_and_cancelled() {
     let in_use = user.run(&format!("unreserve {id}")).await;
     assert!(in_use.err.contains(&format!("{lease} uses {id}")), "{in_use:?}");
     user.run(&format!("release {lease}")).await;
-    let over = user.run(&format!("unreserve {id}")).await;
-    assert!(over.out.contains("charged 2.00"), "{over:?}");
+    let cancelled = user.run(&format!("unreserve {id}")).await;
+    assert!(cancelled.out.contains("charged 2.00"), "{cancelled:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -727,13 +734,13 @@ async fn a_subscription_redelivers_only_unacknowledged_events() {
     );
     assert_eq!(output.out.lines().count(), 2);
     user.run("note tests three").await;
-    let by_hand = user.run("--json subscribe notes --once --no-acknowledge").await;
-    assert_eq!(by_hand.json()["data"]["text"], "three");
+    let unacknowledged = user.run("--json subscribe notes --once --no-acknowledge").await;
+    assert_eq!(unacknowledged.json()["data"]["text"], "three");
     let again = user
         .run("subscribe notes --type annotated --once --no-acknowledge")
         .await;
     assert!(again.out.contains("three"), "{again:?}");
-    let id = by_hand.json()["id"].as_str().unwrap().to_owned();
+    let id = unacknowledged.json()["id"].as_str().unwrap().to_owned();
     let done = user.run(&format!("acknowledge notes {id}")).await;
     assert_eq!(done.code, code::DONE, "{done:?}");
     assert_eq!(user.run("subscribe notes --once").await.out, "");

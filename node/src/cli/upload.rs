@@ -44,9 +44,9 @@ pub(super) struct Upload {
     warnings: Vec<String>,
 }
 
-fn describe(local: &Path, path: PathBuf, found: &fs::Metadata) -> io::Result<Option<(PathBuf, Entry)>> {
-    let kind = match found.file_type() {
-        kind if kind.is_file() => Kind::File(found.len()),
+fn describe(local: &Path, path: PathBuf, metadata: &fs::Metadata) -> io::Result<Option<(PathBuf, Entry)>> {
+    let kind = match metadata.file_type() {
+        kind if kind.is_file() => Kind::File(metadata.len()),
         kind if kind.is_dir() => Kind::Directory,
         kind if kind.is_symlink() => Kind::Link(local.read_link()?),
         _ => return Ok(None),
@@ -56,12 +56,12 @@ fn describe(local: &Path, path: PathBuf, found: &fs::Metadata) -> io::Result<Opt
             "the name is not UTF-8; rename it, or list it in {IGNORE_FILE}"
         )));
     }
-    let modified_s = u64::try_from(found.mtime()).unwrap_or(0);
+    let modified_s = u64::try_from(metadata.mtime()).unwrap_or(0);
     Ok(Some((
         local.to_owned(),
         Entry {
             path,
-            mode: found.mode() & 0o777,
+            mode: metadata.mode() & 0o777,
             modified_s,
             kind,
         },
@@ -99,8 +99,8 @@ impl Upload {
     }
 
     pub(super) fn of_file(file: &Path) -> Result<Self, CliError> {
-        let found = file.metadata().map_err(CliError::at(file))?;
-        if !found.is_file() {
+        let metadata = file.metadata().map_err(CliError::at(file))?;
+        if !metadata.is_file() {
             return Err(CliError::Usage(format!("{} is not an image archive", file.display())));
         }
         // Only the content counts, so that a copy of the archive finds the cached image.
@@ -108,7 +108,7 @@ impl Upload {
             path: "image.tar".into(),
             mode: 0o644,
             modified_s: 0,
-            kind: Kind::File(found.len()),
+            kind: Kind::File(metadata.len()),
         };
         Self {
             files: vec![(file.to_owned(), entry)],
@@ -117,11 +117,11 @@ impl Upload {
         .within_limits("push the image to a registry")
     }
 
-    /// Takes local files under the given names, whatever ignore files say.
+    /// Builds an upload from (local path, uploaded path) pairs. Ignore files do not apply.
     pub(super) fn of_files(files: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> Result<Self, CliError> {
         let mut upload = Self::default();
         for (local, path) in files {
-            let described = local.metadata().and_then(|found| describe(&local, path, &found));
+            let described = local.metadata().and_then(|metadata| describe(&local, path, &metadata));
             upload.files.extend(described.map_err(CliError::at(&local))?);
         }
         upload.within_limits("name the model as it is called on a model hub")
@@ -143,7 +143,7 @@ impl Upload {
 
     /// Hashes the files. Returns the file list to send to the node, and the local position of each chunk.
     fn hash(&self, console: &mut Console<'_>) -> Result<(UploadOrder, ChunkLocations<'_>), CliError> {
-        let (mut order, mut places, mut data) = (UploadOrder::default(), BTreeMap::new(), Vec::new());
+        let (mut request, mut locations, mut data) = (UploadOrder::default(), BTreeMap::new(), Vec::new());
         let (total, mut done) = (self.bytes() / CHUNK_BYTES as u64, 0);
         for (local, entry) in &self.files {
             let file = (bytes_of(entry) > 0)
@@ -161,16 +161,16 @@ impl Upload {
                     bytes: data.len() as u32,
                 };
                 chunks.extend(Some(chunk).filter(|chunk| chunk.bytes > 0));
-                places.insert(chunk, (local.as_path(), offset));
+                locations.insert(chunk, (local.as_path(), offset));
                 if data.len() == CHUNK_BYTES {
                     done += 1;
                     console.progress("Scanning", done, total as usize);
                 }
             }
-            order.entries.push(stored_as(entry, chunks));
+            request.entries.push(stored_as(entry, chunks));
         }
         console.progress("Scanning", 1, 1);
-        Ok((order, places))
+        Ok((request, locations))
     }
 
     /// Returns the upload once it has been replicated.
@@ -181,8 +181,8 @@ impl Upload {
         client: &Client,
         console: &mut Console<'_>,
     ) -> Result<Shard, CliError> {
-        let (order, places) = self.hash(console)?;
-        let list = serde_json::to_vec(&order).map_err(|error| CliError::Io(error.into()))?;
+        let (request, locations) = self.hash(console)?;
+        let list = serde_json::to_vec(&request).map_err(|error| CliError::Io(error.into()))?;
         let query = tenant.map(|tenant| format!("?tenant={tenant}")).unwrap_or_default();
         let mut sent = 0;
         loop {
@@ -203,7 +203,7 @@ impl Upload {
             let mut missing: Vec<_> = status
                 .missing
                 .iter()
-                .filter_map(|chunk| Some((*places.get(chunk)?, *chunk)))
+                .filter_map(|chunk| Some((*locations.get(chunk)?, *chunk)))
                 .collect();
             missing.sort_unstable();
             let total = sent + missing.iter().map(|(_, chunk)| chunk.bytes as usize).sum::<usize>();

@@ -1,4 +1,5 @@
-//! Runs the verbs that do more than the command they are parsed as.
+//! Runs `NOUN VERB` commands that wrap another command: `show` selects one item of a list, and `create` is a `set`
+//! that fails if the item exists.
 
 use clap::ArgMatches;
 use holdfast_client::Client;
@@ -16,7 +17,7 @@ use super::tenant::TenantCommand;
 use super::terminal::Console;
 use super::{Command, dispatch, render, resource, runtime, subscribe};
 
-/// Runs a command as its spelling requires.
+/// Runs `command` with the extra action, if any, of the `NOUN VERB` form that the user typed (`spelling`).
 pub(super) fn run(
     spelling: Option<&Spelling>,
     command: Command,
@@ -25,19 +26,19 @@ pub(super) fn run(
     console: &mut Console<'_>,
 ) -> Result<u8, CliError> {
     match (spelling.map(|one| (one, one.action)), command) {
-        (Some((one, Action::Show(lookup))), list) => {
-            lookup.show(one.path, matches, console, |console| dispatch(list, daemon, console))
-        }
+        (Some((spelling, Action::Show(lookup))), list) => lookup.show(spelling.path, matches, console, |console| {
+            dispatch(list, daemon, console)
+        }),
         (Some((_, Action::CreateSubscription)), Command::Subscribe(args)) => {
             runtime()?.block_on(subscribe::create(&args, console))?;
             Ok(code::DONE)
         }
-        (Some((one, Action::Create)), set) => {
+        (Some((spelling, Action::Create)), set) => {
             let found = runtime()?.block_on(async { existing(&set, &console.client()?).await })?;
             match found {
                 Some(item) => Err(CliError::NotTaken(format!(
                     "{item} already exists; change it with `holdfast {}`",
-                    one.target
+                    spelling.target
                 ))),
                 None => dispatch(set, daemon, console),
             }
@@ -51,18 +52,18 @@ async fn existing(set: &Command, client: &Client) -> Result<Option<String>, CliE
     Ok(match set {
         Command::Tenant(TenantCommand::Set { tenant, .. }) => {
             let list: TenantStatusList = client.get("/v1/tenants").await?.body;
-            let exists = list.tenants.iter().any(|one| one.tenant.tenant == *tenant);
+            let exists = list.tenants.iter().any(|entry| entry.tenant.tenant == *tenant);
             exists.then(|| format!("tenant {tenant}"))
         }
         Command::Price(PriceCommand::Set { model, plan, .. }) => {
-            let present = resource::present(client).await?;
-            let (model, plan) = (catalog::resolve(model, &present), Plan::from(*plan));
+            let cluster_models = resource::present(client).await?;
+            let (model, plan) = (catalog::resolve(model, &cluster_models), Plan::from(*plan));
             let view: TariffView = client.get("/v1/tariff").await?.body;
             let exists = view
                 .tariff
                 .prices
                 .iter()
-                .any(|one| one.model == model && one.plan == plan);
+                .any(|price| price.model == model && price.plan == plan);
             exists.then(|| format!("the {} price of {model}", render::variant_name(&plan)))
         }
         Command::Budget(BudgetCommand::Set { target, project, .. }) => {

@@ -259,9 +259,9 @@ impl VolumeCommand {
 async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let (kind, Target { name, tenant }) = (VolumeKind::Volume, &args.target);
     if !args.mirror.prepare(&args.target, kind, client, console).await? {
-        let order = VolumeOrder { name: name.clone() };
+        let request = VolumeOrder { name: name.clone() };
         client
-            .command::<Applied>(Method::POST, &path(kind, "", tenant.as_ref()), &order)
+            .command::<Applied>(Method::POST, &path(kind, "", tenant.as_ref()), &request)
             .await?;
         args.mirror.apply(&args.target, kind, client, console).await?;
     }

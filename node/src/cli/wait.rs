@@ -57,11 +57,13 @@ pub(super) async fn wait(args: WaitArgs, client: &Client, console: &mut Console<
     let all = async {
         // Look all names up first: a later lease may reuse one.
         let (mut targets, mut failure) = (Vec::new(), None);
-        for which in &args.leases {
-            targets.push(watch.read(|| which.locate(client), console).await?);
+        for lease_ref in &args.leases {
+            targets.push(watch.read(|| lease_ref.locate(client), console).await?);
         }
-        for (which, target) in args.leases.iter().zip(&targets) {
-            let exit_code = watch.until_ended(&which.to_string(), target, client, console).await?;
+        for (lease_ref, target) in args.leases.iter().zip(&targets) {
+            let exit_code = watch
+                .until_ended(&lease_ref.to_string(), target, client, console)
+                .await?;
             failure = failure.or((exit_code != code::DONE).then_some(exit_code));
         }
         Ok(failure.unwrap_or(code::DONE))
@@ -165,10 +167,10 @@ async fn lease_status(lease: LeaseId, client: &Client) -> Result<Status, CliErro
 }
 
 /// A workload that exits with 0 when it is stopped has not succeeded.
-fn exit_code(reason: Option<EndReason>, own: Option<i32>) -> u8 {
-    match (reason, own.map(|own| own as u8)) {
+fn exit_code(reason: Option<EndReason>, workload_code: Option<i32>) -> u8 {
+    match (reason, workload_code.map(|workload_code| workload_code as u8)) {
         (Some(EndReason::Completed), _) => code::DONE,
-        (_, Some(own @ 1..)) => own,
+        (_, Some(workload_code @ 1..)) => workload_code,
         _ => code::LEASE_ENDED,
     }
 }
@@ -223,7 +225,7 @@ impl Watch {
         client: &Client,
         console: &mut Console<'_>,
     ) -> Result<u8, CliError> {
-        let (mut tenths, mut explained, begun_ms) = (None, None, console.clock.boot_ms());
+        let (mut tenths, mut last_reason, begun_ms) = (None, None, console.clock.boot_ms());
         loop {
             match self.read(|| status(target, client), console).await? {
                 Status::Ended { lines, json, exit_code } => {
@@ -235,14 +237,14 @@ impl Watch {
                     // A busy array's reason changes with every task.
                     let is_idle = progress.as_ref().is_none_or(|progress| progress.running == 0);
                     if let Some(reason) =
-                        reason.filter(|reason| explained.as_ref().is_none_or(|last| is_idle && last != reason))
+                        reason.filter(|reason| last_reason.as_ref().is_none_or(|last| is_idle && last != reason))
                     {
                         self.print_status(&format!("Waiting: {reason}"), console);
-                        explained = Some(reason);
+                        last_reason = Some(reason);
                     }
-                    let done = |of: usize| {
+                    let done = |scale: usize| {
                         progress.as_ref().map(|now| {
-                            (now.succeeded + now.failed + now.cancelled) as usize * of / now.tasks.max(1) as usize
+                            (now.succeeded + now.failed + now.cancelled) as usize * scale / now.tasks.max(1) as usize
                         })
                     };
                     let is_due = std::mem::replace(&mut tenths, done(10)) != done(10) || progress.is_none();

@@ -235,8 +235,8 @@ async fn test(target: &WebhookRef, client: &Client, console: &mut Console<'_>) -
             sleep(POLL_INTERVAL).await;
         }
     };
-    let late = || CliError::NotTaken(format!("no response yet; see `holdfast webhook show {name}`"));
-    timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| Err(late()))
+    let timed_out = || CliError::NotTaken(format!("no response yet; see `holdfast webhook show {name}`"));
+    timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Explains a status that suspends delivery. Empty for any other status.
@@ -287,13 +287,13 @@ fn describe(view: &WebhookView, console: &Console<'_>) -> String {
         view.acknowledged,
         view.behind
     );
-    let describe_failure = |one: &UndeliveredView| {
-        let when = render::timestamp(one.at_ms, &console.zone);
+    let describe_failure = |failure: &UndeliveredView| {
+        let when = render::timestamp(failure.at_ms, &console.zone);
         format!(
             "event {} failed {} times, last {when}: {}",
-            one.event,
-            one.attempts,
-            render::plain(&one.reason)
+            failure.event,
+            failure.attempts,
+            render::plain(&failure.reason)
         )
     };
     if !suspension_reason(&view.status).is_empty() {

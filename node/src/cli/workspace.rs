@@ -155,7 +155,12 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
 
 /// Creates a workspace from a mirror. Starts it only if the command line names GPUs, so that settings read from a
 /// bucket never determine the price.
-async fn restore(args: CreateArgs, starts: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+async fn restore(
+    args: CreateArgs,
+    should_start: bool,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
     let CreateArgs {
         target, mirror, flags, ..
     } = args;
@@ -165,7 +170,7 @@ async fn restore(args: CreateArgs, starts: bool, client: &Client, console: &mut 
         target.name,
         target.words()
     );
-    match starts {
+    match should_start {
         true => start(
             StartArgs {
                 target,
@@ -268,7 +273,8 @@ pub(super) async fn warn_unmounted(
     let Ok(view) = target.view(KIND, client).await else {
         return;
     };
-    for (source, path) in volumes(&view).filter(|(_, path)| order.job.volumes.iter().all(|own| own.target != *path)) {
+    for (source, path) in volumes(&view).filter(|(_, path)| order.job.volumes.iter().all(|mount| mount.target != *path))
+    {
         console.note(&format!(
             "warning: the job does not get the workspace's volume at {path}; pass --volume {source}:{path}"
         ));
@@ -309,11 +315,11 @@ async fn launch(
             mirror.apply(target, KIND, client, console).await?;
         }
         let is_settled = |view: &VolumeView| {
-            let is_coming = matches!(
+            let is_pending = matches!(
                 view.state,
                 VolumeState::Queued | VolumeState::Starting | VolumeState::Frozen
             );
-            flags.detach || !is_coming || view.last_lease != Some(lease)
+            flags.detach || !is_pending || view.last_lease != Some(lease)
         };
         Ok::<_, CliError>((lease, wait::until(target, is_settled, client, console).await?))
     };
@@ -338,7 +344,7 @@ async fn launch(
     if flags.detach || console.json {
         return console.show(&view, |_, _| format!("workspace {name} is starting as {id}"));
     }
-    let left = lease.expires_ms.map_or(lease.duration_ms, |at| {
+    let remaining_ms = lease.expires_ms.map_or(lease.duration_ms, |at| {
         at.saturating_sub(lease.since_ms).next_multiple_of(60_000)
     });
     let advice = match flags.length.is_none() && lease.duration_ms < DURATION_MS_DEFAULT {
@@ -353,7 +359,7 @@ async fn launch(
     rows.extend(links.iter().map(|(title, link)| (title.as_str(), link.clone())));
     rows.push((
         "Stops",
-        format!("in {}{advice}", render::duration(left.min(lease.duration_ms))),
+        format!("in {}{advice}", render::duration(remaining_ms.min(lease.duration_ms))),
     ));
     let gpus = view.gpus.as_deref().filter(|_| lease.devices > 0).unwrap_or("no GPU");
     let (node, price) = (show::node(&view), show::price(&view));
@@ -427,12 +433,12 @@ pub(super) async fn copy(
             format!("start it with `holdfast workspace start {}`", copy.words()),
         ),
     };
-    let order = CopyOrder {
+    let request = CopyOrder {
         name: copy.name.clone(),
         snapshot: args.snapshot,
     };
     client
-        .command::<Applied>(Method::POST, &source.path(KIND, verb), &order)
+        .command::<Applied>(Method::POST, &source.path(KIND, verb), &request)
         .await?;
     let (original, view) = tokio::try_join!(source.view(KIND, client), copy.view(kind, client))?;
     // The copy lacks whatever the original's snapshot lacks.

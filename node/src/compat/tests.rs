@@ -1,4 +1,5 @@
-//! Calls handlers as a program written against 5746a61 does. The arguments' types pin the signatures.
+//! Backward compatibility of the Rust API: calls handlers as a program written against commit 5746a61 does. The
+//! arguments' types pin the signatures. In those released names, an `Order` is a request.
 
 #![allow(clippy::unwrap_used)]
 
@@ -153,7 +154,7 @@ async fn the_status_needs_no_caller() {
 }
 
 #[tokio::test]
-async fn a_rotation_ends_the_old_secret_at_once() {
+async fn a_rotation_invalidates_the_old_secret_immediately() {
     let old = Program::start().await;
     let hook = posted(json!({ "url": old.0.url("/healthz"), "subscription": { "name": "hook" } }));
     let owner = Query(Default::default());

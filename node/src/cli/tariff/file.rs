@@ -158,7 +158,9 @@ fn error_at_key(source: &str, path: &[String], offset: usize, what: String) -> E
 /// The message for an unknown key, with the keys that are valid there.
 fn unknown_key(path: &[String]) -> String {
     let (table, mut policy) = (normalize_key(&path[0]), Policy::default());
-    let own = settings(&mut policy).into_iter().filter(|(of, ..)| *of == table);
+    let own = settings(&mut policy)
+        .into_iter()
+        .filter(|(entry_table, ..)| *entry_table == table);
     let expected = match own.map(|(_, key, _)| key).collect::<Vec<_>>().join(", ") {
         _ if table == "gpus" => "MODEL = { on_demand = 2.90, reserved = 2.50, spot = 1.16 }".to_owned(),
         keys if keys.is_empty() => format!("currency, effective, or a key in [{}]", TABLES.join("], [")),
@@ -312,7 +314,7 @@ impl Terms {
             [table, key] => {
                 let found = settings(policy)
                     .into_iter()
-                    .find(|(of, name, _)| (*of, *name) == (table, key));
+                    .find(|(entry_table, name, _)| (*entry_table, *name) == (table, key));
                 found.ok_or_else(|| unknown_key(path))?.2.set(text, &self.currency)?;
                 normalized.join(".")
             }
@@ -345,7 +347,8 @@ impl Terms {
     /// Returns the table, key and TOML value of everything that is in a table.
     fn entries(&self) -> Vec<(&'static str, String, String)> {
         let (policy, mut copy) = (&self.policy, self.policy.clone());
-        let mut entries = Vec::from(settings(&mut copy).map(|(table, key, one)| (table, key.to_owned(), one.value())));
+        let mut entries =
+            Vec::from(settings(&mut copy).map(|(table, key, setting)| (table, key.to_owned(), setting.value())));
         for (table, rates) in [("tax.tenants", &policy.tenant_tax), ("discounts", &policy.discounts)] {
             entries.extend(
                 rates
@@ -372,7 +375,7 @@ impl Terms {
         };
         entries.extend(policy.commitments.iter().map(term));
         for ((model, plan), amount) in &self.prices {
-            let keys = PLANS.iter().filter(|(_, of)| of == plan);
+            let keys = PLANS.iter().filter(|(_, entry_plan)| entry_plan == plan);
             entries.extend(keys.map(|(key, _)| ("gpus", format!("{}.{key}", toml_key(model)), micros(*amount))));
         }
         entries
@@ -393,7 +396,10 @@ impl Terms {
             from: old.get(key).cloned(),
             to: new.get(key).cloned(),
         };
-        keys.into_iter().map(change).filter(|one| one.from != one.to).collect()
+        keys.into_iter()
+            .map(change)
+            .filter(|change| change.from != change.to)
+            .collect()
     }
 }
 
@@ -403,7 +409,7 @@ impl fmt::Display for Terms {
         let entries = self.entries();
         for table in TABLES {
             writeln!(out, "\n[{table}]")?;
-            for (_, key, value) in entries.iter().filter(|(of, ..)| *of == table) {
+            for (_, key, value) in entries.iter().filter(|(entry_table, ..)| *entry_table == table) {
                 writeln!(out, "{key} = {value}")?;
             }
         }
@@ -434,24 +440,24 @@ mod tests {
         gpus = { H100 = "3.10 USD", "RTX 4090".on-demand = 1_000, t4 = "none", a100.spot = "none" }
     "#;
 
-    fn first() -> Terms {
+    fn default_terms() -> Terms {
         Terms::new(&catalog::first_tariff(), &Policy::default())
     }
 
     fn applied(source: &str, replace: bool) -> Result<Terms, String> {
-        let (terms, _) = read(source, &first(), &[], replace).map_err(|error| error.to_string())?;
-        terms.check_against(&first(), replace).map(|()| terms)
+        let (terms, _) = read(source, &default_terms(), &[], replace).map_err(|error| error.to_string())?;
+        terms.check_against(&default_terms(), replace).map(|()| terms)
     }
 
     #[test]
-    fn every_member_of_the_policy_has_a_key_and_survives_printing() {
+    fn every_policy_field_has_a_key_and_round_trips() {
         let terms = applied(EVERYTHING, false).unwrap();
         let (policy, default) = (json!(terms.policy), json!(Policy::default()));
-        for (member, value) in policy.as_object().unwrap() {
-            assert_ne!(*value, default[member], "{member}");
+        for (field, value) in policy.as_object().unwrap() {
+            assert_ne!(*value, default[field], "{field}");
         }
-        for (member, _) in terms.policy.optional_members() {
-            assert_eq!(policy.get(member).is_some(), member != "utc_offsets", "{member}");
+        for (field, _) in terms.policy.optional_members() {
+            assert_eq!(policy.get(field).is_some(), field != "utc_offsets", "{field}");
         }
         assert_eq!(
             (terms.policy.time_zone.as_deref().unwrap(), terms.policy.due_days),
@@ -461,15 +467,15 @@ mod tests {
             (terms.policy.tax_ppm, terms.policy.storage_micros_per_gb_month),
             (88_750, 23_000)
         );
-        for terms in [terms, first()] {
+        for terms in [terms, default_terms()] {
             assert_eq!(applied(&terms.to_string(), true), Ok(terms));
         }
     }
 
     #[test]
     fn omitted_keys_stay_and_none_removes() {
-        let changes = first().diff(&applied(EVERYTHING, false).unwrap());
-        let listed = changes.iter().filter(|one| one.key.starts_with(['c', 'g']));
+        let changes = default_terms().diff(&applied(EVERYTHING, false).unwrap());
+        let listed = changes.iter().filter(|change| change.key.starts_with(['c', 'g']));
         assert_eq!(
             listed.map(Change::to_string).collect::<Vec<_>>(),
             [
@@ -485,7 +491,7 @@ mod tests {
                 "- gpus.t4.spot = 0.10",
             ]
         );
-        assert_eq!(applied("tax.rate = 0", false), Ok(first()));
+        assert_eq!(applied("tax.rate = 0", false), Ok(default_terms()));
         assert_eq!(
             applied("tax.rate = 0", true).unwrap_err(),
             "`gpus`: no price would remain"
@@ -553,8 +559,11 @@ mod tests {
     #[test]
     fn the_sample_file_is_valid_and_lists_the_defaults() {
         let sample = include_str!("../../../../deploy/tariff.toml");
-        assert_eq!(applied(sample, false), Ok(first()));
-        let keys = first().entries().into_iter().filter(|(table, ..)| *table != "gpus");
+        assert_eq!(applied(sample, false), Ok(default_terms()));
+        let keys = default_terms()
+            .entries()
+            .into_iter()
+            .filter(|(table, ..)| *table != "gpus");
         for (_, key, _) in keys {
             assert!(sample.contains(&format!("\n{key} = ")), "{key}");
         }

@@ -91,68 +91,64 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
 impl Setting<'_> {
     pub(super) fn set(self, text: &str, currency: &str) -> Result<(), String> {
         match self {
-            Self::Price(member) => *member = price(text, currency)?,
-            Self::CpuPrice(member) => *member = cpu_price(text, currency)?,
-            Self::CpuLeases(member) => {
-                let most = text.trim().parse().map_err(|_| "expected a number of leases")?;
-                *member = Some(most).filter(|most| *most != LEASES_DEFAULT);
+            Self::Price(field) => *field = price(text, currency)?,
+            Self::CpuPrice(field) => *field = cpu_price(text, currency)?,
+            Self::CpuLeases(field) => {
+                let max = text.trim().parse().map_err(|_| "expected a number of leases")?;
+                *field = Some(max).filter(|max| *max != LEASES_DEFAULT);
             }
-            Self::Duration(member, range) => *member = parse_duration(text, range)?,
-            Self::LostWork(member) => {
-                *member = Some(parse_duration(text, Span(0)..=LOST_WORK_MAX)?).filter(|most| most.0 > 0)
+            Self::Duration(field, range) => *field = parse_duration(text, range)?,
+            Self::LostWork(field) => {
+                *field = Some(parse_duration(text, Span(0)..=LOST_WORK_MAX)?).filter(|max| max.0 > 0)
             }
-            Self::Retention(member) => *member = retention(text)?,
-            Self::Percent(member) => *member = tax_rate(text)?,
-            Self::Switch(member) => {
-                *member = match &*text.trim().to_ascii_lowercase() {
+            Self::Retention(field) => *field = retention(text)?,
+            Self::Percent(field) => *field = tax_rate(text)?,
+            Self::Switch(field) => {
+                *field = match &*text.trim().to_ascii_lowercase() {
                     "true" | "yes" | "on" => true,
                     "false" | "no" | "off" => false,
                     _ => return Err("expected true or false".to_owned()),
                 }
             }
-            Self::Line(member) => *member = printable(text, "")?,
-            Self::Lines(member) => *member = printable(text, "\n")?,
-            Self::Months(member) if is_none(text) || text.eq_ignore_ascii_case("all") => *member = None,
-            Self::Months(member) => {
+            Self::Line(field) => *field = printable(text, "")?,
+            Self::Lines(field) => *field = printable(text, "\n")?,
+            Self::Months(field) if is_none(text) || text.eq_ignore_ascii_case("all") => *field = None,
+            Self::Months(field) => {
                 let months = text.trim().parse().ok().filter(|months| *months > 0);
-                *member = Some(months.ok_or("expected a number of months above 0, or \"all\"")?);
+                *field = Some(months.ok_or("expected a number of months above 0, or \"all\"")?);
             }
-            Self::Days(member) if is_none(text) => *member = None,
-            Self::Days(member) => {
+            Self::Days(field) if is_none(text) => *field = None,
+            Self::Days(field) => {
                 let lower = text.trim().to_lowercase();
                 let number = ["days", "day", "d"].iter().find_map(|unit| lower.strip_suffix(unit));
                 let days = number.unwrap_or(&lower).trim_start_matches("net").trim().parse();
                 let days = days.map_err(|_| "expected a number of days, or \"none\"")?;
-                *member = Some(check_range(days, 0..=DUE_DAYS_MAX)?);
+                *field = Some(check_range(days, 0..=DUE_DAYS_MAX)?);
             }
-            Self::Quota(member) if is_unlimited(text) => *member = None,
-            Self::Quota(member) => {
-                *member = Some(
+            Self::Quota(field) if is_unlimited(text) => *field = None,
+            Self::Quota(field) => {
+                *field = Some(
                     text.trim()
                         .parse()
                         .map_err(|_| "expected a number of GPUs, or \"none\"")?,
                 )
             }
-            Self::CreditLimit(member) if is_unlimited(text) => *member = None,
-            Self::CreditLimit(member) if text.trim().eq_ignore_ascii_case("prepaid") => *member = Some(0),
-            Self::CreditLimit(member) => *member = Some(amount(text, currency, CAP_MICROS_MAX)?),
-            Self::Credit(member) if is_none(text) => *member = None,
-            Self::Credit(member) => {
-                *member = Some(amount(text, currency, CAP_MICROS_MAX)?).filter(|micros| *micros > 0)
+            Self::CreditLimit(field) if is_unlimited(text) => *field = None,
+            Self::CreditLimit(field) if text.trim().eq_ignore_ascii_case("prepaid") => *field = Some(0),
+            Self::CreditLimit(field) => *field = Some(amount(text, currency, CAP_MICROS_MAX)?),
+            Self::Credit(field) if is_none(text) => *field = None,
+            Self::Credit(field) => *field = Some(amount(text, currency, CAP_MICROS_MAX)?).filter(|micros| *micros > 0),
+            Self::Objective(field) => {
+                *field = Some(parse_percent(text, 0..=WHOLE_PPM)?).filter(|ppm| *ppm != SLA_OBJECTIVE_PPM)
             }
-            Self::Objective(member) => {
-                *member = Some(parse_percent(text, 0..=WHOLE_PPM)?).filter(|ppm| *ppm != SLA_OBJECTIVE_PPM)
-            }
-            Self::Zone(member) => *member = zone(text)?.iana_name().filter(|name| *name != "UTC").map(str::to_owned),
-            Self::Locale(member) => *member = Some(language(text)?).filter(|chosen| *chosen != Language::En),
-            Self::InvoiceNumber(member) | Self::TaxId(member) if is_none(text) || text.trim().is_empty() => {
-                *member = None
-            }
-            Self::TaxId(member) => *member = Some(printable(text.trim(), "")?),
-            Self::InvoiceNumber(member) => {
+            Self::Zone(field) => *field = zone(text)?.iana_name().filter(|name| *name != "UTC").map(str::to_owned),
+            Self::Locale(field) => *field = Some(language(text)?).filter(|chosen| *chosen != Language::En),
+            Self::InvoiceNumber(field) | Self::TaxId(field) if is_none(text) || text.trim().is_empty() => *field = None,
+            Self::TaxId(field) => *field = Some(printable(text.trim(), "")?),
+            Self::InvoiceNumber(field) => {
                 let expected = "expected up to 40 letters, digits and -_./ that end in digits, such as INV-000001";
                 split_invoice_number(text.trim()).ok_or(expected)?;
-                *member = Some(text.trim().to_owned());
+                *field = Some(text.trim().to_owned());
             }
         }
         Ok(())
@@ -161,23 +157,23 @@ impl Setting<'_> {
     /// Returns the value in TOML.
     pub(super) fn value(&self) -> String {
         match self {
-            Self::Price(member) => micros(**member),
-            Self::CpuPrice(member) => member.map_or(quoted("default"), micros),
-            Self::CpuLeases(member) => member.unwrap_or(LEASES_DEFAULT).to_string(),
-            Self::Duration(member, _) => quoted(member),
-            Self::Percent(member) => quoted(percent(**member)),
-            Self::Switch(member) => member.to_string(),
-            Self::LostWork(member) => quoted(member.unwrap_or_default()),
-            Self::Retention(member) => member.map_or(quoted("forever"), quoted),
-            Self::Zone(member) => quoted(member.as_deref().unwrap_or("UTC")),
-            Self::InvoiceNumber(member) | Self::TaxId(member) => quoted(member.as_deref().unwrap_or("none")),
-            Self::Line(member) | Self::Lines(member) => quoted(member),
-            Self::Days(member) | Self::Quota(member) => member.map_or(quoted("none"), |count| count.to_string()),
+            Self::Price(field) => micros(**field),
+            Self::CpuPrice(field) => field.map_or(quoted("default"), micros),
+            Self::CpuLeases(field) => field.unwrap_or(LEASES_DEFAULT).to_string(),
+            Self::Duration(field, _) => quoted(field),
+            Self::Percent(field) => quoted(percent(**field)),
+            Self::Switch(field) => field.to_string(),
+            Self::LostWork(field) => quoted(field.unwrap_or_default()),
+            Self::Retention(field) => field.map_or(quoted("forever"), quoted),
+            Self::Zone(field) => quoted(field.as_deref().unwrap_or("UTC")),
+            Self::InvoiceNumber(field) | Self::TaxId(field) => quoted(field.as_deref().unwrap_or("none")),
+            Self::Line(field) | Self::Lines(field) => quoted(field),
+            Self::Days(field) | Self::Quota(field) => field.map_or(quoted("none"), |count| count.to_string()),
             Self::CreditLimit(Some(0)) => quoted("prepaid"),
-            Self::CreditLimit(member) | Self::Credit(member) => member.map_or(quoted("none"), micros),
-            Self::Objective(member) => quoted(percent(member.unwrap_or(SLA_OBJECTIVE_PPM))),
-            Self::Locale(member) => serde_json::json!(member.unwrap_or_default()).to_string(),
-            Self::Months(member) => member.map_or(quoted("all"), |months| months.to_string()),
+            Self::CreditLimit(field) | Self::Credit(field) => field.map_or(quoted("none"), micros),
+            Self::Objective(field) => quoted(percent(field.unwrap_or(SLA_OBJECTIVE_PPM))),
+            Self::Locale(field) => serde_json::json!(field.unwrap_or_default()).to_string(),
+            Self::Months(field) => field.map_or(quoted("all"), |months| months.to_string()),
         }
     }
 }
@@ -246,11 +242,11 @@ fn cpu_price(text: &str, currency: &str) -> Result<Option<u64>, String> {
     }
 }
 
-fn amount(text: &str, currency: &str, most: u64) -> Result<u64, String> {
+fn amount(text: &str, currency: &str, max: u64) -> Result<u64, String> {
     let money: Money = reject_negative(text)?.parse()?;
     money.check(currency)?;
-    match money.micros > most {
-        true => Err(format!("must be at most {}", micros(most))),
+    match money.micros > max {
+        true => Err(format!("must be at most {}", micros(max))),
         false => Ok(money.micros),
     }
 }

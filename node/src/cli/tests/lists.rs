@@ -9,14 +9,14 @@ use super::*;
 use crate::cli::lease_ref::{self, LeaseRef};
 
 fn request(world: &World, name: &str) -> LeaseId {
-    let mut order = LeaseOrder::new(1, 3_600_000, vec!["true".to_owned()]);
-    order.label = name.parse().ok();
-    world.operate(holdfast_api::lease::command(order, "default".parse().unwrap()));
+    let mut lease_request = LeaseOrder::new(1, 3_600_000, vec!["true".to_owned()]);
+    lease_request.label = name.parse().ok();
+    world.operate(holdfast_api::lease::command(lease_request, "default".parse().unwrap()));
     *world.state().leases.last().unwrap().0
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_list_says_how_much_it_omits_and_hides_no_name() {
+async fn a_truncated_list_reports_its_total_and_name_lookup_sees_every_lease() {
     let (world, user) = operator().await;
     let first = request(&world, "7b-first");
     world.run(first);

@@ -245,10 +245,10 @@ async fn a_quote_warns_about_absent_models() {
     let (_world, mut user) = operator_at_latest_version().await;
     user.is_terminal = true;
     user.stdin = "y\n".to_owned();
-    let ended = user.run("lease 1x(h100|a100) --for 2h --detach -- true").await;
-    assert_eq!(ended.code, code::DONE, "{ended:?}");
+    let output = user.run("lease 1x(h100|a100) --for 2h --detach -- true").await;
+    assert_eq!(output.code, code::DONE, "{output:?}");
     for expected in ["1xh100: 2.50 USD per hour", "This cluster has no a100."] {
-        assert!(ended.err.contains(expected), "{expected}: {ended:?}");
+        assert!(output.err.contains(expected), "{expected}: {output:?}");
     }
 }
 
@@ -260,18 +260,18 @@ async fn io_errors_name_the_file() {
     std::fs::write(&nodes, "sn,cpu_milli,memory_mib,gpu,model\nn1,32000,65536,2,A\n").unwrap();
     let requests = "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\na,4000,1024,1,1000,\n";
     std::fs::write(&pods, requests).unwrap();
-    let (nodes, pods, gone) = (nodes.display(), pods.display(), dir.path().join("gone/file"));
-    let gone = gone.display();
+    let (nodes, pods, missing) = (nodes.display(), pods.display(), dir.path().join("gone/file"));
+    let missing = missing.display();
     for line in [
-        format!("replay --nodes {nodes} --pods {pods} --svg {gone}"),
-        format!("replay --nodes {gone} --pods {pods}"),
-        format!("cluster backup {gone}"),
-        format!("cluster backup-verify {gone}"),
+        format!("replay --nodes {nodes} --pods {pods} --svg {missing}"),
+        format!("replay --nodes {missing} --pods {pods}"),
+        format!("cluster backup {missing}"),
+        format!("cluster backup-verify {missing}"),
     ] {
-        let ended = user.run(&line).await;
+        let output = user.run(&line).await;
         assert!(
-            ended.code != code::DONE && ended.err.contains(&gone.to_string()),
-            "{line}: {ended:?}"
+            output.code != code::DONE && output.err.contains(&missing.to_string()),
+            "{line}: {output:?}"
         );
     }
 }
@@ -298,9 +298,9 @@ async fn stale_and_at_apply_only_to_reads() {
 async fn a_node_of_another_cluster_is_reported_as_a_ca_mismatch() {
     let (_world, user) = operator().await;
     let (other, _) = operator().await;
-    let ended = user.run(&format!("leases --address {}", other.address)).await;
+    let output = user.run(&format!("leases --address {}", other.address)).await;
     assert!(
-        ended.code == code::CONFIG && ended.err.contains("does not match the configured cluster CA"),
-        "{ended:?}"
+        output.code == code::CONFIG && output.err.contains("does not match the configured cluster CA"),
+        "{output:?}"
     );
 }

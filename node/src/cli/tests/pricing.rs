@@ -124,30 +124,30 @@ async fn amounts_have_the_decimals_of_the_currency() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelling_a_commitment_needs_confirmation() {
     let (world, mut user) = operator_with_fees().await;
-    for wrong in [
+    for invalid in [
         "reserve 2xh100 --yes",
         "reserve 2xh100 --months 1 --for 1h --yes",
         "reserve 2xh100 --months 0 --yes",
     ] {
-        assert_eq!(user.run(wrong).await.code, code::USAGE, "{wrong}");
+        assert_eq!(user.run(invalid).await.code, code::USAGE, "{invalid}");
     }
     (user.is_terminal, user.stdin) = (true, "y\n".to_owned());
-    let made = user.run("reserve 2xh100 --months 1").await;
+    let created = user.run("reserve 2xh100 --months 1").await;
     assert_has(
-        &made.err,
+        &created.err,
         &[
             "3.15 USD per hour, 2299.50 USD in total plus 459.90 USD",
             "owes the remaining term",
         ],
     );
     assert_has(&user.run("reservations").await.out, &["1 mo", "2299.50 2299.50"]);
-    let unreserve = format!("unreserve {}", made.out.trim());
+    let unreserve = format!("unreserve {}", created.out.trim());
     user.stdin = "n\n".to_owned();
     for (is_terminal, exit) in [(true, code::REJECTED), (false, code::USAGE)] {
         user.is_terminal = is_terminal;
-        let kept = user.run(&unreserve).await;
-        assert_has(&kept.err, &["still owes the remaining term", "2299.50 USD in all"]);
-        assert_eq!((kept.code, world.state().reservations.len()), (exit, 1));
+        let aborted = user.run(&unreserve).await;
+        assert_has(&aborted.err, &["still owes the remaining term", "2299.50 USD in all"]);
+        assert_eq!((aborted.code, world.state().reservations.len()), (exit, 1));
     }
     assert_has(
         &user.run(&format!("{unreserve} --yes")).await.out,
@@ -158,21 +158,23 @@ async fn cancelling_a_commitment_needs_confirmation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tco_takes_the_clusters_rates_or_else_the_catalogs() {
     let (_world, user) = operator_with_fees().await;
-    let mut alone = user.clone();
-    alone.env.retain(|name, _| name == "HOLDFAST_CONFIG");
+    let mut without_cluster = user.clone();
+    without_cluster.env.retain(|name, _| name == "HOLDFAST_CONFIG");
     for (who, flags, source, rate) in [
         (&user, "", "cluster", 2_250_000),
         (&user, "--catalog", "catalog", 2_900_000),
         (&user, "4x4090", "catalog", 450_000),
-        (&alone, "--purchase $30000", "catalog", 2_900_000),
-        (&alone, "--rate on-demand=2", "catalog", 2_000_000),
+        (&without_cluster, "--purchase $30000", "catalog", 2_900_000),
+        (&without_cluster, "--rate on-demand=2", "catalog", 2_000_000),
     ] {
         let report = who.run(&format!("--json tco {flags}")).await.json();
         assert_eq!(report["source"], source, "{flags}: {report}");
         assert_eq!(report["renting"][0]["micros_per_gpu_hour"], rate, "{flags}");
     }
-    let total = async |flags| alone.run(&format!("--json tco {flags}")).await.json()["owning"]["total_micros"].as_u64();
-    let usual = total("").await.unwrap();
+    let total = async |flags| {
+        without_cluster.run(&format!("--json tco {flags}")).await.json()["owning"]["total_micros"].as_u64()
+    };
+    let baseline = total("").await.unwrap();
     for flags in [
         "--years 2",
         "--utilisation 50%",
@@ -187,9 +189,9 @@ async fn tco_takes_the_clusters_rates_or_else_the_catalogs() {
         "--hosting 0",
         "--staff 0",
     ] {
-        assert!(total(flags).await.unwrap() < usual, "{flags}");
+        assert!(total(flags).await.unwrap() < baseline, "{flags}");
     }
-    for wrong in [
+    for invalid in [
         "2xany",
         "--pue nan",
         "--utilization 0.7",
@@ -198,7 +200,11 @@ async fn tco_takes_the_clusters_rates_or_else_the_catalogs() {
         "--rate 0=1",
         "1xnosuch",
     ] {
-        assert_eq!(alone.run(&format!("tco {wrong}")).await.code, code::USAGE, "{wrong}");
+        assert_eq!(
+            without_cluster.run(&format!("tco {invalid}")).await.code,
+            code::USAGE,
+            "{invalid}"
+        );
     }
     apply(&user, "currency = 'EUR'\ngpus.h100 = 2", "--replace").await;
     assert_has(&user.run("tco").await.err, &["--purchase is required"]);

@@ -145,11 +145,11 @@ impl Screen {
                 .fold(title.width(), usize::max)
         };
         let mut widths: Vec<usize> = titles.iter().enumerate().map(widest).collect();
-        let is_name = |column: &usize| cells(*column).all(|cell| cell.key.0.is_none());
-        let names: Vec<usize> = (0..titles.len()).filter(is_name).collect();
+        let is_text = |column: &usize| cells(*column).all(|cell| cell.key.0.is_none());
+        let text_columns: Vec<usize> = (0..titles.len()).filter(is_text).collect();
         let needed = |widths: &[usize], gap: usize| widths.iter().sum::<usize>() + gap * (widths.len() - 1);
         while needed(&widths, 1) > available
-            && let Some(column) = names.iter().max_by_key(|column| widths[**column])
+            && let Some(column) = text_columns.iter().max_by_key(|column| widths[**column])
             && widths[*column] > 1
         {
             widths[*column] -= 1;

@@ -89,10 +89,11 @@ impl Tab {
 }
 
 fn gpus(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
-    let readings: BTreeMap<_, _> = snapshot.readings.iter().map(|one| (one.gpu, one)).collect();
+    let readings: BTreeMap<_, _> = snapshot.readings.iter().map(|reading| (reading.gpu, reading)).collect();
     let nodes: BTreeMap<_, _> = snapshot.nodes.iter().map(|node| (node.id, node)).collect();
     let mut gpus: Vec<&GpuView> = snapshot.gpus.iter().collect();
     gpus.sort_by_key(|gpu| (&gpu.zone, &gpu.label, gpu.id));
+    // `label` is the node's name, and `grade` is the GPU's health.
     let by_node = gpus.chunk_by(|one, next| one.node == next.node);
     let row = |(position, gpu): (usize, &&GpuView)| {
         let reading = readings.get(&gpu.id);
@@ -107,12 +108,14 @@ fn gpus(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
             text(&gpu.label),
             count(position),
             text(&gpu.model),
-            number(reading.and_then(|one| one.utilisation_permille), percent),
-            number(reading.and_then(|one| one.temperature_c), |celsius| {
+            number(reading.and_then(|sample| sample.utilisation_permille), percent),
+            number(reading.and_then(|sample| sample.temperature_c), |celsius| {
                 format!("{celsius}°C")
             }),
-            number(reading.and_then(|one| one.power_mw), |mw| format!("{} W", mw / 1_000)),
-            number(reading.and_then(|one| one.memory_used_mib), memory),
+            number(reading.and_then(|sample| sample.power_mw), |mw| {
+                format!("{} W", mw / 1_000)
+            }),
+            number(reading.and_then(|sample| sample.memory_used_mib), memory),
             health,
             holder(gpu),
         ]
@@ -136,22 +139,26 @@ fn since(snapshot: &Snapshot, at_ms: u64) -> Cell {
 
 fn leases(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
     let readings = snapshot.readings.iter();
-    let busy: BTreeMap<DeviceId, i64> = readings
-        .filter_map(|one| Some((one.gpu, one.utilisation_permille?)))
+    let utilization: BTreeMap<DeviceId, i64> = readings
+        .filter_map(|reading| Some((reading.gpu, reading.utilisation_permille?)))
         .collect();
-    let rows = snapshot.leases.iter().map(|one| {
-        let gpus = one.members.iter().flat_map(|member| &member.devices);
-        let nodes: Vec<&str> = one.members.iter().map(|member| member.label.as_str()).collect();
-        let cost = format!("{} {}", amount::rounded(one.so_far_micros, &one.currency), one.currency);
+    let rows = snapshot.leases.iter().map(|view| {
+        let gpus = view.members.iter().flat_map(|member| &member.devices);
+        let nodes: Vec<&str> = view.members.iter().map(|member| member.label.as_str()).collect();
+        let cost = format!(
+            "{} {}",
+            amount::rounded(view.so_far_micros, &view.currency),
+            view.currency
+        );
         vec![
-            lease(one.id),
-            text(one.label.as_ref().map_or("", |name| name.as_str())),
-            text(&one.tenant),
-            status(one.status.clone(), matches!(&*one.status, "frozen" | "migrating")),
-            count(one.devices),
-            number(mean(gpus.filter_map(|gpu| busy.get(gpu).copied())), percent),
-            since(snapshot, one.requested_ms),
-            number(Some(one.so_far_micros), |_| cost),
+            lease(view.id),
+            text(view.label.as_ref().map_or("", |name| name.as_str())),
+            text(&view.tenant),
+            status(view.status.clone(), matches!(&*view.status, "frozen" | "migrating")),
+            count(view.devices),
+            number(mean(gpus.filter_map(|gpu| utilization.get(gpu).copied())), percent),
+            since(snapshot, view.requested_ms),
+            number(Some(view.so_far_micros), |_| cost),
             text(nodes.join(",")),
         ]
     });
@@ -159,21 +166,21 @@ fn leases(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
 }
 
 fn queue(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
-    let rows = snapshot.queue.iter().map(|one| {
-        let models: Vec<&str> = one.models.iter().map(|model| model.as_str()).collect();
+    let rows = snapshot.queue.iter().map(|queued| {
+        let models: Vec<&str> = queued.models.iter().map(|model| model.as_str()).collect();
         vec![
-            number(Some(-i64::from(one.place)), |_| one.place.to_string()),
-            lease(one.lease),
-            text(&one.tenant),
-            count(one.devices),
+            number(Some(-i64::from(queued.place)), |_| queued.place.to_string()),
+            lease(queued.lease),
+            text(&queued.tenant),
+            count(queued.devices),
             text(if models.is_empty() {
                 "any".to_owned()
             } else {
                 models.join(",")
             }),
-            text(plan_word(one.plan)),
-            since(snapshot, one.requested_ms),
-            text(one.waits_because.as_deref().unwrap_or_default()),
+            text(plan_word(queued.plan)),
+            since(snapshot, queued.requested_ms),
+            text(queued.waits_because.as_deref().unwrap_or_default()),
         ]
     });
     rows.collect()

@@ -105,14 +105,14 @@ impl Snapshot {
     }
 
     fn totals(&self) -> String {
-        let values = |figure: fn(&GpuReading) -> Option<i64>| self.readings.iter().filter_map(figure);
-        let sum = |figure| values(figure).reduce(i64::saturating_add);
-        let busy = mean(values(|one| one.utilisation_permille));
+        let values = |metric: fn(&GpuReading) -> Option<i64>| self.readings.iter().filter_map(metric);
+        let sum = |metric| values(metric).reduce(i64::saturating_add);
+        let utilization = mean(values(|reading| reading.utilisation_permille));
         let parts = [
-            busy.map(|permille| format!("{} utilization", percent(permille))),
-            sum(|one| one.power_mw).map(|mw| format!("{:.1} kW", mw as f64 / 1e6)),
-            sum(|one| one.memory_used_mib).map(|mib| format!("{} GiB used", gib(mib))),
-            values(|one| one.temperature_c)
+            utilization.map(|permille| format!("{} utilization", percent(permille))),
+            sum(|reading| reading.power_mw).map(|mw| format!("{:.1} kW", mw as f64 / 1e6)),
+            sum(|reading| reading.memory_used_mib).map(|mib| format!("{} GiB used", gib(mib))),
+            values(|reading| reading.temperature_c)
                 .max()
                 .map(|celsius| format!("hottest {celsius}°C")),
         ];

@@ -17,8 +17,8 @@ use super::*;
 async fn snapshot() -> Snapshot {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
-    let order = LeaseOrder::new(8, 60_000, vec!["true".to_owned()]);
-    let request = || client.command::<LeaseAccepted>(Method::POST, "/v1/leases", &order);
+    let body = LeaseOrder::new(8, 60_000, vec!["true".to_owned()]);
+    let request = || client.command::<LeaseAccepted>(Method::POST, "/v1/leases", &body);
     world.run(request().await.unwrap().body.lease);
     request().await.unwrap();
     let mut snapshot = Snapshot::fetch(&client).await.unwrap();
@@ -98,7 +98,7 @@ async fn a_thousand_gpus_scroll_and_sort_at_80_by_24() {
 }
 
 #[tokio::test]
-async fn outages_are_shown_and_names_stay_text() {
+async fn outages_are_shown_and_control_characters_are_removed() {
     let mut snapshot = snapshot().await;
     snapshot.cluster.leader_heard_ms_ago = Some(7_000);
     snapshot.gpus[0].label = "a\u{1b}[2J\u{202e}b".to_owned();

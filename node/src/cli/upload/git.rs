@@ -68,8 +68,8 @@ impl Git<'_> {
             let text = fs::read_to_string(base.join(file)).ok()?;
             Some(base.join(text.strip_prefix(prefix)?.trim_end_matches(['\r', '\n'])))
         };
-        let own = follow(self.top, ".git", "gitdir: ").unwrap_or_else(|| self.top.join(".git"));
-        let common = follow(&own, "commondir", "").unwrap_or(own);
+        let git_dir = follow(self.top, ".git", "gitdir: ").unwrap_or_else(|| self.top.join(".git"));
+        let common = follow(&git_dir, "commondir", "").unwrap_or(git_dir);
         self.global_excludes(&common)
             .into_iter()
             .chain([common.join("info/exclude")])

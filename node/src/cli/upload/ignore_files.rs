@@ -39,8 +39,8 @@ impl Patterns {
         matches.find(|found| !found.is_none()).map(|found| found.is_ignore())
     }
 
-    /// Adds `file`, if it exists, relative to `base`. Omits the patterns that match everything in the directory `spared`.
-    pub(super) fn add(&mut self, base: &Path, file: &Path, spared: Option<&Path>) -> Result<(), CliError> {
+    /// Adds `file`, if it exists, relative to `base`. Omits patterns that match everything in the directory `exempt`.
+    pub(super) fn add(&mut self, base: &Path, file: &Path, exempt: Option<&Path>) -> Result<(), CliError> {
         if !file.is_file() {
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl Patterns {
         let mut builder = GitignoreBuilder::new(base);
         builder.case_insensitive(self.ignores_case).map_err(invalid)?;
         for line in lines(text::decode(&bytes).trim_start_matches('\u{feff}')) {
-            if spared.is_some_and(|directory| matches_everything(base, line, directory)) {
+            if exempt.is_some_and(|directory| matches_everything(base, line, directory)) {
                 continue;
             }
             let line = CLASSES

@@ -18,7 +18,7 @@ pub(super) fn warnings(root: &Path, files: &[(PathBuf, Entry)], provided: &[&str
     let is_provided = |path: &Path| {
         provided
             .iter()
-            .any(|above| in_container(path).starts_with(in_container(Path::new(above))))
+            .any(|prefix| in_container(path).starts_with(in_container(Path::new(prefix))))
     };
     let warning = |(local, entry): &(PathBuf, Entry)| {
         let Kind::Link(target) = &entry.kind else { return None };

@@ -20,7 +20,8 @@ pub(super) const SCANNED_MAX: usize = 2 * FILES_MAX;
 #[derive(Clone, Default)]
 struct Rules {
     git: Patterns,
-    own: Patterns,
+    /// From `.holdfastignore` files, which take precedence.
+    holdfast: Patterns,
     has_index: bool,
     /// Git ignores the directory, which is visited only for its tracked files.
     is_ignored: bool,
@@ -68,7 +69,7 @@ fn is_repository(directory: &Path) -> bool {
 impl Walk<'_> {
     fn root_rules(&mut self) -> Result<Rules, CliError> {
         let root = self.root;
-        let repository = root.ancestors().find(|above| is_repository(above));
+        let repository = root.ancestors().find(|ancestor| is_repository(ancestor));
         let has_index = repository.is_some_and(|top| self.read_index(top));
         let mut rules = Rules {
             has_index,
@@ -77,7 +78,7 @@ impl Walk<'_> {
         // Outside a repository, the directories above do not count.
         let parents: Vec<_> = root.ancestors().skip(1).filter(|_| repository.is_some()).collect();
         for parent in parents.into_iter().rev() {
-            rules.own.add(parent, &parent.join(IGNORE_FILE), None)?;
+            rules.holdfast.add(parent, &parent.join(IGNORE_FILE), None)?;
         }
         let top = repository.unwrap_or(root);
         if self.inherit(&mut rules.git, top, root, None)? {
@@ -100,16 +101,16 @@ impl Walk<'_> {
         patterns: &mut Patterns,
         top: &Path,
         directory: &Path,
-        spared: Option<&Path>,
+        exempt: Option<&Path>,
     ) -> Result<bool, CliError> {
         let git = Git { top, env: self.env };
         patterns.ignores_case = git.ignores_case();
         for file in git.exclude_files() {
-            patterns.add(top, &file, spared)?;
+            patterns.add(top, &file, exempt)?;
         }
         let (mut path, mut is_ignored) = (top.to_owned(), false);
         for name in directory.iter().skip(top.iter().count()) {
-            patterns.add(&path, &path.join(".gitignore"), spared)?;
+            patterns.add(&path, &path.join(".gitignore"), exempt)?;
             path.push(name);
             is_ignored |= patterns.excludes(&path, true) == Some(true);
         }
@@ -164,7 +165,7 @@ impl Walk<'_> {
             self.inherit(&mut rules.git, directory, directory, None)?;
         }
         rules.git.add(directory, &directory.join(".gitignore"), None)?;
-        rules.own.add(directory, &directory.join(IGNORE_FILE), None)?;
+        rules.holdfast.add(directory, &directory.join(IGNORE_FILE), None)?;
         let children: io::Result<Vec<_>> = directory.read_dir().and_then(Iterator::collect);
         let mut children = children.map_err(CliError::at(directory))?;
         if children.is_empty() && self.submodules.contains(directory) {
@@ -181,17 +182,18 @@ impl Walk<'_> {
             }
             let local = child.path();
             let is_directory = child.file_type().map_err(CliError::at(&local))?.is_dir();
-            let own = rules.own.excludes(&local, is_directory);
-            let is_ignored = rules.is_ignored || own.or_else(|| rules.git.excludes(&local, is_directory)) == Some(true);
-            if own == Some(true) || (is_ignored && !self.tracked.contains(&local)) {
+            let by_holdfast = rules.holdfast.excludes(&local, is_directory);
+            let is_ignored =
+                rules.is_ignored || by_holdfast.or_else(|| rules.git.excludes(&local, is_directory)) == Some(true);
+            if by_holdfast == Some(true) || (is_ignored && !self.tracked.contains(&local)) {
                 continue;
             }
             let path = self.relative(&local).to_owned();
-            if is_ignored && own.is_none() && self.hidden.contains(&local) {
+            if is_ignored && by_holdfast.is_none() && self.hidden.contains(&local) {
                 self.withheld.push(path);
                 continue;
             }
-            let described = child.metadata().and_then(|found| describe(&local, path, &found));
+            let described = child.metadata().and_then(|metadata| describe(&local, path, &metadata));
             self.upload.files.extend(described.map_err(CliError::at(&local))?);
             if is_directory {
                 self.visit(

@@ -111,6 +111,7 @@ impl Upload {
         }
         let mut tops: Vec<_> = totals.iter().filter(|(path, _)| !path.contains('/')).collect();
         tops.sort_by_key(|(_, total)| Reverse(**total));
+        // Omit directories with at most 5 % of the heaviest one's weight.
         let significant = tops.iter().take(3).filter(|(_, total)| **total > tops[0].1 / 20);
         let named = significant.filter_map(|&(top, total)| {
             let (path, part) = totals

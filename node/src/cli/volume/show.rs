@@ -139,14 +139,14 @@ pub(in crate::cli) fn images(console: &Console<'_>, views: &[VolumeView]) -> Str
 
 pub(super) fn snapshots(console: &Console<'_>, list: &SnapshotList) -> String {
     let head = ["snapshot", "kind", "taken", "size", "replicas", "current"];
-    let row = |one: &SnapshotView| {
+    let row = |snapshot: &SnapshotView| {
         vec![
-            one.id.to_string(),
-            one.kind.clone(),
-            timestamp(one.taken_ms, &console.zone),
-            size(one.bytes),
-            replicas(one),
-            join(one.current.then_some("yes")),
+            snapshot.id.to_string(),
+            snapshot.kind.clone(),
+            timestamp(snapshot.taken_ms, &console.zone),
+            size(snapshot.bytes),
+            replicas(snapshot),
+            join(snapshot.current.then_some("yes")),
         ]
     };
     render::table(console.width, &head, list.snapshots.iter().map(row))

@@ -104,8 +104,8 @@ impl StartFlags {
             .chain(self.env.clone());
         let (secrets, volumes) = (self.secret.clone(), self.volume.clone());
         let preferred = |zone| {
-            let chosen = self.prefer.iter().filter(|one| one.zone == zone);
-            BTreeMap::from_iter(chosen.map(|one| (&one.name, one.weight)))
+            let chosen = self.prefer.iter().filter(|preference| preference.zone == zone);
+            BTreeMap::from_iter(chosen.map(|preference| (&preference.name, preference.weight)))
         };
         let given = json!({
             "devices": devices.map(|devices| devices.count).or(self.no_gpu.then_some(0)),
@@ -130,11 +130,11 @@ impl StartFlags {
             "job": Job { secrets, volumes, ..Job::default() },
             "command": self.command,
         });
-        let mut members = given.as_object().cloned().unwrap_or_default();
-        members.retain(|_, value| ![Value::Null, json!([]), json!({})].contains(value));
+        let mut fields = given.as_object().cloned().unwrap_or_default();
+        fields.retain(|_, value| ![Value::Null, json!([]), json!({})].contains(value));
         self.links.apply(&mut options);
-        members.extend(json!(options).as_object().cloned().unwrap_or_default());
-        Ok(WorkspaceStart(members))
+        fields.extend(json!(options).as_object().cloned().unwrap_or_default());
+        Ok(WorkspaceStart(fields))
     }
 }
 
@@ -168,13 +168,13 @@ impl ResettableOption {
             Self::Cap => (None, vec!["cap_micros"]),
             Self::Command => (None, vec!["command"]),
         };
-        let members = match parent {
+        let fields = match parent {
             Some(parent) => start.0.entry(parent).or_insert(json!({})).as_object_mut(),
             None => Some(&mut start.0),
         };
-        let Some(members) = members else { return };
+        let Some(fields) = fields else { return };
         for name in names {
-            members.entry(name).or_insert(Value::Null);
+            fields.entry(name).or_insert(Value::Null);
         }
     }
 }

@@ -16,7 +16,7 @@ const STATUS_DELAY_MS: u64 = 1_000;
 const RETRY_MS: u64 = 3_000;
 
 fn status(view: &VolumeView) -> String {
-    let doing = match view.state {
+    let phase = match view.state {
         VolumeState::Queued => "Waiting".to_owned(),
         VolumeState::Frozen => format!("Waiting: node {} is unreachable", show::node(view)),
         VolumeState::Stopping => return "Stopping".to_owned(),
@@ -25,7 +25,7 @@ fn status(view: &VolumeView) -> String {
     };
     show::activity(view)
         .iter()
-        .fold(doing, |doing, detail| format!("{doing}: {detail}"))
+        .fold(phase, |phase, detail| format!("{phase}: {detail}"))
 }
 
 pub(super) async fn until(
@@ -34,19 +34,19 @@ pub(super) async fn until(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<VolumeView, CliError> {
-    let (began, mut printed) = (console.clock.boot_ms(), String::new());
+    let (started_ms, mut printed) = (console.clock.boot_ms(), String::new());
     loop {
         let view = target.view(KIND, client).await?;
         if is_done(&view) {
             return Ok(view);
         }
-        let (waited, line) = (console.clock.boot_ms().saturating_sub(began), status(&view));
-        if waited >= STATUS_DELAY_MS && line != printed {
+        let (waited_ms, line) = (console.clock.boot_ms().saturating_sub(started_ms), status(&view));
+        if waited_ms >= STATUS_DELAY_MS && line != printed {
             console.note(&line);
             printed = line;
         }
         // Polling adds at most 5 % to a long wait.
-        tokio::time::sleep(Duration::from_millis((waited / 20).clamp(20, 1_000))).await;
+        tokio::time::sleep(Duration::from_millis((waited_ms / 20).clamp(20, 1_000))).await;
     }
 }
 
