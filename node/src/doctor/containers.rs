@@ -18,29 +18,30 @@ const REPAIR_INSTALLED: &str = "containers lack any custom edits in it; correct 
 pub(crate) fn checks(config: &Config, gpus: &View, is_running: bool, clock: &dyn Clock, timeout_ms: u64) -> Vec<Check> {
     let status = Status::read(&config.data);
     // A node that runs only plain processes needs neither runc nor a spec.
-    let grade = |name, found: io::Result<String>, fix| match found {
+    let to_check = |name, found: io::Result<String>, fix| match found {
         Ok(detail) => Check::ok(name, detail),
         Err(error) if status.has_worked => Check::error(name, error.to_string(), fix),
         Err(error) => Check::warning(name, error.to_string(), format!("for sandboxes and images, {fix}")),
     };
-    let mut checks = vec![grade("runc", diagnosis::runc(clock, timeout_ms), "install runc")];
+    let mut checks = vec![to_check("runc", diagnosis::runc(clock, timeout_ms), "install runc")];
+    // Whether a check already reports the cause, which makes the daemon's own report of the problem redundant.
     let mut is_explained = checks[0].fix.is_some();
     if !gpus.devices.is_empty() {
         let mut host = HostReport::default();
         gpus.fill(&mut host);
         let found = diagnosis::cdi(&config.workloads, &config.data, &host, clock, timeout_ms);
-        let hooked = found.as_ref().ok().filter(|cdi| cdi.has_hooks() && !is_explained);
-        let tried = hooked.map(|cdi| cdi.try_hooks(&config.workloads, &config.data, clock, timeout_ms));
-        is_explained |= found.is_err() || matches!(tried, Some(Ok(Some(_))));
+        let with_hooks = found.as_ref().ok().filter(|cdi| cdi.has_hooks() && !is_explained);
+        let hook_result = with_hooks.map(|cdi| cdi.try_hooks(&config.workloads, &config.data, clock, timeout_ms));
+        is_explained |= found.is_err() || matches!(hook_result, Some(Ok(Some(_))));
         checks.push(match found.map(|cdi| (cdi.summary, cdi.ignored)) {
             Ok((summary, Some(reason))) => Check::warning(
                 "cdi",
                 format!("an installed spec is ignored: {reason}; {summary}"),
                 REPAIR_INSTALLED,
             ),
-            found => grade("cdi", found.map(|(summary, _)| summary.to_owned()), REPAIR_SPEC),
+            found => to_check("cdi", found.map(|(summary, _)| summary.to_owned()), REPAIR_SPEC),
         });
-        checks.extend(tried.map(|tried| hooks(tried, &status)));
+        checks.extend(hook_result.map(|hook_result| hooks(hook_result, &status)));
     }
     if let Some(problem) = status.problem.filter(|_| is_running && !is_explained) {
         checks.push(Check::warning(
@@ -52,9 +53,9 @@ pub(crate) fn checks(config: &Config, gpus: &View, is_running: bool, clock: &dyn
     checks
 }
 
-fn hooks(tried: io::Result<Option<String>>, status: &Status) -> Check {
+fn hooks(hook_result: io::Result<Option<String>>, status: &Status) -> Check {
     let fix = "for images, repair the NVIDIA Container Toolkit or the hook in your CDI spec";
-    match tried {
+    match hook_result {
         Ok(None) => Check::ok("cdi-hooks", "they succeed in a trial container"),
         Ok(Some(failure)) if status.has_run_images => Check::error("cdi-hooks", failure, fix),
         Ok(Some(failure)) => Check::warning("cdi-hooks", failure, fix),

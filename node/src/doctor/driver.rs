@@ -46,11 +46,15 @@ pub(crate) fn checks(view: &View, has_pci_gpu: bool) -> Vec<Check> {
         Some(version) => Check::version("cuda", version, CUDA_MIN, INSTALL),
         None => Check::warning("cuda", "version unknown", "resolve the driver check first"),
     };
-    let gpus: Gpus<'_> = view.devices.values().map(|found| (found.gpu.index, found)).collect();
-    let where_present = [uvm(&gpus), fabric(&gpus), nvlink(&gpus)];
+    let gpus: Gpus<'_> = view
+        .devices
+        .values()
+        .map(|discovered| (discovered.gpu.index, discovered))
+        .collect();
+    let optional = [uvm(&gpus), fabric(&gpus), nvlink(&gpus)];
     [driver, cuda]
         .into_iter()
-        .chain(where_present.into_iter().flatten())
+        .chain(optional.into_iter().flatten())
         .collect()
 }
 
@@ -60,7 +64,10 @@ pub(super) type Gpus<'a> = BTreeMap<u32, &'a DiscoveredGpu>;
 /// Groups GPUs with the same text, as in `GPU 0, 1: 18 up; GPU 2: 17 up`.
 pub(super) fn describe(gpus: &Gpus<'_>, text_of: impl Fn(&DiscoveredGpu) -> Option<String>) -> Option<String> {
     let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (index, text) in gpus.iter().filter_map(|(index, found)| Some((index, text_of(found)?))) {
+    for (index, text) in gpus
+        .iter()
+        .filter_map(|(index, discovered)| Some((index, text_of(discovered)?)))
+    {
         groups.entry(text).or_default().push(index.to_string());
     }
     let groups = groups
@@ -70,7 +77,7 @@ pub(super) fn describe(gpus: &Gpus<'_>, text_of: impl Fn(&DiscoveredGpu) -> Opti
 }
 
 fn uvm(gpus: &Gpus<'_>) -> Option<Check> {
-    Some(match gpus.values().find_map(|found| found.uvm.as_ref())? {
+    Some(match gpus.values().find_map(|discovered| discovered.uvm.as_ref())? {
         Ok(()) => Check::ok("uvm", "/dev/nvidia-uvm is present"),
         Err(problem) => Check::error(
             "uvm",
@@ -81,19 +88,19 @@ fn uvm(gpus: &Gpus<'_>) -> Option<Check> {
 }
 
 fn fabric(gpus: &Gpus<'_>) -> Option<Check> {
-    if let Some(problems) = describe(gpus, |found| found.fabric.problem()) {
+    if let Some(problems) = describe(gpus, |discovered| discovered.fabric.problem()) {
         let fix = "check `systemctl status nvidia-fabricmanager`; its version must be the driver's";
         return Some(Check::error("fabric", problems, fix));
     }
-    let ready = describe(gpus, |found| {
-        (found.fabric == Fabric::Ready).then(|| "registered".to_owned())
+    let ready = describe(gpus, |discovered| {
+        (discovered.fabric == Fabric::Ready).then(|| "registered".to_owned())
     });
     Some(Check::ok("fabric", ready?))
 }
 
 fn nvlink(gpus: &Gpus<'_>) -> Option<Check> {
     let fix = "check `nvidia-smi nvlink --status`; drain the node and reset the GPU, or reseat its bridges";
-    if let Some(problems) = describe(gpus, |found| found.link_problem.clone()) {
+    if let Some(problems) = describe(gpus, |discovered| discovered.link_problem.clone()) {
         return Some(Check::warning("nvlink", problems, fix));
     }
     let detail = describe(gpus, |DiscoveredGpu { links, .. }| {
@@ -101,7 +108,7 @@ fn nvlink(gpus: &Gpus<'_>) -> Option<Check> {
     })?;
     let counts = BTreeSet::from_iter(
         gpus.values()
-            .map(|found| found.links.active)
+            .map(|discovered| discovered.links.active)
             .filter(|active| *active > 0),
     );
     Some(match counts.len() {
@@ -119,6 +126,7 @@ mod tests {
 
     #[test]
     fn a_missing_driver_is_an_error_only_on_a_gpu_host() {
+        // An NVIDIA 3D controller, an NVIDIA bridge, and another vendor's VGA controller.
         for (vendor, class, status) in [
             ("0x10de\n", "0x030200\n", Status::Error),
             ("0x10de\n", "0x068000\n", Status::Warning),

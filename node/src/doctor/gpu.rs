@@ -20,8 +20,8 @@ use holdfast_device::nvml::view::View;
 use self::lease::{Failure, Runner, name};
 use super::{Check, node};
 
-/// The rows that need a GPU on which the kernel has passed.
-const LATER_ROWS: [&str; 9] = [
+/// The checks that need a GPU that has passed the kernel test.
+const DEPENDENT_CHECKS: [&str; 9] = [
     "gpudirect",
     "host-copy",
     "peer-copy",
@@ -59,7 +59,7 @@ impl Test<'_> {
             Err(failure) => {
                 let fix = "run this on a GPU node after `holdfast init` or `join`, with an operator's credentials";
                 checks.push(failure.check("kernel", fix));
-                checks.extend(skip_later_rows().chain([coverage(0, 0)]));
+                checks.extend(skip_dependent_checks().chain([coverage(0, 0)]));
             }
         }
         checks
@@ -76,11 +76,11 @@ impl Test<'_> {
         let client = client.map_err(Failure::Failed)?;
         let mut runner = Runner::new(client, self.program(), self.timeout, self.clock, self.interrupted).await?;
         let mut gpus = runner.gpus().await?;
-        let own = gpus
+        let node_id = gpus
             .iter()
             .find(|gpu| self.driver.devices.contains_key(&gpu.id))
             .map(|gpu| gpu.node);
-        let node = runner.nodes().await?.into_iter().find(|node| Some(node.id) == own);
+        let node = runner.nodes().await?.into_iter().find(|node| Some(node.id) == node_id);
         let node = node.ok_or_else(|| Failure::failed("no node of the cluster offers this machine's GPUs"))?;
         // By default a lease reserves a core for each GPU, which a small host lacks.
         runner.cpu_milli = node.cpu_milli.checked_div(node.devices).filter(|milli| *milli < 1000);
@@ -124,7 +124,7 @@ impl Test<'_> {
             checks.push(check);
         }
         if passed.is_empty() {
-            checks.extend(skip_later_rows());
+            checks.extend(skip_dependent_checks());
         } else {
             checks.push(platform::gpudirect(self.sysfs, dma_buf));
             progress("Measuring copies");
@@ -147,8 +147,8 @@ impl Test<'_> {
     }
 }
 
-fn skip_later_rows() -> impl Iterator<Item = Check> {
-    LATER_ROWS
+fn skip_dependent_checks() -> impl Iterator<Item = Check> {
+    DEPENDENT_CHECKS
         .into_iter()
         .map(|name| Check::skipped(name, "needs a GPU that has passed the kernel test"))
 }

@@ -26,12 +26,12 @@ pub(crate) fn cgroups() -> Check {
 fn check_cgroups(probed: io::Result<Isolation>) -> Check {
     let fix = "run the node as root, or delegate the cpu, memory and pids controllers to its user";
     match probed {
-        Ok(found) if found.unenforced_limits().is_empty() && found.missing.is_empty() => {
-            Check::ok("cgroups", found.summary())
+        Ok(report) if report.unenforced_limits().is_empty() && report.missing.is_empty() => {
+            Check::ok("cgroups", report.summary())
         }
-        Ok(found) => Check::warning(
+        Ok(report) => Check::warning(
             "cgroups",
-            [vec![found.summary()], found.missing].concat().join("; "),
+            [vec![report.summary()], report.missing].concat().join("; "),
             fix,
         ),
         Err(error) => Check::error("cgroups", format!("cannot run a test process: {error}").trim(), fix),

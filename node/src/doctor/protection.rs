@@ -17,29 +17,33 @@ const LOG_FREE_MIB_MIN: u64 = 128;
 const LOG_FREE_MIB_RECOMMENDED: u64 = 1_024;
 
 pub(crate) fn checks(data: &Path, daemon: Option<u32>, sysfs: &Path) -> Vec<Check> {
-    let found = fs::read(data.join(FILE)).ok();
-    let found: Protection = found
+    let detected = fs::read(data.join(FILE)).ok();
+    let detected: Protection = detected
         .and_then(|json| serde_json::from_slice(&json).ok())
         .unwrap_or_default();
     let mut checks = Vec::from_iter(daemon.map(|pid| {
         let score = attribute(Path::new(&format!("/proc/{pid}")), "oom_score_adj");
-        protection(found, score.starts_with('-'))
+        protection(detected, score.starts_with('-'))
     }));
     if daemon.is_some() || data.join("raft").is_symlink() {
-        checks.push(log_disk(data, found.io_weight, sysfs));
+        checks.push(log_disk(data, detected.io_weight, sysfs));
     }
     checks
 }
 
-fn protection(found: Protection, has_low_score: bool) -> Check {
+fn protection(detected: Protection, has_low_score: bool) -> Check {
     let all = [
         ("OOM score", has_low_score),
-        ("CPU weight", found.cpu_weight),
-        ("I/O weight", found.io_weight),
-        ("memory reserve", found.memory_limit),
-        ("reclaim protection", found.memory_min),
+        ("CPU weight", detected.cpu_weight),
+        ("I/O weight", detected.io_weight),
+        ("memory reserve", detected.memory_limit),
+        ("reclaim protection", detected.memory_min),
     ];
-    let missing: Vec<&str> = all.iter().filter(|(_, holds)| !holds).map(|(name, _)| *name).collect();
+    let missing: Vec<&str> = all
+        .iter()
+        .filter(|(_, is_active)| !is_active)
+        .map(|(name, _)| *name)
+        .collect();
     if missing.is_empty() {
         return Check::ok("protection", all.map(|(name, _)| name).join(", "));
     }
@@ -53,12 +57,12 @@ fn protection(found: Protection, has_low_score: bool) -> Check {
 fn log_disk(data: &Path, has_weight: bool, sysfs: &Path) -> Check {
     let link = data.join("raft");
     let log = link.read_link().unwrap_or_else(|_| link.clone());
-    let (Ok(found), Ok(space)) = (link.metadata(), statvfs(&link)) else {
+    let (Ok(metadata), Ok(space)) = (link.metadata(), statvfs(&link)) else {
         return Check::error("raft-log", format!("{} is missing", log.display()), "mount its disk");
     };
-    if data.metadata().is_ok_and(|data| data.dev() == found.dev()) {
+    if data.metadata().is_ok_and(|data| data.dev() == metadata.dev()) {
         let shared = format!("{} shares a filesystem with workloads", log.display());
-        let device = format!("{}:{}", major(found.dev()), minor(found.dev()));
+        let device = format!("{}:{}", major(metadata.dev()), minor(metadata.dev()));
         return match has_weight && honours_weights(sysfs, &device) {
             true => Check::ok("raft-log", format!("{shared}, under I/O weights")),
             false => Check::warning(

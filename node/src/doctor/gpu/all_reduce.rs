@@ -81,19 +81,19 @@ fn after<'a>(log: &'a str, marker: &'a str) -> impl Iterator<Item = &'a str> {
 
 impl AllReduce<'_> {
     async fn on_one_node(&self) -> Result<Check, Failure> {
-        let (result, _) = self.run(self.order(&self.runner.idle(self.gpus).await?)?).await?;
+        let (result, _) = self.run(self.request(&self.runner.idle(self.gpus).await?)?).await?;
         Ok(Check::ok("all-reduce", result))
     }
 
     async fn on_two_nodes(&self) -> Result<Check, Failure> {
         let own_fabric = fabric(self.node).ok_or_else(|| Failure::skipped("this node is on no RDMA fabric"))?;
-        let (own, all, nodes) = (
+        let (local_gpus, all, nodes) = (
             self.runner.idle(self.gpus).await?,
             self.runner.gpus().await?,
             self.runner.nodes().await?,
         );
         let is_usable = |gpu: &&GpuView| gpu.details.is_some() && lease::is_idle(gpu) && !lease::is_mig(gpu);
-        let (peer, theirs) = nodes
+        let (peer, peer_gpus) = nodes
             .iter()
             .filter(|node| node.id != self.node.id && fabric(node) == Some(own_fabric))
             .filter(|node| node.status == NodeStatus::Ready && node.cordoned.is_none())
@@ -104,27 +104,30 @@ impl AllReduce<'_> {
                 )
             })
             .max_by_key(|(_, gpus)| gpus.len())
-            .filter(|(_, gpus)| !gpus.is_empty() && !lease::is_mig(own[0]))
+            .filter(|(_, gpus)| !gpus.is_empty() && !lease::is_mig(local_gpus[0]))
             .ok_or_else(|| Failure::skipped("needs idle GPUs without MIG on two nodes of this RDMA fabric"))?;
-        let each = own.len().min(theirs.len());
-        let mut order = self.order(&[&own[..each], &theirs[..each]].concat())?;
-        if self.runner.is_sandboxed(&order) && [self.node, peer].iter().any(|node| node.devices as usize != each) {
+        let per_node = local_gpus.len().min(peer_gpus.len());
+        let mut request = self.request(&[&local_gpus[..per_node], &peer_gpus[..per_node]].concat())?;
+        if self.runner.is_sandboxed(&request) && [self.node, peer].iter().any(|node| node.devices as usize != per_node)
+        {
             return Err(Failure::skipped(
                 "RDMA in a sandbox needs two idle nodes of the same size",
             ));
         }
-        (order.single_node, order.nodes, order.rdma) = (false, Some(2), true);
+        (request.single_node, request.nodes, request.rdma) = (false, Some(2), true);
         // NVLink between nodes would bypass the adapters.
-        order.environment.insert("NCCL_MNNVL_ENABLE".to_owned(), "0".to_owned());
-        let (result, log) = self.run(order).await?;
+        request
+            .environment
+            .insert("NCCL_MNNVL_ENABLE".to_owned(), "0".to_owned());
+        let (result, log) = self.run(request).await?;
         Ok(transport(&format!("with {}: {result}", peer.label), &log))
     }
 
-    fn order(&self, gpus: &[&GpuView]) -> Result<LeaseOrder, Failure> {
-        let mut order = self.runner.order(gpus);
-        order.duration_ms *= TIMEOUTS;
+    fn request(&self, gpus: &[&GpuView]) -> Result<LeaseOrder, Failure> {
+        let mut request = self.runner.request(gpus);
+        request.duration_ms *= TIMEOUTS;
         // Pass the script in a variable, so that lease listings show a short command.
-        order.command = [&self.python, "-c", "import os; exec(os.environ['ALL_REDUCE'])"]
+        request.command = [&self.python, "-c", "import os; exec(os.environ['ALL_REDUCE'])"]
             .map(str::to_owned)
             .into();
         let variables = [
@@ -132,25 +135,25 @@ impl AllReduce<'_> {
             ("NCCL_DEBUG", "INFO"),
             ("NCCL_DEBUG_SUBSYS", "INIT,NET"),
         ];
-        order.environment = variables
+        request.environment = variables
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
         if self.image.is_some() {
-            lease::sandbox(&mut order, self.node, self.image)?;
+            lease::sandbox(&mut request, self.node, self.image)?;
         }
-        Ok(order)
+        Ok(request)
     }
 
     /// Returns the script's result and the whole log.
-    async fn run(&self, order: LeaseOrder) -> Result<(String, String), Failure> {
-        let output = self.runner.run(order).await?;
-        let (lease, place) = (output.lease.id, self.image.unwrap_or(&self.python));
+    async fn run(&self, request: LeaseOrder) -> Result<(String, String), Failure> {
+        let output = self.runner.run(request).await?;
+        let (lease, environment) = (output.lease.id, self.image.unwrap_or(&self.python));
         let [result, skipped, failed] =
             ["holdfast-ok ", "holdfast-skipped ", "holdfast-error "].map(|marker| after(&output.text, marker).next());
         match (output.lease.exit_code, result, skipped, failed) {
             (Some(0), Some(result), ..) => Ok((format!("{result} ({lease})"), output.text)),
-            (Some(NOT_FOUND), ..) => Err(Failure::Skipped(format!("{place}: Python is not installed"))),
-            (_, _, Some(reason), _) => Err(Failure::Skipped(format!("{place}: {reason}"))),
+            (Some(NOT_FOUND), ..) => Err(Failure::Skipped(format!("{environment}: Python is not installed"))),
+            (_, _, Some(reason), _) => Err(Failure::Skipped(format!("{environment}: {reason}"))),
             (.., Some(reason)) => Err(Failure::Failed(format!("{lease}: {reason:.400}"))),
             _ => Err(output.failure()),
         }

@@ -20,8 +20,10 @@ type Measured<'a> = (&'a GpuView, GpuReport);
 pub(super) async fn checks(runner: &Runner<'_>, gpus: &[&GpuView]) -> Vec<Check> {
     match measure(runner, gpus).await {
         Ok(all) => {
-            let with_host = all.iter().filter_map(|one| host(one, &all));
-            with_host.chain(all.iter().map(|one| peers(one, &all))).collect()
+            let with_host = all.iter().filter_map(|measured| host(measured, &all));
+            with_host
+                .chain(all.iter().map(|measured| peers(measured, &all)))
+                .collect()
         }
         Err(failure) => vec![
             failure.check("host-copy", HOST_FIX),
@@ -32,11 +34,14 @@ pub(super) async fn checks(runner: &Runner<'_>, gpus: &[&GpuView]) -> Vec<Check>
 
 async fn measure<'a>(runner: &Runner<'_>, gpus: &[&'a GpuView]) -> Result<Vec<Measured<'a>>, Failure> {
     let gpus = runner.idle(gpus).await?;
-    let mut order = runner.gpu_check(runner.order(&gpus), Some("--copies"));
-    order.duration_ms += PAIR_MS * u64::from(order.devices).pow(2);
-    let report = kernel::test(runner, order, &gpus).await?;
-    let of = |gpu: &GpuView| report.gpus.iter().find(|tested| tested.uuid == gpu.id).cloned();
-    Ok(gpus.into_iter().filter_map(|gpu| Some((gpu, of(gpu)?))).collect())
+    let mut request = runner.gpu_check(runner.request(&gpus), Some("--copies"));
+    request.duration_ms += PAIR_MS * u64::from(request.devices).pow(2);
+    let report = kernel::test(runner, request, &gpus).await?;
+    let report_of = |gpu: &GpuView| report.gpus.iter().find(|tested| tested.uuid == gpu.id).cloned();
+    Ok(gpus
+        .into_iter()
+        .filter_map(|gpu| Some((gpu, report_of(gpu)?)))
+        .collect())
 }
 
 fn host((gpu, report): &Measured<'_>, all: &[Measured<'_>]) -> Option<Check> {
@@ -50,8 +55,8 @@ fn host((gpu, report): &Measured<'_>, all: &[Measured<'_>]) -> Option<Check> {
         copy.to_gpu,
         copy.to_host
     );
-    let alike = all.iter().filter(|(other, _)| other.model == gpu.model);
-    let is_slow = alike
+    let same_model = all.iter().filter(|(other, _)| other.model == gpu.model);
+    let is_slow = same_model
         .flat_map(|(_, other)| other.host.iter().flatten())
         .any(|other| copy.to_gpu < other.to_gpu * SLOW_SHARE || copy.to_host < other.to_host * SLOW_SHARE);
     Some(match is_slow {
@@ -79,7 +84,7 @@ fn peers((gpu, report): &Measured<'_>, all: &[Measured<'_>]) -> Check {
             PEER_FIX,
         );
     }
-    // Only NVLink gives every pair the same bandwidth.
+    // Compare only within an NVLink domain (`island`), where every pair has the same bandwidth.
     let linked = |report| {
         let within = copies(report, all).filter(|(peer, _)| peer.island == gpu.island);
         within.filter_map(|(peer, copy)| Some((peer, copy.as_ref().ok()?)))
@@ -93,16 +98,16 @@ fn peers((gpu, report): &Measured<'_>, all: &[Measured<'_>]) -> Check {
 
     let mut own: Vec<_> = report.peers.iter().flat_map(|(_, copy)| copy).collect();
     own.sort_by(|a, b| a.throughput.total_cmp(&b.throughput));
-    let (Some(least), Some(most)) = (own.first(), own.last()) else {
+    let (Some(min), Some(max)) = (own.first(), own.last()) else {
         return Check::skipped("peer-copy", "needs two idle GPUs without MIG");
     };
-    let (least, most, direct) = (
-        least.throughput,
-        most.throughput,
+    let (min, max, direct) = (
+        min.throughput,
+        max.throughput,
         own.iter().filter(|copy| copy.direct).count(),
     );
     let detail = format!(
-        "{}: {least:.1} to {most:.1} GB/s, peer access to {direct} of {}",
+        "{}: {min:.1} to {max:.1} GB/s, peer access to {direct} of {}",
         name(gpu),
         own.len()
     );

@@ -24,11 +24,11 @@ const FROZEN_MS: u64 = 2000;
 
 pub(super) async fn check(runner: &Runner<'_>, data: &Path, gpus: &[&GpuView]) -> Result<Check, Failure> {
     let gpu = runner.idle(gpus).await?[0];
-    let mut order = runner.gpu_check(runner.order(&[gpu]), Some("--hold"));
-    order.duration_ms += FROZEN_MS;
+    let mut request = runner.gpu_check(runner.request(&[gpu]), Some("--hold"));
+    request.duration_ms += FROZEN_MS;
     // Releasing the lease kills the workload while its CUDA context is open.
     runner
-        .with_lease(order, async |lease| freeze_and_thaw(runner, data, lease, gpu).await)
+        .with_lease(request, async |lease| freeze_and_thaw(runner, data, lease, gpu).await)
         .await?;
     // A node launches only on a GPU that it has just found free of processes and memory.
     kernel::run(runner, gpu).await?;
@@ -79,6 +79,7 @@ fn cgroup(data: &Path, lease: &LeaseView, gpu: &GpuView) -> Result<Group, Failur
     let identity = record::read::<Identity>(&directory, IDENTITY_FILE).ok().flatten();
     // The data directory of another cluster could have a lease with the same ID.
     let root = LaunchConfig::group_root_of(gpu.node);
+    // `seats` holds the group's directory in each cgroup hierarchy.
     let is_own = |group: &Group| {
         group
             .seats

@@ -37,8 +37,8 @@ pub(super) fn verify(output: &Output, gpus: &[&GpuView]) -> Result<Report, Failu
 }
 
 /// Runs `gpu-check` in a lease, verifies its report, and quarantines the GPUs that corrupt data.
-pub(super) async fn test(runner: &Runner<'_>, order: LeaseOrder, gpus: &[&GpuView]) -> Result<Report, Failure> {
-    let output = runner.run(order).await?;
+pub(super) async fn test(runner: &Runner<'_>, request: LeaseOrder, gpus: &[&GpuView]) -> Result<Report, Failure> {
+    let output = runner.run(request).await?;
     for tested in reports(&output).flat_map(|report| report.gpus) {
         if tested.corrupts && gpus.iter().any(|gpu| gpu.id == tested.uuid) {
             runner.quarantine(tested.uuid, output.lease.id).await?;
@@ -48,10 +48,10 @@ pub(super) async fn test(runner: &Runner<'_>, order: LeaseOrder, gpus: &[&GpuVie
 }
 
 pub(super) async fn run(runner: &Runner<'_>, gpu: &GpuView) -> Result<Report, Failure> {
-    test(runner, runner.gpu_check(runner.order(&[gpu]), None), &[gpu]).await
+    test(runner, runner.gpu_check(runner.request(&[gpu]), None), &[gpu]).await
 }
 
-/// Tests a GPU if it is available.
+/// Tests a GPU if it is idle and its health (`grade`) allows it.
 pub(super) async fn on_gpu(runner: &Runner<'_>, node: &NodeView, gpu: &GpuView) -> Result<Report, Failure> {
     match (gpu.grade, &node.cordoned) {
         _ if node.status != NodeStatus::Ready => Err(Failure::Failed(format!("{} is not ready", node.label))),
@@ -93,11 +93,11 @@ async fn in_sandbox(
     // Use the last GPU: GPU 0 has the same index inside and outside the sandbox, which would hide a wrong mapping.
     let idle = runner.idle(gpus).await?;
     let gpu = idle[idle.len() - 1];
-    let mut order = runner.order(&[gpu]);
-    lease::sandbox(&mut order, node, image)?;
+    let mut request = runner.request(&[gpu]);
+    lease::sandbox(&mut request, node, image)?;
     // First with the CUDA_VISIBLE_DEVICES that tenants get, then without it.
     for flag in [None, Some("--isolated")] {
-        test(runner, runner.gpu_check(order.clone(), flag), &[gpu]).await?;
+        test(runner, runner.gpu_check(request.clone(), flag), &[gpu]).await?;
     }
     let place = image.map(|image| format!(" in {image}")).unwrap_or_default();
     let others = match node.devices {

@@ -127,7 +127,7 @@ pub(super) fn name(gpu: &GpuView) -> String {
 }
 
 /// Puts a lease into a sandbox, if the node can run one.
-pub(super) fn sandbox(order: &mut LeaseOrder, node: &NodeView, image: Option<&str>) -> Result<(), Failure> {
+pub(super) fn sandbox(request: &mut LeaseOrder, node: &NodeView, image: Option<&str>) -> Result<(), Failure> {
     if let Some(containers) = node.host.as_ref().and_then(|host| host.containers.as_ref())
         && let Some(problem) = containers
             .sandbox_problem
@@ -136,8 +136,8 @@ pub(super) fn sandbox(order: &mut LeaseOrder, node: &NodeView, image: Option<&st
     {
         return Err(Failure::skipped(problem));
     }
-    order.tenant = Some(SANDBOX_TENANT.parse().expect("the name is valid"));
-    order.job.image = image.map(|name| Image {
+    request.tenant = Some(SANDBOX_TENANT.parse().expect("the name is valid"));
+    request.job.image = image.map(|name| Image {
         name: name.to_owned(),
         ..Image::default()
     });
@@ -184,7 +184,8 @@ impl<'a> Runner<'a> {
         Ok(self.client.get::<NodeList>("/v1/nodes").await?.body.nodes)
     }
 
-    /// Returns those of `gpus` that are still idle: at least one, and either whole GPUs or one MIG instance, as CUDA requires.
+    /// Returns those of `gpus` that are still idle: at least one, and either whole GPUs or one MIG instance, as CUDA
+    /// requires.
     pub(super) async fn idle<'g>(&self, gpus: &[&'g GpuView]) -> Result<Vec<&'g GpuView>, Failure> {
         let current = self.gpus().await?;
         let idle = gpus
@@ -200,7 +201,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Builds a lease request for exactly these GPUs. The lease expires after the timeout.
-    pub(super) fn order(&self, gpus: &[&GpuView]) -> LeaseOrder {
+    pub(super) fn request(&self, gpus: &[&GpuView]) -> LeaseOrder {
         LeaseOrder {
             label: "holdfast-doctor".parse().ok(),
             device_ids: gpus.iter().map(|gpu| gpu.id).collect(),
@@ -221,38 +222,38 @@ impl<'a> Runner<'a> {
         }
     }
 
-    pub(super) fn is_sandboxed(&self, order: &LeaseOrder) -> bool {
-        order.tenant.is_some() || self.is_default_sandboxed
+    pub(super) fn is_sandboxed(&self, request: &LeaseOrder) -> bool {
+        request.tenant.is_some() || self.is_default_sandboxed
     }
 
     /// Sets a lease request's command to `holdfast gpu-check`.
-    pub(super) fn gpu_check(&self, mut order: LeaseOrder, flag: Option<&str>) -> LeaseOrder {
-        let program = match self.is_sandboxed(&order) {
+    pub(super) fn gpu_check(&self, mut request: LeaseOrder, flag: Option<&str>) -> LeaseOrder {
+        let program = match self.is_sandboxed(&request) {
             true => "/holdfast/bin/holdfast".into(),
             false => self.program.to_string_lossy(),
         };
-        order.command = [&*program, cuda::COMMAND]
+        request.command = [&*program, cuda::COMMAND]
             .into_iter()
             .chain(flag)
             .map(str::to_owned)
             .collect();
-        order
+        request
     }
 
     /// Quarantines a GPU that has corrupted data, because a later check might not reproduce the fault.
     pub(super) async fn quarantine(&self, gpu: DeviceId, lease: LeaseId) -> Result<(), Failure> {
-        let order = GradeOrder {
+        let request = GradeOrder {
             grade: Grade::Quarantined,
             reason: format!("it corrupted data in `doctor --gpu`; see `holdfast logs {lease}`"),
         };
         let path = format!("/v1/gpus/{gpu}/grade");
-        self.client.command::<Applied>(Method::POST, &path, &order).await?;
+        self.client.command::<Applied>(Method::POST, &path, &request).await?;
         Ok(())
     }
 
     /// Runs a lease to its end.
-    pub(super) async fn run(&self, order: LeaseOrder) -> Result<Output, Failure> {
-        self.with_lease(order, async |lease| {
+    pub(super) async fn run(&self, request: LeaseOrder) -> Result<Output, Failure> {
+        self.with_lease(request, async |lease| {
             while self.poll(lease).await?.end_reason.is_none() {}
             self.output(lease).await
         })
@@ -262,19 +263,19 @@ impl<'a> Runner<'a> {
     /// Starts a lease, calls `test`, and releases the lease.
     pub(super) async fn with_lease<T>(
         &self,
-        mut order: LeaseOrder,
+        mut request: LeaseOrder,
         test: impl AsyncFnOnce(LeaseId) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         self.check_interrupt()?;
-        let start_ms = if order.job.image.is_some() {
+        let start_ms = if request.job.image.is_some() {
             PULL_MS_MAX
         } else {
             START_MS_MAX
         };
         // The start deadline and the duration ensure that the lease ends even if this process is killed.
-        order.start_by_ms = Some(self.clock.wall_ms() + start_ms + END_MS_MAX);
-        let lease = self.create(&order).await?;
-        let result = match self.await_start(lease, &order.device_ids, start_ms).await {
+        request.start_by_ms = Some(self.clock.wall_ms() + start_ms + END_MS_MAX);
+        let lease = self.create(&request).await?;
+        let result = match self.await_start(lease, &request.device_ids, start_ms).await {
             Ok(()) => test(lease).await,
             Err(failure) => Err(failure),
         };
@@ -285,17 +286,17 @@ impl<'a> Runner<'a> {
         result
     }
 
-    async fn create(&self, order: &LeaseOrder) -> Result<LeaseId, Failure> {
+    async fn create(&self, request: &LeaseOrder) -> Result<LeaseId, Failure> {
         let mut options = LeaseOptions::default();
         options.unbilled = Some(true);
-        if order.tenant.is_some() {
+        if request.tenant.is_some() {
             self.open_tenant().await?;
         }
-        let mut created = self.client.create_lease(order, &options).await;
-        if order.tenant.is_some() && matches!(created, Err(ClientError::Refused { .. })) {
+        let mut created = self.client.create_lease(request, &options).await;
+        if request.tenant.is_some() && matches!(created, Err(ClientError::Refused { .. })) {
             // A run on another node may just have closed the tenant.
             self.open_tenant().await?;
-            created = self.client.create_lease(order, &options).await;
+            created = self.client.create_lease(request, &options).await;
         }
         Ok(created?.body.lease)
     }

@@ -19,7 +19,7 @@ const PEER_MEMORY: [&str; 3] = [
 const DMA_BUF_LINUX_MIN: (u32, u32) = (5, 12);
 
 pub(super) fn checks(view: &View) -> Vec<Check> {
-    let gpus: Gpus<'_> = view.devices.values().map(|found| (found.gpu.index, found)).collect();
+    let gpus: Gpus<'_> = view.devices.values().map(|device| (device.gpu.index, device)).collect();
     let version = format!(
         "{} on Linux {}, {}",
         env!("CARGO_PKG_VERSION"),
@@ -37,10 +37,10 @@ fn linux() -> String {
 fn pcie(gpus: &Gpus<'_>) -> Check {
     let is_narrow = gpus
         .values()
-        .filter_map(|found| found.gpu.pcie_width)
+        .filter_map(|device| device.gpu.pcie_width)
         .any(|(current, max)| current < max);
-    match describe(gpus, |found| {
-        found
+    match describe(gpus, |device| {
+        device
             .gpu
             .pcie_width
             .map(|(current, max)| format!("x{current} of x{max}"))
@@ -56,9 +56,9 @@ fn pcie(gpus: &Gpus<'_>) -> Check {
 }
 
 fn persistence(gpus: &Gpus<'_>) -> Check {
-    let is_off = gpus.values().any(|found| found.gpu.persistence == Some(false));
-    match describe(gpus, |found| {
-        Some(if found.gpu.persistence? { "on" } else { "off" }.to_owned())
+    let is_off = gpus.values().any(|device| device.gpu.persistence == Some(false));
+    match describe(gpus, |device| {
+        Some(if device.gpu.persistence? { "on" } else { "off" }.to_owned())
     }) {
         Some(detail) if is_off => Check::warning(
             "persistence",
