@@ -61,7 +61,7 @@ impl Client {
         self.login.clone().ok_or(Error::NotAuthenticated)
     }
 
-    fn count(&mut self, channel: ChannelId, bytes: usize) -> Result<(), Error> {
+    fn count_request_bytes(&mut self, channel: ChannelId, bytes: usize) -> Result<(), Error> {
         let Some((_, total)) = self.sessions.get_mut(&channel) else {
             return Ok(());
         };
@@ -199,7 +199,7 @@ impl Handler for Client {
         modes: &[(Pty, u32)],
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.count(channel, term.len() + size_of_val(modes))?;
+        self.count_request_bytes(channel, term.len() + size_of_val(modes))?;
         session.channel_success(channel)
     }
 
@@ -208,12 +208,12 @@ impl Handler for Client {
     }
 
     async fn exec_request(&mut self, channel: ChannelId, command: &[u8], session: &mut Session) -> Result<(), Error> {
-        self.count(channel, command.len())?;
+        self.count_request_bytes(channel, command.len())?;
         session.channel_success(channel)
     }
 
     async fn subsystem_request(&mut self, channel: ChannelId, name: &str, session: &mut Session) -> Result<(), Error> {
-        self.count(channel, name.len())?;
+        self.count_request_bytes(channel, name.len())?;
         match name {
             "sftp" => session.channel_success(channel),
             _ => session.channel_failure(channel),
@@ -228,7 +228,7 @@ impl Handler for Client {
         value: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.count(channel, name.len() + value.len())?;
+        self.count_request_bytes(channel, name.len() + value.len())?;
         session.channel_failure(channel)
     }
 
@@ -241,13 +241,13 @@ impl Handler for Client {
         _: u32,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.count(channel, protocol.len() + cookie.len())?;
+        self.count_request_bytes(channel, protocol.len() + cookie.len())?;
         session.channel_failure(channel)
     }
 
     async fn signal(&mut self, channel: ChannelId, signal: Sig, session: &mut Session) -> Result<(), Error> {
         if let Sig::Custom(name) = signal {
-            self.count(channel, name.len())?;
+            self.count_request_bytes(channel, name.len())?;
         }
         session.channel_failure(channel)
     }

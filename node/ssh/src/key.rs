@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_stored_in_one_spelling() {
+    fn a_key_is_stored_in_canonical_form() {
         let public = KeyPair::from_seed(&[1; 32]).public();
         let key: Key = format!(" {}  ada's\tlaptop\r\n", public.replace(' ', "\t"))
             .parse()

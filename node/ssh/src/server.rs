@@ -100,7 +100,7 @@ impl Server {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let (places, mut pending) = (ConnectionLimit::new(PROXIED_MAX), Pending::default());
+        let (proxy_limit, mut pending) = (ConnectionLimit::new(PROXIED_MAX), Pending::default());
         loop {
             let Ok((socket, from)) = listener.accept().await else {
                 sleep(ACCEPT_BACKOFF).await;
@@ -115,11 +115,11 @@ impl Server {
                     let outcome = server.serve(config, socket, evicted).await;
                     tracing::debug!(%from, ?outcome, "SSH connection ended");
                 });
-            } else if let Some(place) = places.take(from.ip()) {
+            } else if let Some(permit) = proxy_limit.take(from.ip()) {
                 tokio::spawn(async move {
                     let outcome = async { proxy(socket, connect(server.cluster.servers()).await?).await }.await;
                     tracing::debug!(%from, ?outcome, "forwarded SSH connection ended");
-                    drop(place);
+                    drop(permit);
                 });
             }
         }

@@ -77,6 +77,7 @@ impl<R: BufRead> Scp<R> {
             .ok_or_else(malformed)
     }
 
+    /// Reads the peer's acknowledgement, and returns whether it reports success.
     fn is_accepted(&mut self) -> io::Result<bool> {
         let mut status = [0];
         self.input.read_exact(&mut status)?;
@@ -99,7 +100,7 @@ impl<R: BufRead> Scp<R> {
         )
     }
 
-    fn offer(&mut self, head: &str, name: &OsStr) -> io::Result<bool> {
+    fn send_record(&mut self, head: &str, name: &OsStr) -> io::Result<bool> {
         self.output
             .write_all(&[head.as_bytes(), name.as_bytes(), b"\n"].concat())?;
         self.is_accepted()
@@ -107,28 +108,28 @@ impl<R: BufRead> Scp<R> {
 
     fn send(&mut self, path: &Path) -> io::Result<()> {
         let name = path.file_name().unwrap_or(".".as_ref());
-        let opened = fs::metadata(path).and_then(|found| match found.is_file() || (found.is_dir() && self.has(b'r')) {
+        let opened = fs::metadata(path).and_then(|stat| match stat.is_file() || (stat.is_dir() && self.has(b'r')) {
             _ if name.as_bytes().contains(&b'\n') => Err(io::Error::other("its name has a line break")),
-            true => Ok((File::open(path)?, found)),
+            true => Ok((File::open(path)?, stat)),
             false => Err(io::Error::other("not a regular file")),
         });
-        let (file, found) = match opened {
+        let (file, stat) = match opened {
             Ok(opened) => opened,
             Err(error) => return self.respond(path, Err(error)),
         };
         if self.has(b'p') {
-            self.offer(
-                &format!("T{} 0 {} 0", found.mtime().max(0), found.atime().max(0)),
+            self.send_record(
+                &format!("T{} 0 {} 0", stat.mtime().max(0), stat.atime().max(0)),
                 "".as_ref(),
             )?;
         }
-        let (kind, size) = if found.is_dir() { ('D', 0) } else { ('C', found.len()) };
-        if !self.offer(&format!("{kind}{:04o} {size} ", found.mode() & 0o7777), name)? {
+        let (kind, size) = if stat.is_dir() { ('D', 0) } else { ('C', stat.len()) };
+        if !self.send_record(&format!("{kind}{:04o} {size} ", stat.mode() & 0o7777), name)? {
             return Ok(());
         }
-        if found.is_dir() {
+        if stat.is_dir() {
             fs::read_dir(path)?.try_for_each(|entry| self.send(&entry?.path()))?;
-            return self.offer("E", "".as_ref()).map(drop);
+            return self.send_record("E", "".as_ref()).map(drop);
         }
         let missing = size - io::copy(&mut file.take(size), &mut self.output)?;
         io::copy(&mut io::repeat(0).take(missing), &mut self.output)?;
@@ -148,6 +149,7 @@ impl<R: BufRead> Scp<R> {
         loop {
             match &self.line()?[..] {
                 [] | [b'E'] => return Ok(()),
+                // The sender reports an error (1) or a fatal error (2).
                 [1 | 2, ..] => self.has_failed = true,
                 [b'T', record @ ..] => {
                     let field = |at| number(record.split(|byte| *byte == b' ').nth(at), 10).map(u64::cast_signed);

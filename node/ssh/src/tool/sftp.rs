@@ -78,15 +78,15 @@ fn new_name(path: &str) -> io::Result<&str> {
     }
 }
 
-fn attributes(found: &Metadata) -> FileAttributes {
+fn attributes(metadata: &Metadata) -> FileAttributes {
     let seconds = |time: i64| Some(time.clamp(0, u32::MAX.into()) as u32);
     FileAttributes {
-        size: Some(found.len()),
-        uid: Some(found.uid()),
-        gid: Some(found.gid()),
-        permissions: Some(found.mode()),
-        atime: seconds(found.atime()),
-        mtime: seconds(found.mtime()),
+        size: Some(metadata.len()),
+        uid: Some(metadata.uid()),
+        gid: Some(metadata.gid()),
+        permissions: Some(metadata.mode()),
+        atime: seconds(metadata.atime()),
+        mtime: seconds(metadata.mtime()),
         ..FileAttributes::empty()
     }
 }
@@ -147,10 +147,10 @@ impl Server {
     }
 
     fn respond(&mut self, id: u32, request: Packet) -> io::Result<Packet> {
-        let stat = |found: Metadata| {
+        let stat = |metadata: Metadata| {
             Attrs {
                 id,
-                attrs: attributes(&found),
+                attrs: attributes(&metadata),
             }
             .into()
         };
@@ -203,11 +203,11 @@ impl Server {
                 }
             }
             Packet::ReadDir(read) => self.list(id, &read.handle)?,
-            Packet::Stat(of) => stat(fs::metadata(of.path)?),
-            Packet::Lstat(of) => stat(fs::symlink_metadata(of.path)?),
-            Packet::Fstat(of) => stat(self.file(&of.handle)?.metadata()?),
-            Packet::RealPath(of) => name(id, &resolve(&of.path)?),
-            Packet::ReadLink(of) => name(id, &fs::read_link(of.path)?),
+            Packet::Stat(target) => stat(fs::metadata(target.path)?),
+            Packet::Lstat(target) => stat(fs::symlink_metadata(target.path)?),
+            Packet::Fstat(target) => stat(self.file(&target.handle)?.metadata()?),
+            Packet::RealPath(target) => name(id, &resolve(&target.path)?),
+            Packet::ReadLink(target) => name(id, &fs::read_link(target.path)?),
             Packet::Extended(extended) => self.extension(id, &extended.request, extended.data)?,
             change => self.change(change).map(|()| Packet::error(id, StatusCode::Ok))?,
         })
@@ -256,12 +256,12 @@ impl Server {
         while files.len() < ENTRIES_MAX
             && let Some(entry) = entries.next().transpose()?
         {
-            let found = match entry.metadata() {
+            let metadata = match entry.metadata() {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                found => found?,
+                metadata => metadata?,
             };
-            let mut file = protocol::File::new(entry.file_name().to_string_lossy(), attributes(&found));
-            if found.is_symlink() {
+            let mut file = protocol::File::new(entry.file_name().to_string_lossy(), attributes(&metadata));
+            if metadata.is_symlink() {
                 file.longname.replace_range(..1, "l");
             }
             files.push(file);
