@@ -83,16 +83,16 @@ async fn until<T>(cluster: &LocalCluster, arguments: &[&str], found: impl Fn(&Va
     }
 }
 
-async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
+async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
     let polling = async {
-        while !holds().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, polling).await.expect(what);
 }
 
-/// A supervisor outlives its exit record, from which the daemon may already have ended the lease.
+/// Polls, because a supervisor may still be running after the daemon has read its exit record and ended the lease.
 async fn wait_for_no_supervisors(cluster: &LocalCluster) {
     let is_idle = |node| lease_supervisors(cluster, node).is_empty();
     eventually("leaked supervisors", async || (0..cluster.nodes().len()).all(is_idle)).await;
@@ -228,13 +228,13 @@ async fn frozen_time_without_a_leader_is_not_billed() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(1).await;
     let lease = lease(&cluster, "1xa100", &["sleep", "600"]).await;
-    let ran = |least_ms| {
+    let has_run_for = |min_ms| {
         move |bill: &Value| {
             let from = bill["open"]["from_ms"].as_u64()?;
-            (bill["as_of_ms"].as_u64()? >= from + least_ms).then_some(())
+            (bill["as_of_ms"].as_u64()? >= from + min_ms).then_some(())
         }
     };
-    until(&cluster, &["bill", &lease], ran(6_000)).await;
+    until(&cluster, &["bill", &lease], has_run_for(6_000)).await;
     cluster.kill_daemon(0).await;
     // This is the outage whose duration the bill must show.
     tokio::time::sleep(Duration::from_secs(7)).await;
@@ -299,10 +299,10 @@ async fn each_workload_gets_its_committed_devices_exclusively() {
     // An unrelated update must not free the first lease's device.
     run(&cluster, &["renew", &first, "--for", "1h"]).await;
     let second = lease(&cluster, "1xa100", &workload).await;
-    let mut given = Vec::new();
+    let mut device_ids = Vec::new();
     for lease in [&first, &second] {
         let shown = status(&cluster, lease, "active").await;
-        let named = shown["members"][0]["devices"][0].as_str().unwrap().to_owned();
+        let device_id = shown["members"][0]["devices"][0].as_str().unwrap().to_owned();
         let printed = async {
             loop {
                 let printed = text(&run(&cluster, &["logs", lease]).await.stdout);
@@ -312,18 +312,18 @@ async fn each_workload_gets_its_committed_devices_exclusively() {
             }
         };
         let printed = tokio::time::timeout(TIMEOUT, printed).await.unwrap();
-        assert_eq!(printed, named);
+        assert_eq!(printed, device_id);
         let gpus = cluster.json(&["gpus"]).await.unwrap();
         let held = gpus["gpus"]
             .as_array()
             .unwrap()
             .iter()
-            .find(|gpu| gpu["id"] == named.as_str())
+            .find(|gpu| gpu["id"] == device_id.as_str())
             .unwrap();
         assert_eq!(held["lease"], lease.as_str(), "{gpus}");
-        given.push(named);
+        device_ids.push(device_id);
     }
-    assert_ne!(given[0], given[1]);
+    assert_ne!(device_ids[0], device_ids[1]);
 }
 
 /// Guards against running a lease that was cancelled after a leader change, and against treating finished workloads as
@@ -386,7 +386,7 @@ async fn each_kind_of_invalid_join_token_has_its_own_error() {
     let other = LocalCluster::start(program(), &[LocalSpec::new("x1", "x", "1xt4")])
         .await
         .unwrap();
-    let token = |made: Value| made["token"].as_str().unwrap().to_owned();
+    let token = |created: Value| created["token"].as_str().unwrap().to_owned();
     let foreign = token(other.json(&["token", "create"]).await.unwrap());
     let good = token(cluster.json(&["token", "create"]).await.unwrap());
     let expired = token(cluster.json(&["token", "create", "--for", "1s"]).await.unwrap());
@@ -495,19 +495,19 @@ async fn a_workload_keeps_its_attempt_when_every_daemon_restarts() {
 async fn releasing_a_lease_kills_all_its_processes() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
-    let mark = cluster.path().join("grandchild");
+    let marker = cluster.path().join("grandchild");
     let script = format!(
         "setsid sh -c 'trap \"\" TERM; echo $$ > {}; while :; do sleep 1; done' & wait",
-        mark.display()
+        marker.display()
     );
     // The grandchild ignores SIGTERM, so it lasts for the whole grace period.
     let words = "lease 1xa100 --for 10m --grace 1s --yes --detach -- sh -c".split(' ');
     let leased = cluster.json(&words.chain([&*script]).collect::<Vec<_>>()).await;
     let lease = leased.unwrap()["lease"].as_str().unwrap().to_owned();
-    until(&cluster, &["show", &lease], |_| mark.exists().then_some(())).await;
+    until(&cluster, &["show", &lease], |_| marker.exists().then_some(())).await;
     run(&cluster, &["release", &lease]).await;
     status(&cluster, &lease, "ended").await;
-    assert!(!any_process_mentions(&mark), "the workload outlived its lease");
+    assert!(!any_process_mentions(&marker), "the workload outlived its lease");
     wait_for_no_supervisors(&cluster).await;
     let gpus = cluster.json(&["gpus"]).await.unwrap();
     assert!(
@@ -554,8 +554,8 @@ async fn a_node_without_a_leader_serves_committed_events_with_a_staleness_warnin
     );
     let report: Value = serde_json::from_slice(&write.stdout).unwrap();
     assert_eq!(report["error"]["code"], "outcome-unknown");
-    let aged = cluster.json(&["cluster", "status", "--stale"]).await.unwrap();
-    assert!(aged["applied"].as_u64() > Some(0), "{aged}");
+    let stale = cluster.json(&["cluster", "status", "--stale"]).await.unwrap();
+    assert!(stale["applied"].as_u64() > Some(0), "{stale}");
     let fresh = run(&cluster, &["nodes", "--json"]).await;
     assert_eq!(fresh.status.code(), Some(69), "{}", text(&fresh.stdout));
     let report: Value = serde_json::from_slice(&fresh.stdout).unwrap();
@@ -602,7 +602,7 @@ async fn the_demo_interrupted_at_any_moment_leaves_nothing_behind() {
         let leaks = LeakCheck::new();
         let mut command = leaks.demo();
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        // Interrupt at a random time.
+        // Interrupt at a random time, taken from the high bits of a linear congruential generator.
         tokio::time::sleep(Duration::from_millis((seed >> 33) % 8_000)).await;
         let pid = rustix::process::Pid::from_raw(i32::try_from(child.id().unwrap()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
@@ -654,10 +654,10 @@ impl LeakCheck {
     }
 
     async fn assert_none(&self) {
-        let mark = self.scratch.path().to_string_lossy().into_owned();
+        let marker = self.scratch.path().to_string_lossy().into_owned();
         assert_eq!(names(self.scratch.path()), BTreeSet::new());
         eventually("leaked processes", async || !any_process_mentions(self.scratch.path())).await;
-        let left: Vec<String> = mounts().into_iter().filter(|mount| mount.contains(&mark)).collect();
+        let left: Vec<String> = mounts().into_iter().filter(|mount| mount.contains(&marker)).collect();
         assert_eq!(left, Vec::<String>::new());
         // A new, empty cgroup is either our leak or belongs to a cluster that is starting or stopping, so wait for it
         // to clear.
@@ -672,11 +672,11 @@ impl LeakCheck {
 
 /// Whether a process has the path in its arguments or environment.
 fn any_process_mentions(path: &Path) -> bool {
-    let mark = path.as_os_str().as_encoded_bytes();
+    let marker = path.as_os_str().as_encoded_bytes();
     names(Path::new("/proc")).iter().any(|pid| {
         ["cmdline", "environ"].iter().any(|file| {
             let bytes = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-            bytes.windows(mark.len()).any(|part| part == mark)
+            bytes.windows(marker.len()).any(|part| part == marker)
         })
     })
 }

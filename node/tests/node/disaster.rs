@@ -40,12 +40,12 @@ async fn cluster() -> LocalCluster {
     cluster
 }
 
-async fn until(cluster: &LocalCluster, arguments: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+async fn until(cluster: &LocalCluster, arguments: &[&str], condition: impl Fn(&Value) -> bool) -> Value {
     let last = std::cell::RefCell::new(String::new());
     let poll = async {
         loop {
             match cluster.json(arguments).await {
-                Ok(response) if holds(&response) => return response,
+                Ok(response) if condition(&response) => return response,
                 Ok(response) => *last.borrow_mut() = response.to_string(),
                 Err(error) => *last.borrow_mut() = error.to_string(),
             }
@@ -123,6 +123,7 @@ async fn kills_under_load_neither_lose_nor_duplicate_acknowledged_writes() {
     let loads: Vec<_> = (0..4)
         .map(|number| tokio::spawn(load(cluster.client().unwrap(), number, stop.clone(), acked.clone())))
         .collect();
+    // A linear congruential generator, of which only the high bits are used.
     let mut seed = kills;
     for round in 0..kills {
         seed = seed
@@ -161,9 +162,9 @@ async fn kills_under_load_neither_lose_nor_duplicate_acknowledged_writes() {
         acked.len()
     );
     let sizes = disk_bytes(&cluster).await;
-    let (least, most) = (sizes.iter().min().unwrap(), sizes.iter().max().unwrap());
+    let (min, max) = (sizes.iter().min().unwrap(), sizes.iter().max().unwrap());
     // One node may be ahead by a preallocated segment in each of the two logs.
-    assert!(*most <= 2 * least + (128 << 20), "{sizes:?}");
+    assert!(*max <= 2 * min + (128 << 20), "{sizes:?}");
     println!("{kills} kills, {} acknowledged, {} written", acked.len(), found.len());
 }
 
@@ -224,7 +225,7 @@ const LOOPBACK_FLAGS: [&str; 8] = [
     "0",
 ];
 
-/// A backup that passes verification must also be restorable.
+/// A backup that passes verification must also be restorable. Each restore or recovery raises the cluster's `era`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() {
     let _slot = cluster_slot().await;

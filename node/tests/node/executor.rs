@@ -1,5 +1,8 @@
 //! Supervisor tests with real processes: daemon crashes, deadlines and cleanup.
 //!
+//! The supervisor freezes its workload at a deadline unless the daemon renews it. A second process, the guard, does so
+//! if the supervisor cannot. A run is named `CELL-LEASE-eEPOCH-aATTEMPT`.
+//!
 //! Each test has its own directory and cgroup root. Cases that need cgroups or namespaces are skipped, with a printed
 //! reason, where the machine does not permit them.
 
@@ -34,7 +37,7 @@ mod limits;
 /// Long enough for any of these tests on a machine that is overloaded tenfold.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// A deadline that no test reaches.
-const FAR_MS: u64 = 3_600_000;
+const FAR_FUTURE_MS: u64 = 3_600_000;
 
 fn boot_ms() -> u64 {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).unwrap();
@@ -78,7 +81,7 @@ impl Fixture {
             run,
             &self.root,
             vec!["sh".into(), "-c".into(), script.into()],
-            boot_ms() + FAR_MS,
+            boot_ms() + FAR_FUTURE_MS,
         );
         spec.env.insert("PATH".into(), "/usr/local/bin:/usr/bin:/bin".into());
         spec.env.insert("DIR".into(), self.dir.path().display().to_string());
@@ -141,12 +144,12 @@ impl Fixture {
     }
 
     fn leftovers(&self) -> Vec<String> {
-        let unknown = find_orphans(self.launcher.dir(), &self.root, &BTreeSet::new());
+        let orphans = find_orphans(self.launcher.dir(), &self.root, &BTreeSet::new());
         let groups = [GroupChoice::V1, GroupChoice::V2].map(|choice| list_groups(choice, &self.root));
         let groups = groups.into_iter().flatten().map(|(name, _)| format!("cgroup {name}"));
-        unknown
+        orphans
             .into_iter()
-            .map(|one| format!("process {}", one.run))
+            .map(|orphan| format!("process {}", orphan.run))
             .chain(groups)
             .collect()
     }
@@ -162,8 +165,8 @@ impl Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        for one in find_orphans(self.launcher.dir(), &self.root, &BTreeSet::new()) {
-            let _ = one.end();
+        for orphan in find_orphans(self.launcher.dir(), &self.root, &BTreeSet::new()) {
+            let _ = orphan.end();
         }
     }
 }
@@ -245,6 +248,7 @@ fn an_unrunnable_command_exits_with_126_or_127_and_a_reason() {
     fs::write(&script, "#!/no/such/interpreter\n").unwrap();
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let long = format!("/{}", "x".repeat(300));
+    // (program, working directory, exit code, error text)
     let cases = [
         (
             "no-such-program",
@@ -358,7 +362,11 @@ fn a_stopped_workload_can_exit_within_its_grace_period() {
     let spec = fixture.spec("1-1-e1-a1", script);
     let mut attached = fixture.launch(&spec);
     fixture.wait_for("up");
-    attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
+    attached
+        .send(Some(RunRequest::Stop {
+            grace_ms: FAR_FUTURE_MS,
+        }))
+        .unwrap();
     let exit = fixture.exit(&spec.run);
     assert_eq!((exit.cause, exit.code), (EndCause::Stopped, Some(85)));
     assert_eq!(read_output(attached.dir(), 0, 100).unwrap().bytes, b"saved\n");
@@ -395,7 +403,7 @@ fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
             "{lapsed:?}"
         );
         let renewal = RunRequest::Deadline {
-            until_boot_ms: boot_ms() + FAR_MS,
+            until_boot_ms: boot_ms() + FAR_FUTURE_MS,
             run_until_boot_ms: None,
         };
         let status = attached.send(Some(renewal)).unwrap();
@@ -405,7 +413,7 @@ fn the_deadline_freezes_without_a_daemon_and_thawing_needs_a_valid_renewal() {
         );
         let status = attached
             .send(Some(RunRequest::Thaw {
-                until_boot_ms: boot_ms() + FAR_MS,
+                until_boot_ms: boot_ms() + FAR_FUTURE_MS,
             }))
             .unwrap();
         assert_eq!(status.phase, Phase::Running);
@@ -639,7 +647,7 @@ fn an_orphaned_workload_is_found_and_killed() {
         let known = BTreeSet::from([kept.run.clone()]);
         let found = find_orphans(fixture.launcher.dir(), &fixture.root, &known);
         assert_eq!(
-            found.iter().map(|one| one.run.as_str()).collect::<Vec<_>>(),
+            found.iter().map(|orphan| orphan.run.as_str()).collect::<Vec<_>>(),
             [spec.run.as_str()]
         );
         found[0].end().unwrap();

@@ -1,6 +1,7 @@
 //! Tests the executor thread with real processes: the lease lifecycle, daemon restarts and lost records.
 //!
-//! A fake state machine applies the executor's proposals immediately.
+//! A fake state machine applies the executor's proposals immediately. In an `Assignment`, `standing` is the status of
+//! the placement, `run` is the status of this rank, and `work` is its spec.
 
 mod slow;
 
@@ -106,7 +107,8 @@ struct FakeState {
     renewed: bool,
     /// Replaces the deadline of each renewal.
     deadline_ms: Option<u64>,
-    turns: u64,
+    /// Iterations of the executor's reconcile loop.
+    reconciles: u64,
     exits: Vec<(RunKey, Exit)>,
     started: Vec<RunKey>,
 }
@@ -127,7 +129,7 @@ impl WorkerContext for FakeCluster {
 
     fn duties(&mut self, _: &[RunKey]) -> Arc<Assignments> {
         let mut state = self.0.lock().unwrap();
-        state.turns += 1;
+        state.reconciles += 1;
         Arc::new(state.assignments.clone())
     }
 
@@ -141,13 +143,13 @@ impl WorkerContext for FakeCluster {
             Command::ReportPrepared {
                 lease,
                 epoch,
-                follows,
+                follows: previous_attempt,
                 incarnation,
                 ..
             } => {
                 let assignment = state.assignments.members.get_mut(&(lease, epoch)).unwrap();
-                assert_eq!(assignment.attempt, follows);
-                assignment.attempt = Attempt(follows.0 + 1);
+                assert_eq!(assignment.attempt, previous_attempt);
+                assignment.attempt = Attempt(previous_attempt.0 + 1);
                 (assignment.standing, assignment.run) = (PlacementStatus::Current, RankStatus::Accepted(incarnation));
             }
             Command::ReportStarted {
@@ -221,7 +223,7 @@ impl Node {
     }
 
     fn place(&self, script: &str) {
-        self.place_as(first().lease, script);
+        self.place_as(first_run().lease, script);
     }
 
     fn place_as(&self, lease: LeaseId, script: &str) {
@@ -275,7 +277,7 @@ impl Node {
         wait_until("an exit", || self.state.lock().unwrap().exits.first().cloned())
     }
 
-    fn strays(&self) -> usize {
+    fn orphan_count(&self) -> usize {
         let dir = std::fs::canonicalize(self.dir.path()).unwrap();
         find_orphans(&dir, &self.root, &BTreeSet::new()).len()
     }
@@ -285,13 +287,13 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.worker.take();
         let dir = std::fs::canonicalize(self.dir.path()).unwrap();
-        for one in find_orphans(&dir, &self.root, &BTreeSet::new()) {
-            let _ = one.end();
+        for orphan in find_orphans(&dir, &self.root, &BTreeSet::new()) {
+            let _ = orphan.end();
         }
     }
 }
 
-fn first() -> RunKey {
+fn first_run() -> RunKey {
     RunKey {
         lease: LeaseId { cell: 0, index: 42 },
         epoch: Epoch(1),
@@ -304,8 +306,8 @@ fn a_lease_is_prepared_started_and_its_exit_code_reported_once() {
     let mut node = Node::new("life");
     node.start(7);
     node.place("echo rank $HOLDFAST_RANK lease $HOLDFAST_LEASE; exit 4");
-    assert_eq!(node.wait_exit(), (first(), Exit::Code(4)));
-    let output = read_output(&node.run_dir(first()), 0, 1_000).unwrap().bytes;
+    assert_eq!(node.wait_exit(), (first_run(), Exit::Code(4)));
+    let output = read_output(&node.run_dir(first_run()), 0, 1_000).unwrap().bytes;
     assert_eq!(output, b"rank 0 lease lease-42\n");
     assert_eq!(node.state.lock().unwrap().exits.len(), 1);
 
@@ -313,11 +315,11 @@ fn a_lease_is_prepared_started_and_its_exit_code_reported_once() {
     node.state.lock().unwrap().assignments = Assignments::default();
     node.wake();
     wait_until("the directory's removal", || {
-        (!node.run_dir(first()).exists()).then_some(())
+        (!node.run_dir(first_run()).exists()).then_some(())
     });
     // The supervisor outlives its exit record. Stop the executor, whose orphan scan would hide a leak.
     node.stop();
-    wait_until("nothing left", || (node.strays() == 0).then_some(()));
+    wait_until("nothing left", || (node.orphan_count() == 0).then_some(()));
 }
 
 #[test]
@@ -328,17 +330,21 @@ fn a_workload_is_adopted_after_daemon_restarts_and_reported_once() {
     node.wait_started(1);
     for incarnation in 8..10 {
         node.stop();
-        assert_eq!(node.strays(), 1, "the workload should keep running without a daemon");
+        assert_eq!(
+            node.orphan_count(),
+            1,
+            "the workload should keep running without a daemon"
+        );
         node.start(incarnation);
     }
     let worker = node.worker.as_ref().unwrap();
     assert_eq!(
         worker.live_runs().iter().map(|work| work.lease).collect::<Vec<_>>(),
-        [first().lease]
+        [first_run().lease]
     );
     node.change(|assignment| assignment.standing = PlacementStatus::Ending);
-    assert_eq!(node.wait_exit(), (first(), Exit::Stopped));
-    wait_until("nothing left", || (node.strays() == 0).then_some(()));
+    assert_eq!(node.wait_exit(), (first_run(), Exit::Stopped));
+    wait_until("nothing left", || (node.orphan_count() == 0).then_some(()));
     let state = node.state.lock().unwrap();
     assert_eq!((state.started.len(), state.exits.len()), (1, 1));
 }
@@ -352,10 +358,10 @@ fn an_exit_without_a_daemon_is_reported_by_the_next_one() {
     node.stop();
     std::fs::write(node.dir.path().join("go"), "").unwrap();
     wait_until("its end", || {
-        matches!(attach(&node.run_dir(first())).unwrap(), AttachOutcome::Ended(_)).then_some(())
+        matches!(attach(&node.run_dir(first_run())).unwrap(), AttachOutcome::Ended(_)).then_some(())
     });
     node.start(8);
-    assert_eq!(node.wait_exit(), (first(), Exit::Code(9)));
+    assert_eq!(node.wait_exit(), (first_run(), Exit::Code(9)));
 }
 
 #[test]
@@ -364,15 +370,15 @@ fn a_start_waits_for_a_node_lease_renewal() {
     node.state.lock().unwrap().renewed = false;
     node.start(7);
     node.place("exec sleep 1000");
-    let turns = node.state.lock().unwrap().turns;
+    let reconciles = node.state.lock().unwrap().reconciles;
     wait_until("three more turns", || {
-        (node.state.lock().unwrap().turns > turns + 3).then_some(())
+        (node.state.lock().unwrap().reconciles > reconciles + 3).then_some(())
     });
-    assert!(!node.run_dir(first()).exists());
+    assert!(!node.run_dir(first_run()).exists());
     node.state.lock().unwrap().renewed = true;
     node.wake();
     node.wait_started(1);
-    let phase = match attach(&node.run_dir(first())).unwrap() {
+    let phase = match attach(&node.run_dir(first_run())).unwrap() {
         AttachOutcome::Running(_, status) => status.phase,
         other => panic!("{other:?}"),
     };
@@ -386,11 +392,11 @@ fn a_workload_without_records_is_killed_and_reported_as_vanished() {
     node.place("exec sleep 1000");
     node.wait_started(1);
     node.stop();
-    std::fs::remove_dir_all(node.dir.path().join(format!("lease-{}", first()))).unwrap();
+    std::fs::remove_dir_all(node.dir.path().join(format!("lease-{}", first_run()))).unwrap();
     std::fs::remove_file(node.dir.path().join("journal")).unwrap();
     node.start(8);
-    assert_eq!(node.wait_exit(), (first(), Exit::Vanished));
-    assert_eq!(node.strays(), 0);
+    assert_eq!(node.wait_exit(), (first_run(), Exit::Vanished));
+    assert_eq!(node.orphan_count(), 0);
 }
 
 #[test]
@@ -415,9 +421,9 @@ fn a_missing_command_exits_with_127() {
 #[test]
 fn an_interrupted_preparation_is_redone_after_a_restart() {
     let mut node = Node::new("prepared");
-    std::fs::create_dir_all(node.run_dir(first()).join("checkpoints/half-restored")).unwrap();
+    std::fs::create_dir_all(node.run_dir(first_run()).join("checkpoints/half-restored")).unwrap();
     node.start(7);
-    assert!(!node.run_dir(first()).exists());
+    assert!(!node.run_dir(first_run()).exists());
     node.place("ls $HOLDFAST_CHECKPOINT_DIR | wc -l; exit 0");
-    assert_eq!(node.wait_exit(), (first(), Exit::Code(0)));
+    assert_eq!(node.wait_exit(), (first_run(), Exit::Code(0)));
 }

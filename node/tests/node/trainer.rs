@@ -44,8 +44,8 @@ fn follow(mut child: Child, signal: Option<(&str, Signal)>) -> (ExitStatus, Vec<
 
 #[test]
 fn sigterm_checkpoints_and_sigkill_resumes_from_the_last_checkpoint() {
-    let whole = tempfile::tempdir().unwrap();
-    let (status, undisturbed) = follow(start(whole.path(), "0"), None);
+    let reference_dir = tempfile::tempdir().unwrap();
+    let (status, reference) = follow(start(reference_dir.path(), "0"), None);
     assert!(status.success());
 
     let dir = tempfile::tempdir().unwrap();
@@ -71,6 +71,6 @@ fn sigterm_checkpoints_and_sigkill_resumes_from_the_last_checkpoint() {
         (stopped + 1..80).contains(&resumed) && resumed.is_multiple_of(10),
         "{lines:?}"
     );
-    assert_eq!(lines.last(), undisturbed.last());
+    assert_eq!(lines.last(), reference.last());
     assert!(lines.last().unwrap().starts_with("final hash="));
 }

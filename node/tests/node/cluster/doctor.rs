@@ -53,6 +53,7 @@ async fn driver_faults_are_reported() {
     assert!(install.arg(home.path()).arg("2").status().await.unwrap().success());
     let state = home.path().join("gpus.txt");
     let healthy = fs::read_to_string(&state).unwrap();
+    // `change` is a line for the fake NVML library, in which `!N` makes the call return NVML error N.
     for (change, timeout, name, status, detail) in [
         ("", "5m", "driver", "ok", "2 × NVIDIA H100"),
         ("driver cuda 12000", "5m", "cuda", "ok", "12.0"),

@@ -11,7 +11,7 @@ async fn job(cluster: &LocalCluster, flags: &str, command: &[&str]) -> Output {
     .await
 }
 
-async fn logged(cluster: &LocalCluster, lease: &str, wanted: &str) {
+async fn wait_for_log(cluster: &LocalCluster, lease: &str, wanted: &str) {
     let polling = async {
         while !text(&run(cluster, &["logs", lease]).await.stdout).contains(wanted) {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -33,8 +33,8 @@ async fn every_node_of_a_job_gets_the_same_rendezvous_and_its_own_rank() {
         let line = format!("={rank}/{rank} 2 1 127.0.0.1:{port} 127.0.0.1:{port}\n");
         assert!(printed.contains(&line), "{printed}");
     }
-    let own = job(&cluster, "2xh100 --env MASTER_PORT=7", &["sh", "-c", print]).await;
-    assert_eq!(text(&own.stdout), "=0/0 1 2 127.0.0.1:7 127.0.0.1:7\n");
+    let overridden = job(&cluster, "2xh100 --env MASTER_PORT=7", &["sh", "-c", print]).await;
+    assert_eq!(text(&overridden.stdout), "=0/0 1 2 127.0.0.1:7 127.0.0.1:7\n");
     let timeout = job(
         &cluster,
         "1xany --grace 5m",
@@ -75,7 +75,7 @@ server = socket.create_server((os.environ['MASTER_ADDR'], int(os.environ['MASTER
 print('loss', 0.5); time.sleep(600)";
     for _ in 0..2 {
         let lease = lease(&cluster, "1xa100", &["python3", "-c", script]).await;
-        logged(&cluster, &lease, "loss 0.5").await;
+        wait_for_log(&cluster, &lease, "loss 0.5").await;
     }
 }
 

@@ -27,8 +27,8 @@ async fn serving(command: &mut Command) -> (Child, Value) {
 }
 
 async fn token(cluster: &LocalCluster, flags: &[&str]) -> String {
-    let made = cluster.json(&[&["token", "create"], flags].concat()).await.unwrap();
-    made["token"].as_str().unwrap().to_owned()
+    let created = cluster.json(&[&["token", "create"], flags].concat()).await.unwrap();
+    created["token"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
@@ -36,6 +36,7 @@ async fn one_token_joins_its_number_of_machines_and_a_join_can_be_repeated() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let status = cluster.json(&["cluster", "status"]).await.unwrap();
+    // `machine_level` is the cluster version.
     assert_eq!(status["machine_level"], holdfast_proto::version::LATEST);
     let token = token(&cluster, &["--role", "worker", "--uses", "2"]).await;
     let flags = ["--zone", "北京", "--label", "cuda=12.4", "--label", "机房=北京"];
@@ -58,16 +59,16 @@ async fn one_token_joins_its_number_of_machines_and_a_join_can_be_repeated() {
     assert_eq!(same["node"], printed["node"]);
     let address = &same["address"];
 
-    let order = "lease 1xt4 --zone 北京 --label cuda=12.4 --name llama-3.1-8b --for 1m --yes -- echo 好";
+    let line = "lease 1xt4 --zone 北京 --label cuda=12.4 --name llama-3.1-8b --for 1m --yes -- echo 好";
     let on_worker = ["--address", address.as_str().unwrap()].into_iter();
-    let ran = run(&cluster, &Vec::from_iter(on_worker.chain(order.split(' ')))).await;
+    let ran = run(&cluster, &Vec::from_iter(on_worker.chain(line.split(' ')))).await;
     assert_eq!(text(&ran.stdout), "好\n", "{ran:?}");
     let shown = cluster.json(&["show", "llama-3.1-8b"]).await.unwrap();
     assert_eq!(shown["label"], "llama-3.1-8b");
 }
 
 #[tokio::test]
-async fn an_unreachable_address_is_reported_and_uses_nothing_up() {
+async fn an_unreachable_address_is_reported_and_does_not_consume_the_token() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let token = token(&cluster, &[]).await;
@@ -86,12 +87,12 @@ async fn an_unreachable_address_is_reported_and_uses_nothing_up() {
 }
 
 #[tokio::test]
-async fn a_tenant_in_any_script_works_with_a_substituted_token() {
+async fn a_tenant_with_a_non_ascii_name_works_with_a_token_captured_from_stdout() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     cluster.json(&["tenant", "set", "研发部", "--trusted"]).await.unwrap();
-    let made = run(&cluster, &["token", "create", "--role", "tenant", "--tenant", "研发部"]).await;
-    let printed = text(&made.stdout);
+    let created = run(&cluster, &["token", "create", "--role", "tenant", "--tenant", "研发部"]).await;
+    let printed = text(&created.stdout);
     assert_eq!(printed.lines().count(), 1, "{printed}");
     for line in [
         "lease 1xa100 --for 1m --name ACME --yes -- true",

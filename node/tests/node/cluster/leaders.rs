@@ -11,8 +11,8 @@ async fn leader_changes_affect_neither_lease_expiry_nor_cost() {
         "lease", "1xh100", "--for", "15s", "--yes", "--detach", "--", "sleep", "600",
     ];
     let lease = cluster.json(&args).await.unwrap()["lease"].as_str().unwrap().to_owned();
-    let begun = status(&cluster, &lease, "active").await;
-    let expires = begun["expires_ms"].as_u64().unwrap();
+    let active = status(&cluster, &lease, "active").await;
+    let expires = active["expires_ms"].as_u64().unwrap();
     let mut changes = 0;
     let ended = loop {
         let old = leader(&cluster).await;
@@ -61,11 +61,11 @@ async fn leader_changes_affect_neither_lease_expiry_nor_cost() {
     // unreachable.
     let bill = cluster.json(&["bill", &lease]).await.unwrap();
     let rate = bill["lines"][0]["micros_per_hour"].as_u64().unwrap();
-    let whole = rate * LENGTH_MS / 3_600_000;
+    let full_cost = rate * LENGTH_MS / 3_600_000;
     let total = bill["total_micros"].as_u64().unwrap();
-    assert!(total <= whole + 1, "{bill}");
+    assert!(total <= full_cost + 1, "{bill}");
     if of_type("lease-frozen").is_empty() {
-        assert!(total + 1 >= whole, "{bill}");
+        assert!(total + 1 >= full_cost, "{bill}");
     }
 }
 
@@ -86,8 +86,8 @@ async fn a_restarted_follower_catches_up_without_disrupting_the_leader() {
         let text = format!("round {round}");
         let written = cluster.json(&["note", "feeding", &text]).await.unwrap()["index"].as_u64();
         let through = address.as_str();
-        let own = ["--address", through, "cluster", "status", "--stale"];
-        until(&cluster, &own, |status| {
+        let local_status = ["--address", through, "cluster", "status", "--stale"];
+        until(&cluster, &local_status, |status| {
             let served_here = status["served_by"] == cluster.nodes()[follower].id.as_str();
             (served_here && status["applied"].as_u64() >= written).then_some(())
         })

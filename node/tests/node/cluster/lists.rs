@@ -11,10 +11,10 @@ use super::*;
 
 /// Requests and releases a lease, and returns its ID.
 async fn end_one(client: &Client, name: &str) -> String {
-    let mut order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
-    order.label = name.parse().ok();
+    let mut request = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+    request.label = name.parse().ok();
     let accepted = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &request)
         .await;
     let lease = accepted.unwrap().body.lease;
     let path = format!("/v1/leases/{lease}");

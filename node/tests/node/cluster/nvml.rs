@@ -29,7 +29,8 @@ fn append(driver: &Path, lines: &str) {
 }
 
 impl Host {
-    /// Starts with `count` H100s, modified by `lines` (separated by "; ").
+    /// Starts with `count` H100s, modified by `lines` (separated by "; "). The value `!N` makes a call return NVML
+    /// error N.
     async fn start(count: usize, lines: &str) -> Self {
         Self::built_with(&[], count, lines).await
     }
@@ -82,22 +83,23 @@ impl Host {
         self.cluster.json(&line.split(' ').collect::<Vec<_>>()).await.unwrap()
     }
 
-    async fn gpu(&self, gpu: usize, holds: impl Fn(&Value) -> bool) -> Value {
-        let matches = |shown: &&Value| shown["id"] == uuid(gpu) && holds(shown);
+    async fn gpu(&self, gpu: usize, condition: impl Fn(&Value) -> bool) -> Value {
+        let matches = |shown: &&Value| shown["id"] == uuid(gpu) && condition(shown);
         until(&self.cluster, &["gpus"], |list| {
             list["gpus"].as_array()?.iter().find(matches).cloned()
         })
         .await
     }
 
-    async fn graded(&self, gpu: usize, grade: &str, reason: &str) -> Value {
+    /// Waits until a GPU has this health state (`grade`), with a reason that contains `reason`.
+    async fn wait_for_health(&self, gpu: usize, grade: &str, reason: &str) -> Value {
         self.gpu(gpu, |shown| {
             shown["grade"] == grade && shown["reason"].as_str().unwrap().contains(reason)
         })
         .await
     }
 
-    async fn free(&self, count: usize) {
+    async fn wait_for_free(&self, count: usize) {
         until(&self.cluster, &["nodes"], |list| {
             (list["nodes"][0]["devices_free"] == count).then_some(())
         })
@@ -105,7 +107,7 @@ impl Host {
     }
 
     /// Waits until the host report contains a text.
-    async fn reports(&self, text: &str) {
+    async fn wait_for_report(&self, text: &str) {
         until(&self.cluster, &["nodes"], |list| {
             list["nodes"][0]["host"].to_string().contains(text).then_some(())
         })
@@ -124,7 +126,7 @@ impl Host {
     }
 
     /// Waits until a GPU has been sampled this many more times.
-    async fn sampled(&self, gpu: usize, times: usize) {
+    async fn wait_for_samples(&self, gpu: usize, times: usize) {
         for _ in 0..times {
             let next = self.metric("SM_CLOCK", gpu).await.unwrap_or_default() + 1.0;
             self.inject(&format!("gpu{gpu} sm_clock_mhz {next}"));

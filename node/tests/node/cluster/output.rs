@@ -45,12 +45,12 @@ async fn an_attached_job_prints_partial_lines_at_once_exact_bytes_and_three_stat
     data.extend((0..=255).chain([0xe2, 0x96]));
     let file = cluster.path().join("data");
     std::fs::write(&file, &data).unwrap();
-    let work = format!(r"printf '\r1/2 █'; {}; cat {}; exit 3", gate(&cluster), file.display());
+    let script = format!(r"printf '\r1/2 █'; {}; cat {}; exit 3", gate(&cluster), file.display());
     // One runs on the node that serves the stream, the other does not.
     let mut jobs = ["1xa100", "1xh100"].map(|gpus| {
         spawn(
             &cluster,
-            &["lease", gpus, "--for", "10m", "--yes", "--", "sh", "-c", &work],
+            &["lease", gpus, "--for", "10m", "--yes", "--", "sh", "-c", &script],
         )
     });
     for job in &mut jobs {
@@ -77,8 +77,8 @@ async fn an_attached_job_prints_partial_lines_at_once_exact_bytes_and_three_stat
 async fn tail_and_since_apply_to_each_rank_of_a_gang() {
     let _slot = cluster_slot().await;
     let cluster = cluster(2).await;
-    let work = format!("seq 50000; {}; printf 'new\nlast'", gate(&cluster));
-    let lease = lease(&cluster, "4xany", &["sh", "-c", &work]).await;
+    let script = format!("seq 50000; {}; printf 'new\nlast'", gate(&cluster));
+    let lease = lease(&cluster, "4xany", &["sh", "-c", &script]).await;
     for rank in ["0", "1"] {
         until(&cluster, &["logs", &lease, "--rank", rank, "--tail", "1"], |line| {
             (line["text"] == "50000\n").then_some(())
@@ -118,8 +118,8 @@ async fn a_slow_reader_misses_nothing_when_the_lease_moves_and_a_tail_spans_epoc
     let _slot = cluster_slot().await;
     let cluster = cluster(2).await;
     // More than pipes and sockets buffer, and more than one segment.
-    let work = "[ $HOLDFAST_EPOCH = 2 ] && exec echo moved; yes $(printf %0999d 0) | head -n 20000; echo first; exec sleep 600";
-    let lease = lease(&cluster, "1xany", &["sh", "-c", work]).await;
+    let script = "[ $HOLDFAST_EPOCH = 2 ] && exec echo moved; yes $(printf %0999d 0) | head -n 20000; echo first; exec sleep 600";
+    let lease = lease(&cluster, "1xany", &["sh", "-c", script]).await;
     let mut slow = spawn(&cluster, &["logs", &lease, "-f"]);
     expect(&mut slow, "0").await;
     until(&cluster, &["logs", &lease, "--tail", "1"], |line| {

@@ -61,8 +61,8 @@ async fn fractional_leases_share_a_gpu_pay_pro_rata_and_survive_a_restart() {
         [0, 1, 2].map(|at| rate(&shown[at]) * 1000),
         [400, 600, 125].map(|milli| whole * milli)
     );
-    let told = format!("40 40 {}\n", gpu_of(&shown[0]));
-    let printed = async { while text(&run(&cluster, &["logs", &leases[0]]).await.stdout) != told {} };
+    let expected_log = format!("40 40 {}\n", gpu_of(&shown[0]));
+    let printed = async { while text(&run(&cluster, &["logs", &leases[0]]).await.stdout) != expected_log {} };
     tokio::time::timeout(TIMEOUT, printed).await.unwrap();
 
     // Both GPUs are partly allocated, so a request for a whole one is queued.
@@ -77,8 +77,8 @@ async fn fractional_leases_share_a_gpu_pay_pro_rata_and_survive_a_restart() {
     let parts = |list: &Value| {
         let gpus = list["gpus"].as_array()?;
         let part = |part: &Value| Some((part["lease"].as_str()?.to_owned(), part["milli"].as_u64()?));
-        let of = |gpu: &Value| -> Option<Vec<_>> { gpu["parts"].as_array()?.iter().map(part).collect() };
-        let all: Option<Vec<_>> = gpus.iter().map(of).collect();
+        let parts_of = |gpu: &Value| -> Option<Vec<_>> { gpu["parts"].as_array()?.iter().map(part).collect() };
+        let all: Option<Vec<_>> = gpus.iter().map(parts_of).collect();
         all.map(|all| all.concat())
     };
     let mut held = until(&cluster, &["gpus"], parts).await;
@@ -113,17 +113,14 @@ async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
     let old = leader(&cluster).await;
     let (first, second) = [("h100", "rtx4090"), ("a100", "rtx4090"), ("a100", "h100")][old];
     let shape = format!("1x({first}|{second})");
-    let order = [
+    let args = [
         "lease", &shape, "--for", "10m", "--grace", "5m", "--yes", "--detach", "--", "sh", "-c", &script,
     ];
-    let moved = cluster.json(&order).await.unwrap()["lease"]
-        .as_str()
-        .unwrap()
-        .to_owned();
-    let begun = status(&cluster, &moved, "active").await;
-    let from = begun["members"][0]["node"].as_str().unwrap().to_owned();
-    let stays = lease(&cluster, &format!("1x{second}"), &["sleep", "600"]).await;
-    status(&cluster, &stays, "active").await;
+    let moved = cluster.json(&args).await.unwrap()["lease"].as_str().unwrap().to_owned();
+    let active = status(&cluster, &moved, "active").await;
+    let from = active["members"][0]["node"].as_str().unwrap().to_owned();
+    let unaffected = lease(&cluster, &format!("1x{second}"), &["sleep", "600"]).await;
+    status(&cluster, &unaffected, "active").await;
 
     let drain = ["node", "drain", &from, "--deadline", "1s", "-m", "fan", "--detach"];
     cluster.json(&drain).await.unwrap();
@@ -132,8 +129,8 @@ async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
     // The workload is evicted but has not exited, so the drain is incomplete.
     let events = event_types(&cluster, Some(&moved), "lease-evicted 1").await;
     assert!(!events.contains(&"allocation-ended 1".to_owned()), "{events:?}");
-    let path = ["node", "drain", &from, "--watch"];
-    let mut watching = cluster.command(&path).stdout(Stdio::piped()).spawn().unwrap();
+    let watch_args = ["node", "drain", &from, "--watch"];
+    let mut watching = cluster.command(&watch_args).stdout(Stdio::piped()).spawn().unwrap();
     assert!(watching.try_wait().unwrap().is_none());
     std::fs::write(&may_end, "").unwrap();
     let watched = tokio::time::timeout(TIMEOUT, watching.wait()).await.unwrap().unwrap();
@@ -155,7 +152,7 @@ async fn a_drain_waits_for_workloads_to_exit_across_a_leader_change() {
         "{all:?}"
     );
     // The lease on the other node is unaffected.
-    assert_eq!(status(&cluster, &stays, "active").await["epoch"], 1);
+    assert_eq!(status(&cluster, &unaffected, "active").await["epoch"], 1);
     assert!(run(&cluster, &["uncordon", &from]).await.status.success());
     let after = run(&cluster, &["node", "drain", &from, "--watch"]).await;
     assert!(!after.status.success() && text(&after.stderr).contains("is not draining"));

@@ -237,11 +237,11 @@ async fn an_interrupted_bootstrap_resumes_and_saves_the_operator_token() {
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
         let mut child = machine.node(&["init"], &data).spawn().unwrap();
-        // Kill at a random time.
+        // Kill at a random time, taken from the high bits of a linear congruential generator.
         tokio::time::sleep(Duration::from_millis((seed >> 33) % 600)).await;
         child.kill().await.unwrap();
-        let words = if round % 2 == 0 { "init" } else { "serve" };
-        let again = match machine.start(&[words], &data).await {
+        let subcommand = if round % 2 == 0 { "init" } else { "serve" };
+        let again = match machine.start(&[subcommand], &data).await {
             Ok(node) => node,
             // Killed too early for `serve`, or too late for another `init`.
             Err(failure) => {
@@ -249,7 +249,7 @@ async fn an_interrupted_bootstrap_resumes_and_saves_the_operator_token() {
                     failure.message.contains("holdfast init") || failure.message.contains("holdfast serve"),
                     "{failure:?}"
                 );
-                let other = if words == "init" { "serve" } else { "init" };
+                let other = if subcommand == "init" { "serve" } else { "init" };
                 machine.start(&[other], &data).await.unwrap()
             }
         };
@@ -332,7 +332,7 @@ async fn a_torn_log_tail_is_repaired_but_earlier_corruption_is_fatal() {
     machine.start(&["serve"], &data).await.unwrap().stop().await;
 }
 
-/// A rollback is possible only while the data stays at the old cluster version.
+/// A rollback is possible only while the data stays at the old cluster version (`machine_level`).
 #[tokio::test]
 async fn hold_upgrade_pins_the_cluster_version() {
     let _slot = cluster_slot().await;
@@ -533,9 +533,9 @@ async fn token_secrets_are_stored_only_in_the_credentials_file() {
     node.stop().await;
 
     assert!(!secrets.iter().any(|secret| printed.contains(secret.as_str())));
-    let owners = machine.path("config/credentials.toml");
+    let credentials_file = machine.path("config/credentials.toml");
     let found = files_containing(machine.dir.path(), &secrets);
-    assert_eq!(found, [owners], "a secret leaked to disk");
+    assert_eq!(found, [credentials_file], "a secret leaked to disk");
     for file in ["identity/node.key", "identity/ca.key"] {
         let mode = std::fs::metadata(data.join(file)).unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0, "{file}");

@@ -297,6 +297,7 @@ async fn an_interrupt_creates_no_lease_at_the_prompt_and_reports_an_unknown_outc
         loop {
             let status = std::fs::read_to_string(&status).unwrap();
             let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+            // Signal N is bit N - 1 of the mask, and SIGINT is 2.
             if u64::from_str_radix(caught.trim(), 16).unwrap() & (1 << 1) != 0 {
                 return;
             }
@@ -454,7 +455,7 @@ async fn webhook_delivery_resumes_after_the_leader_is_killed() {
     let mut cluster = configured(3, Some(&config)).await;
     let args = ["webhook", "add", &url, "--name", "notes", "--type", "annotated"];
     // Retry until the cluster version supports webhooks.
-    until(&cluster, &args, |made| made["secret"].as_str().map(str::to_owned)).await;
+    until(&cluster, &args, |created| created["secret"].as_str().map(str::to_owned)).await;
     // The signing secret is derived from the CA key, which a voter receives shortly after its promotion. Killing the
     // key's only holder before then would stall delivery until it returned.
     let keys = || cluster.nodes().iter().map(|node| node.data.join("identity/ca.key"));

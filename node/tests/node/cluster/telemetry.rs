@@ -1,9 +1,9 @@
-//! Figures that only another node has.
+//! GPU telemetry and Raft status that the serving node must fetch from other nodes.
 
 use super::*;
 
 #[tokio::test]
-async fn readings_series_and_raft_status_cross_nodes_and_outlast_the_quorum() {
+async fn telemetry_and_raft_status_are_fetched_across_nodes_and_served_without_quorum() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(3).await;
     let lease = lease(&cluster, "2xh100", &["sleep", "600"]).await;

@@ -21,7 +21,7 @@ async fn mixed() -> LocalCluster {
 }
 
 /// Runs a command whose arguments are separated by semicolons; returns its exit code, stdout and stderr.
-async fn typed(cluster: &LocalCluster, line: &str) -> (i32, String, String) {
+async fn run_line(cluster: &LocalCluster, line: &str) -> (i32, String, String) {
     let output = run(cluster, &line.split(';').collect::<Vec<_>>()).await;
     (
         output.status.code().unwrap(),
@@ -32,7 +32,7 @@ async fn typed(cluster: &LocalCluster, line: &str) -> (i32, String, String) {
 
 /// The `lease-requested` event of the lease that a command creates.
 async fn requested(cluster: &LocalCluster, line: &str) -> Value {
-    let (code, lease, error) = typed(cluster, &format!("{line};--yes;--detach;--;true")).await;
+    let (code, lease, error) = run_line(cluster, &format!("{line};--yes;--detach;--;true")).await;
     assert_eq!(code, 0, "{line}: {error}");
     let events = ["events", "--lease", lease.trim(), "--type", "lease-requested"];
     cluster.json(&events).await.unwrap()[0]["data"].clone()
@@ -52,23 +52,23 @@ async fn every_command_takes_the_same_gpu_names() {
         ("1xNVIDIA A100-SXM4-80GB", "1xa100"),
         ("any;--prefer;A100 80GB=5", "1xa100"),
     ] {
-        let (_, out, error) = typed(&cluster, &format!("plan;{gpus}")).await;
+        let (_, out, error) = run_line(&cluster, &format!("plan;{gpus}")).await;
         assert!(out.contains(placed) && error.is_empty(), "{gpus}: {out}{error}");
     }
-    let (_, out, error) = typed(&cluster, "price;set;GeForce RTX 4090;$9").await;
+    let (_, out, error) = run_line(&cluster, "price;set;GeForce RTX 4090;$9").await;
     assert_eq!((out.trim(), &*error), ("rtx4090 now costs 9.00 USD per hour", ""));
-    assert_eq!(typed(&cluster, "reserve;4090:2;--from;1w;--for;2H;--yes").await.0, 0);
-    let (_, out, _) = typed(&cluster, "reservations").await;
+    assert_eq!(run_line(&cluster, "reserve;4090:2;--from;1w;--for;2H;--yes").await.0, 0);
+    let (_, out, _) = run_line(&cluster, "reservations").await;
     assert!(out.contains("2xrtx4090") && out.contains("18.00 USD"), "{out}");
 
     for line in ["price;set;H100 SXM;3", "plan;any;--prefer;H100=2", "plan;1x(H100|4090)"] {
-        let (code, _, error) = typed(&cluster, line).await;
+        let (code, _, error) = run_line(&cluster, line).await;
         let warning = "warning: no node has h100; the cluster has a100, rtx4090";
         assert_eq!((code, error.trim()), (0, warning), "{line}");
     }
 
-    assert_eq!(typed(&cluster, "tenant;limit;default;--model;RTX 4090=1").await.0, 0);
-    let (code, _, error) = typed(&cluster, "lease;4090:2;--for;1h;--yes;--;true").await;
+    assert_eq!(run_line(&cluster, "tenant;limit;default;--model;RTX 4090=1").await.0, 0);
+    let (code, _, error) = run_line(&cluster, "lease;4090:2;--for;1h;--yes;--;true").await;
     assert!(code == 65 && error.contains("rtx4090"), "{error}");
 }
 
@@ -97,7 +97,7 @@ async fn flags_and_job_files_take_the_same_values() {
     }
     let overridden = requested(&cluster, &format!("{from_file};--plan;on-demand")).await;
     assert_eq!(overridden["terms"]["plan"], "on-demand");
-    assert_eq!(typed(&cluster, "plan;a100;--spot").await.0, 0);
+    assert_eq!(run_line(&cluster, "plan;a100;--spot").await.0, 0);
 
     std::fs::write(&file, job.replace("USD", "EUR")).unwrap();
     let prices = cluster.json(&["price", "list"]).await.unwrap();
@@ -107,11 +107,11 @@ async fn flags_and_job_files_take_the_same_values() {
         "tenant;limit;default;--per-hour;¥60",
         &format!("{from_file};--yes;--;true"),
     ] {
-        let (code, _, error) = typed(&cluster, line).await;
+        let (code, _, error) = run_line(&cluster, line).await;
         assert!(code == 64 && error.contains("bills in USD"), "{line}: {error}");
     }
     assert_eq!(cluster.json(&["price", "list"]).await.unwrap(), prices);
-    let (_, out, error) = typed(&cluster, "price;set;a100;.90").await;
+    let (_, out, error) = run_line(&cluster, "price;set;a100;.90").await;
     assert!(
         out.contains("0.90 USD") && error.contains("unquoted $2.90"),
         "{out}{error}"
@@ -131,19 +131,19 @@ async fn the_api_takes_product_names() {
     view["tariff"]["prices"].as_array_mut().unwrap().push(price);
     send(Method::PUT, "/v1/tariff", &view).await;
 
-    let mut order = json!({"devices": 1, "models": ["RTX 4090", "4090"], "prefer_models": {"RTX 4090": 2}, "duration_ms": 3_600_000});
-    let quote = send(Method::POST, "/v1/reservations/quote", &order).await;
+    let mut request = json!({"devices": 1, "models": ["RTX 4090", "4090"], "prefer_models": {"RTX 4090": 2}, "duration_ms": 3_600_000});
+    let quote = send(Method::POST, "/v1/reservations/quote", &request).await;
     assert_eq!(quote["micros_per_hour"], 7);
-    send(Method::POST, "/v1/reservations", &order).await;
-    order["command"] = json!(["true"]);
-    let quote = send(Method::POST, "/v1/quotes", &order).await;
+    send(Method::POST, "/v1/reservations", &request).await;
+    request["command"] = json!(["true"]);
+    let quote = send(Method::POST, "/v1/quotes", &request).await;
     assert_eq!(
         json!([quote["offers"][0]["model"], quote["most_micros"]]),
         json!(["rtx4090", 7])
     );
-    let preview = send(Method::POST, "/v1/previews", &order).await;
+    let preview = send(Method::POST, "/v1/previews", &request).await;
     assert_eq!(preview["members"][0]["models"], json!(["rtx4090"]));
-    let accepted = send(Method::POST, "/v1/leases", &order).await;
+    let accepted = send(Method::POST, "/v1/leases", &request).await;
     let ended = status(&cluster, accepted["lease"].as_str().unwrap(), "ended").await;
     assert_eq!(ended["end_reason"], "completed");
 }

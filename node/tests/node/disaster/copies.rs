@@ -7,12 +7,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::*;
 use crate::lease_supervisors;
 
-const COPY: &str = "another daemon runs as this node";
+const DUPLICATE_ERROR: &str = "another daemon runs as this node";
 
 /// Copies a data directory whose daemon is stopped or idle.
 async fn copy(data: &Path, name: &str) -> PathBuf {
     let copy = data.with_extension(name);
-    // A running daemon may replace a file while it is being copied, or promise an entry that the copied log lacks.
+    // A running daemon may replace a file while it is being copied, or record in its `promises` file that it has
+    // acknowledged an entry that the copied log lacks.
     let promises = |directory: &Path| std::fs::read(directory.join("promises")).ok();
     loop {
         let before = promises(data);
@@ -26,7 +27,7 @@ async fn copy(data: &Path, name: &str) -> PathBuf {
 }
 
 /// Serves `data` on new ports, and expects the daemon to exit with `message`.
-async fn exits(cluster: &LocalCluster, data: &Path, message: &str) {
+async fn assert_exits(cluster: &LocalCluster, data: &Path, message: &str) {
     let serve = [&["serve", "--data", data.to_str().unwrap()], &LOOPBACK_FLAGS[..]].concat();
     let mut command = cluster.command(&serve);
     command.env("HOLDFAST_CONFIG", data.join("credentials"));
@@ -37,7 +38,7 @@ async fn exits(cluster: &LocalCluster, data: &Path, message: &str) {
 }
 
 /// Expects the node at `address` to apply a new entry.
-async fn participates(cluster: &LocalCluster, address: &str) {
+async fn assert_replicates(cluster: &LocalCluster, address: &str) {
     let note = until(cluster, &["note", "still", "here"], |_| true).await;
     until(
         cluster,
@@ -64,7 +65,7 @@ async fn a_copy_of_a_running_leader_voter_learner_or_worker_exits_and_the_origin
     let (mut worker, _) = start(&cluster.path().join("worker-config"), &join).await;
     let all_ready = |view: &Value| view["nodes_ready"] == 5;
     until(&cluster, &["cluster", "status"], all_ready).await;
-    participates(&cluster, through).await;
+    assert_replicates(&cluster, through).await;
     let before = registrations(&cluster).await;
     assert_eq!(before, 5);
 
@@ -72,13 +73,13 @@ async fn a_copy_of_a_running_leader_voter_learner_or_worker_exits_and_the_origin
         let copy = copy(original, "copy").await;
         // First fresh, then stale.
         for _ in 0..2 {
-            exits(&cluster, &copy, COPY).await;
+            assert_exits(&cluster, &copy, DUPLICATE_ERROR).await;
             until(&cluster, &["note", "time", "passes"], |_| true).await;
         }
     }
 
     for node in 0..4 {
-        participates(&cluster, &cluster.nodes()[node].address).await;
+        assert_replicates(&cluster, &cluster.nodes()[node].address).await;
         assert_eq!(cluster.ended(node), None);
     }
     assert_eq!(worker.try_wait().unwrap(), None);
@@ -91,14 +92,14 @@ async fn a_copy_of_a_single_node_leaves_its_workload_alone() {
     let _slot = cluster_slot().await;
     let cluster = LocalCluster::start(program(), &[LocalSpec::new("a1", "a", "2xa100")]).await;
     let cluster = cluster.unwrap();
-    participates(&cluster, &cluster.nodes()[0].address).await;
+    assert_replicates(&cluster, &cluster.nodes()[0].address).await;
     // It knows nothing of the workload, and so its executor would remove it.
     let copy = copy(&cluster.nodes()[0].data, "copy").await;
     let lease = lease(&cluster).await;
     until(&cluster, &["show", &lease], |shown| shown["status"] == "active").await;
     let supervisors = lease_supervisors(&cluster, 0);
     assert!(!supervisors.is_empty());
-    exits(&cluster, &copy, COPY).await;
+    assert_exits(&cluster, &copy, DUPLICATE_ERROR).await;
     let shown = cluster.json(&["show", &lease]).await.unwrap();
     assert_eq!((&shown["status"], &shown["attempt"]), (&"active".into(), &1.into()));
     assert_eq!(lease_supervisors(&cluster, 0), supervisors);
@@ -113,8 +114,8 @@ async fn a_copy_finds_an_original_that_has_moved_through_the_other_nodes() {
     cluster.restart_with(0, &LOOPBACK_FLAGS).await.unwrap();
     let address = cluster.nodes()[0].address.clone();
     until(&cluster, &["nodes"], |list| list.to_string().contains(&address)).await;
-    exits(&cluster, &copy, COPY).await;
-    participates(&cluster, &address).await;
+    assert_exits(&cluster, &copy, DUPLICATE_ERROR).await;
+    assert_replicates(&cluster, &address).await;
     assert_eq!(cluster.ended(0), None);
 }
 
@@ -133,7 +134,7 @@ async fn a_copy_that_starts_while_no_node_responds_exits_once_they_do() {
     signal_all(Signal::CONT);
     let status = tokio::time::timeout(TIMEOUT, daemon.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(70));
-    participates(&cluster, &cluster.nodes()[2].address).await;
+    assert_replicates(&cluster, &cluster.nodes()[2].address).await;
     assert_eq!(cluster.ended(2), None);
 }
 
@@ -145,13 +146,13 @@ async fn a_stale_copy_of_a_stopped_node_is_stopped_each_time_and_the_original_re
     let follower = (cluster.index_of(status["leader"].as_str().unwrap()).unwrap() + 1) % 3;
     let copy = copy(&cluster.nodes()[follower].data, "copy").await;
     for _ in 0..2 {
-        participates(&cluster, &cluster.nodes()[follower].address).await;
+        assert_replicates(&cluster, &cluster.nodes()[follower].address).await;
     }
     cluster.kill_daemon(follower).await;
     for _ in 0..2 {
-        exits(&cluster, &copy, "this disk has lost acknowledged writes").await;
+        assert_exits(&cluster, &copy, "this disk has lost acknowledged writes").await;
     }
     cluster.restart(follower).await.unwrap();
-    participates(&cluster, &cluster.nodes()[follower].address).await;
+    assert_replicates(&cluster, &cluster.nodes()[follower].address).await;
     assert_eq!(cluster.ended(follower), None);
 }

@@ -18,7 +18,7 @@ async fn configured(directory: &Path, settings: &str, zones: &[&str]) -> (LocalC
 }
 
 /// Waits for a backup other than `before`, and returns its status.
-async fn next(cluster: &LocalCluster, before: &Value) -> Value {
+async fn next_backup(cluster: &LocalCluster, before: &Value) -> Value {
     let is_new = |view: &Value| {
         let backup = &view["backup"];
         backup["last_file"].is_string() && backup["last_file"] != before["last_file"] && backup["error"].is_null()
@@ -38,7 +38,7 @@ async fn a_backup_that_is_not_due_survives_restarts_and_a_damaged_one_is_replace
     let _slot = cluster_slot().await;
     let directory = tempfile::tempdir().unwrap();
     let (mut cluster, destination) = configured(directory.path(), "", &["a"]).await;
-    let first = next(&cluster, &Value::Null).await;
+    let first = next_backup(&cluster, &Value::Null).await;
     let file = destination.join(first["last_file"].as_str().unwrap());
     cluster
         .json(&["cluster", "backup-verify", file.to_str().unwrap()])
@@ -47,7 +47,7 @@ async fn a_backup_that_is_not_due_survives_restarts_and_a_damaged_one_is_replace
 
     cluster.kill_daemon(0).await;
     cluster.restart(0).await.unwrap();
-    assert_eq!(next(&cluster, &Value::Null).await, first);
+    assert_eq!(next_backup(&cluster, &Value::Null).await, first);
     assert_eq!(names(&destination).len(), 1);
     let metrics = cluster.metrics(&cluster.nodes()[0].address).await;
     let seconds = first["last_success_ms"].as_u64().unwrap() / 1_000;
@@ -57,11 +57,11 @@ async fn a_backup_that_is_not_due_survives_restarts_and_a_damaged_one_is_replace
     cluster.kill_daemon(0).await;
     fs::write(&file, "damaged").unwrap();
     cluster.restart(0).await.unwrap();
-    next(&cluster, &first).await;
+    next_backup(&cluster, &first).await;
 }
 
 #[tokio::test]
-async fn backups_outlast_a_broken_destination_and_their_node_and_only_old_ones_are_deleted() {
+async fn backups_resume_after_destination_and_node_failures_and_only_old_ones_are_deleted() {
     let _slot = cluster_slot().await;
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("backups"), "not a directory").unwrap();
@@ -76,7 +76,7 @@ async fn backups_outlast_a_broken_destination_and_their_node_and_only_old_ones_a
     assert!(!metrics.contains("\nholdfast_backup_failures_total 0\n"));
 
     fs::remove_file(&destination).unwrap();
-    let mut last = next(&cluster, &Value::Null).await;
+    let mut last = next_backup(&cluster, &Value::Null).await;
     let first = last["last_file"].as_str().unwrap().to_owned();
     let foreign = [format!("{first}.keep"), "manual.backup".to_owned()];
     foreign
@@ -84,7 +84,7 @@ async fn backups_outlast_a_broken_destination_and_their_node_and_only_old_ones_a
         .for_each(|name| fs::write(destination.join(name), "").unwrap());
     cluster.kill_daemon(0).await;
     while names(&destination).contains(&first) {
-        last = next(&cluster, &last).await;
+        last = next_backup(&cluster, &last).await;
     }
     assert!(names(&destination).is_superset(&foreign.into()));
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Saves on SIGTERM, but only when the test lets it.
+/// Checkpoints on SIGTERM, but only once the test creates the file `go`.
 const TRAINER: &str = "
 trap 'touch $DIR/signalled; until [ -e $DIR/go ]; do sleep 0.02; done; echo saved; exit 0' TERM
 touch $DIR/up
@@ -15,7 +15,7 @@ fn start(fixture: &Fixture, spec: &Spec) -> Box<SupervisorHandle> {
     attached
 }
 
-fn saves(fixture: &Fixture, spec: &Spec, attached: &mut SupervisorHandle) -> ExitRecord {
+fn assert_checkpoints(fixture: &Fixture, spec: &Spec, attached: &mut SupervisorHandle) -> ExitRecord {
     fixture.wait_for("signalled");
     assert!(matches!(attached.send(None).unwrap().phase, Phase::Stopping { .. }));
     fs::write(fixture.file("go"), "").unwrap();
@@ -27,7 +27,7 @@ fn saves(fixture: &Fixture, spec: &Spec, attached: &mut SupervisorHandle) -> Exi
 }
 
 #[test]
-fn a_trainer_behind_a_shell_saves_within_the_grace_period() {
+fn a_trainer_behind_a_shell_checkpoints_within_the_grace_period() {
     for script in [
         "sh $DIR/train; echo next",
         "bash -c 'sh $DIR/train; echo next'; echo next",
@@ -41,22 +41,33 @@ fn a_trainer_behind_a_shell_saves_within_the_grace_period() {
         println!("script: {script}");
         for_each_mode("1-1-e1-a1", script, |fixture, spec| {
             let mut attached = start(fixture, &spec);
-            attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
-            assert_eq!(saves(fixture, &spec, &mut attached).cause, EndCause::Stopped);
+            attached
+                .send(Some(RunRequest::Stop {
+                    grace_ms: FAR_FUTURE_MS,
+                }))
+                .unwrap();
+            assert_eq!(
+                assert_checkpoints(fixture, &spec, &mut attached).cause,
+                EndCause::Stopped
+            );
         });
     }
 }
 
 #[test]
-fn a_process_that_handles_sigterm_keeps_its_workers_while_it_saves() {
+fn a_process_that_handles_sigterm_keeps_its_workers_while_it_checkpoints() {
     let fixture = Fixture::new();
     let script = format!("sh -c '{TICKER}' & . $DIR/train");
     let spec = fixture.spec("1-1-e1-a1", &script);
     let mut attached = start(&fixture, &spec);
     fixture.wait_for("ticks");
-    attached.send(Some(RunRequest::Stop { grace_ms: FAR_MS })).unwrap();
+    attached
+        .send(Some(RunRequest::Stop {
+            grace_ms: FAR_FUTURE_MS,
+        }))
+        .unwrap();
     wait_until("the worker runs on", || grows(&fixture.file("ticks")).then_some(()));
-    saves(&fixture, &spec, &mut attached);
+    assert_checkpoints(&fixture, &spec, &mut attached);
 }
 
 #[test]
@@ -64,10 +75,10 @@ fn a_clean_exit_during_a_shutdown_does_not_complete_the_job() {
     for signal in [Signal::TERM, Signal::URG] {
         let fixture = Fixture::new();
         let mut spec = fixture.spec("1-1-e1-a1", "exec sh $DIR/train");
-        spec.grace_ms = FAR_MS;
+        spec.grace_ms = FAR_FUTURE_MS;
         let mut attached = start(&fixture, &spec);
         procfs::signal(attached.identity().pid, attached.identity().start_ticks, signal);
-        let exit = saves(&fixture, &spec, &mut attached);
+        let exit = assert_checkpoints(&fixture, &spec, &mut attached);
         assert_eq!((exit.code, exit_of(&exit)), (Some(0), Exit::Vanished));
     }
 }

@@ -1,4 +1,4 @@
-//! A launch that the deadline overtakes.
+//! A launch during which the fencing deadline passes.
 
 use super::*;
 
@@ -17,14 +17,14 @@ fn a_launch_returns_when_the_workload_is_frozen_before_its_program_executes() {
             spec.deadline_boot_ms = boot_ms() + (250 << attempt);
             fixture.try_launch(&spec)
         });
-        let frozen = launches.find_map(|found| match found {
+        let frozen = launches.find_map(|outcome| match outcome {
             AttachOutcome::Running(attached, status) => {
                 matches!(status.phase, Phase::Frozen { .. }).then_some(attached)
             }
             _ => None,
         });
         assert!(!fixture.file("ticks").exists());
-        let until_boot_ms = boot_ms() + FAR_MS;
+        let until_boot_ms = boot_ms() + FAR_FUTURE_MS;
         let mut attached = frozen.unwrap();
         let status = attached.send(Some(RunRequest::Thaw { until_boot_ms })).unwrap();
         assert!(!matches!(status.phase, Phase::Frozen { .. }));

@@ -1,4 +1,6 @@
-//! Launches and clean-ups that last as long as the test wants, because a file that the supervisor reads is a FIFO.
+//! Blocked launches and cleanups, and unresponsive (`Silent`) supervisors.
+//!
+//! A test blocks the supervisor for as long as it wants by replacing a file that the supervisor reads with a FIFO.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -13,7 +15,7 @@ use rustix::process::Signal;
 
 use super::*;
 
-/// The time that a launch has without a renewal.
+/// A node lease short enough to expire during a blocked launch.
 const SHORT_TTL_MS: u64 = 5_000;
 
 impl Node {
@@ -21,8 +23,8 @@ impl Node {
     fn blocked(name: &str, file: &str, ttl_ms: u64) -> (Self, File) {
         let mut node = Self::new(name);
         node.start(7);
-        let fifo = node.run_dir(first()).join(file);
-        fs::create_dir(node.run_dir(first())).unwrap();
+        let fifo = node.run_dir(first_run()).join(file);
+        fs::create_dir(node.run_dir(first_run())).unwrap();
         assert!(
             std::process::Command::new("mkfifo")
                 .arg(&fifo)
@@ -44,11 +46,11 @@ impl Node {
         (node, writer)
     }
 
-    fn wait_turn(&self) {
-        let turns = self.state.lock().unwrap().turns;
+    fn wait_for_reconcile(&self) {
+        let reconciles = self.state.lock().unwrap().reconciles;
         wait_until("a whole turn", || {
             self.wake();
-            (self.state.lock().unwrap().turns > turns + 1).then_some(())
+            (self.state.lock().unwrap().reconciles > reconciles + 1).then_some(())
         });
     }
 
@@ -56,7 +58,7 @@ impl Node {
     fn renew(&self) -> u64 {
         let deadline_ms = OsClock.boot_ms() + TTL_MS;
         self.state.lock().unwrap().deadline_ms = Some(deadline_ms);
-        self.wait_turn();
+        self.wait_for_reconcile();
         deadline_ms
     }
 
@@ -66,12 +68,12 @@ impl Node {
 }
 
 #[test]
-fn a_blocked_launch_or_clean_up_holds_up_neither_launches_nor_renewals() {
+fn a_blocked_launch_or_cleanup_delays_neither_launches_nor_renewals() {
     for file in [DEFAULTS_FILE, NOTICE_FILE] {
         let (node, writer) = Node::blocked("neighbour", file, TTL_MS);
         let other = RunKey {
             lease: LeaseId::from_index(43),
-            ..first()
+            ..first_run()
         };
         node.place_as(other.lease, "exec sleep 1000");
         wait_until("the other start", || {
@@ -83,12 +85,12 @@ fn a_blocked_launch_or_clean_up_holds_up_neither_launches_nor_renewals() {
             _ => None,
         });
         assert!(
-            !node.run_dir(first()).join("control.sock").exists(),
+            !node.run_dir(first_run()).join("control.sock").exists(),
             "a request could block on the control socket"
         );
         assert_eq!(node.state.lock().unwrap().exits, []);
         drop(writer);
-        assert_eq!(node.wait_exit(), (first(), Exit::Code(0)));
+        assert_eq!(node.wait_exit(), (first_run(), Exit::Code(0)));
     }
 }
 
@@ -110,7 +112,7 @@ fn a_launch_outlasts_its_first_deadline_only_if_renewals_had_no_gap() {
 fn a_stop_during_the_launch_keeps_the_program_from_starting() {
     let (node, writer) = Node::blocked("cancel", DEFAULTS_FILE, TTL_MS);
     node.change(|assignment| assignment.standing = PlacementStatus::Ending);
-    node.wait_turn();
+    node.wait_for_reconcile();
     node.renew();
     drop(writer);
     assert_eq!(node.wait_exit().1, Exit::Stopped);
@@ -122,15 +124,15 @@ fn a_stop_kills_a_launch_that_never_returns() {
     let (node, _writer) = Node::blocked("hung", DEFAULTS_FILE, TTL_MS);
     node.change(|assignment| assignment.standing = PlacementStatus::Ending);
     assert_eq!(node.wait_exit().1, Exit::NotStarted);
-    assert_eq!(node.strays(), 0);
+    assert_eq!(node.orphan_count(), 0);
 }
 
 #[test]
 fn a_stop_during_the_clean_up_keeps_the_exit_code() {
     let (node, writer) = Node::blocked("late", NOTICE_FILE, TTL_MS);
     node.change(|assignment| assignment.standing = PlacementStatus::Ending);
-    node.wait_turn();
-    node.wait_turn();
+    node.wait_for_reconcile();
+    node.wait_for_reconcile();
     drop(writer);
     assert_eq!(node.wait_exit().1, Exit::Code(0));
 }
@@ -142,23 +144,23 @@ fn a_launch_that_a_restarted_daemon_gave_up_never_starts_its_program() {
     node.start(8);
     assert_eq!(node.wait_exit().1, Exit::Vanished);
     drop(writer);
-    wait_until("nothing left", || (node.strays() == 0).then_some(()));
+    wait_until("nothing left", || (node.orphan_count() == 0).then_some(()));
     assert!(!node.has_run());
 }
 
 #[test]
-fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
+fn a_restarted_daemon_bounds_the_deadline_of_an_unresponsive_supervisor() {
     let mut node = Node::new("bound");
     node.start(7);
     node.place("exec sleep 1000");
     node.wait_started(1);
     node.stop();
-    let dir = node.run_dir(first());
+    let dir = node.run_dir(first_run());
     let identity: Identity = record::read(&dir, record::IDENTITY_FILE).unwrap().unwrap();
     procfs::signal(identity.pid, identity.start_ticks, Signal::STOP);
     let launcher = Launcher::new(env!("CARGO_BIN_EXE_holdfast").into(), node.dir.path()).unwrap();
     let mut restarted = SupervisedProcesses::new(launcher, node.root.clone());
-    assert_eq!(restarted.recover()[&first()], ObservedState::Silent);
+    assert_eq!(restarted.recover()[&first_run()], ObservedState::Silent);
 
     let until_boot_ms = OsClock.boot_ms() + TTL_MS / 2;
     let bound = RunRequest::Bound { until_boot_ms };
@@ -166,9 +168,11 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
         until_boot_ms: until_boot_ms + TTL_MS,
         run_until_boot_ms: None,
     };
-    for (left, expected) in [(long, bound), (RunRequest::Kill, RunRequest::Kill)] {
-        record::write_atomic(&dir, "order.json", &left).unwrap();
-        restarted.order(first(), bound);
+    // `order` sends a request. For an unresponsive supervisor it is stored in `order.json`, where it replaces a later
+    // deadline but not a kill.
+    for (pending, expected) in [(long, bound), (RunRequest::Kill, RunRequest::Kill)] {
+        record::write_atomic(&dir, "order.json", &pending).unwrap();
+        restarted.order(first_run(), bound);
         assert_eq!(record::read(&dir, "order.json").unwrap(), Some(expected));
     }
 
@@ -177,7 +181,7 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
         restarted
             .poll(OsClock.boot_ms())
             .pop()
-            .filter(|(_, found)| *found != ObservedState::Silent)
+            .filter(|(_, state)| *state != ObservedState::Silent)
     });
     let deadline_ms = wait_until("its status", || match attach(&dir).unwrap() {
         AttachOutcome::Running(_, status) => Some(status.deadline_boot_ms),
@@ -187,27 +191,27 @@ fn a_restarted_daemon_bounds_the_deadline_of_a_silent_supervisor() {
 }
 
 #[test]
-fn a_silent_supervisor_is_killed_only_without_a_grace_period() {
+fn an_unresponsive_supervisor_is_killed_only_without_a_grace_period() {
     for last in [RunRequest::Kill, RunRequest::Stop { grace_ms: 50 }] {
         let mut node = Node::new("grace");
         node.start(7);
         node.place("exec sleep 1000");
         node.wait_started(1);
         node.stop();
-        let dir = node.run_dir(first());
+        let dir = node.run_dir(first_run());
         let identity: Identity = record::read(&dir, record::IDENTITY_FILE).unwrap().unwrap();
         procfs::signal(identity.pid, identity.start_ticks, Signal::STOP);
         let launcher = Launcher::new(env!("CARGO_BIN_EXE_holdfast").into(), node.dir.path()).unwrap();
         let mut restarted = SupervisedProcesses::new(launcher, node.root.clone());
-        assert_eq!(restarted.recover()[&first()], ObservedState::Silent);
+        assert_eq!(restarted.recover()[&first_run()], ObservedState::Silent);
 
-        restarted.order(first(), RunRequest::Stop { grace_ms: TTL_MS });
+        restarted.order(first_run(), RunRequest::Stop { grace_ms: TTL_MS });
         // No response will come, so the tests' long timeout would only be waited out.
         let found = holdfast_executor::attach::attach(&dir).unwrap();
         assert!(matches!(found, AttachOutcome::Silent(_)));
         wait_until("the forced stop", || {
-            restarted.order(first(), last);
-            (node.strays() == 0).then_some(())
+            restarted.order(first_run(), last);
+            (node.orphan_count() == 0).then_some(())
         });
     }
 }

@@ -21,14 +21,14 @@ async fn gpus_are_discovered_with_their_topology_and_limits() {
         host.log()
             .contains("3 × NVIDIA H100 80GB HBM3 (h100), driver 580.105.08, CUDA 13.0")
     );
-    assert_eq!(host.graded(2, "healthy", "").await["island"], 1);
+    assert_eq!(host.wait_for_health(2, "healthy", "").await["island"], 1);
     assert_eq!(host.visible("2xh100 --same-island").await, "0,1");
 }
 
 #[tokio::test]
 async fn cuda_indexes_follow_pci_order_across_reboots() {
     let mut host = Host::start(3, "gpu0 pci 00000001:01:00.0; gpu1 name Tesla T4").await;
-    host.free(3).await;
+    host.wait_for_free(3).await;
     let shape = format!("1xh100 --device {}", uuid(0));
     assert_eq!(host.visible(&shape).await, "2");
     host.restart(&format!("gpu0 uuid {}; gpu2 uuid {}", uuid(2), uuid(0)))
@@ -43,13 +43,13 @@ async fn unsupported_fields_are_absent_and_the_gpu_is_still_offered() {
         "gpu0 power_mw !3; gpu0 ecc_double !3; gpu1 memory_total_mib !3; gpu1 pci !3; gpu1 events !3",
     )
     .await;
-    host.free(2).await;
-    host.sampled(0, 2).await;
+    host.wait_for_free(2).await;
+    host.wait_for_samples(0, 2).await;
     assert_eq!(host.metric("POWER_USAGE", 0).await, None);
     assert_eq!(host.metric("ECC_DBE_VOL_TOTAL", 0).await, None);
     assert_eq!(host.metric("FB_FREE", 1).await, None);
     assert_eq!(host.metric("POWER_USAGE", 1).await, Some(68.57));
-    host.reports("GPU 1: Xid events are unavailable").await;
+    host.wait_for_report("GPU 1: Xid events are unavailable").await;
     assert!(!host.log().contains("ERROR"));
 }
 
@@ -62,8 +62,8 @@ async fn an_old_driver_is_read_through_its_older_symbols() {
         &format!("gpu memory_reserved_mib 900; gpu1 compute {foreign}:5"),
     )
     .await;
-    host.graded(1, "dirty", &format!("process {foreign}")).await;
-    assert_eq!(host.graded(0, "healthy", "").await["memory_mib"], 81_559);
+    host.wait_for_health(1, "dirty", &format!("process {foreign}")).await;
+    assert_eq!(host.wait_for_health(0, "healthy", "").await["memory_mib"], 81_559);
 }
 
 #[tokio::test]
@@ -83,8 +83,9 @@ async fn only_live_mig_instances_are_offered() {
         }
     }
     let host = Host::start(3, &lines).await;
-    host.free(4).await;
-    host.reports("GPU 1: MIG is enabled, but there are no instances").await;
+    host.wait_for_free(4).await;
+    host.wait_for_report("GPU 1: MIG is enabled, but there are no instances")
+        .await;
     host.gpu(12, |gpu| gpu["details"]["mig_parent"] == uuid(0)).await;
     assert_eq!(
         host.visible(&format!("1xh100:1g.10gb --device {}", mig(12))).await,
@@ -93,8 +94,8 @@ async fn only_live_mig_instances_are_offered() {
     assert_eq!(host.visible("1xh100").await, uuid(2));
     // The handle of a deleted instance is still returned.
     host.inject("gpu0.2 memory_total_mib !6");
-    host.graded(12, "missing", "no longer").await;
-    host.free(3).await;
+    host.wait_for_health(12, "missing", "no longer").await;
+    host.wait_for_free(3).await;
 }
 
 #[tokio::test]
@@ -104,19 +105,19 @@ async fn a_gpu_in_use_outside_a_lease_is_offered_once_it_is_clean() {
         std::process::id()
     );
     let mut host = Host::start(3, &lines).await;
-    host.graded(0, "dirty", "process").await;
-    host.graded(1, "dirty", "7000 MiB").await;
+    host.wait_for_health(0, "dirty", "process").await;
+    host.wait_for_health(1, "dirty", "7000 MiB").await;
     assert_eq!(host.visible("1xh100").await, "2");
     host.inject("gpu0 compute none");
-    host.free(2).await;
+    host.wait_for_free(2).await;
     host.restart("gpu1 memory_used_mib 3").await;
-    host.free(3).await;
+    host.wait_for_free(3).await;
 }
 
 #[tokio::test]
 async fn the_next_lease_does_not_start_on_memory_that_the_last_one_left() {
     let host = Host::start(1, "").await;
-    host.free(1).await;
+    host.wait_for_free(1).await;
     let (first, _) = host.occupy("1xh100").await;
     host.inject("gpu0 memory_used_mib 7000");
     let state = host.driver.path().join("gpus.txt");
@@ -127,7 +128,7 @@ async fn the_next_lease_does_not_start_on_memory_that_the_last_one_left() {
     )
     .await;
     host.cli(&format!("release {first}")).await;
-    host.graded(0, "dirty", "7000 MiB").await;
+    host.wait_for_health(0, "dirty", "7000 MiB").await;
     host.inject("gpu0 memory_used_mib 0");
     assert_eq!(status(&host.cluster, &next, "ended").await["exit_code"], 0);
 }
@@ -135,14 +136,14 @@ async fn the_next_lease_does_not_start_on_memory_that_the_last_one_left() {
 #[tokio::test]
 async fn a_fractional_workload_is_not_foreign_even_after_a_restart() {
     let mut host = Host::start(1, "").await;
-    host.free(1).await;
+    host.wait_for_free(1).await;
     let (_, pid) = host.occupy("1xh100:40%").await;
     host.restart(&format!("gpu0 compute {pid}:30000; gpu0 memory_used_mib 30000"))
         .await;
     assert_eq!(host.visible("1xh100:40%").await, "0");
     assert!(!host.cli("events --after 0").await.to_string().contains("dirty"));
     host.inject(&format!("gpu0 compute {pid}:30000 {}:5", std::process::id()));
-    host.graded(0, "dirty", &format!("process {}", std::process::id()))
+    host.wait_for_health(0, "dirty", &format!("process {}", std::process::id()))
         .await;
     assert_eq!(host.workload(), Some(pid));
 }
