@@ -73,8 +73,11 @@ pub(super) async fn measure(program: &Path, events: u64, json: bool) -> Result<V
 
 /// Commits `events` annotations and returns the cursor of the last.
 pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, BenchError> {
-    let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
-    let (writer, permits) = (Writer::Lane(lane.clone()), Arc::new(Semaphore::new(WRITES_IN_FLIGHT)));
+    let quic_client = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
+    let (writer, permits) = (
+        Writer::Lane(quic_client.clone()),
+        Arc::new(Semaphore::new(WRITES_IN_FLIGHT)),
+    );
     let failed = || BenchError::Void("a write failed".to_owned());
     let mut writing = tokio::task::JoinSet::new();
     for _ in 1..events {
@@ -96,7 +99,7 @@ pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, 
         subject: "bench-last".parse().expect("a fixed, valid name"),
         text: String::new(),
     };
-    let applied = lane
+    let applied = quic_client
         .issue(last)
         .await
         .map_err(|error| BenchError::Void(error.to_string()))?;
@@ -131,9 +134,9 @@ impl ReadStats {
     }
 
     fn summary(&self) -> Value {
-        let each = |us: u64| (us as f64 / self.events.max(1) as f64 * 100.0).round() / 100.0;
-        json!({ "events_per_s": self.rate().round(), "node_cpu_us_per_event": each(self.node_us),
-                "reader_cpu_us_per_event": each(self.reader_us) })
+        let per_event = |us: u64| (us as f64 / self.events.max(1) as f64 * 100.0).round() / 100.0;
+        json!({ "events_per_s": self.rate().round(), "node_cpu_us_per_event": per_event(self.node_us),
+                "reader_cpu_us_per_event": per_event(self.reader_us) })
     }
 }
 
@@ -167,10 +170,10 @@ pub(super) async fn read(flags: &ReaderFlags) -> Result<Value, BenchError> {
         true => read_lines(flags.through).await?,
         false => read_frames(flags.through).await?,
     };
-    let own = i32::try_from(std::process::id()).unwrap_or_default();
+    let pid = i32::try_from(std::process::id()).unwrap_or_default();
     Ok(
         json!({ "events": events, "wrong": out_of_order, "took_us": OsClock.boot_us().saturating_sub(began_us),
-               "reader_us": cpu_us(own) }),
+               "reader_us": cpu_us(pid) }),
     )
 }
 

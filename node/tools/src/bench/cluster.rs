@@ -49,7 +49,7 @@ fn split_cores() -> Result<[CpuSet; 2], BenchError> {
     Ok([first, rest])
 }
 
-/// Threads and workloads that the daemon starts later inherit the cores.
+/// Pins every thread of a daemon to `cores`. Threads and workloads that it starts later inherit the affinity.
 fn pin(pid: i32, cores: &CpuSet) {
     let tasks = Process::new(pid).and_then(|process| process.tasks());
     for task in tasks.into_iter().flatten().flatten() {
@@ -131,10 +131,10 @@ pub(super) async fn measure(program: &Path, flags: &ClusterFlags) -> Result<Valu
 
 /// Returns the microseconds and the log entries, of any kind, from the request until every rank runs.
 async fn gang(client: &Client, gpus: u32) -> Result<(u64, u64), BenchError> {
-    let order = LeaseOrder::new(gpus, 600_000, ["sleep", "600"].map(str::to_owned).into());
+    let request = LeaseOrder::new(gpus, 600_000, ["sleep", "600"].map(str::to_owned).into());
     let began_us = OsClock.boot_us();
     let lease = client
-        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &request)
         .await?
         .body
         .lease;

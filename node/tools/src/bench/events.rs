@@ -78,8 +78,8 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
     ready(&cluster).await?;
     // Any node serves events. Avoid node 0, which bootstrapped the cluster and is probably the leader.
     let server = &cluster.nodes()[1];
-    let lane = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
-    let writer = Writer::Lane(lane.clone());
+    let quic_client = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
+    let writer = Writer::Lane(quic_client.clone());
     let pid = server.pid().unwrap_or_default();
     let pids: Vec<i32> = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
     let baseline = write(&writer, flags, pid, &pids).await;
@@ -103,7 +103,8 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
         subject: LAST_SUBJECT.parse().expect("a fixed, valid name"),
         text: String::new(),
     };
-    lane.issue(last)
+    quic_client
+        .issue(last)
         .await
         .map_err(|error| BenchError::Void(error.to_string()))?;
     let result = tokio::time::timeout(TIMEOUT, line())
@@ -116,8 +117,8 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
     let complete = result["wrong"] == 0 && delivered == flags.subscribers * (loaded.writes + 1);
     let kib = resident_mib(pid).saturating_sub(idle_mib) * 1_024;
     cluster.stop().await;
-    let each = |us: u64| (us as f64 / delivered.max(1) as f64 * 100.0).round() / 100.0;
-    let per_delivery = each(delivery_us);
+    let us_per_delivery = |us: u64| (us as f64 / delivered.max(1) as f64 * 100.0).round() / 100.0;
+    let per_delivery = us_per_delivery(delivery_us);
     if !json {
         print_line(format_args!(
             "{} subscribers at {:.0} events/s: {per_delivery:.2} us of CPU per delivered event, p99 {} ms",
@@ -130,7 +131,7 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
         "complete": complete, "cpu_us_per_delivery": per_delivery,
         "p50_ms": result["p50_ms"], "p99_ms": result["p99_ms"], "delivered": delivered, "subscribers": flags.subscribers,
         "writes_per_s": loaded.rate().round(), "writes_per_s_alone": baseline.rate().round(),
-        "node_cpu_us_per_delivery_with_log": each(loaded.cpu_us), "cluster_cpu_us_per_delivery": each(loaded.cluster_us),
+        "node_cpu_us_per_delivery_with_log": us_per_delivery(loaded.cpu_us), "cluster_cpu_us_per_delivery": us_per_delivery(loaded.cluster_us),
         "kib_per_subscriber": kib / flags.subscribers,
     }))
 }
@@ -139,17 +140,17 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
 async fn write(writer: &Writer, flags: &EventsFlags, pid: i32, pids: &[i32]) -> WriteStats {
     let all_us = || pids.iter().copied().map(cpu_us).sum::<u64>();
     let (began_us, before_us, before_all_us) = (OsClock.boot_us(), cpu_us(pid), all_us());
-    let (mut writing, mut begun, mut writes) = (JoinSet::new(), 0, 0);
+    let (mut writing, mut issued, mut writes) = (JoinSet::new(), 0, 0);
     let bursts = flags.seconds * 1_000 / BURST_MS;
-    let mut every = tokio::time::interval(Duration::from_millis(BURST_MS));
+    let mut ticker = tokio::time::interval(Duration::from_millis(BURST_MS));
     for burst in 1..=bursts {
-        every.tick().await;
+        ticker.tick().await;
         let due = flags.rate * BURST_MS * burst / 1_000;
-        for _ in begun..due {
+        for _ in issued..due {
             let writer = writer.clone();
             writing.spawn(async move { writer.write().await });
         }
-        begun = due;
+        issued = due;
     }
     while let Some(done) = writing.join_next().await {
         writes += u64::from(done.unwrap_or_default());
@@ -165,15 +166,15 @@ async fn write(writer: &Writer, flags: &EventsFlags, pid: i32, pids: &[i32]) -> 
 /// Runs the subscriber process. Prints `ready` once all streams are open, and returns delivery statistics.
 pub(super) async fn subscribe(flags: &ClientFlags) -> Result<Value, BenchError> {
     let mut reading = JoinSet::new();
-    let (begun, mut all) = tokio::sync::mpsc::unbounded_channel();
+    let (ready_sender, mut ready_receiver) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..flags.subscribers {
         let client = Arc::new(client_from_env().map_err(BenchError::Void)?);
-        let begun = begun.clone();
+        let ready_sender = ready_sender.clone();
         // The receiver lives until every subscriber has started.
-        reading.spawn(async move { read(&client, || begun.send(()).unwrap_or_default()).await });
+        reading.spawn(async move { read(&client, || ready_sender.send(()).unwrap_or_default()).await });
     }
     for _ in 0..flags.subscribers {
-        all.recv().await;
+        ready_receiver.recv().await;
     }
     print_line("ready");
     let (mut delivered, mut out_of_order, mut latencies_us) = (0, 0, Vec::new());

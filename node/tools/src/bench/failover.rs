@@ -62,7 +62,7 @@ pub(super) async fn measure(program: &Path, flags: &FailoverFlags, json: bool) -
     let specs = three_zones();
     let lab = Lab::create(specs.len())?;
     let mut cluster = LocalCluster::start_in(program, &specs, Some(lab)).await?;
-    let (mut took_us, mut doubles) = (Vec::new(), 0_u64);
+    let (mut took_us, mut double_runs) = (Vec::new(), 0_u64);
     for run in 0..flags.runs {
         ready(&cluster).await?;
         let fault = Fault::of_run(run, flags.runs);
@@ -75,11 +75,11 @@ pub(super) async fn measure(program: &Path, flags: &FailoverFlags, json: bool) -
             ));
         }
         took_us.push(result.failover_us);
-        doubles += u64::from(result.ran_twice);
+        double_runs += u64::from(result.ran_twice);
     }
     took_us.sort_unstable();
     let seconds = |permille: usize| (percentile(&took_us, permille) as f64 / 10_000.0).round() / 100.0;
-    Ok(json!({ "double_runs": doubles, "runs": flags.runs,
+    Ok(json!({ "double_runs": double_runs, "runs": flags.runs,
                "failover_s": { "p50": seconds(500), "p99": seconds(990), "max": seconds(1000) } }))
 }
 
@@ -97,7 +97,7 @@ async fn run_once(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<
         Fault::Network(cut) => cluster.cut(victim, cut)?,
         Fault::Everything => cluster.kill_all(victim).await,
     }
-    let old_lives = fault != Fault::Everything;
+    let old_attempt_survives = fault != Fault::Everything;
     let others: Vec<Attempt> = (0..cluster.nodes().len())
         .filter(|node| *node != victim)
         .map(|node| Attempt::next(cluster, node, &lease))
@@ -118,7 +118,7 @@ async fn run_once(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let ran_twice = old_lives && frozen_us.is_none_or(|frozen| frozen > started_us);
+    let ran_twice = old_attempt_survives && frozen_us.is_none_or(|frozen| frozen > started_us);
 
     if let Fault::Network(_) = fault {
         cluster.heal(victim)?;
@@ -138,14 +138,14 @@ async fn run_once(cluster: &mut LocalCluster, run: u64, fault: Fault) -> Result<
 
 /// Returns the index of the leader, or of a follower if `leader` is false.
 async fn choose_victim(cluster: &LocalCluster, leader: bool) -> Result<usize, BenchError> {
-    let leads = poll_until(cluster, &["cluster", "status"], "a leader", TIMEOUT, |status| {
+    let leader_index = poll_until(cluster, &["cluster", "status"], "a leader", TIMEOUT, |status| {
         status["leader"].as_str().and_then(|id| cluster.index_of(id))
     })
     .await?;
     Ok(if leader {
-        leads
+        leader_index
     } else {
-        (leads + 1) % cluster.nodes().len()
+        (leader_index + 1) % cluster.nodes().len()
     })
 }
 

@@ -169,25 +169,29 @@ pub(super) async fn measure(program: &Path, flags: &GatewayFlags) -> Result<Valu
         target(&nginx.url, "completions").hold(1).await.map_err(failed)?;
         routes.push(route("nginx", &nginx.url, &nginx.workers()));
     }
-    let mut figures = compare(&routes, Duration::from_secs(flags.seconds))
+    let mut results = compare(&routes, Duration::from_secs(flags.seconds))
         .await
         .map_err(failed)?;
-    add_headline(&mut figures);
-    figures["streams"] = hold(&cluster, &target(local, "stream"), flags.streams, pids[0]).await?;
-    figures["relayed_streams"] = hold(&cluster, &target(remote, "stream"), flags.streams, pids[1]).await?;
-    figures["burst_to_scale_ms"] = burst(&cluster, &target(remote, "stream")).await?.into();
-    figures["metered_requests"] = cluster.json(&show).await?["usage"]["requests"].take();
+    add_headline(&mut results);
+    results["streams"] = hold(&cluster, &target(local, "stream"), flags.streams, pids[0]).await?;
+    results["relayed_streams"] = hold(&cluster, &target(remote, "stream"), flags.streams, pids[1]).await?;
+    results["burst_to_scale_ms"] = burst(&cluster, &target(remote, "stream")).await?.into();
+    results["metered_requests"] = cluster.json(&show).await?["usage"]["requests"].take();
     drop(nginx);
     cluster.stop().await;
-    Ok(figures)
+    Ok(results)
 }
 
-fn add_headline(figures: &mut Value) {
-    let of = |route: &str, figure: &str| figures[route][figure].as_f64();
+fn add_headline(results: &mut Value) {
+    let value_of = |route: &str, metric: &str| results[route][metric].as_f64();
     let rounded = |value: f64| (value * 100.0).round() / 100.0;
-    let added = |route| Some(rounded(of(route, "paced_p99_ms")? - of("direct", "paced_p99_ms")?));
-    let ratio = of("gateway", "requests_per_s")
-        .zip(of("nginx", "requests_per_s"))
+    let added = |route| {
+        Some(rounded(
+            value_of(route, "paced_p99_ms")? - value_of("direct", "paced_p99_ms")?,
+        ))
+    };
+    let ratio = value_of("gateway", "requests_per_s")
+        .zip(value_of("nginx", "requests_per_s"))
         .map(|(ours, theirs)| rounded(ours / theirs));
     let headline = [
         ("ratio_nginx", ratio),
@@ -196,11 +200,11 @@ fn add_headline(figures: &mut Value) {
     ];
     headline
         .into_iter()
-        .for_each(|(name, value)| figures[name] = value.into());
+        .for_each(|(name, value)| results[name] = value.into());
 }
 
 async fn compare(routes: &[Route], span: Duration) -> std::io::Result<Value> {
-    let (mut sums, mut figures) = (vec![(0, 0, Vec::new()); routes.len()], json!({ "ok": true }));
+    let (mut sums, mut results) = (vec![(0, 0, Vec::new()); routes.len()], json!({ "ok": true }));
     for _ in 0..ROUNDS {
         for (route, (requests, used_us, paced)) in routes.iter().zip(&mut sums) {
             let cpu = || route.pids.iter().map(|pid| cpu_us(*pid)).sum::<u64>();
@@ -212,14 +216,14 @@ async fn compare(routes: &[Route], span: Duration) -> std::io::Result<Value> {
     }
     for (route, (requests, used_us, mut paced)) in routes.iter().zip(sums) {
         paced.sort_unstable();
-        figures[route.name] = json!({
+        results[route.name] = json!({
             "requests_per_s": requests / span.as_secs(),
             "cpu_us_per_request": used_us / requests.max(1),
             "paced_p50_ms": ms(percentile(&paced, 500)),
             "paced_p99_ms": ms(percentile(&paced, 990)),
         });
     }
-    Ok(figures)
+    Ok(results)
 }
 
 async fn hold(cluster: &LocalCluster, target: &Target, count: u32, pid: i32) -> Result<Value, BenchError> {

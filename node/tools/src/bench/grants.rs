@@ -59,8 +59,8 @@ pub(super) struct GrantsFlags {
 
 pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> Result<Value, BenchError> {
     let pool = Harness::start(program, flags.hosts).await?;
-    let ones = pool.grants(1, flags).await?;
-    let eights = pool.grants(HOST_DEVICES, flags).await?;
+    let singles = pool.grants(1, flags).await?;
+    let gangs = pool.grants(HOST_DEVICES, flags).await?;
     drop(pool);
     let gang = match flags.gang {
         0 => None,
@@ -68,7 +68,7 @@ pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> 
     };
     if !json {
         print_line(format_args!("{} hosts, {} clients", flags.hosts, flags.clients));
-        for (what, stats) in [("leases of 1 device", &ones), ("gangs of 8 devices", &eights)] {
+        for (what, stats) in [("leases of 1 device", &singles), ("gangs of 8 devices", &gangs)] {
             print_line(format_args!(
                 "{what}: {} per second, request to committed placement p50 {} ms, p99 {} ms, {} us of node CPU each",
                 stats.per_s,
@@ -85,9 +85,9 @@ pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> 
         }
     }
     Ok(json!({
-        "leases_per_s": ones.per_s, "p50_ms": ms(ones.p50_us), "p99_ms": ms(ones.p99_us), "cpu_us_per_lease": ones.cpu_us,
-        "gangs_per_s": eights.per_s, "gangs_p50_ms": ms(eights.p50_us), "gangs_p99_ms": ms(eights.p99_us),
-        "cpu_us_per_gang": eights.cpu_us, "failures": ones.failures + eights.failures, "hosts": flags.hosts,
+        "leases_per_s": singles.per_s, "p50_ms": ms(singles.p50_us), "p99_ms": ms(singles.p99_us), "cpu_us_per_lease": singles.cpu_us,
+        "gangs_per_s": gangs.per_s, "gangs_p50_ms": ms(gangs.p50_us), "gangs_p99_ms": ms(gangs.p99_us),
+        "cpu_us_per_gang": gangs.cpu_us, "failures": singles.failures + gangs.failures, "hosts": flags.hosts,
         "clients": flags.clients,
         "large_gang": gang.map(|gang| json!({
             "devices": flags.gang, "hosts": GANG_HOSTS, "members": gang.ranks, "placed_ms": gang.placed_ms,
@@ -169,8 +169,8 @@ impl Harness {
         let used_us = cpu().saturating_sub(before_us);
         let (mut took_us, mut failures) = (Vec::new(), 0);
         while let Some(done) = clients.join_next().await {
-            let (own, failed) = done.map_err(|error| BenchError::Void(error.to_string()))?;
-            took_us.extend(own);
+            let (latencies_us, failed) = done.map_err(|error| BenchError::Void(error.to_string()))?;
+            took_us.extend(latencies_us);
             failures += failed;
         }
         took_us.sort_unstable();
@@ -211,13 +211,15 @@ impl Harness {
                     continue;
                 };
                 match event.data {
-                    Event::LeaseRequested(of) if of.lease == lease => requested = event.at,
+                    Event::LeaseRequested(subject) if subject.lease == lease => requested = event.at,
                     Event::PlacementCommitted {
-                        lease: of, allocations, ..
-                    } if of == lease => {
+                        lease: subject,
+                        allocations,
+                        ..
+                    } if subject == lease => {
                         (placed, ranks) = (event.at, allocations.len());
                     }
-                    Event::LeaseActivated { lease: of, .. } if of == lease => {
+                    Event::LeaseActivated { lease: subject, .. } if subject == lease => {
                         return Ok(GangStats {
                             ranks,
                             placed_ms: placed.since(requested).0,
@@ -297,7 +299,7 @@ async fn watch(client: Arc<Client>, placements: Arc<PlacementTracker>) {
 
 /// Requests leases in a closed loop. Returns the placement latencies in microseconds and the failure count.
 async fn run_client(
-    lane: &Lane,
+    quic_client: &Lane,
     placements: &PlacementTracker,
     devices: u32,
     measuring: &AtomicBool,
@@ -308,7 +310,7 @@ async fn run_client(
     let (mut took_us, mut failures) = (Vec::new(), 0);
     while !stop.load(Ordering::Relaxed) {
         let began_us = OsClock.boot_us();
-        let placed_us = match lane.issue(request.clone()).await {
+        let placed_us = match quic_client.issue(request.clone()).await {
             Ok(applied) => placements.wait_for(LeaseId::from_index(applied.index)).await,
             Err(_) => None,
         };

@@ -1,6 +1,7 @@
 //! The time to invoice a month of leases, and the ledger's size.
 //!
-//! No cluster: the state machine runs in this process. One tenant's leases run in waves on a modelled host, and the month is closed.
+//! No cluster: the state machine runs in this process. One tenant's leases run in waves on a modelled host, and the
+//! month is closed.
 
 use holdfast_api::order::command;
 use holdfast_api::report::{Format, InvoiceRequest, render_invoice};
@@ -35,7 +36,7 @@ pub(super) struct InvoiceFlags {
     leases: u32,
 }
 
-/// January 2027.
+/// January 2027, in months since January 1970.
 const MONTH: Month = Month(57 * 12);
 /// The host's GPUs, and the leases of one wave.
 const WAVE: u16 = 16;
@@ -45,10 +46,10 @@ const LEADER: NodeId = NodeId(0);
 const OPERATOR: TokenId = TokenId(1);
 
 fn name(text: &str) -> Result<Name, BenchError> {
-    text.parse().map_err(void)
+    text.parse().map_err(invalid_run)
 }
 
-fn void(error: impl ToString) -> BenchError {
+fn invalid_run(error: impl ToString) -> BenchError {
     BenchError::Void(error.to_string())
 }
 
@@ -74,7 +75,7 @@ impl Log {
             machine: Machine::default(),
             now: MONTH.start(),
             host: modelled_hosts::hosts(&Inventory { nodes, models })
-                .map_err(void)?
+                .map_err(invalid_run)?
                 .remove(0),
             tenant: name("default")?,
         };
@@ -85,8 +86,8 @@ impl Log {
         for level in log.machine.state().cluster.level + 1..=LEVEL_MAX {
             log.apply(HostPrincipal::Leader, Command::RaiseMachineLevel { level })?;
         }
-        if let Some(nothing) = Importer::default().finish(log.machine.state()) {
-            log.apply(HostPrincipal::Leader, Action::Import(nothing).into())?;
+        if let Some(empty_import) = Importer::default().finish(log.machine.state()) {
+            log.apply(HostPrincipal::Leader, Action::Import(empty_import).into())?;
         }
         log.report()?;
         Ok(log)
@@ -109,7 +110,7 @@ impl Log {
         self.machine
             .apply_without_response(index, &envelope)
             .outcome
-            .map_err(void)?;
+            .map_err(invalid_run)?;
         Ok(index)
     }
 
@@ -127,13 +128,14 @@ impl Log {
     }
 
     /// Starts `count` leases and releases them one by one.
-    fn wave(&mut self, count: usize, draws: &mut SplitMix64) -> Result<(), BenchError> {
+    fn wave(&mut self, count: usize, rng: &mut SplitMix64) -> Result<(), BenchError> {
         let mut leases = Vec::new();
         for device in Vec::from_iter(self.host.devices().take(count)) {
-            let mut order = LeaseOrder::new(1, 3_600_000, vec!["train".to_owned()]);
-            (order.cpu_milli_per_device, order.memory_mib_per_device) = (1_000, 1_000);
-            order.label = Some(name(&format!("sweep-{}", draws.below(1_000_000)))?);
-            let lease = LeaseId::from_index(self.apply(HostPrincipal::Operator, command(order, self.tenant.clone()))?);
+            let mut request = LeaseOrder::new(1, 3_600_000, vec!["train".to_owned()]);
+            (request.cpu_milli_per_device, request.memory_mib_per_device) = (1_000, 1_000);
+            request.label = Some(name(&format!("sweep-{}", rng.below(1_000_000)))?);
+            let lease =
+                LeaseId::from_index(self.apply(HostPrincipal::Operator, command(request, self.tenant.clone()))?);
             let allocations = vec![Allocation {
                 node: self.host.node(),
                 rank: 0,
@@ -154,7 +156,7 @@ impl Log {
         }
         self.report()?;
         for lease in leases {
-            self.now = self.now.plus(Span(1 + draws.below(STEP_MS_MAX) as u64));
+            self.now = self.now.plus(Span(1 + rng.below(STEP_MS_MAX) as u64));
             self.apply(HostPrincipal::Operator, Command::ReleaseLease { lease })?;
             self.report()?;
         }
@@ -195,11 +197,11 @@ fn init_cluster(tenant: &Name) -> Result<InitCluster, BenchError> {
 
 /// Runs the month, then renders its invoice in every format as the API does.
 pub(super) fn measure(flags: &InvoiceFlags, json: bool) -> Result<Value, BenchError> {
-    let (mut log, mut draws, leases) = (Log::start()?, SplitMix64::new(1), flags.leases as usize);
+    let (mut log, mut rng, leases) = (Log::start()?, SplitMix64::new(1), flags.leases as usize);
     for done in (0..leases).step_by(WAVE.into()) {
         let due = MONTH.start().plus(Span(30 * 86_400_000 * done as u64 / leases as u64));
         log.now = log.now.max(due);
-        log.wave((leases - done).min(WAVE.into()), &mut draws)?;
+        log.wave((leases - done).min(WAVE.into()), &mut rng)?;
     }
     log.now = MONTH.end();
     log.apply(HostPrincipal::Leader, Action::Tick.into())?;
@@ -214,23 +216,24 @@ pub(super) fn measure(flags: &InvoiceFlags, json: bool) -> Result<Value, BenchEr
             format,
         };
         let (began_us, used_us) = (OsClock.boot_us(), cpu_us());
-        let (_, text) = render_invoice(state, log.now, &request).map_err(|failure| void(&failure.problem().detail))?;
+        let (_, text) =
+            render_invoice(state, log.now, &request).map_err(|failure| invalid_run(&failure.problem().detail))?;
         Ok::<_, BenchError>((text, OsClock.boot_us() - began_us, cpu_us() - used_us))
     };
     let (text, took_us, used_us) = render(Format::Json)?;
-    let invoice: Invoice = serde_json::from_str(&text).map_err(void)?;
+    let invoice: Invoice = serde_json::from_str(&text).map_err(invalid_run)?;
     let posted = state.books.statement(MONTH, &log.tenant, &invoice.currency);
     let lease_lines = invoice.lines.iter().filter(|line| line.lease.is_some()).count();
     if !invoice.is_final || lease_lines != leases || invoice.total_micros != posted.lines_micros {
-        return Err(void("the invoice does not match the leases that ran"));
+        return Err(invalid_run("the invoice does not match the leases that ran"));
     }
     let mut formats = json!({});
     for format in [Format::Table, Format::Csv, Format::Html, Format::Focus, Format::Hledger] {
         formats[format!("{format:?}").to_lowercase()] = ms(render(format)?.1);
     }
-    let mut without_books = state.clone();
-    without_books.books = Books::default();
-    let ledger_bytes = state.encode().len() - without_books.encode().len();
+    let mut without_ledger = state.clone();
+    without_ledger.books = Books::default();
+    let ledger_bytes = state.encode().len() - without_ledger.encode().len();
     if !json {
         print_line(format_args!("{leases} leases invoiced in {} ms", took_us / 1_000));
     }

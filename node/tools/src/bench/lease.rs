@@ -56,7 +56,7 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
     let watching = tokio::spawn(async move { watch(&watcher, sender).await });
     let clock = OsClock;
     let cgroups = container::cgroups();
-    let request = container::order(&cluster, flags.sandboxed, flags.image.as_deref()).await?;
+    let request = container::prepare_request(&cluster, flags.sandboxed, flags.image.as_deref()).await?;
     let mut took_us = Vec::new();
     for _ in 0..flags.count {
         let began_us = clock.boot_us();
@@ -70,12 +70,12 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
         wait_for(&mut observations, lease, Transition::Ended).await?;
     }
     watching.abort();
-    let mut figures = json!({ "idle": idle, "left": container::leftovers(&cluster, &cgroups).await });
+    let mut results = json!({ "idle": idle, "left": container::leftovers(&cluster, &cgroups).await });
     if let Some(files) = flags.files {
-        figures["project"] = container::project(&cluster, &request, files).await?;
+        results["project"] = container::project(&cluster, &request, files).await?;
     }
     if let Some(image) = &flags.image {
-        figures["podman_p50_ms"] = json!(container::podman_us(image).await.map(ms));
+        results["podman_p50_ms"] = json!(container::podman_us(image).await.map(ms));
     }
     cluster.stop().await;
     took_us.sort_unstable();
@@ -89,10 +89,10 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
         ));
     }
     for (key, us) in [("p50_ms", p50), ("p99_ms", p99), ("max_ms", percentile(&took_us, 1000))] {
-        figures[key] = json!(ms(us));
+        results[key] = json!(ms(us));
     }
-    figures["leases"] = json!(took_us.len());
-    Ok(figures)
+    results["leases"] = json!(took_us.len());
+    Ok(results)
 }
 
 /// Measures per-node memory and CPU usage of the idle cluster.
@@ -143,8 +143,8 @@ async fn wait_for(
 ) -> Result<u64, BenchError> {
     let waiting = async {
         while let Some(observation) = observations.recv().await {
-            let (of, transition, at_us) = observation?;
-            if of == lease && transition == wanted {
+            let (observed_lease, transition, at_us) = observation?;
+            if observed_lease == lease && transition == wanted {
                 return Ok(at_us);
             }
         }

@@ -60,12 +60,19 @@ pub(super) async fn measure(program: &Path, flags: &LogFlags, json: bool) -> Res
     ready(&cluster).await?;
     let pids: Vec<i32> = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
     let processes = flags.processes.min(flags.clients);
-    let each = flags.clients.div_ceil(processes).to_string();
+    let clients_per_process = flags.clients.div_ceil(processes).to_string();
     let seconds = flags.seconds.to_string();
     let before = Counters::read(&cluster, &pids).await;
     let mut loads = JoinSet::new();
     for _ in 0..processes {
-        let mut arguments = vec!["bench", "log-client", "--clients", &each, "--seconds", &seconds];
+        let mut arguments = vec![
+            "bench",
+            "log-client",
+            "--clients",
+            &clients_per_process,
+            "--seconds",
+            &seconds,
+        ];
         arguments.extend(flags.http.then_some("--http"));
         let mut command = cluster.command(&arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::inherit());
@@ -83,8 +90,8 @@ pub(super) async fn measure(program: &Path, flags: &LogFlags, json: bool) -> Res
         writes += report["writes"].as_u64().unwrap_or_default();
         failures += report["failures"].as_u64().unwrap_or_default();
         clients_us += report["cpu_us"].as_u64().unwrap_or_default();
-        let each = report["latencies_us"].as_array().cloned().unwrap_or_default();
-        latencies_us.extend(each.iter().filter_map(Value::as_u64));
+        let samples = report["latencies_us"].as_array().cloned().unwrap_or_default();
+        latencies_us.extend(samples.iter().filter_map(Value::as_u64));
     }
     let used = Counters::read(&cluster, &pids).await.since(&before);
     cluster.stop().await;
@@ -173,23 +180,23 @@ async fn run_clients(flags: &ClientFlags) -> Result<Value, BenchError> {
     stop.store(true, Ordering::Relaxed);
     let (mut latencies, mut writes, mut failures) = (Vec::new(), 0, 0);
     while let Some(done) = clients.join_next().await {
-        let (own, made, failed) = done.map_err(|error| BenchError::Void(error.to_string()))?;
-        latencies.extend(own);
-        writes += made;
+        let (client_latencies, acknowledged, failed) = done.map_err(|error| BenchError::Void(error.to_string()))?;
+        latencies.extend(client_latencies);
+        writes += acknowledged;
         failures += failed;
     }
-    let own = i32::try_from(std::process::id()).unwrap_or_default();
-    Ok(json!({ "latencies_us": latencies, "writes": writes, "failures": failures, "cpu_us": cpu_us(own) }))
+    let pid = i32::try_from(std::process::id()).unwrap_or_default();
+    Ok(json!({ "latencies_us": latencies, "writes": writes, "failures": failures, "cpu_us": cpu_us(pid) }))
 }
 
 async fn write_until(writer: &Writer, measuring: &AtomicBool, stop: &AtomicBool) -> (Vec<u64>, u64, u64) {
     let (mut latencies, mut writes, mut failures) = (Vec::new(), 0, 0);
     while !stop.load(Ordering::Relaxed) {
-        let counts = measuring.load(Ordering::Relaxed);
+        let is_measured = measuring.load(Ordering::Relaxed);
         let began = OsClock.boot_us();
         if writer.write().await {
             writes += 1;
-            if counts && !stop.load(Ordering::Relaxed) {
+            if is_measured && !stop.load(Ordering::Relaxed) {
                 latencies.push(OsClock.boot_us().saturating_sub(began));
             }
         } else {
@@ -209,6 +216,7 @@ pub(super) fn client_from_env() -> Result<Client, String> {
 /// Writes annotations over QUIC or HTTPS.
 #[derive(Clone)]
 pub(super) enum Writer {
+    /// The QUIC client.
     Lane(Lane),
     Http(Arc<Client>),
 }

@@ -96,12 +96,12 @@ async fn find_non_voter(cluster: &LocalCluster) -> Result<usize, BenchError> {
         READY_TIMEOUT,
         |list| {
             let list = list["nodes"].as_array()?;
-            let votes = list.iter().filter(|node| node["voter"] == true).count();
+            let voters = list.iter().filter(|node| node["voter"] == true).count();
             let other = list
                 .iter()
                 .find(|node| node["voter"] == false && node["status"] == "ready")?;
             let id = other["id"].as_str().map(str::to_owned);
-            id.filter(|_| votes == 3)
+            id.filter(|_| voters == 3)
         },
     )
     .await?;
@@ -135,14 +135,14 @@ async fn lag(cluster: &LocalCluster, replica: usize) -> u64 {
         let metrics = cluster.metrics(&cluster.nodes()[index].address).await;
         metric(&metrics, "holdfast_applied_index")
     };
-    let own = applied(replica).await;
+    let replica_applied = applied(replica).await;
     let others = (0..cluster.nodes().len()).filter(|index| *index != replica);
     let mut furthest = 0;
     for index in others {
         furthest = furthest.max(applied(index).await);
     }
     // A node that does not respond yet counts as having applied nothing.
-    furthest.saturating_sub(own)
+    furthest.saturating_sub(replica_applied)
 }
 
 /// Background writes at a constant rate.

@@ -120,9 +120,9 @@ fn class(rng: &mut SplitMix64) -> Request {
         _ => WHOLE,
     };
     let number = |below: usize, rng: &mut SplitMix64| u32::try_from(rng.below(below)).unwrap_or(0);
-    let each = u32::from(devices.max(1));
-    let cpu = (number(12, rng) + 1) * 1_000 * each;
-    let mut request = Request::of(devices, milli, cpu, number(16, rng) * 4_096 * each);
+    let scale = u32::from(devices.max(1));
+    let cpu = (number(12, rng) + 1) * 1_000 * scale;
+    let mut request = Request::of(devices, milli, cpu, number(16, rng) * 4_096 * scale);
     if devices > 0 && rng.below(4) == 0 {
         let models = usize::from(MODELS);
         request.models = Models(1 << rng.below(models) | 1 << rng.below(models));

@@ -67,7 +67,7 @@ pub(super) struct TransferFlags {
     runs: u64,
 }
 
-type Figures = Vec<(&'static str, f64)>;
+type Measurements = Vec<(&'static str, f64)>;
 
 pub(super) async fn measure(program: &Path, flags: &TransferFlags, json: bool) -> Result<Value, BenchError> {
     let mut summary = json!({ "mib": flags.mib, "runs": flags.runs });
@@ -85,7 +85,7 @@ pub(super) async fn measure(program: &Path, flags: &TransferFlags, json: bool) -
             runs.push(
                 match case {
                     Case::Gang => gang::failover(program, flags.mib).await,
-                    _ => one(program, case, flags.mib).await,
+                    _ => run_case(program, case, flags.mib).await,
                 }
                 .map_err(|error| BenchError::Void(chain(&*error)))?,
             );
@@ -179,7 +179,7 @@ impl Job {
     async fn commit(&self, step: u32) -> Result<(f64, f64, Value)> {
         let root = self.directory(1).await?;
         let directory = root.join(format!("step-{step}"));
-        data::settle(&root)?;
+        data::sync_filesystem(&root)?;
         let cpu_s = || self.pids().map(cpu_us).sum::<u64>() as f64 / 1e6;
         let (began_us, cpu_before) = (OsClock.boot_us(), cpu_s());
         fs::rename(&self.staged, &directory)?;
@@ -203,7 +203,7 @@ fn number(value: &Value, key: &str) -> Result<f64> {
     Ok(value[key].as_f64().ok_or_else(|| format!("no {key} in {value}"))?)
 }
 
-async fn one(program: &Path, case: Case, mib: u64) -> Result<Figures> {
+async fn run_case(program: &Path, case: Case, mib: u64) -> Result<Measurements> {
     let lab = (case == Case::Wan).then(|| Lab::create(3)).transpose()?;
     let _wan = lab.as_ref().map(|lab| Wan::insert(lab, 0)).transpose()?;
     let mut job = Job::start(program, lab).await?;
@@ -211,7 +211,7 @@ async fn one(program: &Path, case: Case, mib: u64) -> Result<Figures> {
     match case {
         Case::Small => (0..SMALL_FILES)
             .try_for_each(|at| data::fill(&job.staged.join(format!("{}/{at}", at % 50)), at, [(0, 4096)]))?,
-        // Sparse to spare the disk, yet no two chunks are alike.
+        // Sparse to save disk space, with 16 random bytes every 256 KiB so that no chunk is deduplicated.
         Case::Memory => data::fill(&large, 0, (1..=mib * 40).map(|at| (at * MIB / 4 - 16, 16)))?,
         _ => data::fill(&large, 0, (0..mib).map(|at| (at * MIB, MIB)))?,
     }

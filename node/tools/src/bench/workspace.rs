@@ -83,7 +83,7 @@ fn create_files(tree: &Path, flags: &WorkspaceFlags) -> std::io::Result<()> {
 
 impl Bench {
     async fn run(&mut self, flags: &WorkspaceFlags) -> Result<()> {
-        let (tree, without) = (
+        let (tree, baseline_cpu) = (
             self.cluster.path().join("tree"),
             self.cpu_percent(flags.idle_seconds).await,
         );
@@ -114,8 +114,11 @@ impl Bench {
         self.cli(&["workspace", "start", "dev", "--yes", "--zone=a"]).await?;
         // Wait for the first snapshot to finish.
         tokio::time::sleep(Duration::from_secs(flags.idle_seconds.min(15))).await;
-        self.record("idle_node_cpu_percent", without);
-        self.record("idle_cpu_percent", self.cpu_percent(flags.idle_seconds).await - without);
+        self.record("idle_node_cpu_percent", baseline_cpu);
+        self.record(
+            "idle_cpu_percent",
+            self.cpu_percent(flags.idle_seconds).await - baseline_cpu,
+        );
         Ok(())
     }
 
@@ -175,7 +178,7 @@ impl Bench {
     async fn time(&mut self, name: &'static str, verb: &[&str]) -> Result<f64> {
         // Do not flush before a stop: its time should include flushing the workload's writes.
         if verb[0] != "stop" {
-            data::settle(self.cluster.path())?;
+            data::sync_filesystem(self.cluster.path())?;
         }
         let began_us = OsClock.boot_us();
         self.cli(&[&["workspace"], verb].concat()).await?;

@@ -198,7 +198,7 @@ async fn verify(
     protected: u64,
     failover_s: f64,
 ) -> Result<Summary, DemoError> {
-    let claim = |text: String| DemoError::Claim(text);
+    let check_failed = |text: String| DemoError::Claim(text);
     let page = cluster.json(&["events", "--after", "0", "--lease", lease]).await?;
     let events = events_of(&page);
     let before_move: Vec<_> = events
@@ -208,21 +208,21 @@ async fn verify(
         .collect();
     let committed = of_type(&before_move, "checkpoint-committed").last();
     let committed = committed.and_then(|event| event["data"]["checkpoint"]["step"].as_u64());
-    let (resumed_step, repeated_steps) = check_resume(lines, protected, committed).map_err(claim)?;
-    let hash = text(lines, "final hash=").ok_or_else(|| claim("the workload printed no final hash".into()))?;
+    let (resumed_step, repeated_steps) = check_resume(lines, protected, committed).map_err(check_failed)?;
+    let hash = text(lines, "final hash=").ok_or_else(|| check_failed("the workload printed no final hash".into()))?;
     let uninterrupted = uninterrupted_hash(program).await?;
     if hash != uninterrupted {
-        return Err(claim(format!(
+        return Err(check_failed(format!(
             "final weights hash is {hash}, expected {uninterrupted} from the uninterrupted run"
         )));
     }
     let bill = cluster.json(&["bill", lease]).await?;
     let total = bill["total_micros"]
         .as_u64()
-        .ok_or_else(|| claim("the bill has no total".into()))?;
+        .ok_or_else(|| check_failed("the bill has no total".into()))?;
     let double_runs = double_runs(&events);
     if double_runs > 0 {
-        return Err(claim(format!(
+        return Err(check_failed(format!(
             "{double_runs} attempts overlap an earlier one that had not ended or been lost"
         )));
     }
@@ -260,12 +260,12 @@ fn check_resume(lines: &[String], protected: u64, committed: Option<u64>) -> Res
 
 /// Counts starts of a later epoch while an earlier one had neither ended nor been lost.
 pub(crate) fn double_runs(events: &[Value]) -> u64 {
-    let (mut running, mut doubles) = (None, 0);
+    let (mut running, mut count) = (None, 0);
     for event in events {
         let epoch = event["data"]["epoch"].as_u64();
         match event["data"]["type"].as_str() {
             Some("allocation-started") => {
-                doubles += u64::from(running.is_some() && running != epoch);
+                count += u64::from(running.is_some() && running != epoch);
                 running = epoch;
             }
             Some("allocation-exited" | "allocation-ended") if running == epoch => running = None,
@@ -273,7 +273,7 @@ pub(crate) fn double_runs(events: &[Value]) -> u64 {
             _ => {}
         }
     }
-    doubles
+    count
 }
 
 async fn uninterrupted_hash(program: &Path) -> Result<String, DemoError> {

@@ -146,7 +146,7 @@ impl LeaseUsage {
 
 /// Folds public events into the outcome, checking each charge and placement.
 fn verify(events: &[Value]) -> Result<Outcome, DemoError> {
-    let claim = |text: String| Err(DemoError::Claim(text));
+    let check_failed = |text: String| Err(DemoError::Claim(text));
     let mut outcome = Outcome::default();
     let mut holders: BTreeMap<String, String> = BTreeMap::new();
     let mut usage: BTreeMap<String, LeaseUsage> = BTreeMap::new();
@@ -154,20 +154,21 @@ fn verify(events: &[Value]) -> Result<Outcome, DemoError> {
         let body = &event["data"];
         let at_ms = event["timems"].as_u64().unwrap_or_default();
         let lease = body["lease"].as_str().unwrap_or_default().to_owned();
-        let of_lease = usage.entry(lease.clone()).or_default();
+        let lease_usage = usage.entry(lease.clone()).or_default();
         match body["type"].as_str() {
             Some("placement-committed") => {
                 for device in devices_of(body) {
                     if let Some(holder) = holders.insert(device.clone(), lease.clone())
                         && holder != lease
                     {
-                        return claim(format!("{device} was granted to {lease} while {holder} held it"));
+                        return check_failed(format!("{device} was granted to {lease} while {holder} held it"));
                     }
                 }
             }
             Some("allocation-ended") => holders.retain(|_, holder| *holder != lease),
-            Some("lease-activated") => of_lease.activated_ms = of_lease.activated_ms.or(Some(at_ms)),
-            Some("lease-frozen" | "lease-migrating" | "attempt-ended") => of_lease.was_interrupted = true,
+            Some("lease-activated") => lease_usage.activated_ms = lease_usage.activated_ms.or(Some(at_ms)),
+            Some("lease-frozen" | "lease-migrating" | "attempt-ended") => lease_usage.was_interrupted = true,
+            // The end of a period without a leader.
             Some("silence-ended") => {
                 let leaderless_ms = at_ms.saturating_sub(body["since"].as_u64().unwrap_or(at_ms));
                 for active in usage.values_mut().filter(|lease| lease.activated_ms.is_some()) {
@@ -179,17 +180,17 @@ fn verify(events: &[Value]) -> Result<Outcome, DemoError> {
                 let span = Span(number("until") - number("from") - number("unpaid"));
                 let amount = amount_micros(span, number("micros_per_hour"));
                 if amount != body["amount_micros"].as_u64() {
-                    return claim(format!("{lease} was charged {} for {span}", body["amount_micros"]));
+                    return check_failed(format!("{lease} was charged {} for {span}", body["amount_micros"]));
                 }
                 // Reported time either falls within leaderless time or precedes activation.
-                of_lease.charged_ms += span.0 * u64::from(body["meter"] != REPORTED_TIME);
+                lease_usage.charged_ms += span.0 * u64::from(body["meter"] != REPORTED_TIME);
                 outcome.billed_micros += number("amount_micros");
             }
             Some("lease-ended") => {
-                let off_ms = of_lease.billing_error_ms(at_ms);
-                if off_ms > 0 {
-                    return claim(format!(
-                        "billed time of {lease} differs from its run time by {off_ms} ms"
+                let error_ms = lease_usage.billing_error_ms(at_ms);
+                if error_ms > 0 {
+                    return check_failed(format!(
+                        "billed time of {lease} differs from its run time by {error_ms} ms"
                     ));
                 }
                 match body["reason"].as_str() {

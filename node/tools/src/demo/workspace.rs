@@ -56,12 +56,12 @@ async fn run(cluster: &LocalCluster, printer: &Printer, arguments: &[&str]) -> R
     };
     let command = Vec::from_iter(arguments.iter().map(quoted)).join(" ");
     printer.print(&format!("holdfast {command}"));
-    let late = |_| DemoError::Late {
+    let timed_out = |_| DemoError::Late {
         what: format!("holdfast {command}"),
         within: TIMEOUT,
     };
     let output = tokio::time::timeout(TIMEOUT, cluster.command(arguments).output()).await;
-    let output = output.map_err(late)?.map_err(|source| LocalError::Os {
+    let output = output.map_err(timed_out)?.map_err(|source| LocalError::Os {
         what: "run holdfast".to_owned(),
         source,
     })?;

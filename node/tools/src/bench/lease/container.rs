@@ -26,31 +26,31 @@ fn failed(error: impl std::fmt::Display) -> BenchError {
 }
 
 /// Returns the request to measure, once every node has run it and so has the image.
-pub(super) async fn order(
+pub(super) async fn prepare_request(
     cluster: &LocalCluster,
     sandboxed: bool,
     image: Option<&str>,
 ) -> Result<LeaseOrder, BenchError> {
-    let mut order = LeaseOrder::new(1, 600_000, vec!["true".to_owned()]);
+    let mut request = LeaseOrder::new(1, 600_000, vec!["true".to_owned()]);
     if sandboxed {
         cluster.json(&["tenant", "set", NAME, "--trusted=false"]).await?;
-        order.tenant = Some(NAME.parse().map_err(failed)?);
+        request.tenant = Some(NAME.parse().map_err(failed)?);
     }
     if let Some(reference) = image {
         // Through the catalog, because a sandboxed tenant may not name a private address itself.
         cluster.json(&["image", "set", NAME, reference]).await?;
-        order.job.image.get_or_insert_default().name = NAME.to_owned();
+        request.job.image.get_or_insert_default().name = NAME.to_owned();
     }
     for node in cluster.nodes().iter().filter(|_| sandboxed || image.is_some()) {
-        time_us(&mut run(cluster, &order, &["--no-upload", "--zone", &node.spec.zone])).await?;
+        time_us(&mut run(cluster, &request, &["--no-upload", "--zone", &node.spec.zone])).await?;
     }
-    Ok(order)
+    Ok(request)
 }
 
-fn run(cluster: &LocalCluster, order: &LeaseOrder, flags: &[&str]) -> Command {
+fn run(cluster: &LocalCluster, request: &LeaseOrder, flags: &[&str]) -> Command {
     let mut command = cluster.command(&["run", "1xany", "--for", "10m", "--yes", "--quiet"]);
-    command.args(order.tenant.iter().map(|tenant| format!("--tenant={tenant}")));
-    command.args(order.job.image.iter().map(|image| format!("--image={}", image.name)));
+    command.args(request.tenant.iter().map(|tenant| format!("--tenant={tenant}")));
+    command.args(request.job.image.iter().map(|image| format!("--image={}", image.name)));
     command.args(flags).args(["--", "true"]);
     command
 }
@@ -74,7 +74,7 @@ async fn median_us(command: &mut Command) -> Result<u64, BenchError> {
 }
 
 /// Times `holdfast run`, from start to exit: without an upload, with a new project, and with the same one again.
-pub(super) async fn project(cluster: &LocalCluster, order: &LeaseOrder, files: u32) -> Result<Value, BenchError> {
+pub(super) async fn project(cluster: &LocalCluster, request: &LeaseOrder, files: u32) -> Result<Value, BenchError> {
     let project = cluster.path().join("project");
     for file in 0..files {
         let directory = project.join((file / 50).to_string());
@@ -82,8 +82,8 @@ pub(super) async fn project(cluster: &LocalCluster, order: &LeaseOrder, files: u
         let content = format!("{file:07}\n").repeat(FILE_BYTES / 8);
         fs::write(directory.join(format!("{file}.py")), content).map_err(failed)?;
     }
-    let empty_us = median_us(&mut run(cluster, order, &["--no-upload"])).await?;
-    let mut upload = run(cluster, order, &[]);
+    let empty_us = median_us(&mut run(cluster, request, &["--no-upload"])).await?;
+    let mut upload = run(cluster, request, &[]);
     let first_us = time_us(upload.current_dir(&project)).await?;
     let again_us = median_us(&mut upload).await?;
     Ok(
@@ -128,8 +128,8 @@ pub(super) fn cgroups() -> BTreeSet<PathBuf> {
 pub(super) async fn leftovers(cluster: &LocalCluster, cgroups_before: &BTreeSet<PathBuf>) -> Value {
     // A lease ends in the log before its supervisor has exited.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let own = i32::try_from(std::process::id()).unwrap_or_default();
-    let processes = holdfast_executor::procfs::descendants(own).unwrap_or_default().len();
+    let pid = i32::try_from(std::process::id()).unwrap_or_default();
+    let processes = holdfast_executor::procfs::descendants(pid).unwrap_or_default().len();
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let is_ours = |word: &&str| Path::new(word).starts_with(cluster.path());
     json!({ "processes": processes.saturating_sub(cluster.nodes().len()),

@@ -25,7 +25,7 @@ pub(in crate::bench) fn fill(path: &Path, seed: u64, ranges: impl IntoIterator<I
 }
 
 /// Flushes the file system, so that no measurement pays for earlier writes.
-pub(in crate::bench) fn settle(directory: &Path) -> io::Result<()> {
+pub(in crate::bench) fn sync_filesystem(directory: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(directory)?)?)
 }
 
@@ -67,7 +67,7 @@ pub(in crate::bench) async fn rsync(source: &Path, options: &[&str]) -> io::Resu
     while TcpStream::connect(address).is_err() && daemon.try_wait()?.is_none() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    settle(source)?;
+    sync_filesystem(source)?;
     let began_us = OsClock.boot_us();
     let status = Command::new("rsync")
         .args(options)

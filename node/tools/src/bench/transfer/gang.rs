@@ -8,7 +8,7 @@ use holdfast_base::env::OsClock;
 use holdfast_checkpoint::explicit::Declared;
 use procfs::process::Process;
 
-use super::{Figures, MIB, Result, TIMEOUT_S, data, seconds_since, wait};
+use super::{MIB, Measurements, Result, TIMEOUT_S, data, seconds_since, wait};
 use crate::demo::poll_until;
 use crate::local::{LocalCluster, LocalSpec};
 
@@ -26,7 +26,7 @@ fn written(cluster: &LocalCluster, lost: usize) -> Result<u64> {
         .sum()
 }
 
-pub(super) async fn failover(program: &Path, mib: u64) -> Result<Figures> {
+pub(super) async fn failover(program: &Path, mib: u64) -> Result<Measurements> {
     let names = ["a1", "b1", "c1", "a2", "b2"];
     let specs = names.map(|name| LocalSpec::new(name, &name[..1], "1xh100"));
     let mut cluster = LocalCluster::start_in(program, &specs, None).await?;
@@ -56,7 +56,7 @@ pub(super) async fn failover(program: &Path, mib: u64) -> Result<Figures> {
             (0..mib).map(|at| (at * MIB, MIB)),
         )?;
     }
-    data::settle(&scratch)?;
+    data::sync_filesystem(&scratch)?;
     let declare = |rank| {
         let root = link(1, rank).canonicalize()?;
         fs::rename(scratch.join(format!("staged-{rank}")), root.join("step-1"))?;
