@@ -12,7 +12,7 @@ use crate::sizing::{Case, Gpu, Quant, Task, Workload};
 /// GPUs per node, unless the cluster reports a number.
 const NODE_GPUS: u32 = 8;
 
-/// One GPU model.
+/// One GPU model, with its availability and price.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stock {
     /// Such as `h100`.
@@ -88,6 +88,7 @@ impl Stock {
             .or_else(|_| catalog::find(base))
             .ok();
         Ok(match known {
+            // Use the catalog's model if its memory is within 12.5 % of the given size.
             Some(model) if model.memory_mib.abs_diff(gib << 10) < gib << 7 => Self::of(model),
             _ => Self {
                 model: name.clone(),
@@ -102,7 +103,7 @@ impl Stock {
         })
     }
 
-    /// Why engines do not run this workload here, whatever the memory.
+    /// Returns an error message if the GPU's compute capability is too low for the workload. 0 (unknown) passes.
     pub fn obstacle(&self, workload: &Workload) -> Option<String> {
         let needed = match workload.quant {
             Quant::Bf16 if workload.task != Task::Inference => 70,

@@ -54,9 +54,11 @@ fn divisors(number: u32) -> impl DoubleEndedIterator<Item = u32> {
 impl<'a> Search<'a> {
     /// Returns the layout with the fewest GPUs that fits: powers of two within a node, and then whole nodes.
     pub fn smallest(self, gpus_max: u32) -> Option<Case<'a>> {
-        let is_shape =
+        let is_valid_count =
             |gpus: &u32| gpus.is_multiple_of(self.node_gpus) || (*gpus < self.node_gpus && gpus.is_power_of_two());
-        let cases = (1..=gpus_max).filter(is_shape).filter_map(|gpus| self.best(gpus).ok());
+        let cases = (1..=gpus_max)
+            .filter(is_valid_count)
+            .filter_map(|gpus| self.best(gpus).ok());
         cases.into_iter().find(|case| case.verdict() == Verdict::Fits)
     }
 
@@ -80,13 +82,13 @@ impl<'a> Search<'a> {
     /// Returns the candidate layouts, simplest first.
     fn layouts(self, gpus: u32) -> Vec<Layout> {
         let (fixed, is_inference) = (self.fixed, self.workload.task == Task::Inference);
-        let one_or = |chosen: Option<u32>, all: Vec<u32>| chosen.map_or(all, |chosen| vec![chosen]);
+        let fixed_or = |chosen: Option<u32>, all: Vec<u32>| chosen.map_or(all, |chosen| vec![chosen]);
         // Keep tensor parallelism within a node for bandwidth, unless both `pp` and `dp` are fixed.
-        let within = divisors(gpus)
+        let tp_sizes = divisors(gpus)
             .rev()
             .filter(|tp| *tp <= self.node_gpus || (fixed.pp.is_some() && fixed.dp.is_some()));
         let mut layouts = Vec::new();
-        for tp in one_or(fixed.tp, if is_inference { within.collect() } else { vec![1] }) {
+        for tp in fixed_or(fixed.tp, if is_inference { tp_sizes.collect() } else { vec![1] }) {
             let rest = gpus / tp;
             let pp = match (fixed.pp, fixed.dp) {
                 (Some(pp), _) => pp,
@@ -101,12 +103,12 @@ impl<'a> Search<'a> {
                     .experts
                     .is_some_and(|experts| dp > 1 && tp * dp <= experts.count);
             // An explicit layout is taken literally, and engines default to no context parallelism.
-            let sharing = match (fixed.tp, is_inference) {
+            let cp_max = match (fixed.tp, is_inference) {
                 (Some(_), _) => 1,
                 (None, true) => tp,
                 (None, false) => dp.min(self.node_gpus),
             };
-            let all = one_or(fixed.cp, divisors(sharing).collect());
+            let all = fixed_or(fixed.cp, divisors(cp_max).collect());
             layouts.extend(
                 all.into_iter()
                     .map(|cp| Layout { tp, pp, dp, cp, ep })

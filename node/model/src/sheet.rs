@@ -38,24 +38,25 @@ pub(crate) fn decode(bytes: &[u8], guess: bool) -> Result<(String, Option<&'stat
 /// A row's first line, and its cells without the empty ones at its end.
 pub(crate) type Row = (usize, Vec<String>);
 
-/// Returns the rows that are not empty. The delimiter is the one under which most of the first rows satisfy `is_sign`.
-pub(crate) fn rows(text: &str, is_sign: impl Fn(&[String]) -> bool) -> Result<Vec<Row>, LineError> {
-    let stated = text
+/// Returns the rows that are not empty. Unless Excel's `sep=` line declares the delimiter, it is the one that yields
+/// the most cells in those of the first rows that satisfy `is_expected_row`.
+pub(crate) fn rows(text: &str, is_expected_row: impl Fn(&[String]) -> bool) -> Result<Vec<Row>, LineError> {
+    let declared = text
         .lines()
         .next()
         .and_then(|line| line.trim_matches('"').strip_prefix("sep=")?.bytes().next());
     let sample: String = text.split_inclusive('\n').take(SAMPLE_LINES).collect();
     let score = |delimiter: &u8| {
-        let signs = checked_rows(&sample, *delimiter)
+        let expected = checked_rows(&sample, *delimiter)
             .filter_map(Result::ok)
-            .filter(|(_, cells)| is_sign(cells));
-        signs.map(|(_, cells)| cells.len()).sum::<usize>()
+            .filter(|(_, cells)| is_expected_row(cells));
+        expected.map(|(_, cells)| cells.len()).sum::<usize>()
     };
-    let delimiter = stated
+    let delimiter = declared
         .or([b'|', b'\t', b';', b','].into_iter().max_by_key(score))
         .unwrap_or(b',');
     checked_rows(text, delimiter)
-        .filter(|row| stated.is_none() || !matches!(row, Ok((1, _))))
+        .filter(|row| declared.is_none() || !matches!(row, Ok((1, _))))
         .collect()
 }
 

@@ -1,4 +1,5 @@
-//! The memory that the fullest rank needs, and whether that fits. The inference model follows vLLM; docs/models.md has the method.
+//! Estimates the GPU memory of the most loaded rank, and whether it fits. Inference follows vLLM; docs/models.md has
+//! the method.
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -140,7 +141,7 @@ impl Layout {
     /// Fails with the reason if an engine would reject it.
     pub fn check(self, model: &Architecture, task: Task) -> Result<(), String> {
         let Self { tp, pp, dp, cp, ep } = self;
-        let copies = match model.cache {
+        let cp_max = match model.cache {
             Cache::Heads { count, .. } if !(count as u32).is_multiple_of(tp) && !tp.is_multiple_of(count as u32) => {
                 return Err(format!("--tp {tp} does not suit the model's {count} KV heads"));
             }
@@ -154,8 +155,8 @@ impl Layout {
                 model.heads
             )),
             _ if pp > model.layers => Err(format!("--pp {pp} exceeds the model's {} layers", model.layers)),
-            _ if !copies.is_multiple_of(cp) => Err(format!(
-                "--cp {cp} must divide {copies}, the ranks that can share a sequence in this layout"
+            _ if !cp_max.is_multiple_of(cp) => Err(format!(
+                "--cp {cp} must divide {cp_max}, the ranks that can share a sequence in this layout"
             )),
             None if ep && model.basis.has_layers() => Err("--ep needs a mixture-of-experts model".to_owned()),
             Some(experts) if ep && tp * dp > experts.count => Err(format!(
@@ -287,11 +288,12 @@ impl Case<'_> {
     }
 
     /// The fullest stage's share of the layers.
-    fn stage(self) -> f64 {
+    fn stage_fraction(self) -> f64 {
         f64::from(self.model.layers.div_ceil(self.layout.pp)) / f64::from(self.model.layers)
     }
 
     fn memory(self) -> Memory {
+        // NCCL's buffers in GiB, on top of 0.3 GiB for the CUDA context.
         let communication = match self.layout.gpus() {
             1 => 0.0,
             // Data-center GPUs open many more NCCL channels.
@@ -309,18 +311,18 @@ impl Case<'_> {
     }
 
     /// Bytes of the weights on one rank, without FSDP.
-    fn weights(self, is_attention_kept: bool) -> f64 {
+    fn weights(self, is_attention_unquantised: bool) -> f64 {
         let (model, Layout { tp, pp, dp, ep, .. }, quant) = (self.model, self.layout, self.workload.quant);
         let (all, ranks) = (model.parameters, f64::from(tp));
         let is_mxfp4_moe = quant == Quant::Mxfp4 && model.experts.is_some();
-        let width_of = |quant: Quant| {
+        let bytes_per_parameter = |quant: Quant| {
             model
                 .exceptions
                 .int4_bytes
                 .filter(|_| quant == Quant::Int4)
                 .unwrap_or(quant.bytes())
         };
-        let dense = if is_mxfp4_moe { 2.0 } else { width_of(quant) };
+        let dense = if is_mxfp4_moe { 2.0 } else { bytes_per_parameter(quant) };
         let kv_ranks = match model.cache {
             Cache::Heads { count, .. } => count.min(ranks),
             Cache::Latent { .. } => 1.0,
@@ -340,11 +342,11 @@ impl Case<'_> {
                 true => f64::from(experts.count.div_ceil(tp * dp)) / f64::from(experts.count) * padded(width) / width,
                 false => padded(width / sharing) / width,
             };
-            all.experts * share * width_of(quant)
+            all.experts * share * bytes_per_parameter(quant)
         });
-        let bytes = |own: Option<Quant>| own.filter(|_| quant == model.quant).map_or(dense, width_of);
+        let bytes = |own: Option<Quant>| own.filter(|_| quant == model.quant).map_or(dense, bytes_per_parameter);
         let attention = attention
-            * if is_attention_kept {
+            * if is_attention_unquantised {
                 2.0
             } else {
                 bytes(model.exceptions.attention)
@@ -356,7 +358,7 @@ impl Case<'_> {
         } else {
             all.outer
         };
-        layers * self.stage() + outer * 2.0 / ranks
+        layers * self.stage_fraction() + outer * 2.0 / ranks
     }
 
     fn inference(self) -> Memory {
@@ -384,7 +386,7 @@ impl Case<'_> {
         let layer = step_tokens * 6.0 * (model.hidden + self.mlp_width() / f64::from(layout.tp));
         Memory {
             weights_bytes: self.weights(false) as u64,
-            kv_cache_bytes: (sequence * f64::from(workload.batch) * self.stage()) as u64,
+            kv_cache_bytes: (sequence * f64::from(workload.batch) * self.stage_fraction()) as u64,
             activations_bytes: (logits.max(layer) + routed) as u64,
             ..Memory::default()
         }
@@ -401,8 +403,10 @@ impl Case<'_> {
     fn training(self) -> Memory {
         let (model, workload, layout) = (self.model, self.workload, self.layout);
         let (all, layers) = (model.parameters, f64::from(model.layers));
-        let share = self.stage() / f64::from(layout.tp * layout.dp);
+        let share = self.stage_fraction() / f64::from(layout.tp * layout.dp);
+        // `outer` is the embedding, the output layer and any vision encoder.
         let inner = model.total() - all.outer;
+        // Gradients and optimizer state: the optimizer's bytes per parameter, less 2 for the weights.
         let state = match (workload.task, workload.optimizer) {
             (Task::Full, Optimizer::Adamw) => model.total() * 14.0,
             (Task::Full, Optimizer::Adamw8bit) => model.total() * 4.0,

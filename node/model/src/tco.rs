@@ -152,22 +152,22 @@ pub fn compare(assumed: &Assumptions, rates: &[Rate]) -> Option<(Owning, Vec<Ren
         };
         Some(Renting {
             rate: *rate,
-            total_micros: whole(rent(assumed.utilisation))?,
+            total_micros: round_micros(rent(assumed.utilisation))?,
             break_even: break_even(rent(0.0) - own(0.0), rent(1.0) - own(1.0)),
         })
     };
     let owning = Owning {
-        purchase_micros: whole(purchase)?,
-        resale_micros: whole(resale)?,
-        electricity_micros: whole(electricity(assumed.utilisation))?,
-        hosting_micros: whole(hosting)?,
-        staff_micros: whole(staff)?,
-        total_micros: whole(own(assumed.utilisation))?,
+        purchase_micros: round_micros(purchase)?,
+        resale_micros: round_micros(resale)?,
+        electricity_micros: round_micros(electricity(assumed.utilisation))?,
+        hosting_micros: round_micros(hosting)?,
+        staff_micros: round_micros(staff)?,
+        total_micros: round_micros(own(assumed.utilisation))?,
     };
     Some((owning, rates.iter().map(renting).collect::<Option<_>>()?))
 }
 
-/// Finds where what owning saves changes its sign, from its values at no use and at full use.
+/// Interpolates the utilization at which the saving from owning is zero, given that saving at 0 % and 100 %.
 fn break_even(idle: f64, busy: f64) -> BreakEven {
     match (idle > 0.0, busy > 0.0) {
         (true, true) => BreakEven::Always,
@@ -177,7 +177,7 @@ fn break_even(idle: f64, busy: f64) -> BreakEven {
     }
 }
 
-fn whole(micros: f64) -> Option<u64> {
+fn round_micros(micros: f64) -> Option<u64> {
     (micros < i64::MAX as f64).then(|| micros.round() as u64)
 }
 
@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn each_plan_has_its_total_and_break_even() {
-        for (months, cents, total, expected) in [
+        // Per GPU and year, owning costs 11,225.60 when idle and 788.40 more at full utilization.
+        for (months, cents_per_hour, total_thousandths, expected) in [
             (None, 300, 78_840_000, BreakEven::Above(11_225.6 / (26_280.0 - 788.4))),
             (None, 100, 26_280_000, BreakEven::Never),
             (None, 0, 0, BreakEven::Never),
@@ -245,10 +246,10 @@ mod tests {
             let rate = Rate {
                 plan: months.map_or(Plan::OnDemand, |_| Plan::Reserved),
                 months,
-                micros_per_gpu_hour: cents * UNIT / 100,
+                micros_per_gpu_hour: cents_per_hour * UNIT / 100,
             };
             let rent = compare(&assumed(), &[rate]).unwrap().1.remove(0);
-            assert_eq!(rent.total_micros, total * 1_000, "{rate:?}");
+            assert_eq!(rent.total_micros, total_thousandths * 1_000, "{rate:?}");
             assert_eq!(
                 format!("{:.9?}", rent.break_even),
                 format!("{expected:.9?}"),
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overflow_is_no_result() {
+    fn overflow_returns_none() {
         assert!(
             compare(
                 &Assumptions {

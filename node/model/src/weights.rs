@@ -33,17 +33,17 @@ pub(crate) fn is_fp32(head: &[u8]) -> Option<bool> {
     let Some(header) = rest.get(..usize::try_from(u64::from_le_bytes(*length)).ok()?) else {
         // A PyTorch file starts with an uncompressed pickle, which names each storage class once.
         let text = String::from_utf8_lossy(head);
-        let is_narrow = text.contains("HalfStorage") || text.contains("BFloat16Storage");
-        return (is_narrow || text.contains("FloatStorage")).then_some(!is_narrow);
+        let is_16_bit = text.contains("HalfStorage") || text.contains("BFloat16Storage");
+        return (is_16_bit || text.contains("FloatStorage")).then_some(!is_16_bit);
     };
-    let (header, mut wide, mut all) = (serde_json::from_slice::<Value>(header).ok()?, 0.0, 0.0);
+    let (header, mut fp32_bytes, mut all) = (serde_json::from_slice::<Value>(header).ok()?, 0.0, 0.0);
     for tensor in header.as_object()?.values() {
         let [start, end] = [0, 1].map(|at| tensor["data_offsets"][at].as_f64().unwrap_or(0.0));
         all += end - start;
-        wide += if tensor["dtype"] == "F32" { end - start } else { 0.0 };
+        fp32_bytes += if tensor["dtype"] == "F32" { end - start } else { 0.0 };
     }
     // The rest may be masks and position IDs.
-    Some(wide > 0.9 * all)
+    Some(fp32_bytes > 0.9 * all)
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ impl<'a> Layer<'a> {
             .slots
             .iter()
             .for_each(|expert| layer.copies[*expert as usize] += 1);
-        layer.weigh();
+        layer.update_gpu_loads();
         layer
     }
 
@@ -96,12 +96,12 @@ impl<'a> Layer<'a> {
                 break;
             };
             layer.slots.swap(from, to);
-            layer.weigh();
+            layer.update_gpu_loads();
         }
         layer
     }
 
-    /// Starts from the experts that each GPU has now.
+    /// Re-plans from `kept`, the current experts of each remaining GPU, until the balance reaches `goal`.
     pub(super) fn adapt(loads: &'a [f64], topology: Topology, kept: &[&[u32]], goal: f64) -> Self {
         let per_gpu = (loads.len() + topology.redundant) / topology.gpus;
         let of_gpu =
@@ -122,9 +122,9 @@ impl<'a> Layer<'a> {
             let wanted = (0..loads.len())
                 .max_by_key(|expert| load_with(*expert, copies[*expert]))
                 .unwrap_or(0);
-            let missed =
+            let load_if_evicted =
                 |slot: &&mut Option<u32>| slot.map(|expert| load_with(expert as usize, copies[expert as usize] - 1));
-            let slot = slots.iter_mut().min_by_key(missed).expect("a layer has slots");
+            let slot = slots.iter_mut().min_by_key(load_if_evicted).expect("a layer has slots");
             slot.replace(wanted as u32)
                 .into_iter()
                 .for_each(|expert| copies[expert as usize] -= 1);
@@ -142,7 +142,7 @@ impl<'a> Layer<'a> {
         layer
     }
 
-    fn share(&self, slot: usize) -> f64 {
+    fn slot_load(&self, slot: usize) -> f64 {
         let expert = self.slots[slot] as usize;
         self.loads[expert] / f64::from(self.copies[expert])
     }
@@ -151,10 +151,10 @@ impl<'a> Layer<'a> {
         gpu * self.per_gpu..(gpu + 1) * self.per_gpu
     }
 
-    fn weigh(&mut self) {
+    fn update_gpu_loads(&mut self) {
         let gpus = 0..self.slots.len() / self.per_gpu;
         self.gpu_loads = gpus
-            .map(|gpu| self.slots_of(gpu).map(|slot| self.share(slot)).sum())
+            .map(|gpu| self.slots_of(gpu).map(|slot| self.slot_load(slot)).sum())
             .collect();
     }
 
@@ -172,6 +172,7 @@ impl<'a> Layer<'a> {
         others
     }
 
+    /// The least loaded GPUs to swap with. About 64 of their slots are tried, which bounds the search.
     fn partners(&self, gpu: usize) -> Vec<usize> {
         self.pool(gpu)
             .into_iter()
@@ -187,7 +188,7 @@ impl<'a> Layer<'a> {
             let before = cost(ours, limit) + cost(theirs, limit);
             for from in self.slots_of(gpu) {
                 for to in self.slots_of(*other) {
-                    let shift = self.share(from) - self.share(to);
+                    let shift = self.slot_load(from) - self.slot_load(to);
                     let gain = before - cost(ours - shift, limit) - cost(theirs + shift, limit);
                     if gain > best.map_or(before * 1e-9, |(best, ..)| best) {
                         best = Some((gain, from, to));
@@ -244,6 +245,7 @@ impl<'a> Layer<'a> {
     /// Applies the swap or copy with the best gain per changed slot. Returns whether there was one.
     fn offload(&mut self, gpu: usize, limit: f64) -> bool {
         let partners: Vec<usize> = self.pool(gpu).into_iter().take(4 * PARTNERS).collect();
+        // A swap changes two slots and a copy one, so a swap must gain twice as much.
         match (self.best_swap(gpu, &partners, limit), self.best_copy(gpu, limit)) {
             (Some((gain, from, to)), copy) if copy.is_none_or(|(other, ..)| gain > 2.0 * other) => {
                 self.slots.swap(from, to)
@@ -251,7 +253,7 @@ impl<'a> Layer<'a> {
             (_, Some((_, slot, expert))) => self.assign(slot, expert),
             _ => return false,
         }
-        self.weigh();
+        self.update_gpu_loads();
         true
     }
 

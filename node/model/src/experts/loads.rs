@@ -26,7 +26,7 @@ fn is_layer(name: &str) -> bool {
 }
 
 /// Whether the cells are 0, 1, 2, …, the default header of a pandas or NumPy export.
-fn is_counting(cells: &[String]) -> bool {
+fn is_index_header(cells: &[String]) -> bool {
     cells.len() > 2
         && cells
             .iter()
@@ -40,7 +40,7 @@ fn is_header(cells: &[String]) -> bool {
         .split_last()
         .filter(|(last, _)| is_total(last))
         .map_or(cells, |(_, rest)| rest);
-    is_text(cells) || is_counting(cells) || (is_text(&cells[..1]) && is_counting(&cells[1..]))
+    is_text(cells) || is_index_header(cells) || (is_text(&cells[..1]) && is_index_header(&cells[1..]))
 }
 
 /// Whether every cell with this separator has it between groups of thousands. Otherwise, it may be a decimal mark.
@@ -61,7 +61,7 @@ fn groups_thousands(rows: &[sheet::Row], separator: char) -> bool {
 }
 
 /// Counts the leading label columns and trailing total columns. Fails if either could be an expert's column.
-fn margins(names: &[String], rows: &[sheet::Row]) -> Result<(usize, usize), LineError> {
+fn label_and_total_columns(names: &[String], rows: &[sheet::Row]) -> Result<(usize, usize), LineError> {
     let has_label = names.first().is_some_and(|name| name.is_empty() || is_layer(name));
     let has_total = names.last().is_some_and(|name| is_total(name));
     let (line, cells) = &rows[0];
@@ -114,7 +114,7 @@ impl Loads {
         if names.iter().skip(1).any(|name| is_layer(name)) {
             return Err(LineError::new(line, "only the first column may name the layer"));
         }
-        let (labels, totals) = margins(&names, rows)?;
+        let (labels, totals) = label_and_total_columns(&names, rows)?;
         let grouping: Vec<char> = SEPARATORS
             .into_iter()
             .filter(|one| groups_thousands(rows, *one))

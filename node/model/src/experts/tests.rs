@@ -44,11 +44,12 @@ fn balance(plan: &Plan, loads: &Loads) -> f64 {
 #[test]
 fn plans_are_as_balanced_as_eplbs() {
     let path = holdfast_base::testing::data_path("eplb/eplb_results.csv");
-    let mut known = std::collections::BTreeMap::new();
+    let mut loads_by_name = std::collections::BTreeMap::new();
     for row in csv::Reader::from_path(path).unwrap().records().map(Result::unwrap) {
-        let loads = known
+        let loads = loads_by_name
             .entry(format!("{}_zipf{}", &row[0], &row[4]))
             .or_insert_with_key(|name| published(name));
+        // Columns: 0 model, 4 Zipf exponent, 10 EPLB's policy (hierarchical or not), 11 EPLB's balance.
         let [gpus, nodes, redundant] = [5, 6, 8].map(|at| row[at].parse().unwrap());
         let groups = if &row[10] == "hier" { 8 } else { 1 };
         let plan = Plan::new(
@@ -71,9 +72,9 @@ fn plans_are_as_balanced_as_eplbs() {
 
 #[holdfast_test_macros::needs_data]
 #[test]
-fn drift_is_followed_with_few_moves() {
+fn replanning_after_load_drift_moves_few_slots() {
     let loads = published("glm5_zipf0.9");
-    // A tenth of the load follows the same curve over other experts: another layer's.
+    // Simulate drift by mixing in 10 % of the next layer's loads.
     let mix = |(ours, other): (&Vec<f64>, &Vec<f64>)| {
         ours.iter()
             .zip(other)
@@ -141,6 +142,7 @@ fn loads_are_read_as_tools_write_them() {
     let grouped = Loads::parse(b"\"1,200\",\"2,300\"\n50,60");
     assert_eq!(grouped, Ok(Loads(vec![vec![1_200.0, 2_300.0], vec![50.0, 60.0]])));
     assert_eq!(Loads::parse(b"0.125,1.250"), Ok(Loads(vec![vec![0.125, 1.25]])));
+    // Invalid input, and the line that the error reports.
     for (text, line) in [
         ("layer,expert,tokens\n0,0,5\n0,1,7", 1),
         ("", 1),

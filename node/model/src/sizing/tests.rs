@@ -23,7 +23,7 @@ fn gpu(name: &str) -> Gpu {
     }
 }
 
-/// Models without a config in the data are their siblings with the sizes from their model cards.
+/// Loads a model's config. One that the test data lacks is derived from a related model's, with its model card's sizes.
 fn model(name: &str) -> Architecture {
     let (moe, same) = ("Qwen--Qwen3-235B-A22B", json!({}));
     let (file, changes) = match name {
@@ -56,9 +56,11 @@ fn model(name: &str) -> Architecture {
 
 #[holdfast_test_macros::needs_data]
 #[test]
-fn reported_inference_cases_are_judged_as_they_turned_out() {
+fn inference_verdicts_match_reported_outcomes() {
     let path = holdfast_base::testing::data_path("sizing/fit_truth.csv");
-    let mut others = Vec::new();
+    let mut mismatches = Vec::new();
+    // Columns: 0 case, 1 model, 2 quantization, 3 GPUs per stage, 4 `pp`, 5 GPU, 6 memory utilization, 7 FP8 KV cache,
+    // 8 data-parallel attention, 9 context length, 10 whether it fit.
     for row in csv::Reader::from_path(path).unwrap().records().map(Result::unwrap) {
         let (model, number) = (model(&row[1]), |at: usize| row[at].parse::<u32>().unwrap());
         let workload = Workload {
@@ -85,12 +87,12 @@ fn reported_inference_cases_are_judged_as_they_turned_out() {
         .estimate();
         println!("{} {estimate:?}", &row[0]);
         if estimate.verdict != if number(10) == 1 { Verdict::Fits } else { Verdict::No } {
-            others.push((row[0].to_owned(), estimate.verdict));
+            mismatches.push((row[0].to_owned(), estimate.verdict));
         }
     }
     // T01 depends on which FP8 checkpoint is used. T09 failed only because that vLLM did not yet chunk its prefill.
     assert_eq!(
-        others,
+        mismatches,
         [
             ("T01".to_owned(), Verdict::Borderline),
             ("T09".to_owned(), Verdict::Fits)
@@ -100,8 +102,8 @@ fn reported_inference_cases_are_judged_as_they_turned_out() {
 
 #[holdfast_test_macros::needs_data]
 #[test]
-fn reported_training_cases_are_judged_as_they_turned_out() {
-    for (name, gpus, on, task, optimizer, context, verdict) in [
+fn training_verdicts_match_reported_outcomes() {
+    for (name, gpus, gpu_name, task, optimizer, context, verdict) in [
         (
             "glm-5",
             416,
@@ -157,7 +159,7 @@ fn reported_training_cases_are_judged_as_they_turned_out() {
         let search = Search {
             model,
             workload,
-            gpu: gpu(on),
+            gpu: gpu(gpu_name),
             node_gpus: 8,
             fixed: Fixed::default(),
         };
