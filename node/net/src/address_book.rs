@@ -198,7 +198,8 @@ impl Admission {
             .insert(node)
     }
 
-    /// A node in quarantine exchanges only probes with other nodes: its own requests fail, and theirs wait.
+    /// Isolates this node while it checks at startup that no other process has its identity. It then exchanges only
+    /// probes with other nodes: its own requests fail, and theirs wait.
     pub fn set_quarantined(&self, quarantined: bool) {
         self.quarantined.send_replace(quarantined);
     }
@@ -207,6 +208,7 @@ impl Admission {
         *self.quarantined.borrow()
     }
 
+    /// Waits until this node's quarantine ends.
     pub(crate) async fn until_released(&self) {
         // Waiting fails only without a sender, and `self` holds it.
         let _ = self.quarantined.subscribe().wait_for(|quarantined| !quarantined).await;

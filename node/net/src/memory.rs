@@ -24,13 +24,13 @@ pub struct Network(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     capacity: Option<usize>,
-    only: Option<Class>,
+    allowed_class: Option<Class>,
     routers: BTreeMap<NodeId, Arc<Router>>,
     partitioned: BTreeSet<NodeId>,
     paused: BTreeSet<Class>,
     drop_every: Option<usize>,
     calls: BTreeMap<(NodeId, Class), usize>,
-    kinds: BTreeMap<u16, usize>,
+    calls_by_kind: BTreeMap<u16, usize>,
     opened: BTreeMap<Class, usize>,
 }
 
@@ -45,7 +45,7 @@ impl Network {
     /// A network that panics on a call of any other class.
     pub fn only(class: Class) -> Self {
         let network = Self::default();
-        network.state().only = Some(class);
+        network.state().allowed_class = Some(class);
         network
     }
 
@@ -104,7 +104,7 @@ impl Network {
 
     /// Counts all nodes' calls with one frame kind, including failed ones.
     pub fn calls_of_kind(&self, kind: u16) -> usize {
-        self.state().kinds.get(&kind).copied().unwrap_or(0)
+        self.state().calls_by_kind.get(&kind).copied().unwrap_or(0)
     }
 
     /// Counts the channels opened successfully.
@@ -143,11 +143,11 @@ impl Endpoint {
     /// Counts a call, and returns whether to drop its response.
     fn record(&self, class: Class, request: &[u8]) -> bool {
         let (header, mut state) = (frame::open(request), self.network.state());
-        assert_eq!(class, state.only.unwrap_or(class));
+        assert_eq!(class, state.allowed_class.unwrap_or(class));
         assert!(request.len() <= class.frame_bytes_max());
         *state.calls.entry((self.node, class)).or_default() += 1;
         if let Ok((kind, _)) = header {
-            *state.kinds.entry(kind).or_default() += 1;
+            *state.calls_by_kind.entry(kind).or_default() += 1;
         }
         let calls: usize = state.calls.values().sum();
         state.drop_every.is_some_and(|n| calls.is_multiple_of(n))

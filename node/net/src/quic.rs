@@ -182,7 +182,7 @@ fn bind_lane(
     lane: Lane,
     port: u16,
     runtime: &Handle,
-    process: u64,
+    process_id: u64,
 ) -> Result<Arc<Dialler>, BindError> {
     let at = SocketAddr::new(setup.listen.ip, port);
     let listen = |source| BindError::Listen { at, lane, source };
@@ -224,7 +224,7 @@ fn bind_lane(
         runtime: runtime.clone(),
         client_runtime: setup.bulk_runtime.clone(),
         client_limit: ConnectionLimit::new(CLIENTS_MAX),
-        process,
+        process: process_id,
     };
     runtime.spawn(Arc::new(acceptor).run(endpoint.clone()));
     Ok(Arc::new(Dialler {

@@ -54,13 +54,13 @@ fn roots(ca: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsError> {
 
 /// The server side of node-to-node connections, for the classes of one socket.
 ///
-/// With `clients`, the handshake needs no certificate. The accept loop then closes, unread, any connection without one
-/// unless it uses [`CLIENT_ALPN`].
+/// With `serves_clients`, the handshake needs no certificate. The accept loop then closes, unread, any connection
+/// without one unless it uses [`CLIENT_ALPN`].
 pub fn peer_server(
     identity: &Identity,
     admission: Arc<Admission>,
     classes: &[Class],
-    clients: bool,
+    serves_clients: bool,
 ) -> Result<ServerConfig, TlsError> {
     let inner = WebPkiClientVerifier::builder_with_provider(roots(identity.ca_certificate())?, provider())
         .build()
@@ -72,7 +72,7 @@ pub fn peer_server(
         },
         client: Some(inner),
         server: None,
-        clients,
+        serves_clients,
     };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -81,7 +81,7 @@ pub fn peer_server(
         .with_cert_resolver(identity.cert_resolver());
     let names = classes.iter().map(|class| class.alpn());
     config.alpn_protocols = names
-        .chain(clients.then_some(CLIENT_ALPN))
+        .chain(serves_clients.then_some(CLIENT_ALPN))
         .map(<[u8]>::to_vec)
         .collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -99,7 +99,7 @@ pub fn peer_client(identity: &Identity, admission: Arc<Admission>, class: Class)
         },
         client: None,
         server: Some(inner),
-        clients: false,
+        serves_clients: false,
     };
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -242,7 +242,7 @@ struct PeerVerifier {
     client: Option<Arc<dyn ClientCertVerifier>>,
     server: Option<Arc<WebPkiServerVerifier>>,
     /// Whether the socket also serves clients, which present no certificate.
-    clients: bool,
+    serves_clients: bool,
 }
 
 /// Node-to-node connections use TLS 1.3 only.
@@ -256,7 +256,7 @@ impl ClientCertVerifier for PeerVerifier {
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        !self.clients
+        !self.serves_clients
     }
 
     fn verify_client_cert(

@@ -53,7 +53,7 @@ impl Proxy {
     fn new(url: ProxyUrl, mut exceptions: String) -> Self {
         let host = url.0.host_str().unwrap_or_default();
         // A proxy on another machine would reach its own loopback.
-        if host != "localhost" && !address_of(host).is_some_and(|address| address.is_loopback()) {
+        if host != "localhost" && !parse_ip(host).is_some_and(|address| address.is_loopback()) {
             exceptions += ",localhost,127.0.0.0/8,::1";
         }
         Self { url, exceptions }
@@ -67,14 +67,14 @@ impl Proxy {
     /// The proxy of image pulls: the configured one, or else that of the daemon's `HTTPS_PROXY`.
     pub fn for_pulls() -> Option<Self> {
         Self::current().cloned().or_else(|| {
-            let url = variable("HTTPS_PROXY")?.try_into().ok()?;
-            Some(Self::new(url, variable("NO_PROXY").unwrap_or_default()))
+            let url = env_var("HTTPS_PROXY")?.try_into().ok()?;
+            Some(Self::new(url, env_var("NO_PROXY").unwrap_or_default()))
         })
     }
 
     /// Whether pulls use an `HTTPS_PROXY` whose protocol, such as SOCKS, only skopeo speaks.
     pub fn is_left_to_skopeo() -> bool {
-        Self::for_pulls().is_none() && variable("HTTPS_PROXY").is_some_and(|url| url.contains("://"))
+        Self::for_pulls().is_none() && env_var("HTTPS_PROXY").is_some_and(|url| url.contains("://"))
     }
 
     /// The variables that make another program use it.
@@ -110,11 +110,11 @@ impl Proxy {
     }
 }
 
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).ok()
 }
 
-fn address_of(host: &str) -> Option<IpAddr> {
+fn parse_ip(host: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
@@ -142,8 +142,8 @@ pub async fn permit(policy: &EgressPolicy, proxy: Option<&Proxy>, url: &Url) -> 
 
 fn may_be_public(name: &str) -> bool {
     const PRIVATE: [&str; 7] = ["localhost", "local", "localdomain", "internal", "lan", "corp", "arpa"];
-    let top = name.trim_end_matches('.').rsplit_once('.').map(|(_, top)| top);
-    top.is_some_and(|top| !PRIVATE.contains(&top))
+    let tld = name.trim_end_matches('.').rsplit_once('.').map(|(_, tld)| tld);
+    tld.is_some_and(|tld| !PRIVATE.contains(&tld))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Lets a starting node find out whether another process already runs under its identity.
 //!
-//! A probe has its own ALPN protocol, so that it is served during a quarantine and never changes the address book: a
-//! copy of a node must not divert the original's traffic. The response is text: a process id, then the addresses known
-//! for the prober.
+//! A probe has its own ALPN protocol, so that it is served while a starting node blocks all other traffic (its
+//! quarantine) and never changes the address book: a copy of a node must not divert the original's traffic. The
+//! response is text: a process id, then the addresses known for the prober.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;

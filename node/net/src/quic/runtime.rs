@@ -36,7 +36,7 @@ impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
         let Self { handle, sleep } = &mut *self;
         // The timer moves with its connection.
-        let _inside = Handle::try_current().is_err().then(|| handle.enter());
+        let _guard = Handle::try_current().is_err().then(|| handle.enter());
         sleep.set(sleep_until(at.into()));
     }
 
@@ -90,13 +90,13 @@ impl AsyncUdpSocket for CappedSocket {
 
 /// Selects the runtime for a connection's tasks. They migrate between polls.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Affinity(Arc<Mutex<Route>>);
+pub(super) struct Affinity(Arc<Mutex<RuntimeChoice>>);
 
 #[derive(Debug, Default)]
-enum Route {
+enum RuntimeChoice {
     /// The lane's runtime.
     #[default]
-    Home,
+    Lane,
     Fixed(Handle),
     /// The learners' runtime while the node is a learner, otherwise the lane's.
     Peer(NodeId, Arc<Learners>),
@@ -118,34 +118,34 @@ impl Affinity {
 
     /// Moves the tasks to a runtime.
     pub(super) fn move_to(&self, runtime: &Handle) {
-        *self.route() = Route::Fixed(runtime.clone());
+        *self.choice() = RuntimeChoice::Fixed(runtime.clone());
     }
 
     /// Moves the tasks whenever the peer gains or loses its vote.
     pub(super) fn follow(&self, peer: NodeId, learners: &Arc<Learners>) {
-        *self.route() = Route::Peer(peer, learners.clone());
+        *self.choice() = RuntimeChoice::Peer(peer, learners.clone());
     }
 
-    /// Spawns a task with this affinity; `home` is the lane's runtime.
-    pub(super) fn spawn(&self, home: &Handle, task: Task) {
-        let away = self.runtime_override();
-        away.as_ref().unwrap_or(home).spawn(MigratingTask {
+    /// Spawns a task with this affinity. Unless that overrides it, the task runs on `lane_runtime`.
+    pub(super) fn spawn(&self, lane_runtime: &Handle, task: Task) {
+        let runtime = self.runtime_override();
+        runtime.as_ref().unwrap_or(lane_runtime).spawn(MigratingTask {
             task: Some(task),
             affinity: self.clone(),
-            home: home.clone(),
-            is_away: away.is_some(),
+            lane_runtime: lane_runtime.clone(),
+            is_overridden: runtime.is_some(),
         });
     }
 
     fn runtime_override(&self) -> Option<Handle> {
-        match &*self.route() {
-            Route::Home => None,
-            Route::Fixed(runtime) => Some(runtime.clone()),
-            Route::Peer(peer, learners) => learners.runtime_of(*peer).cloned(),
+        match &*self.choice() {
+            RuntimeChoice::Lane => None,
+            RuntimeChoice::Fixed(runtime) => Some(runtime.clone()),
+            RuntimeChoice::Peer(peer, learners) => learners.runtime_of(*peer).cloned(),
         }
     }
 
-    fn route(&self) -> MutexGuard<'_, Route> {
+    fn choice(&self) -> MutexGuard<'_, RuntimeChoice> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -154,8 +154,8 @@ impl Affinity {
 struct MigratingTask {
     task: Option<Task>,
     affinity: Affinity,
-    home: Handle,
-    is_away: bool,
+    lane_runtime: Handle,
+    is_overridden: bool,
 }
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -164,10 +164,10 @@ impl Future for MigratingTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.affinity.runtime_override().is_some() != self.is_away
+        if self.affinity.runtime_override().is_some() != self.is_overridden
             && let Some(task) = self.task.take()
         {
-            self.affinity.spawn(&self.home, task);
+            self.affinity.spawn(&self.lane_runtime, task);
         }
         match &mut self.task {
             Some(task) => task.as_mut().poll(context),
@@ -186,7 +186,7 @@ pub(super) struct LaneRuntime {
 
 impl Runtime for LaneRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        let _inside = self.handle.enter();
+        let _guard = self.handle.enter();
         Box::pin(Timer {
             handle: self.handle.clone(),
             sleep: Box::pin(sleep_until(at.into())),
@@ -201,7 +201,7 @@ impl Runtime for LaneRuntime {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let _inside = self.handle.enter();
+        let _guard = self.handle.enter();
         Ok(Arc::new(CappedSocket {
             inner: TokioRuntime.wrap_udp_socket(socket)?,
             segments_max: GRO_BYTES_MAX.div_ceil(self.packet_bytes_max),

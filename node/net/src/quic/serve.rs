@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Channels that one client connection may have open.
 const CLIENT_CHANNELS_MAX: usize = 16;
 /// Requests that one gateway may have open on this node's instances; each is a stream.
-const RELAYED_MAX: VarInt = VarInt::from_u32(4_096);
+const GATEWAY_STREAMS_MAX: VarInt = VarInt::from_u32(4_096);
 /// The send window of a client connection, which bounds the memory that a stalled subscriber holds.
 const CLIENT_SEND_BYTES: u64 = 2 * 1_024 * 1_024;
 /// QUIC close code: a node-to-node protocol was used without a certificate.
@@ -61,12 +61,12 @@ impl Acceptor {
             // The handshake identifies the peer but is also the costly part, so guess its runtime from the source
             // address.
             let mut observed = self.book.observed().into_iter();
-            let likely = observed.find_map(|(node, at)| (at == incoming.remote_address()).then_some(node));
+            let likely_peer = observed.find_map(|(node, at)| (at == incoming.remote_address()).then_some(node));
             let affinity = Affinity::default();
-            if let Some(node) = likely {
+            if let Some(node) = likely_peer {
                 affinity.follow(node, &self.learners);
             }
-            likely
+            likely_peer
                 .map_or(&self.runtime, |node| self.runtime_of(node))
                 .spawn(async move {
                     let accepted = async { affinity.start(|| incoming.accept())?.await };
@@ -101,12 +101,12 @@ impl Acceptor {
             return;
         }
         if class == Class::Gateway {
-            connection.set_max_concurrent_bi_streams(RELAYED_MAX);
+            connection.set_max_concurrent_bi_streams(GATEWAY_STREAMS_MAX);
         }
         self.book.observe(peer, self.lane, connection.remote_address());
         affinity.follow(peer, &self.learners);
-        let home = self.runtime.clone();
-        affinity.spawn(&home, Box::pin(self.serve_streams(connection, peer, class)));
+        let lane_runtime = self.runtime.clone();
+        affinity.spawn(&lane_runtime, Box::pin(self.serve_streams(connection, peer, class)));
     }
 
     async fn serve_streams(self: Arc<Self>, connection: Connection, peer: NodeId, class: Class) {

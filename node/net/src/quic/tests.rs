@@ -534,7 +534,7 @@ async fn lossy_proxy(port: u16, lost_permille: Arc<AtomicUsize>) -> u16 {
     let at = downstream.local_addr().unwrap().port();
     tokio::spawn(async move {
         let (mut request, mut response) = (vec![0; 1 << 16], vec![0; 1 << 16]);
-        let (mut dialler, mut draw) = (None, 1_u64);
+        let (mut dialler, mut rng) = (None, 1_u64);
         loop {
             let (length, is_response) = tokio::select! {
                 Ok((length, from)) = downstream.recv_from(&mut request) => {
@@ -544,10 +544,11 @@ async fn lossy_proxy(port: u16, lost_permille: Arc<AtomicUsize>) -> u16 {
                 Ok(length) = upstream.recv(&mut response) => (length, true),
                 else => return,
             };
-            draw = draw
+            // A linear congruential generator with Knuth's MMIX constants, so that losses are reproducible.
+            rng = rng
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
-            if (draw >> 33) % 1_000 < lost_permille.load(Ordering::SeqCst) as u64 {
+            if (rng >> 33) % 1_000 < lost_permille.load(Ordering::SeqCst) as u64 {
                 continue;
             }
             // A failed send is one more lost packet.
