@@ -38,7 +38,7 @@ pub(crate) struct Backlog {
 #[derive(Debug)]
 struct Scan {
     state: State,
-    board: Pass,
+    pass: Pass,
     /// Holds the placements that are in flight on the snapshot.
     planner: Box<Scheduler>,
     queue: VecDeque<LeaseId>,
@@ -83,7 +83,7 @@ impl Scheduler {
 
     /// Whether a lease has neither a placement in flight nor a backfill hold, whose busy GPUs would look free to it.
     fn is_undecided(&self, pass: &Pass, lease: LeaseId) -> bool {
-        !self.placing.contains_key(&lease) && pass.held.as_ref().is_none_or(|kept| kept.hold.lease != lease)
+        !self.placing.contains_key(&lease) && pass.held.as_ref().is_none_or(|held| held.hold.lease != lease)
     }
 
     fn start_scan(&mut self, now_ms: u64, stamp: Timestamp, state: &State, pass: &Pass) -> Option<Scan> {
@@ -96,7 +96,7 @@ impl Scheduler {
         self.backlog.next_ms = now_ms + queue.len() as u64 / 1_000 * PAUSE_MS_PER_THOUSAND;
         Some(Scan {
             state: state.clone(),
-            board: pass.clone(),
+            pass: pass.clone(),
             planner: Box::new(Self {
                 placing: self.placing.clone(),
                 ..Self::default()
@@ -109,12 +109,12 @@ impl Scheduler {
     /// The next leases that fit on the snapshot, within the planning budget of one step.
     fn candidates(&mut self, scan: &mut Scan, now_ms: u64, stamp: Timestamp) -> Vec<LeaseId> {
         let (mut found, mut plans) = (Vec::new(), 0);
-        let mut compared = Vec::new();
+        let mut blocked_classes = Vec::new();
         let left = scan.queue.len().saturating_sub(VISITS_MAX);
-        scan.board.gap_tries = 0;
+        scan.pass.gap_tries = 0;
         while plans < PLANNED_MAX
             && scan.queue.len() > left
-            && scan.board.gap_tries < GAP_TRIES_MAX
+            && scan.pass.gap_tries < GAP_TRIES_MAX
             && let Some(id) = scan.queue.pop_front()
         {
             let Some(lease) = scan.state.leases.get(&id) else {
@@ -123,15 +123,15 @@ impl Scheduler {
             let class = equivalence_class(&scan.state, lease);
             let blocks =
                 |(other, shortest): &(Class<'_>, Span)| *shortest <= lease.duration && Some(other) == class.as_ref();
-            if compared.iter().any(blocks) {
+            if blocked_classes.iter().any(blocks) {
                 continue;
             }
             // Serialised, so that every field of a request and its conditions is covered.
             let key = class.as_ref().and_then(|class| serde_json::to_vec(class).ok());
             let shortest = key.as_ref().and_then(|key| scan.blocked.get(key));
             if let Some(shortest) = shortest.filter(|shortest| **shortest <= lease.duration) {
-                if compared.len() < COMPARED_MAX {
-                    compared.extend(class.map(|class| (class, *shortest)));
+                if blocked_classes.len() < COMPARED_MAX {
+                    blocked_classes.extend(class.map(|class| (class, *shortest)));
                 }
                 continue;
             }
@@ -139,14 +139,14 @@ impl Scheduler {
                 continue;
             }
             plans += 1;
-            let tried = match (lease.requested.terms.plan, scan.state.claim_of(id)) {
+            let outcome = match (lease.requested.terms.plan, scan.state.claim_of(id)) {
                 // Spot leases are not backfilled onto reserved GPUs: they would have to be evicted again.
-                (Plan::Spot, None) => scan.board.place(&scan.state, lease, stamp),
-                _ => scan.planner.plan(&mut scan.board, &scan.state, lease, stamp),
+                (Plan::Spot, None) => scan.pass.place(&scan.state, lease, stamp),
+                _ => scan.planner.plan(&mut scan.pass, &scan.state, lease, stamp),
             };
-            if let Outcome::Placed(allocations) = tried {
+            if let Outcome::Placed(allocations) = outcome {
                 scan.planner
-                    .commit(now_ms, &mut scan.board, &scan.state, lease, allocations);
+                    .commit(now_ms, &mut scan.pass, &scan.state, lease, allocations);
                 found.push(id);
             } else if let Some(key) = key {
                 scan.blocked.insert(key, lease.duration);

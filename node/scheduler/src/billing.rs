@@ -13,36 +13,36 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
 /// Interval between billing checks of the running leases. Usage past a limit between two checks is not charged.
-const REVIEW_MS: u64 = 500;
+const CHECK_INTERVAL_MS: u64 = 500;
 
 /// The floating price moves in this many steps, so that one lease more or less seldom changes it.
 const SPOT_STEPS: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Billing {
-    review_ms: u64,
+    next_check_ms: u64,
     /// No tick is proposed before this, so that one in flight is not repeated at every step.
-    tick_ms: u64,
+    next_tick_ms: u64,
 }
 
 impl Billing {
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
-        if state.books.month().is_none() || now_ms < self.tick_ms {
+        if state.books.month().is_none() || now_ms < self.next_tick_ms {
             return Vec::new();
         }
-        let reviews = now_ms >= self.review_ms;
-        if reviews {
-            self.review_ms = now_ms + REVIEW_MS;
+        let is_check_due = now_ms >= self.next_check_ms;
+        if is_check_due {
+            self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
         }
         let mut actions = Vec::new();
-        if state.is_date_due(stamp) || (reviews && state.is_tick_due(stamp)) {
+        if state.is_date_due(stamp) || (is_check_due && state.is_tick_due(stamp)) {
             actions.push(Action::Tick);
         }
-        if reviews && state.current_policy().spot_floating {
-            actions.extend(announcements(state));
+        if is_check_due && state.current_policy().spot_floating {
+            actions.extend(spot_price_changes(state));
         }
         if !actions.is_empty() {
-            self.tick_ms = now_ms + REVIEW_MS;
+            self.next_tick_ms = now_ms + CHECK_INTERVAL_MS;
         }
         actions.into_iter().map(Command::from).collect()
     }
@@ -60,8 +60,9 @@ pub(crate) fn is_billed(state: &State, lease: LeaseId) -> bool {
     state.lease_fields(lease).unbilled != Some(true)
 }
 
-fn announcements(state: &State) -> impl Iterator<Item = Action> {
+fn spot_price_changes(state: &State) -> impl Iterator<Item = Action> {
     let mut models: BTreeMap<&ModelName, (u64, u64)> = BTreeMap::new();
+    // A device's `grade` is its health. Quarantined and missing ones do not count as supply.
     let schedulable = state.present_nodes().filter(|node| node.is_schedulable());
     for slot in schedulable
         .flat_map(|node| state.devices_of(node.spec.node))

@@ -45,28 +45,28 @@ pub(crate) fn unreserved_on<'a>(
     view
 }
 
-/// Marks everything that is reserved at any time in the window as allocated.
+/// Marks everything that is reserved at any time in the window as allocated. A record's `made` is the reservation.
 pub(crate) fn mark_reserved(view: &mut ClusterView, state: &State, within: Window, now: Timestamp) {
-    let parts = state.reservations.values().flat_map(|record| &record.made.allocations);
-    let nodes: BTreeSet<NodeId> = parts.map(|part| part.node).collect();
+    let allocations = state.reservations.values().flat_map(|record| &record.made.allocations);
+    let nodes: BTreeSet<NodeId> = allocations.map(|allocation| allocation.node).collect();
     for id in nodes {
-        let (Some(node), Some(known)) = (view.nodes.get_mut(&id), state.nodes.get(&id)) else {
+        let (Some(node), Some(node_record)) = (view.nodes.get_mut(&id), state.nodes.get(&id)) else {
             continue;
         };
         let mut overlaps = false;
-        for part in state.reserved_on(id, within).filter_map(|record| record.on(id)) {
+        for allocation in state.reserved_on(id, within).filter_map(|record| record.on(id)) {
             overlaps = true;
             let reserved = node
                 .devices
                 .iter_mut()
-                .filter(|device| part.devices.contains(&device.id));
+                .filter(|device| allocation.devices.contains(&device.id));
             reserved.for_each(|device| device.hold = Hold::By(RESERVATION_HOLDER));
         }
         if overlaps {
-            let (rest, left) = (node.rest(), state.left_within(known, None, within, now));
+            let (unallocated, left) = (node.rest(), state.left_within(node_record, None, within, now));
             let resources = Resources {
-                cpu_milli: rest.cpu_milli.saturating_sub(left.cpu_milli),
-                memory_mib: rest.memory_mib.saturating_sub(left.memory_mib),
+                cpu_milli: unallocated.cpu_milli.saturating_sub(left.cpu_milli),
+                memory_mib: unallocated.memory_mib.saturating_sub(left.memory_mib),
             };
             node.grants.insert(RESERVATION_HOLDER, resources);
         }
@@ -78,9 +78,9 @@ pub(crate) fn restrict_to(view: &mut ClusterView, state: &State, reserved: &Rese
     let claimed = Some(reserved.made.reservation);
     view.nodes.retain(|node, _| reserved.on(*node).is_some());
     for (id, node) in &mut view.nodes {
-        let Some(part) = reserved.on(*id) else { continue };
-        node.devices.retain(|device| part.devices.contains(&device.id));
-        (node.cpu_milli, node.memory_mib) = (part.cpu_milli, part.memory_mib);
+        let Some(allocation) = reserved.on(*id) else { continue };
+        node.devices.retain(|device| allocation.devices.contains(&device.id));
+        (node.cpu_milli, node.memory_mib) = (allocation.cpu_milli, allocation.memory_mib);
         node.grants.retain(|lease, _| state.claim_of(*lease) == claimed);
     }
 }
@@ -95,12 +95,12 @@ pub(crate) type EndTime<'a> = &'a dyn Fn(&Lease, Timestamp) -> Timestamp;
 /// Returns the view during a window: leases that end before it are removed, and reservations are marked.
 fn view_during(state: &State, window: Window, now: Timestamp, end: EndTime<'_>) -> ClusterView {
     let mut view = ClusterView::of(state);
-    let over = |lease: &LeaseId| {
+    let has_ended = |lease: &LeaseId| {
         let lease = state.leases.get(lease);
         lease.is_none_or(|lease| end(lease, now) <= window.from)
     };
     for node in view.nodes.values_mut() {
-        let gone: Vec<LeaseId> = node.grants.keys().filter(|lease| over(lease)).copied().collect();
+        let gone: Vec<LeaseId> = node.grants.keys().filter(|lease| has_ended(lease)).copied().collect();
         gone.into_iter().for_each(|lease| node.end(lease));
     }
     mark_reserved(&mut view, state, window, now);

@@ -92,10 +92,10 @@ impl FreeCapacity {
 }
 
 /// Whether two views of a node have the same zone, devices and islands.
-fn same_topology(record: &NodeView, other: &NodeView) -> bool {
-    let same = record.devices.iter().zip(&other.devices);
-    record.zone == other.zone
-        && record.devices.len() == other.devices.len()
+fn same_topology(node: &NodeView, other: &NodeView) -> bool {
+    let same = node.devices.iter().zip(&other.devices);
+    node.zone == other.zone
+        && node.devices.len() == other.devices.len()
         && same
             .into_iter()
             .all(|(a, b)| (a.id, &a.model, a.island) == (b.id, &b.model, b.island))
@@ -135,10 +135,10 @@ impl CapacityCache {
             return Self { capacity, snapshot };
         };
         stale.extend(changed(state, &old));
-        let peers = [state, &old].map(|known| racks::peers(known, &stale));
+        let peers = [state, &old].map(|state| racks::peers(state, &stale));
         stale.extend(peers.into_iter().flatten());
-        let known = stale.iter().filter_map(|node| state.nodes.get(node));
-        let mut view = calendar::unreserved_on(state, known, now);
+        let stale_nodes = stale.iter().filter_map(|node| state.nodes.get(node));
+        let mut view = calendar::unreserved_on(state, stale_nodes, now);
         add_in_flight(&mut view, state, placing);
         let mut packer_valid = true;
         for id in stale {
@@ -160,9 +160,9 @@ fn changed(state: &State, before: &State) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> = state.nodes.changes(&before.nodes).into_iter().copied().collect();
     nodes.extend(state.labels.changes(&before.labels).into_iter().copied());
     let devices = state.devices.changes(&before.devices);
-    let parts = state.index.sharers.changes(&before.index.sharers);
-    for device in devices.into_iter().chain(parts) {
-        let slots = [state, before].map(|known| known.devices.get(device));
+    let shared_devices = state.index.sharers.changes(&before.index.sharers);
+    for device in devices.into_iter().chain(shared_devices) {
+        let slots = [state, before].map(|state| state.devices.get(device));
         nodes.extend(slots.into_iter().flatten().map(|slot| slot.node));
     }
     let held = state.index.on_node.changes(&before.index.on_node);

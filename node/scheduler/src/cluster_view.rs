@@ -60,7 +60,7 @@ pub struct NodeView {
     pub labels: Arc<Vec<Label>>,
     /// Whether it is a Raft voter. Voters get workloads last.
     pub votes: bool,
-    /// Whether it is schedulable.
+    /// Whether it is schedulable, or why not.
     pub takes: Availability,
     /// Allocatable CPU, in millicores.
     pub cpu_milli: u32,
@@ -211,13 +211,13 @@ impl ClusterView {
             let Some(node) = self.nodes.get_mut(&allocation.node) else {
                 continue;
             };
-            let open = node.takes == Availability::Work;
+            let is_schedulable = node.takes == Availability::Work;
             for device in node
                 .devices
                 .iter_mut()
                 .filter(|device| allocation.devices.contains(&device.id))
             {
-                if open && device.hold == Hold::Free {
+                if is_schedulable && device.hold == Hold::Free {
                     *taken.entry(device.model.clone()).or_default() += 1;
                 }
                 device.allocate(lease, milli);
@@ -271,6 +271,7 @@ impl NodeView {
             model: slot.device.model.clone(),
             traits: slot.device.traits(),
             island: slot.device.island,
+            // `grade` is the device's health, and `sharers` are its fractional leases.
             hold: match (slot.holder, slot.grade, state.sharers(slot.device.id)) {
                 (_, Grade::Suspect | Grade::Dirty | Grade::Quarantined | Grade::Missing, _) => Hold::Out,
                 (Some(holder), Grade::Healthy, _) => Hold::By(holder.lease),
@@ -311,10 +312,10 @@ impl NodeView {
 
     /// Returns the free devices, or none if the node is unschedulable.
     pub(crate) fn free(&self) -> impl Iterator<Item = &DeviceView> {
-        let open = self.takes == Availability::Work;
+        let is_schedulable = self.takes == Availability::Work;
         self.devices
             .iter()
-            .filter(move |device| open && device.hold == Hold::Free)
+            .filter(move |device| is_schedulable && device.hold == Hold::Free)
     }
 
     /// Frees a lease's resources on this node.
@@ -533,7 +534,7 @@ mod tests {
         ];
         let mut view = ClusterView::over(nodes);
         let mut free = view.free_by_model();
-        for (lease, on, milli, devices) in [
+        for (lease, node_id, milli, devices) in [
             (1, 1, WHOLE, vec![0, 1]),
             (2, 1, WHOLE, vec![2]),
             (2, 1, WHOLE, vec![2, 4]),
@@ -542,7 +543,7 @@ mod tests {
             (5, 1, 600, vec![5]),
         ] {
             let grant = Allocation {
-                node: NodeId(on),
+                node: NodeId(node_id),
                 rank: 0,
                 devices: devices.into_iter().map(|number| DeviceId([number; 16])).collect(),
                 cpu_milli: 1_000,

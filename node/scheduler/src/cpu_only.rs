@@ -45,14 +45,14 @@ pub(crate) fn search(
     let request = demand.request;
     let left = |node: &Node| {
         let mut left = state.cpu_left(node, tenant, demand.lease, window);
-        for part in planned.iter().filter(|part| part.node == node.spec.node) {
-            left.cpu_milli = left.cpu_milli.saturating_sub(part.cpu_milli);
-            left.memory_mib = left.memory_mib.saturating_sub(part.memory_mib);
+        for allocation in planned.iter().filter(|allocation| allocation.node == node.spec.node) {
+            left.cpu_milli = left.cpu_milli.saturating_sub(allocation.cpu_milli);
+            left.memory_mib = left.memory_mib.saturating_sub(allocation.memory_mib);
         }
         left
     };
-    type Rule<'a> = (&'static str, &'a dyn Fn(&Node) -> bool);
-    let rules: [Rule<'_>; 5] = [
+    type Filter<'a> = (&'static str, &'a dyn Fn(&Node) -> bool);
+    let filters: [Filter<'_>; 5] = [
         ("are in another zone", &|node| {
             request.zones.is_empty() || request.zones.contains(&node.spec.zone)
         }),
@@ -69,11 +69,13 @@ pub(crate) fn search(
     ];
     let mut nodes: Vec<&Node> = state.present_nodes().map(AsRef::as_ref).collect();
     let (mut removed, mut rejected) = (Vec::new(), Vec::new());
-    for (what, keeps) in rules {
-        (nodes, rejected) = nodes.into_iter().partition(|node| keeps(node));
+    for (what, passes) in filters {
+        (nodes, rejected) = nodes.into_iter().partition(|node| passes(node));
         removed.extend((!rejected.is_empty()).then(|| (what, crate::fit::count(rejected.iter()))));
     }
     let closeness = closeness(demand);
+    // Prefer, in order: no launch failures or full disk, the tenant's zones, data locality, a non-voter, a node without
+    // GPUs, the most free memory.
     let best = nodes.into_iter().min_by_key(|node| {
         let id = node.spec.node;
         (

@@ -29,20 +29,20 @@ const TRIED_MAX: usize = 16;
 /// Required ratio of waiting time saved to progress lost, both in device time.
 const GAIN_RATIO_MIN: u64 = 4;
 
-/// Returns the commands that displace leases for `demand`, or none if the cost is too high. `starts` is its expected start
-/// time without them.
+/// Returns the commands that displace leases for `demand`, or none if the cost is too high. `expected_start` is when it
+/// would start without them.
 pub(crate) fn plan_migrations(
     state: &State,
     view: &ClusterView,
     demand: &Demand<'_>,
-    starts: Option<Timestamp>,
+    expected_start: Option<Timestamp>,
     now: Timestamp,
 ) -> Vec<Command> {
     let all = state.live_leases().filter_map(|lease| candidate(state, lease, now));
     let mut candidates: Vec<Candidate> = all.collect();
     candidates.sort_unstable();
     candidates.truncate(CANDIDATES_MAX);
-    let waits_ms = starts.map_or(DEFAULT_WAIT_MS, |at| at.since(now).0);
+    let waits_ms = expected_start.map_or(DEFAULT_WAIT_MS, |at| at.since(now).0);
     let gain = waits_ms.saturating_mul(demand.request.devices_min.into());
     let mut sets = victim_sets(state, view, demand, &candidates);
     sets.retain(|set| set.len() <= MOVED_MAX && cost(set).saturating_mul(GAIN_RATIO_MIN) <= gain);
@@ -66,10 +66,10 @@ pub(crate) fn plan_migrations(
 
 fn candidate(state: &State, lease: &Lease, now: Timestamp) -> Option<Candidate> {
     let placement = lease.placement.as_ref()?;
-    let settled = now >= placement.granted.plus(Span(DISPLACED_RUN_MS_MIN));
-    let moves = lease.requested.terms.plan != Plan::Spot && state.claim_of(lease.id()).is_none();
-    let runs = lease.status == LeaseStatus::Active && !lease.checkpoints.is_empty();
-    (settled && moves && runs && placement.devices() > 0).then(|| Candidate {
+    let has_min_runtime = now >= placement.granted.plus(Span(DISPLACED_RUN_MS_MIN));
+    let is_movable = lease.requested.terms.plan != Plan::Spot && state.claim_of(lease.id()).is_none();
+    let is_resumable = lease.status == LeaseStatus::Active && !lease.checkpoints.is_empty();
+    (has_min_runtime && is_movable && is_resumable && placement.devices() > 0).then(|| Candidate {
         cost: RESUME_COST_MS.saturating_mul(placement.devices().into()),
         lease: lease.id(),
     })

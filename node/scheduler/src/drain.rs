@@ -34,7 +34,7 @@ pub(crate) struct Drains {
     /// does not run at every step.
     copying: BTreeMap<NodeId, u64>,
     /// Nodes whose `FinishDrain` was deferred by `hold`.
-    held: BTreeSet<NodeId>,
+    deferred: BTreeSet<NodeId>,
 }
 
 /// When a lease leaves a draining node.
@@ -51,9 +51,10 @@ pub enum EvictionTiming {
 /// Classifies a lease by its state, regardless of whether the deadline has passed.
 #[must_use]
 pub fn eviction_timing(lease: &Lease) -> EvictionTiming {
-    let abandoned = lease.placement.as_ref().is_none_or(|placement| placement.given_up);
+    // `given_up` means that the placement was abandoned, as after a preemption, and never starts again.
+    let is_abandoned = lease.placement.as_ref().is_none_or(|placement| placement.given_up);
     match lease.status {
-        _ if abandoned => EvictionTiming::Stops,
+        _ if is_abandoned => EvictionTiming::Stops,
         LeaseStatus::Placed | LeaseStatus::Starting => EvictionTiming::WhenPlaced,
         LeaseStatus::Active | LeaseStatus::Frozen if !lease.checkpoints.is_empty() => EvictionTiming::WhenPlaced,
         LeaseStatus::Active | LeaseStatus::Frozen => EvictionTiming::AtDeadline,
@@ -73,7 +74,7 @@ impl Drains {
             return commands;
         }
         let check_due = self.checked_ms.is_none_or(|at| now_ms >= at + CHECK_INTERVAL_MS);
-        let (mut elsewhere, mut without_gpus) = (None, Vec::new());
+        let (mut cached_view, mut cpu_allocations) = (None, Vec::new());
         for (node, drain) in state.drains.iter().filter(|(_, drain)| drain.drained.is_none()) {
             let leases = state.leases_on(*node);
             if leases.is_empty() && !self.copying.contains_key(node) {
@@ -89,15 +90,15 @@ impl Drains {
                     _ if stamp >= drain.until => true,
                     EvictionTiming::WhenPlaced if check_due && lease.requested.request.is_cpu_only() => {
                         self.checked_ms = Some(now_ms);
-                        let (demand, planned) = (request::of(state, lease), Vec::from_iter(&without_gpus));
+                        let (demand, planned) = (request::of(state, lease), Vec::from_iter(&cpu_allocations));
                         let found = cpu_only::place(state, lease, &demand, &planned, stamp);
-                        found.map(|found| without_gpus.push(found)).is_ok()
+                        found.map(|found| cpu_allocations.push(found)).is_ok()
                     }
                     EvictionTiming::WhenPlaced if check_due => {
                         self.checked_ms = Some(now_ms);
                         hold_replacement(
                             state,
-                            elsewhere.get_or_insert_with(|| calendar::unreserved(state, stamp)),
+                            cached_view.get_or_insert_with(|| calendar::unreserved(state, stamp)),
                             lease,
                         )
                     }
@@ -118,26 +119,27 @@ impl Drains {
     /// Defers `FinishDrain` for each node where `waits` is true, by removing it from `commands`. Returns whether any
     /// deferred command remains for a later step.
     pub(crate) fn hold(&mut self, commands: &mut Vec<Command>, waits: &dyn Fn(NodeId) -> bool) -> bool {
-        let mut earlier = std::mem::take(&mut self.held);
+        let mut previously_deferred = std::mem::take(&mut self.deferred);
         commands.retain(|command| {
             let Command::FinishDrain { node } = command else {
                 return true;
             };
-            earlier.remove(node);
-            self.held.extend(waits(*node).then_some(*node));
-            !self.held.contains(node)
+            previously_deferred.remove(node);
+            self.deferred.extend(waits(*node).then_some(*node));
+            !self.deferred.contains(node)
         });
-        for node in &earlier {
+        for node in &previously_deferred {
             if waits(*node) {
-                self.held.insert(*node);
+                self.deferred.insert(*node);
             } else {
                 // The deferred command was never proposed, so the next step need not wait for its retry timeout.
                 self.in_flight.remove(&(*node, None));
             }
         }
-        !earlier.is_empty() || !self.held.is_empty()
+        !previously_deferred.is_empty() || !self.deferred.is_empty()
     }
 
+    /// Records a command as proposed. Returns false if it is already in flight.
     fn mark_in_flight(&mut self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) -> bool {
         match self.in_flight.contains_key(&(node, lease)) {
             true => false,

@@ -35,6 +35,7 @@ pub(crate) struct Elastic {
 impl Elastic {
     /// Proposes at most one resize, so that two never count on the same devices.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Option<Command> {
+        // `level` is the cluster version, and `LEVEL` the one that introduced reservations and resizing.
         if state.cluster.level < LEVEL || self.checked_ms.is_some_and(|at| now_ms < at + CHECK_INTERVAL_MS) {
             return None;
         }
@@ -52,7 +53,7 @@ impl Elastic {
         let mut view = None;
         for (lease, placement, requested) in candidates.take(PLANNED_MAX) {
             let view = view.get_or_insert_with(|| calendar::unreserved(state, stamp));
-            let (current, devices) = (placement.devices(), size(state, view, lease));
+            let (current, devices) = (placement.devices(), placeable_devices(state, view, lease));
             let wanted = match state.most_devices(lease) < current {
                 true => devices < current,
                 false => devices > current && (requested || gain_justifies_resize(lease, current, devices, stamp)),
@@ -76,18 +77,18 @@ fn resize_requested(state: &State, lease: &Lease, placement: &Placement) -> bool
 }
 
 fn may_grow(state: &State, lease: &Lease, placement: &Placement, now: Timestamp) -> bool {
-    let settled = now >= placement.granted.plus(Span(DISPLACED_RUN_MS_MIN));
-    settled && !lease.checkpoints.is_empty() && placement.devices() < state.most_devices(lease)
+    let has_min_runtime = now >= placement.granted.plus(Span(DISPLACED_RUN_MS_MIN));
+    has_min_runtime && !lease.checkpoints.is_empty() && placement.devices() < state.most_devices(lease)
 }
 
 /// Returns how many devices the lease would get now, or 0 if it would not fit.
-fn size(state: &State, view: &ClusterView, lease: &Lease) -> u32 {
+fn placeable_devices(state: &State, view: &ClusterView, lease: &Lease) -> u32 {
     let mut demand = request::of(state, lease);
     if Limits::default().narrow(state, lease, &mut demand).is_err() {
         return 0;
     }
     let found = find(view, None, &demand).unwrap_or_default();
-    count(found.iter().flat_map(|part| &part.devices))
+    count(found.iter().flat_map(|allocation| &allocation.devices))
 }
 
 fn gain_justifies_resize(lease: &Lease, current: u32, devices: u32, now: Timestamp) -> bool {

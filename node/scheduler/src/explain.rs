@@ -84,7 +84,7 @@ pub fn new_lease_with_fields(
     demand = Demand::new(state, demand.base, tenant, fields);
     demand.devices_max = demand.devices_max.min(quota);
     let claim = claimed(conditions);
-    let limited = match claim {
+    let blocker = match claim {
         Some(_) => None,
         None => {
             let billed = state.billed_range(request, conditions, None);
@@ -93,12 +93,12 @@ pub fn new_lease_with_fields(
     };
     let until = state.applied.stamp.plus(Span(START_MS)).plus(length);
     if request.is_cpu_only() {
-        return without_gpus(state, tenant, &demand, limited, until);
+        return explain_cpu_only(state, tenant, &demand, blocker, until);
     }
     let mut ahead = state.queue(state.applied.stamp, before);
     ahead.truncate(before);
     let position = QueuePosition { ahead, length, until };
-    explain(state, &demand, (precedence, limited), claim, &position)
+    explain(state, &demand, (precedence, blocker), claim, &position)
 }
 
 /// Explains a waiting lease.
@@ -107,17 +107,17 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
     let now = state.applied.stamp;
     let mut demand = request::of(state, lease).backing_off(state, lease, now);
     let claim = state.claim_of(lease.id());
-    let limited = match claim {
+    let blocker = match claim {
         Some(_) => None,
         None => Limits::default().narrow(state, lease, &mut demand).err(),
     };
-    let held = request::ready(state, &mut Limits::default(), lease, now).err();
-    let limited = crate::failover::reason(state, lease, now)
-        .or(held)
+    let not_ready = request::ready(state, &mut Limits::default(), lease, now).err();
+    let blocker = crate::failover::reason(state, lease, now)
+        .or(not_ready)
         .filter(|reason| matches!(reason, Reason::Billing(_) | Reason::Unfit { .. }))
-        .or(limited);
+        .or(blocker);
     if demand.request.is_cpu_only() {
-        return without_gpus(state, &lease.requested.tenant, &demand, limited, lease.lasts_until(now));
+        return explain_cpu_only(state, &lease.requested.tenant, &demand, blocker, lease.lasts_until(now));
     }
     let index_in = |queue: &[&Arc<Lease>]| queue.iter().position(|waiting| waiting.id() == lease.id());
     let mut ahead = queue::head(state, PLANNED_MAX, |head| index_in(head).is_some());
@@ -127,19 +127,19 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         length: lease.duration,
         until: lease.lasts_until(now),
     };
-    explain(state, &demand, (lease.precedence(), limited), claim, &position)
+    explain(state, &demand, (lease.precedence(), blocker), claim, &position)
 }
 
-fn without_gpus(
+fn explain_cpu_only(
     state: &State,
     tenant: &TenantId,
     demand: &Demand<'_>,
-    limited: Option<Reason>,
+    blocker: Option<Reason>,
     until: Timestamp,
 ) -> Explanation {
     let from = state.applied.stamp;
     let search = cpu_only::search(state, tenant, demand, &[], Window { from, until });
-    let found = limited.map_or(search.found, Err);
+    let found = blocker.map_or(search.found, Err);
     Explanation {
         allocations: found.iter().cloned().collect(),
         earliest: found.is_ok().then_some(from),
@@ -174,28 +174,30 @@ fn conflicting_hold(
         .filter(|lease| !lease.requested.request.is_cpu_only());
     let hold = with_gpus.take(HOLD_TRIES_MAX).find_map(|waiting| {
         let mut demand = request::of(state, waiting);
-        let limited = Limits::default().narrow(state, waiting, &mut demand).is_err();
-        let helps =
-            !limited && state.claim_of(waiting.id()).is_none() && demand.devices_max >= demand.request.devices_min;
-        helps.then(|| earliest_for(state, view, &demand, now)).flatten()
+        let is_limited = Limits::default().narrow(state, waiting, &mut demand).is_err();
+        let gets_hold =
+            !is_limited && state.claim_of(waiting.id()).is_none() && demand.devices_max >= demand.request.devices_min;
+        gets_hold.then(|| earliest_for(state, view, &demand, now)).flatten()
     });
     hold.filter(|hold| now.plus(position.length) > hold.from)
 }
 
+/// Plans a GPU request. `blocker` is a reason to wait other than capacity, such as a tenant's limit, and `claim` the
+/// reservation that it would run on.
 fn explain(
     state: &State,
     demand: &Demand<'_>,
-    (precedence, limited): (Precedence, Option<Reason>),
+    (precedence, blocker): (Precedence, Option<Reason>),
     claim: Option<ReservationId>,
     position: &QueuePosition<'_>,
 ) -> Explanation {
     let (now, until) = (state.applied.stamp, position.until);
     let reserved = claim.and_then(|claim| state.reservations.get(&claim));
-    let begins = reserved
+    let reservation_start = reserved
         .map(|record| record.made.window.from)
         .filter(|from| *from > now);
-    let limited = limited.or_else(|| {
-        let (reservation, from) = (claim?, begins?);
+    let blocker = blocker.or_else(|| {
+        let (reservation, from) = (claim?, reservation_start?);
         Some(Reason::Reserved { reservation, from })
     });
     let mut view = ClusterView::of(state);
@@ -204,7 +206,7 @@ fn explain(
         None => calendar::mark_reserved(&mut view, state, Window { from: now, until }, now),
     }
     // Learning the request mix visits every lease and only ranks feasible placements, so check feasibility first.
-    let fits = limited.is_none() && find(&view, None, demand).is_some();
+    let fits = blocker.is_none() && find(&view, None, demand).is_some();
     let mut found = fits
         .then(|| find(&view, Some(&mut packing(state, &view)), demand))
         .flatten();
@@ -217,34 +219,34 @@ fn explain(
         view.grant(hold.lease, WHOLE, &hold.allocations);
         found = find(&view, None, demand);
     }
-    let behind = held
+    let hold_reason = held
         .filter(|_| found.is_none())
         .map(|hold| Reason::Kept { lease: hold.lease });
-    let preempted = match (&found, &limited, claim) {
+    let preempted = match (&found, &blocker, claim) {
         (None, None, None) => count_victims(state, &view, demand, precedence, now),
         _ => 0,
     };
     Explanation {
         give_way: preempted,
         before: position.ahead.len(),
-        earliest: match (&found, &limited) {
+        earliest: match (&found, &blocker) {
             (Some(_), _) => Some(now),
             (None, _) if position.ahead.iter().any(|ahead| competes(state, ahead, demand, claim)) => {
-                let is_free = limited.is_none() && claim.is_none();
-                is_free
+                let is_unblocked = blocker.is_none() && claim.is_none();
+                is_unblocked
                     .then(|| forecast::start_time_behind(state, now, &position.ahead, demand))
                     .flatten()
             }
             // Other tenants' leases ending would not unblock it.
-            (None, Some(_)) => begins,
+            (None, Some(_)) => reservation_start,
             (None, None) => {
                 let ends = earliest_for(state, &view, demand, now).map(|hold| hold.from);
-                let opens = after_reservations(state, demand, claim, Window { from: now, until });
-                ends.into_iter().chain(opens).min()
+                let after_reserved = after_reservations(state, demand, claim, Window { from: now, until });
+                ends.into_iter().chain(after_reserved).min()
             }
         },
-        reason: limited
-            .or(behind)
+        reason: blocker
+            .or(hold_reason)
             .or_else(|| found.is_none().then(|| request::wait_reason(state, &view, demand))),
         allocations: found.unwrap_or_default(),
         nodes: count(view.nodes.iter()),
@@ -282,6 +284,7 @@ fn count_victims(
     precedence: Precedence,
     now: Timestamp,
 ) -> u32 {
+    // The cluster version (`level`) is too old for preemption.
     if state.cluster.level < LEVEL {
         return 0;
     }
@@ -300,13 +303,13 @@ fn after_reservations(
     claim: Option<ReservationId>,
     window: Window,
 ) -> Option<Timestamp> {
-    let helps = claim.is_none() && !state.reservations.is_empty();
-    helps
+    let is_applicable = claim.is_none() && !state.reservations.is_empty();
+    is_applicable
         .then(|| calendar::later_start(state, demand, window, window.from, &end_for(state, demand.lease)))
         .flatten()
 }
 
-fn no_model(state: &State, demand: &Demand<'_>) -> &'static str {
+fn no_model_message(state: &State, demand: &Demand<'_>) -> &'static str {
     match state.lease_fields(demand.lease).spot_ceiling_micros {
         Some(_) => "have no matching GPU model within its price ceiling",
         None => "have no matching GPU model",
@@ -319,29 +322,31 @@ fn filter_counts(state: &State, view: &ClusterView, demand: &Demand<'_>) -> Vec<
     let accepted = |node: &NodeView| node.devices.iter().any(|device| demand.models.contains(&device.model));
     let free = |node: &NodeView| count(node.free_for(demand.lease, demand.milli, &demand.models));
     let available = |node: &NodeView| node.left(demand.lease);
-    let together = if request.single_node {
+    let devices_per_node = if request.single_node {
         request.devices_min
     } else {
         demand.per_node().unwrap_or(1)
     };
-    let times = |each: u32| each.saturating_mul(together);
-    type Rule<'a> = (&'static str, &'a dyn Fn(&NodeView) -> bool);
-    let whole: [Rule<'_>; 6] = [
+    let per_node_total = |each: u32| each.saturating_mul(devices_per_node);
+    type Filter<'a> = (&'static str, &'a dyn Fn(&NodeView) -> bool);
+    let node_filters: [Filter<'_>; 6] = [
         ("are unreachable", &|node| node.takes != Availability::Unheard),
         ("are cordoned", &|node| node.takes != Availability::Cordoned),
         ("are starting", &|node| node.takes != Availability::Untold),
         ("are in another zone", &|node| in_zone(node, request)),
         ("lack a required label", &|node| has_all(&node.labels, demand.labels)),
-        (no_model(state, demand), &accepted),
+        (no_model_message(state, demand), &accepted),
     ];
-    let fitting: [Rule<'_>; 4] = [
+    let capacity_filters: [Filter<'_>; 4] = [
         ("have no matching GPU free", &|node| free(node) > 0),
-        ("have too few matching GPUs free", &|node| free(node) >= together),
+        ("have too few matching GPUs free", &|node| {
+            free(node) >= devices_per_node
+        }),
         ("have insufficient CPU", &|node| {
-            available(node).cpu_milli >= times(request.cpu_milli_per_device)
+            available(node).cpu_milli >= per_node_total(request.cpu_milli_per_device)
         }),
         ("have insufficient memory", &|node| {
-            available(node).memory_mib >= times(request.memory_mib_per_device)
+            available(node).memory_mib >= per_node_total(request.memory_mib_per_device)
         }),
     ];
     let mut removed = Vec::new();
@@ -351,9 +356,9 @@ fn filter_counts(state: &State, view: &ClusterView, demand: &Demand<'_>) -> Vec<
         }
     };
     let mut nodes: Vec<(&NodeId, &NodeView)> = view.each().collect();
-    for (what, keeps) in whole {
+    for (what, passes) in node_filters {
         let before = nodes.len();
-        nodes.retain(|(_, node)| keeps(node));
+        nodes.retain(|(_, node)| passes(node));
         record(what, before, nodes.len());
     }
     let before = nodes.len();
@@ -364,9 +369,9 @@ fn filter_counts(state: &State, view: &ClusterView, demand: &Demand<'_>) -> Vec<
     let left = nodes.iter().filter_map(|(id, _)| Some(&**narrowed.nodes.get(*id)?));
     let mut left: Vec<&NodeView> = left.collect();
     record("have no GPU that meets the other constraints", nodes.len(), left.len());
-    for (what, keeps) in fitting {
+    for (what, passes) in capacity_filters {
         let before = left.len();
-        left.retain(|node| keeps(node));
+        left.retain(|node| passes(node));
         record(what, before, left.len());
     }
     removed

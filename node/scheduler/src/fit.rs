@@ -60,6 +60,7 @@ pub(crate) fn within(view: &ClusterView, nodes: &[NodeId]) -> ClusterView {
 /// prefixes, so a less preferred model is mixed in only when necessary.
 pub(crate) fn model_sets<'a>(demand: &'a Demand<'_>) -> impl Iterator<Item = &'a [ModelName]> {
     let same = demand.request.same_model;
+    // The first `alike` models tie on price, so they are tried together.
     let first = if same { 0 } else { demand.alike.saturating_sub(1) };
     (first..demand.models.len()).map(move |at| {
         if same {
@@ -79,6 +80,7 @@ pub(crate) fn in_zone(node: &NodeView, request: &ResourceRequest) -> bool {
     request.zones.is_empty() || request.zones.contains(&node.zone)
 }
 
+/// Counts the devices of `models` that a node can provide, given its free CPU and memory.
 pub(crate) fn offer<'a>(id: NodeId, node: &'a NodeView, demand: &Demand<'_>, models: &[ModelName]) -> Offer<'a> {
     let fits = count(node.free_for(demand.lease, demand.milli, models));
     Offer {

@@ -58,6 +58,7 @@ struct Forecast {
     starts: BTreeMap<LeaseId, Timestamp>,
     from: Timestamp,
     view: ClusterView,
+    /// When each running lease ends, earliest first.
     ends: Vec<(Timestamp, LeaseId)>,
 }
 
@@ -98,9 +99,9 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
         ends.drain(..ended);
         view.grant(demand.lease, demand.milli, &allocations);
         limits.granted(state, lease, &allocations);
-        let over = (from.plus(lease.duration), lease.id());
+        let release = (from.plus(lease.duration), lease.id());
         if end(lease, now) < NEVER {
-            ends.insert(ends.partition_point(|end| *end < over), over);
+            ends.insert(ends.partition_point(|end| *end < release), release);
         }
         starts.insert(lease.id(), from);
     }

@@ -40,7 +40,7 @@ pub fn distribute(offers: &[Offer<'_>], spec: GangSpec) -> Option<Vec<(NodeId, u
     let offers: Vec<&Offer<'_>> = offers.iter().filter(|offer| offer.fits > 0).collect();
     if spec.single_node {
         let count = offers.iter().map(|offer| offer.fits).max()?.min(spec.most);
-        return (count >= spec.least).then(|| tightest(&offers, count).map(|offer| vec![(offer.node, count)]))?;
+        return (count >= spec.least).then(|| best_fit(&offers, count).map(|offer| vec![(offer.node, count)]))?;
     }
     let total = offers.iter().fold(0_u32, |sum, offer| sum.saturating_add(offer.fits));
     let count = total.min(spec.most);
@@ -79,9 +79,9 @@ pub(crate) fn distribute_evenly(
 }
 
 /// Best fit: the node with the fewest free devices that can provide `count`.
-fn tightest<'a, 'b>(offers: &[&'a Offer<'b>], count: u32) -> Option<&'a Offer<'b>> {
-    let holding = offers.iter().filter(|offer| offer.fits >= count);
-    holding
+fn best_fit<'a, 'b>(offers: &[&'a Offer<'b>], count: u32) -> Option<&'a Offer<'b>> {
+    let sufficient = offers.iter().filter(|offer| offer.fits >= count);
+    sufficient
         .min_by_key(|offer| (offer.free, offer.fits, offer.node))
         .copied()
 }
@@ -94,30 +94,30 @@ fn by_zone<'a, 'b>(offers: &[&'a Offer<'b>]) -> BTreeMap<&'b ZoneId, Vec<&'a Off
     zones
 }
 
-fn sum(offers: &[&Offer<'_>]) -> u32 {
+fn total_fits(offers: &[&Offer<'_>]) -> u32 {
     offers.iter().fold(0, |sum, offer| sum.saturating_add(offer.fits))
 }
 
 /// Prefers a single node, then a single zone (fewest nodes, then best fit). Otherwise fills zones, largest first.
 fn pack(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
-    if let Some(offer) = tightest(offers, count) {
+    if let Some(offer) = best_fit(offers, count) {
         return vec![(offer.node, count)];
     }
     let zones = by_zone(offers);
-    let whole = zones
+    let single_zone_plans = zones
         .values()
-        .filter(|zone| sum(zone) >= count)
-        .map(|zone| (on_fewest_nodes(zone, count), sum(zone)));
-    if let Some((shares, _)) = whole.min_by_key(|(shares, total)| (shares.len(), *total)) {
+        .filter(|zone| total_fits(zone) >= count)
+        .map(|zone| (on_fewest_nodes(zone, count), total_fits(zone)));
+    if let Some((shares, _)) = single_zone_plans.min_by_key(|(shares, total)| (shares.len(), *total)) {
         return shares;
     }
     let mut zones: Vec<_> = zones.into_values().collect();
-    zones.sort_by_key(|zone| std::cmp::Reverse(sum(zone)));
+    zones.sort_by_key(|zone| std::cmp::Reverse(total_fits(zone)));
     let (mut shares, mut left) = (Vec::new(), count);
     for zone in zones {
-        let here = left.min(sum(&zone));
-        shares.extend(on_fewest_nodes(&zone, here));
-        left -= here;
+        let devices = left.min(total_fits(&zone));
+        shares.extend(on_fewest_nodes(&zone, devices));
+        left -= devices;
     }
     shares
 }
@@ -128,14 +128,14 @@ fn on_fewest_nodes(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     open.sort_by_key(|offer| (std::cmp::Reverse(offer.fits), offer.free, offer.node));
     let (mut shares, mut left) = (Vec::new(), count);
     while left > 0 && !open.is_empty() {
-        let last = tightest(&open, left).map(|offer| offer.node);
+        let last = best_fit(&open, left).map(|offer| offer.node);
         let at = last
             .and_then(|node| open.iter().position(|offer| offer.node == node))
             .unwrap_or(0);
         let offer = open.remove(at);
-        let here = left.min(offer.fits);
-        shares.push((offer.node, here));
-        left -= here;
+        let devices = left.min(offer.fits);
+        shares.push((offer.node, devices));
+        left -= devices;
     }
     shares
 }
@@ -143,17 +143,19 @@ fn on_fewest_nodes(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
 /// Assigns each device to the zone that has the fewest so far, then packs within each zone.
 fn over_zones(offers: &[&Offer<'_>], count: u32) -> Vec<(NodeId, u32)> {
     let zones = by_zone(offers);
-    let mut given: BTreeMap<&ZoneId, u32> = zones.keys().map(|zone| (*zone, 0)).collect();
+    let mut assigned: BTreeMap<&ZoneId, u32> = zones.keys().map(|zone| (*zone, 0)).collect();
     for _ in 0..count {
-        let open = given.iter().filter(|(zone, here)| **here < sum(&zones[*zone]));
-        let next = open.min_by_key(|(zone, here)| (**here, std::cmp::Reverse(sum(&zones[*zone])), **zone));
+        let open = assigned
+            .iter()
+            .filter(|(zone, devices)| **devices < total_fits(&zones[*zone]));
+        let next = open.min_by_key(|(zone, devices)| (**devices, std::cmp::Reverse(total_fits(&zones[*zone])), **zone));
         let Some(zone) = next.map(|(zone, _)| *zone) else { break };
-        *given.entry(zone).or_default() += 1;
+        *assigned.entry(zone).or_default() += 1;
     }
-    given
+    assigned
         .into_iter()
-        .filter(|(_, here)| *here > 0)
-        .flat_map(|(zone, here)| on_fewest_nodes(&zones[zone], here))
+        .filter(|(_, devices)| *devices > 0)
+        .flat_map(|(zone, devices)| on_fewest_nodes(&zones[zone], devices))
         .collect()
 }
 
@@ -164,6 +166,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    /// `nodes` are (ID, zone, free devices), and `expected` is each rank's (node ID, devices).
     fn check(nodes: &[(u64, &str, u32)], want: GangSpec, expected: Option<&[(u64, u32)]>) {
         let zones: Vec<ZoneId> = nodes.iter().map(|(_, zone, _)| zone.parse().unwrap()).collect();
         let offer = |((id, _, fits), zone): (&(u64, &str, u32), _)| Offer {
@@ -174,7 +177,7 @@ mod tests {
         };
         let offers: Vec<_> = nodes.iter().zip(&zones).map(offer).collect();
         let layout =
-            distribute(&offers, want).map(|shares| shares.iter().map(|(node, here)| (node.0, *here)).collect());
+            distribute(&offers, want).map(|shares| shares.iter().map(|(node, devices)| (node.0, *devices)).collect());
         assert_eq!(layout, expected.map(<[_]>::to_vec), "{nodes:?} {want:?}");
     }
 

@@ -29,21 +29,21 @@ pub(crate) struct Gates {
 
 impl Gates {
     pub(crate) fn step(&mut self, now_ms: u64, state: &State) -> Vec<Command> {
-        let is_same = std::mem::replace(&mut self.last_index, state.applied.index) == state.applied.index;
-        if is_same && self.in_flight.values().all(|(_, at)| now_ms < at + REPROPOSE_MS) {
+        let is_unchanged = std::mem::replace(&mut self.last_index, state.applied.index) == state.applied.index;
+        if is_unchanged && self.in_flight.values().all(|(_, at)| now_ms < at + REPROPOSE_MS) {
             return Vec::new();
         }
         let (before, mut commands) = (std::mem::take(&mut self.in_flight), Vec::new());
         let mut gates = Vec::from_iter(state.gates());
-        for own in gates.chunk_by_mut(|(one, _), (next, _)| one.requested.tenant == next.requested.tenant) {
-            own.sort_by_key(|(_, gate)| gate.turn);
-            for (key, command) in plan(state, own) {
-                let flying = before
+        for tenant_gates in gates.chunk_by_mut(|(one, _), (next, _)| one.requested.tenant == next.requested.tenant) {
+            tenant_gates.sort_by_key(|(_, gate)| gate.turn);
+            for (key, command) in plan(state, tenant_gates) {
+                let still_in_flight = before
                     .get(&key)
                     .filter(|(sent, at)| *sent == command && now_ms < at + REPROPOSE_MS);
                 self.in_flight
-                    .insert(key, (command.clone(), flying.map_or(now_ms, |(_, at)| *at)));
-                commands.extend(flying.is_none().then_some(command));
+                    .insert(key, (command.clone(), still_in_flight.map_or(now_ms, |(_, at)| *at)));
+                commands.extend(still_in_flight.is_none().then_some(command));
             }
         }
         commands
@@ -65,33 +65,34 @@ fn competes(state: &State, (first, wait): &(&Lease, Wait), later: &Lease) -> boo
 /// Visits one tenant's gates round-robin until none can take another step.
 fn plan(state: &State, gates: &[(&Lease, &Gate)]) -> Vec<(Key, Command)> {
     let tenant = &gates[0].0.requested.tenant;
-    let (mut room, eventual) = (Room::of(state, tenant), LazyCell::new(|| Room::eventual(state, tenant)));
-    let mut turns = VecDeque::from_iter(gates.iter().map(|&(lease, gate)| (lease, gate, 0)));
+    let (mut headroom, eventual_headroom) = (Room::of(state, tenant), LazyCell::new(|| Room::eventual(state, tenant)));
+    // The third element counts the array's tasks that this plan has started.
+    let mut round_robin = VecDeque::from_iter(gates.iter().map(|&(lease, gate)| (lease, gate, 0)));
     // Leases that will fit if no smaller ones overtake them.
     let (mut ahead, mut commands) = (Vec::new(), Vec::new());
-    while let Some((lease, gate, planned)) = turns.pop_front().filter(|_| commands.len() < BATCH_MAX) {
+    while let Some((lease, gate, planned)) = round_robin.pop_front().filter(|_| commands.len() < BATCH_MAX) {
         let id = lease.id();
         let key = (id, state.array(id).map_or(0, |array| array.unstarted() - planned));
-        let behind = ahead
+        let blocked_by = ahead
             .iter()
             .find(|first| competes(state, first, lease))
             .map(|(_, wait)| wait.clone());
-        let wait = match (state.gate_step(lease, &room, planned), &behind) {
+        let wait = match (state.gate_step(lease, &headroom, planned), &blocked_by) {
             (None, _) => continue,
             (Some(Step::Wait(wait)), _) => wait,
             (Some(Step::Admit | Step::Spawn(_)), Some(wait)) => wait.clone(),
             (Some(step), _) => {
                 commands.push((key, GateAction::Advance(id).into()));
                 if !matches!(step, Step::End(..)) {
-                    room.take(lease);
+                    headroom.take(lease);
                 }
-                turns.extend(matches!(step, Step::Spawn(_)).then_some((lease, gate, planned + 1)));
+                round_robin.extend(matches!(step, Step::Spawn(_)).then_some((lease, gate, planned + 1)));
                 continue;
             }
         };
         if matches!(wait, Wait::Quota | Wait::Owner | Wait::Limit)
-            && behind.is_none()
-            && eventual.obstacle(lease).is_none()
+            && blocked_by.is_none()
+            && eventual_headroom.obstacle(lease).is_none()
         {
             ahead.push((lease, wait.clone()));
         }

@@ -44,15 +44,15 @@ fn gpus_of(state: &State) -> BTreeMap<&TenantId, Gpus> {
     let placed: BTreeSet<_> = state.index.on_node.keys().map(|(_, lease)| lease).collect();
     let mut gpus: BTreeMap<_, Gpus> = BTreeMap::new();
     for lease in placed.into_iter().filter_map(|id| state.leases.get(id)) {
-        let (own, devices) = (
+        let (tenant_gpus, devices) = (
             gpus.entry(&lease.requested.tenant).or_default(),
             u64::from(lease.devices_now()),
         );
         match lease.status {
             // A reservation is paid for, and a restart may be a node's fault.
             _ if state.claim_of(lease.id()).is_some() => {}
-            LeaseStatus::Placed | LeaseStatus::Starting if lease.expires.is_none() => own.preparing += devices,
-            LeaseStatus::Active => own.running += devices,
+            LeaseStatus::Placed | LeaseStatus::Starting if lease.expires.is_none() => tenant_gpus.preparing += devices,
+            LeaseStatus::Active => tenant_gpus.running += devices,
             _ => {}
         }
     }
@@ -61,23 +61,27 @@ fn gpus_of(state: &State) -> BTreeMap<&TenantId, Gpus> {
 
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    looked_ms: Option<u64>,
+    checked_ms: Option<u64>,
     unbilled_ms: BTreeMap<TenantId, u64>,
 }
 
 impl Holds {
     pub(crate) fn step(&mut self, now_ms: u64, state: &State) -> Vec<Command> {
-        let elapsed_ms = self.looked_ms.map(|then_ms| now_ms.saturating_sub(then_ms));
+        let elapsed_ms = self.checked_ms.map(|then_ms| now_ms.saturating_sub(then_ms));
         if state.cluster.level < version::TENANCY || elapsed_ms.is_some_and(|elapsed_ms| elapsed_ms < REPROPOSE_MS) {
             return Vec::new();
         }
-        self.looked_ms = Some(now_ms);
+        self.checked_ms = Some(now_ms);
         let (gpus, stored) = (gpus_of(state), state.stored(&|_| true));
         let mut commands = Vec::new();
         for tenant in state.tenants.keys() {
-            let own = gpus.get(tenant).filter(|_| state.sandbox_uid(tenant).is_some());
+            let tenant_gpus = gpus.get(tenant).filter(|_| state.sandbox_uid(tenant).is_some());
             let before_ms = self.unbilled_ms.remove(tenant).unwrap_or(0);
-            let level_ms = bucket_level_after(before_ms, elapsed_ms.unwrap_or(0), own.copied().unwrap_or_default());
+            let level_ms = bucket_level_after(
+                before_ms,
+                elapsed_ms.unwrap_or(0),
+                tenant_gpus.copied().unwrap_or_default(),
+            );
             self.unbilled_ms
                 .extend((level_ms > 0).then(|| (tenant.clone(), level_ms)));
             let usage = stored.get(tenant).zip(state.storage_quota(tenant));
@@ -106,6 +110,7 @@ mod tests {
 
     #[test]
     fn only_a_tenant_that_mostly_prepares_fills_its_bucket() {
+        // The level after one hour, starting from one hour.
         for (preparing, running, level_ms) in [
             (1, 0, 2 * HOUR_MS),
             (1_024, 0, 2 * HOUR_MS),

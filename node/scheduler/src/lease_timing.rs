@@ -12,23 +12,23 @@ const CHECK_INTERVAL_MS: u64 = 500;
 pub(crate) struct LeaseTimer {
     /// The timing in force, and when this leader first saw it.
     seen: (LeaseTiming, u64),
-    check_ms: u64,
+    next_check_ms: u64,
 }
 
 impl LeaseTimer {
     pub(crate) fn step(&mut self, now_ms: u64, state: &State) -> Option<Command> {
-        if now_ms < self.check_ms {
+        if now_ms < self.next_check_ms {
             return None;
         }
-        self.check_ms = now_ms + CHECK_INTERVAL_MS;
+        self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
         let timing = state.lease_timing();
         if timing != self.seen.0 {
             self.seen = (timing, now_ms);
         }
         // The state machine chooses the next timing when it applies the command, so wait even if the configuration now
         // asks for long leases again.
-        let waits = matches!(timing, LeaseTiming::Shortening(_)) && now_ms < self.seen.1 + SHORTEN_MS;
-        (!waits && state.next_lease_timing().is_some()).then(|| NodeLeaseAction::LeaveTiming(timing).into())
+        let must_wait = matches!(timing, LeaseTiming::Shortening(_)) && now_ms < self.seen.1 + SHORTEN_MS;
+        (!must_wait && state.next_lease_timing().is_some()).then(|| NodeLeaseAction::LeaveTiming(timing).into())
     }
 }
 
@@ -39,7 +39,7 @@ mod tests {
 
     use super::*;
 
-    fn under(timing: LeaseTiming) -> State {
+    fn state_with(timing: LeaseTiming) -> State {
         let (mut state, entity, mut fields) = (State::default(), Entity::Cluster, Fields::default());
         fields.lease_timing = Some(timing);
         state.fold(&EventRecord {
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn each_shortening_waits_out_the_long_leases() {
         let mut timer = LeaseTimer::default();
-        for (now_ms, timing, leaves) in [
+        for (now_ms, timing, advances) in [
             (50_000, LeaseTiming::Wan, true),
             (60_000, LeaseTiming::Shortening(1), false),
             (70_500, LeaseTiming::Shortening(1), false),
@@ -62,8 +62,8 @@ mod tests {
             (72_000, LeaseTiming::Shortening(2), false),
             (90_000, LeaseTiming::Metro, false),
         ] {
-            let expected = leaves.then(|| NodeLeaseAction::LeaveTiming(timing).into());
-            assert_eq!(timer.step(now_ms, &under(timing)), expected, "at {now_ms}");
+            let expected = advances.then(|| NodeLeaseAction::LeaveTiming(timing).into());
+            assert_eq!(timer.step(now_ms, &state_with(timing)), expected, "at {now_ms}");
         }
     }
 }

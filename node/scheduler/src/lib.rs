@@ -57,7 +57,7 @@ use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::reservation::{self, Window};
 use holdfast_proto::time::Timestamp;
-use holdfast_storage::machine::calendar::ReservationRecord as Booked;
+use holdfast_storage::machine::calendar::ReservationRecord;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{LEVEL_MAX, State};
 
@@ -93,7 +93,7 @@ const REASONS_NEXT_MS: u64 = 1_000;
 /// Backoff after a lease's second consecutive rejection, doubling with each further one. Prevents a busy loop.
 const BACKOFF_MS: u64 = 200;
 /// Minimum interval between preemptions, and between updates of a backfill hold, which moves as leases end or renew.
-const RESERVE_MS: u64 = 1_000;
+const RECHECK_MS: u64 = 1_000;
 /// Leases per step that are tried in the gaps between reservations. Each needs its own cluster view.
 const GAP_TRIES_MAX: usize = 16;
 /// Interval at which time-dependent plans are redone while the state is unchanged.
@@ -138,10 +138,10 @@ pub struct Scheduler {
     backoffs: BTreeMap<LeaseId, (u32, Option<u64>)>,
     /// When each lease's backfill hold was last computed, and the result.
     backfill: BTreeMap<LeaseId, (u64, Option<BackfillHold>)>,
-    /// The observed request mix. `models` is its model numbering, and `counted` the last lease in it.
+    /// The observed request mix. `models` is its model numbering, and `last_counted` the last lease in it.
     mix: Mix,
     models: Vec<ModelName>,
-    counted: Option<LeaseId>,
+    last_counted: Option<LeaseId>,
     backlog: Backlog,
     drains: Drains,
     reservations: Reservations,
@@ -157,11 +157,11 @@ pub struct Scheduler {
     /// When preemption was last tried.
     preempted_ms: Option<u64>,
     /// The cluster version that was last proposed, and when.
-    raised: Option<(u32, u64)>,
+    proposed_version: Option<(u32, u64)>,
     /// When to plan again even if the state is unchanged.
     replan_ms: Option<u64>,
     /// The applied index at the last pass. An unchanged state would give the same plans.
-    planned: Option<u64>,
+    planned_index: Option<u64>,
 }
 
 impl Scheduler {
@@ -189,9 +189,9 @@ impl Scheduler {
         let holds = self.backfill.values().filter_map(|(_, hold)| hold.as_ref());
         commands.extend(self.rebalancer.step(now_ms, stamp, state, holds));
         commands.extend(self.fleet.step(now_ms, stamp, state));
-        if self.planned != Some(state.applied.index) {
+        if self.planned_index != Some(state.applied.index) {
             commands.extend(self.placements(now_ms, stamp, state));
-            self.planned = Some(state.applied.index);
+            self.planned_index = Some(state.applied.index);
         }
         commands
     }
@@ -210,20 +210,20 @@ impl Scheduler {
             let (rejections, until_ms) = self.backoffs.entry(lease).or_default();
             (*rejections, *until_ms) = (rejections.saturating_add(1), None);
         }
-        self.planned = None;
+        self.planned_index = None;
     }
 
-    /// Raises the cluster version once every node supports the next one.
+    /// Raises the cluster version (`level`) once every node supports the next one.
     fn raise_version(&mut self, now_ms: u64, state: &State) -> Option<Command> {
         let level = state.cluster.level.saturating_add(1);
         let in_flight = self
-            .raised
+            .proposed_version
             .is_some_and(|(proposed, at)| proposed == level && now_ms < at + REPROPOSE_MS);
         // Check the nodes' versions last, because that visits every node.
         if level > LEVEL_MAX || in_flight || level > state.supported_version() {
             return None;
         }
-        self.raised = Some((level, now_ms));
+        self.proposed_version = Some((level, now_ms));
         Some(Command::RaiseMachineLevel { level })
     }
 
@@ -262,7 +262,7 @@ impl Scheduler {
             is_pending
         });
         if self.placing.len() < before {
-            self.planned = None;
+            self.planned_index = None;
         }
         let waits = |lease: &LeaseId| state.leases.get(lease).is_some_and(|lease| lease.queue_key().is_some());
         self.explained.retain(|lease, _| waits(lease));
@@ -276,12 +276,12 @@ impl Scheduler {
             until_ms.get_or_insert(now_ms + backoff_ms);
         }
         if self.replan_ms.take_if(|at| now_ms >= *at).is_some() {
-            self.planned = None;
+            self.planned_index = None;
         }
     }
 
     fn placements(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
-        self.learn(state);
+        self.update_mix(state);
         // Leases with a placement in flight are still in the queue.
         let waiting = failover::standby_first(state, state.queue(stamp, PLANNED_MAX + self.placing.len()));
         let truncated = waiting.len() == PLANNED_MAX + self.placing.len();
@@ -295,7 +295,7 @@ impl Scheduler {
         let pending = (&self.placing, std::mem::take(&mut self.stale));
         let cache = CapacityCache::of(self.cache.take(), state, &self.mix, pending, stamp);
         let mut pass = Pass::new(cache);
-        let (mut commands, mut tries, mut preempts) = (Vec::new(), 0, PREEMPT_TRIES_MAX);
+        let (mut commands, mut hold_tries, mut preempt_tries) = (Vec::new(), 0, PREEMPT_TRIES_MAX);
         self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
         let services = state.services.values();
         let mut vacancies = Vec::from_iter(services.flat_map(|service| state.vacancies(service, stamp)));
@@ -317,28 +317,28 @@ impl Scheduler {
                 Outcome::Placed(allocations) => {
                     commands.push(self.commit(now_ms, &mut pass, state, lease, allocations))
                 }
-                Outcome::Waits(reason) => commands.extend(self.defer(now_ms, state, lease, || reason)),
+                Outcome::Waits(reason) => commands.extend(self.report_reason(now_ms, state, lease, || reason)),
                 Outcome::NoRoom(demand) => {
-                    if pass.held.is_none() && tries < HOLD_TRIES_MAX {
-                        tries += 1;
+                    if pass.held.is_none() && hold_tries < HOLD_TRIES_MAX {
+                        hold_tries += 1;
                         pass.held = self.hold_for(now_ms, stamp, state, &pass.cache.capacity, &demand);
                     }
                     // Try beyond the first lease, which may need devices that no preemption would free.
-                    if preempts > 0 && request::may_preempt(state, lease) {
-                        let first = preempts == PREEMPT_TRIES_MAX;
-                        preempts -= 1;
+                    if preempt_tries > 0 && request::may_preempt(state, lease) {
+                        let first = preempt_tries == PREEMPT_TRIES_MAX;
+                        preempt_tries -= 1;
                         let free = pass.capacity_for(id);
                         if free.1.is_none_or(|from| from > stamp) {
                             let evictions = self.preempt(now_ms, stamp, state, free, &demand, first);
-                            preempts = if evictions.is_empty() { preempts } else { 0 };
+                            preempt_tries = if evictions.is_empty() { preempt_tries } else { 0 };
                             commands.extend(evictions);
                         }
                     }
-                    commands.extend(self.defer(now_ms, state, lease, || {
+                    commands.extend(self.report_reason(now_ms, state, lease, || {
                         request::wait_reason(state, &pass.cache.capacity.view, &demand)
                     }));
                 }
-                Outcome::Held(reserved) => commands.extend(self.defer(now_ms, state, lease, || reserved)),
+                Outcome::Held(reserved) => commands.extend(self.report_reason(now_ms, state, lease, || reserved)),
             }
         }
         commands.extend(self.report_waits(stamp, state, &waiting));
@@ -401,7 +401,7 @@ impl Scheduler {
         }
         let demand = match pass.place(state, lease, stamp) {
             Outcome::NoRoom(demand) if !state.reservations.is_empty() && pass.gap_tries < GAP_TRIES_MAX => demand,
-            tried => return tried,
+            outcome => return outcome,
         };
         pass.gap_tries += 1;
         let mut view = ClusterView::of(state);
@@ -425,7 +425,7 @@ impl Scheduler {
         &self,
         pass: &mut Pass,
         state: &'a State,
-        reserved: &Booked,
+        reserved: &ReservationRecord,
         lease: &'a Lease,
         stamp: Timestamp,
     ) -> Outcome<'a> {
@@ -448,20 +448,20 @@ impl Scheduler {
     }
 
     /// Adds new leases to the request mix.
-    fn learn(&mut self, state: &State) {
+    fn update_mix(&mut self, state: &State) {
         let first = LeaseId { cell: 0, index: 0 };
         let models = self.cache.as_ref().map(|cache| cache.capacity.packing.models());
         if let Some(models) = models.filter(|models| **models != self.models) {
             // The model numbering has changed, so start over.
-            (self.models, self.mix, self.counted) = (models.to_vec(), Mix::new(), None);
+            (self.models, self.mix, self.last_counted) = (models.to_vec(), Mix::new(), None);
         }
-        for (id, lease) in state.leases.iter_from(&self.counted.unwrap_or(first)) {
-            if self.counted.is_none_or(|counted| *id > counted) {
+        for (id, lease) in state.leases.iter_from(&self.last_counted.unwrap_or(first)) {
+            if self.last_counted.is_none_or(|last_counted| *id > last_counted) {
                 if !lease.requested.request.is_cpu_only() {
                     let request = mix_request(&self.models, &lease.requested.request, state.milli_of(*id));
                     self.mix.learn(&request, LEASES.remembered_max);
                 }
-                self.counted = Some(*id);
+                self.last_counted = Some(*id);
             }
         }
     }
@@ -478,7 +478,7 @@ impl Scheduler {
         let cached = self
             .backfill
             .get(&demand.lease)
-            .filter(|(at, _)| now_ms < *at + RESERVE_MS);
+            .filter(|(at, _)| now_ms < *at + RECHECK_MS);
         let found = match cached {
             Some((_, found)) => found.clone(),
             // It waits for quota, not for devices.
@@ -507,33 +507,34 @@ impl Scheduler {
         demand: &Demand<'_>,
         first: bool,
     ) -> Vec<Command> {
-        let Some(right) = state.leases.get(&demand.lease).map(|lease| lease.precedence()) else {
+        let Some(precedence) = state.leases.get(&demand.lease).map(|lease| lease.precedence()) else {
             return Vec::new();
         };
-        let moves = first && state.cluster.level >= reservation::LEVEL;
-        let may = |lease: &Arc<Lease>| {
-            let yields = state.yields_after(lease, right).is_some() && (first || lease.precedence().plan == Plan::Spot);
-            lease.keeps_placement() && (yields || (moves && !lease.checkpoints.is_empty()))
+        let may_migrate = first && state.cluster.level >= reservation::LEVEL;
+        let is_candidate = |lease: &Arc<Lease>| {
+            let is_preemptible =
+                state.yields_after(lease, precedence).is_some() && (first || lease.precedence().plan == Plan::Spot);
+            lease.keeps_placement() && (is_preemptible || (may_migrate && !lease.checkpoints.is_empty()))
         };
-        let helps = demand.devices_max >= demand.request.devices_min && state.live_leases().any(may);
-        if state.cluster.level < LEVEL || !helps {
+        let may_help = demand.devices_max >= demand.request.devices_min && state.live_leases().any(is_candidate);
+        if state.cluster.level < LEVEL || !may_help {
             return Vec::new();
         }
-        let next_ms = self.preempted_ms.map_or(0, |at| at + RESERVE_MS);
+        let next_ms = self.preempted_ms.map_or(0, |at| at + RECHECK_MS);
         if now_ms < next_ms && self.preempted_ms != Some(now_ms) {
             self.replan_at(next_ms);
             return Vec::new();
         }
         self.preempted_ms = Some(now_ms);
         // Leases become preemptible after their minimum runtime, without any change of state.
-        self.replan_at(now_ms + RESERVE_MS);
-        let spot = victims(state, &free.view, demand, (right, Scope::Spot), stamp);
+        self.replan_at(now_ms + RECHECK_MS);
+        let spot = victims(state, &free.view, demand, (precedence, Scope::Spot), stamp);
         let mut evictions = evict(state, &spot, demand.lease);
-        if evictions.is_empty() && moves {
+        if evictions.is_empty() && may_migrate {
             evictions = defrag::plan_migrations(state, &free.view, demand, starts, stamp);
         }
         if evictions.is_empty() && first && state.preemption.is_some() {
-            let lower = priority_victims(state, &free.view, demand, right, stamp);
+            let lower = priority_victims(state, &free.view, demand, precedence, stamp);
             evictions = evict(state, &lower, demand.lease);
         }
         if !evictions.is_empty() {
@@ -559,7 +560,13 @@ impl Scheduler {
     }
 
     /// Reports why a lease waits, if the reason has changed. Computing reasons is rate-limited.
-    fn defer(&mut self, now_ms: u64, state: &State, lease: &Lease, reason: impl FnOnce() -> Reason) -> Option<Command> {
+    fn report_reason(
+        &mut self,
+        now_ms: u64,
+        state: &State,
+        lease: &Lease,
+        reason: impl FnOnce() -> Reason,
+    ) -> Option<Command> {
         let next = self.explained.get(&lease.id()).map(|last_ms| last_ms + REASON_MS);
         if let Some(next_ms) = next.filter(|next| now_ms < *next) {
             self.replan_at(next_ms);

@@ -1,7 +1,7 @@
 //! Restricts a lease's models and device count to its tenant's remaining limits.
 //!
-//! This excludes exactly what `decide` would reject, except that a mixed-model gang must fit within the limit of each
-//! model.
+//! This excludes exactly what the state machine would reject, except that a mixed-model gang must fit within the
+//! limit of each model.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +31,8 @@ impl Limits {
         let tenant = &requested.tenant;
         let terms = || (requested.terms.plan, requested.tariff, state.billed_milli_max(lease));
         let funds = || {
-            let known = self.funds.entry(tenant.clone());
-            known
+            let entry = self.funds.entry(tenant.clone());
+            entry
                 .or_insert_with(|| state.funds_of(tenant, state.applied.stamp))
                 .clone()
         };
@@ -82,14 +82,14 @@ fn narrow(
     (plan, tariff, billed_milli): (Plan, u32, u32),
     demand: &mut BaseDemand<'_>,
 ) -> Result<(), Reason> {
-    let least = demand.request.devices_min;
+    let devices_min = demand.request.devices_min;
     if demand.request.is_cpu_only() {
         let price = state.cpu_price(tariff, demand.request).unwrap_or(0);
         return match left.pays(state.billed_rate(tariff, tenant, price, billed_milli)) {
             true => Ok(()),
             false => Err(Reason::Limited {
                 tenant: tenant.clone(),
-                asked: least,
+                asked: devices_min,
                 models: Vec::new(),
                 micros_left: left.micros_per_hour,
             }),
@@ -103,24 +103,24 @@ fn narrow(
     let models: Vec<ModelName> = demand
         .models
         .iter()
-        .filter(|model| allows(model, least))
+        .filter(|model| allows(model, devices_min))
         .cloned()
         .collect();
     if models.is_empty() && !demand.models.is_empty() {
-        let bound = demand.models.iter().filter(|model| left.models.contains_key(*model));
+        let limited_models = demand.models.iter().filter(|model| left.models.contains_key(*model));
         return Err(Reason::Limited {
             tenant: tenant.clone(),
-            asked: least,
-            models: bound.map(|model| (model.clone(), left.of(model))).collect(),
+            asked: devices_min,
+            models: limited_models.map(|model| (model.clone(), left.of(model))).collect(),
             micros_left: left.micros_per_hour,
         });
     }
     // Exceed the minimum only as far as every remaining model allows.
-    let mut more = (least..=demand.devices_max).rev();
-    let most = more.find(|devices| models.iter().all(|model| allows(model, *devices)));
+    let mut counts = (devices_min..=demand.devices_max).rev();
+    let most = counts.find(|devices| models.iter().all(|model| allows(model, *devices)));
     demand.devices_max = most.unwrap_or(demand.devices_max);
-    let first = demand.models.iter().take(demand.alike);
-    demand.alike = first.filter(|model| models.contains(model)).count().max(1);
+    let tied = demand.models.iter().take(demand.alike);
+    demand.alike = tied.filter(|model| models.contains(model)).count().max(1);
     demand.models = models;
     Ok(())
 }

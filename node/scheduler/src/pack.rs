@@ -6,6 +6,8 @@
 //! Nodes are grouped by state (kind, free CPU, free share of each device), so a thousand identical nodes are scored
 //! once. Requests of one size form a family, which lazily indexes the states by a lower bound on cost. Memory is
 //! checked per node. Ties go to the fuller node, then to the lower index.
+//!
+//! A price or quote here measures fragmentation, not money.
 
 mod band;
 mod bucket;
@@ -132,11 +134,13 @@ pub struct Packer {
     pool: Pool,
     knobs: Knobs,
     mix: Mix,
+    /// Whether the mix is learned from arriving requests.
     learns: bool,
     /// The request count at which prices are next recomputed.
     reprice_at: u64,
     request_count: u64,
     prices: Prices,
+    /// The version of `prices`, which invalidates cached costs. Unrelated to a lease's epoch.
     epoch: u32,
     class_indexes: HashMap<Request, usize>,
     classes: Vec<Class>,

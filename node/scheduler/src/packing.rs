@@ -160,23 +160,23 @@ impl Packing {
         let keyed = |device: &'a DeviceView| Some(((index_of(&self.models, &device.model)?, device.island), device));
         let mut devices: Vec<_> = node.devices.iter().filter_map(keyed).collect();
         devices.sort_by_key(|(group, _)| *group);
-        let most: usize = devices
+        let indexed: usize = devices
             .chunk_by(|a, b| a.0 == b.0)
             .take(GROUPS_MAX)
             .map(<[_]>::len)
             .sum();
-        devices.truncate(most);
+        devices.truncate(indexed);
         devices
     }
 
     fn set(&mut self, index: u32, node: &NodeView) {
-        let open = node.takes == Availability::Work;
+        let is_schedulable = node.takes == Availability::Work;
         // No lease has this id, so every allocation counts as taken.
         let no_lease = LeaseId {
             cell: u32::MAX,
             index: u64::MAX,
         };
-        let left = |device: &DeviceView| if open { device.left(no_lease) } else { 0 };
+        let left = |device: &DeviceView| if is_schedulable { device.left(no_lease) } else { 0 };
         let free = self
             .sorted_devices(node)
             .into_iter()
@@ -288,12 +288,12 @@ mod tests {
             let node = packing.node_for(&demand, request.devices_max, model, &|_| true)?;
             Some((node, packing.fractional_device(&view, node, &demand, model)))
         };
-        let greedy = node_for(&mut packing, &request(1, 24_000), WHOLE, &model);
-        assert_eq!(greedy, Some((NodeId(2), None)));
+        let cpu_heavy = node_for(&mut packing, &request(1, 24_000), WHOLE, &model);
+        assert_eq!(cpu_heavy, Some((NodeId(2), None)));
         let usual = node_for(&mut packing, &request(1, 8_000), WHOLE, &model);
         assert_eq!(usual, Some((NodeId(1), None)));
-        let part = node_for(&mut packing, &request(1, 8_000), 400, &model);
-        assert_eq!(part, Some((NodeId(1), Some(DeviceId([0; 16])))));
+        let fractional = node_for(&mut packing, &request(1, 8_000), 400, &model);
+        assert_eq!(fractional, Some((NodeId(1), Some(DeviceId([0; 16])))));
         assert_eq!(node_for(&mut packing, &request(5, 0), WHOLE, &model), None);
         let wide = request(5, 300_000);
         let mut has_room = |request: &ResourceRequest, model: &str| {

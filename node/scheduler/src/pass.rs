@@ -39,6 +39,7 @@ pub(crate) struct Pass {
     pub(crate) cache: CapacityCache,
     pub(crate) limits: Limits,
     pub(crate) held: Option<HeldCapacity>,
+    /// How many leases have been tried in the gaps between reservations.
     pub(crate) gap_tries: usize,
 }
 
@@ -61,7 +62,7 @@ impl Pass {
         self.take(id, milli, allocations);
     }
 
-    /// Holds an ended instance's GPUs for its replacement, if they are still free.
+    /// Holds an ended service instance's GPUs for its replacement, if they are still free.
     pub(crate) fn hold(&mut self, state: &State, lease: &Lease) {
         let (id, milli) = (lease.id(), state.milli_of(lease.id()));
         for member in lease.placement.iter().flat_map(|placement| &placement.members) {
@@ -101,9 +102,10 @@ impl Pass {
         };
         // A lease that lost its placement ignores the hold, because it was admitted earlier. The exceptions are spot
         // leases and those that the hold's owner may preempt.
-        let first = state.leases.get(&held.hold.lease);
-        let yields = first.is_some_and(|first| state.yields_after(lease, first.precedence()).is_some());
-        if state.had_place(lease) && lease.requested.terms.plan != Plan::Spot && !yields {
+        let hold_owner = state.leases.get(&held.hold.lease);
+        let is_preemptible =
+            hold_owner.is_some_and(|hold_owner| state.yields_after(lease, hold_owner.precedence()).is_some());
+        if state.had_place(lease) && lease.requested.terms.plan != Plan::Spot && !is_preemptible {
             return place(state, &mut self.cache.capacity, &mut self.limits, lease, stamp);
         }
         let outside = place(state, &mut held.outside, &mut self.limits, lease, stamp);
@@ -132,12 +134,12 @@ fn place<'a>(
         Err(reason) => return Outcome::Waits(reason),
     };
     // Fast path: most leases wait because too few devices are free, which needs no scan of the nodes.
-    let room = demand
+    let free_devices = demand
         .models
         .iter()
         .filter_map(|model| capacity.free.get(model))
         .fold(0_u32, |sum, free| sum.saturating_add(*free));
-    if demand.milli == WHOLE && lease.placement.is_none() && room < demand.request.devices_min {
+    if demand.milli == WHOLE && lease.placement.is_none() && free_devices < demand.request.devices_min {
         return Outcome::NoRoom(demand);
     }
     match find(&capacity.view, Some(&mut capacity.packing), &demand) {

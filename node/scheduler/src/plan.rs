@@ -1,8 +1,8 @@
 //! The planner: finds a complete placement for one request in a cluster view, or the reason why none exists.
 //!
-//! It is pure and deterministic, and `decide` validates its result again. Preferences, strongest first:
+//! It is pure and deterministic, and the state machine validates its result again. Preferences, strongest first:
 //!
-//! 1. Nodes that the lease does not avoid.
+//! 1. Nodes that have not failed to launch the lease.
 //! 2. For a spread gang, as many zones as possible.
 //! 3. The tenant's preferred zones and models.
 //! 4. Models in the request's order, or by price.
@@ -55,12 +55,13 @@ pub(crate) fn find(view: &ClusterView, packing: Option<&mut Packing>, demand: &D
     if !plan.iter().any(|member| demand.failed_on.contains(&member.node)) {
         return Some(plan);
     }
-    // Leaving an avoided node outranks every preference: zone, model, price and GPU risk.
+    // Avoiding a node that failed to launch it outranks every preference: zone, model, price and GPU risk.
     let mut others = view.nodes.clone();
     others.retain(|node, _| !demand.failed_on.contains(node));
     find_safest(&view.with(others), None, demand).or(Some(plan))
 }
 
+/// Finds a placement, without GPUs at risk of failure if possible.
 pub(crate) fn find_safest(
     view: &ClusterView,
     packing: Option<&mut Packing>,
@@ -120,28 +121,30 @@ fn search(view: &ClusterView, packing: Option<&mut Packing>, demand: &Demand<'_>
     Some(locality::improve(view, demand, &plan).unwrap_or(plan))
 }
 
+/// Tries the model and zone choices in order, each on growing tiers of nodes. Within a choice, the placement with the
+/// most devices wins (`largest`); across choices, the first with the most zones (`widest`).
 fn best_fit(view: &ClusterView, mut packing: Option<&mut Packing>, demand: &Demand<'_>) -> Option<Vec<Allocation>> {
     let spec = gang_spec(demand);
-    let together = spec.single_node || spec.spread == Spread::Pack || spec.most == 1;
+    let is_colocated = spec.single_node || spec.spread == Spread::Pack || spec.most == 1;
     // The packer does not know that a lease may reuse the resources of its earlier epoch.
     if view.holds(demand.lease) {
         packing = None;
     }
-    let packs = together && spec.least == spec.most && demand.per_node().is_none();
-    let preferring = demand.prefer.map(|prefer| best_first(demand, prefer));
-    let demand = preferring.as_ref().unwrap_or(demand);
+    let uses_packer = is_colocated && spec.least == spec.most && demand.per_node().is_none();
+    let by_preference = demand.prefer.map(|prefer| best_first(demand, prefer));
+    let demand = by_preference.as_ref().unwrap_or(demand);
     let mut choices = choices(view, demand);
     if let Some(packing) = packing.as_deref_mut() {
         // The cheapest models are often fully allocated. Skip them without scanning the nodes.
         choices.retain(|(models, _)| packing.has_room(demand, models));
     }
-    let mut packing = packing.filter(|_| packs);
+    let mut packing = packing.filter(|_| uses_packer);
     if let Some((packing, (models, zones))) = packing.as_deref_mut().zip(choices.first()) {
         // Fast path: most leases fit on one node of the first tier.
         let allowed = |id: NodeId| {
             view.nodes
                 .get(&id)
-                .is_some_and(|node| is_best(id, node, demand, *zones))
+                .is_some_and(|node| is_first_tier(id, node, demand, *zones))
         };
         if let Some(allocations) = packed(view, packing, demand, spec.most, models, &allowed) {
             return Some(allocations);
@@ -170,7 +173,7 @@ fn best_fit(view: &ClusterView, mut packing: Option<&mut Packing>, demand: &Dema
                 .map(|(id, node)| offer(**id, node, demand, models))
                 .collect();
             if let Some(shares) = distribute_evenly(offers, spec, demand.per_node()) {
-                let devices: u32 = shares.iter().map(|(_, here)| here).sum();
+                let devices: u32 = shares.iter().map(|(_, device_count)| device_count).sum();
                 let score = (devices, zones_spanned(view, spec, &shares));
                 if largest.as_ref().is_none_or(|(most, _)| score > *most) {
                     largest = Some((score, shares));
@@ -224,9 +227,9 @@ fn packed(
 ) -> Option<Vec<Allocation>> {
     let node = packing.node_for(demand, devices, models, allowed)?;
     let mut allocations = allocations(view, demand, models, &[(node, devices)]);
-    let part = packing.fractional_device(view, node, demand, models);
-    if let (Some(part), Some(allocation)) = (part, allocations.first_mut()) {
-        allocation.devices = vec![part];
+    let device = packing.fractional_device(view, node, demand, models);
+    if let (Some(device), Some(allocation)) = (device, allocations.first_mut()) {
+        allocation.devices = vec![device];
     }
     Some(allocations)
 }
@@ -259,21 +262,21 @@ fn choices<'a>(view: &ClusterView, demand: &'a Demand<'_>) -> Vec<(&'a [ModelNam
 }
 
 /// The nodes of a tier in zones of at least this weight.
-fn in_zones<'t, 'a>(tier: &'t Tier<'a>, demand: &Demand<'_>, least: u16) -> Cow<'t, Tier<'a>> {
-    if least == 0 {
+fn in_zones<'t, 'a>(tier: &'t Tier<'a>, demand: &Demand<'_>, weight_min: u16) -> Cow<'t, Tier<'a>> {
+    if weight_min == 0 {
         return Cow::Borrowed(tier);
     }
     let weight = |zone: &ZoneId| demand.prefer.map_or(0, |prefer| prefer.of_zone(zone));
-    let nodes = tier.iter().filter(|(_, node)| weight(&node.zone) >= least);
+    let nodes = tier.iter().filter(|(_, node)| weight(&node.zone) >= weight_min);
     Cow::Owned(nodes.copied().collect())
 }
 
 type Tier<'a> = Vec<(&'a NodeId, &'a NodeView)>;
 
 /// Whether a node is in the first tier, and in a zone of at least this weight.
-fn is_best(id: NodeId, node: &NodeView, demand: &Demand<'_>, least: u16) -> bool {
+fn is_first_tier(id: NodeId, node: &NodeView, demand: &Demand<'_>, weight_min: u16) -> bool {
     let weight = demand.prefer.map_or(0, |prefer| prefer.of_zone(&node.zone));
-    is_eligible(node, demand) && !node.votes && !demand.failed_on.contains(&id) && weight >= least
+    is_eligible(node, demand) && !node.votes && !demand.failed_on.contains(&id) && weight >= weight_min
 }
 
 pub(crate) fn is_eligible(node: &NodeView, demand: &Demand<'_>) -> bool {
@@ -294,13 +297,14 @@ fn tiers<'a>(view: &'a ClusterView, demand: &Demand<'_>) -> Vec<Tier<'a>> {
     tiers
 }
 
+/// Picks the devices for each rank's node and device count.
 pub(crate) fn allocations(
     view: &ClusterView,
     demand: &Demand<'_>,
     models: &[ModelName],
     shares: &[(NodeId, u32)],
 ) -> Vec<Allocation> {
-    let allocation = |(rank, (node, here)): (u32, &(NodeId, u32))| Allocation {
+    let allocation = |(rank, (node, device_count)): (u32, &(NodeId, u32))| Allocation {
         node: *node,
         rank,
         devices: match demand.milli < WHOLE {
@@ -308,11 +312,11 @@ pub(crate) fn allocations(
             false => pick(
                 view.nodes[node].free_for(demand.lease, demand.milli, models),
                 models,
-                *here,
+                *device_count,
             ),
         },
-        cpu_milli: demand.request.cpu_milli_per_device.saturating_mul(*here),
-        memory_mib: demand.request.memory_mib_per_device.saturating_mul(*here),
+        cpu_milli: demand.request.cpu_milli_per_device.saturating_mul(*device_count),
+        memory_mib: demand.request.memory_mib_per_device.saturating_mul(*device_count),
     };
     (0..).zip(shares).map(allocation).collect()
 }
@@ -336,8 +340,8 @@ fn pick<'a>(free: impl Iterator<Item = &'a DeviceView>, models: &[ModelName], wa
             .unwrap_or(models.len());
         groups.entry((preference, device.island)).or_default().push(device.id);
     }
-    let whole = groups.iter().filter(|(_, devices)| devices.len() >= wanted);
-    let tightest = whole.min_by_key(|((preference, island), devices)| (*preference, devices.len(), *island));
+    let sufficient = groups.iter().filter(|(_, devices)| devices.len() >= wanted);
+    let tightest = sufficient.min_by_key(|((preference, island), devices)| (*preference, devices.len(), *island));
     let mut picked: Vec<DeviceId> = match tightest {
         Some((_, devices)) => devices.iter().take(wanted).copied().collect(),
         None => {

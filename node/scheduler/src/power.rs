@@ -34,6 +34,7 @@ pub fn max_devices(state: &State, request: &ResourceRequest, conditions: &[Condi
         return None;
     }
     let mut view = ClusterView::of(state);
+    // Make every node schedulable and idle.
     for node in view.nodes.values_mut() {
         (node.takes, node.grants) = (Availability::Work, BTreeMap::new());
         let healthy = node.devices.iter_mut().filter(|device| device.hold != Hold::Out);

@@ -61,10 +61,11 @@ pub(crate) fn priority_victims(
     precedence: Precedence,
     now: Timestamp,
 ) -> Vec<Candidate> {
-    let yields = |lease: &&Arc<Lease>| lease.keeps_placement() && state.yields_after(lease, precedence).is_some();
+    let is_preemptible =
+        |lease: &&Arc<Lease>| lease.keeps_placement() && state.yields_after(lease, precedence).is_some();
     let priorities = state
         .live_leases()
-        .filter(yields)
+        .filter(is_preemptible)
         .map(|lease| lease.precedence().priority);
     let priorities: Vec<u8> = priorities.collect::<BTreeSet<u8>>().into_iter().collect();
     // Freed capacity grows with the priority threshold, so binary search finds the lowest that suffices.
@@ -81,7 +82,7 @@ pub(crate) fn priority_victims(
 
 /// Returns the commands that preempt `victims` for the lease `by`.
 pub(crate) fn evict(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Command> {
-    let taken = victims.iter().filter_map(|victim| {
+    let commands = victims.iter().filter_map(|victim| {
         let lease = state.leases.get(&victim.lease)?;
         let (id, epoch) = (lease.id(), lease.epoch);
         Some(match lease.requested.terms.plan {
@@ -96,7 +97,7 @@ pub(crate) fn evict(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Co
             },
         })
     });
-    taken.collect()
+    commands.collect()
 }
 
 /// Returns the total cost of a set of victims.
@@ -130,9 +131,9 @@ pub(crate) fn victim_sets(
         .iter()
         .filter(|(id, node)| candidate_nodes.contains(id) || has_room(node));
     let view = &view.with(relevant.map(|(id, node)| (*id, node.clone())).collect());
-    let everywhere = minimal_set(view, demand, candidates);
-    let on_one = on_single_nodes(state, view, demand, candidates);
-    everywhere.into_iter().chain(on_one).collect()
+    let cluster_wide = minimal_set(view, demand, candidates);
+    let single_node = on_single_nodes(state, view, demand, candidates);
+    cluster_wide.into_iter().chain(single_node).collect()
 }
 
 /// Returns the leases that may be preempted now, cheapest first.
@@ -156,12 +157,12 @@ fn candidate(state: &State, lease: &Lease, precedence: Precedence, now: Timestam
     if now < placement.granted.plus(min_runtime) || placement.devices() == 0 {
         return None;
     }
-    let lost = match lease.checkpoints.is_empty() {
+    let lost_ms = match lease.checkpoints.is_empty() {
         true => now.since(placement.granted).0,
         false => RESUME_COST_MS,
     };
     Some(Candidate {
-        cost: lost.saturating_mul(placement.devices().into()),
+        cost: lost_ms.saturating_mul(placement.devices().into()),
         lease: lease.id(),
     })
 }
@@ -202,14 +203,14 @@ fn on_single_nodes(
     demand: &Demand<'_>,
     candidates: &[Candidate],
 ) -> Vec<Vec<Candidate>> {
-    let mut on: BTreeMap<NodeId, Vec<Candidate>> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<Candidate>> = BTreeMap::new();
     for candidate in candidates {
         let lease = state.leases.get(&candidate.lease);
         for node in lease.iter().flat_map(|lease| lease.nodes()) {
-            on.entry(node).or_default().push(*candidate);
+            by_node.entry(node).or_default().push(*candidate);
         }
     }
-    let chosen = on
+    let chosen = by_node
         .iter()
         .filter_map(|(node, candidates)| minimal_set(&view.only(*node), demand, candidates));
     chosen.collect()

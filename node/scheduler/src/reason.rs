@@ -164,12 +164,12 @@ impl Reason {
                     micros_left,
                 },
                 Some(tariff),
-            ) => limited(tenant, *asked, models, *micros_left, &tariff.currency),
+            ) => describe_limits(tenant, *asked, models, *micros_left, &tariff.currency),
             _ => self.to_string(),
         }
     }
 
-    /// An obstacle that keeps a lease off every node. The enum is released, and gains no variants.
+    /// An obstacle that keeps a lease off every node. Reuses `Unfit`, because a new variant would break the public API.
     pub(crate) fn everywhere(first: String) -> Self {
         Self::Unfit {
             first,
@@ -193,7 +193,7 @@ impl fmt::Display for Reason {
             Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
             Self::Unfit { first, more, rest } => out.write_str(&unfit(first, *more, rest.as_deref())),
             Self::UploadAway(holders) => write!(out, "its upload is on unreachable nodes: {}", holders.join(", ")),
-            Self::Billing(cause) => out.write_str(&billing(*cause)),
+            Self::Billing(cause) => out.write_str(&describe_billing(*cause)),
             Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
             Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),
             Self::NeverFits { asked, most } => {
@@ -241,7 +241,7 @@ impl fmt::Display for Reason {
                 asked,
                 models,
                 micros_left,
-            } => out.write_str(&limited(tenant, *asked, models, *micros_left, "")),
+            } => out.write_str(&describe_limits(tenant, *asked, models, *micros_left, "")),
             Self::StateAway { holders } => {
                 let holders = holders.join(", ");
                 write!(out, "its checkpoint is on unreachable nodes: {holders}")
@@ -252,7 +252,7 @@ impl fmt::Display for Reason {
 }
 
 /// Omits the spot price, because every change of a reason is a log entry.
-fn billing(cause: Cause) -> String {
+fn describe_billing(cause: Cause) -> String {
     match cause {
         Cause::PriceCeiling => {
             format!("{cause}; see `holdfast price list`, and wait or resubmit with a higher --max-price")
@@ -262,9 +262,9 @@ fn billing(cause: Cause) -> String {
 }
 
 /// Reports "busy" only if the schedulable nodes have enough GPUs, free or not.
-fn shortage(asked: u32, free: u32, total: u32, away: u32) -> String {
-    let schedulable = total.saturating_sub(away);
-    if away == 0 {
+fn shortage(asked: u32, free: u32, total: u32, unschedulable_gpus: u32) -> String {
+    let schedulable = total.saturating_sub(unschedulable_gpus);
+    if unschedulable_gpus == 0 {
         format!("busy: {free} of {total} GPUs free, {asked} requested")
     } else if schedulable < asked {
         format!("{schedulable} of {total} GPUs schedulable, {asked} requested")
@@ -315,7 +315,7 @@ fn gpus(count: u32) -> String {
     }
 }
 
-fn limited(
+fn describe_limits(
     tenant: &TenantId,
     requested: u32,
     models: &[(ModelName, u32)],
@@ -388,30 +388,30 @@ fn missing_nodes(view: &ClusterView, demand: &Demand<'_>) -> Option<Reason> {
 
 fn diagnose_feasible_nodes(view: &ClusterView, demand: &Demand<'_>) -> Reason {
     let Some(fabrics) = &demand.fabrics else {
-        return obstacle(view, demand);
+        return diagnose_capacity(view, demand);
     };
     let largest = fabrics
         .iter()
         .map(|nodes| within(view, nodes))
         .max_by_key(|fabric| max_fit_ever(fabric, demand));
-    Reason::Fabric(largest.map(|fabric| Box::new(obstacle(&fabric, demand))))
+    Reason::Fabric(largest.map(|fabric| Box::new(diagnose_capacity(&fabric, demand))))
 }
 
-/// Explains why `eligible`, the narrowed view of `whole`, has no GPU of a requested model.
-fn no_candidates(whole: &ClusterView, eligible: &ClusterView, demand: &Demand<'_>) -> Reason {
+/// Explains why `eligible`, the narrowed view of `full_view`, has no GPU of a requested model.
+fn no_candidates(full_view: &ClusterView, eligible: &ClusterView, demand: &Demand<'_>) -> Reason {
     let matches = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
-    let present = if whole
+    let present = if full_view
         .nodes
         .iter()
         .any(|(id, node)| demand.unfit.contains_key(id) && matches(node))
     {
         // The caller reports why those nodes are unfit.
         eligible.models()
-    } else if whole.nodes.values().any(matches) {
+    } else if full_view.nodes.values().any(matches) {
         let models = list(&demand.models);
         return Reason::everywhere(format!("no GPU of model {models} satisfies the constraints"));
     } else {
-        whole.models()
+        full_view.models()
     };
     Reason::NoModel {
         asked: demand.models.clone(),
@@ -419,31 +419,32 @@ fn no_candidates(whole: &ClusterView, eligible: &ClusterView, demand: &Demand<'_
     }
 }
 
-fn obstacle(view: &ClusterView, demand: &Demand<'_>) -> Reason {
-    let (whole, view) = (view, &*narrowed(view, demand));
+fn diagnose_capacity(view: &ClusterView, demand: &Demand<'_>) -> Reason {
+    let (full_view, view) = (view, &*narrowed(view, demand));
     let asked = demand.request.devices_min;
     let accepted = |node: &SharedNode| node.devices.iter().any(|device| demand.models.contains(&device.model));
     if !view.nodes.values().any(accepted) {
-        return no_candidates(whole, view, demand);
+        return no_candidates(full_view, view, demand);
     }
     let most = max_fit_ever(view, demand);
     if most < asked {
         return Reason::NeverFits { asked, most };
     }
-    let open: Vec<(&NodeId, &NodeView)> = nodes(view, demand)
+    let schedulable: Vec<(&NodeId, &NodeView)> = nodes(view, demand)
         .filter(|(_, node)| node.takes == Availability::Work)
         .collect();
     let free_on = |node: &NodeView| count(node.free_for(demand.lease, demand.milli, &demand.models));
-    let free = open
+    let free = schedulable
         .iter()
         .fold(0_u32, |sum, (_, node)| sum.saturating_add(free_on(node)));
     if free < asked {
         return busy(view, demand, free);
     }
-    let offers: Vec<_> = open
+    let offers: Vec<_> = schedulable
         .iter()
         .map(|(id, node)| offer(**id, node, demand, &demand.models))
         .collect();
+    // The free devices that also have enough CPU and memory.
     let carried = offers.iter().fold(0_u32, |sum, offer| sum.saturating_add(offer.fits));
     if let Some(each) = demand.per_node().filter(|_| carried < asked) {
         let (nodes, fit) = (asked / each, carried / each);
@@ -453,7 +454,7 @@ fn obstacle(view: &ClusterView, demand: &Demand<'_>) -> Reason {
         return Reason::MachineFull { asked, free, carried };
     }
     if demand.single_node {
-        let nodes = count(open.iter().filter(|(_, node)| free_on(node) > 0));
+        let nodes = count(schedulable.iter().filter(|(_, node)| free_on(node) > 0));
         let most = offers.iter().map(|offer| offer.fits).max().unwrap_or(0);
         return Reason::Fragmented {
             asked,
@@ -507,19 +508,21 @@ fn max_fit(view: &ClusterView, demand: &Demand<'_>, fits: impl Fn(NodeId, &NodeV
 }
 
 fn busy(view: &ClusterView, demand: &Demand<'_>, free: u32) -> Reason {
+    // Devices that are out of service (`out`), withheld by a power limit (`dark`) or on unschedulable nodes (`away`).
     let (mut total, mut out, mut dark, mut reserved, mut away) = (0_u32, 0_u32, 0_u32, 0_u32, 0_u32);
-    let mut kinds = [0_u32; 3];
+    // Unreachable, cordoned, starting.
+    let mut unschedulable_nodes = [0_u32; 3];
     for (_, node) in nodes(view, demand) {
-        let fitting = || {
+        let matching = || {
             node.devices
                 .iter()
                 .filter(|device| demand.models.contains(&device.model))
         };
-        let here = count(fitting());
-        total = total.saturating_add(here);
+        let matching_count = count(matching());
+        total = total.saturating_add(matching_count);
         let kind = match node.takes {
             Availability::Work => {
-                let held = |hold: Hold| count(fitting().filter(|device| device.hold == hold));
+                let held = |hold: Hold| count(matching().filter(|device| device.hold == hold));
                 out = out.saturating_add(held(Hold::Out));
                 dark = dark.saturating_add(held(Hold::Dark));
                 reserved = reserved.saturating_add(held(Hold::By(RESERVATION_HOLDER)));
@@ -529,9 +532,9 @@ fn busy(view: &ClusterView, demand: &Demand<'_>, free: u32) -> Reason {
             Availability::Cordoned => 1,
             Availability::Untold => 2,
         };
-        if here > 0 {
-            away = away.saturating_add(here);
-            kinds[kind] += 1;
+        if matching_count > 0 {
+            away = away.saturating_add(matching_count);
+            unschedulable_nodes[kind] += 1;
         }
     }
     Reason::Busy {
@@ -542,7 +545,7 @@ fn busy(view: &ClusterView, demand: &Demand<'_>, free: u32) -> Reason {
         dark,
         reserved,
         away,
-        nodes: kinds,
+        nodes: unschedulable_nodes,
     }
 }
 
@@ -571,7 +574,7 @@ mod tests {
         let tenant: TenantId = "ada".parse().unwrap();
         for (currency, left) in [("JPY", "300 JPY"), ("USD", "300.00 USD"), ("KWD", "300.000 KWD")] {
             assert_eq!(
-                limited(&tenant, 1, &[], Some(300_000_000), currency),
+                describe_limits(&tenant, 1, &[], Some(300_000_000), currency),
                 format!("the limits of tenant ada leave {left} per hour; 1 GPU requested")
             );
         }

@@ -22,7 +22,7 @@ use crate::{calendar, request};
 const ROUND_MS: u64 = 5_000;
 const SERVICES_MAX: usize = 16;
 /// How long a node must have been back, so that a flapping zone attracts no instance.
-const NODE_SETTLE: Span = Span::seconds(30);
+const NODE_READY_MIN: Span = Span::seconds(30);
 /// The tenant pays for each start, so the delay after a move that did not help doubles up to about six hours.
 const BACKOFF_DOUBLINGS_MAX: u32 = 12;
 
@@ -91,11 +91,11 @@ fn misplaced(state: &State, view: &ClusterView, service: &Service, now: Timestam
     demand.lease = request::NO_LEASE;
     let (peers, found) = (Peers::of(view, &demand)?, find(view, None, &demand)?);
     let (old, new) = (&lease.placement.as_ref()?.members.first()?.allocation, found.first()?);
-    let price = |part: &Allocation| {
-        let slot = state.devices.get(part.devices.first()?)?;
+    let price = |allocation: &Allocation| {
+        let slot = state.devices.get(allocation.devices.first()?)?;
         state.price(state.cluster.tariff, &slot.device.model, lease.precedence().plan)
     };
     let is_better = peers.crowding(view, new.node) < peers.crowding(view, old.node) && price(new)? <= price(old)?;
     let skew = zones.values().map(|members| members.len().pow(2)).sum();
-    (is_better && now.since(state.nodes.get(&new.node)?.since) >= NODE_SETTLE).then_some((member.id, skew))
+    (is_better && now.since(state.nodes.get(&new.node)?.since) >= NODE_READY_MIN).then_some((member.id, skew))
 }

@@ -86,10 +86,11 @@ pub(crate) fn ready<'a>(
     lease: &'a Lease,
     now: Timestamp,
 ) -> Result<Demand<'a>, Reason> {
-    let label = |node| {
+    let node_name = |node| {
         let known = state.nodes.get(&node);
         known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
     };
+    // `given_up` marks a placement that was abandoned, as after a preemption.
     // A preempted spot lease must release everything first, or it could retake the devices that it was preempted for.
     let spot = lease.requested.terms.plan == Plan::Spot;
     let is_preempted = |placement: &Placement| spot && placement.given_up;
@@ -108,12 +109,12 @@ pub(crate) fn ready<'a>(
     if !lease.is_placeable() || (awaits_all && members().any(holds)) {
         let running = members().filter(|member| holds(member));
         return Err(Reason::StillRuns {
-            nodes: running.map(|member| label(member.allocation.node)).collect(),
+            nodes: running.map(|member| node_name(member.allocation.node)).collect(),
         });
     }
     if let Some(holders) = unreachable_holders(state, lease) {
         return Err(Reason::StateAway {
-            holders: holders.into_iter().map(label).collect(),
+            holders: holders.into_iter().map(node_name).collect(),
         });
     }
     let mut uploads = state.uploads_of(lease.id()).1.iter();
@@ -122,10 +123,12 @@ pub(crate) fn ready<'a>(
         !any(|status| status == NodeStatus::Ready) && any(|status| status != NodeStatus::Removed)
     };
     if let Some(upload) = uploads.find(|upload| is_unreachable(&upload.holders)) {
-        return Err(Reason::UploadAway(upload.holders.iter().copied().map(label).collect()));
+        return Err(Reason::UploadAway(
+            upload.holders.iter().copied().map(node_name).collect(),
+        ));
     }
     if let Some(input) = inputs_at_risk(state, lease).find(|input| is_unreachable(&input.holders)) {
-        let holders = Vec::from_iter(input.holders.iter().copied().map(label)).join(", ");
+        let holders = Vec::from_iter(input.holders.iter().copied().map(node_name)).join(", ");
         return Err(Reason::everywhere(format!(
             "an input is on unreachable nodes: {holders}"
         )));
@@ -171,9 +174,9 @@ fn inputs_at_risk<'a>(state: &'a State, lease: &Lease) -> impl Iterator<Item = &
 /// Returns the lease that displaced this one, while that lease is still waiting to be placed.
 pub(crate) fn yields_to(state: &State, lease: &Lease, now: Timestamp) -> Option<LeaseId> {
     let by = state.displaced.get(&lease.id())?.by()?;
-    let waits = state.leases.get(&by).is_some_and(|by| by.queue_key().is_some());
+    let is_queued = state.leases.get(&by).is_some_and(|by| by.queue_key().is_some());
     let until = lease.since.plus(lease.requested.terms.grace).plus(Span(YIELD_MS));
-    (waits && now < until).then_some(by)
+    (is_queued && now < until).then_some(by)
 }
 
 /// Returns why a lease does not fit: its victims are still stopping, or the view has an obstacle.
@@ -244,7 +247,10 @@ fn models(
         .filter_map(|model| Some(((catalog::is_instance(&model), price(&model)?), model)))
         .collect();
     priced.sort();
-    let alike = priced.iter().take_while(|(order, _)| *order == priced[0].0).count();
+    let alike = priced
+        .iter()
+        .take_while(|(sort_key, _)| *sort_key == priced[0].0)
+        .count();
     (priced.into_iter().map(|(_, model)| model).collect(), alike)
 }
 
@@ -257,8 +263,8 @@ fn quota_left(state: &State, lease: &Lease) -> u32 {
         tenant.quota.devices_max.saturating_sub(others)
     });
     // Only an elastic lease can outgrow what its owner's limit has admitted.
-    let own = (lease.requested.request.devices_max > lease.devices).then(|| state.owner_quota(lease.id()));
-    left.min(own.flatten().unwrap_or(u32::MAX)).max(lease.devices)
+    let owner_quota = (lease.requested.request.devices_max > lease.devices).then(|| state.owner_quota(lease.id()));
+    left.min(owner_quota.flatten().unwrap_or(u32::MAX)).max(lease.devices)
 }
 
 /// Whether this lease may preempt others. One whose launches keep failing would preempt them repeatedly for nothing.

@@ -36,7 +36,7 @@ impl Reservations {
             return Vec::new();
         }
         self.checked_ms = Some(now_ms);
-        let (mut commands, mut leaving, mut may_relocate) = (Vec::new(), BTreeSet::new(), true);
+        let (mut commands, mut evicted, mut may_relocate) = (Vec::new(), BTreeSet::new(), true);
         for (id, record) in &state.reservations {
             if commands.len() >= COMMANDS_MAX {
                 break;
@@ -46,7 +46,7 @@ impl Reservations {
                 continue;
             }
             for lease in blocking_leases(state, record, stamp) {
-                if leaving.insert(lease.id()) {
+                if evicted.insert(lease.id()) {
                     let cause = ReservedCause { reservation: *id };
                     commands.push(Command::DisplaceLease {
                         lease: lease.id(),
@@ -70,12 +70,17 @@ impl Reservations {
 
 /// Returns the leases that must be evicted now to free a reservation's devices in time.
 fn blocking_leases(state: &State, record: &ReservationRecord, now: Timestamp) -> Vec<Arc<Lease>> {
-    let devices = record.made.allocations.iter().flat_map(|part| &part.devices);
+    let devices = record
+        .made
+        .allocations
+        .iter()
+        .flat_map(|allocation| &allocation.devices);
     let holders = devices.flat_map(|device| state.holders(*device));
     let leases = holders.filter_map(|holder| state.leases.get(&holder.lease));
     let (claimed, from) = (Some(record.made.reservation), record.made.window.from);
-    let stay = leases.filter(|lease| lease.keeps_placement() && state.must_leave(lease, from, now));
-    stay.filter(|lease| state.claim_of(lease.id()) != claimed)
+    let blocking = leases.filter(|lease| lease.keeps_placement() && state.must_leave(lease, from, now));
+    blocking
+        .filter(|lease| state.claim_of(lease.id()) != claimed)
         .cloned()
         .collect()
 }
@@ -84,16 +89,17 @@ fn blocking_leases(state: &State, record: &ReservationRecord, now: Timestamp) ->
 fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Option<Command> {
     let reservation = &record.made;
     let unable = state.unable_to_start(reservation.reservation);
-    let broken: Vec<_> = unable.into_iter().map(|(node, _)| node).collect();
-    let reason = unusable_reason(state, reservation, &broken)?;
+    let failing_nodes: Vec<_> = unable.into_iter().map(|(node, _)| node).collect();
+    let reason = unusable_reason(state, reservation, &failing_nodes)?;
     let mut claimants = state.claimants(reservation.reservation);
     if claimants.any(|lease| lease.keeps_placement() || state.failover_wait(lease, now).is_some()) {
         return None;
     }
-    let mut others = state.clone();
-    others.reservations.remove(&reservation.reservation);
-    for node in &broken {
-        if let Some(node) = others.nodes.get_mut(node) {
+    let mut without_it = state.clone();
+    without_it.reservations.remove(&reservation.reservation);
+    // Cordon the failing nodes in this copy of the state, so that the search avoids them.
+    for node in &failing_nodes {
+        if let Some(node) = without_it.nodes.get_mut(node) {
             Arc::make_mut(node).cordoned.get_or_insert_default();
         }
     }
@@ -102,7 +108,7 @@ fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Opti
         ..reservation.window
     };
     let request = (&reservation.request, state.reserved_with(reservation.reservation));
-    let allocations = book(&others, request, window, now).unwrap_or_default();
+    let allocations = book(&without_it, request, window, now).unwrap_or_default();
     // Without a replacement, keep the GPUs: the healthy ones stay usable, and the rest are still reserved when they
     // recover.
     if allocations.is_empty() && state.cluster.level >= ACCOUNTING {
@@ -117,14 +123,14 @@ fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Opti
 }
 
 /// Returns why a reservation's devices are unusable, if they are. An unreachable node counts only once it is lost.
-fn unusable_reason(state: &State, reservation: &Reservation, broken: &[NodeId]) -> Option<String> {
+fn unusable_reason(state: &State, reservation: &Reservation, failing_nodes: &[NodeId]) -> Option<String> {
     if reservation.allocations.is_empty() {
         return Some("it had no GPUs assigned".to_owned());
     }
-    reservation.allocations.iter().find_map(|part| {
-        let known = state.nodes.get(&part.node);
+    reservation.allocations.iter().find_map(|allocation| {
+        let known = state.nodes.get(&allocation.node);
         let Some(node) = known.filter(|node| node.status != NodeStatus::Removed) else {
-            return Some(format!("node {} was removed", part.node));
+            return Some(format!("node {} was removed", allocation.node));
         };
         let label = &node.spec.label;
         if node.status == NodeStatus::Lost {
@@ -133,11 +139,11 @@ fn unusable_reason(state: &State, reservation: &Reservation, broken: &[NodeId]) 
         if node.cordoned.is_some() {
             return Some(format!("node {label} is cordoned"));
         }
-        if broken.contains(&part.node) {
+        if failing_nodes.contains(&allocation.node) {
             return Some(format!("node {label} cannot start its leases"));
         }
         let is_healthy = |slot: &Arc<Slot>| slot.grade == Grade::Healthy;
-        let mut devices = part.devices.iter();
+        let mut devices = allocation.devices.iter();
         let out = devices.find(|device| !state.devices.get(device).is_some_and(is_healthy));
         out.map(|device| format!("device {device} of node {label} is out of service"))
     })

@@ -81,13 +81,13 @@ pub(crate) fn earliest_fit(
 ) -> Option<(usize, Vec<Allocation>)> {
     let mut allocations = find(&after(view, ends), None, demand)?;
     // Free capacity only grows as leases end, so use binary search. Each view builds on the last one that was too full.
-    let (mut full, mut ended, mut enough) = (view.clone(), 0, ends.len());
+    let (mut too_full, mut ended, mut enough) = (view.clone(), 0, ends.len());
     while ended < enough {
         let middle = ended.midpoint(enough);
-        let later = after(&full, &ends[ended..middle]);
+        let later = after(&too_full, &ends[ended..middle]);
         match find(&later, None, demand) {
             Some(found) => (allocations, enough) = (found, middle),
-            None => (full, ended) = (after(&later, &ends[middle..=middle]), middle + 1),
+            None => (too_full, ended) = (after(&later, &ends[middle..=middle]), middle + 1),
         }
     }
     Some((enough, allocations))
@@ -115,16 +115,19 @@ pub(crate) fn ends(state: &State, now: Timestamp, end: EndTime<'_>) -> Vec<(Time
 
 /// As [`end`], but an instance lasts as long as its service, unless the lease `waiting` may preempt it.
 pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timestamp) -> Timestamp {
-    let ordinary = Precedence {
+    let default_precedence = Precedence {
         plan: Plan::OnDemand,
         priority: 0,
     };
-    let precedence = state.leases.get(&waiting).map_or(ordinary, |lease| lease.precedence());
+    let precedence = state
+        .leases
+        .get(&waiting)
+        .map_or(default_precedence, |lease| lease.precedence());
     let mut instances = BTreeMap::new();
     for service in state.services.values() {
         for member in state.instances(service) {
             let Some(lease) = member.lease else { continue };
-            let yields = state.yields_after(lease, precedence).is_some();
+            let is_preemptible = state.yields_after(lease, precedence).is_some();
             let until = match member.phase() {
                 // Treat it as ending now, so that no other lease is preempted meanwhile. Forecasts use the drain
                 // deadline.
@@ -133,7 +136,7 @@ pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timest
                 }
                 Phase::Draining => member.drain_deadline(service),
                 Phase::Stopping => None,
-                _ if yields || member.instance.retired || lease.status == LeaseStatus::Migrating => None,
+                _ if is_preemptible || member.instance.retired || lease.status == LeaseStatus::Migrating => None,
                 _ => Some(service.settings.until_ms.map_or(NEVER, Timestamp)),
             };
             instances.extend(until.map(|until| (member.id, until)));

@@ -18,15 +18,15 @@ const RACK: &str = "rack";
 /// Key of the label that gives the rack's power limit in watts. If its nodes disagree, the lowest value applies.
 pub(crate) const WATTS: &str = "rack-watts";
 
-fn value<'a>(labels: &'a [Label], key: &str) -> Option<&'a Name> {
+fn label_value<'a>(labels: &'a [Label], key: &str) -> Option<&'a Name> {
     let found = labels.iter().find(|label| label.key.as_str() == key);
     found.map(|label| &label.value)
 }
 
 /// Returns a node's rack and its power limit in milliwatts, if the labels give both.
 fn power_limit(labels: &[Label]) -> Option<(&Name, u64)> {
-    let watts: u64 = value(labels, WATTS)?.as_str().parse().ok()?;
-    Some((value(labels, RACK)?, watts.saturating_mul(1_000)))
+    let watts: u64 = label_value(labels, WATTS)?.as_str().parse().ok()?;
+    Some((label_value(labels, RACK)?, watts.saturating_mul(1_000)))
 }
 
 /// Whether any rack has a power limit.
@@ -43,22 +43,22 @@ pub(crate) fn peers(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
     if !any_power_limit(state) {
         return Vec::new();
     }
-    let rack = |node: &NodeId| value(state.labels_of(*node), RACK);
+    let rack = |node: &NodeId| label_value(state.labels_of(*node), RACK);
     let racks: BTreeSet<&Name> = nodes.iter().filter_map(rack).collect();
-    let in_racks = |labels: &[Label]| value(labels, RACK).is_some_and(|rack| racks.contains(rack));
+    let in_racks = |labels: &[Label]| label_value(labels, RACK).is_some_and(|rack| racks.contains(rack));
     let all = state.labels.iter().filter(|(_, labels)| in_racks(labels));
     all.map(|(node, _)| *node).collect()
 }
 
 /// Withholds the free GPUs that their racks cannot power. The view must consist of whole racks.
 pub(crate) fn limit_power(view: &mut ClusterView, state: &State) {
-    let ahead = Window {
+    let from_now = Window {
         from: state.applied.stamp,
         until: Timestamp(u64::MAX),
     };
     limit_power_with(view, state, &|node, device| match device.hold {
         Hold::Free => state
-            .reserved_on(node, ahead)
+            .reserved_on(node, from_now)
             .any(|record| record.has_any(node, &[device.id])),
         // A GPU that is out of service may still be running a workload.
         Hold::Out => !state.holders(device.id).is_empty(),
@@ -66,23 +66,27 @@ pub(crate) fn limit_power(view: &mut ClusterView, state: &State) {
     });
 }
 
-/// As [`limit_power`], where `draws` selects the GPUs that already count against the limit.
-pub(crate) fn limit_power_with(view: &mut ClusterView, state: &State, draws: &dyn Fn(NodeId, &DeviceView) -> bool) {
+/// As [`limit_power`], where `draws_power` selects the GPUs that already count against the limit.
+pub(crate) fn limit_power_with(
+    view: &mut ClusterView,
+    state: &State,
+    draws_power: &dyn Fn(NodeId, &DeviceView) -> bool,
+) {
     let mut racks: BTreeMap<Name, (u64, Vec<NodeId>)> = BTreeMap::new();
     for (rack, limit_mw) in view.each().filter_map(|(_, node)| power_limit(&node.labels)) {
-        let known = racks.entry(rack.clone()).or_insert((limit_mw, Vec::new()));
-        known.0 = known.0.min(limit_mw);
+        let entry = racks.entry(rack.clone()).or_insert((limit_mw, Vec::new()));
+        entry.0 = entry.0.min(limit_mw);
     }
     if racks.is_empty() {
         return;
     }
     for (id, node) in view.each() {
-        if let Some(known) = value(&node.labels, RACK).and_then(|rack| racks.get_mut(rack)) {
-            known.1.push(*id);
+        if let Some(entry) = label_value(&node.labels, RACK).and_then(|rack| racks.get_mut(rack)) {
+            entry.1.push(*id);
         }
     }
     for (limit_mw, nodes) in racks.into_values() {
-        limit_rack(view, state, draws, limit_mw, &nodes);
+        limit_rack(view, state, draws_power, limit_mw, &nodes);
     }
 }
 
@@ -97,7 +101,7 @@ fn enforced_limit(state: &State, node: NodeId, device: DeviceId) -> Option<u64> 
 fn limit_rack(
     view: &mut ClusterView,
     state: &State,
-    draws: &dyn Fn(NodeId, &DeviceView) -> bool,
+    draws_power: &dyn Fn(NodeId, &DeviceView) -> bool,
     limit_mw: u64,
     nodes: &[NodeId],
 ) {
@@ -110,23 +114,24 @@ fn limit_rack(
             limit
         }
     };
-    let (mut left, mut free) = (limit_mw, Vec::new());
+    let (mut left_mw, mut free) = (limit_mw, Vec::new());
     for id in nodes {
         let Some(node) = view.nodes.get(id) else { continue };
         for (at, device) in node.devices.iter().enumerate() {
             let limit = enforced_limit(state, *id, device.id).unwrap_or_else(|| limit_of(&device.model));
-            if draws(*id, device) {
-                left = left.saturating_sub(limit);
+            if draws_power(*id, device) {
+                left_mw = left_mw.saturating_sub(limit);
             } else if device.hold == Hold::Free {
                 free.push((*id, at, limit));
             }
         }
     }
     for (id, at, limit) in free {
-        match left.checked_sub(limit) {
-            Some(rest) => left = rest,
+        match left_mw.checked_sub(limit) {
+            Some(rest) => left_mw = rest,
             None => {
                 if let Some(node) = view.nodes.get_mut(&id) {
+                    // `Dark` means withheld for lack of power.
                     node.devices[at].hold = Hold::Dark;
                 }
             }

@@ -17,8 +17,8 @@ use super::quote::{LEVELS, spare_cpu_max};
 /// The index is rebuilt when it exceeds this many entries plus four per live state.
 const ENTRIES_MIN: usize = 64;
 
-/// A family with a stale index uses a full scan if more than `live states / SELDOM` requests arrived since its last
-/// one.
+/// A family with a stale index uses a full scan if more than `live states / SCAN_DIVISOR` requests arrived since its
+/// last search.
 const SCAN_DIVISOR: u64 = 4;
 
 /// The index of states for requests of one size.
@@ -89,9 +89,9 @@ impl Family {
             }
             // Start with the most spare CPU: nothing is stranded there, so a good result prunes the rest early.
             for (bucket, stranded) in buckets.iter_mut().zip(stranded).rev() {
-                best = bucket.search(best, stranded, |entry, least, best| {
+                best = bucket.search(best, stranded, |entry, lower_bound, best| {
                     let cost = entry.bound.cost(context.prices, cpu_milli);
-                    if cost.is_none_or(|cost| least.with_cost(cost) >= best) {
+                    if cost.is_none_or(|cost| lower_bound.with_cost(cost) >= best) {
                         return Evaluation::Pruned;
                     }
                     match pool.summary(entry.state_id).map(|summary| summary.first) {
@@ -134,12 +134,12 @@ impl Family {
         self.epoch = context.epoch;
         let mut changed = std::mem::take(&mut self.changed);
         for band in bands {
-            let (read, band) = (&mut self.log_offsets[band], pool.band(band));
+            let (offset, band) = (&mut self.log_offsets[band], pool.band(band));
             changed.extend_from_slice(match incremental {
-                true => band.changes_since(*read).unwrap_or_default(),
+                true => band.changes_since(*offset).unwrap_or_default(),
                 false => &band.live,
             });
-            *read = band.log_end();
+            *offset = band.log_end();
         }
         changed
             .drain(..)

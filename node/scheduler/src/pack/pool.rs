@@ -56,7 +56,7 @@ pub(super) struct Pool {
     states: Vec<State>,
     /// Indexed by slot, like `states`.
     summaries: Vec<StateSummary>,
-    unused: Vec<u32>,
+    free_slots: Vec<u32>,
     slots: HashMap<Key, u32>,
     bands: [Band; BANDS],
     pub(super) supply: Supply,
@@ -97,7 +97,7 @@ impl Pool {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.states.len() - self.unused.len()
+        self.states.len() - self.free_slots.len()
     }
 
     pub(super) fn band(&self, band: usize) -> &Band {
@@ -225,7 +225,7 @@ impl Pool {
         summary.first = state.nodes.first().copied().unwrap_or(u32::MAX);
         if state.nodes.is_empty() {
             self.slots.remove(&state.key);
-            self.unused.push(slot);
+            self.free_slots.push(slot);
             summary.alive = false;
             let (band, index) = (state.band, state.band_index);
             self.bands[band].live.swap_remove(index);
@@ -272,7 +272,7 @@ impl Pool {
             band,
             band_index: self.bands[band].live.len(),
         };
-        let slot = match self.unused.pop() {
+        let slot = match self.free_slots.pop() {
             Some(slot) => {
                 let before = &mut self.summaries[slot as usize];
                 summary.generation = before.generation.wrapping_add(1);

@@ -74,23 +74,24 @@ impl Prices {
     /// Cost of the device capacity stranded on a node that needs `need` CPU but has only `cpu_milli` free.
     #[must_use]
     pub fn stranded(&self, need: i64, cpu_milli: u32) -> i64 {
-        let short = need - i64::from(cpu_milli) * MILLI;
-        if short <= 0 {
+        let shortfall = need - i64::from(cpu_milli) * MILLI;
+        if shortfall <= 0 {
             return 0;
         }
-        let milli = ((short >> 10) * self.milli_per_cpu) >> 10;
+        let milli = ((shortfall >> 10) * self.milli_per_cpu) >> 10;
         // Drop half the fractional bits, so that the square has the usual 16.
         let root = milli >> 8;
         root.saturating_mul(root) / 1_000_000 * self.stranded_permille
     }
 
-    /// Whether these prices differ enough from `other` to replace them.
+    /// Whether these prices differ enough from `other` to replace them: by over `milli` in waste, 0.02 in scarcity, or
+    /// 2 % in CPU per device.
     #[must_use]
     pub fn moved(&self, other: &Self, milli: i64) -> bool {
-        let apart =
+        let differs =
             |a: &[i64], b: &[i64], by: i64| a.len() != b.len() || a.iter().zip(b).any(|(a, b)| (a - b).abs() > by);
-        apart(&self.waste, &other.waste, milli * MILLI)
-            || apart(&self.scarcity, &other.scarcity, MILLI / 50)
+        differs(&self.waste, &other.waste, milli * MILLI)
+            || differs(&self.scarcity, &other.scarcity, MILLI / 50)
             || (self.cpu_per_device - other.cpu_per_device).abs() * 50 > other.cpu_per_device
     }
 }
@@ -106,18 +107,18 @@ fn waste(mix: &Mix, horizon: u32) -> Vec<i64> {
     let all: u64 = mix.sizes.values().sum();
     let sizes = mix.sizes.iter().filter(|(size, _)| **size > 0);
     // Each size in steps, and its probability in 1/65536.
-    let share = |(size, count): (&u16, &u64)| {
-        let share = u128::from(*count) * 65_536 / u128::from(all);
-        (usize::from(*size) / STEP, u32::try_from(share).unwrap_or(0))
+    let probability = |(size, count): (&u16, &u64)| {
+        let probability = u128::from(*count) * 65_536 / u128::from(all);
+        (usize::from(*size) / STEP, u32::try_from(probability).unwrap_or(0))
     };
-    let sizes: Vec<(usize, u32)> = sizes.map(share).collect();
+    let sizes: Vec<(usize, u32)> = sizes.map(probability).collect();
     let mut gains = vec![0_u64; waste.len()];
     for _ in 0..horizon {
         gains.fill(0);
-        for (size, share) in &sizes {
+        for (size, probability) in &sizes {
             let (here, after) = (&waste[*size..], &waste[..waste.len() - size]);
             for ((gain, here), after) in gains[*size..].iter_mut().zip(here).zip(after) {
-                *gain += u64::from(here.saturating_sub(*after)) * u64::from(*share);
+                *gain += u64::from(here.saturating_sub(*after)) * u64::from(*probability);
             }
         }
         for (waste, gain) in waste.iter_mut().zip(&gains) {

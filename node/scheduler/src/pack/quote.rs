@@ -1,4 +1,4 @@
-//! Computes the cost of placing a request on a node in a given state.
+//! Computes a quote: the fragmentation cost of placing a request on a node in a given state.
 //!
 //! A quote depends only on the state, the request and the prices. Most of the packer's time goes into scanning states,
 //! so each has a compact [`StateSummary`], stored contiguously.
@@ -28,7 +28,9 @@ pub(super) struct StateSummary {
     inline: [u16; INLINE_DEVICES],
     /// The price epoch for which `usable` and `stranded` were computed.
     epoch: u32,
+    /// Free device capacity less its expected waste.
     usable: i64,
+    /// The cost of the part of it that lacks CPU.
     stranded: i64,
 }
 
@@ -139,8 +141,8 @@ impl StateSummary {
         if self.epoch == epoch {
             return;
         }
-        let worth = |residual: &u16| i64::from(*residual) * MILLI - prices.waste(*residual);
-        self.usable = self.free(spilled).iter().map(worth).sum();
+        let usable_capacity = |residual: &u16| i64::from(*residual) * MILLI - prices.waste(*residual);
+        self.usable = self.free(spilled).iter().map(usable_capacity).sum();
         self.stranded = prices.stranded(prices.need(self.usable), self.cpu_milli);
         self.epoch = epoch;
     }
@@ -169,13 +171,13 @@ impl StateSummary {
             (groups, eligible),
             request,
             prices,
-            |group, residual, waste, scarce| {
+            |group, residual, waste, scarcity_cost| {
                 // The stranding cost is never negative, so most states are pruned before computing it.
-                let least = waste - self.stranded + scarce;
-                if least > cost_max {
+                let lower_bound = waste - self.stranded + scarcity_cost;
+                if lower_bound > cost_max {
                     return;
                 }
-                let cost = least + prices.stranded(prices.need(self.usable - milli * MILLI - waste), cpu);
+                let cost = lower_bound + prices.stranded(prices.need(self.usable - milli * MILLI - waste), cpu);
                 // On a tie prefer the later option, whose device is fuller.
                 if best.is_none_or(|best| cost <= best.cost) {
                     best = Some(Quote { cost, group, residual });
@@ -193,17 +195,17 @@ impl StateSummary {
         request: &Request,
         prices: &Prices,
     ) -> Option<Bound> {
-        let (mut least, mut waste_max) = (i64::MAX, 0);
+        let (mut lower_bound, mut waste_max) = (i64::MAX, 0);
         if request.devices == 0 {
-            least = 0;
+            lower_bound = 0;
         }
-        self.for_each_option(spilled, eligible, request, prices, |_, _, waste, scarce| {
-            least = least.min(waste + scarce);
+        self.for_each_option(spilled, eligible, request, prices, |_, _, waste, scarcity_cost| {
+            lower_bound = lower_bound.min(waste + scarcity_cost);
             waste_max = waste_max.max(waste);
         });
         let milli = i64::from(request.devices) * i64::from(request.milli);
-        (least != i64::MAX).then(|| Bound {
-            base_cost: least - self.stranded,
+        (lower_bound != i64::MAX).then(|| Bound {
+            base_cost: lower_bound - self.stranded,
             // The option with the most waste leaves the least capacity to strand, which keeps this a lower bound.
             need: prices.need(self.usable - milli * MILLI - waste_max),
             cpu_milli: self.cpu_milli,
@@ -225,9 +227,9 @@ impl StateSummary {
             let (free, after) = rest.split_at(group.devices.into());
             rest = after;
             if request.devices > 0 && eligible >> number & 1 == 1 {
-                let scarce = prices.scarcity(group.model) * milli;
+                let scarcity_cost = prices.scarcity(group.model) * milli;
                 for_each_in_group(free, request, prices, |residual, waste| {
-                    visit(number, residual, waste, scarce)
+                    visit(number, residual, waste, scarcity_cost)
                 });
             }
         }

@@ -16,6 +16,7 @@ impl Rng {
     }
 }
 
+/// A node type. `models` are (model index, device count), and `last` marks a last resort.
 fn kind(models: &[(u8, u16)], zone: u8, last: bool) -> Kind {
     let group = |(model, devices): &(u8, u16)| Group {
         model: *model,
@@ -136,6 +137,7 @@ fn memory_is_bounded_by_the_node_count() {
         }
     }
     assert!(packer.states() <= 30);
+    // The bounds follow from `band::LOG_MIN` and `family::ENTRIES_MIN`, which add a multiple of the live states.
     assert!(packer.classes.len() <= CLASSES_MAX && packer.pool.log_len() <= 4097 + 2 * 31);
     assert!(packer.families.iter().all(|family| family.len() <= 64 + 5 * 31));
 }
@@ -189,21 +191,21 @@ fn scarce_model_is_left_for_requests_that_need_it() {
     let mut packer = Packer::new();
     let scarce = packer.add(kind(&[(0, 4)], 0, false), 64_000, 65_536);
     let plenty = packer.add(kind(&[(1, 4)], 0, false), 64_000, 65_536);
-    let only = Request {
+    let needs_scarce = Request {
         models: Models(1),
         ..Request::of(1, 1000, 1_000, 0)
     };
-    (0..30).for_each(|_| packer.learn(&only));
+    (0..30).for_each(|_| packer.learn(&needs_scarce));
     assert_eq!(packer.place(&Request::of(1, 1000, 1_000, 0)).unwrap().node, plenty);
-    assert_eq!(packer.place(&only).unwrap().node, scarce);
+    assert_eq!(packer.place(&needs_scarce).unwrap().node, scarce);
 }
 
 #[test]
 fn cpu_only_request_takes_spare_cpu() {
     let mut packer = Packer::new();
     let tight = packer.add(kind(&[(0, 8)], 0, false), 96_000, 65_536);
-    let rich = packer.add(kind(&[(0, 2)], 0, false), 104_000, 65_536);
+    let spare_cpu = packer.add(kind(&[(0, 2)], 0, false), 104_000, 65_536);
     (0..30).for_each(|_| packer.learn(&Request::of(1, 1000, 12_000, 0)));
     let grant = packer.place(&Request::of(0, 0, 32_000, 0)).unwrap();
-    assert!(grant.node == rich && grant.node != tight && grant.devices.is_empty());
+    assert!(grant.node == spare_cpu && grant.node != tight && grant.devices.is_empty());
 }

@@ -1,7 +1,8 @@
 //! Data locality: moves the ranks of a plan to the nodes that already have their files.
 //!
-//! Survivors of a gang keep their node and rank. Other ranks go to a holder of their checkpoint shard, or else to a node with the
-//! lease's downloads. The result is never worse than the plan in GPU count, models, preferred zones or the number of zones.
+//! When a gang is placed again, the ranks whose nodes are still usable (survivors) keep their node and rank. Other
+//! ranks go to a holder of their checkpoint shard, or else to a node with the lease's downloads. The result is never
+//! worse than the plan in GPU count, models, preferred zones or the number of zones.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,11 +104,11 @@ impl<'a> Locality<'a> {
                     // Reuse a zone only if the remaining ranks can still reach the required zone count.
                     Spread::Zones => !used.contains(zone) || used.len() + sizes.len() - shares.len() > zones,
                 };
-                let suits = |offer: &&Offer<'_>| {
+                let is_suitable = |offer: &&Offer<'_>| {
                     offer.fits >= size && self.has(affinity, rank, offer.node) && allows(offer.zone)
                 };
                 let open = if shares.contains_key(&rank) { &[][..] } else { &offers };
-                if let Some(index) = open.iter().position(suits) {
+                if let Some(index) = open.iter().position(is_suitable) {
                     let offer = offers.remove(index);
                     used.insert(offer.zone.clone());
                     shares.insert(rank, (offer.node, size));
@@ -128,10 +129,10 @@ impl<'a> Locality<'a> {
     ) -> Vec<Offer<'p>> {
         let planned: BTreeMap<_, _> = plan.iter().map(|member| (member.node, member.rank)).collect();
         let weight = |node: &NodeId| demand.prefer.map(|prefer| prefer.of_zone(&view.nodes[node].zone));
-        let least = planned.keys().filter_map(weight).min();
+        let weight_min = planned.keys().filter_map(weight).min();
         let mut offers: Vec<_> = view
             .each()
-            .filter(|(id, node)| is_eligible(node, demand) && weight(id) >= least)
+            .filter(|(id, node)| is_eligible(node, demand) && weight(id) >= weight_min)
             .filter(|(id, _)| planned.contains_key(id) || !demand.failed_on.contains(id))
             .map(|(id, node)| offer(*id, node, demand, models))
             .filter(|offer| offer.fits > 0)

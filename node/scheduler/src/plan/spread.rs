@@ -38,9 +38,9 @@ impl<'a> Peers<'a> {
         let (mut zones, mut nodes) = (BTreeMap::<_, (usize, usize)>::new(), BTreeSet::new());
         for (id, node) in view.each().filter(|(_, node)| node.takes != Availability::Unheard) {
             let (current, old) = zones.entry(&node.zone).or_default();
-            for stays in node.grants.keys().filter_map(|lease| others.remove(lease)) {
-                *(if stays { &mut *current } else { &mut *old }) += 1;
-                nodes.extend(stays.then_some(*id));
+            for is_current in node.grants.keys().filter_map(|lease| others.remove(lease)) {
+                *(if is_current { &mut *current } else { &mut *old }) += 1;
+                nodes.extend(is_current.then_some(*id));
             }
         }
         let prefer = preferred(&service.revision(own.instance.revision)?.template.conditions);
@@ -67,8 +67,8 @@ pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: Vec<Allocat
     let Some(peers) = Peers::of(view, demand) else {
         return plan;
     };
-    let size = |plan: &[Allocation]| plan.iter().map(|part| part.devices.len()).sum::<usize>();
-    let among = |demand: &Demand<'_>, allowed: &dyn Fn(NodeId, &NodeView) -> bool| {
+    let size = |plan: &[Allocation]| plan.iter().map(|allocation| allocation.devices.len()).sum::<usize>();
+    let find_among = |demand: &Demand<'_>, allowed: &dyn Fn(NodeId, &NodeView) -> bool| {
         let nodes = view
             .each()
             .filter(|(id, node)| allowed(**id, node) && !demand.failed_on.contains(id));
@@ -76,18 +76,18 @@ pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: Vec<Allocat
         found.filter(|found| size(found) >= size(&plan) && (demand.is_risky(&plan) || !demand.is_risky(found)))
     };
     let (first, counts) = (&plan[0], BTreeSet::from_iter(peers.zones.values().copied()));
-    let (node, (crowd, has_all)) = (&view.nodes[&first.node], peers.crowding(view, first.node));
+    let (node, (zone_counts, hosts_all_peers)) = (&view.nodes[&first.node], peers.crowding(view, first.node));
     let other_zone = counts
-        .range(..crowd)
-        .find_map(|count| among(demand, &|_, node| peers.in_zone(node) == *count));
+        .range(..zone_counts)
+        .find_map(|count| find_among(demand, &|_, node| peers.in_zone(node) == *count));
     let other_node = || {
         // Keep the GPU model: only a different zone justifies a more expensive one.
-        let mut same = has_all.then(|| demand.clone())?;
+        let mut same = hosts_all_peers.then(|| demand.clone())?;
         let devices = || node.devices.iter().filter(|device| first.devices.contains(&device.id));
         same.models
             .retain(|model| devices().any(|device| device.model == *model));
         same.alike = 1;
-        among(&same, &|id, other| id != first.node && other.zone == node.zone)
+        find_among(&same, &|id, other| id != first.node && other.zone == node.zone)
     };
     other_zone.or_else(other_node).unwrap_or(plan)
 }

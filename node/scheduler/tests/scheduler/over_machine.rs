@@ -135,8 +135,8 @@ impl Cluster {
                 },
             )
             .unwrap();
-        for (place, (count, model)) in nodes.iter().enumerate() {
-            cluster.join(place as u64 + 1, ["a", "b", "c"][place % 3], *count, model);
+        for (position, (count, model)) in nodes.iter().enumerate() {
+            cluster.join(position as u64 + 1, ["a", "b", "c"][position % 3], *count, model);
         }
         cluster
     }
@@ -276,10 +276,10 @@ impl Cluster {
     /// Makes every node report support for a cluster version.
     fn support_version(&mut self, level: u32) {
         for node in self.nodes.clone() {
-            let known = self.state().nodes.get(&node).unwrap().clone();
-            let mut inventory = known.inventory.clone().unwrap();
+            let record = self.state().nodes.get(&node).unwrap().clone();
+            let mut inventory = record.inventory.clone().unwrap();
             inventory.version = format!("0.1.0+rules.{level}.simulate");
-            let incarnation = known.incarnation.unwrap();
+            let incarnation = record.incarnation.unwrap();
             let report = Command::ReportInventory {
                 node,
                 incarnation,
@@ -363,13 +363,13 @@ impl Cluster {
     /// Reports that all ranks of a lease have prepared and started.
     fn start(&mut self, lease: LeaseId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
-        let (epoch, follows) = (found.epoch, found.placement.as_ref().unwrap().attempt);
+        let (epoch, previous_attempt) = (found.epoch, found.placement.as_ref().unwrap().attempt);
         for node in found.nodes().collect::<Vec<_>>() {
             let incarnation = self.state().nodes.get(&node).unwrap().incarnation.unwrap();
             let prepared = Command::ReportPrepared {
                 lease,
                 epoch,
-                follows,
+                follows: previous_attempt,
                 node,
                 incarnation,
             };
@@ -379,7 +379,7 @@ impl Cluster {
             let started = Command::ReportStarted {
                 lease,
                 epoch,
-                attempt: follows.next(),
+                attempt: previous_attempt.next(),
                 node,
             };
             self.apply(Principal::Node(node), started).unwrap();
@@ -387,6 +387,7 @@ impl Cluster {
         assert_eq!(self.status(lease), LeaseStatus::Active);
     }
 
+    /// Marks a node as unreachable, and then as lost.
     fn lose(&mut self, node: NodeId) {
         let leader = Principal::Node(self.nodes.iter().copied().find(|other| *other != node).unwrap_or(node));
         let leader = if node == NodeId(1) {
@@ -611,9 +612,9 @@ fn lease_on_a_lost_node_is_rescheduled() {
 #[test]
 fn stalled_leader_cannot_expire_a_renewed_lease() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
-    let (mut stalled, mut awake) = (Scheduler::new(), Scheduler::new());
+    let (mut stalled, mut current) = (Scheduler::new(), Scheduler::new());
     let lease = cluster.request(2, None);
-    cluster.settle(&mut awake);
+    cluster.settle(&mut current);
     cluster.start(lease);
     cluster.now_ms += 59_000;
     let old_state = cluster.state().clone();
@@ -632,7 +633,7 @@ fn stalled_leader_cannot_expire_a_renewed_lease() {
     assert_eq!(ends(&late), [(lease, EndReason::Expired)]);
     let rejection = cluster.apply(Principal::Node(NodeId(1)), late[0].clone()).unwrap_err();
     assert!(matches!(rejection, Rejection::RenewalStale { .. }), "{rejection}");
-    assert!(ends(&cluster.settle(&mut awake)).is_empty());
+    assert!(ends(&cluster.settle(&mut current)).is_empty());
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
 
@@ -832,24 +833,27 @@ fn fractional_leases_are_packed_without_overcommitting() {
     let mut scheduler = Scheduler::new();
     cluster.support_version(2);
     cluster.settle(&mut scheduler);
-    let parts: Vec<_> = [600, 400, 700, 300, 999, 2]
+    let fractional: Vec<_> = [600, 400, 700, 300, 999, 2]
         .into_iter()
         .map(|milli| cluster.request_fraction(milli))
         .collect();
     cluster.settle(&mut scheduler);
-    let placed: Vec<_> = parts
+    let placed: Vec<_> = fractional
         .iter()
         .filter(|lease| !cluster.nodes_of(**lease).is_empty())
         .collect();
     assert_eq!(placed.len(), 5, "1,000 + 1,000 + 999 fit, and 2 do not");
-    assert_eq!(cluster.reason(parts[5]).unwrap(), "busy: 0 of 3 GPUs free, 1 requested");
-    cluster.start(parts[0]);
+    assert_eq!(
+        cluster.reason(fractional[5]).unwrap(),
+        "busy: 0 of 3 GPUs free, 1 requested"
+    );
+    cluster.start(fractional[0]);
     cluster
-        .apply(operator(), Command::ReleaseLease { lease: parts[0] })
+        .apply(operator(), Command::ReleaseLease { lease: fractional[0] })
         .unwrap();
-    cluster.stop(parts[0]);
+    cluster.stop(fractional[0]);
     cluster.settle(&mut scheduler);
-    assert_eq!(cluster.status(parts[5]), LeaseStatus::Placed);
+    assert_eq!(cluster.status(fractional[5]), LeaseStatus::Placed);
     assert_eq!(holdfast_storage::machine::invariant::check(cluster.state()), []);
 }
 

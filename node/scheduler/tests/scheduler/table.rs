@@ -10,8 +10,8 @@ use holdfast_proto::lease::{ResourceRequest, Spread};
 use holdfast_scheduler::cluster_view::{Availability, ClusterView, DeviceView, Hold, NodeView, Resources};
 use holdfast_scheduler::plan::{BaseDemand, plan};
 
-const ME: LeaseId = LeaseId { cell: 0, index: 1 };
-const OTHER: LeaseId = LeaseId { cell: 0, index: 2 };
+const LEASE: LeaseId = LeaseId { cell: 0, index: 1 };
+const OTHER_LEASE: LeaseId = LeaseId { cell: 0, index: 2 };
 
 /// Parses a node. `n1 a 3/8xa100 2/4xh100` is in zone a, with 3 of 8 a100 and 2 of 4 h100 free. Options: `votes`,
 /// `cordoned`, `unreachable`, `starting`, `out=N` (free devices out of service), `mine=N` (held by the lease's earlier
@@ -20,7 +20,7 @@ const OTHER: LeaseId = LeaseId { cell: 0, index: 2 };
 fn node(line: &str) -> (NodeId, NodeView) {
     let words: Vec<&str> = line.split_whitespace().collect();
     let id = words[0][1..].parse::<u64>().unwrap();
-    let named = |key: &str| {
+    let option = |key: &str| {
         let value = words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
         value.map(|value| value.parse::<u32>().unwrap())
     };
@@ -29,25 +29,25 @@ fn node(line: &str) -> (NodeId, NodeView) {
         let (free, rest) = word.split_once('/').unwrap();
         let (all, model) = rest.split_once('x').unwrap();
         let (free, all): (u32, u32) = (free.parse().unwrap(), all.parse().unwrap());
-        let (out, mine) = (named("out").unwrap_or(0), named("mine").unwrap_or(0));
+        let (out, mine) = (option("out").unwrap_or(0), option("mine").unwrap_or(0));
         for index in 0..all {
             let number = devices.len() as u32;
             let hold = match index {
                 index if index < out => Hold::Out,
-                0 if named("part").is_some() => Hold::Parts([(OTHER, named("part").unwrap() as u16)].into()),
+                0 if option("part").is_some() => Hold::Parts([(OTHER_LEASE, option("part").unwrap() as u16)].into()),
                 index if index < free => Hold::Free,
-                index if index < free + mine => Hold::By(ME),
-                _ => Hold::By(OTHER),
+                index if index < free + mine => Hold::By(LEASE),
+                _ => Hold::By(OTHER_LEASE),
             };
             devices.push(DeviceView {
                 id: DeviceId((u128::from(id) << 32 | u128::from(number)).to_be_bytes()),
                 model: model.parse().unwrap(),
                 traits: Traits {
                     kind: DeviceKind::Gpu,
-                    memory_mib: named("vram").unwrap_or(80_000),
+                    memory_mib: option("vram").unwrap_or(80_000),
                     compute_capability: 80,
                 },
-                island: (number / named("islands").unwrap_or(1_000)) as u16,
+                island: (number / option("islands").unwrap_or(1_000)) as u16,
                 hold,
             });
         }
@@ -68,10 +68,10 @@ fn node(line: &str) -> (NodeId, NodeView) {
         labels: labels(line).into(),
         votes: words.contains(&"votes"),
         takes,
-        cpu_milli: 100_000 + named("cpu").unwrap_or(1_000_000),
-        memory_mib: 100_000 + named("mem").unwrap_or(1_000_000),
+        cpu_milli: 100_000 + option("cpu").unwrap_or(1_000_000),
+        memory_mib: 100_000 + option("mem").unwrap_or(1_000_000),
         devices,
-        grants: BTreeMap::from([(OTHER, others)]),
+        grants: BTreeMap::from([(OTHER_LEASE, others)]),
     };
     (NodeId(id), view)
 }
@@ -87,7 +87,8 @@ fn parse_view(nodes: &[&str]) -> ClusterView {
 
 /// Parses a request such as `4 a100|h100` or, if elastic, `2..8 any`. Options: `one-node`, `same` (model), `zones`
 /// (spread), `in=a` (zone), `cpu=N` and `mem=N` (per device), `alike` (equal prices), `failed=n2`, `prefer=a100:3,b:2`
-/// (models and zones), `vram=N` (minimum), `together` (one island), `label:cooling=liquid`.
+/// (models and zones), `vram=N` (minimum), `together` (one island), `share=N` (thousandths of a
+/// device), `label:cooling=liquid`.
 fn parse_request(line: &str, view: &ClusterView) -> (ResourceRequest, Vec<ModelName>, Vec<NodeId>) {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (least, most) = words[0].split_once("..").unwrap_or((words[0], words[0]));
@@ -95,23 +96,23 @@ fn parse_request(line: &str, view: &ClusterView) -> (ResourceRequest, Vec<ModelN
         "any" => Vec::new(),
         models => models.split('|').map(|model| model.parse().unwrap()).collect(),
     };
-    let named = |key: &str| words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
+    let option = |key: &str| words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
     let request = ResourceRequest {
         devices_min: least.parse().unwrap(),
         devices_max: most.parse().unwrap(),
         models: models.clone(),
         same_model: words.contains(&"same"),
         single_node: words.contains(&"one-node"),
-        cpu_milli_per_device: named("cpu").map_or(0, |cpu| cpu.parse().unwrap()),
-        memory_mib_per_device: named("mem").map_or(0, |memory| memory.parse().unwrap()),
-        zones: named("in").map(|zone| zone.parse().unwrap()).into_iter().collect(),
+        cpu_milli_per_device: option("cpu").map_or(0, |cpu| cpu.parse().unwrap()),
+        memory_mib_per_device: option("mem").map_or(0, |memory| memory.parse().unwrap()),
+        zones: option("in").map(|zone| zone.parse().unwrap()).into_iter().collect(),
         spread: if words.contains(&"zones") {
             Spread::Zones
         } else {
             Spread::Pack
         },
     };
-    let failed = named("failed")
+    let failed = option("failed")
         .map(|node| NodeId(node[1..].parse().unwrap()))
         .into_iter()
         .collect();
@@ -145,14 +146,14 @@ fn outcome(nodes: &[&str], request: &str) -> String {
                 weight: weight.parse().unwrap(),
             }
         };
-        let zone = |word: &&str| word.len() < 4;
+        let is_zone = |word: &&str| word.len() < 4;
         Prefer {
-            models: words.split(',').filter(|word| !zone(word)).map(weight).collect(),
-            zones: words.split(',').filter(zone).map(weight).collect(),
+            models: words.split(',').filter(|word| !is_zone(word)).map(weight).collect(),
+            zones: words.split(',').filter(is_zone).map(weight).collect(),
         }
     });
     let demand = BaseDemand {
-        lease: ME,
+        lease: LEASE,
         request: &request,
         models,
         alike,
@@ -168,7 +169,9 @@ fn outcome(nodes: &[&str], request: &str) -> String {
             for allocation in &allocations {
                 check_allocation(&view, &request, milli, allocation);
             }
-            let member = |one: &holdfast_proto::placement::Allocation| format!("n{}:{}", one.node.0, one.devices.len());
+            let member = |allocation: &holdfast_proto::placement::Allocation| {
+                format!("n{}:{}", allocation.node.0, allocation.devices.len())
+            };
             allocations.iter().map(member).collect::<Vec<_>>().join(" ")
         }
         Err(reason) => reason.to_string(),
@@ -179,24 +182,25 @@ fn check_allocation(
     view: &ClusterView,
     request: &ResourceRequest,
     milli: u16,
-    one: &holdfast_proto::placement::Allocation,
+    allocation: &holdfast_proto::placement::Allocation,
 ) {
     assert!(
-        one.devices.windows(2).all(|pair| pair[0] < pair[1]),
+        allocation.devices.windows(2).all(|pair| pair[0] < pair[1]),
         "devices must be sorted and distinct"
     );
-    let node = &view.nodes[&one.node];
-    for device in &one.devices {
+    let node = &view.nodes[&allocation.node];
+    for device in &allocation.devices {
         let device = node.devices.iter().find(|here| here.id == *device).unwrap();
-        assert!(device.left(ME) >= milli);
+        assert!(device.left(LEASE) >= milli);
     }
     assert_eq!(
-        u64::from(one.cpu_milli),
-        u64::from(request.cpu_milli_per_device) * one.devices.len() as u64
+        u64::from(allocation.cpu_milli),
+        u64::from(request.cpu_milli_per_device) * allocation.devices.len() as u64
     );
-    assert!(one.cpu_milli <= node.left(ME).cpu_milli && one.memory_mib <= node.left(ME).memory_mib);
+    assert!(allocation.cpu_milli <= node.left(LEASE).cpu_milli && allocation.memory_mib <= node.left(LEASE).memory_mib);
 }
 
+/// Each row of `table` is a request and its expected `outcome`.
 fn check(nodes: &[&str], table: &[(&str, &str)]) {
     for (request, expected) in table {
         assert_eq!(outcome(nodes, request), *expected, "{request} on {nodes:?}");
@@ -456,7 +460,7 @@ fn fractional_request_prefers_a_partly_used_device() {
     let view = parse_view(&["n1 a 4/4xa100 part=400"]);
     let (request, models, _) = parse_request("1 a100", &view);
     let demand = BaseDemand {
-        lease: ME,
+        lease: LEASE,
         request: &request,
         models,
         alike: 1,
@@ -476,7 +480,7 @@ fn devices_of_one_island_stay_together() {
     let view = parse_view(&["n1 a 8/8xa100 islands=4 out=1"]);
     let (request, models, _) = parse_request("4 a100", &view);
     let demand = BaseDemand {
-        lease: ME,
+        lease: LEASE,
         request: &request,
         models,
         alike: 1,
@@ -512,8 +516,8 @@ fn two_gangs_of_one_batch_never_share_a_device() {
         only: None,
         labels: &[],
     };
-    let first = plan(&view, &demand(ME)).unwrap();
-    view.grant(ME, 1000, &first);
+    let first = plan(&view, &demand(LEASE)).unwrap();
+    view.grant(LEASE, 1000, &first);
     let reason = plan(&view, &demand(LeaseId::from_index(3))).unwrap_err();
     assert_eq!(reason.to_string(), "busy: 4 of 16 GPUs free, 12 requested");
 }

@@ -87,10 +87,10 @@ fn rack_power_limit_caps_allocations() {
     let why = why.reason.unwrap().to_string();
     assert!(why.contains("4 in racks at their power limit"), "{why}");
     // Releasing one GPU frees too little power for two; releasing four frees enough.
-    for (lease, then) in [(third, pending), (first, active)] {
+    for (lease, expected) in [(third, pending), (first, active)] {
         cluster.apply(operator(), Command::ReleaseLease { lease }).unwrap();
         (0..3).for_each(|_| cluster.tick(&mut scheduler));
-        assert_eq!(cluster.status(second), then, "after {lease}");
+        assert_eq!(cluster.status(second), expected, "after {lease}");
     }
 }
 

@@ -6,7 +6,7 @@ use holdfast_storage::machine::download::source_id;
 
 use super::*;
 
-fn started(nodes: &[(u32, &str)]) -> (Cluster, Scheduler) {
+fn setup(nodes: &[(u32, &str)]) -> (Cluster, Scheduler) {
     (Cluster::at_version(nodes, LEVEL_MAX), Scheduler::new())
 }
 
@@ -18,17 +18,17 @@ fn request(cluster: &mut Cluster, devices: u32, cores: u32) -> LeaseId {
 
 #[test]
 fn cpu_leases_share_a_pool_and_never_delay_a_gpu_lease() {
-    let (mut cluster, mut scheduler) = started(&[(4, "a100")]);
+    let (mut cluster, mut scheduler) = setup(&[(4, "a100")]);
     let [first, waiting, small] = [100, 100, 25].map(|cores| request(&mut cluster, 0, cores));
-    let whole = request(&mut cluster, 4, 250);
+    let gpu_lease = request(&mut cluster, 4, 250);
     cluster.tick(&mut scheduler);
-    let placed = [first, waiting, small, whole].map(|lease| cluster.nodes_of(lease).len());
+    let placed = [first, waiting, small, gpu_lease].map(|lease| cluster.nodes_of(lease).len());
     assert_eq!(placed, [1, 0, 1, 1]);
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waiting).unwrap());
     assert_eq!(explained.removed, [("have too little CPU or memory to spare", 1)]);
 
     // The pool is free only once the GPU lease has given the node's CPU back too.
-    for (lease, placed) in [(first, 0), (whole, 1)] {
+    for (lease, placed) in [(first, 0), (gpu_lease, 1)] {
         cluster.apply(operator(), Command::ReleaseLease { lease }).unwrap();
         cluster.stop(lease);
         cluster.tick(&mut scheduler);
@@ -38,7 +38,7 @@ fn cpu_leases_share_a_pool_and_never_delay_a_gpu_lease() {
 
 #[test]
 fn cpu_lease_bypasses_the_gpu_queue() {
-    let (mut cluster, mut scheduler) = started(&[(4, "a100")]);
+    let (mut cluster, mut scheduler) = setup(&[(4, "a100")]);
     let leases = [4, 4, 0].map(|devices| request(&mut cluster, devices, 1));
     cluster.tick(&mut scheduler);
     assert_eq!(leases.map(|lease| cluster.nodes_of(lease).len()), [1, 0, 1]);
@@ -46,7 +46,7 @@ fn cpu_lease_bypasses_the_gpu_queue() {
 
 #[test]
 fn a_node_without_gpus_is_filled_first_and_its_loss_moves_what_fits_elsewhere() {
-    let (mut cluster, mut scheduler) = started(&[(4, "a100"), (4, "a100"), (0, "a100")]);
+    let (mut cluster, mut scheduler) = setup(&[(4, "a100"), (4, "a100"), (0, "a100")]);
     let leases = [999, 1, 1].map(|cores| request(&mut cluster, 0, cores));
     cluster.tick(&mut scheduler);
     assert_eq!(leases.map(|lease| cluster.nodes_of(lease)), [[3], [3], [2]]);
@@ -62,7 +62,7 @@ fn a_node_without_gpus_is_filled_first_and_its_loss_moves_what_fits_elsewhere() 
 
 #[test]
 fn cpu_lease_goes_to_the_node_with_its_downloads() {
-    let (mut cluster, mut scheduler) = started(&[(4, "a100"), (0, "a100"), (4, "a100")]);
+    let (mut cluster, mut scheduler) = setup(&[(4, "a100"), (0, "a100"), (4, "a100")]);
     let sources = [(source_id(&name("blue"), "org/model"), 1 << 30)];
     let setting = Box::new(Setting::Downloads(NodeId(3), sources.into()));
     cluster

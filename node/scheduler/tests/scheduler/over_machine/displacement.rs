@@ -74,10 +74,10 @@ fn defragmentation_places_a_large_lease_and_converges() {
     let small: Vec<LeaseId> = (0..24).map(|_| cluster.request_of("blue", 1, Plan::OnDemand)).collect();
     cluster.advance(&mut scheduler, 2);
     // Free two GPUs on node 2, and one on each other node.
-    let mut gone = std::collections::BTreeMap::new();
+    let mut to_release = std::collections::BTreeMap::new();
     for lease in &small {
         let node = cluster.nodes_of(*lease)[0];
-        let left = gone.entry(node).or_insert(if node == 2 { 2 } else { 1 });
+        let left = to_release.entry(node).or_insert(if node == 2 { 2 } else { 1 });
         if *left > 0 {
             *left -= 1;
             cluster
@@ -146,9 +146,13 @@ fn elastic_lease_grows_when_idle_and_shrinks_for_a_waiting_lease() {
     let waiting = cluster.request_of("green", 5, Plan::OnDemand);
     cluster.now_ms += 1_000;
     let proposals = cluster.settle(&mut scheduler);
-    let for_it =
+    let displaces_for_waiting =
         |command: &&Command| matches!(command, Command::DisplaceLease { cause, .. } if cause.by() == Some(waiting));
-    assert_eq!(proposals.iter().filter(for_it).count(), 1, "{proposals:?}");
+    assert_eq!(
+        proposals.iter().filter(displaces_for_waiting).count(),
+        1,
+        "{proposals:?}"
+    );
     // The reason names the victim instead of reporting a busy cluster.
     let expected = format!("preempting {elastic}; it starts when the GPUs are free");
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waiting).unwrap());

@@ -46,7 +46,7 @@ fn a_node_count_splits_gpus_evenly_even_where_one_node_has_them_all() {
 }
 
 #[test]
-fn a_lease_waits_for_its_node_count_and_says_so() {
+fn a_lease_waits_for_its_node_count_and_reports_why() {
     let mut cluster = Cluster::at_version(&[(4, "a100"), (4, "a100")], LEVEL_MAX);
     let mut scheduler = Scheduler::new();
     let first = cluster.request(3, None);
@@ -77,7 +77,7 @@ fn a_shrunken_cluster_is_short_of_nodes_not_gpus() {
 }
 
 #[test]
-fn only_the_limit_left_open_grows_to_the_gpus_share_of_the_node() {
+fn only_the_unspecified_limit_grows_to_the_gpus_share_of_the_node() {
     let mut cluster = Cluster::at_version(&[(8, "a100")], LEVEL_MAX);
     let lease = cluster.request_extended(cluster.lease_spec(2, None), json!({"memory_share": true}));
     cluster.tick(&mut Scheduler::new());
@@ -98,6 +98,7 @@ fn leases_with_the_same_default_port_get_different_ones_on_one_node() {
     let mut cluster = Cluster::at_version(&[(4, "a100")], LEVEL_MAX);
     let node = NodeId(1);
     let leases = [(); 3].map(|()| {
+        // Space the lease IDs 5,000 apart, which gives them the same default port.
         cluster.index += 4_999;
         cluster.request(1, None)
     });

@@ -13,10 +13,10 @@ fn leases_start_by_their_forecast_time() {
     let waiting = [8, 4, 4, 8].map(|devices| cluster.request(devices, None));
     cluster.settle(&mut scheduler);
 
-    let over = cluster.state().leases.get(&running).unwrap().expires.unwrap();
+    let expiry = cluster.state().leases.get(&running).unwrap().expires.unwrap();
     let starts = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
     let duration = cluster.duration.0;
-    let after = |leases: u64| Timestamp(over.0 + leases * duration);
+    let after = |leases: u64| Timestamp(expiry.0 + leases * duration);
     assert_eq!(
         starts.into_values().collect::<Vec<_>>(),
         [after(0), after(1), after(1), after(2)]
@@ -62,14 +62,14 @@ fn an_explanation_gives_no_start_time_that_ignores_the_queue() {
     cluster.tick(&mut scheduler);
     let waiting: Vec<_> = (0..300).map(|_| cluster.request(16, None)).collect();
     let state = cluster.state();
-    let over = state.leases.get(&running).unwrap().expires.unwrap();
+    let expiry = state.leases.get(&running).unwrap().expires.unwrap();
     let lease = |position: usize| state.leases.get(&waiting[position]).unwrap();
     let explained = |position: usize| {
         let explained = explain::lease(state, lease(position));
         (explained.before, explained.earliest)
     };
-    assert_eq!(explained(0), (0, Some(over)));
-    assert_eq!(explained(3), (3, Some(Timestamp(over.0 + 3 * cluster.duration.0))));
+    assert_eq!(explained(0), (0, Some(expiry)));
+    assert_eq!(explained(3), (3, Some(Timestamp(expiry.0 + 3 * cluster.duration.0))));
     assert_eq!(explained(299), (299, None));
 
     let (requested, precedence) = (&lease(0).requested, lease(0).precedence());

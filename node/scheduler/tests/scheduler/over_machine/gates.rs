@@ -1,4 +1,4 @@
-//! Arrays and gated leases under a quota.
+//! Arrays and gated leases (those kept out of the queue until a condition holds) under a quota.
 
 use holdfast_proto::array::ArraySpec;
 use holdfast_storage::machine::state::ENDED_LEASES_MAX;

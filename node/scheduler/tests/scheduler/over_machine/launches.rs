@@ -4,26 +4,27 @@ use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::*;
 
-/// Fails each launch of a lease for so many seconds, and returns when they were tried.
+/// Fails each launch of a lease for `seconds`, and returns the second of each attempt.
 fn fail_for(cluster: &mut Cluster, scheduler: &mut Scheduler, lease: LeaseId, seconds: u64) -> Vec<u64> {
-    let mut tried = Vec::new();
+    let mut attempt_times = Vec::new();
     for second in 0..seconds {
         cluster.now_ms += 1_000;
         cluster.settle(scheduler);
         if cluster.status(lease) == LeaseStatus::Placed {
             cluster.fail_launch(lease);
-            tried.push(second);
+            attempt_times.push(second);
         }
     }
-    tried
+    attempt_times
 }
 
 #[test]
 fn a_lease_backs_off_from_its_only_node_and_starts_after_the_repair() {
     let (mut cluster, mut scheduler) = (Cluster::at_version(&[(2, "a100")], ACCOUNTING), Scheduler::new());
     let lease = cluster.request(1, None);
-    let tried = fail_for(&mut cluster, &mut scheduler, lease, 1_110);
-    assert_eq!(tried, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811]);
+    let attempt_times = fail_for(&mut cluster, &mut scheduler, lease, 1_110);
+    // The backoff doubles from 1 s, up to 300 s.
+    assert_eq!(attempt_times, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811]);
     let reason = cluster.reason(lease).unwrap();
     assert!(
         reason.ends_with("will be retried: the spool directory is read-only"),

@@ -51,9 +51,10 @@ fn fail_over(nodes: usize, spread: Spread, rank: usize, holder: impl Fn(u64) -> 
 }
 
 #[test]
-fn survivors_keep_their_ranks_and_a_holder_replaces_the_lost_one() {
+fn surviving_ranks_stay_and_the_lost_rank_moves_to_its_checkpoint_replica() {
     for spread in [Spread::Pack, Spread::Zones] {
         for rank in 0..3 {
+            // Node `lost + 12` is in the same zone.
             let (mut expected, after) = fail_over(24, spread, rank, |lost| lost + 12);
             expected[rank] += 12;
             assert_eq!(after, expected, "{spread:?}");
@@ -62,7 +63,7 @@ fn survivors_keep_their_ranks_and_a_holder_replaces_the_lost_one() {
 }
 
 #[test]
-fn a_holder_in_another_zone_neither_splits_nor_narrows_a_gang() {
+fn a_replica_in_another_zone_does_not_change_a_gangs_zones() {
     for spread in [Spread::Pack, Spread::Zones] {
         let (before, after) = fail_over(24, spread, 0, |lost| lost + 13);
         assert_ne!(after[0], before[0]);

@@ -309,7 +309,7 @@ fn preempted_spot_gang_does_not_retake_its_devices() {
 }
 
 /// Returns each displaced lease with the lease that displaced it.
-fn outranked(proposals: &[Command]) -> Vec<(LeaseId, Option<LeaseId>)> {
+fn displaced(proposals: &[Command]) -> Vec<(LeaseId, Option<LeaseId>)> {
     let victim = |command: &Command| match command {
         Command::DisplaceLease { lease, cause, .. } => Some((*lease, cause.by())),
         _ => None,
@@ -317,7 +317,7 @@ fn outranked(proposals: &[Command]) -> Vec<(LeaseId, Option<LeaseId>)> {
     proposals.iter().filter_map(victim).collect()
 }
 
-/// A node must not still count as full after its leases are preempted.
+/// Only as many leases as necessary are preempted, and they never preempt in return.
 #[test]
 fn priority_preemption_is_minimal_and_never_reversed() {
     let mut cluster = Cluster::at_version(&[(4, "a100"), (4, "a100")], 5);
@@ -332,9 +332,10 @@ fn priority_preemption_is_minimal_and_never_reversed() {
     cluster.tick(&mut scheduler);
     let high = request(&mut cluster, 2, 20);
     cluster.now_ms += 3_600_000;
-    assert_eq!(outranked(&cluster.settle(&mut scheduler)), [], "preemption is disabled");
+    assert_eq!(displaced(&cluster.settle(&mut scheduler)), [], "preemption is disabled");
     let explained =
         |cluster: &Cluster, lease| explain::lease(cluster.state(), cluster.state().leases.get(&lease).unwrap());
+    // `give_way` is the number of leases that it would preempt.
     assert_eq!(explained(&cluster, high).give_way, 0);
 
     let run = Span::seconds(7_200);
@@ -344,7 +345,7 @@ fn priority_preemption_is_minimal_and_never_reversed() {
         .unwrap();
     cluster.now_ms += 1_000;
     assert_eq!(
-        outranked(&cluster.settle(&mut scheduler)),
+        displaced(&cluster.settle(&mut scheduler)),
         [],
         "leases have a minimum runtime"
     );
@@ -353,7 +354,7 @@ fn priority_preemption_is_minimal_and_never_reversed() {
     cluster.apply(operator(), Command::SetTime { time }).unwrap();
     assert_eq!(explained(&cluster, high).give_way, 2);
     let equal = request(&mut cluster, 1, 10);
-    let victims = outranked(&cluster.settle(&mut scheduler));
+    let victims = displaced(&cluster.settle(&mut scheduler));
     assert_eq!(victims.len(), 2, "{victims:?}");
     assert!(
         victims
@@ -362,8 +363,8 @@ fn priority_preemption_is_minimal_and_never_reversed() {
     );
     // No more leases are preempted while these stop, even under a new leader.
     cluster.now_ms += 2_000;
-    assert_eq!(outranked(&cluster.settle(&mut scheduler)), []);
-    assert_eq!(outranked(&cluster.settle(&mut Scheduler::new())), []);
+    assert_eq!(displaced(&cluster.settle(&mut scheduler)), []);
+    assert_eq!(displaced(&cluster.settle(&mut Scheduler::new())), []);
     cluster.stop(victims[0].0);
     cluster.settle(&mut scheduler);
     // The freed GPU is held for the preempting lease, however long the other victim takes to stop.
@@ -378,7 +379,7 @@ fn priority_preemption_is_minimal_and_never_reversed() {
     // Neither the victims nor leases of equal priority preempt anything, however long they wait.
     for _ in 0..50 {
         cluster.now_ms += 3_600_000 / 10;
-        assert_eq!(outranked(&cluster.settle(&mut scheduler)), []);
+        assert_eq!(displaced(&cluster.settle(&mut scheduler)), []);
     }
     cluster
         .apply(operator(), Command::ReleaseLease { lease: high })

@@ -44,8 +44,8 @@ impl Cluster {
 
     /// Whether any of a reservation's devices is allocated.
     fn is_used(&self, reservation: ReservationId) -> bool {
-        let parts = &self.state().reservations.get(&reservation).unwrap().made.allocations;
-        let mut devices = parts.iter().flat_map(|part| &part.devices);
+        let allocations = &self.state().reservations.get(&reservation).unwrap().made.allocations;
+        let mut devices = allocations.iter().flat_map(|allocation| &allocation.devices);
         devices.any(|device| !self.state().holders(*device).is_empty())
     }
 }
@@ -130,10 +130,13 @@ fn failed_reserved_devices_are_replaced_and_the_gap_is_not_billed() {
     let reservation = cluster.reserve(2, 0, 7_200).unwrap();
     let devices = |cluster: &Cluster| {
         let reserved = cluster.state().reservations.get(&reservation).unwrap();
-        let parts = reserved.made.allocations.clone();
-        parts.into_iter().flat_map(|part| part.devices).collect::<Vec<_>>()
+        let allocations = reserved.made.allocations.clone();
+        allocations
+            .into_iter()
+            .flat_map(|allocation| allocation.devices)
+            .collect::<Vec<_>>()
     };
-    let grade = |cluster: &mut Cluster, device: DeviceId, grade| {
+    let set_health = |cluster: &mut Cluster, device: DeviceId, grade| {
         let node = cluster.state().devices.get(&device).unwrap().node;
         let reason = "ECC".to_owned();
         let edge = HealthEdge {
@@ -146,19 +149,19 @@ fn failed_reserved_devices_are_replaced_and_the_gap_is_not_billed() {
     };
     let first = devices(&cluster);
     cluster.now_ms += 1_800_000;
-    grade(&mut cluster, first[0], Grade::Quarantined);
+    set_health(&mut cluster, first[0], Grade::Quarantined);
     cluster.settle(&mut scheduler);
     let second = devices(&cluster);
     assert!(second.len() == 2 && !second.contains(&first[0]), "{second:?}");
     for device in &second {
-        grade(&mut cluster, *device, Grade::Quarantined);
+        set_health(&mut cluster, *device, Grade::Quarantined);
     }
     cluster.now_ms += 1_000;
     cluster.settle(&mut scheduler);
     assert_eq!(devices(&cluster), []);
     cluster.now_ms += 1_800_000;
-    grade(&mut cluster, first[0], Grade::Healthy);
-    grade(&mut cluster, second[0], Grade::Healthy);
+    set_health(&mut cluster, first[0], Grade::Healthy);
+    set_health(&mut cluster, second[0], Grade::Healthy);
     cluster.settle(&mut scheduler);
     assert_eq!(devices(&cluster).len(), 2);
     let billed = cluster

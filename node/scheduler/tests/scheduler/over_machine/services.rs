@@ -1,4 +1,4 @@
-//! Scheduling of services: queue order, spreading, preemption and probation.
+//! Scheduling of services: queue order, spreading, preemption and automatic rollback of new revisions.
 
 use holdfast_proto::fields::Fields;
 use holdfast_proto::service::{
@@ -55,7 +55,7 @@ impl ServiceFixture {
             instances_max: 9,
             ..ServiceSettings::default()
         };
-        self.act(ServiceAction::Create {
+        self.apply_action(ServiceAction::Create {
             settings,
             template: self.template(1, plan),
         });
@@ -64,15 +64,15 @@ impl ServiceFixture {
 
     fn update(&mut self, devices: u32) {
         let template = Some(self.template(devices, Plan::OnDemand));
-        self.act(ServiceAction::Update {
+        self.apply_action(ServiceAction::Update {
             settings: None,
             template,
         });
     }
 
-    fn act(&mut self, action: ServiceAction) {
+    fn apply_action(&mut self, action: ServiceAction) {
         self.cluster.apply(operator(), action.on(chat())).unwrap();
-        self.pass(10);
+        self.advance(10);
     }
 
     fn service(&self) -> &Service {
@@ -98,6 +98,7 @@ impl ServiceFixture {
         nodes
     }
 
+    /// The revision of the first ready instance, and the one that the service would fall back to.
     fn revisions(&self) -> (u32, Option<u32>) {
         let lease = self.in_phase(Phase::Ready)[0];
         (self.service().instances[&lease].revision, self.service().fallback())
@@ -122,7 +123,7 @@ impl ServiceFixture {
         starts.into_iter().flat_map(report).collect()
     }
 
-    fn pass(&mut self, seconds: u32) {
+    fn advance(&mut self, seconds: u32) {
         for _ in 0..seconds {
             self.cluster.tick(&mut self.scheduler);
             self.report(Phase::Starting, &Finding::Healthy);
@@ -144,7 +145,7 @@ impl ServiceFixture {
             exit: Exit::Code(1),
         };
         self.cluster.apply(Principal::Node(node), exited).unwrap();
-        self.pass(then_seconds);
+        self.advance(then_seconds);
     }
 }
 
@@ -167,7 +168,7 @@ fn a_replacement_gets_the_last_gpu_ahead_of_a_job_until_it_crashes_in_a_loop() {
 fn no_gpu_is_held_for_a_job_that_waits_for_a_service() {
     let mut chat = ServiceFixture::new(&[4]).create(1, Plan::OnDemand);
     let [whole, small] = [4, 1].map(|gpus| chat.cluster.request(gpus, None));
-    chat.pass(2);
+    chat.advance(2);
     assert_eq!(chat.cluster.status(small), LeaseStatus::Active);
     assert_eq!(
         forecast::start(chat.cluster.state(), Timestamp(chat.cluster.now_ms), whole),
@@ -180,7 +181,7 @@ fn update_overtakes_a_waiting_job_unless_it_requests_more_gpus() {
     let mut chat = ServiceFixture::new(&[4]).create(1, Plan::OnDemand);
     for gpus in [1, 3] {
         chat.cluster.request(gpus, None);
-        chat.pass(2);
+        chat.advance(2);
     }
     for gpus in [1, 2] {
         chat.update(gpus);
@@ -194,30 +195,30 @@ fn instances_avoid_each_other_after_a_loss_and_return_to_a_zone() {
     assert_eq!(chat.nodes(), [2, 3]);
     for (lost, nodes) in [(2, [1, 3]), (3, [1, 1])] {
         chat.cluster.lose(NodeId(lost));
-        chat.pass(3);
+        chat.advance(3);
         assert_eq!(chat.nodes(), nodes);
     }
     for (node, zone) in [(4, "a"), (5, "b")] {
         chat.cluster.join(node, zone, 8, "a100");
         for second in 0..60 {
-            chat.pass(1);
+            chat.advance(1);
             assert!(chat.nodes().len() >= 2 && (second > 25 || !chat.nodes().contains(&node)));
         }
         assert_eq!(chat.nodes(), [1, node]);
     }
     let settled = chat.in_phase(Phase::Ready);
-    chat.pass(300);
+    chat.advance(300);
     assert_eq!(chat.in_phase(Phase::Ready), settled);
 }
 
 #[test]
 fn one_spot_instance_drains_for_a_bounded_time_before_it_is_preempted() {
     let mut chat = ServiceFixture::new(&[2]).create(2, Plan::Spot);
-    chat.pass(30);
+    chat.advance(30);
     for finishes in [true, false] {
         let job = chat.cluster.request(1, None);
         chat.is_busy = true;
-        chat.pass(25);
+        chat.advance(25);
         assert_eq!(
             (chat.in_phase(Phase::Draining).len(), chat.cluster.status(job)),
             (1, LeaseStatus::Pending)
@@ -232,7 +233,7 @@ fn one_spot_instance_drains_for_a_bounded_time_before_it_is_preempted() {
                     .any(|event| matches!(event, Event::LeasePreempted { by, .. } if *by == job))
             );
         }
-        chat.pass(if finishes { 2 } else { 8 });
+        chat.advance(if finishes { 2 } else { 8 });
         assert_eq!(chat.cluster.status(job), LeaseStatus::Active);
     }
 }
@@ -243,7 +244,7 @@ fn a_spot_instance_has_drained_when_a_reservation_begins() {
     chat.cluster.reserve(1, 300, 3_600).unwrap();
     chat.is_busy = true;
     let draining = (0..300).filter(|_| {
-        chat.pass(1);
+        chat.advance(1);
         !chat.in_phase(Phase::Draining).is_empty()
     });
     assert!((28..=31).contains(&draining.count()));
@@ -254,22 +255,22 @@ fn a_spot_instance_has_drained_when_a_reservation_begins() {
 fn a_revision_falls_back_until_it_has_served_for_ten_minutes() {
     let mut chat = ServiceFixture::new(&[4]).create(1, Plan::OnDemand);
     (2..=3).for_each(|_| chat.update(1));
-    chat.pass(900);
+    chat.advance(900);
     assert_eq!(chat.revisions(), (3, Some(2)));
     (0..3).for_each(|_| chat.crash(60));
     assert_eq!(chat.revisions(), (2, Some(1)));
     for _ in 0..3 {
         assert_eq!(chat.revisions(), (2, Some(1)));
         (0..3).for_each(|_| drop(chat.report(Phase::Ready, &Finding::Failing(5, 5))));
-        chat.pass(10);
+        chat.advance(10);
     }
     assert_eq!(chat.revisions(), (1, None));
 
     chat.update(1);
     chat.report(Phase::Ready, &Finding::Serving);
-    chat.pass(599);
+    chat.advance(599);
     assert_eq!(chat.revisions(), (4, Some(1)));
-    chat.pass(1);
+    chat.advance(1);
     (0..3).for_each(|_| chat.crash(10));
     assert_eq!(chat.revisions(), (4, None));
 }
@@ -285,7 +286,7 @@ fn a_rollback_skips_any_number_of_revisions_that_failed() {
     chat.crash(10);
     chat.update(1);
     assert_eq!(chat.revisions(), (9, Some(1)));
-    chat.act(ServiceAction::Rollback(None));
+    chat.apply_action(ServiceAction::Rollback(None));
     assert_eq!(chat.revisions(), (1, None));
 }
 
@@ -294,7 +295,7 @@ fn an_update_of_a_full_cluster_loses_no_gpu_to_a_job() {
     let mut chat = ServiceFixture::new(&[3]).create(3, Plan::OnDemand);
     let job = chat.cluster.request(1, None);
     chat.update(1);
-    chat.pass(150);
+    chat.advance(150);
     assert_eq!(
         (chat.revisions().0, chat.nodes().len(), chat.cluster.status(job)),
         (2, 3, LeaseStatus::Pending)
@@ -317,6 +318,6 @@ fn a_service_does_not_backfill_a_hold_that_starts_after_its_lease_expires() {
 fn rebalancing_avoids_more_expensive_models() {
     let mut chat = ServiceFixture::new(&[4]).create(2, Plan::OnDemand);
     chat.cluster.join(2, "b", 8, "h100");
-    chat.pass(90);
+    chat.advance(90);
     assert_eq!(chat.nodes(), [1, 1]);
 }
