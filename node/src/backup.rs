@@ -27,7 +27,7 @@ use self::series::{BackupFile, Series};
 /// Wait after a failure, unless the interval is shorter.
 const RETRY: Duration = Duration::from_secs(60);
 /// Maximum delay before a follower takes an overdue backup, capped at half the interval. The leader does not wait.
-const STANDBY_MAX: Duration = Duration::from_secs(120);
+const FOLLOWER_DELAY_MAX: Duration = Duration::from_secs(120);
 /// How often a starting node checks for a leader.
 const LEADER_POLL: Duration = Duration::from_millis(250);
 
@@ -101,7 +101,7 @@ impl Schedule {
 
     fn back_up_if_due(&mut self) -> io::Result<Duration> {
         // Without a quorum the state may be stale, and stale backups must not cause good ones to be pruned.
-        let current = Handle::current().block_on(self.source.linearize.linearize());
+        let linearized = Handle::current().block_on(self.source.linearize.linearize());
         let state = (self.source.state)();
         let cluster = state
             .cluster
@@ -120,31 +120,35 @@ impl Schedule {
                 Err(error) => tracing::warn!(%error, "the newest backup is unusable; taking another"),
             }
         }
-        current.map_err(io::Error::other)?;
-        let taken = series.add(&state, self.source.standing.time().0)?;
-        tracing::info!(destination = %self.destination, file = series.name(taken), "backup written and verified");
-        let wait = self.accept(&series, taken);
-        series.prune(taken, self.config.keep.get())?;
+        linearized.map_err(io::Error::other)?;
+        let backup = series.add(&state, self.source.standing.time().0)?;
+        tracing::info!(destination = %self.destination, file = series.name(backup), "backup written and verified");
+        let wait = self.accept(&series, backup);
+        series.prune(backup, self.config.keep.get())?;
         Ok(wait)
     }
 
     /// Records a verified backup, and returns the time until the next one is due on this node.
-    fn accept(&mut self, series: &Series, taken: BackupFile) -> Duration {
-        self.verified = Some(taken);
-        (self.view.last_success_ms, self.view.last_file) = (Some(taken.at_ms), Some(series.name(taken)));
-        let Source { me, standing, .. } = &self.source;
-        let follower = Some(*me).filter(|me| standing.leadership().leader != Some(*me));
-        due_in(self.config.interval, follower, taken.at_ms, standing.time().0)
+    fn accept(&mut self, series: &Series, backup: BackupFile) -> Duration {
+        self.verified = Some(backup);
+        (self.view.last_success_ms, self.view.last_file) = (Some(backup.at_ms), Some(series.name(backup)));
+        let Source {
+            me,
+            standing: consensus,
+            ..
+        } = &self.source;
+        let follower = Some(*me).filter(|me| consensus.leadership().leader != Some(*me));
+        due_in(self.config.interval, follower, backup.at_ms, consensus.time().0)
     }
 }
 
 fn due_in(interval: Duration, follower: Option<NodeId>, taken_ms: u64, now_ms: u64) -> Duration {
-    // Node ids are random, which spreads the followers over the second half of the standby time.
-    let share = follower.map_or(0, |node| 128 + u32::from(node.0.to_le_bytes()[0] / 2));
-    let standby = STANDBY_MAX.min(interval / 2) * share / 256;
+    // Node ids are random, which spreads the followers over the second half of the maximum delay.
+    let jitter = follower.map_or(0, |node| 128 + u32::from(node.0.to_le_bytes()[0] / 2));
+    let follower_delay = FOLLOWER_DELAY_MAX.min(interval / 2) * jitter / 256;
     // A backup dated far in the future must not suspend the schedule.
     let age = Duration::from_millis(now_ms.abs_diff(taken_ms));
-    interval.saturating_add(standby).saturating_sub(age)
+    interval.saturating_add(follower_delay).saturating_sub(age)
 }
 
 #[cfg(test)]

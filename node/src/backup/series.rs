@@ -33,12 +33,12 @@ impl Series {
         Self { store, prefix }
     }
 
-    pub(super) fn name(&self, taken: BackupFile) -> String {
-        let time = i64::try_from(taken.at_ms)
+    pub(super) fn name(&self, file: BackupFile) -> String {
+        let time = i64::try_from(file.at_ms)
             .ok()
             .and_then(|ms| Timestamp::from_millisecond(ms).ok());
         let time = time.unwrap_or_default().strftime(TIME);
-        format!("{}{time}-{}.backup", self.prefix, taken.index)
+        format!("{}{time}-{}.backup", self.prefix, file.index)
     }
 
     fn parse(&self, name: &str) -> Option<BackupFile> {
@@ -47,11 +47,11 @@ impl Series {
             .strip_suffix(".backup")?
             .split_once('-')?;
         let time = DateTime::strptime(TIME, time).ok()?.to_zoned(TimeZone::UTC).ok()?;
-        let taken = BackupFile {
+        let file = BackupFile {
             index: index.parse().ok()?,
             at_ms: time.timestamp().as_millisecond().try_into().ok()?,
         };
-        (self.name(taken) == name).then_some(taken)
+        (self.name(file) == name).then_some(file)
     }
 
     /// Newest first.
@@ -63,8 +63,8 @@ impl Series {
     }
 
     /// Reads a backup back and decodes it as a restore would.
-    pub(super) fn verify(&self, taken: BackupFile) -> io::Result<()> {
-        let name = self.name(taken);
+    pub(super) fn verify(&self, file: BackupFile) -> io::Result<()> {
+        let name = self.name(file);
         let unusable = |error: &dyn std::error::Error| failed(format!("cannot verify {name}"), error);
         let bytes = self.store.read(&name).map_err(|error| unusable(&error))?;
         backup::read(&bytes).map(drop).map_err(|error| unusable(&error))
@@ -72,25 +72,25 @@ impl Series {
 
     /// Writes and verifies a backup.
     pub(super) fn add(&self, state: &State, now_ms: u64) -> io::Result<BackupFile> {
-        let taken = BackupFile {
+        let file = BackupFile {
             index: state.applied.index,
             at_ms: now_ms / 1_000 * 1_000,
         };
-        let name = self.name(taken);
+        let name = self.name(file);
         let bytes = backup::encode(state, env!("CARGO_PKG_VERSION")).map_err(io::Error::other)?;
         let written = self.store.write(&name, &bytes);
         drop(bytes);
         written.map_err(|error| failed(format!("cannot write {name}"), &error))?;
-        self.verify(taken).inspect_err(|_| {
+        self.verify(file).inspect_err(|_| {
             // If the deletion fails, the next verification rejects the file again.
             let _ = self.store.delete(&name);
         })?;
-        Ok(taken)
+        Ok(file)
     }
 
     /// Deletes the oldest backups before `verified`, leaving `keep` backups including `verified`.
     pub(super) fn prune(&self, verified: BackupFile, keep: usize) -> io::Result<()> {
-        let older = self.list()?.into_iter().filter(|taken| *taken < verified);
+        let older = self.list()?.into_iter().filter(|file| *file < verified);
         older.skip(keep - 1).try_for_each(|old| {
             let name = self.name(old);
             let deleted = self.store.delete(&name);
@@ -163,8 +163,8 @@ mod tests {
     fn pruning_keeps_the_highest_indexes_and_every_foreign_file() {
         let series = Series::new(Box::<Memory>::default(), CLUSTER, Era(1));
         // The clock stepped back after the first.
-        let taken = [(8, 9_000), (9, 1_000), (10, 2_500)].map(|(index, ms)| series.add(&state(index), ms).unwrap());
-        let oldest = series.name(taken[0]);
+        let files = [(8, 9_000), (9, 1_000), (10, 2_500)].map(|(index, ms)| series.add(&state(index), ms).unwrap());
+        let oldest = series.name(files[0]);
         assert_eq!(oldest, format!("holdfast-{CLUSTER}-era1-19700101T000009Z-8.backup"));
         let foreign = [
             format!("{oldest}.keep"),
@@ -174,8 +174,8 @@ mod tests {
             oldest.replace("0707", "0808"),
         ];
         foreign.iter().for_each(|name| series.store.write(name, b"x").unwrap());
-        series.prune(taken[2], 2).unwrap();
-        assert_eq!(series.list().unwrap(), [taken[2], taken[1]]);
+        series.prune(files[2], 2).unwrap();
+        assert_eq!(series.list().unwrap(), [files[2], files[1]]);
         assert_eq!(series.store.names().unwrap().len(), 2 + foreign.len());
     }
 }

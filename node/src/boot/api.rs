@@ -55,7 +55,7 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits a long poll to 5 s.
 const LOG_POLLS_MAX: u32 = 100;
 
-/// Serves the API over HTTPS and the QUIC client lane. Sending `true` on the returned channel, or dropping it, stops
+/// Serves the API over HTTPS and to QUIC clients. Sending `true` on the returned channel, or dropping it, stops
 /// the HTTPS server.
 pub(super) fn start(
     config: &Config,
@@ -139,6 +139,7 @@ fn build(
         storage.backups.clone(),
         gateway,
     ];
+    // `authority` is the CA, `standing` the Raft status, `footprint` the disk usage and `outlet` the webhook sender.
     Ok(Api::new(Parts {
         node: shared.me,
         authority: identity.ca_fingerprint().map_err(|error| failed(&error))?,
@@ -178,6 +179,7 @@ fn clamp_to_file_limit(mut limits: Limits) -> Limits {
     limits
 }
 
+/// Kills this daemon for a failover drill.
 fn kill() {
     // SIGKILL ends the process before this returns.
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);

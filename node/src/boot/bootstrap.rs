@@ -107,6 +107,7 @@ pub(super) fn create_cluster_with(
 /// Resumes an interrupted bootstrap, if the data directory holds one.
 fn resume_bootstrap(config: &Config) -> Option<Result<NodeSetup, DaemonError>> {
     let (data_dir, file) = DataDir::open(&config.data).ok()?;
+    // `founds` is the stored name of `bootstraps`, and `established` means that the node has had Raft state.
     let bootstraps = StoredSettings::read(&data_dir).is_ok_and(|stored| stored.founds) && !file.established;
     // Release the directory lock, which `resume` takes again.
     drop(data_dir);
@@ -208,13 +209,13 @@ pub(super) fn settings_to_store(
 
 /// Returns the validated node name, zone, simulated devices and fault script.
 pub(super) fn parse_node_options(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), DaemonError> {
-    let host = || {
+    let default_name = || {
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         let name = name.unwrap_or_default().to_lowercase().replace('.', "-");
         name.parse()
             .map_err(|error: ParseIdError| usage(format!("--name: {error}")))
     };
-    let label = config.node.label.clone().map_or_else(host, Ok)?;
+    let label = config.node.label.clone().map_or_else(default_name, Ok)?;
     let zone = match &config.node.zone {
         Some(zone) => zone.clone(),
         None => ZONE

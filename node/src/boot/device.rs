@@ -76,8 +76,8 @@ impl Devices {
 pub(super) fn start(setup: &NodeSetup, shared: &Shared) -> io::Result<Devices> {
     let telemetry = SharedTelemetry::new(shared.clock.clone());
     let (config, simulate) = (&setup.config, setup.simulate.as_ref());
-    let none = SimSpec { groups: Vec::new() };
-    let sim_devices = SimDevices::new(shared.me, simulate.unwrap_or(&none), setup.script.clone());
+    let no_devices = SimSpec { groups: Vec::new() };
+    let sim_devices = SimDevices::new(shared.me, simulate.unwrap_or(&no_devices), setup.script.clone());
     let mut probe = DeclaredProbe::new(sim_devices.clone(), shared.me, &config.devices.declared);
     // Declared GPUs may be the very ones that NVML would find, and must not be offered twice.
     let declares_gpus = config.devices.declared.iter().any(|one| one.kind == DeviceKind::Gpu);
@@ -127,15 +127,15 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared) -> io::Result<Devices> {
 pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     let (me, incarnation, state) = (shared.me, shared.incarnation, &shared.state);
     let (source, propose) = (&shared.source, &shared.propose);
-    let graded = state.clone();
-    let applied = Arc::new(move |device| {
-        let state = graded();
+    let read_state = state.clone();
+    let committed_health = Arc::new(move |device| {
+        let state = read_state();
         state.devices.get(&device).map(|slot| state.passive_grade(slot))
     });
     tokio::spawn(report_in_slots::<TokioRuntime>(
         me,
         devices.telemetry(),
-        applied,
+        committed_health,
         propose.clone(),
         slots(state.clone(), &*shared.clock),
     ));
@@ -149,7 +149,7 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     let task = InventoryTask {
         me,
         incarnation,
-        measured: measure(config, shared, devices.simulated, cluster_version),
+        measured: probe_host(config, shared, devices.simulated, cluster_version),
         state: state.clone(),
         propose: propose.clone(),
     };
@@ -157,7 +157,7 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     let checked = devices.checks.clone().start(devices.inventory());
     tokio::spawn(async move {
         if let Some(gpus) = gpus {
-            // Only after `measure`: it may move the daemon and its children to another cgroup.
+            // Only after `probe_host`: it may move the daemon and its children to another cgroup.
             gpus.refresh();
             gpus.discovered().await;
         }
@@ -166,9 +166,13 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
 }
 
 fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
-    let maintainable = config.maintenance.command.is_some();
+    let has_maintenance_command = config.maintenance.command.is_some();
     tokio::spawn(sensors::poll(config.sensors.clone(), devices.telemetry()));
-    tokio::spawn(health::report(shared.clone(), devices.telemetry(), maintainable));
+    tokio::spawn(health::report(
+        shared.clone(),
+        devices.telemetry(),
+        has_maintenance_command,
+    ));
     let runs = config.data.join("executor");
     tokio::spawn(stall::report(shared.clone(), devices.telemetry(), runs));
     let mut arguments: Vec<_> = ["--json", "doctor", "--data"].map(Into::into).into();
@@ -179,13 +183,13 @@ fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
         marker: config.data.join("maintenance.json"),
         doctor: (std::env::current_exe().unwrap_or_else(|_| "holdfast".into()), arguments),
     };
-    if maintainable {
+    if has_maintenance_command {
         tokio::spawn(task.run_with(Some(devices.checks.clone())));
     }
 }
 
 /// Probes the host's CPU, memory and isolation level. `cluster_version` is the highest cluster version to advertise.
-fn measure(config: &Config, shared: &Shared, simulated: bool, cluster_version: u32) -> Inventory {
+fn probe_host(config: &Config, shared: &Shared, simulated: bool, cluster_version: u32) -> Inventory {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let level = super::isolation::probe(shared, &config.data);
     tracing::info!(?level, "probed host resources and isolation");

@@ -107,12 +107,12 @@ fn create_reserve_in(data: &Path, bytes: u64) {
     if bytes == 0 || reserve.exists() || !free_bytes(data).is_ok_and(|free| free > FREE_BYTES_MIN.max(4 * bytes)) {
         return;
     }
-    let made = OpenOptions::new()
+    let created = OpenOptions::new()
         .write(true)
         .create_new(true)
         .open(&reserve)
         .and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, bytes)?));
-    if let Err(error) = made {
+    if let Err(error) = created {
         tracing::debug!(%error, "cannot allocate the disk reserve");
         // A partial file would be mistaken for a complete reserve.
         let _ = fs::remove_file(&reserve);
@@ -164,9 +164,9 @@ mod tests {
             return;
         }
         create_reserve(data.path(), RESERVE_BYTES);
-        let made = fs::metadata(reserve(data.path()));
-        if let Ok(made) = made {
-            assert_eq!(made.len(), RESERVE_BYTES);
+        let created = fs::metadata(reserve(data.path()));
+        if let Ok(created) = created {
+            assert_eq!(created.len(), RESERVE_BYTES);
         }
         create_reserve(data.path(), RESERVE_BYTES);
         release_reserves_if_full(data.path());

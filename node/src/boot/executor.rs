@@ -30,8 +30,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 /// Long enough for a round of samples.
-const GRADE_POLL: Duration = Duration::from_millis(200);
-const GRADE_POLLS_MAX: u32 = 10;
+const HEALTH_POLL: Duration = Duration::from_millis(200);
+const HEALTH_POLLS_MAX: u32 = 10;
 
 /// The node components that the executor depends on.
 pub(super) struct ExecutorContext {
@@ -63,8 +63,9 @@ impl ExecutorContext {
         async move {
             let Some(gpus) = gpus else { return };
             gpus.refresh();
-            for _ in 0..GRADE_POLLS_MAX {
-                tokio::time::sleep(GRADE_POLL).await;
+            for _ in 0..HEALTH_POLLS_MAX {
+                tokio::time::sleep(HEALTH_POLL).await;
+                // A `grade` is a GPU's health; higher is worse. Wait until none is worse than its committed value.
                 let measured = |device| Some(telemetry.lock().grade(device)?.0);
                 if state()
                     .devices_of(me)
@@ -78,20 +79,22 @@ impl ExecutorContext {
 }
 
 impl WorkerContext for ExecutorContext {
+    /// Returns the permit to run workloads, which the node lease grants.
     fn authority(&mut self, _now_ms: u64) -> RunPermit {
         authority(&self.lease_driver)
     }
 
+    /// Returns this node's assignments, and passes the same state to the components that track runs.
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments> {
         let state = (self.state)();
-        let duties = assignments(&state, self.me, runs);
+        let assigned = assignments(&state, self.me, runs);
         self.engine.follow(&state, runs, &mut self.transfers);
         self.jobs.follow(&state, runs);
         self.notices.follow(&state, runs);
-        let is_assigned = |lease| duties.members.keys().any(|(of, _)| *of == lease);
+        let is_assigned = |lease| assigned.members.keys().any(|(of, _)| *of == lease);
         self.lease_driver
             .keep_leases(|lease| runs.binary_search_by_key(&lease, |run| run.lease).is_ok() || is_assigned(lease));
-        Arc::new(duties)
+        Arc::new(assigned)
     }
 
     fn applied(&self) -> Option<(NodeId, Arc<State>)> {
@@ -106,31 +109,32 @@ impl WorkerContext for ExecutorContext {
     fn computed_ms(&self, device: DeviceId) -> Option<u64> {
         let telemetry = self.telemetry.lock();
         let (at_ms, sample) = telemetry.newest(device)?;
-        let computed = match sample.utilisation_percent {
+        let is_computing = match sample.utilisation_percent {
             Ok(percent) => percent > 0,
             // MIG reports no utilization, so any CUDA context may be running kernels.
             Err(_) => self.gpus.as_ref().is_some_and(|gpus| gpus.has_context(device)),
         };
-        computed.then_some(at_ms)
+        is_computing.then_some(at_ms)
     }
 
     fn propose(&mut self, command: Command) {
-        let (hold, graded) = (self.engine.hold(&command), self.wait_for_health_reports(&command));
-        let (me, propose, saved) = (self.me, self.propose.clone(), self.jobs.hold(command));
+        let (checkpoint_flushed, health_reported) =
+            (self.engine.hold(&command), self.wait_for_health_reports(&command));
+        let (me, propose, outputs_saved) = (self.me, self.propose.clone(), self.jobs.hold(command));
         self.runtime.spawn(async move {
-            graded.await;
-            if let Some(hold) = hold {
-                hold.await;
+            health_reported.await;
+            if let Some(checkpoint_flushed) = checkpoint_flushed {
+                checkpoint_flushed.await;
             }
             // The executor sees the result in the applied state, and repeats a report that was lost.
-            let outcome = propose.propose(by_node(me, saved.await)).await;
+            let outcome = propose.propose(by_node(me, outputs_saved.await)).await;
             tracing::debug!(?outcome, "executor report");
         });
     }
 
     fn prepare(&mut self, request: PrepareRequest, done: PrepareCallback) {
         let (gpus, inventory, checks) = (self.gpus.clone(), self.devices.clone(), self.checks.clone());
-        let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.transfers.preparer());
+        let (engine, jobs, preparer) = (self.engine.clone(), self.jobs.clone(), self.transfers.preparer());
         self.runtime.spawn(async move {
             super::shutdown::hold_launch().await;
             if let Err(reason) = checks.vacated(&request.work.allocation.devices).await {
@@ -148,7 +152,7 @@ impl WorkerContext for ExecutorContext {
                 return done.done(Err(reason));
             }
             let present: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
-            let prepared = prepare(&engine, &jobs, &preparing, &request, &present).await;
+            let prepared = prepare(&engine, &jobs, &preparer, &request, &present).await;
             super::shutdown::hold_launch().await;
             done.done(prepared);
         });
@@ -159,7 +163,7 @@ impl WorkerContext for ExecutorContext {
 async fn prepare(
     engine: &Engine,
     jobs: &Jobs,
-    preparing: &RunPreparer,
+    preparer: &RunPreparer,
     request: &PrepareRequest,
     present: &[DeviceId],
 ) -> Result<(), String> {
@@ -176,7 +180,7 @@ async fn prepare(
     tokio::fs::create_dir_all(&directory)
         .await
         .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
-    engine.prepare(request, preparing).await?;
+    engine.prepare(request, preparer).await?;
     jobs.prepare(request).await?;
     let recorded = engine.record_start(request).await;
     recorded.map_err(|error| holdfast_base::error::chain(&error))

@@ -78,7 +78,7 @@ pub(super) fn start(setup: &NodeSetup, shared: &Shared, network: &Network, tls: 
 /// Returns the gateway's URL.
 fn listen(setup: &NodeSetup, gateway: &Gateway, tls: ServerConfig) -> io::Result<String> {
     let (config, sockets) = (&setup.config.gateway, &setup.sockets);
-    let (listener, former) = bind(sockets.listen.ip, config.port, &setup.data_dir.part("gateway-port"))?;
+    let (listener, previous) = bind(sockets.listen.ip, config.port, &setup.data_dir.part("gateway-port"))?;
     let mut address = sockets.address.clone();
     address.main_port = listener.local_addr()?.port();
     let (wanted, used) = (config.port, address.main_port);
@@ -94,7 +94,9 @@ fn listen(setup: &NodeSetup, gateway: &Gateway, tls: ServerConfig) -> io::Result
     let clients = getrlimit(Resource::Nofile)
         .current
         .map_or(CLIENTS_MAX, |files| CLIENTS_MAX.min(files / FILES_PER_CLIENT));
-    former.map_or(Ok(()), |former| gateway.listen(former, tls.clone(), clients as usize))?;
+    previous.map_or(Ok(()), |previous| {
+        gateway.listen(previous, tls.clone(), clients as usize)
+    })?;
     gateway.listen(listener, tls, clients as usize)?;
     Ok(config.url.clone().unwrap_or_else(|| format!("https://{address}")))
 }
@@ -108,13 +110,13 @@ fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<(TcpListener, Opti
         format!("{wanted} "),
     );
     let recorded_port: Option<u16> = recorded.strip_prefix(&prefix).and_then(|port| port.trim().parse().ok());
-    let former = recorded_port.and_then(|port| TcpListener::bind((ip, port)).ok());
+    let previous = recorded_port.and_then(|port| TcpListener::bind((ip, port)).ok());
     if wanted != 0
         && let Ok(listener) = TcpListener::bind((ip, wanted))
     {
-        return Ok((listener, former));
+        return Ok((listener, previous));
     }
-    let listener = former.map_or_else(|| TcpListener::bind((ip, 0)), Ok)?;
+    let listener = previous.map_or_else(|| TcpListener::bind((ip, 0)), Ok)?;
     let used = listener.local_addr()?.port();
     if recorded_port != Some(used)
         && let Err(error) = write_durably(record, format!("{prefix}{used}\n").as_bytes(), 0o644)

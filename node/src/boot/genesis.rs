@@ -138,8 +138,8 @@ pub(super) async fn wait_registered(
     let mut applied = shared.source.applied();
     let registered = async {
         loop {
-            let shown = (shared.state)().nodes.get(&shared.me).and_then(|node| node.incarnation);
-            if shown == Some(shared.incarnation) {
+            let registered_incarnation = (shared.state)().nodes.get(&shared.me).and_then(|node| node.incarnation);
+            if registered_incarnation == Some(shared.incarnation) {
                 return;
             }
             if applied.changed().await.is_none() {

@@ -19,9 +19,9 @@ fn protect(data: &Path, found: &Isolation) {
     }
     let file = data.join(crate::doctor::protection::FILE);
     let previous = serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
-    let in_force = protection::establish(found.cpu, found.memory, previous);
+    let active = protection::establish(found.cpu, found.memory, previous);
     // If the disk is full and the write fails, `doctor` reports no protections.
-    let _ = fs::write(file, serde_json::json!(in_force).to_string());
+    let _ = fs::write(file, serde_json::json!(active).to_string());
 }
 
 /// Fills in the host report and returns the isolation level for the node's inventory.

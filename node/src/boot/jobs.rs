@@ -53,6 +53,7 @@ pub(super) fn start(
     Jobs::start(parts, server, shared.host.clone())
 }
 
+/// Attaches the commands in `devices.commands` to each declared device of their model, such as an FPGA board.
 fn boards(config: &DeviceConfig, node: NodeId) -> io::Result<Boards> {
     let mut boards = Boards::default();
     for commands in &config.commands {

@@ -42,15 +42,25 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     let key_path = data_dir.part("identity").join("node.key");
     let key = pending_key(&key_path)?;
     let request = JoinRequest::new(token, &key, label.clone(), zone.clone(), sockets.address.clone());
-    let JoinResponse { answer, warnings } = super::block_on(async {
+    let JoinResponse {
+        answer: admission,
+        warnings,
+    } = super::block_on(async {
         echo_probes(&sockets.listen, key.node_id()).await?;
         request_admission(address, token, &request, &key_path).await
     })??;
-    let (certificate, ca) = answer
+    let (certificate, ca) = admission
         .verify(token, &key, OsClock.wall_ms())
         .map_err(|error| DaemonError::rejected(&error))?;
-    super::block_on(reach_cluster(&ca, &answer.nodes, key.node_id()))??;
-    let stored = settings_to_store(config, &sockets, zone.clone(), token.role, false, answer.nodes.clone());
+    super::block_on(reach_cluster(&ca, &admission.nodes, key.node_id()))??;
+    let stored = settings_to_store(
+        config,
+        &sockets,
+        zone.clone(),
+        token.role,
+        false,
+        admission.nodes.clone(),
+    );
     stored.write(&data_dir)?;
     let (identity, file) = Identity::persist(&data_dir, label.as_str(), &key, certificate, ca)
         .map_err(|error| DaemonError::failed(&error))?;
@@ -66,7 +76,7 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
         role: token.role,
         sockets,
         bootstraps: false,
-        peers: answer.nodes,
+        peers: admission.nodes,
         simulate,
         script,
         config: config.clone(),
@@ -149,6 +159,7 @@ async fn request_admission(
     request: &JoinRequest,
     key_path: &Path,
 ) -> Result<JoinResponse, DaemonError> {
+    // `authority` is the CA's fingerprint.
     let tls = joining_client(token.authority).map_err(|error| DaemonError::failed(&error))?;
     let client = reqwest::Client::builder()
         .tls_backend_preconfigured(tls)

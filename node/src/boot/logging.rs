@@ -12,7 +12,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use crate::config::LogConfig;
 
 /// Log targets that released versions had, and the targets that replace them.
-const MOVED: &[(&str, &str)] = &[
+const MOVED_TARGETS: &[(&str, &str)] = &[
     ("holdfast_job::backup", "holdfast_node::backup"),
     ("holdfast_node::api", "holdfast_api"),
     ("holdfast_node::boot::certificate", "holdfast_control::certificate"),
@@ -79,9 +79,9 @@ fn with_moved_targets(filter: &str) -> String {
     directives.sort_by_key(|(target, _)| target.len());
     let mut added = String::new();
     for (target, level) in directives {
-        for (old, new) in MOVED {
-            if let Some(below) = target.strip_prefix(old).or(old.starts_with(target).then_some("")) {
-                added += &format!("{new}{below}{level},");
+        for (old, new) in MOVED_TARGETS {
+            if let Some(suffix) = target.strip_prefix(old).or(old.starts_with(target).then_some("")) {
+                added += &format!("{new}{suffix}{level},");
             }
         }
     }

@@ -68,7 +68,8 @@ impl Network {
     ) -> Result<Self, DaemonError> {
         let (book, admission) = (Arc::new(AddressBook::default()), Arc::new(Admission::default()));
         book.learners().run_on(learners_runtime);
-        // Only a directory that has been in use can be a copy.
+        // Block peer traffic until `connect` has ruled out another process with this identity. Only a data directory
+        // that has had Raft state (`established`) can be a copy.
         admission.set_quarantined(setup.file.established);
         for Peer { node, address } in &setup.peers {
             book.commit(*node, address);
@@ -109,16 +110,18 @@ impl Network {
         let raft_config = consensus_config::config(setup.identity.cluster, config.timing.profile())
             .map_err(|error| DaemonError::failed(&error))?;
         let key_file = setup.data_dir.part("identity").join("ca.key");
-        let (applied, level, members) = (storage.state.clone(), storage.state.clone(), storage.state.clone());
+        let (applied, for_version, members) = (storage.state.clone(), storage.state.clone(), storage.state.clone());
         let stopper = stopper.clone();
         let started = start::start(Parts {
             me: setup.identity.node,
             config: raft_config,
             log: storage.log.clone(),
+            // Log and snapshot sizes, for compaction.
             kept: Arc::new(RaftStorage {
                 snapshots: storage.snapshots.clone(),
                 log: storage.log.clone(),
             }),
+            // The log index that each replica has acknowledged.
             promises: PromiseFile::in_data(storage.disk.clone(), setup.data_dir.root()),
             machine: storage.take_machine()?,
             events: storage.events.clone(),
@@ -127,7 +130,8 @@ impl Network {
             router: self.router.clone(),
             clock: clock.clone(),
             applied_stamp: Arc::new(move || applied().applied.stamp),
-            trims: Arc::new(move || level().trims_frames()),
+            // Whether the cluster version allows frames without their trailing zeros.
+            trims: Arc::new(move || for_version().trims_frames()),
             picture: Arc::new(move || view::membership(&members())),
             may_vote: may_vote(storage.state.clone()),
             authority_key: Arc::new(move || std::fs::read_to_string(&key_file).ok().map(Secret::new)),
@@ -139,6 +143,7 @@ impl Network {
                     stopper.stop(reason);
                 })
             },
+            // Called if this node's disk has lost acknowledged entries.
             on_forgot: Arc::new(move |leader| {
                 stopper.stop(format!(
                     "node {leader} reports: {LOST_WRITES}; move the data directory aside and rejoin as a new node"
@@ -150,6 +155,7 @@ impl Network {
         replica.follow_departures(move || departure::departures(&state()));
         let previous = setup.data_dir.part("identity").join("previous-ca.key");
         replica.share_previous_key(move || holdfast_control::certificate::read_key(&previous));
+        // `questions` is the service for Raft's control requests.
         let handlers = KindRouter::default()
             .with(wire::kind::CONTROL_REQUEST, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))

@@ -143,8 +143,8 @@ async fn serve(
     if setup.bootstraps && !config.node.hold_upgrade {
         genesis::wait_latest_version(&shared).await;
     }
-    let serving = genesis::startup_summary(&shared, &setup, operator, devices).await?;
-    match ready(&serving) {
+    let summary = genesis::startup_summary(&shared, &setup, operator, devices).await?;
+    match ready(&summary) {
         Ok(()) => setup.operator_delivered(),
         Err(error) => tracing::error!(error = %error.message(), "the node is running, but its setup is incomplete"),
     }
@@ -185,6 +185,7 @@ impl Components {
         let (lease_driver, actions) = workloads::start_lease_driver(shared, lease_runtime, &storage.timings);
         network.router.register(Class::Lease, lease_driver.clone());
         tokio::spawn(shared.replica.gather_reports(shared.state.clone()));
+        // The node lease driver is the admission check for proposed commands.
         let gate = lease_driver.clone();
         shared
             .replica
@@ -288,10 +289,10 @@ async fn prepare_stop(
     // Concurrently, because each may take most of the unit's `TimeoutStopSec`.
     let (failure, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
     if failure.is_none() {
-        let metered = tokio::time::timeout(FLUSH_TIMEOUT, components.gateway.0.flush());
+        let usage_flushed = tokio::time::timeout(FLUSH_TIMEOUT, components.gateway.0.flush());
         let was_idle = components.worker.live_runs().is_empty();
         let announced = components.restarts.announce(!was_idle);
-        let _ = tokio::join!(announced, incident::announce_stop(shared), metered);
+        let _ = tokio::join!(announced, incident::announce_stop(shared), usage_flushed);
         departure::resign(shared).await;
         // The steps above can take seconds, during which the executor still launches workloads.
         if was_idle && !components.worker.live_runs().is_empty() {

@@ -27,19 +27,19 @@ pub(super) async fn follow(shared: &Shared, raft: &Handle, lease: &Handle, learn
     }
     threads.retain(|(thread, _)| stop_inheritance(*thread));
     let base = getpriority_process(Some(getpid())).unwrap_or(0);
-    let (me, state, mut arranged) = (shared.me, shared.state.clone(), shared.source.arranged());
+    let (me, state, mut changes) = (shared.me, shared.state.clone(), shared.source.arranged());
     tokio::spawn(async move {
         let mut current = None;
         loop {
-            let votes = state().cluster.voters.contains(&me);
-            if current.replace(votes) != Some(votes) {
+            let is_voter = state().cluster.voters.contains(&me);
+            if current.replace(is_voter) != Some(is_voter) {
                 for (thread, boost) in &threads {
-                    if let Err(error) = setpriority_process(Some(*thread), base - boost[usize::from(votes)]) {
+                    if let Err(error) = setpriority_process(Some(*thread), base - boost[usize::from(is_voter)]) {
                         tracing::debug!(%error, "cannot raise a thread's priority");
                     }
                 }
             }
-            if arranged.changed().await.is_none() {
+            if changes.changed().await.is_none() {
                 return;
             }
         }

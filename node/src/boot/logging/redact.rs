@@ -35,7 +35,7 @@ const CLUSTER_MODULES: &[(&str, &str)] = &[
 /// The module that logs incidents as `summary: reason`. A reason may quote a workload's error.
 const INCIDENTS: &str = "holdfast_control::incident";
 /// The incidents whose reasons name only nodes and lease IDs.
-const WHOLE_INCIDENTS: &[&str] = &[
+const UNREDACTED_INCIDENTS: &[&str] = &[
     "leader found",
     "quorum lost",
     "waiting for a leader",
@@ -87,7 +87,7 @@ pub(super) fn line(event: &Event<'_>) -> String {
     };
     event.record(&mut line);
     let text = match line.text.split_once(": ").filter(|_| target == INCIDENTS) {
-        Some((what, why)) if !WHOLE_INCIDENTS.contains(&what.trim()) => {
+        Some((what, why)) if !UNREDACTED_INCIDENTS.contains(&what.trim()) => {
             format!("{level} {target}:{what}: {}", placeholder(why))
         }
         _ => format!("{level} {target}:{}", line.text),
