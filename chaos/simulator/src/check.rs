@@ -389,12 +389,15 @@ impl Checkers {
 
     /// Returns the inconclusive checks, each prefixed with its checker's name.
     pub fn undecided(&self) -> Vec<String> {
-        let of = |checker: &dyn Checker| {
+        let prefixed_undecided = |checker: &dyn Checker| {
             let name = checker.name();
             let prefixed = |text: &String| format!("{name}: {text}");
             checker.undecided().iter().map(prefixed).collect::<Vec<_>>()
         };
-        self.checkers.iter().flat_map(|checker| of(&**checker)).collect()
+        self.checkers
+            .iter()
+            .flat_map(|checker| prefixed_undecided(&**checker))
+            .collect()
     }
 
     /// Returns the violations in order of detection.

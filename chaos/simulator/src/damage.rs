@@ -67,7 +67,7 @@ async fn run_scenario(damage: Damage) -> Outcome {
         .map(|number| runtime::spawn_on(Host(1_000 + number), clients::client(cluster.clone(), number)))
         .collect();
     runtime::sleep(RUN).await;
-    let leaders = cluster.judge.counts().leader_changes;
+    let leader_changes_before = cluster.judge.counts().leader_changes;
     let commit_gap = runtime::spawn_on(Host::WORLD, longest_commit_gap(cluster.clone()));
     match damage {
         Damage::Snapshot => snapshot(&cluster).await,
@@ -91,7 +91,7 @@ async fn run_scenario(damage: Damage) -> Outcome {
         }
     }
     runtime::sleep(RUN).await;
-    let elections = cluster.judge.counts().leader_changes - leaders;
+    let elections = cluster.judge.counts().leader_changes - leader_changes_before;
     cluster.close();
     for client in clients {
         // The runtime records client panics, which are reported below.
@@ -103,7 +103,7 @@ async fn run_scenario(damage: Damage) -> Outcome {
         let text = format!("on host {}: {}", panic.host.0, panic.text);
         cluster.judge.violate("panic", text);
     }
-    let silence_ms = commit_gap.await.unwrap_or(u64::MAX);
+    let commit_gap_ms = commit_gap.await.unwrap_or(u64::MAX);
     let mut results = cluster.judge.finish();
     results
         .violations
@@ -116,7 +116,7 @@ async fn run_scenario(damage: Damage) -> Outcome {
         violations,
         elections,
         commands: counts.commands,
-        silence_ms,
+        silence_ms: commit_gap_ms,
     }
 }
 
@@ -135,13 +135,13 @@ async fn wait(cluster: &Cluster, what: &'static str, mut condition: impl FnMut()
 
 /// Returns the longest gap between commits, in ms, until the cluster is closed to clients.
 async fn longest_commit_gap(cluster: Cluster) -> u64 {
-    let (mut decided, mut since_ns, mut longest_ns) = (cluster.judge.applied_index(), runtime::true_now_ns(), 0);
+    let (mut applied_index, mut since_ns, mut longest_ns) = (cluster.judge.applied_index(), runtime::true_now_ns(), 0);
     while !cluster.is_closed() {
         runtime::sleep(POLL_INTERVAL).await;
         let (now, now_ns) = (cluster.judge.applied_index(), runtime::true_now_ns());
         longest_ns = longest_ns.max(now_ns - since_ns);
-        if now > decided {
-            (decided, since_ns) = (now, now_ns);
+        if now > applied_index {
+            (applied_index, since_ns) = (now, now_ns);
         }
     }
     longest_ns / 1_000_000
@@ -263,10 +263,12 @@ async fn fail_leader_disk(cluster: &Cluster, faults: impl Fn(u64) -> Faults) {
 /// Waits until every replica has applied the commit index, except those with detected data loss.
 async fn converge(cluster: &Cluster) {
     wait(cluster, "the replicas converged", || {
-        let decided = cluster.judge.applied_index();
+        let applied_index = cluster.judge.applied_index();
         let caught_up = |machine: &crate::world::cluster::Machine| {
             cluster.judge.detected_data_loss(machine.id)
-                || machine.live().is_some_and(|live| live.state().applied.index == decided)
+                || machine
+                    .live()
+                    .is_some_and(|live| live.state().applied.index == applied_index)
         };
         cluster.machines.iter().all(caught_up)
     })

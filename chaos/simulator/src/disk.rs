@@ -29,7 +29,7 @@ pub struct SimulatedDisk {
 struct Shared {
     host: Host,
     skip_syncs: AtomicBool,
-    syncs_late: AtomicBool,
+    defers_syncs: AtomicBool,
     /// Fsync is a no-op under this directory.
     skip_syncs_under: OnceLock<PathBuf>,
     /// A power loss is scheduled for an upcoming call.
@@ -70,7 +70,7 @@ impl SimulatedDisk {
         let shared = Shared {
             host,
             skip_syncs: AtomicBool::new(false),
-            syncs_late: AtomicBool::new(false),
+            defers_syncs: AtomicBool::new(false),
             skip_syncs_under: OnceLock::new(),
             armed: AtomicBool::new(false),
             at_sync: AtomicBool::new(false),
@@ -122,7 +122,7 @@ impl SimulatedDisk {
 
     /// Injects a bug: fsync returns at once, but takes effect only at the file's next write. Reads cannot detect this.
     pub fn defer_syncs(&self) {
-        self.shared.syncs_late.store(true, SeqCst);
+        self.shared.defers_syncs.store(true, SeqCst);
     }
 
     /// Cancels a scheduled power loss that has not happened yet.
@@ -350,7 +350,7 @@ impl DiskFile for SimulatedFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.shared.writes.fetch_add(1, SeqCst);
-        if self.shared.syncs_late.load(SeqCst) && self.sync_deferred.swap(false, SeqCst) {
+        if self.shared.defers_syncs.load(SeqCst) && self.sync_deferred.swap(false, SeqCst) {
             self.file.sync_data()?;
         }
         let calls_left = self.shared.calls_left.load(SeqCst);
@@ -370,16 +370,16 @@ impl DiskFile for SimulatedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.shared.syncs.fetch_add(1, SeqCst);
-        let covered = self.shared.unsynced().remove(&self.path).unwrap_or(0);
+        let unsynced_writes = self.shared.unsynced().remove(&self.path).unwrap_or(0);
         let armed_for_sync = self.shared.armed.load(SeqCst) && self.shared.at_sync.load(SeqCst);
-        if armed_for_sync && covered > 0 && self.shared.calls_left.load(SeqCst) == 0 {
+        if armed_for_sync && unsynced_writes > 0 && self.shared.calls_left.load(SeqCst) == 0 {
             self.memory.set_faults(Faults {
                 power_off_after: Some(0),
                 ..Faults::default()
             });
-        } else if self.shared.syncs_late.load(SeqCst) {
+        } else if self.shared.defers_syncs.load(SeqCst) {
             self.sync_deferred.store(true, SeqCst);
-            return self.shared.traced(Kind::Sync, &self.path, covered, 0, Ok(()));
+            return self.shared.traced(Kind::Sync, &self.path, unsynced_writes, 0, Ok(()));
         }
         let synced = if self.shared.skips_sync(&self.path) {
             Ok(())
@@ -387,9 +387,9 @@ impl DiskFile for SimulatedFile {
             self.file.sync_data()
         };
         if synced.is_err() {
-            self.shared.dropped.fetch_add(covered, SeqCst);
+            self.shared.dropped.fetch_add(unsynced_writes, SeqCst);
         }
-        self.shared.traced(Kind::Sync, &self.path, covered, 0, synced)
+        self.shared.traced(Kind::Sync, &self.path, unsynced_writes, 0, synced)
     }
 }
 
@@ -467,28 +467,28 @@ mod tests {
 
     #[test]
     fn power_loss_during_fsync_always_loses_a_write() {
-        in_simulation(|disk, mut alarm| {
+        in_simulation(|disk, mut power_losses| {
             let file = synced_file(&disk);
             disk.arm_power_loss(1, true);
             file.sync_data().unwrap();
             file.write_at(b"last", 0).unwrap();
             assert!(file.sync_data().is_err());
-            assert_eq!(alarm.try_recv(), Ok(Host(1)));
+            assert_eq!(power_losses.try_recv(), Ok(Host(1)));
             assert_eq!(disk.lose_power(), 1);
         });
     }
 
     #[test]
     fn power_loss_during_a_call_notifies_once() {
-        in_simulation(|disk, mut alarm| {
+        in_simulation(|disk, mut power_losses| {
             let file = synced_file(&disk);
             disk.arm_power_loss(1, false);
             file.write_at(b"last", 0).unwrap();
-            assert!(alarm.try_recv().is_err());
+            assert!(power_losses.try_recv().is_err());
             assert!(file.sync_data().is_err());
             assert!(file.sync_data().is_err());
-            assert_eq!(alarm.try_recv(), Ok(Host(1)));
-            assert!(alarm.try_recv().is_err());
+            assert_eq!(power_losses.try_recv(), Ok(Host(1)));
+            assert!(power_losses.try_recv().is_err());
             assert_eq!(disk.lose_power(), 1, "the unsynced write is lost");
             assert!(file.sync_data().is_err(), "handles opened before the crash are invalid");
             assert_eq!(content(&disk).len(), 5);

@@ -55,7 +55,7 @@ pub enum GpuError {
     Memory,
 }
 
-/// An injectable fault.
+/// An injectable fault. Variant and field names are stored in case files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
 pub enum Fault {
@@ -299,10 +299,10 @@ impl Fault {
             | Self::Burn { target }
             | Self::Suspend { target, .. } => match target {
                 Target::Leader => Vec::new(),
-                Target::Replica(place) => vec![*place],
+                Target::Replica(index) => vec![*index],
             },
             Self::CutLink { from, to, .. } => vec![*from, *to],
-            Self::Card { place, .. } => vec![*place],
+            Self::Card { place: index, .. } => vec![*index],
             Self::Storm { .. } => Vec::new(),
         }
     }

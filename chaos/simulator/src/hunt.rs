@@ -75,7 +75,7 @@ impl Mutant {
 impl MutantSummary {
     /// Summarizes per-mutant results.
     pub fn of(mutants: Vec<MutantResult>) -> Self {
-        let mut seeds: Vec<u64> = mutants.iter().filter_map(|caught| caught.seeds).collect();
+        let mut seeds: Vec<u64> = mutants.iter().filter_map(|result| result.seeds).collect();
         seeds.sort_unstable();
         Self {
             caught: seeds.len(),

@@ -181,7 +181,7 @@ impl Mutant {
     /// Returns a plan that exposes the bug, if random plans rarely do. It replaces the seed's plan.
     pub fn targeted_plan(self) -> Option<Plan> {
         let (target, down_ms) = (Target::Replica(2), OUTAGE_MS);
-        let only = |fault| Plan {
+        let single_fault = |fault| Plan {
             steps: vec![Step { at_ms: 1_000, fault }],
             ..Plan::without_faults(3, 14_000)
         };
@@ -195,14 +195,14 @@ impl Mutant {
             | Self::FinalSnapshotSkipped
             | Self::StaleWorkingCopy
             | Self::TaxBackdated => Some(Plan::without_faults(3, 8_000)),
-            Self::IsolatedIsFree => Some(only(Fault::Isolate {
+            Self::IsolatedIsFree => Some(single_fault(Fault::Isolate {
                 target,
                 way: Direction::Both,
                 span_ms: down_ms,
             })),
-            Self::RestartIsFree => Some(only(Fault::Restart { target, down_ms })),
+            Self::RestartIsFree => Some(single_fault(Fault::Restart { target, down_ms })),
             Self::CommitmentFreeAfterOutage | Self::CommitmentBilledWhileDown => {
-                Some(only(Fault::PowerLoss { target, down_ms }))
+                Some(single_fault(Fault::PowerLoss { target, down_ms }))
             }
             Self::WrongClockTrusted => Some(boots_with_fast_clocks()),
             Self::VoteInOwnFile => Some(campaign_with_unsynced_entries()),
@@ -374,12 +374,12 @@ mod tests {
 
     #[test]
     fn surviving_mutants_are_excluded_from_the_median() {
-        let caught = |seeds| MutantResult {
+        let result = |seeds| MutantResult {
             mutant: Mutant::LateSync,
             seeds,
             checker: None,
         };
-        let summary = MutantSummary::of(vec![caught(Some(9)), caught(None), caught(Some(1)), caught(Some(2))]);
+        let summary = MutantSummary::of(vec![result(Some(9)), result(None), result(Some(1)), result(Some(2))]);
         assert_eq!((summary.caught, summary.missed, summary.median_seeds), (3, 1, Some(2)));
         assert_eq!(MutantSummary::of(Vec::new()).median_seeds, None);
     }

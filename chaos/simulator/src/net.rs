@@ -75,6 +75,7 @@ pub struct Traffic {
 
 struct NetworkState {
     conditions: LinkConditions,
+    /// Partitioned links, as `(from, to)`.
     cuts: BTreeSet<(Host, Host)>,
     /// The true time, in ns, until which each link holds back packets.
     clogs: BTreeMap<(Host, Host), u64>,
@@ -82,8 +83,8 @@ struct NetworkState {
     services: BTreeMap<(Host, Class), Arc<dyn Service>>,
     restarts: BTreeMap<Host, u64>,
     /// Injected bug: reachable replicas respond on behalf of partitioned ones.
-    impostors: bool,
-    serials: u64,
+    impersonates: bool,
+    last_serial: u64,
     traffic: Traffic,
 }
 
@@ -116,8 +117,8 @@ impl Network {
             links: BTreeMap::new(),
             services: BTreeMap::new(),
             restarts: BTreeMap::new(),
-            impostors: false,
-            serials: 0,
+            impersonates: false,
+            last_serial: 0,
             traffic: Traffic::default(),
         };
         Self {
@@ -165,13 +166,13 @@ impl Network {
     /// Injects a bug: Raft channels to a partitioned replica go to a reachable one, which then counts twice towards a
     /// quorum.
     pub fn enable_impersonation(&self) {
-        self.state().impostors = true;
+        self.state().impersonates = true;
     }
 
     /// Returns the host that serves a channel to `to`. It differs only under [`Self::enable_impersonation`].
     fn responder(&self, from: Host, to: Host, class: Class) -> Host {
         let state = self.state();
-        if !state.impostors || class != Class::Raft || !state.cuts.contains(&(from, to)) {
+        if !state.impersonates || class != Class::Raft || !state.cuts.contains(&(from, to)) {
             return to;
         }
         let mut others = state
@@ -224,6 +225,7 @@ impl Network {
         self.state().services.get(&(host, class)).cloned()
     }
 
+    /// Samples from a link's random stream.
     fn draw<T>(&self, from: Host, to: Host, draw: impl FnOnce(&mut Stream) -> T) -> T {
         let mut state = self.state();
         let link = state.links.entry((from, to));
@@ -239,47 +241,47 @@ impl Network {
     /// link's stream.
     fn transmit(&self, from: Host, to: Host, bytes: &[u8]) -> Packet {
         let conditions = self.state().conditions;
-        let (delay_us, lost, twice, again_us) = self.draw(from, to, |link| {
+        let (delay_us, lost, duplicated, duplicate_delay_us) = self.draw(from, to, |link| {
             let base = link.between(conditions.delay_min_us, conditions.delay_max_us);
             let tail = if link.chance(conditions.tail_permille) {
                 link.below(conditions.tail_us + 1)
             } else {
                 0
             };
-            let (lost, twice) = (
+            let (lost, duplicated) = (
                 link.chance(conditions.loss_permille),
                 link.chance(conditions.duplicate_permille),
             );
             (
                 base + tail,
                 lost,
-                twice,
+                duplicated,
                 link.between(conditions.delay_min_us, conditions.delay_max_us * 100),
             )
         });
         let now_ns = runtime::true_now_ns();
-        let (serial, cut, waits) = {
+        let (serial, cut, clog_delay) = {
             let mut state = self.state();
-            state.serials += 1;
+            state.last_serial += 1;
             let cut = state.cuts.contains(&(from, to));
             state.traffic.sent += 1;
             state.traffic.cut += u64::from(cut);
             state.traffic.lost += u64::from(lost && !cut);
-            state.traffic.duplicated += u64::from(twice && !lost && !cut);
+            state.traffic.duplicated += u64::from(duplicated && !lost && !cut);
             let clogged = state
                 .clogs
                 .get(&(from, to))
                 .map_or(0, |until| until.saturating_sub(now_ns));
-            (state.serials, cut, Duration::from_nanos(clogged))
+            (state.last_serial, cut, Duration::from_nanos(clogged))
         };
         runtime::note(from, Kind::Send, [to.0, serial, digest(bytes)]);
         let mut delays = Vec::new();
         if lost || cut {
             runtime::note(from, Kind::Drop, [to.0, serial, u64::from(cut)]);
         } else {
-            delays.push(waits + Duration::from_micros(delay_us));
-            if twice {
-                delays.push(waits + Duration::from_micros(delay_us + again_us));
+            delays.push(clog_delay + Duration::from_micros(delay_us));
+            if duplicated {
+                delays.push(clog_delay + Duration::from_micros(delay_us + duplicate_delay_us));
             }
         }
         Packet { serial, delays }

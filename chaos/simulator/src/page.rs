@@ -44,7 +44,7 @@ struct Timeline {
     replicas: BTreeMap<u64, Lane>,
     /// `(time, step number in the plan)` pairs.
     faults: Vec<(u64, u64)>,
-    /// `(time, request outcome)` pairs per client.
+    /// `(time, request outcome)` pairs per client: 1 is acknowledged, 2 rejected and 3 unknown.
     requests: BTreeMap<u64, Vec<(u64, u64)>>,
     /// `(time, phase)` pairs per lease.
     leases: BTreeMap<u64, Vec<(u64, u64)>>,
@@ -71,7 +71,7 @@ impl Timeline {
             match event.kind {
                 Kind::Kill if replica => {
                     down_since.insert(host, at_ns);
-                    timeline.end_leadership(leader.take_if(|(led, _)| *led == host), at_ns);
+                    timeline.end_leadership(leader.take_if(|(leader_host, _)| *leader_host == host), at_ns);
                 }
                 Kind::Lead => timeline.end_leadership(leader.replace((host, at_ns)), at_ns),
                 Kind::Apply if replica => {
@@ -136,9 +136,9 @@ impl Timeline {
     }
 
     fn curve(&self, svg: &mut String, lane: &Lane, number: usize, top: f64, index_max: u64) {
-        let each = lane.applied.len().div_ceil(POINTS_MAX).max(1);
+        let stride = lane.applied.len().div_ceil(POINTS_MAX).max(1);
         let mut points = String::new();
-        for (at_ns, index) in lane.applied.iter().step_by(each).chain(lane.applied.last()) {
+        for (at_ns, index) in lane.applied.iter().step_by(stride).chain(lane.applied.last()) {
             let y = top + CHART_HEIGHT - CHART_HEIGHT * (*index as f64) / (index_max.max(1) as f64);
             let _ = write!(points, "{:.1},{y:.1} ", self.x(*at_ns));
         }

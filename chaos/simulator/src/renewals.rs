@@ -136,8 +136,8 @@ impl LeaseHost for Voter {
         self.inner.confirm()
     }
 
-    fn duty(&self, duty: HostAction) {
-        if let HostAction::Verdict(verdict) = duty {
+    fn duty(&self, action: HostAction) {
+        if let HostAction::Verdict(verdict) = action {
             self.shared.accept(&verdict);
         }
     }
@@ -146,11 +146,11 @@ impl LeaseHost for Voter {
 /// Starts the lease server on a newly started voter.
 fn start_lease_server(shared: &Arc<Shared>, cluster: &Cluster, index: usize, live: &LiveReplica) {
     let machine = &cluster.machines[index];
-    let (node, host, (life, _)) = (machine.id, machine.host, machine.incarnation_and_boot());
+    let (node, host, (restart_count, _)) = (machine.id, machine.host, machine.incarnation_and_boot());
     let source = live.source.clone();
     let (inner, _) = NodeLeaseHost::of(node, &live.replica, Arc::new(move || source.state()));
-    let rng = runtime::stream("voter", &[node.0, life.into()]);
-    let (keeper, task): (Arc<LeaseDriver<Voter, Simulated>>, _) = LeaseDriver::new(LeaseDriverConfig {
+    let rng = runtime::stream("voter", &[node.0, restart_count.into()]);
+    let (driver, task): (Arc<LeaseDriver<Voter, Simulated>>, _) = LeaseDriver::new(LeaseDriverConfig {
         timing: Timing::METRO,
         asker: LeaseClientConfig {
             node,
@@ -166,9 +166,9 @@ fn start_lease_server(shared: &Arc<Shared>, cluster: &Cluster, index: usize, liv
         clock: Arc::new(machine.clock.clone()),
         entropy: Arc::new(SimulatedEntropy::new(rng)),
     });
-    cluster.network.serve(host, Class::Lease, keeper.clone());
+    cluster.network.serve(host, Class::Lease, driver.clone());
     runtime::spawn_on(host, task);
-    runtime::spawn_on(host, watch_leadership(Arc::downgrade(&keeper), live.replica.clone()));
+    runtime::spawn_on(host, watch_leadership(Arc::downgrade(&driver), live.replica.clone()));
 }
 
 /// The part of the replicated state that the lease server reads.
@@ -275,7 +275,7 @@ async fn run_lease_client(shared: Arc<Shared>, cluster: Cluster, node: NodeId, i
             .get(&node)
             .map(|view| (view.generation, view.status));
         let Some((generation, status)) = status else { return };
-        let standing = NodeRegistration {
+        let registration = NodeRegistration {
             incarnation: Some(incarnation(node)),
             generation,
             status,
@@ -283,7 +283,7 @@ async fn run_lease_client(shared: Arc<Shared>, cluster: Cluster, node: NodeId, i
         lease_client.set_nodes(lock(&shared.nodes).len() as u64);
         let mut outputs = lease_client.applied(LocalView {
             index: u64::MAX,
-            standing: Some(standing),
+            standing: Some(registration),
         });
         outputs.extend(lease_client.tick(now_ms));
         send(&shared, &cluster, node, outputs, &sender);
@@ -302,16 +302,16 @@ fn record_margin(shared: &Shared, before: Option<u64>, after: Option<u64>) {
     if after <= before {
         return;
     }
-    let left = before.map(|deadline_ms| deadline_ms.saturating_sub(boot_ms()));
+    let remaining_ms = before.map(|deadline_ms| deadline_ms.saturating_sub(boot_ms()));
     shared.count(|outcome| {
         outcome.renewals += 1;
-        if let Some(left) = left {
+        if let Some(remaining_ms) = remaining_ms {
             let least = if outcome.margin_ms_min == 0 {
                 u64::MAX
             } else {
                 outcome.margin_ms_min
             };
-            outcome.margin_ms_min = least.min(left);
+            outcome.margin_ms_min = least.min(remaining_ms);
         }
     });
 }

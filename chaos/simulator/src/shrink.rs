@@ -41,10 +41,10 @@ impl Shrinker<'_> {
             return false;
         }
         self.runs += 1;
-        let ran = (self.run_case)(&smaller);
-        let same_failure = ran.checker.as_deref() == Some(&*self.checker);
+        let result = (self.run_case)(&smaller);
+        let same_failure = result.checker.as_deref() == Some(&*self.checker);
         if same_failure {
-            self.case = ran;
+            self.case = result;
         }
         same_failure
     }
@@ -54,7 +54,7 @@ impl Shrinker<'_> {
     }
 
     /// Removes faults in successively smaller chunks, until no single fault can be removed.
-    fn faults(&mut self) {
+    fn shrink_faults(&mut self) {
         let mut pieces = 1;
         while !self.case.plan.steps.is_empty() && !self.is_exhausted() {
             let steps = self.case.plan.steps.len();
@@ -74,12 +74,12 @@ impl Shrinker<'_> {
         }
     }
 
-    fn clients(&mut self) {
+    fn shrink_clients(&mut self) {
         while self.case.clients > 1 && self.try_change(|case| case.clients /= 2) {}
     }
 
     /// Repeatedly halves the fault injection period, dropping the faults after it.
-    fn span(&mut self) {
+    fn shrink_span(&mut self) {
         let halve = |case: &mut Case| {
             case.plan.span_ms = (case.plan.span_ms / 2).max(SPAN_MS_MIN);
             let end_ms = case.plan.span_ms;
@@ -88,7 +88,7 @@ impl Shrinker<'_> {
         while self.try_change(halve) {}
     }
 
-    fn replicas(&mut self) {
+    fn shrink_replicas(&mut self) {
         let fewer = |case: &mut Case| {
             case.plan.replicas = case
                 .plan
@@ -133,14 +133,14 @@ pub fn shrink(
         case: first,
         run_case,
     };
-    // Extra faults after the plan would hide which of the planned ones are needed.
+    // `make_up` forces missing faults after the plan, which would hide which of the planned ones are needed.
     shrinker.try_change(|case| case.make_up = false);
     loop {
         let before = shrinker.case.clone();
-        shrinker.faults();
-        shrinker.clients();
-        shrinker.span();
-        shrinker.replicas();
+        shrinker.shrink_faults();
+        shrinker.shrink_clients();
+        shrinker.shrink_span();
+        shrinker.shrink_replicas();
         if shrinker.case == before || shrinker.is_exhausted() {
             break;
         }

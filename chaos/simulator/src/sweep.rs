@@ -95,7 +95,7 @@ pub fn run(
     count: u64,
     jobs: usize,
     should_stop: impl Fn() -> bool + Sync,
-    world: impl Fn(u64) -> Report + Sync,
+    run_seed: impl Fn(u64) -> Report + Sync,
     on_report: impl Fn(&Report) + Sync,
 ) -> Sweep {
     let next = Mutex::new(from..from.saturating_add(count));
@@ -108,7 +108,7 @@ pub fn run(
             let Some(seed) = next.lock().unwrap_or_else(PoisonError::into_inner).next() else {
                 return;
             };
-            let report = world(seed);
+            let report = run_seed(seed);
             let mut sweep = sweep.lock().unwrap_or_else(PoisonError::into_inner);
             sweep.add(&report);
             // Hold the lock so that the output of two reports does not interleave.
@@ -158,11 +158,11 @@ mod tests {
     #[test]
     fn no_seed_starts_after_the_time_limit() {
         let begun = AtomicU64::new(0);
-        let world = |seed| {
+        let run_seed = |seed| {
             begun.fetch_add(1, Ordering::Relaxed);
             void(seed)
         };
-        let sweep = run(1, 1_000, 1, || begun.load(Ordering::Relaxed) == 3, world, |_| ());
+        let sweep = run(1, 1_000, 1, || begun.load(Ordering::Relaxed) == 3, run_seed, |_| ());
         assert_eq!((sweep.seeds, sweep.asked), (3, 1_000));
     }
 

@@ -92,7 +92,7 @@ const LEARNERS: u8 = 2;
 /// Timeout for the nodes of a new cluster to become voters.
 const BOOTSTRAP_TIMEOUT_MS: u64 = 30_000;
 
-/// The clock rate under [`Mutant::ClockBeyondRho`].
+/// The clock rate under [`Mutant::ClockBeyondRho`]: 30 % slow, far outside the drift bound.
 const SLOW_PPM: u64 = 700_000;
 
 /// Each event subscriber's number and maximum poll interval in milliseconds.
@@ -158,7 +158,7 @@ fn report(seed: u64, options: &Options, plan: Plan, result: WorldResult, summary
         undecided,
         coverage,
         plan,
-        replay: replay(seed, options),
+        replay: replay_command(seed, options),
         replicas: result.replicas,
         recent,
         broke_after,
@@ -166,7 +166,7 @@ fn report(seed: u64, options: &Options, plan: Plan, result: WorldResult, summary
     }
 }
 
-fn replay(seed: u64, options: &Options) -> String {
+fn replay_command(seed: u64, options: &Options) -> String {
     let Options {
         replicas,
         span_ms,
@@ -228,13 +228,13 @@ async fn run_world(options: Options, plan: Plan, judge: Judge) -> WorldResult {
     let background = futures_util::future::join3(
         demote::run(&cluster, plan.span_ms),
         crash_learners(&cluster, options.span_ms),
-        operate(&cluster, options.span_ms),
+        run_maintenance(&cluster, options.span_ms),
     );
     futures_util::future::join(inject::run(cluster.clone(), plan), background).await;
     cluster.heal();
     // Skip the slow recovery checks after a violation, since they would add no information.
-    let sound = cluster.judge.violations() == 0;
-    if sound {
+    let healthy = cluster.judge.violations() == 0;
+    if healthy {
         heal::reach_minimums(&cluster, options.make_up).await;
     }
     cluster.close();
@@ -242,7 +242,7 @@ async fn run_world(options: Options, plan: Plan, judge: Judge) -> WorldResult {
         // The runtime records panics, which are reported below.
         let _ = client.await;
     }
-    if sound {
+    if healthy {
         heal::check_recovery(&cluster).await;
         heal::save_volumes(&cluster).await;
         heal::converge(&cluster).await;
@@ -305,7 +305,7 @@ async fn crash_learners(cluster: &Cluster, span_ms: u64) {
 }
 
 /// Sets the health policy and starts rolling maintenance, if this run enables fleet health.
-async fn operate(cluster: &Cluster, span_ms: u64) {
+async fn run_maintenance(cluster: &Cluster, span_ms: u64) {
     let mut rng = runtime::stream("maintenance", &[]);
     let policy = HealthPolicy {
         migrate: true,
@@ -342,8 +342,8 @@ pub(crate) async fn bootstrap(cluster: &Cluster, wait_until_schedulable: bool) {
     let peer = Peer {
         address: setup::address(machine.id).to_string(),
     };
-    let alone = BTreeMap::from([(machine.id.0, peer)]);
-    if let Err(error) = first.replica.raft().initialize(alone).await {
+    let initial_members = BTreeMap::from([(machine.id.0, peer)]);
+    if let Err(error) = first.replica.raft().initialize(initial_members).await {
         cluster
             .judge
             .violate("found", format!("cannot initialize the cluster: {error}"));

@@ -14,6 +14,7 @@ use super::{Checker, Decision, Observation, RequestOutcome};
 #[derive(Debug, Default)]
 pub struct Acknowledgements {
     outcomes: BTreeMap<RequestKey, RequestOutcome>,
+    /// The log index at which each request took effect.
     effects: BTreeMap<RequestKey, u64>,
     /// Each request and log index at which it was committed and not rejected.
     entries: BTreeSet<(RequestKey, u64)>,
@@ -35,17 +36,17 @@ impl Acknowledgements {
         }
     }
 
-    fn check_outcome(&self, request: &RequestKey, knowledge: RequestOutcome) -> Result<(), String> {
-        match (knowledge, self.effects.get(request)) {
-            (RequestOutcome::Acknowledged(index), Some(decided)) if index != *decided => Err(format!(
-                "{request:?} was acknowledged at index {index}, but took effect at {decided}"
+    fn check_outcome(&self, request: &RequestKey, outcome: RequestOutcome) -> Result<(), String> {
+        match (outcome, self.effects.get(request)) {
+            (RequestOutcome::Acknowledged(index), Some(effect_index)) if index != *effect_index => Err(format!(
+                "{request:?} was acknowledged at index {index}, but took effect at {effect_index}"
             )),
             (RequestOutcome::Acknowledged(index), _) if !self.entries.contains(&(*request, index)) => {
                 Err(format!("{request:?} was acknowledged at index {index}, but is lost"))
             }
-            (RequestOutcome::Refused, Some(decided)) => {
-                Err(format!("{request:?} was rejected, but took effect at index {decided}"))
-            }
+            (RequestOutcome::Refused, Some(effect_index)) => Err(format!(
+                "{request:?} was rejected, but took effect at index {effect_index}"
+            )),
             _ => Ok(()),
         }
     }
@@ -75,7 +76,7 @@ impl Checker for Acknowledgements {
     fn finish(&mut self) -> Result<(), String> {
         self.outcomes
             .iter()
-            .try_for_each(|(request, knowledge)| self.check_outcome(request, *knowledge))
+            .try_for_each(|(request, outcome)| self.check_outcome(request, *outcome))
     }
 }
 

@@ -10,7 +10,9 @@ use super::{Checker, Observation, ReplicaProcess};
 /// The `agreement` checker.
 #[derive(Debug, Default)]
 pub struct Agreement {
+    /// By log index: the first state digest reported, and the process that reported it.
     states: BTreeMap<u64, (u64, ReplicaProcess)>,
+    /// Each process's last applied index.
     applied: BTreeMap<ReplicaProcess, u64>,
 }
 
@@ -30,12 +32,12 @@ impl Checker for Agreement {
             return Err(format!("{by} applied index {index} after index {before}"));
         }
         let Some(state) = state else { return Ok(()) };
-        let (first, who) = *self.states.entry(index).or_insert((*state, *by));
+        let (first, first_replica) = *self.states.entry(index).or_insert((*state, *by));
         if first == *state {
             return Ok(());
         }
         Err(format!(
-            "state after index {index} is {state:016x} on {by}, and {first:016x} on {who}"
+            "state after index {index} is {state:016x} on {by}, and {first:016x} on {first_replica}"
         ))
     }
 }

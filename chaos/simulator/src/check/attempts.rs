@@ -22,15 +22,15 @@ impl Attempts {
     fn start(&mut self, index: u64, lease: LeaseId, node: NodeId, start: AttemptKey) -> Result<(), String> {
         let ranks = (lease, NodeId(0))..=(lease, NodeId(u64::MAX));
         let other = self.running.range(ranks).find(|(_, running)| **running != start);
-        let broken = other.map(|((_, there), (epoch, attempt))| {
+        let violation = other.map(|((_, other_node), (epoch, attempt))| {
             let (new_epoch, new_attempt) = start;
             format!(
                 "index {index}: {lease} starts on {node} as epoch {new_epoch}, attempt {new_attempt}, while epoch {epoch}, \
-                 attempt {attempt} runs on {there}"
+                 attempt {attempt} runs on {other_node}"
             )
         });
         self.running.insert((lease, node), start);
-        broken.map_or(Ok(()), Err)
+        violation.map_or(Ok(()), Err)
     }
 
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
@@ -102,7 +102,7 @@ mod tests {
         }
     }
 
-    fn holds(history: Vec<Event>) -> bool {
+    fn passes(history: Vec<Event>) -> bool {
         let mut checker = Attempts::default();
         history.into_iter().zip(1..).all(|(event, index)| {
             let record = EventRecord {
@@ -124,19 +124,19 @@ mod tests {
     #[test]
     fn next_attempt_may_start_after_all_ranks_exit() {
         let gang = [started(1, 1, 7), started(1, 1, 8), exited(1, 1, 7), exited(1, 1, 8)];
-        assert!(holds([gang.to_vec(), vec![started(1, 2, 7)]].concat()));
+        assert!(passes([gang.to_vec(), vec![started(1, 2, 7)]].concat()));
     }
 
     #[test]
     fn overlapping_attempts_are_caught() {
-        assert!(!holds(vec![started(1, 1, 7), started(2, 1, 8)]));
-        assert!(!holds(vec![
+        assert!(!passes(vec![started(1, 1, 7), started(2, 1, 8)]));
+        assert!(!passes(vec![
             started(1, 1, 7),
             started(1, 1, 8),
             exited(1, 1, 7),
             started(1, 2, 7)
         ]));
-        assert!(!holds(vec![started(1, 1, 7), exited(1, 2, 7), started(2, 1, 8)]));
+        assert!(!passes(vec![started(1, 1, 7), exited(1, 2, 7), started(2, 1, 8)]));
     }
 
     #[test]
@@ -145,6 +145,6 @@ mod tests {
             node: NodeId(7),
             generation: Generation(1),
         };
-        assert!(holds(vec![started(1, 1, 7), lost, started(2, 1, 8)]));
+        assert!(passes(vec![started(1, 1, 7), lost, started(2, 1, 8)]));
     }
 }

@@ -67,6 +67,7 @@ fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), S
     if sum != 0 {
         return Err(format!("the postings sum to {sum}"));
     }
+    // Per lease: the end of its billed time, and the amount posted minus the amount on its final bill.
     let mut leases: BTreeMap<LeaseId, (Timestamp, i128)> = BTreeMap::new();
     let (mut references, mut ended) = (BTreeMap::new(), BTreeSet::new());
     for record in records {
@@ -111,11 +112,11 @@ fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), S
             _ => {}
         }
     }
-    if let Some((lease, (_, off))) = leases
+    if let Some((lease, (_, difference))) = leases
         .iter()
-        .find(|(lease, (_, off))| *off != 0 && ended.contains(lease))
+        .find(|(lease, (_, difference))| *difference != 0 && ended.contains(lease))
     {
-        return Err(format!("the entries of {lease} differ from its bill by {off}"));
+        return Err(format!("the entries of {lease} differ from its bill by {difference}"));
     }
     match balances.iter().find(|(_, rest)| **rest != 0) {
         Some((book, rest)) => Err(format!("{rest} of {book:?} are in no entry")),
@@ -130,6 +131,7 @@ mod tests {
     use super::*;
     use crate::workload::setup;
 
+    /// Checks one entry of 5 micros per `(from, until)` interval against a tenant balance of 10 and this revenue.
     fn outcome(intervals: &[(u64, u64)], revenue: i128) -> Result<(), String> {
         let tenant = setup::name("blue");
         let item = Item {
@@ -150,14 +152,14 @@ mod tests {
     #[test]
     fn unbalanced_missing_and_double_entries_are_caught() {
         assert_eq!(outcome(&[(0, 5), (5, 9)], 10), Ok(()));
-        for (intervals, revenue, wrong) in [
+        for (intervals, revenue, expected_error) in [
             (&[(0, 5), (5, 9)][..], 9, "sum to 1"),
             (&[(0, 5), (4, 9)], 10, "billed twice"),
             (&[(0, 5)], 10, "in no entry"),
         ] {
             assert!(
-                outcome(intervals, revenue).is_err_and(|text| text.contains(wrong)),
-                "{wrong}"
+                outcome(intervals, revenue).is_err_and(|text| text.contains(expected_error)),
+                "{expected_error}"
             );
         }
     }

@@ -44,16 +44,16 @@ impl CheckpointHistory {
     }
 
     fn check_resume(&self, attempt: Attempt, rank: u32, found: Option<(u64, Digest)>) -> Result<(), String> {
-        let named = |saved: &Checkpoint| (saved.step, saved.manifest);
+        let identity = |saved: &Checkpoint| (saved.step, saved.manifest);
         let is_committed = found.is_none_or(|found| {
             self.committed
                 .iter()
                 .chain(&self.restore)
-                .any(|saved| named(saved) == found)
+                .any(|saved| identity(saved) == found)
         });
         let floor = self.min_resume_step(rank);
         let step = found.map(|(step, _)| step);
-        match (is_committed, self.restore.as_ref().map(named)) {
+        match (is_committed, self.restore.as_ref().map(identity)) {
             (false, _) => Err(format!(
                 "resumes from step {step:?}, which was never committed or was rolled back"
             )),
@@ -154,6 +154,7 @@ impl Checker for CheckpointDurability {
                 let results: Vec<_> = events.iter().map(|record| self.replay(record)).collect();
                 results.into_iter().collect()
             }
+            // A holder's disk was inspected, and its replica is missing or corrupt.
             Observation::Shelved {
                 node,
                 lease,

@@ -16,7 +16,7 @@ use holdfast_proto::silence::SILENCE_MS_MIN;
 use super::{Checker, Observation};
 
 #[derive(Debug)]
-struct Term {
+struct Commitment {
     reservation: Reservation,
     claimants: BTreeSet<LeaseId>,
     /// The lease that currently claims the reservation. Cleared by that lease's `LeaseEnding` event.
@@ -25,14 +25,14 @@ struct Term {
     failed_on: Option<NodeId>,
     /// Bounds on billable time. The lower counts time in which a new lease could have started on the GPU; the upper,
     /// time in which an existing lease could have kept running.
-    least_ms: u64,
-    most_ms: u64,
+    billable_ms_min: u64,
+    billable_ms_max: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Commitments {
-    terms: BTreeMap<ReservationId, Term>,
-    counted_ms: u64,
+    commitments: BTreeMap<ReservationId, Commitment>,
+    accrued_until_ms: u64,
     timing: LeaseTiming,
     unreachable: BTreeSet<NodeId>,
     restarting: BTreeSet<NodeId>,
@@ -48,17 +48,17 @@ fn set_membership<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
     }
 }
 
-impl Term {
+impl Commitment {
     fn check_charge(&self, charge: &ReservationCharge, at_ms: u64) -> Result<(), String> {
         // `had` is the time for which the reserved GPU was available to the tenant.
-        let (id, had_ms) = (charge.reservation, charge.had.0);
-        if !(self.least_ms..=self.most_ms).contains(&had_ms) {
+        let (id, available_ms) = (charge.reservation, charge.had.0);
+        if !(self.billable_ms_min..=self.billable_ms_max).contains(&available_ms) {
             return Err(format!(
-                "{id} is billed {had_ms} ms, but was available for {} to {}",
-                self.least_ms, self.most_ms
+                "{id} is billed {available_ms} ms, but was available for {} to {}",
+                self.billable_ms_min, self.billable_ms_max
             ));
         }
-        let owed_ms = had_ms + self.reservation.window.until.0.saturating_sub(at_ms);
+        let owed_ms = available_ms + self.reservation.window.until.0.saturating_sub(at_ms);
         // Convert the hourly rate to an amount, rounded to the nearest micro-unit.
         let owed = (u128::from(owed_ms) * u128::from(self.reservation.micros_per_hour) + 1_800_000) / 3_600_000;
         match u128::from(charge.amount_micros) == owed {
@@ -69,22 +69,23 @@ impl Term {
 }
 
 impl Commitments {
-    fn count(&mut self, until_ms: u64) {
-        let elapsed_ms = until_ms.saturating_sub(self.counted_ms);
-        for term in self.terms.values_mut() {
-            let mut parts = term.reservation.allocations.iter();
-            let Some(part) =
-                parts.find(|part| !self.unreachable.contains(&part.node) && !self.restarting.contains(&part.node))
-            else {
+    /// Adds the time since the previous event to each commitment's bounds.
+    fn accrue(&mut self, until_ms: u64) {
+        let elapsed_ms = until_ms.saturating_sub(self.accrued_until_ms);
+        for commitment in self.commitments.values_mut() {
+            let mut allocations = commitment.reservation.allocations.iter();
+            let Some(allocation) = allocations.find(|allocation| {
+                !self.unreachable.contains(&allocation.node) && !self.restarting.contains(&allocation.node)
+            }) else {
                 continue;
             };
-            let failed_on = term.holder.and(term.failed_on);
-            term.most_ms += elapsed_ms * u64::from(failed_on != Some(part.node));
+            let failed_on = commitment.holder.and(commitment.failed_on);
+            commitment.billable_ms_max += elapsed_ms * u64::from(failed_on != Some(allocation.node));
             if failed_on.is_none()
-                && !self.cordoned.contains(&part.node)
-                && !part.devices.iter().any(|device| self.unhealthy.contains(device))
+                && !self.cordoned.contains(&allocation.node)
+                && !allocation.devices.iter().any(|device| self.unhealthy.contains(device))
             {
-                term.least_ms += elapsed_ms;
+                commitment.billable_ms_min += elapsed_ms;
             }
         }
     }
@@ -92,63 +93,66 @@ impl Commitments {
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
             // A quorum outage lasted from `since` until this event, and is not billable.
-            Event::SilenceEnded { since } => self.count(since.0),
-            _ => self.count(record.at.0),
+            Event::SilenceEnded { since } => self.accrue(since.0),
+            _ => self.accrue(record.at.0),
         }
-        self.counted_ms = record.at.0;
+        self.accrued_until_ms = record.at.0;
         match &record.event {
             Event::ReservationMade(made) => {
-                let term = Term {
+                let commitment = Commitment {
                     reservation: (**made).clone(),
                     claimants: BTreeSet::new(),
                     holder: None,
                     failed_on: None,
-                    least_ms: 0,
-                    most_ms: 0,
+                    billable_ms_min: 0,
+                    billable_ms_max: 0,
                 };
-                self.terms.insert(made.reservation, term);
+                self.commitments.insert(made.reservation, commitment);
             }
             Event::ReservationMoved {
                 reservation,
                 allocations,
                 ..
-            } if let Some(term) = self.terms.get_mut(reservation) => {
-                term.reservation.allocations.clone_from(allocations);
+            } if let Some(commitment) = self.commitments.get_mut(reservation) => {
+                commitment.reservation.allocations.clone_from(allocations);
             }
-            Event::ReservationCharged(charge) if let Some(term) = self.terms.remove(&charge.reservation) => {
-                return term.check_charge(charge, record.at.0);
+            Event::ReservationCharged(charge)
+                if let Some(commitment) = self.commitments.remove(&charge.reservation) =>
+            {
+                return commitment.check_charge(charge, record.at.0);
             }
             Event::LeaseConditioned { lease, conditions }
-                if let Some(term) = condition::claimed(conditions).and_then(|id| self.terms.get_mut(&id)) =>
+                if let Some(commitment) =
+                    condition::claimed(conditions).and_then(|id| self.commitments.get_mut(&id)) =>
             {
-                term.claimants.insert(*lease);
-                term.failed_on = None;
-                if let Some(other) = term.holder.replace(*lease) {
+                commitment.claimants.insert(*lease);
+                commitment.failed_on = None;
+                if let Some(other) = commitment.holder.replace(*lease) {
                     return Err(format!("{lease} claims the GPU that {other} has"));
                 }
             }
             Event::LeaseEnding { lease, .. } => {
-                self.terms
+                self.commitments
                     .values_mut()
-                    .for_each(|term| term.holder = term.holder.filter(|holder| holder != lease));
+                    .for_each(|commitment| commitment.holder = commitment.holder.filter(|holder| holder != lease));
             }
             Event::LeaseCharged(line) if line.meter.as_str() == REPORTED_TIME => {
                 let claimed = self
-                    .terms
+                    .commitments
                     .values_mut()
-                    .filter(|term| term.claimants.contains(&line.lease));
-                claimed.for_each(|term| term.most_ms += line.until.since(line.from).0);
+                    .filter(|commitment| commitment.claimants.contains(&line.lease));
+                claimed.for_each(|commitment| commitment.billable_ms_max += line.until.since(line.from).0);
             }
             Event::FieldsSet(set) if let Some(last_contact) = set.fields.last_heard => {
                 // The node may have failed at any time since its last contact, so the detection delay may be free.
-                let unnoticed_ms = record
+                let detection_delay_ms = record
                     .at
                     .since(last_contact)
                     .0
                     .min(SILENCE_MS_MIN.max(self.timing.ttl_ms()));
-                self.terms
-                    .values_mut()
-                    .for_each(|term| term.least_ms = term.least_ms.saturating_sub(unnoticed_ms));
+                self.commitments.values_mut().for_each(|commitment| {
+                    commitment.billable_ms_min = commitment.billable_ms_min.saturating_sub(detection_delay_ms)
+                });
             }
             other => self.replay_fault(other),
         }
@@ -156,14 +160,17 @@ impl Commitments {
     }
 
     fn replay_fault(&mut self, event: &Event) {
-        let held = self.terms.values_mut().filter(|term| term.holder == event.lease());
+        let held = self
+            .commitments
+            .values_mut()
+            .filter(|commitment| commitment.holder == event.lease());
         match event {
             Event::AllocationExited {
                 node,
                 exit: Exit::LaunchFailed(_),
                 ..
-            } => held.for_each(|term| term.failed_on = Some(*node)),
-            Event::PlacementCommitted { .. } => held.for_each(|term| term.failed_on = None),
+            } => held.for_each(|commitment| commitment.failed_on = Some(*node)),
+            Event::PlacementCommitted { .. } => held.for_each(|commitment| commitment.failed_on = None),
             Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => {
                 set_membership(&mut self.unreachable, *node, true)
             }

@@ -11,18 +11,20 @@ use super::{Checker, LogPosition, Observation, ReplicaProcess};
 /// The `one-content` checker.
 #[derive(Debug, Default)]
 pub struct LogMatching {
+    /// By log ID: the first entry digest seen, and the process that appended it.
     appended: BTreeMap<LogPosition, (u64, ReplicaProcess)>,
+    /// By log index: the log ID and digest of the first entry applied, and the process that applied it.
     applied: BTreeMap<u64, (LogPosition, u64, ReplicaProcess)>,
 }
 
 impl LogMatching {
-    fn append(&mut self, by: ReplicaProcess, place: LogPosition, content: u64) -> Result<(), String> {
-        let (first, who) = *self.appended.entry(place).or_insert((content, by));
+    fn append(&mut self, by: ReplicaProcess, log_id: LogPosition, content: u64) -> Result<(), String> {
+        let (first, first_replica) = *self.appended.entry(log_id).or_insert((content, by));
         if first == content {
             return Ok(());
         }
         Err(format!(
-            "{place} is {content:016x} in the log of {by}, and {first:016x} in that of {who}"
+            "{log_id} is {content:016x} in the log of {by}, and {first:016x} in that of {first_replica}"
         ))
     }
 }
@@ -37,12 +39,13 @@ impl Checker for LogMatching {
             Observation::Appended { by, place, content } => self.append(*by, *place, *content),
             Observation::Applied { by, place, content, .. } => {
                 self.append(*by, *place, *content)?;
-                let (first, first_content, who) = *self.applied.entry(place.index).or_insert((*place, *content, *by));
+                let (first, first_content, first_replica) =
+                    *self.applied.entry(place.index).or_insert((*place, *content, *by));
                 if (first, first_content) == (*place, *content) {
                     return Ok(());
                 }
                 Err(format!(
-                    "{by} applied {place} ({content:016x}), but {who} applied {first} ({first_content:016x})"
+                    "{by} applied {place} ({content:016x}), but {first_replica} applied {first} ({first_content:016x})"
                 ))
             }
             _ => Ok(()),

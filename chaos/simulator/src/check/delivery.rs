@@ -15,7 +15,7 @@ pub struct DeliveryRecord {
     /// Bitmap of the numbers received.
     seen: Vec<u64>,
     /// Order-sensitive hash of all cursors and numbers.
-    order: u64,
+    order_hash: u64,
     violations: Vec<String>,
 }
 
@@ -34,7 +34,7 @@ impl DeliveryRecord {
         }
         self.seen[word_index] |= 1 << (number % 64);
         for word in [at.index, u64::from(at.sub), number] {
-            self.order = (self.order.rotate_left(5) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            self.order_hash = (self.order_hash.rotate_left(5) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         }
         self.events += 1;
         self.last = at;
@@ -61,21 +61,21 @@ impl DeliveryRecord {
 #[must_use]
 pub fn verify(records: &[DeliveryRecord], written: u64) -> Vec<String> {
     let mut violations = Vec::new();
-    for (subscriber, reading) in records.iter().enumerate() {
+    for (subscriber, record) in records.iter().enumerate() {
         violations.extend(
-            reading
+            record
                 .violations
                 .iter()
                 .map(|what| format!("subscriber {subscriber}: {what}")),
         );
-        if let Some(missing) = reading.first_missing(written) {
+        if let Some(missing) = record.first_missing(written) {
             violations.push(format!("subscriber {subscriber} never received number {missing}"));
         }
         let first = &records[0];
-        if (reading.events, reading.order) != (first.events, first.order) {
+        if (record.events, record.order_hash) != (first.events, first.order_hash) {
             violations.push(format!(
                 "subscriber {subscriber} ({} events) differs from subscriber 0 ({} events) in content or order",
-                reading.events, first.events
+                record.events, first.events
             ));
         }
     }
@@ -89,40 +89,52 @@ mod tests {
     use super::*;
 
     /// A stream of (index, number).
-    fn reading(events: &[(u64, u64)]) -> DeliveryRecord {
-        let mut reading = DeliveryRecord::default();
+    fn delivered(events: &[(u64, u64)]) -> DeliveryRecord {
+        let mut delivered = DeliveryRecord::default();
         for (index, number) in events {
-            reading.take(Cursor { index: *index, sub: 0 }, *number);
+            delivered.take(Cursor { index: *index, sub: 0 }, *number);
         }
-        reading
+        delivered
     }
 
     const VALID: [(u64, u64); 5] = [(3, 1), (4, 0), (7, 2), (8, 2), (9, 3)];
 
     #[test]
     fn identical_complete_streams_pass_despite_a_retried_write() {
-        assert!(verify(&[reading(&VALID), reading(&VALID)], 4).is_empty());
+        assert!(verify(&[delivered(&VALID), delivered(&VALID)], 4).is_empty());
     }
 
     #[test]
     fn gaps_duplicates_and_reordering_are_caught_in_any_stream() {
         let bad: [&[(u64, u64)]; 7] = [
+            // The last event is missing.
             &[(3, 1), (4, 0), (7, 2), (8, 2)],
+            // A gap.
             &[(3, 1), (7, 2), (8, 2), (9, 3)],
+            // One event of the retried write is missing.
             &[(3, 1), (4, 0), (8, 2), (9, 3)],
+            // A duplicate.
             &[(3, 1), (4, 0), (4, 0), (7, 2), (8, 2), (9, 3)],
+            // Reordered.
             &[(4, 0), (3, 1), (7, 2), (8, 2), (9, 3)],
+            // The right cursors with the wrong numbers.
             &[(3, 0), (4, 1), (7, 2), (8, 2), (9, 3)],
             &[],
         ];
         for events in bad {
-            assert!(!verify(&[reading(&VALID), reading(events)], 4).is_empty(), "{events:?}");
-            assert!(!verify(&[reading(events), reading(&VALID)], 4).is_empty(), "{events:?}");
+            assert!(
+                !verify(&[delivered(&VALID), delivered(events)], 4).is_empty(),
+                "{events:?}"
+            );
+            assert!(
+                !verify(&[delivered(events), delivered(&VALID)], 4).is_empty(),
+                "{events:?}"
+            );
         }
     }
 
     #[test]
     fn event_missed_by_all_subscribers_is_caught() {
-        assert!(!verify(&[reading(&VALID), reading(&VALID)], 5).is_empty());
+        assert!(!verify(&[delivered(&VALID), delivered(&VALID)], 5).is_empty());
     }
 }

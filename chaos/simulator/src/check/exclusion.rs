@@ -25,6 +25,7 @@ pub struct MutualExclusion {
     executing: BTreeMap<LeaseId, BTreeMap<(AttemptKey, NodeId), bool>>,
     /// The newest attempt that has executed.
     newest: BTreeMap<LeaseId, AttemptKey>,
+    /// The latest attempt whose start is committed.
     accepted: BTreeMap<LeaseId, AttemptKey>,
     lost: BTreeSet<NodeId>,
     /// Nodes that were suspended with their clocks, whose workloads may have duplicates.
@@ -32,19 +33,22 @@ pub struct MutualExclusion {
 }
 
 impl MutualExclusion {
-    fn check_start(&mut self, node: NodeId, run: RunKey, keeps: bool) -> Result<(), String> {
+    fn check_start(&mut self, node: NodeId, run: RunKey, may_duplicate: bool) -> Result<(), String> {
         let start = (run.epoch, run.attempt);
-        let keeps = keeps || self.suspended.contains(&node);
+        let may_duplicate = may_duplicate || self.suspended.contains(&node);
         let others = self.executing.entry(run.lease).or_default();
-        let mut exclusive = others.iter().filter(|(_, keeps)| !**keeps).map(|(member, _)| *member);
+        let mut exclusive = others
+            .iter()
+            .filter(|(_, may_duplicate)| !**may_duplicate)
+            .map(|(member, _)| *member);
         let other = exclusive.find(|(other, _)| *other != start);
-        let twice = others.insert((start, node), keeps).is_some();
+        let twice = others.insert((start, node), may_duplicate).is_some();
         let newest = self.newest.entry(run.lease).or_insert(start);
         let before = std::mem::replace(newest, start.max(*newest));
         if self.accepted.get(&run.lease).is_none_or(|accepted| *accepted < start) {
             return Err(format!("{run} executes on {node} before its start is committed"));
         }
-        if keeps {
+        if may_duplicate {
             return Ok(());
         }
         if let Some(((epoch, attempt), on)) = other {
@@ -74,7 +78,7 @@ impl MutualExclusion {
         let ranks = self.executing.values_mut().flatten();
         ranks
             .filter(|((_, on), _)| *on == node)
-            .for_each(|(_, keeps)| *keeps = true);
+            .for_each(|(_, may_duplicate)| *may_duplicate = true);
     }
 
     fn check_fencing(&self, run: RunKey) -> Result<(), String> {
@@ -97,7 +101,7 @@ impl MutualExclusion {
         for (lease, ranks) in &self.executing {
             let runs = ranks
                 .iter()
-                .find(|((start, node), keeps)| !**keeps && stopped(*lease, *start, *node));
+                .find(|((start, node), may_duplicate)| !**may_duplicate && stopped(*lease, *start, *node));
             if let Some((((epoch, attempt), node), _)) = runs {
                 return Err(format!(
                     "{} at {} while attempt {attempt} of epoch {epoch} of {lease} executes on {node}",
@@ -156,6 +160,7 @@ impl Checker for MutualExclusion {
                 self.suspend(*node);
                 Ok(())
             }
+            // A fencing gate accepted a write from this attempt.
             Observation::Took { run } => self.check_fencing(*run),
             Observation::Decided { events, .. } => events.iter().try_for_each(|record| self.replay(record)),
             _ => Ok(()),

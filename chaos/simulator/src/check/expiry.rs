@@ -30,6 +30,7 @@ struct Deadline {
 #[derive(Debug, Default)]
 pub struct LeaseExpiry {
     deadlines: BTreeMap<LeaseId, Deadline>,
+    /// When each executing rank last started or thawed, in true time.
     executing: BTreeMap<(NodeId, RunKey), u64>,
     suspended: BTreeSet<NodeId>,
     /// The longest node lease TTL ever configured.
@@ -65,16 +66,16 @@ impl LeaseExpiry {
         }
     }
 
-    fn stopped(&mut self, node: NodeId, run: RunKey, at_ms: u64) -> Result<(), String> {
+    fn check_stop(&mut self, node: NodeId, run: RunKey, at_ms: u64) -> Result<(), String> {
         let (Some(began_ms), Some(deadline)) = (self.executing.remove(&(node, run)), self.deadlines.get(&run.lease))
         else {
             return Ok(());
         };
-        let least_ms = deadline.expires_ms.max(began_ms);
+        let due_ms = deadline.expires_ms.max(began_ms);
         let skew_ms = CLOCK_SKEW_MS + if self.suspended.is_empty() { 0 } else { SUSPEND_SKEW_MS };
-        let most_ms =
-            least_ms.saturating_add(NODE_TTL_MS.max(self.ttl_ms) + STOP_BOUND_MS + deadline.grace_ms + skew_ms);
-        if at_ms <= most_ms {
+        let latest_stop_ms =
+            due_ms.saturating_add(NODE_TTL_MS.max(self.ttl_ms) + STOP_BOUND_MS + deadline.grace_ms + skew_ms);
+        if at_ms <= latest_stop_ms {
             return Ok(());
         }
         let over_ms = at_ms - deadline.expires_ms;
@@ -104,7 +105,7 @@ impl Checker for LeaseExpiry {
                 at_ms,
                 ..
             } => drop(self.executing.insert((*node, *run), *at_ms)),
-            Observation::Executes { node, run, at_ms, .. } => return self.stopped(*node, *run, *at_ms),
+            Observation::Executes { node, run, at_ms, .. } => return self.check_stop(*node, *run, *at_ms),
             _ => {}
         }
         Ok(())

@@ -23,7 +23,7 @@ struct LeaseDemand {
     /// The exact number of nodes, if one was requested.
     nodes: Option<u32>,
     /// The node of a placed CPU-only lease.
-    cpu_on: Option<NodeId>,
+    cpu_only_node: Option<NodeId>,
 }
 
 /// The `grants` checker.
@@ -31,6 +31,7 @@ struct LeaseDemand {
 pub struct Grants {
     quotas: BTreeMap<TenantId, u64>,
     leases: BTreeMap<LeaseId, LeaseDemand>,
+    /// Each node's CPU capacity.
     cpu_milli: BTreeMap<NodeId, u32>,
     /// Leases that count against the quota only once admitted.
     gated: BTreeSet<LeaseId>,
@@ -53,7 +54,7 @@ impl Grants {
             request: request.clone(),
             devices: 0,
             nodes: None,
-            cpu_on: None,
+            cpu_only_node: None,
         };
         self.leases.insert(lease, demand);
         match self.gated.remove(&lease) {
@@ -66,10 +67,10 @@ impl Grants {
         let demand = self.leases.get_mut(&lease).ok_or("an ended lease is admitted")?;
         demand.devices = demand.request.devices_min.into();
         let (tenant, devices) = (demand.tenant.clone(), demand.devices);
-        let left = self.remaining_quota(&tenant, lease);
-        match devices > left {
+        let remaining = self.remaining_quota(&tenant, lease);
+        match devices > remaining {
             true => Err(format!(
-                "{lease} of {tenant} requests {devices} devices, but the remaining quota is {left}"
+                "{lease} of {tenant} requests {devices} devices, but the remaining quota is {remaining}"
             )),
             false => Ok(()),
         }
@@ -82,20 +83,20 @@ impl Grants {
         if demand.request.devices_max == 0 {
             return self.placed_without_gpus(lease, allocations);
         }
-        let left = self.remaining_quota(&demand.tenant, lease);
+        let remaining = self.remaining_quota(&demand.tenant, lease);
         let request = &demand.request;
         let devices: u64 = allocations
             .iter()
             .map(|allocation| allocation.devices.len() as u64)
             .sum();
-        let whole = (u64::from(request.devices_min)..=u64::from(request.devices_max)).contains(&devices);
-        let together = !request.single_node || allocations.len() == 1;
-        let even = |nodes: u32| {
+        let is_in_range = (u64::from(request.devices_min)..=u64::from(request.devices_max)).contains(&devices);
+        let meets_single_node = !request.single_node || allocations.len() == 1;
+        let is_even_split = |nodes: u32| {
             allocations
                 .iter()
                 .all(|member| member.devices.len() as u64 * u64::from(nodes) == devices)
         };
-        if !whole || !together || !demand.nodes.is_none_or(even) {
+        if !is_in_range || !meets_single_node || !demand.nodes.is_none_or(is_even_split) {
             return Err(format!(
                 "{lease} requested {} to {} devices, but got {devices} on {} nodes",
                 request.devices_min,
@@ -103,13 +104,13 @@ impl Grants {
                 allocations.len()
             ));
         }
-        let grown = devices > demand.devices && devices > left;
+        let exceeds_quota = devices > demand.devices && devices > remaining;
         if let Some(demand) = self.leases.get_mut(&lease) {
             demand.devices = devices;
         }
-        match grown {
+        match exceeds_quota {
             true => Err(format!(
-                "{lease} got {devices} devices, but its tenant's remaining quota is {left}"
+                "{lease} got {devices} devices, but its tenant's remaining quota is {remaining}"
             )),
             false => Ok(()),
         }
@@ -117,22 +118,29 @@ impl Grants {
 
     /// A CPU-only lease gets exactly its request, on one node. Together, such leases may use 1/8 of a node's CPU.
     fn placed_without_gpus(&mut self, lease: LeaseId, allocations: &[Allocation]) -> Result<(), String> {
-        let (Some(demand), [part]) = (self.leases.get_mut(&lease), allocations) else {
+        let (Some(demand), [allocation]) = (self.leases.get_mut(&lease), allocations) else {
             return Err(format!("CPU-only {lease} was placed on {} nodes", allocations.len()));
         };
         let size = (
             demand.request.cpu_milli_per_device,
             demand.request.memory_mib_per_device,
         );
-        if !part.devices.is_empty() || (part.cpu_milli, part.memory_mib) != size {
-            return Err(format!("CPU-only {lease} requested {size:?}, but got {part:?}"));
+        if !allocation.devices.is_empty() || (allocation.cpu_milli, allocation.memory_mib) != size {
+            return Err(format!("CPU-only {lease} requested {size:?}, but got {allocation:?}"));
         }
-        demand.cpu_on = Some(part.node);
-        let here = self.leases.values().filter(|demand| demand.cpu_on == Some(part.node));
+        demand.cpu_only_node = Some(allocation.node);
+        let here = self
+            .leases
+            .values()
+            .filter(|demand| demand.cpu_only_node == Some(allocation.node));
         let held: u32 = here.map(|demand| demand.request.cpu_milli_per_device).sum();
-        match self.cpu_milli.get(&part.node).filter(|all| held > **all / 8) {
-            Some(all) => Err(format!(
-                "with {lease}, leases without GPUs hold {held} of {all} millicores"
+        match self
+            .cpu_milli
+            .get(&allocation.node)
+            .filter(|capacity| held > **capacity / 8)
+        {
+            Some(capacity) => Err(format!(
+                "with {lease}, leases without GPUs hold {held} of {capacity} millicores"
             )),
             None => Ok(()),
         }
@@ -150,7 +158,7 @@ impl Grants {
             Event::InventoryReported { node, inventory } => drop(self.cpu_milli.insert(*node, inventory.cpu_milli)),
             Event::AllocationEnded { lease, node, .. } => {
                 if let Some(demand) = self.leases.get_mut(lease) {
-                    demand.cpu_on.take_if(|on| on == node);
+                    demand.cpu_only_node.take_if(|on| on == node);
                 }
             }
             Event::FieldsSet(set) if let Some((lease, GateChange::Admitted)) = set.lease().zip(set.fields.gate) => {

@@ -42,15 +42,19 @@ struct BillingInterval {
 struct Account {
     plan: Plan,
     tariff: u32,
+    /// Cost cap, in micro-units.
     cap: Option<u128>,
+    /// GPU fraction, in thousandths.
     milli: u128,
     expires_ms: u64,
     epoch: Epoch,
+    /// Micro-units per hour.
     rate: u128,
     rank_count: usize,
     /// All ranks of the current attempt have started.
     activated: bool,
     interval: Option<BillingInterval>,
+    /// Total charges, in micro-units.
     paid: u128,
     /// Total billed time.
     paid_ms: u64,
@@ -105,7 +109,8 @@ impl Account {
         match line.meter.as_str() {
             "reported-time" if is_reported => {}
             "grace-time" if is_reported && line.from.0 >= self.paid_until_ms && paid_ms <= self.grace_ms => {}
-            "device-time" => self.running_time(line, at_ms)?,
+            "device-time" => self.check_running_time(line, at_ms)?,
+            // Without a node's report, the first 10 s of a grace period are free.
             "grace-time"
                 if line.from.0 >= self.paid_until_ms + 10_000
                     && line.until.0 <= at_ms
@@ -124,7 +129,7 @@ impl Account {
         }
     }
 
-    fn running_time(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
+    fn check_running_time(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
         let due = self.accrued_charge(at_ms);
         let unnoticed_ms = self.interval.map_or(0, |interval| interval.unnoticed_ms) + self.overdraft_ms;
         let from_ms = self.interval.take().map(|interval| interval.from_ms);
@@ -218,12 +223,14 @@ pub struct Ledger {
     ended: BTreeMap<LeaseId, Account>,
     restarting: BTreeSet<NodeId>,
     timing: LeaseTiming,
+    /// Whether each tenant has a credit limit.
     credit_limits: BTreeMap<TenantId, bool>,
+    /// Current floating spot prices.
     spot: BTreeMap<ModelName, u128>,
     /// The current entry changes a price or stops leases for lack of funds, effective slightly in the past.
     is_backdated: bool,
     /// The current entry reports an exit with the node's timestamp, which the money checker verifies.
-    exits: bool,
+    has_exit: bool,
     /// Leases notified of a stop for lack of funds. The stop is deferred until the minimum charge is reached.
     warned: BTreeSet<LeaseId>,
 }
@@ -231,16 +238,16 @@ pub struct Ledger {
 impl Ledger {
     /// Returns the lease's hourly rate in micro-units, after its discount.
     fn rate(&self, account: &Account) -> u128 {
-        let floats =
+        let is_floating =
             account.plan == Plan::Spot && self.policy(account.tariff).is_some_and(|policy| policy.spot_floating);
         let price = |device: &DeviceId| {
             let model = self.models.get(device)?;
-            let floating = self.spot.get(model).filter(|_| floats);
+            let floating = self.spot.get(model).filter(|_| is_floating);
             floating.or(self.prices.get(&(account.tariff, model.clone(), account.plan)))
         };
         let part = |part: &Allocation| match part.devices.is_empty() {
             true => self.cpu_rate(account, part),
-            false => part.devices.iter().filter_map(price).sum::<u128>() * self.billed(account, part),
+            false => part.devices.iter().filter_map(price).sum::<u128>() * self.billed_milli(account, part),
         };
         let exact: u128 = account
             .allocations
@@ -248,6 +255,7 @@ impl Ledger {
             .filter(|_| !account.claims && !account.unbilled)
             .map(part)
             .sum();
+        // Round thousandths to micro-units, then apply the discount and round again.
         ((exact + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
     }
 
@@ -261,7 +269,7 @@ impl Ledger {
 
     /// Returns the billed share of each device in thousandths: the larger of the GPU fraction and the CPU share.
     /// Simulated nodes have one GPU model, and memory is never the dominant resource.
-    fn billed(&self, account: &Account, part: &Allocation) -> u128 {
+    fn billed_milli(&self, account: &Account, part: &Allocation) -> u128 {
         let Some((cpu_milli, devices)) = self.nodes.get(&part.node) else {
             return account.milli;
         };
@@ -271,6 +279,7 @@ impl Ledger {
             .count() as u128;
         let each = u128::from(part.cpu_milli) / part.devices.len() as u128;
         let share = (each * working * 1_000).checked_div(*cpu_milli).unwrap_or(0);
+        // Up to one core per GPU counts as at most 10 % of the GPU.
         let share = if each <= 1_000 { share.min(100) } else { share };
         share.min(account.billed_max).max(account.milli)
     }
@@ -435,9 +444,11 @@ impl Ledger {
                 self.prices.extend(tariff.prices.iter().map(price));
                 self.tariff = tariff.version;
             }
+            // `level` is the cluster version.
             Event::MachineLevelRaised { level } => {
                 (self.has_ledger, self.reports) = (*level >= BILLING, *level >= ACCOUNTING)
             }
+            // A quorum outage ended.
             Event::SilenceEnded { since } => self.exclude_outage(since.0, record.at.0),
             Event::PolicySet(policy) => drop(self.policies.insert(self.tariff, (**policy).clone())),
             Event::SpotPriceChanged(price) => drop(self.spot.insert(price.model.clone(), price.micros.into())),
@@ -479,10 +490,10 @@ impl Ledger {
                     .filter(|_| line.meter.as_str() == "reported-time");
                 let account = self.accounts.get_mut(&line.lease).or(late).ok_or_else(ended)?;
                 let early_ms = record.at.since(line.until).0;
-                let cut =
-                    (self.is_backdated && early_ms < SILENCE_MS_MIN) || (self.exits && early_ms <= 2 * SILENCE_MS_MIN);
-                let cut = cut && line.meter.as_str() == "device-time";
-                return account.charge(line, if cut { line.until.0 } else { record.at.0 }, self.reports);
+                let ends_early = (self.is_backdated && early_ms < SILENCE_MS_MIN)
+                    || (self.has_exit && early_ms <= 2 * SILENCE_MS_MIN);
+                let ends_early = ends_early && line.meter.as_str() == "device-time";
+                return account.charge(line, if ends_early { line.until.0 } else { record.at.0 }, self.reports);
             }
             Event::LeaseEnded { lease, .. } => self.ended.extend(self.accounts.remove_entry(lease)),
             _ => {}
@@ -499,18 +510,18 @@ impl Checker for Ledger {
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Decided { events, .. } => {
-                let spent = |notice: Notice| matches!(notice.cause, Some(Cause::Funds | Cause::Budget));
+                let is_out_of_funds = |notice: Notice| matches!(notice.cause, Some(Cause::Funds | Cause::Budget));
                 self.is_backdated = events.iter().any(|record| match &record.event {
                     Event::SpotPriceChanged(_) | Event::SpendAlerted(_) => true,
-                    Event::FieldsSet(set) => set.fields.notice.is_some_and(spent),
+                    Event::FieldsSet(set) => set.fields.notice.is_some_and(is_out_of_funds),
                     Event::LeaseEnding { lease, reason } => *reason == EndReason::Capped && self.warned.contains(lease),
                     _ => false,
                 });
                 let is_exit = |record: &EventRecord| matches!(record.event, Event::AllocationExited { .. });
-                self.exits = self.reports && events.iter().any(is_exit);
+                self.has_exit = self.reports && events.iter().any(is_exit);
                 self.warned
                     .extend(events.iter().filter_map(|record| match &record.event {
-                        Event::FieldsSet(set) if set.fields.notice.is_some_and(spent) => set.lease(),
+                        Event::FieldsSet(set) if set.fields.notice.is_some_and(is_out_of_funds) => set.lease(),
                         _ => None,
                     }));
                 events

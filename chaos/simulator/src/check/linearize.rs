@@ -45,18 +45,18 @@ pub enum SearchResult {
     Undecided,
 }
 
-/// The operations linearized so far: all before `first`, plus those set in `marks`.
+/// The operations linearized so far: all before `first`, plus those set in `bits`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct LinearizedSet {
     first: usize,
     /// Bits from `first` on, without trailing zeros.
-    marks: Vec<u64>,
+    bits: Vec<u64>,
 }
 
 impl LinearizedSet {
     const NONE: Self = Self {
         first: 0,
-        marks: Vec::new(),
+        bits: Vec::new(),
     };
 
     fn has(&self, at: usize) -> bool {
@@ -64,7 +64,7 @@ impl LinearizedSet {
             return true;
         }
         let offset = at - self.first;
-        self.marks
+        self.bits
             .get(offset / 64)
             .is_some_and(|word| word >> (offset % 64) & 1 == 1)
     }
@@ -72,12 +72,12 @@ impl LinearizedSet {
     fn with(&self, at: usize) -> Self {
         let mut next = self.clone();
         let offset = at - self.first;
-        if next.marks.len() <= offset / 64 {
-            next.marks.resize(offset / 64 + 1, 0);
+        if next.bits.len() <= offset / 64 {
+            next.bits.resize(offset / 64 + 1, 0);
         }
-        next.marks[offset / 64] |= 1 << (offset % 64);
-        let full = next.marks.iter().take_while(|word| **word == u64::MAX).count();
-        next.marks.drain(..full);
+        next.bits[offset / 64] |= 1 << (offset % 64);
+        let full = next.bits.iter().take_while(|word| **word == u64::MAX).count();
+        next.bits.drain(..full);
         next.first += 64 * full;
         next
     }
@@ -95,17 +95,17 @@ pub fn search<M: Model>(
     let mut stack = vec![(LinearizedSet::NONE, initial, 0)];
     let mut seen = HashSet::new();
     let mut best: Option<(usize, String)> = None;
-    while let Some((placed, state, done)) = stack.pop() {
+    while let Some((linearized, state, done)) = stack.pop() {
         if done == completed {
             return SearchResult::Order;
         }
-        if !seen.insert((placed.clone(), state.clone())) {
+        if !seen.insert((linearized.clone(), state.clone())) {
             continue;
         }
         if seen.len() > budget {
             return SearchResult::Undecided;
         }
-        let next = candidates(&history, &placed);
+        let next = candidates(&history, &linearized);
         if best.as_ref().is_none_or(|(most, _)| done > *most) {
             best = Some((done, describe_failure(&history, &next, &state, done)));
         }
@@ -116,9 +116,9 @@ pub fn search<M: Model>(
                 continue;
             };
             let returns = timed.returned_ns.is_some();
-            let at_once = returns && after == state && model.only_looks(&timed.operation);
-            let configuration = (placed.with(at), after, done + usize::from(returns));
-            if at_once {
+            let is_matching_read = returns && after == state && model.only_looks(&timed.operation);
+            let configuration = (linearized.with(at), after, done + usize::from(returns));
+            if is_matching_read {
                 // Linearizing a matching read now rules out no valid order, so skip the alternatives.
                 stack.truncate(before);
                 stack.push(configuration);
@@ -133,13 +133,13 @@ pub fn search<M: Model>(
 }
 
 /// Returns the operations that may come next: those invoked before any remaining operation returned.
-fn candidates<O>(history: &[TimedOperation<O>], placed: &LinearizedSet) -> Vec<usize> {
+fn candidates<O>(history: &[TimedOperation<O>], linearized: &LinearizedSet) -> Vec<usize> {
     let (mut next, mut first_return) = (Vec::new(), u64::MAX);
-    for (at, timed) in history.iter().enumerate().skip(placed.first) {
+    for (at, timed) in history.iter().enumerate().skip(linearized.first) {
         if timed.called_ns > first_return {
             break;
         }
-        if !placed.has(at) {
+        if !linearized.has(at) {
             next.push(at);
             first_return = first_return.min(timed.returned_ns.unwrap_or(u64::MAX));
         }
@@ -201,6 +201,7 @@ mod tests {
         }
     }
 
+    /// Checks `(call time, return time, operation)` triples. A return time of 0 means that the call never returned.
     fn check(history: &[(u64, u64, RegisterOp)]) -> SearchResult {
         let timed = |(called_ns, returned_ns, operation): &(u64, u64, RegisterOp)| TimedOperation {
             called_ns: *called_ns,

@@ -10,7 +10,7 @@ use holdfast_proto::id::LeaseId;
 
 use super::{Checker, Observation};
 
-/// The `owed` checker.
+/// The lease liveness checker, named `owed` in reports.
 #[derive(Debug, Default)]
 pub struct LeaseLiveness {
     /// Name of the latest event of each lease that has not ended.

@@ -24,18 +24,22 @@ pub(crate) const PREPAID: &str = "prepaid";
 const SLACK_MS: u64 = 1_600;
 /// Failure detection delay, during which a workload may be billed although it has ended.
 const DETECTION_DELAY_MS: u64 = 5_000;
-/// A workload that waits out interruptions, and fails within this time after one, counts as failed by its node.
+/// If a workload stays frozen through an outage and crashes within this time after it, the platform is at fault.
 const ATTRIBUTION_MS: u64 = 30_000;
 
+/// The actual execution of one rank, in true time.
 #[derive(Debug, Default)]
 struct Rank {
+    /// 0 until it starts.
     started_ms: u64,
+    /// When it last started or stopped executing.
     changed_ms: u64,
     ran_ms: u64,
     is_frozen: bool,
     exited: bool,
 }
 
+/// One attempt: how its ranks executed, and what the log recorded and billed.
 #[derive(Debug, Default)]
 struct Run {
     ranks: BTreeMap<NodeId, Rank>,
@@ -50,7 +54,7 @@ struct Run {
     reported_ms: u64,
     /// Time between a restart's end and its report. A reservation pays for it, so it is on no charge line.
     reserved_ms: u64,
-    /// Time on its charge lines that its reservation returned when a node's failure was detected.
+    /// Time on its charge lines that its reservation credited when a node's failure was detected.
     returned_ms: u64,
     /// Log time up to which a charge line or a month's end has fixed the metered time.
     metered_ms: u64,
@@ -71,7 +75,7 @@ struct Run {
 }
 
 impl Run {
-    fn record_exit(&mut self, node: NodeId, exit: &Exit, at_ms: u64, waits: Option<bool>) {
+    fn record_exit(&mut self, node: NodeId, exit: &Exit, at_ms: u64, waits_for_node: Option<bool>) {
         self.ranks.entry(node).or_default().exited = true;
         self.last_report_ms = at_ms;
         let interrupted = !self.unreachable.is_empty()
@@ -80,7 +84,7 @@ impl Run {
                 .is_some_and(|end_ms| at_ms <= end_ms + ATTRIBUTION_MS);
         let crashed = self.stopped_ms.is_none() && !exit.is_success();
         self.faulted |= matches!(exit, Exit::Vanished | Exit::LaunchFailed(_))
-            || (crashed && interrupted && waits.unwrap_or(self.ranks.len() > 1));
+            || (crashed && interrupted && waits_for_node.unwrap_or(self.ranks.len() > 1));
     }
 
     /// Returns how long the other ranks executed after one rank froze and never thawed. They were blocked on that rank,
@@ -98,12 +102,13 @@ impl Run {
 
 #[derive(Debug, Default)]
 pub(crate) struct Money {
+    /// The cluster version.
     level: u32,
     leases: BTreeMap<LeaseId, LeaseRequested>,
     nodes: BTreeMap<LeaseId, Vec<NodeId>>,
     runs: BTreeMap<RunKey, Run>,
     /// Whether a lease stays frozen through an interruption, if its request says so. By default only gangs do.
-    waits: BTreeMap<LeaseId, bool>,
+    waits_for_node: BTreeMap<LeaseId, bool>,
     /// Tenants whose spending limits may have truncated a charge.
     limited: BTreeSet<TenantId>,
     /// Nodes whose measurements are wrong or gone.
@@ -120,7 +125,7 @@ pub(crate) struct Money {
 }
 
 impl Money {
-    fn latest(&mut self, lease: LeaseId, epoch: Epoch) -> Option<&mut Run> {
+    fn latest_run(&mut self, lease: LeaseId, epoch: Epoch) -> Option<&mut Run> {
         let key = |attempt| RunKey {
             lease,
             epoch,
@@ -152,7 +157,7 @@ impl Money {
     fn charge(&mut self, line: &ChargeLine) -> Result<(), String> {
         let grace_ms = self.leases.get(&line.lease).map_or(0, |lease| lease.terms.grace.0);
         if let Some(run) = self
-            .latest(line.lease, line.epoch)
+            .latest_run(line.lease, line.epoch)
             .filter(|_| line.meter.as_str() != MINIMUM_TIME)
         {
             run.billed_ms += line.until.since(line.from).0 - line.unpaid.0;
@@ -185,7 +190,7 @@ impl Money {
         Ok(())
     }
 
-    /// Counts the time for which reservations pay while their leases' meters wait for a report.
+    /// Accrues the time that a reservation covers while its lease's billing is paused for a run time report.
     fn replay_pause(&mut self, record: &EventRecord) {
         let until = match record.event {
             Event::SilenceEnded { since } => since,
@@ -211,14 +216,16 @@ impl Money {
             Event::NodeRegistered { node, .. } => self.await_reports(*node),
             event if let Some(node) = event.reconnected() => self.await_reports(node),
             Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
-                self.take_back(node, last_contact.0.max(record.at.0.saturating_sub(DETECTION_DELAY_MS)));
+                self.credit_failure(node, last_contact.0.max(record.at.0.saturating_sub(DETECTION_DELAY_MS)));
             }
             Event::LedgerPosted(entry) if entry.kind == Kind::Gpu => {
-                let latest = self
+                let latest_run = self
                     .runs
                     .iter_mut()
                     .rfind(|(key, _)| Some(key.lease) == entry.item.lease());
-                latest.into_iter().for_each(|(_, run)| run.metered_ms = entry.until.0);
+                latest_run
+                    .into_iter()
+                    .for_each(|(_, run)| run.metered_ms = entry.until.0);
             }
             Event::LeaseThawed { lease, .. } => self.paused.retain(|key, _| key.lease != *lease),
             Event::FieldsSet(set) if let Some(report) = &set.fields.rank_report => {
@@ -230,8 +237,8 @@ impl Money {
         }
     }
 
-    /// A reservation returns the time since a node's failure even if it is on a charge line, and a report bills it again.
-    fn take_back(&mut self, node: NodeId, failed_ms: u64) {
+    /// Records the already charged time since a node's failure, which a reservation credits and a report bills again.
+    fn credit_failure(&mut self, node: NodeId, failed_ms: u64) {
         for (key, run) in &mut self.runs {
             if self.reserved.contains(&key.lease) && run.ranks.contains_key(&node) {
                 run.returned_ms += std::mem::take(&mut run.metered_ms).saturating_sub(failed_ms);
@@ -252,7 +259,7 @@ impl Money {
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
         self.replay_pause(record);
         let at_ms = record.at.0;
-        let keeps = record
+        let has_keep_policy = record
             .event
             .lease()
             .and_then(|lease| self.leases.get(&lease))
@@ -272,7 +279,7 @@ impl Money {
                 self.nodes
                     .insert(*lease, allocations.iter().map(|part| part.node).collect());
             }
-            Event::AllocationStarted { lease, epoch, .. } if let Some(run) = self.latest(*lease, *epoch) => {
+            Event::AllocationStarted { lease, epoch, .. } if let Some(run) = self.latest_run(*lease, *epoch) => {
                 run.started_ms.get_or_insert(at_ms);
             }
             Event::AllocationExited {
@@ -282,34 +289,36 @@ impl Money {
                 exit,
                 ..
             } => {
-                let waits = keeps.then_some(false).or(self.waits.get(lease).copied());
-                if let Some(run) = self.latest(*lease, *epoch) {
-                    run.record_exit(*node, exit, at_ms, waits);
+                let waits_for_node = has_keep_policy
+                    .then_some(false)
+                    .or(self.waits_for_node.get(lease).copied());
+                if let Some(run) = self.latest_run(*lease, *epoch) {
+                    run.record_exit(*node, exit, at_ms, waits_for_node);
                 }
             }
-            Event::AllocationEnded { lease, epoch, node } if let Some(run) = self.latest(*lease, *epoch) => {
-                run.faulted |= !keeps && !run.ranks.get(node).is_some_and(|rank| rank.exited);
+            Event::AllocationEnded { lease, epoch, node } if let Some(run) = self.latest_run(*lease, *epoch) => {
+                run.faulted |= !has_keep_policy && !run.ranks.get(node).is_some_and(|rank| rank.exited);
             }
             Event::FieldsSet(set)
                 if let Some((lease, report)) = set.lease().zip(set.fields.rank_report.as_ref())
-                    && let Some(run) = self.latest(lease, report.epoch) =>
+                    && let Some(run) = self.latest_run(lease, report.epoch) =>
             {
                 (run.faulted, run.last_report_ms) = (run.faulted || report.time.is_none(), at_ms)
             }
             Event::FieldsSet(set) if set.fields.disk_evictions.is_some() => {
-                let latest = self.runs.iter_mut().rfind(|(key, _)| Some(key.lease) == set.lease());
-                latest.into_iter().for_each(|(_, run)| run.faulted = true);
+                let latest_run = self.runs.iter_mut().rfind(|(key, _)| Some(key.lease) == set.lease());
+                latest_run.into_iter().for_each(|(_, run)| run.faulted = true);
             }
             // A stall on a suspect GPU.
             Event::HealthWarned(warning) if warning.device.is_some() => {
-                let latest = self.runs.iter_mut().rfind(|(key, _)| Some(key.lease) == warning.lease);
-                latest.into_iter().for_each(|(_, run)| run.faulted = true);
+                let latest_run = self.runs.iter_mut().rfind(|(key, _)| Some(key.lease) == warning.lease);
+                latest_run.into_iter().for_each(|(_, run)| run.faulted = true);
             }
             Event::AttemptEnded { lease, .. } | Event::LeaseEnding { lease, .. } => {
                 for (_, run) in self.runs.iter_mut().filter(|(key, _)| key.lease == *lease) {
                     // A move from an unreachable node is a failover, so the time that the log did not observe is free.
                     let is_moved = run.stopped_ms.is_none() && matches!(record.event, Event::AttemptEnded { .. });
-                    run.faulted |= is_moved && !keeps && !run.unreachable.is_empty();
+                    run.faulted |= is_moved && !has_keep_policy && !run.unreachable.is_empty();
                     run.stopped_ms.get_or_insert(at_ms);
                 }
             }
@@ -321,22 +330,22 @@ impl Money {
     fn replay_fault(&mut self, event: &Event, at_ms: u64) {
         match event {
             _ if let Some(node) = event.reconnected() => drop(self.restarting.remove(&node)),
-            Event::LeaseActivated { lease, epoch, .. } if let Some(run) = self.latest(*lease, *epoch) => {
+            Event::LeaseActivated { lease, epoch, .. } if let Some(run) = self.latest_run(*lease, *epoch) => {
                 run.activated = true;
             }
             Event::FieldsSet(set) if let Some((lease, wait_ms)) = set.lease().zip(set.fields.failover_after_ms) => {
-                self.waits.insert(lease, wait_ms > 0);
+                self.waits_for_node.insert(lease, wait_ms > 0);
             }
             Event::SilenceEnded { .. } => self.runs.values_mut().for_each(|run| run.reconnected_ms = Some(at_ms)),
-            // A daemon restart counts as a fault only for a gang that is still starting.
+            // An announced daemon restart counts as a fault only for a gang that is still starting.
             Event::NodeQuieted { node, .. } => {
                 self.restarting.insert(*node);
-                self.fail(*node, |run| run.is_starting_gang());
+                self.mark_faulted(*node, |run| run.is_starting_gang());
             }
             Event::NodeRegistered { node, .. } => {
                 self.restarting.remove(node);
                 if self.level >= RESILIENCE {
-                    self.fail(*node, |run| {
+                    self.mark_faulted(*node, |run| {
                         run.ranks.len() > 1 && !run.activated && run.stopped_ms.is_none()
                     });
                 }
@@ -351,10 +360,10 @@ impl Money {
             }
             Event::NodeRemoved { node } => drop(self.unreliable.insert(*node)),
             Event::DeviceGraded { node, edge } if edge.grade.ends_work() || edge.xid.is_some() => {
-                self.fail(*node, |_| true)
+                self.mark_faulted(*node, |_| true)
             }
             // A gang waits for its unreachable rank, however long the others execute.
-            Event::NodeUnreachable { node, .. } => self.fail(*node, |run| {
+            Event::NodeUnreachable { node, .. } => self.mark_faulted(*node, |run| {
                 run.partitioned = true;
                 run.unreachable.insert(*node);
                 run.ranks.len() > 1
@@ -363,7 +372,8 @@ impl Money {
         }
     }
 
-    fn fail(&mut self, node: NodeId, applies: impl Fn(&mut Run) -> bool) {
+    /// Marks the unfinished attempts on `node` as faulted, if `applies` returns true for them.
+    fn mark_faulted(&mut self, node: NodeId, applies: impl Fn(&mut Run) -> bool) {
         let open = |run: &&mut Run| run.ranks.contains_key(&node) && run.ranks.values().any(|rank| !rank.exited);
         self.runs
             .values_mut()
@@ -371,24 +381,25 @@ impl Money {
             .for_each(|run| run.faulted |= applies(run));
     }
 
+    /// Fails if an attempt was billed for more time than it ran or, absent faults and spending limits, for less.
     fn check_bill(&self, run: &Run, lease: &LeaseRequested) -> Result<(), String> {
         let ranks = || run.ranks.values().filter(|rank| rank.started_ms > 0);
         let longest_ms = ranks().map(|rank| rank.ran_ms).max().unwrap_or(0);
         // Clocks may drift by 1 % each way.
         let slack_ms = SLACK_MS + longest_ms / 50;
         let first_ms = ranks().map(|rank| rank.started_ms).min().unwrap_or(0);
-        let most_ms = ranks()
+        let billable_ms_max = ranks()
             .map(|rank| rank.started_ms - first_ms + rank.ran_ms)
             .max()
             .unwrap_or(0)
             + run.returned_ms
             + slack_ms;
-        if run.reported_ms > most_ms + DETECTION_DELAY_MS * run.freezes
-            || run.billed_ms > most_ms + DETECTION_DELAY_MS * (run.freezes + 2)
+        if run.reported_ms > billable_ms_max + DETECTION_DELAY_MS * run.freezes
+            || run.billed_ms > billable_ms_max + DETECTION_DELAY_MS * (run.freezes + 2)
         {
             return Err(format!("ran {longest_ms} ms and is billed {} ms", run.billed_ms));
         }
-        let is_bounded = lease.terms.cap_micros.is_some()
+        let may_be_truncated = lease.terms.cap_micros.is_some()
             || lease.kind == LeaseKind::Service
             || self.limited.contains(&lease.tenant);
         let frozen_ms: u64 = ranks()
@@ -419,7 +430,7 @@ impl Money {
         // Up to 10 s of the grace period are free, capped at the billed time. Ranks of a failed gang get 2 s.
         let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(run.billed_ms);
         let free_ms = free_ms.max(lease.terms.grace.0 * u64::from(run.is_unpriced));
-        match !run.faulted && !is_bounded && run.billed_ms + run.reserved_ms + free_ms + slack_ms < ran_ms {
+        match !run.faulted && !may_be_truncated && run.billed_ms + run.reserved_ms + free_ms + slack_ms < ran_ms {
             true => Err(format!("ran {longest_ms} ms and is billed only {} ms", run.billed_ms)),
             false => Ok(()),
         }
@@ -515,12 +526,12 @@ mod tests {
 
     #[test]
     fn only_a_crash_soon_after_an_awaited_interruption_is_a_fault() {
-        let is_fault = |code, reconnected_ms, waits| {
+        let is_fault = |code, reconnected_ms, waits_for_node| {
             let mut run = Run {
                 reconnected_ms,
                 ..Run::default()
             };
-            run.record_exit(NodeId(1), &Exit::Code(code), 40_000, waits);
+            run.record_exit(NodeId(1), &Exit::Code(code), 40_000, waits_for_node);
             run.faulted
         };
         assert!(is_fault(1, Some(10_000), Some(true)));

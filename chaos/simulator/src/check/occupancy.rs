@@ -67,9 +67,9 @@ impl Occupancy {
         Ok(())
     }
 
-    fn free(&mut self, which: impl Fn(&Holder) -> bool) {
+    fn free(&mut self, predicate: impl Fn(&Holder) -> bool) {
         for holders in self.held.values_mut() {
-            holders.retain(|holder| !which(holder));
+            holders.retain(|holder| !predicate(holder));
         }
     }
 
@@ -130,7 +130,7 @@ mod tests {
         LeaseId::from_index(index)
     }
 
-    fn placed(of: u64, epoch: u32, node: u64, devices: &[u8]) -> Event {
+    fn placed(lease_index: u64, epoch: u32, node: u64, devices: &[u8]) -> Event {
         let devices = devices.iter().map(|device| DeviceId([*device; 16])).collect();
         let allocation = Allocation {
             node: NodeId(node),
@@ -140,7 +140,7 @@ mod tests {
             memory_mib: 0,
         };
         Event::PlacementCommitted {
-            lease: lease(of),
+            lease: lease(lease_index),
             epoch: Epoch(epoch),
             token: FencingToken::default(),
             allocations: vec![allocation],
@@ -149,9 +149,9 @@ mod tests {
         }
     }
 
-    fn ended(of: u64, epoch: u32, node: u64) -> Event {
+    fn ended(lease_index: u64, epoch: u32, node: u64) -> Event {
         Event::AllocationEnded {
-            lease: lease(of),
+            lease: lease(lease_index),
             epoch: Epoch(epoch),
             node: NodeId(node),
         }
@@ -213,8 +213,8 @@ mod tests {
 
     #[test]
     fn gpu_fractions_sum_to_at_most_one() {
-        let share = |of, milli| Event::LeaseConditioned {
-            lease: lease(of),
+        let share = |lease_index, milli| Event::LeaseConditioned {
+            lease: lease(lease_index),
             conditions: vec![Condition::Share(Box::new(Share { milli }))],
         };
         let shared = vec![

@@ -166,15 +166,17 @@ impl Registers {
         let calls = self.calls.values().filter(|call| call.register == register);
         let mut response_times: Vec<u64> = calls.filter_map(|call| Some(call.ended?.0)).collect();
         response_times.sort_unstable();
-        let broken = |until_ns: u64| {
+        let violation_until = |until_ns: u64| {
             let history = self.histories(until_ns).remove(&register)?;
             match self.linearize(register, history) {
                 SearchResult::None(text) => Some((until_ns, text)),
                 _ => None,
             }
         };
-        let first = response_times.partition_point(|until_ns| broken(*until_ns).is_none());
-        response_times.get(first).and_then(|until_ns| broken(*until_ns))
+        let first = response_times.partition_point(|until_ns| violation_until(*until_ns).is_none());
+        response_times
+            .get(first)
+            .and_then(|until_ns| violation_until(*until_ns))
     }
 }
 
@@ -220,15 +222,15 @@ impl Checker for Registers {
     }
 
     fn finish(&mut self) -> Result<(), String> {
-        let mut broken: Option<(u64, String)> = None;
+        let mut earliest: Option<(u64, String)> = None;
         for (register, history) in self.histories(u64::MAX) {
             let operations = history.len();
             match self.linearize(register, history) {
                 SearchResult::Order => {}
                 SearchResult::None(text) => {
                     let (at_ns, text) = self.first_violation(register).unwrap_or((u64::MAX, text));
-                    if broken.as_ref().is_none_or(|(first_ns, _)| at_ns < *first_ns) {
-                        broken = Some((at_ns, format!("{register}: {text}")));
+                    if earliest.as_ref().is_none_or(|(first_ns, _)| at_ns < *first_ns) {
+                        earliest = Some((at_ns, format!("{register}: {text}")));
                     }
                 }
                 SearchResult::Undecided => self.undecided.push(format!(
@@ -236,8 +238,8 @@ impl Checker for Registers {
                 )),
             }
         }
-        self.broke_ns = broken.as_ref().map(|(at_ns, _)| *at_ns);
-        broken.map_or(Ok(()), |(_, text)| Err(text))
+        self.broke_ns = earliest.as_ref().map(|(at_ns, _)| *at_ns);
+        earliest.map_or(Ok(()), |(_, text)| Err(text))
     }
 
     fn broke_ns(&self) -> Option<u64> {

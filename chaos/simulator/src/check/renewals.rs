@@ -35,15 +35,15 @@ impl Checker for Renewals {
             Observation::Renewed {
                 node,
                 generation,
-                decided,
+                decided: commit_index,
             } => {
                 if let Some(index) = self
                     .unreachable_at
                     .get(&(*node, *generation))
-                    .filter(|index| *index <= decided)
+                    .filter(|index| *index <= commit_index)
                 {
                     return Err(format!(
-                        "{node} was renewed at commit index {decided} in generation {generation}, which was \
+                        "{node} was renewed at commit index {commit_index} in generation {generation}, which was \
                          declared unreachable at index {index}"
                     ));
                 }

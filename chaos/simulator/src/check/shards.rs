@@ -50,7 +50,7 @@ mod tests {
     #[test]
     fn a_missing_shard_and_ranks_that_disagree_are_caught() {
         let mut checker = Shards::default();
-        let mut holds = |run: &str, step, missing| {
+        let mut passes = |run: &str, step, missing| {
             checker
                 .observe(&Observation::Restored {
                     run: run.parse().unwrap(),
@@ -59,8 +59,8 @@ mod tests {
                 })
                 .is_ok()
         };
-        assert!(holds("0-1-e2-a1", Some(7), vec![]) && holds("0-1-e2-a1", Some(7), vec![]));
-        assert!(!holds("0-1-e2-a1", None, vec![]));
-        assert!(!holds("0-1-e3-a1", Some(8), vec![1]));
+        assert!(passes("0-1-e2-a1", Some(7), vec![]) && passes("0-1-e2-a1", Some(7), vec![]));
+        assert!(!passes("0-1-e2-a1", None, vec![]));
+        assert!(!passes("0-1-e3-a1", Some(8), vec![1]));
     }
 }

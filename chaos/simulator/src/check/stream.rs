@@ -14,21 +14,22 @@ use crate::trace::digest;
 #[derive(Debug, Default)]
 pub struct Streams {
     /// Digest of every committed event.
-    decided: BTreeMap<Cursor, u64>,
+    committed: BTreeMap<Cursor, u64>,
+    /// Each subscriber's position.
     cursors: BTreeMap<u64, Cursor>,
 }
 
 impl Streams {
     fn receive(&mut self, subscriber: u64, cursor: Cursor, content: u64) -> Result<(), String> {
         let before = self.cursors.insert(subscriber, cursor);
-        let decided = match before {
+        let committed = match before {
             Some(before) if before >= cursor => {
                 return Err(format!("subscriber {subscriber} received {cursor} after {before}"));
             }
-            Some(before) => self.decided.range(before..).find(|(at, _)| **at > before),
-            None => self.decided.iter().next(),
+            Some(before) => self.committed.range(before..).find(|(at, _)| **at > before),
+            None => self.committed.iter().next(),
         };
-        match decided {
+        match committed {
             Some((next, expected)) if *next == cursor && *expected == content => Ok(()),
             Some((next, _)) if *next == cursor => Err(format!(
                 "subscriber {subscriber} received an event at {cursor} that differs from the committed one"
@@ -51,8 +52,8 @@ impl Checker for Streams {
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
             Observation::Decided { events, .. } => {
-                let decided = events.iter().map(|record| (record.cursor, digest(&record.encode())));
-                self.decided.extend(decided);
+                let committed = events.iter().map(|record| (record.cursor, digest(&record.encode())));
+                self.committed.extend(committed);
                 Ok(())
             }
             Observation::Received {
@@ -72,7 +73,7 @@ impl Checker for Streams {
     }
 
     fn finish(&mut self) -> Result<(), String> {
-        let Some((last, _)) = self.decided.iter().next_back() else {
+        let Some((last, _)) = self.committed.iter().next_back() else {
             return Ok(());
         };
         match self.cursors.iter().find(|(_, at)| *at < last) {

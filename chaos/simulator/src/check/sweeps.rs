@@ -24,12 +24,14 @@ macro_rules! require {
 struct Lease {
     cap_micros: Option<u64>,
     charged_micros: u64,
+    /// It is waiting for admission. An array's own lease stays gated, because only its tasks run.
     is_gated: bool,
     /// Its dependencies, and whether each must succeed.
-    awaited: Vec<(LeaseId, bool)>,
+    dependencies: Vec<(LeaseId, bool)>,
     /// The array run that this task belongs to.
     run: Option<LeaseId>,
     has_executed: bool,
+    /// Admission failed because the tariff changed.
     is_repriced: bool,
     end: Option<EndReason>,
 }
@@ -92,9 +94,9 @@ impl Sweeps {
     fn gate(&mut self, id: LeaseId, fields: &Fields) {
         let strict = fields.after.iter().flatten().map(|id| (self.latest(*id), true));
         let any = fields.after_any.iter().flatten().map(|id| (self.latest(*id), false));
-        let awaited = Vec::from_iter(strict.chain(any));
+        let dependencies = Vec::from_iter(strict.chain(any));
         let lease = self.lease(id);
-        (lease.is_gated, lease.awaited) = (true, awaited);
+        (lease.is_gated, lease.dependencies) = (true, dependencies);
         if let Some(spec) = fields.array.as_deref() {
             let before = fields.rerun.and_then(|id| self.runs.get(&id));
             let run = Run {
@@ -108,7 +110,7 @@ impl Sweeps {
     }
 
     fn check_dependencies(&self, id: LeaseId) -> Result<(), String> {
-        for (other, must_succeed) in &self.leases[&id].awaited {
+        for (other, must_succeed) in &self.leases[&id].dependencies {
             let end = self.leases[other].end;
             let is_met = end.is_some_and(|reason| !must_succeed || reason == EndReason::Completed);
             require!(
@@ -132,7 +134,7 @@ impl Sweeps {
         Ok(())
     }
 
-    fn set(&mut self, id: LeaseId, fields: &Fields) -> Result<(), String> {
+    fn replay_fields(&mut self, id: LeaseId, fields: &Fields) -> Result<(), String> {
         if fields.is_gated() {
             self.gate(id, fields);
         }
@@ -176,8 +178,11 @@ impl Sweeps {
         }
         if lease.is_gated && reason == EndReason::NotStarted && !lease.is_repriced {
             let failed = |id: &LeaseId| self.leases[id].end.is_some_and(|end| end != EndReason::Completed);
-            let is_doomed = lease.awaited.iter().any(|(id, strict)| *strict && failed(id));
-            require!(is_doomed, "{id} never starts, although no dependency has failed");
+            let dependency_failed = lease.dependencies.iter().any(|(id, strict)| *strict && failed(id));
+            require!(
+                dependency_failed,
+                "{id} never starts, although no dependency has failed"
+            );
         }
         let Some(run) = self.runs.get(&id) else { return Ok(()) };
         let (tasks, succeeded) = (self.history(run.array), self.succeeded(run.array));
@@ -185,22 +190,22 @@ impl Sweeps {
             tasks.iter().all(|(_, task)| task.end.is_some()),
             "{id} ends before its tasks"
         );
-        let left = Vec::from_iter(run.spec.indexes_from(0).filter(|index| !succeeded.contains(index)));
-        let is_right = match reason {
-            EndReason::Completed => left.is_empty(),
-            EndReason::Capped => !left.is_empty() && lease.cap_micros.is_some(),
-            EndReason::Failed if lease.is_repriced => !left.is_empty(),
-            EndReason::Failed => !left.is_empty() && left.iter().all(|index| run.tasks.contains_key(index)),
+        let unfinished = Vec::from_iter(run.spec.indexes_from(0).filter(|index| !succeeded.contains(index)));
+        let is_consistent = match reason {
+            EndReason::Completed => unfinished.is_empty(),
+            EndReason::Capped => !unfinished.is_empty() && lease.cap_micros.is_some(),
+            EndReason::Failed if lease.is_repriced => !unfinished.is_empty(),
+            EndReason::Failed => !unfinished.is_empty() && unfinished.iter().all(|index| run.tasks.contains_key(index)),
             _ => true,
         };
         require!(
-            is_right,
-            "{id} ends as {reason:?}, but tasks {left:?} have not succeeded"
+            is_consistent,
+            "{id} ends as {reason:?}, but tasks {unfinished:?} have not succeeded"
         );
         let cost: u64 = tasks.iter().map(|(_, task)| task.charged_micros).sum();
         let agrees = run.result.as_ref().is_some_and(|result| {
             let counts = [result.succeeded, result.failed + result.cancelled].map(|count| count as usize);
-            result.cost_micros == cost && counts == [succeeded.len(), left.len()]
+            result.cost_micros == cost && counts == [succeeded.len(), unfinished.len()]
         });
         require!(
             agrees,
@@ -213,7 +218,7 @@ impl Sweeps {
     fn replay(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::LeaseRequested(requested) => self.lease(requested.lease).cap_micros = requested.terms.cap_micros,
-            Event::FieldsSet(set) if let Some(id) = set.lease() => self.set(id, &set.fields)?,
+            Event::FieldsSet(set) if let Some(id) = set.lease() => self.replay_fields(id, &set.fields)?,
             Event::PlacementCommitted { lease, .. } => {
                 require!(!self.lease(*lease).is_gated, "{lease} is placed before admission");
             }

@@ -61,12 +61,13 @@ impl Volume {
         })
     }
 
-    fn crash(&mut self, node: NodeId, left: Option<u64>) {
+    /// Discards the writes that a power loss undid.
+    fn crash(&mut self, node: NodeId, surviving: Option<u64>) {
         let journal = self.journals.entry(node).or_default();
-        while journal.pop_if(|(version, _)| Some(*version) != left).is_some() {}
-        match left {
+        while journal.pop_if(|(version, _)| Some(*version) != surviving).is_some() {}
+        match surviving {
             None => drop(self.destroyed.insert(node)),
-            Some(left) if self.status.dirty.is_some_and(|copy| copy.node == node) => self.latest = left,
+            Some(surviving) if self.status.dirty.is_some_and(|copy| copy.node == node) => self.latest = surviving,
             Some(_) => {}
         }
     }
@@ -119,9 +120,11 @@ impl Volume {
 
 #[derive(Debug, Default)]
 pub(super) struct Volumes {
+    /// The latest committed log index.
     index: u64,
     ids: BTreeMap<VolumeName, LeaseId>,
     volumes: BTreeMap<LeaseId, Volume>,
+    /// The version captured under each snapshot root.
     roots: BTreeMap<Digest, u64>,
     /// The current version at the time each reader was requested.
     readers: BTreeMap<(LeaseId, LeaseId), u64>,
@@ -202,7 +205,7 @@ impl Volumes {
                     .ok_or_else(|| format!("expected {expected:?}"));
             }
             Access::Captured(root, version) => drop(self.roots.insert(root, version)),
-            Access::Crashed(left) => volume.crash(node, left),
+            Access::Crashed(surviving) => volume.crash(node, surviving),
         }
         Ok(())
     }
@@ -277,7 +280,7 @@ mod tests {
 
     #[test]
     fn an_overstated_snapshot_and_a_lossy_stop_are_caught() {
-        for (head, saved_index, is_final, holds) in [
+        for (head, saved_index, is_final, is_valid) in [
             (1, 20, false, true),
             (1, 21, false, false),
             (1, 20, true, false),
@@ -289,7 +292,7 @@ mod tests {
             status.clean_on = status.dirty.take_if(|_| is_final).map(|copy| copy.node);
             assert_eq!(
                 volume.set_status(&status, 30, &BTreeSet::new()).is_ok(),
-                holds,
+                is_valid,
                 "{status:?}"
             );
         }

@@ -48,34 +48,34 @@ impl Plan {
     /// power during a write. Later, either the leader is killed or partitioned, or a node has a long outage.
     pub fn swarm(seed: &Stream, replicas: u8, span_ms: u64) -> Self {
         assert!(replicas > 0, "a plan needs at least one replica");
-        let mut choice = seed.child("plan");
-        let mut enabled: Vec<FaultKind> = COMMON_KINDS.into_iter().filter(|_| choice.chance(500)).collect();
+        let mut plan_rng = seed.child("plan");
+        let mut enabled: Vec<FaultKind> = COMMON_KINDS.into_iter().filter(|_| plan_rng.chance(500)).collect();
         if enabled.is_empty() {
             enabled.push(FaultKind::Cut);
         }
-        let mut steps = Self::mandatory_steps(&mut choice, span_ms);
-        let (mut span_ms, mut others_ms) = (span_ms, span_ms);
-        if choice.chance(LONG_OUTAGE_PER_1000) {
-            let (outage, over_ms) = long_outage(&mut choice, replicas, span_ms);
-            if choice.chance(UNDISTURBED_PER_1000) {
-                others_ms = outage[0].at_ms;
+        let mut steps = Self::mandatory_steps(&mut plan_rng, span_ms);
+        let (mut span_ms, mut random_faults_until_ms) = (span_ms, span_ms);
+        if plan_rng.chance(LONG_OUTAGE_PER_1000) {
+            let (outage, outage_end_ms) = long_outage(&mut plan_rng, replicas, span_ms);
+            if plan_rng.chance(UNDISTURBED_PER_1000) {
+                random_faults_until_ms = outage[0].at_ms;
             }
             // The outage replaces the second mandatory fault.
             steps.truncate(1);
             steps.extend(outage);
             // Leave time for the workloads to fail over and for the node to return.
-            span_ms = span_ms.max(over_ms + 2_000);
+            span_ms = span_ms.max(outage_end_ms + 2_000);
         }
-        let count = choice.between(4, 14);
+        let count = plan_rng.between(4, 14);
         steps.extend((0..count).map(|number| {
             let mut rng = seed.numbered("step", &[number]);
             let kind = *rng.pick(&enabled).expect("at least one kind is enabled");
             Step {
-                at_ms: rng.below(others_ms),
-                fault: draw_fault(&mut rng, kind, replicas),
+                at_ms: rng.below(random_faults_until_ms),
+                fault: random_fault(&mut rng, kind, replicas),
             }
         }));
-        steps.extend(Self::rare(seed, replicas, others_ms));
+        steps.extend(Self::rare_steps(seed, replicas, random_faults_until_ms));
         steps.sort_by_key(|step| step.at_ms);
         Self {
             replicas,
@@ -84,14 +84,14 @@ impl Plan {
         }
     }
 
-    fn rare(seed: &Stream, replicas: u8, span_ms: u64) -> Vec<Step> {
+    fn rare_steps(seed: &Stream, replicas: u8, span_ms: u64) -> Vec<Step> {
         let mut steps = Vec::new();
         for (number, (kind, per_1000)) in (0..).zip(RARE_KINDS) {
             let mut rng = seed.numbered("rare", &[number]);
             if rng.chance(per_1000) {
                 steps.push(Step {
                     at_ms: rng.below(span_ms),
-                    fault: draw_fault(&mut rng, kind, replicas),
+                    fault: random_fault(&mut rng, kind, replicas),
                 });
             }
         }
@@ -103,7 +103,7 @@ impl Plan {
                 way: *rng.pick(&DIRECTIONS).expect("the array is not empty"),
                 span_ms: span,
             };
-            let times = (1..=rng.between(3, 8)).map(|turn| turn * every_ms);
+            let times = (1..=rng.between(3, 8)).map(|round| round * every_ms);
             steps.extend(
                 times
                     .filter(|at_ms| *at_ms < span_ms)
@@ -113,18 +113,18 @@ impl Plan {
         steps
     }
 
-    fn mandatory_steps(choice: &mut Stream, span_ms: u64) -> Vec<Step> {
-        let first_ms = choice.between(span_ms / 8, span_ms / 3);
-        let second_ms = choice.between(span_ms / 2, span_ms * 3 / 4);
-        let down_ms = choice.between(400, 2_000);
+    fn mandatory_steps(plan_rng: &mut Stream, span_ms: u64) -> Vec<Step> {
+        let first_ms = plan_rng.between(span_ms / 8, span_ms / 3);
+        let second_ms = plan_rng.between(span_ms / 2, span_ms * 3 / 4);
+        let down_ms = plan_rng.between(400, 2_000);
         let power = Fault::PowerLossInWrite {
             target: Target::Leader,
-            calls: choice.below(12),
+            calls: plan_rng.below(12),
             at_sync: true,
             down_ms,
         };
-        let span = choice.between(1_500, 2_500);
-        let other = if choice.chance(500) {
+        let span = plan_rng.between(1_500, 2_500);
+        let other = if plan_rng.chance(500) {
             Fault::Kill {
                 target: Target::Leader,
                 down_ms: span,
@@ -152,14 +152,14 @@ impl Plan {
 /// Returns the steps and end time of an outage long enough for the node to be declared lost.
 ///
 /// May also delay in-flight renewal responses, which the node must not mistake for fresh ones.
-fn long_outage(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
+fn long_outage(plan_rng: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u64) {
     let (at_ms, span_ms) = (
-        choice.between(plan_ms / 3, plan_ms / 2),
-        choice.between(LONG_OUTAGE_MS.0, LONG_OUTAGE_MS.1),
+        plan_rng.between(plan_ms / 3, plan_ms / 2),
+        plan_rng.between(LONG_OUTAGE_MS.0, LONG_OUTAGE_MS.1),
     );
-    let target = draw_target(choice, replicas);
+    let target = random_target(plan_rng, replicas);
     let cut = |way| Fault::Isolate { target, way, span_ms };
-    let fault = match choice.below(6) {
+    let fault = match plan_rng.below(6) {
         0 => Fault::Kill {
             target,
             down_ms: span_ms,
@@ -169,14 +169,14 @@ fn long_outage(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u
         _ => cut(Direction::Both),
     };
     let mut steps = vec![Step { at_ms, fault }];
-    if fault == cut(Direction::Outward) && choice.chance(500) {
+    if fault == cut(Direction::Outward) && plan_rng.chance(500) {
         // Start early enough to catch the response to the last renewal request, and hold it for almost the idle
         // timeout. Only a response that late could wrongly extend the node lease past its expiry.
-        let before_ms = choice.between(300, 700);
+        let before_ms = plan_rng.between(300, 700);
         let fault = Fault::Clog {
             target,
             way: Direction::Inward,
-            span_ms: before_ms + choice.between(1_500, 1_900),
+            span_ms: before_ms + plan_rng.between(1_500, 1_900),
         };
         let at_ms = at_ms.saturating_sub(before_ms);
         steps.push(Step { at_ms, fault });
@@ -184,21 +184,21 @@ fn long_outage(choice: &mut Stream, replicas: u8, plan_ms: u64) -> (Vec<Step>, u
     (steps, at_ms + span_ms)
 }
 
-fn draw_target(rng: &mut Stream, replicas: u8) -> Target {
+fn random_target(rng: &mut Stream, replicas: u8) -> Target {
     // Half of all faults target the leader.
     if rng.chance(500) {
         Target::Leader
     } else {
-        Target::Replica(draw_replica_index(rng, replicas))
+        Target::Replica(random_replica_index(rng, replicas))
     }
 }
 
-fn draw_replica_index(rng: &mut Stream, replicas: u8) -> u8 {
+fn random_replica_index(rng: &mut Stream, replicas: u8) -> u8 {
     u8::try_from(rng.below(u64::from(replicas))).expect("fits in u8")
 }
 
-fn draw_fault(rng: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
-    let target = draw_target(rng, replicas);
+fn random_fault(rng: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
+    let target = random_target(rng, replicas);
     match kind {
         FaultKind::Kill => Fault::Kill {
             target,
@@ -233,14 +233,14 @@ fn draw_fault(rng: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
             let by_ms = i64::try_from(rng.below(7_200_000)).expect("two hours fit") - 3_600_000;
             Fault::ClockStep { target, by_ms }
         }
-        FaultKind::Cut => draw_partition(rng, target, replicas),
+        FaultKind::Cut => random_partition(rng, target, replicas),
         FaultKind::Clog => Fault::Clog {
             target,
             way: *rng.pick(&DIRECTIONS).expect("the array is not empty"),
             span_ms: rng.between(50, 2_500),
         },
         FaultKind::Storm => {
-            let weather = LinkConditions {
+            let conditions = LinkConditions {
                 tail_permille: rng.between(10, 200),
                 tail_us: rng.between(5_000, 60_000),
                 loss_permille: rng.below(150),
@@ -248,7 +248,7 @@ fn draw_fault(rng: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
                 ..LinkConditions::FAIR
             };
             Fault::Storm {
-                weather,
+                weather: conditions,
                 span_ms: rng.between(200, 3_000),
             }
         }
@@ -258,14 +258,14 @@ fn draw_fault(rng: &mut Stream, kind: FaultKind, replicas: u8) -> Fault {
             span_ms: rng.between(200, 3_000),
         },
         FaultKind::BrokenDisk | FaultKind::Rot | FaultKind::Burn | FaultKind::Suspend => {
-            draw_rare_host_fault(rng, kind, target)
+            random_rare_host_fault(rng, kind, target)
         }
-        FaultKind::Card => draw_gpu_fault(rng, replicas),
+        FaultKind::Card => random_gpu_fault(rng, replicas),
     }
 }
 
 /// Generates one of the rare host faults.
-fn draw_rare_host_fault(rng: &mut Stream, kind: FaultKind, target: Target) -> Fault {
+fn random_rare_host_fault(rng: &mut Stream, kind: FaultKind, target: Target) -> Fault {
     match kind {
         FaultKind::BrokenDisk => Fault::BrokenDisk {
             target,
@@ -286,16 +286,16 @@ fn draw_rare_host_fault(rng: &mut Stream, kind: FaultKind, target: Target) -> Fa
     }
 }
 
-fn draw_gpu_fault(rng: &mut Stream, replicas: u8) -> Fault {
+fn random_gpu_fault(rng: &mut Stream, replicas: u8) -> Fault {
     let errors = [GpuError::Hot, GpuError::Hung, GpuError::Lost, GpuError::Memory];
     Fault::Card {
-        place: draw_replica_index(rng, replicas),
+        place: random_replica_index(rng, replicas),
         slot: u8::try_from(rng.below(setup::DEVICES_PER_NODE.into())).expect("fits in u8"),
         error: *rng.pick(&errors).expect("the array is not empty"),
     }
 }
 
-fn draw_partition(rng: &mut Stream, target: Target, replicas: u8) -> Fault {
+fn random_partition(rng: &mut Stream, target: Target, replicas: u8) -> Fault {
     let span_ms = rng.between(100, 2_500);
     match rng.below(5) {
         0 => Fault::Isolate {
@@ -315,12 +315,12 @@ fn draw_partition(rng: &mut Stream, target: Target, replicas: u8) -> Fault {
         },
         3 => Fault::Split {
             target,
-            size: 1 + draw_replica_index(rng, replicas.max(2) - 1),
+            size: 1 + random_replica_index(rng, replicas.max(2) - 1),
             span_ms,
         },
         _ => {
-            let from = draw_replica_index(rng, replicas);
-            let to = (from + 1 + draw_replica_index(rng, replicas.max(2) - 1)) % replicas;
+            let from = random_replica_index(rng, replicas);
+            let to = (from + 1 + random_replica_index(rng, replicas.max(2) - 1)) % replicas;
             Fault::CutLink { from, to, span_ms }
         }
     }

@@ -43,10 +43,10 @@ impl Sink {
     async fn put(&mut self, frame: Option<Bytes>) -> Result<(), NetError> {
         let bytes = frame.clone().unwrap_or_default();
         let packet = self.network.transmit(self.from, self.to, &bytes);
-        let (least, most) = RETRANSMIT_MS;
+        let (min, max) = RETRANSMIT_MS;
         let delay = packet.delays.first().copied().unwrap_or_else(|| {
             // Lost packets are retransmitted. The pump handles partitions.
-            Duration::from_millis(self.network.draw(self.from, self.to, |link| link.between(least, most)))
+            Duration::from_millis(self.network.draw(self.from, self.to, |link| link.between(min, max)))
         });
         let arrival_ns = runtime::true_now_ns() + u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
         self.last_arrival_ns = self.last_arrival_ns.max(arrival_ns);
@@ -95,6 +95,7 @@ struct Pump {
     network: Network,
     from: Host,
     to: Host,
+    /// Those of the sender and the receiver when the channel was opened.
     restart_counts: (u64, u64),
     input: mpsc::Receiver<InFlight>,
     output: mpsc::Sender<Result<Option<Bytes>, NetError>>,
@@ -125,8 +126,8 @@ impl Pump {
             }
             let bytes = frame.clone().unwrap_or_default();
             if self.is_receiver_alive() {
-                let landed = self.network.try_deliver(self.from, self.to, serial, &bytes);
-                assert!(landed, "the link was up at this same instant");
+                let delivered = self.network.try_deliver(self.from, self.to, serial, &bytes);
+                assert!(delivered, "the link was up at this same instant");
             }
             let finished = frame.is_none();
             if self.output.send(Ok(frame)).await.is_err() {
@@ -182,9 +183,9 @@ impl Pump {
             return;
         }
         let idle_timeout = self.network.idle_timeout(self.from, self.to);
-        let swallow = async { while self.input.recv().await.is_some() {} };
+        let discard = async { while self.input.recv().await.is_some() {} };
         // Discard frames until the connection times out.
-        let _ = runtime::timeout(idle_timeout, swallow).await;
+        let _ = runtime::timeout(idle_timeout, discard).await;
     }
 }
 

@@ -57,7 +57,9 @@ pub(crate) struct Simulation {
     root: Stream,
     now_ns: Cell<u64>,
     current: Cell<Host>,
+    /// Set while killed tasks are being dropped.
     dropping: Cell<bool>,
+    /// The next task or timer ID.
     serials: Cell<u64>,
     polls: Cell<u64>,
     schedule: RefCell<Stream>,
@@ -66,6 +68,7 @@ pub(crate) struct Simulation {
     hosts: RefCell<BTreeMap<Host, HostState>>,
     trace: RefCell<Trace>,
     panics: RefCell<Vec<Panic>>,
+    /// Set if a task was woken from another thread.
     foreign_wake: Arc<AtomicBool>,
 }
 

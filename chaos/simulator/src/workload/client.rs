@@ -243,11 +243,11 @@ impl Client {
             }
             return Command::RenewLease { lease, more };
         }
-        self.other()
+        self.other_command()
     }
 
     /// Generates a command outside the lease lifecycle. Most are rejected if a tenant sends them.
-    fn other(&mut self) -> Command {
+    fn other_command(&mut self) -> Command {
         // Unique, so that the linearizability checker can match a read to its write.
         let reason = format!("chaos {} {}", self.number, self.serial);
         let node = NodeId(self.rng.between(1, 3));
@@ -385,7 +385,8 @@ impl Client {
         Command::CreateLease(Box::new(lease)).with_fields(fields)
     }
 
-    /// Derives optional fields without consuming random numbers, so that recorded seeds stay reproducible.
+    /// Derives optional fields from remainders of `work_ms`. This consumes no random numbers, so that recorded seeds
+    /// stay reproducible.
     fn fields(&self, devices: u64, work_ms: u64, checkpoints: bool) -> Fields {
         let mut fields = Fields::default();
         fields.nodes = (matches!(devices, 2 | 4) && work_ms.is_multiple_of(3)).then_some(2);
@@ -507,6 +508,7 @@ mod tests {
                 client.acknowledged(&envelope.command, 10 + round);
             }
         }
+        // The wire tags of all commands that clients generate.
         assert_eq!(
             tags.into_iter().collect::<Vec<_>>(),
             [8, 13, 15, 17, 23, 24, 34, 35, 36, 47, 48, 52, 70, 71, 72, 73]

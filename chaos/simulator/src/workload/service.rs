@@ -11,7 +11,8 @@ use super::setup;
 /// First service key ID, high enough not to collide with access token IDs.
 const KEY_ID_BASE: u64 = 1 << 55;
 
-/// Maps a random number to a command.
+/// Maps a random number to a command. Its decimal digits serve as five random values: digit 0 picks the service,
+/// digit 1 the action, and the others its settings.
 pub(super) fn command(number: u64, mut lease: CreateLease) -> Command {
     let digit = |place: u32| number / 10_u64.pow(place) % 10;
     (lease.kind, lease.terms.duration) = (LeaseKind::Service, TERM_MIN);

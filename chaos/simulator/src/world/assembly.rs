@@ -138,56 +138,61 @@ pub struct Parts {
 /// If a component fails to start, returns its error message.
 pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
     let Parts {
-        seen,
+        seen: process,
         disk,
         clock,
         network,
         judge,
         mutant,
     } = parts;
-    let (id, host) = (seen.replica, Host(seen.replica.0));
-    let stream = |name| runtime::stream(name, &[id.0, u64::from(seen.life)]);
+    let (id, host) = (process.replica, Host(process.replica.0));
+    let stream = |name| runtime::stream(name, &[id.0, u64::from(process.life)]);
 
     let log = open_log(host, disk.clone(), stream("sync"))?;
     let disk: Arc<dyn Disk> = Arc::new(disk);
     let adapter = open_adapter(&disk)?;
     let (source, snapshots, events) = (adapter.source(), adapter.snapshots(), adapter.event_log());
-    judge.register_replica(seen, Arc::new(AppliedState(source.clone(), mutant)));
+    judge.register_replica(process, Arc::new(AppliedState(source.clone(), mutant)));
 
     let router = Arc::new(Router::new());
-    let (stamps, levels, members) = (source.clone(), source.clone(), source.clone());
-    let (forgotten, diverged) = (judge.clone(), judge.clone());
+    let (stamp_source, version_source, membership_source) = (source.clone(), source.clone(), source.clone());
+    let (data_loss_judge, divergence_judge) = (judge.clone(), judge.clone());
     let machine = MutantMachine::new(adapter, mutant, id, stream("planted"));
-    let planted = MutantLog::new(log.clone(), mutant, disk.clone()).await;
-    let planted = planted.map_err(|error| error_chain(&error))?;
+    let mutant_log = MutantLog::new(log.clone(), mutant, disk.clone()).await;
+    let mutant_log = mutant_log.map_err(|error| error_chain(&error))?;
     let parts = consensus::Parts {
         me: id,
-        config: settings(mutant)?,
+        config: raft_config(mutant)?,
         kept: Arc::new(RaftStorage {
             snapshots: snapshots.clone(),
             log,
         }),
         promises: PromiseFile::in_data(disk, Path::new("/")),
-        log: ObservedLog::new(planted, seen, Arc::new(judge.clone())),
-        machine: ObservedMachine::new(machine, seen, Arc::new(judge), stream("batches")),
+        log: ObservedLog::new(mutant_log, process, Arc::new(judge.clone())),
+        machine: ObservedMachine::new(machine, process, Arc::new(judge), stream("batches")),
         events: events.clone(),
         files: Arc::new(StoredSnapshots::new(snapshots)),
         transport: Arc::new(network.transport(host)),
         router: router.clone(),
         clock: Arc::new(clock),
-        applied_stamp: Arc::new(move || stamps.state().applied.stamp),
-        trims: Arc::new(move || levels.state().trims_frames()),
-        picture: Arc::new(move || membership(&members.state())),
+        applied_stamp: Arc::new(move || stamp_source.state().applied.stamp),
+        trims: Arc::new(move || version_source.state().trims_frames()),
+        picture: Arc::new(move || membership(&membership_source.state())),
         may_vote: Arc::new(|_| true),
         authority_key: Arc::new(|| None),
         hashes: Arc::new(holdfast_consensus::agreement::AppliedHashes(source.clone())),
-        on_diverged: Arc::new(move |reason| diverged.violate("agreement", format!("{seen} diverged: {reason}"))),
+        on_diverged: Arc::new(move |reason| {
+            divergence_judge.violate("agreement", format!("{process} diverged: {reason}"))
+        }),
         on_forgot: Arc::new(move |by| {
-            forgotten.record_data_loss(id, &format!("detected by {by} in {seen}"));
+            data_loss_judge.record_data_loss(id, &format!("detected by {by} in {process}"));
         }),
     };
-    let RunningReplica { replica, questions, .. } =
-        consensus::start(parts).await.map_err(|error| error_chain(&error))?;
+    let RunningReplica {
+        replica,
+        questions: control_service,
+        ..
+    } = consensus::start(parts).await.map_err(|error| error_chain(&error))?;
     super::demote::watch_departures(&replica, source.clone(), mutant);
     if mutant == Some(Mutant::WrongClockTrusted) {
         replica.clock().anchor(u64::MAX);
@@ -196,7 +201,7 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
         let service = router.service(class).map_err(|error| error_chain(&error))?;
         network.serve(host, class, service);
     }
-    network.serve(host, Class::Control, questions);
+    network.serve(host, Class::Control, control_service);
     Ok(LiveReplica {
         replica,
         source,
@@ -230,16 +235,16 @@ fn open_log(host: Host, disk: SimulatedDisk, mut rng: Stream) -> Result<RaftLog<
 }
 
 /// Returns the production Raft config, with snapshots frequent enough that lagging followers need one in a short run.
-fn settings(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
-    let product = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| error_chain(&error))?;
+fn raft_config(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
+    let production = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| error_chain(&error))?;
     let config = Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
         replication_lag_threshold: 2 * ENTRIES_PER_SNAPSHOT,
         enable_leader_restore: match mutant {
             Some(Mutant::LeaderRestored) => Some(true),
-            _ => product.enable_leader_restore,
+            _ => production.enable_leader_restore,
         },
-        ..(*product).clone()
+        ..(*production).clone()
     };
     config.validate().map(Arc::new).map_err(|error| error_chain(&error))
 }

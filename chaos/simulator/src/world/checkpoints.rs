@@ -27,9 +27,9 @@ use crate::mutant::Mutant;
 use crate::runtime::{self, Simulated};
 
 pub(super) const STORES: &str = "/checkpoints/chunks";
-/// Each node finds its disk full during one of every `PRESSURE_TURNS` periods, and sheds replicas. Its writes still succeed.
-const PRESSURE_NS: u64 = 4_000_000_000;
-const PRESSURE_TURNS: u64 = 4;
+/// Disk pressure: each node reports a full disk for one period per cycle, and evicts replicas. Writes still succeed.
+const PRESSURE_PERIOD_NS: u64 = 4_000_000_000;
+const PRESSURE_CYCLE_PERIODS: u64 = 4;
 
 pub(super) fn start(
     cluster: &Cluster,
@@ -101,8 +101,10 @@ impl Platform for Files {
         100
     }
 
+    /// Returns the free space.
     fn room(&self, directory: &Path) -> u64 {
-        let is_full = runtime::elapsed_ns() / PRESSURE_NS % PRESSURE_TURNS == self.2.0 % PRESSURE_TURNS;
+        let is_full =
+            runtime::elapsed_ns() / PRESSURE_PERIOD_NS % PRESSURE_CYCLE_PERIODS == self.2.0 % PRESSURE_CYCLE_PERIODS;
         if is_full && directory == Path::new(STORES) {
             0
         } else {
@@ -143,6 +145,7 @@ impl Transport for FalseAckTransport {
     }
 }
 
+/// Injected bug: commits a gang's checkpoint with only its first shard.
 struct FirstShardOnly(Arc<dyn Propose>);
 
 impl Propose for FirstShardOnly {

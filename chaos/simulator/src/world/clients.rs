@@ -313,8 +313,8 @@ pub async fn propose_at_origin(cluster: &Cluster, envelope: &Envelope) -> bool {
 /// Returns the cursor to resume from if all replicas have discarded the events after `after`, or `None` if any may have
 /// them.
 fn compacted_everywhere(cluster: &Cluster, after: Cursor) -> Option<Cursor> {
-    let gone = |machine: &super::cluster::Machine| machine.live()?.events_after(after, 1).err();
-    let all: Option<Vec<Cursor>> = cluster.members().map(gone).collect();
+    let compacted_through = |machine: &super::cluster::Machine| machine.live()?.events_after(after, 1).err();
+    let all: Option<Vec<Cursor>> = cluster.members().map(compacted_through).collect();
     all?.into_iter().min()
 }
 
@@ -338,7 +338,7 @@ pub async fn subscriber(cluster: Cluster, number: u64, interval_ms_max: u64) {
         let Some(live) = cluster.machines[replica].live() else {
             continue;
         };
-        let decided = cluster.judge.applied_index();
+        let applied_index = cluster.judge.applied_index();
         let from = cluster.machines[replica].id;
         let events = match live.events_after(at, limit) {
             Ok(events) => mutation::events(events, cluster.mutant, &mut rng),
@@ -353,7 +353,7 @@ pub async fn subscriber(cluster: Cluster, number: u64, interval_ms_max: u64) {
         };
         for record in events {
             // The checkers have not seen this entry yet, so leave it for the next poll.
-            if record.cursor.index > decided {
+            if record.cursor.index > applied_index {
                 break;
             }
             at = record.cursor;

@@ -129,7 +129,7 @@ pub struct Cluster {
     pub mutant: Option<Mutant>,
     on_start: StartHook,
     learners: usize,
-    quiet: Arc<AtomicBool>,
+    quiesced: Arc<AtomicBool>,
     closed: Arc<AtomicBool>,
     /// Set while one replica's log may be damaged. No other may be damaged meanwhile.
     damage_permit_taken: Arc<AtomicBool>,
@@ -155,8 +155,8 @@ impl Cluster {
     }
 
     pub(super) fn has_volumes(&self) -> bool {
-        let drawn = || runtime::stream("volumes", &[]).chance(VOLUMES_PER_1000);
-        self.mutant.map_or_else(drawn, Mutant::needs_volumes)
+        let sampled = || runtime::stream("volumes", &[]).chance(VOLUMES_PER_1000);
+        self.mutant.map_or_else(sampled, Mutant::needs_volumes)
     }
 
     pub(super) fn is_learner(&self, node: NodeId) -> bool {
@@ -175,7 +175,7 @@ impl Cluster {
         mutant: Option<Mutant>,
         on_start: StartHook,
     ) -> Self {
-        let (power_lost, alarms) = mpsc::unbounded_channel();
+        let (power_lost, power_losses) = mpsc::unbounded_channel();
         let gates = FencedStore::default();
         let machine = |index: u8| {
             let id = NodeId(u64::from(index) + 1);
@@ -216,17 +216,17 @@ impl Cluster {
             mutant,
             on_start,
             learners: 0,
-            quiet: Arc::default(),
+            quiesced: Arc::default(),
             closed: Arc::default(),
             damage_permit_taken: Arc::default(),
         };
-        runtime::spawn_on(Host::WORLD, cluster.clone().watch_power(alarms));
+        runtime::spawn_on(Host::WORLD, cluster.clone().watch_power(power_losses));
         cluster
     }
 
     /// Stops the nodes' proposals, so that the replicas can converge.
     pub fn quiesce(&self) {
-        self.quiet.store(true, SeqCst);
+        self.quiesced.store(true, SeqCst);
     }
 
     /// Makes clients stop after their current request.
@@ -241,7 +241,7 @@ impl Cluster {
 
     /// Whether [`Self::quiesce`] was called.
     pub fn is_quiet(&self) -> bool {
-        self.quiet.load(SeqCst)
+        self.quiesced.load(SeqCst)
     }
 
     /// The machines that belong to the cluster.
@@ -258,7 +258,7 @@ impl Cluster {
     /// replaced, because Raft cannot survive data loss on a quorum.
     pub fn try_acquire_damage_permit(&self) -> bool {
         // Drains may have left a single voter, or be about to.
-        let is_tolerant = |live: LiveReplica| {
+        let tolerates_loss = |live: LiveReplica| {
             let state = live.state();
             let staying = state
                 .cluster
@@ -267,7 +267,7 @@ impl Cluster {
                 .filter(|node| !state.must_yield_vote(**node));
             staying.count() >= 3
         };
-        let views = self.members().filter_map(Machine::live).map(is_tolerant);
+        let views = self.members().filter_map(Machine::live).map(tolerates_loss);
         (!super::demote::is_enabled(self.mutant) || views.min() == Some(true))
             && !self.damage_permit_taken.swap(true, SeqCst)
     }
@@ -291,13 +291,13 @@ impl Cluster {
     }
 
     /// Destroys a machine and its disk, and starts a spare with an empty disk.
-    pub fn swap(&self, gone: usize, spare: usize) {
-        self.crash(gone, true, 0);
+    pub fn swap(&self, destroyed: usize, spare: usize) {
+        self.crash(destroyed, true, 0);
         // Its daemon may have been down already.
-        self.machines[gone].lose_power();
-        let node = self.machines[gone].id;
+        self.machines[destroyed].lose_power();
+        let node = self.machines[destroyed].id;
         self.judge.observe(&Observation::DiskLost { node });
-        self.machines[gone].state().membership = Membership::Destroyed;
+        self.machines[destroyed].state().membership = Membership::Destroyed;
         self.machines[spare].state().membership = Membership::Member;
         self.start(spare);
     }
@@ -328,12 +328,12 @@ impl Cluster {
     /// Runs a daemon process until it is killed.
     async fn run_daemon(self, index: usize, incarnation: u32) {
         let machine = &self.machines[index];
-        let seen = ReplicaProcess {
+        let process = ReplicaProcess {
             replica: machine.id,
             life: incarnation,
         };
         let parts = Parts {
-            seen,
+            seen: process,
             disk: machine.disk.clone(),
             clock: machine.clock.clone(),
             network: self.network.clone(),
@@ -352,7 +352,11 @@ impl Cluster {
             Err(error) if machine.disk.has_corrupt_snapshot() && error.contains(GONE_FROM_DISK) => {
                 return replace::after_damage(&self, index);
             }
-            Err(error) => return self.judge.violate("start", format!("{seen} does not start: {error}")),
+            Err(error) => {
+                return self
+                    .judge
+                    .violate("start", format!("{process} does not start: {error}"));
+            }
         };
         machine.state().live = Some(live.clone());
         if machine.disk.mark_recovered() {
@@ -436,8 +440,8 @@ impl Cluster {
         machine.disk.arm_power_loss(calls, at_sync);
     }
 
-    async fn watch_power(self, mut alarms: UnboundedReceiver<Host>) {
-        while let Some(host) = alarms.recv().await {
+    async fn watch_power(self, mut power_losses: UnboundedReceiver<Host>) {
+        while let Some(host) = power_losses.recv().await {
             if let Some(index) = self.machines.iter().position(|machine| machine.host == host) {
                 let down_ms = self.machines[index].state().down_ms;
                 self.crash(index, true, down_ms);

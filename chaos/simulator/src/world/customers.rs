@@ -1,4 +1,5 @@
-//! A tenant that signs up, with members, a payment provider that repeats and reorders its reports, and a mail server.
+//! Self-service workload: simulates a tenant's sign-up and members, a mail server, and a payment provider that
+//! duplicates and reorders its notifications. Checks the ledger and the members' GPU limits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,14 +35,14 @@ const TOKEN_ID_BASE: u64 = 1 << 55;
 const MICROS: u64 = 100_000;
 
 pub(super) async fn run(cluster: Cluster) {
-    let mut draws = runtime::stream("customer", &[]);
+    let mut rng = runtime::stream("customer", &[]);
     while !cluster.is_closed() {
         let leader = heal::leader(&cluster).map(|(node, live)| (node, live.state()));
         if let Some((node, state)) = leader.filter(|(_, state)| state.cluster.level >= SELF_SERVICE) {
             if let Err(problem) = check(&state) {
                 return cluster.judge.violate("customers", problem);
             }
-            if let Some(envelope) = next(&state, node, &mut draws) {
+            if let Some(envelope) = next_command(&state, node, &mut rng) {
                 // Ignore the result: the next iteration reads the state again.
                 let _ = runtime::timeout(Duration::from_secs(3), clients::propose_at_origin(&cluster, &envelope)).await;
             }
@@ -53,14 +54,14 @@ pub(super) async fn run(cluster: Cluster) {
 /// Checks that the ledger records each reported amount exactly once, and that no member exceeds their GPU limit.
 fn check(state: &State) -> Result<(), String> {
     let tenant = setup::name(TENANT);
-    let kept = state.payments().filter(|(_, payment)| {
+    let unreversed = state.payments().filter(|(_, payment)| {
         payment.receipt.is_some() && payment.reversals.values().all(|reversal| reversal.is_returned)
     });
-    let kept: BTreeSet<_> = kept.map(|(reference, _)| reference).collect();
+    let unreversed: BTreeSet<_> = unreversed.map(|(reference, _)| reference).collect();
     let statements = state.books.statements().filter(|(_, of, ..)| **of == tenant);
     let paid: i64 = statements.map(|(.., totals)| totals.paid_micros).sum();
-    if u64::try_from(paid) != Ok(kept.len() as u64 * MICROS) {
-        return Err(format!("the ledger has {paid} for the payments {kept:?}"));
+    if u64::try_from(paid) != Ok(unreversed.len() as u64 * MICROS) {
+        return Err(format!("the ledger has {paid} for the payments {unreversed:?}"));
     }
     let over = USERS
         .iter()
@@ -75,14 +76,14 @@ fn contact(user: &str) -> Contact {
     }
 }
 
-fn next(state: &State, node: NodeId, draws: &mut Stream) -> Option<Envelope> {
-    let (tenant, user) = (setup::name(TENANT), (*draws.pick(&USERS)?).to_owned());
+fn next_command(state: &State, node: NodeId, rng: &mut Stream) -> Option<Envelope> {
+    let (tenant, user) = (setup::name(TENANT), (*rng.pick(&USERS)?).to_owned());
     let by_operator = |action: CustomerAction| Some(setup::of_operator(node, action.into()));
     let (payment, currency) = (
-        format!("provider:{}", draws.below(8)),
+        format!("provider:{}", rng.below(8)),
         state.currency(state.cluster.tariff).to_owned(),
     );
-    let action = match draws.below(20) {
+    let action = match rng.below(20) {
         _ if state.storefront().is_none() => {
             let mut settings = Storefront::default();
             (settings.sign_up, settings.email) = (SignUpMode::Open, true);
@@ -95,7 +96,7 @@ fn next(state: &State, node: NodeId, draws: &mut Stream) -> Option<Envelope> {
         ),
         _ if !state.is_member(&tenant, &user) => {
             let mut change = MemberChange::default();
-            (change.devices_max, change.budget_micros) = (Some(DEVICES_MAX), Some(draws.below(MICROS)));
+            (change.devices_max, change.budget_micros) = (Some(DEVICES_MAX), Some(rng.below(MICROS)));
             return by_operator(CustomerAction::SetMember(tenant, user, change));
         }
         0 => return by_operator(CustomerAction::RemoveMember(tenant, user)),
@@ -115,17 +116,17 @@ fn next(state: &State, node: NodeId, draws: &mut Stream) -> Option<Envelope> {
                 micros: MICROS,
                 currency,
                 is_dispute: true,
-                is_returned: draws.chance(300),
+                is_returned: rng.chance(300),
             },
         },
         8 => CustomerAction::MailDone(state.outbox_of(&tenant).map(|(id, _)| id.clone()).collect()),
-        _ => return as_member(state, node, user, draws),
+        _ => return as_member(state, node, user, rng),
     };
     Some(setup::of_node(node, action.into()))
 }
 
 /// Returns a command that signs a member in, or in which the member acts on a lease, possibly a colleague's.
-fn as_member(state: &State, node: NodeId, user: String, draws: &mut Stream) -> Option<Envelope> {
+fn as_member(state: &State, node: NodeId, user: String, rng: &mut Stream) -> Option<Envelope> {
     let (tenant, role) = (setup::name(TENANT), Role::Member);
     let Some((&token, _)) = state
         .access_tokens
@@ -156,13 +157,13 @@ fn as_member(state: &State, node: NodeId, user: String, draws: &mut Stream) -> O
             .filter(|lease| lease.requested.tenant == tenant)
             .map(|lease| lease.id()),
     );
-    let command = match draws.below(4) {
+    let command = match rng.below(4) {
         0 => Command::ReleaseLease {
-            lease: *draws.pick(&leases)?,
+            lease: *rng.pick(&leases)?,
         },
-        1 => CustomerAction::Share(tenant.clone(), Resource::Lease(*draws.pick(&leases)?), true).into(),
+        1 => CustomerAction::Share(tenant.clone(), Resource::Lease(*rng.pick(&leases)?), true).into(),
         _ => {
-            let (mut lease, mut fields) = (client::lease(1, draws.below(3_000), 0, false), Fields::default());
+            let (mut lease, mut fields) = (client::lease(1, rng.below(3_000), 0, false), Fields::default());
             (lease.tenant, lease.request.devices_max) = (tenant.clone(), DEVICES_MAX + 1);
             (lease.terms.plan, fields.notify) = (Plan::OnDemand, Some(true));
             Command::CreateLease(Box::new(lease)).with_fields(fields)

@@ -15,7 +15,8 @@ use crate::mutant::Mutant;
 use crate::runtime;
 use crate::workload::setup;
 
-const WORLDS_PER_1000: u64 = 150;
+/// Share of runs with this operator.
+const RUNS_PER_1000: u64 = 150;
 
 /// Lets drains demote voters, in runs with this operator or with maintenance.
 ///
@@ -27,12 +28,12 @@ pub(super) fn watch_departures(replica: &SimulatedReplica, source: Arc<dyn Commi
 }
 
 pub(super) fn is_enabled(mutant: Option<Mutant>) -> bool {
-    mutant.is_none() && (runtime::stream("demotion", &[]).chance(WORLDS_PER_1000) || setup::has_fleet_health())
+    mutant.is_none() && (runtime::stream("demotion", &[]).chance(RUNS_PER_1000) || setup::has_fleet_health())
 }
 
 pub(super) async fn run(cluster: &Cluster, span_ms: u64) {
     let mut rng = runtime::stream("demotion", &[]);
-    if cluster.mutant.is_some() || !rng.chance(WORLDS_PER_1000) {
+    if cluster.mutant.is_some() || !rng.chance(RUNS_PER_1000) {
         return;
     }
     let end_ns = runtime::true_now_ns() + span_ms * 1_000_000;

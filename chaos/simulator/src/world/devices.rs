@@ -45,11 +45,14 @@ pub(super) fn start(
     runtime::spawn_on(host, sample(gpus, telemetry.clone(), inventory_sender));
 
     let source = live.source.clone();
-    let applied = Arc::new(move |device| {
+    let committed_grade = Arc::new(move |device| {
         let state = source.state();
         state.devices.get(&device).map(|slot| state.passive_grade(slot))
     });
-    runtime::spawn_on(host, report::<Simulated>(me, telemetry, applied, propose.clone()));
+    runtime::spawn_on(
+        host,
+        report::<Simulated>(me, telemetry, committed_grade, propose.clone()),
+    );
 
     runtime::spawn_on(host, report_checks(me, live.clone(), propose.clone()));
 
@@ -78,13 +81,13 @@ async fn sample(mut gpus: SimDevices, telemetry: SharedTelemetry, inventory_send
 
 /// Reports that the node can sandbox. Until that commits, it gets no lease of a sandboxed tenant.
 ///
-/// Every other restart breaks features that no simulated lease needs.
+/// About half of the starts also report RDMA and image problems. No simulated lease needs those features.
 async fn report_containers(node: NodeId, incarnation: Incarnation, live: LiveReplica, propose: Arc<dyn Propose>) {
     let state = live.source.state();
-    let breaks = state.cluster.level >= version::ACCOUNTING && state.applied.index % 2 == 1;
+    let has_problems = state.cluster.level >= version::ACCOUNTING && state.applied.index % 2 == 1;
     drop(state);
     let mut host = HostReport::default();
-    host.rdma_problem = breaks.then(|| "drawn".to_owned());
+    host.rdma_problem = has_problems.then(|| "drawn".to_owned());
     host.containers.get_or_insert_default().image_problem = host.rdma_problem.clone();
     let mut fields = Fields::default();
     fields.host = Some(Box::new(host.clone()));

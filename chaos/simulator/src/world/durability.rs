@@ -50,13 +50,13 @@ impl StoreInspector {
         });
         let mut observations = Vec::new();
         for (lease, checkpoint) in checkpoints {
-            let mut check = |holders: &[NodeId], holds: &dyn Fn(&SimulatedDisk) -> bool| {
+            let mut check = |holders: &[NodeId], has_intact_copy: &dyn Fn(&SimulatedDisk) -> bool| {
                 for (&node, disk) in holders.iter().filter_map(|node| self.disks.get_key_value(node)) {
                     observations.push(Observation::Shelved {
                         node,
                         lease,
                         step: checkpoint.step,
-                        is_whole: holds(disk),
+                        is_whole: has_intact_copy(disk),
                     });
                 }
             };
@@ -67,7 +67,9 @@ impl StoreInspector {
                 ))
             });
             let Some((tenant, sharded)) = sharded else {
-                check(&checkpoint.holders, &|disk| holds(disk, lease, checkpoint.manifest));
+                check(&checkpoint.holders, &|disk| {
+                    has_intact_copy(disk, lease, checkpoint.manifest)
+                });
                 continue;
             };
             for shard in &sharded.shards {
@@ -81,7 +83,7 @@ impl StoreInspector {
     }
 }
 
-fn holds(disk: &SimulatedDisk, lease: LeaseId, digest: Digest) -> bool {
+fn has_intact_copy(disk: &SimulatedDisk, lease: LeaseId, digest: Digest) -> bool {
     let durable = disk.durable_below(&Path::new(STORE).join(lease.to_string()));
     let found = Store::open(Arc::new(durable.clone()), STORE.into()).and_then(|store| store.find(lease, digest));
     found.is_ok_and(|held| held.is_some_and(|held| manifest::verify(&durable, &held.folder).is_ok()))

@@ -19,7 +19,7 @@ use crate::runtime;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Moves one of the node's leases, for each cause in turn.
+/// Returns a command that migrates one of the node's leases. The cause changes every 64 log entries.
 fn migration_command(state: &State, node: NodeId) -> Option<Command> {
     let (lease, fence) = state
         .live_leases()
@@ -33,13 +33,14 @@ fn migration_command(state: &State, node: NodeId) -> Option<Command> {
     Some(Command::ChangeCheckpoints { lease, change })
 }
 
-/// All nodes report the same leases as inactive, so that gangs stall too.
+/// Returns a stall report: the leases that show no activity on this node. All nodes pick the same ones, so that
+/// gangs stall too.
 fn quiet_ranks(state: &State, node: NodeId) -> Option<QuietRanks> {
-    let turn = state.applied.index / 64;
+    let period = state.applied.index / 64;
     let quiet = state
         .leases_on(node)
         .into_iter()
-        .filter(|lease| (lease.index + turn).is_multiple_of(3));
+        .filter(|lease| (lease.index + period).is_multiple_of(3));
     let is_due = state.cluster.level >= version::ACCOUNTING && state.applied.index % 8 == 3;
     let incarnation = state.nodes.get(&node)?.incarnation.filter(|_| is_due)?;
     Some(QuietRanks::new(

@@ -33,28 +33,32 @@ pub(super) async fn run(node: NodeId, live: LiveReplica, propose: Arc<dyn Propos
 
 fn actions(node: NodeId, state: &State, service: &Service, rng: &mut Stream) -> Vec<ServiceAction> {
     let mut actions = Vec::new();
-    let is_known = state.cluster.level >= UNATTENDED;
-    let is_tried = is_known && service.fallback().is_some();
+    let is_supported = state.cluster.level >= UNATTENDED;
+    let is_on_probation = is_supported && service.fallback().is_some();
     // Runs are too short for the scheduler to rebalance often.
-    let oldest = service.instances.keys().next().filter(|_| is_known && rng.chance(10));
+    let oldest = service
+        .instances
+        .keys()
+        .next()
+        .filter(|_| is_supported && rng.chance(10));
     actions.extend(oldest.copied().map(ServiceAction::Rebalance));
-    for member in state.instances(service) {
-        let Some((_, fence)) = member.running().filter(|(host, _)| *host == node) else {
+    for instance in state.instances(service) {
+        let Some((_, fence)) = instance.running().filter(|(host, _)| *host == node) else {
             continue;
         };
-        let finding = match member.phase() {
+        let finding = match instance.phase() {
             Phase::Draining if rng.chance(400) => Finding::Drained,
             Phase::Starting | Phase::Unhealthy if rng.chance(400) => Finding::Healthy,
             Phase::Starting | Phase::Ready if rng.chance(20) => {
                 Finding::Unhealthy("the health check returned 503".to_owned())
             }
-            Phase::Ready if is_tried && rng.chance(300) => Finding::Serving,
-            Phase::Ready if is_tried && rng.chance(300) => Finding::Failing(5, 5),
+            Phase::Ready if is_on_probation && rng.chance(300) => Finding::Serving,
+            Phase::Ready if is_on_probation && rng.chance(300) => Finding::Failing(5, 5),
             _ => continue,
         };
         actions.push(ServiceAction::Report {
             node,
-            lease: member.id,
+            lease: instance.id,
             fence,
             finding,
         });
@@ -79,6 +83,7 @@ fn actions(node: NodeId, state: &State, service: &Service, rng: &mut Stream) -> 
             usage,
             latency: Default::default(),
         });
+        // Send it twice, to exercise deduplication.
         actions.extend([rollup.clone(), rollup]);
     }
     actions

@@ -101,19 +101,19 @@ pub(super) fn leader(cluster: &Cluster) -> Option<(NodeId, LiveReplica)> {
 /// Checks that all nodes become schedulable, released leases end, and a final lease runs on all GPUs, so none has
 /// leaked.
 pub(super) async fn check_recovery(cluster: &Cluster) {
-    let emptied = Arc::new(AtomicBool::new(false));
-    runtime::spawn_on(Host::WORLD, operator(cluster.clone(), emptied.clone()));
-    let empty = || {
+    let cleanup_done = Arc::new(AtomicBool::new(false));
+    runtime::spawn_on(Host::WORLD, operator(cluster.clone(), cleanup_done.clone()));
+    let all_released = || {
         let (_, live) = leader(cluster).ok_or("no leader")?;
         let state = live.state();
-        let open = state.live_leases().find(|lease| !sweeps::owns(lease));
+        let live_lease = state.live_leases().find(|lease| !sweeps::owns(lease));
         if is_account_restricted(&state) {
             return Err("the tenant's account is still limited".to_owned());
         }
-        if let Some(service) = state.services.keys().next().filter(|_| open.is_none()) {
+        if let Some(service) = state.services.keys().next().filter(|_| live_lease.is_none()) {
             return Err(format!("service {service} still exists"));
         }
-        if open.is_none() {
+        if live_lease.is_none() {
             check_settled(&state)?;
         }
         if state.maintenance().is_some_and(|run| run.is_active()) {
@@ -131,15 +131,16 @@ pub(super) async fn check_recovery(cluster: &Cluster) {
         if voters != members {
             return Err(format!("voters are {voters:?}, expected {members:?}"));
         }
-        match (open, unschedulable, unhealthy) {
+        match (live_lease, unschedulable, unhealthy) {
             (None, None, None) => Ok(()),
             (Some(lease), ..) => Err(describe(cluster, lease)),
             (_, Some(node), _) => Err(format!("{} is {:?} and unschedulable", node.spec.label, node.status)),
             (.., Some(slot)) => Err(format!("{} is {:?}", slot.device.id, slot.grade)),
         }
     };
-    let released = eventually(cluster, "does not release all resources", empty).await && finish_sweeps(cluster).await;
-    emptied.store(true, SeqCst);
+    let released =
+        eventually(cluster, "does not release all resources", all_released).await && finish_sweeps(cluster).await;
+    cleanup_done.store(true, SeqCst);
     if !released {
         return;
     }
@@ -164,22 +165,22 @@ pub(super) async fn check_recovery(cluster: &Cluster) {
         }
     };
     if eventually(cluster, "does not run a lease over all its devices", done).await
-        && release_late_leases(cluster, &emptied).await
+        && release_late_leases(cluster, &cleanup_done).await
     {
         cluster.judge.observe(&Observation::GivenBack);
     }
 }
 
 /// Releases leases created by requests that were still in flight when their clients timed out.
-async fn release_late_leases(cluster: &Cluster, emptied: &AtomicBool) -> bool {
+async fn release_late_leases(cluster: &Cluster, cleanup_done: &AtomicBool) -> bool {
     let ended = || {
         let state = leader(cluster).ok_or("no leader")?.1.state();
-        let open = state.live_leases().next();
-        open.map_or(Ok(()), |lease| Err(describe(cluster, lease)))
+        let live_lease = state.live_leases().next();
+        live_lease.map_or(Ok(()), |lease| Err(describe(cluster, lease)))
     };
-    emptied.store(false, SeqCst);
+    cleanup_done.store(false, SeqCst);
     let has_ended = eventually(cluster, "does not end a late lease", ended).await;
-    emptied.store(true, SeqCst);
+    cleanup_done.store(true, SeqCst);
     has_ended
 }
 
@@ -188,10 +189,10 @@ async fn finish_sweeps(cluster: &Cluster) -> bool {
     let finished = || {
         let state = leader(cluster).ok_or("no leader")?.1.state();
         let why = |lease: &Arc<Lease>| format!("{} ({:?})", describe(cluster, lease), lease.reason);
-        let open = Vec::from_iter(state.live_leases().map(why));
-        match open.is_empty() {
+        let live_leases = Vec::from_iter(state.live_leases().map(why));
+        match live_leases.is_empty() {
             true => check_settled(&state),
-            false => Err(open.join(", ")),
+            false => Err(live_leases.join(", ")),
         }
     };
     eventually(cluster, "does not finish its gated leases", finished).await
@@ -220,14 +221,14 @@ async fn submit_until_accepted(cluster: &Cluster, command: Command) -> Option<u6
     None
 }
 
-/// Releases leases and uncordons nodes until `emptied` is set, since a client's last request may arrive late. Keeps
-/// returning repaired GPUs to service afterwards, since their faults may be reported late too.
-async fn operator(cluster: Cluster, emptied: Arc<AtomicBool>) {
+/// Releases leases and uncordons nodes until `cleanup_done` is set, since a client's last request may arrive late.
+/// Keeps returning repaired GPUs to service afterwards, since their faults may be reported late too.
+async fn operator(cluster: Cluster, cleanup_done: Arc<AtomicBool>) {
     while !cluster.is_quiet() {
         runtime::sleep(POLL_INTERVAL).await;
         let Some((node, live)) = leader(&cluster) else { continue };
         let state = live.state();
-        let leases = if emptied.load(SeqCst) {
+        let leases = if cleanup_done.load(SeqCst) {
             Vec::new()
         } else {
             cleanup_commands(&state)
@@ -260,6 +261,7 @@ fn describe(cluster: &Cluster, lease: &Lease) -> String {
     text
 }
 
+/// Checks that all reservations are cancelled and all run times are reported.
 fn check_settled(state: &State) -> Result<(), String> {
     let mut unreported = state.nodes.keys().flat_map(|node| state.requested_run_times(*node));
     match (state.reservations.keys().next(), unreported.next()) {
@@ -291,8 +293,8 @@ fn cleanup_commands(state: &State) -> Vec<Command> {
     let release = active.map(|lease| Command::ReleaseLease { lease: lease.id() });
     let tenant = setup::name(setup::TENANT);
     let reopen = is_account_restricted(state).then(billing::reopen).into_iter().flatten();
-    let bound = state.tenants.get(&tenant).filter(|tenant| tenant.quota != setup::QUOTA);
-    let quota = bound.map(|_| Command::SetTenant {
+    let changed_quota = state.tenants.get(&tenant).filter(|tenant| tenant.quota != setup::QUOTA);
+    let quota = changed_quota.map(|_| Command::SetTenant {
         tenant,
         quota: setup::QUOTA,
     });
@@ -324,7 +326,7 @@ fn raise_storage_quota(state: &State) -> Option<Command> {
 }
 
 fn repair_commands(state: &State) -> impl Iterator<Item = Command> {
-    // The kernel check lifts its own hold.
+    // A failed kernel check needs no operator: it is retried, and clears itself when it passes.
     let unhealthy = state.devices.values().filter(|slot| {
         let needs_clearing = |result: &CheckResult| !result.is_kernel() && result.outcome == CheckOutcome::Failed;
         state.passive_grade(slot) != Grade::Healthy || state.checks_of(slot.device.id).any(needs_clearing)
@@ -348,12 +350,14 @@ fn is_unhealthy(slot: &Slot) -> bool {
 pub(super) async fn converge(cluster: &Cluster) {
     cluster.quiesce();
     let caught_up = || {
-        let decided = cluster.judge.applied_index();
+        let applied_index = cluster.judge.applied_index();
         let applied = |machine: &super::cluster::Machine| Some(machine.live()?.state().applied.index);
-        let behind = cluster.members().find(|machine| applied(machine) != Some(decided));
+        let behind = cluster
+            .members()
+            .find(|machine| applied(machine) != Some(applied_index));
         behind.map_or(Ok(()), |machine| {
             Err(format!(
-                "{} has applied {:?} of {decided}",
+                "{} has applied {:?} of {applied_index}",
                 machine.id,
                 applied(machine)
             ))
@@ -372,8 +376,8 @@ pub(super) async fn converge(cluster: &Cluster) {
         for live in cluster.members().filter_map(super::cluster::Machine::live) {
             let (state, tenant) = (live.state(), setup::name(renter::RENTER));
             let balance = mutation::balance(&state, &tenant, cluster.mutant);
-            if let Err(wrong) = books::audit(&state).and_then(|()| books::check_balance(&state, &tenant, balance)) {
-                cluster.judge.violate("books", wrong);
+            if let Err(error) = books::audit(&state).and_then(|()| books::check_balance(&state, &tenant, balance)) {
+                cluster.judge.violate("books", error);
             }
         }
         // Let the subscribers catch up.

@@ -119,7 +119,7 @@ fn break_gpu(machine: &Machine, slot: u8, error: GpuError) {
         GpuError::Memory => Action::EccDouble(1),
     };
     machine.cards.act(machine.clock.boot_ms(), slot.into(), action);
-    // Some hot GPUs also lose a link, which makes them suspect at once.
+    // Some hot GPUs also report an NVLink error (Xid 74), which makes them suspect at once.
     if matches!(error, GpuError::Hot) && !slot.is_multiple_of(2) {
         machine.cards.act(machine.clock.boot_ms(), slot.into(), Action::Xid(74));
     }
@@ -166,9 +166,9 @@ fn suspend(cluster: &Cluster, index: usize, span_ms: u64) {
 
 /// Returns the links between `size` consecutive machines, starting at `first` and wrapping around, and the rest.
 fn links_across_split(cluster: &Cluster, first: usize, size: u8) -> Vec<(Host, Host)> {
-    let all = cluster.machines.len();
-    let inside = |other: usize| (other + all - first) % all < usize::from(size);
-    let pairs = (0..all).flat_map(|from| (0..all).map(move |to| (from, to)));
+    let count = cluster.machines.len();
+    let inside = |other: usize| (other + count - first) % count < usize::from(size);
+    let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
     let host = |index: usize| cluster.machines[index].host;
     let crossing = pairs.filter(|(from, to)| inside(*from) != inside(*to));
     crossing.map(|(from, to)| (host(from), host(to))).collect()

@@ -21,7 +21,7 @@ use crate::report::Counts;
 #[doc(hidden)]
 pub use crate::report::TimedEvent;
 use crate::runtime::{self, Host};
-use crate::trace::{Event as Traced, Kind};
+use crate::trace::{Event as TraceEvent, Kind};
 
 /// Read access to a replica's applied state.
 pub trait ReplicaReader: Send + Sync + 'static {
@@ -43,7 +43,7 @@ pub struct Findings {
     /// The cluster situations in which each kind of fault was injected.
     pub coverage: Coverage,
     /// The trace events before the first violation. Empty if it was detected only later, or with a complete trace.
-    pub recent: Vec<Traced>,
+    pub recent: Vec<TraceEvent>,
     /// The 1-based number of the last trace event before the first violation.
     pub broke_after: Option<u64>,
     /// The state machine's events, if recorded.
@@ -71,7 +71,8 @@ struct Inner {
     leaders: Vec<(u64, NodeId)>,
     /// Replicas with injected data loss, and whether it has been detected.
     data_losses: BTreeMap<NodeId, bool>,
-    at_first_violation: Vec<Traced>,
+    at_first_violation: Vec<TraceEvent>,
+    /// The trace length at the first violation.
     broke_after: Option<u64>,
     coverage: Coverage,
     /// `None` unless log events are being recorded.
@@ -108,6 +109,7 @@ impl Judge {
         self.inner().observe(observation);
     }
 
+    /// Reports an access to a volume's files.
     pub(super) fn accessed(&self, node: NodeId, volume: LeaseId, access: Access) {
         let mut inner = self.inner();
         inner.checkers.check(|checker| checker.accessed(node, volume, access));
@@ -310,7 +312,7 @@ impl Inner {
     }
 }
 
-/// Returns the lease index and phase number, if the event starts a lease phase.
+/// Returns the lease index and the index into `LEASE_PHASES`, if the event starts a lease phase.
 fn phase(record: &EventRecord) -> Option<(u64, u64)> {
     Some(match &record.event {
         Event::LeaseRequested(_) => (record.cursor.index, 0),

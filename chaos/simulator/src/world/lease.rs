@@ -30,7 +30,8 @@ use crate::runtime::{self, Simulated};
 use crate::workload::setup;
 
 /// Share of runs in which each daemon start picks a random `timing` profile.
-const WAN_WORLDS_PER_1000: u64 = 200;
+const WAN_RUNS_PER_1000: u64 = 200;
+/// In those runs, the share of daemon starts that pick `wan`.
 const WAN_STARTS_PER_1000: u64 = 350;
 
 pub(super) type Restarts = holdfast_control::restart::Restarts<MutantEnvironment, Simulated>;
@@ -74,8 +75,8 @@ impl LeaseHost for MutantEnvironment {
         })
     }
 
-    fn duty(&self, duty: HostAction) {
-        self.inner.duty(duty);
+    fn duty(&self, action: HostAction) {
+        self.inner.duty(action);
     }
 }
 
@@ -87,14 +88,14 @@ struct ObservedLeaseService {
 
 impl Service for ObservedLeaseService {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        let decided = self.judge.applied_index();
+        let commit_index = self.judge.applied_index();
         Box::pin(async move {
             let response = self.inner.clone().call(from, request).await?;
             if let Ok(Message::Reply(Reply::Renewed(renewed))) = wire::decode(&response) {
                 self.judge.observe(&Observation::Renewed {
                     node: renewed.node,
                     generation: renewed.generation,
-                    decided,
+                    decided: commit_index,
                 });
             }
             Ok(response)
@@ -107,14 +108,14 @@ pub(super) fn extend(
     cluster: &Cluster,
     index: usize,
     state: &ReadState,
-    keeper: &Arc<Keeper>,
+    driver: &Arc<Keeper>,
     propose: &Arc<dyn Propose>,
 ) -> Arc<Restarts> {
     let machine = &cluster.machines[index];
     let (me, (restart_count, _)) = (machine.id, machine.incarnation_and_boot());
     let incarnation = setup::incarnation(me, restart_count);
     // A mutant's targeted plan relies on the short lease duration.
-    if cluster.mutant.is_none() && runtime::stream("distant", &[]).chance(WAN_WORLDS_PER_1000) {
+    if cluster.mutant.is_none() && runtime::stream("distant", &[]).chance(WAN_RUNS_PER_1000) {
         let wan = runtime::stream("timing", &[me.0, restart_count.into()]).chance(WAN_STARTS_PER_1000);
         let report = report_timing::<Simulated>(me, incarnation, wan, state.clone(), propose.clone());
         runtime::spawn_on(machine.host, report);
@@ -124,7 +125,7 @@ pub(super) fn extend(
         incarnation,
         state: state.clone(),
         clock: Arc::new(machine.clock.clone()),
-        driver: Arc::downgrade(keeper),
+        driver: Arc::downgrade(driver),
         propose: Arc::downgrade(propose),
         progress: Default::default(),
     })
@@ -148,7 +149,7 @@ pub fn start(
     };
     let last_boot = state().nodes.get(&node).and_then(|node| node.boot);
     let rng = |name| runtime::stream(name, &[node.0, restart_count.into()]);
-    let keeper = LeaseDriverConfig {
+    let config = LeaseDriverConfig {
         timing: Timing::METRO,
         asker: LeaseClientConfig {
             node,
@@ -161,22 +162,23 @@ pub fn start(
         clock: Arc::new(machine.clock.clone()),
         entropy: Arc::new(SimulatedEntropy::new(rng("entropy"))),
     };
-    let (keeper, task) = Keeper::with_rules(keeper, Mutant::rules(cluster.mutant));
+    let (driver, task) = Keeper::with_rules(config, Mutant::rules(cluster.mutant));
     let service = ObservedLeaseService {
-        inner: keeper.clone(),
+        inner: driver.clone(),
         judge: cluster.judge.clone(),
     };
     cluster.network.serve(host, Class::Lease, Arc::new(service));
     runtime::spawn_on(host, live.replica.gather_reports(state.clone()));
-    // A weak reference avoids a cycle, since `keeper` holds the replica.
-    let gate = Arc::downgrade(&keeper);
-    live.replica.set_gate(Arc::new(move |envelope| match gate.upgrade() {
-        Some(keeper) => keeper.admits(&envelope.command),
-        None => Err("the node stops".to_owned()),
-    }));
+    // A weak reference avoids a cycle, since `driver` holds the replica.
+    let weak_driver = Arc::downgrade(&driver);
+    live.replica
+        .set_gate(Arc::new(move |envelope| match weak_driver.upgrade() {
+            Some(driver) => driver.admits(&envelope.command),
+            None => Err("the node stops".to_owned()),
+        }));
     runtime::spawn_on(host, task);
-    runtime::spawn_on(host, watch_leadership(Arc::downgrade(&keeper), live.replica.clone()));
-    (keeper, actions)
+    runtime::spawn_on(host, watch_leadership(Arc::downgrade(&driver), live.replica.clone()));
+    (driver, actions)
 }
 
 released_names!(world::lease);

@@ -25,7 +25,7 @@ use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, Raf
 
 use super::sweeps::ARRAY;
 use crate::mutant::{Mutant, OUTAGE_MS};
-use crate::random::Stream as Draws;
+use crate::random::Stream as RandomStream;
 use crate::runtime::Simulated;
 use crate::workload::setup;
 
@@ -156,12 +156,12 @@ pub struct MutantMachine<M> {
     inner: M,
     mutant: Option<Mutant>,
     node: NodeId,
-    rng: Draws,
+    rng: RandomStream,
 }
 
 impl<M> MutantMachine<M> {
     /// Wraps a node's state machine.
-    pub fn new(inner: M, mutant: Option<Mutant>, node: NodeId, rng: Draws) -> Self {
+    pub fn new(inner: M, mutant: Option<Mutant>, node: NodeId, rng: RandomStream) -> Self {
         Self {
             inner,
             mutant,
@@ -183,8 +183,8 @@ impl<M> MutantMachine<M> {
             entries.iter_mut().for_each(|(entry, _)| strip_request_id(entry));
         }
         // Skip batches with a waiting proposer. It would get another entry's response, which is a different bug.
-        let follows = entries.iter().all(|(_, responder)| responder.is_none());
-        if !follows {
+        let has_no_proposer = entries.iter().all(|(_, responder)| responder.is_none());
+        if !has_no_proposer {
             return;
         }
         if self.triggers(Mutant::ApplySkips)
@@ -283,13 +283,13 @@ pub fn mutate_event(record: &EventRecord, mutant: Option<Mutant>) -> Option<Even
         {
             requested.terms.cap_micros = requested.terms.cap_micros.map(|cap| cap / 10);
         }
-        (Some(mutant), Event::FieldsSet(set)) => falsify(&mut set.fields, mutant),
+        (Some(mutant), Event::FieldsSet(set)) => mutate_fields(&mut set.fields, mutant),
         _ => {}
     }
     Some(record)
 }
 
-fn falsify(fields: &mut Fields, mutant: Mutant) {
+fn mutate_fields(fields: &mut Fields, mutant: Mutant) {
     match mutant {
         Mutant::TaskRepeated => fields.task.iter_mut().for_each(|task| task.index = task.index.min(1)),
         Mutant::ArrayLimitIgnored => fields.array.iter_mut().for_each(|spec| spec.running_max = Some(1)),
@@ -299,20 +299,20 @@ fn falsify(fields: &mut Fields, mutant: Mutant) {
     }
 }
 
-/// Makes a node report that a run took no time, in the situation that a billing bug leaves free.
+/// Injects the underbilling mutants: zeroes the run time in a node's report, in the case that the mutant targets.
 pub(super) fn report(mut command: Command, state: &State, mutant: Option<Mutant>) -> Command {
     if let Command::Extended(extended) = &mut command
         && let Command::ReportStarted { lease, .. } | Command::ReportExited { lease, .. } = &extended.base
         && let Some(lease) = state.leases.get(lease)
     {
-        let (has_run, keeps) = (
+        let (has_run, has_keep_policy) = (
             lease.expires.is_some(),
             lease.requested.terms.isolation == Isolation::Keep,
         );
         let is_free = match mutant {
             Some(Mutant::StartingIsFree) => !has_run,
             Some(Mutant::ShortLeaseStopsFree) => has_run && lease.end_reason().is_some(),
-            Some(Mutant::IsolatedIsFree) => keeps,
+            Some(Mutant::IsolatedIsFree) => has_keep_policy,
             Some(Mutant::RestartIsFree) => state.claim_of(lease.id()).is_some(),
             _ => false,
         };
@@ -323,7 +323,7 @@ pub(super) fn report(mut command: Command, state: &State, mutant: Option<Mutant>
     command
 }
 
-/// Returns the balance that a tenant is shown.
+/// Returns a tenant's balance, with the error that a rounding or tax mutant adds.
 pub(super) fn balance(state: &State, tenant: &TenantId, mutant: Option<Mutant>) -> i64 {
     let invoices = state.books.statements().filter(|(_, of, ..)| *of == tenant);
     let errors = invoices.filter_map(|(month, _, currency, totals)| {
@@ -339,7 +339,11 @@ pub(super) fn balance(state: &State, tenant: &TenantId, mutant: Option<Mutant>) 
 }
 
 /// Occasionally drops, duplicates or reorders a subscriber's events, depending on the mutant.
-pub fn events(mut events: Vec<Arc<EventRecord>>, mutant: Option<Mutant>, rng: &mut Draws) -> Vec<Arc<EventRecord>> {
+pub fn events(
+    mut events: Vec<Arc<EventRecord>>,
+    mutant: Option<Mutant>,
+    rng: &mut RandomStream,
+) -> Vec<Arc<EventRecord>> {
     let triggers = mutant.is_some() && rng.chance(TRIGGERS_PER_1000);
     if !triggers || events.len() < 2 {
         return events;

@@ -105,16 +105,16 @@ pub fn start(cluster: &Cluster, index: usize, live: &LiveReplica) -> DaemonHandl
         replica: live.replica.clone(),
     });
 
-    let (keeper, actions) = lease::start(cluster, index, live, (incarnation, boot), &state);
+    let (lease_driver, actions) = lease::start(cluster, index, live, (incarnation, boot), &state);
     let workloads = SharedWorkloads::default();
-    let restarts = lease::extend(cluster, index, &state, &keeper, &propose);
-    let running = DaemonHandle {
+    let restarts = lease::extend(cluster, index, &state, &lease_driver, &propose);
+    let handle = DaemonHandle {
         host,
         restarts: Arc::downgrade(&restarts),
         replica: Arc::downgrade(&live.replica),
         workloads: workloads.clone(),
     };
-    let last_contact = node_lease::last_heard(Arc::downgrade(&keeper), state.clone());
+    let last_contact = node_lease::last_heard(Arc::downgrade(&lease_driver), state.clone());
     let executor = Executor {
         engine: checkpoints::start(cluster, machine, incarnation, state.clone(), propose.clone()),
         node,
@@ -123,28 +123,28 @@ pub fn start(cluster: &Cluster, index: usize, live: &LiveReplica) -> DaemonHandl
         cluster: cluster.clone(),
         index,
         live: live.clone(),
-        keeper,
+        lease_driver,
         restarts,
         propose: propose.clone(),
         workloads: workloads.clone(),
     };
     let (network, mutant) = (&cluster.network, cluster.mutant);
-    let starts = match transfer::start(machine, network, mutant, state, propose.clone()) {
-        Ok((starts, service)) => {
+    let transfers = match transfer::start(machine, network, mutant, state, propose.clone()) {
+        Ok((transfers, service)) => {
             clients::serve_api(cluster, host, live.clone(), Some(executor.engine.service(service)));
-            starts
+            transfers
         }
         Err(error) => {
             executor.on_storage_error(&error);
-            return running;
+            return handle;
         }
     };
     // As in production, start the executor before anything can register this incarnation.
-    match executor.build_reconciler(starts, runtime::stream("prepare", &[node.0, restart_count.into()])) {
-        Ok(cycle) => drop(runtime::spawn_on(host, executor.run(cycle))),
+    match executor.build_reconciler(transfers, runtime::stream("prepare", &[node.0, restart_count.into()])) {
+        Ok(reconciler) => drop(runtime::spawn_on(host, executor.run(reconciler))),
         Err(error) => {
             executor.on_storage_error(&error);
-            return running;
+            return handle;
         }
     }
     let judge = cluster.judge.clone();
@@ -161,7 +161,7 @@ pub fn start(cluster: &Cluster, index: usize, live: &LiveReplica) -> DaemonHandl
     devices::start(machine, incarnation, live, &propose, cluster.has_volumes());
     start_fake_controllers(node, (host, restart_count), live, &propose);
     schedule(node, host, live, propose);
-    running
+    handle
 }
 
 /// Starts random stand-ins for the gateway and the fleet health monitor.
@@ -233,26 +233,31 @@ struct Executor {
     cluster: Cluster,
     index: usize,
     live: LiveReplica,
-    keeper: Arc<Keeper>,
+    lease_driver: Arc<Keeper>,
     restarts: Arc<Restarts>,
     propose: Arc<dyn Propose>,
     workloads: SharedWorkloads,
 }
 
 impl Executor {
-    async fn run(self, mut cycle: Reconciler<Supervisors, SimulatedEnvironment>) {
+    async fn run(self, mut reconciler: Reconciler<Supervisors, SimulatedEnvironment>) {
         let machine = &self.cluster.machines[self.index];
         let supervisors = machine.supervisors.clone();
-        let mut arranged = self.live.source.arranged();
+        let mut assignment_changes = self.live.source.arranged();
         loop {
-            let turned = cycle.turn(machine.clock.boot_ms());
-            *lock(&self.workloads) = cycle.core().live_runs();
-            let wait = match turned {
+            let has_work = reconciler.turn(machine.clock.boot_ms());
+            *lock(&self.workloads) = reconciler.core().live_runs();
+            let wait = match has_work {
                 Ok(true) => RECONCILE_INTERVAL,
                 Ok(false) => IDLE_RECONCILE_INTERVAL,
                 Err(error) => return self.on_storage_error(&error),
             };
-            let woken = Simulated::select3(arranged.changed(), supervisors.notified(), runtime::sleep(wait)).await;
+            let woken = Simulated::select3(
+                assignment_changes.changed(),
+                supervisors.notified(),
+                runtime::sleep(wait),
+            )
+            .await;
             if let Select3::First(None) = woken {
                 // The replica has stopped, and the node stops with it.
                 if machine.disk.has_failed() {
@@ -265,7 +270,7 @@ impl Executor {
 
     fn build_reconciler(
         &self,
-        starts: RunTransfers<Simulated>,
+        transfers: RunTransfers<Simulated>,
         rng: Stream,
     ) -> Result<Reconciler<Supervisors, SimulatedEnvironment>, JournalError> {
         let directory = Path::new(checkpoint_files::EXECUTOR);
@@ -291,10 +296,10 @@ impl Executor {
             cluster: self.cluster.clone(),
             live: self.live.clone(),
             index: self.index,
-            keeper: self.keeper.clone(),
+            lease_driver: self.lease_driver.clone(),
             restarts: self.restarts.clone(),
             propose: self.propose.clone(),
-            starts,
+            transfers,
             rng,
             failures: 0,
         };
@@ -328,10 +333,10 @@ struct SimulatedEnvironment {
     cluster: Cluster,
     live: LiveReplica,
     index: usize,
-    keeper: Arc<Keeper>,
+    lease_driver: Arc<Keeper>,
     restarts: Arc<Restarts>,
     propose: Arc<dyn Propose>,
-    starts: RunTransfers<Simulated>,
+    transfers: RunTransfers<Simulated>,
     rng: Stream,
     /// Consecutive failed preparations.
     failures: u32,
@@ -355,20 +360,20 @@ impl SimulatedEnvironment {
 
 impl WorkerContext for SimulatedEnvironment {
     fn authority(&mut self, _: u64) -> RunPermit {
-        let mut authority = view::authority(&self.keeper);
+        let mut permit = view::authority(&self.lease_driver);
         if self.cluster.mutant == Some(Mutant::TermIgnored) {
-            authority.run_until_ms.clear();
+            permit.run_until_ms.clear();
         }
-        authority
+        permit
     }
 
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments> {
         let state: Arc<State> = self.live.state();
         let mut assignments = assigned::assignments(&state, self.node, runs);
-        self.engine.follow(&state, runs, &mut self.starts);
+        self.engine.follow(&state, runs, &mut self.transfers);
         self.mounter.iter().for_each(|mounter| mounter.follow(&state));
         let has_work = |lease| assignments.members.keys().any(|(of, _)| *of == lease);
-        self.keeper
+        self.lease_driver
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
         self.mutate_assignments(&mut assignments);
         Arc::new(assignments)
@@ -415,19 +420,22 @@ impl WorkerContext for SimulatedEnvironment {
                 FAILS_PER_1000
             });
         self.failures = if fails { self.failures + 1 } else { 0 };
-        let took = Duration::from_millis(self.rng.between(1, 60));
-        let (engine, gates, mutant) = (self.engine.clone(), self.cluster.gates.clone(), self.cluster.mutant);
-        let (preparing, disk) = (self.starts.preparer(), self.cluster.machines[self.index].disk.clone());
+        let latency = Duration::from_millis(self.rng.between(1, 60));
+        let (engine, fenced_store, mutant) = (self.engine.clone(), self.cluster.gates.clone(), self.cluster.mutant);
+        let (preparer, disk) = (
+            self.transfers.preparer(),
+            self.cluster.machines[self.index].disk.clone(),
+        );
         let (mounter, source) = (self.mounter.clone(), self.live.source.clone());
         runtime::spawn_on(self.host, async move {
-            runtime::sleep(took).await;
+            runtime::sleep(latency).await;
             if fails {
                 return done.done(Err("the device did not answer".to_owned()));
             }
             if mutant != Some(Mutant::FenceNotShown) {
-                gates.advance(request.run.lease, request.fence);
+                fenced_store.advance(request.run.lease, request.fence);
             }
-            let mut prepared = engine.prepare(&request, &preparing).await;
+            let mut prepared = engine.prepare(&request, &preparer).await;
             if let Some(mounter) = mounter.filter(|_| prepared.is_ok()) {
                 let mounted = mounter.prepare(&source.state(), request.run).await;
                 prepared = mounted.map_err(|error| error.to_string());

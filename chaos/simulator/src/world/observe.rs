@@ -15,7 +15,7 @@ use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
 
 use crate::check::{LogPosition, ReplicaProcess};
-use crate::random::Stream as Draws;
+use crate::random::Stream as RandomStream;
 use crate::runtime::Simulated;
 use crate::trace::digest;
 
@@ -128,12 +128,12 @@ pub struct ObservedMachine<M> {
     inner: M,
     by: ReplicaProcess,
     probe: Arc<dyn Probe>,
-    rng: Draws,
+    rng: RandomStream,
 }
 
 impl<M> ObservedMachine<M> {
     /// Wraps a state machine, with batch sizes sampled from `rng`.
-    pub fn new(inner: M, by: ReplicaProcess, probe: Arc<dyn Probe>, rng: Draws) -> Self {
+    pub fn new(inner: M, by: ReplicaProcess, probe: Arc<dyn Probe>, rng: RandomStream) -> Self {
         Self { inner, by, probe, rng }
     }
 }

@@ -1,5 +1,5 @@
-//! Tenants that exercise the billing rules: a commitment, workloads that outlast faults, releases during a start, scarce funds
-//! and a wrong date.
+//! Billing workload: a commitment, workloads that outlast faults, gangs released during startup, a prepaid tenant that
+//! runs out of funds, and a cluster clock that is set ahead and rewound.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use crate::workload::{client, setup};
 
 pub(super) const RENTER: &str = "renter";
 /// The label of the gang that is released while it starts.
-const IMPATIENT: &str = "impatient";
+const EARLY_RELEASE_LABEL: &str = "impatient";
 /// The node on which the billing mutants' targeted plans inject faults.
 const NODE: NodeId = NodeId(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -67,14 +67,14 @@ pub(super) async fn run(cluster: Cluster) {
         let mut wait = POLL_INTERVAL;
         if let Some(state) = heal::leader(&cluster).map(|(_, live)| live.state()) {
             let mut commands = missing_lease_commands(&state);
-            let gang = state
-                .live_leases()
-                .find(|lease| lease.requested.label == Some(setup::name(IMPATIENT)) && lease.keeps_placement());
+            let gang = state.live_leases().find(|lease| {
+                lease.requested.label == Some(setup::name(EARLY_RELEASE_LABEL)) && lease.keeps_placement()
+            });
             if let Some(gang) = gang {
                 let mut ranks = gang.placement.iter().flat_map(|placement| &placement.members);
-                let runs =
+                let is_starting =
                     gang.status == LeaseStatus::Starting || ranks.any(|rank| matches!(rank.run, Run::Started(_)));
-                commands = runs
+                commands = is_starting
                     .then(|| Command::ReleaseLease { lease: gang.id() })
                     .into_iter()
                     .collect();
@@ -217,12 +217,13 @@ pub(super) async fn jump_and_rewind_clock(cluster: &Cluster) {
         .violate("time", "a rewind does not reopen the real month".to_owned());
 }
 
+/// Returns requests for those of this workload's leases that are not live.
 fn missing_lease_commands(state: &State) -> Vec<Command> {
-    let [mut committed, mut isolated, mut impatient] =
-        ["committed", "isolated", IMPATIENT].map(|label| lease(state, RENTER, label));
+    let [mut committed, mut isolated, mut early_release] =
+        ["committed", "isolated", EARLY_RELEASE_LABEL].map(|label| lease(state, RENTER, label));
     committed.terms.plan = Plan::Reserved;
     isolated.terms.isolation = Isolation::Keep;
-    (impatient.request, impatient.terms.grace) = (client::lease(3, 0, 0, false).request, Span::seconds(5));
+    (early_release.request, early_release.terms.grace) = (client::lease(3, 0, 0, false).request, Span::seconds(5));
     let mut prepaid = lease(state, PREPAID, PREPAID);
     prepaid.terms.isolation = Isolation::Keep;
     let has_funds = state
@@ -230,7 +231,7 @@ fn missing_lease_commands(state: &State) -> Vec<Command> {
         .gauges
         .iter()
         .any(|gauge| gauge.left_micros > 0);
-    let wanted = [committed, isolated, impatient]
+    let wanted = [committed, isolated, early_release]
         .into_iter()
         .chain(has_funds.then_some(prepaid));
     let absent = wanted.filter(|wanted| !state.live_leases().any(|lease| lease.requested.label == wanted.label));

@@ -83,8 +83,9 @@ fn replace_with_spare(cluster: &Cluster, index: usize) -> bool {
                 setup::of_operator(member, Command::RemoveNode { node: old }.with_fields(fields.clone()))
             })
             .await;
-            let is_needed = |state: &State| state.cluster.level >= ACCOUNTING && state.check_replicas(old).is_err();
-            fields.accept_data_loss = leader_state_matches(&cluster, is_needed).then_some(true);
+            let would_lose_data =
+                |state: &State| state.cluster.level >= ACCOUNTING && state.check_replicas(old).is_err();
+            fields.accept_data_loss = leader_state_matches(&cluster, would_lose_data).then_some(true);
         }
         cluster.release_damage_permit();
     });

@@ -99,7 +99,7 @@ struct Run {
     /// When it will exit in response to SIGTERM.
     exit_at_ms: Option<u64>,
     /// How long it ignores SIGTERM: all but the last second of its grace period.
-    lingers_ms: u64,
+    sigterm_delay_ms: u64,
     checkpoint_at_ms: Option<u64>,
     hung_until_ms: Option<u64>,
     code: Option<i32>,
@@ -314,7 +314,7 @@ impl Supervisors {
 
     /// Processes one run's timers that are due at `at_ms`.
     fn fire_timers(&self, key: RunKey, run: &mut Run, at_ms: u64, rng: &mut Stream) {
-        if run.halt_at_ms.take_if(|still| *still <= at_ms).is_some() {
+        if run.halt_at_ms.take_if(|halt_at_ms| *halt_at_ms <= at_ms).is_some() {
             self.halt(key, run, at_ms);
             if matches!(run.lifecycle.phase(), Phase::Frozen { .. }) {
                 self.0.judge.froze(self.0.node, key);
@@ -331,14 +331,14 @@ impl Supervisors {
             match run.lifecycle.main_ended(EndCause::Exited, at_ms) {
                 // A kill was already pending, and no process is left.
                 None => self.reap(key, run, at_ms),
-                act => self.apply_action(key, run, act, at_ms, rng),
+                action => self.apply_action(key, run, action, at_ms, rng),
             }
         }
         if run.checkpoint_at_ms.take_if(|save| *save <= at_ms).is_some() {
             self.save(key, run, at_ms);
         }
-        let act = run.lifecycle.tick(at_ms);
-        self.apply_action(key, run, act, at_ms, rng);
+        let action = run.lifecycle.tick(at_ms);
+        self.apply_action(key, run, action, at_ms, rng);
     }
 
     /// Uploads to the fenced external store. If that is accepted and the program uses checkpoints, writes one.
@@ -380,8 +380,8 @@ impl Supervisors {
         found.map_or(0, |(step, _)| step)
     }
 
-    fn apply_action(&self, key: RunKey, run: &mut Run, act: Option<Action>, at_ms: u64, rng: &mut Stream) {
-        match act {
+    fn apply_action(&self, key: RunKey, run: &mut Run, action: Option<Action>, at_ms: u64, rng: &mut Stream) {
+        match action {
             Some(Action::Freeze | Action::Kill) if run.since_ms.is_some() => {
                 // A second request must not delay a pending freeze or kill.
                 let halt_at_ms = at_ms + rng.between(0, STOP_BOUND_MS);
@@ -392,7 +392,9 @@ impl Supervisors {
                 run.halt_at_ms = None;
                 self.start_executing(key, run, at_ms);
             }
-            Some(Action::Terminate) => run.exit_at_ms = Some(at_ms + run.lingers_ms + rng.between(0, SHUTDOWN_MS_MAX)),
+            Some(Action::Terminate) => {
+                run.exit_at_ms = Some(at_ms + run.sigterm_delay_ms + rng.between(0, SHUTDOWN_MS_MAX))
+            }
             Some(Action::Freeze) | None => {}
         }
     }
@@ -418,7 +420,7 @@ impl Supervisors {
         if let Some(worked_ms) = run.execution_time_ms(at_ms) {
             (run.worked_ms, run.since_ms) = (worked_ms, None);
             (run.checkpoint_at_ms, run.exit_at_ms, run.halt_at_ms) = (None, None, None);
-            // Only a final snapshot can have this last write.
+            // Write once more at the stop, so that a skipped final snapshot loses data.
             self.copies().write(key);
             self.report_execution(key, run, false);
         }
@@ -464,7 +466,7 @@ impl Processes for Supervisors {
                 since_ms: None,
                 halt_at_ms: None,
                 exit_at_ms: None,
-                lingers_ms: spec.grace_ms.saturating_sub(1_000),
+                sigterm_delay_ms: spec.grace_ms.saturating_sub(1_000),
                 checkpoint_at_ms: None,
                 hung_until_ms: None,
                 code: None,
@@ -480,8 +482,8 @@ impl Processes for Supervisors {
                 self.start_executing(key, &mut run, now_ms);
             } else {
                 run.launch_error = Some("the deadline had passed before the program was started".to_owned());
-                let act = run.lifecycle.main_ended(EndCause::LaunchFailed, now_ms);
-                self.apply_action(key, &mut run, act, now_ms, rng);
+                let action = run.lifecycle.main_ended(EndCause::LaunchFailed, now_ms);
+                self.apply_action(key, &mut run, action, now_ms, rng);
             }
             run
         });
@@ -492,29 +494,30 @@ impl Processes for Supervisors {
         observed
     }
 
-    fn order(&mut self, key: RunKey, order: RunRequest) -> ObservedState {
+    /// Sends a request to a run's supervisor. A hung one ignores all but stop and kill, and is reported as `Silent`.
+    fn order(&mut self, key: RunKey, request: RunRequest) -> ObservedState {
         let now_ms = self.now_ms();
         let mut inner = self.inner();
         let Inner { runs, rng } = &mut *inner;
         let Some(run) = runs.get_mut(&key) else {
             return ObservedState::Ended(Exit::NotStarted);
         };
-        let ends = matches!(order, RunRequest::Stop { .. } | RunRequest::Kill);
+        let ends = matches!(request, RunRequest::Stop { .. } | RunRequest::Kill);
         if run.exit.is_none() && !ends && rng.chance(HANGS_PER_1000) {
             run.hung_until_ms = Some(now_ms + HANG_MS);
         }
         if run.exit.is_none() && (ends || run.observed(now_ms) != ObservedState::Silent) {
             // A deadline takes precedence over a request that arrives at the same instant.
             self.catch_up(key, run, now_ms, rng);
-            if let Ok(act) = run.lifecycle.handle(order, now_ms) {
-                self.apply_action(key, run, act, now_ms, rng);
+            if let Ok(action) = run.lifecycle.handle(request, now_ms) {
+                self.apply_action(key, run, action, now_ms, rng);
             }
         }
         run.exit_reported = run.exit.is_some();
         let observed = run.observed(now_ms);
         drop(inner);
         // A thaw sets a new deadline, well before any timer that was pending during the freeze.
-        if ends || matches!(order, RunRequest::Thaw { .. }) {
+        if ends || matches!(request, RunRequest::Thaw { .. }) {
             self.0.reschedule.notify_one();
         }
         observed

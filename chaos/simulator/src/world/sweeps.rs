@@ -1,4 +1,5 @@
-//! A tenant with a small quota that submits arrays and chains of leases, releases tasks and reruns what failed.
+//! Job array workload: a tenant with a small quota submits arrays and dependent leases, releases tasks and reruns
+//! failed arrays. A gated lease is one that waits for admission, e.g. for its dependencies or quota.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use crate::workload::{client, setup};
 const TENANT: &str = "sweeper";
 /// The label of every array.
 pub(super) const ARRAY: &str = "sweep";
-const WORLDS_PER_1000: u64 = 300;
+const RUNS_PER_1000: u64 = 300;
 /// Limits on the backlog, which the cluster must finish unaided once the faults end.
 const GATED_MAX: usize = 4;
 const TASKS_MAX: u64 = 6;
@@ -34,8 +35,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether this simulation run includes the tenant.
 pub(super) fn is_enabled(cluster: &Cluster) -> bool {
-    let drawn = || runtime::stream("with-task", &[]).chance(WORLDS_PER_1000);
-    cluster.mutant.map_or_else(drawn, Mutant::needs_sweeps)
+    let sampled = || runtime::stream("with-task", &[]).chance(RUNS_PER_1000);
+    cluster.mutant.map_or_else(sampled, Mutant::needs_sweeps)
 }
 
 pub(super) fn owns(lease: &Lease) -> bool {
@@ -121,7 +122,7 @@ fn request(fields: Fields, rng: &mut Stream) -> Command {
     lease.label = fields.array.is_some().then(|| setup::name(ARRAY));
     lease.terms.plan = if rng.chance(150) { Plan::Spot } else { Plan::OnDemand };
     // A GPU costs one micro for each millisecond. The small caps run out, and the large ones limit concurrency.
-    let most = if rng.chance(600) { 1_000 } else { 8_000 };
-    lease.terms.cap_micros = rng.chance(400).then(|| rng.between(100, most));
+    let cap_max = if rng.chance(600) { 1_000 } else { 8_000 };
+    lease.terms.cap_micros = rng.chance(400).then(|| rng.between(100, cap_max));
     Command::CreateLease(Box::new(lease)).with_fields(fields)
 }

@@ -24,7 +24,7 @@ use crate::runtime;
 
 const SNAPSHOT_INTERVAL_MS: u64 = 1_000;
 /// The duration of a restore, during which the directory is incomplete.
-const RESTORE: Duration = Duration::from_millis(30);
+const RESTORE_DURATION: Duration = Duration::from_millis(30);
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 /// Rare enough that warm starts and stale directories occur too.
 const EVICTIONS_PER_1000: u64 = 30;
@@ -157,7 +157,7 @@ impl Directories for SimulatedWorkingCopies {
             }
             let (copies, id) = (self.0.copies(), id_of(&directory));
             copies.files().directories.remove(&id);
-            runtime::sleep(RESTORE).await;
+            runtime::sleep(RESTORE_DURATION).await;
             let version = version_in(snapshot).await?;
             copies
                 .files()

@@ -57,6 +57,7 @@ impl WorkingCopies {
         let files = &mut *self.files();
         for id in files.mounts.get(&run).into_iter().flatten() {
             files.writes += 1;
+            // Unique across nodes.
             let version = self.node.0 * 1_000_000 + files.writes;
             files
                 .directories

@@ -24,11 +24,11 @@ use crate::runtime;
 use crate::workload::{client, setup};
 
 /// A tenant without a backlog. The main tenant is also subject to quotas, suspensions and exhausted funds.
-const STUDIO: &str = "studio";
+const UNRESTRICTED_TENANT: &str = "studio";
 const VOLUMES: [(&str, VolumeKind, &str); 4] = [
-    (STUDIO, VolumeKind::Workspace, "dev"),
-    (STUDIO, VolumeKind::Workspace, "fork"),
-    (STUDIO, VolumeKind::Volume, "data"),
+    (UNRESTRICTED_TENANT, VolumeKind::Workspace, "dev"),
+    (UNRESTRICTED_TENANT, VolumeKind::Workspace, "fork"),
+    (UNRESTRICTED_TENANT, VolumeKind::Volume, "data"),
     (setup::TENANT, VolumeKind::Workspace, "lab"),
 ];
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(super) async fn run(cluster: Cluster) {
     let mut clients = Vec::new();
     for (tenant, kind, name) in VOLUMES {
         let rng = runtime::stream("workspaces", &[]).child(name);
-        clients.push(operate(
+        clients.push(run_client(
             &cluster,
             VolumeName::new(&setup::name(tenant), kind, &setup::name(name)),
             rng,
@@ -47,7 +47,7 @@ pub(super) async fn run(cluster: Cluster) {
     join_all(clients).await;
 }
 
-async fn operate(cluster: &Cluster, name: VolumeName, mut rng: Stream) {
+async fn run_client(cluster: &Cluster, name: VolumeName, mut rng: Stream) {
     while !cluster.is_closed() {
         let state = rng
             .pick(&cluster.machines[..])

@@ -26,6 +26,7 @@ fn recovered_node(event: &Event) -> Option<NodeId> {
 }
 
 impl Ledger {
+    /// Starts and ends the billing pauses that an event affects.
     pub(super) fn pause(&mut self, record: &EventRecord) {
         match &record.event {
             // `NodeQuieted` announces a daemon restart.
@@ -38,14 +39,14 @@ impl Ledger {
             }
             _ => {}
         }
-        let follow = |account: &mut Account| {
+        let update = |account: &mut Account| {
             let is_limited = self.reports && self.credit_limits.get(&account.tenant) == Some(&true);
             account.overdraft_ms = SILENCE_MS_MIN * u64::from(is_limited);
             account.replay_pause_event(record, &self.restarting, self.reports, self.timing);
         };
         match record.event.lease() {
-            Some(lease) => self.accounts.get_mut(&lease).into_iter().for_each(follow),
-            None => self.accounts.values_mut().for_each(follow),
+            Some(lease) => self.accounts.get_mut(&lease).into_iter().for_each(update),
+            None => self.accounts.values_mut().for_each(update),
         }
     }
 }
@@ -55,11 +56,11 @@ impl Account {
         &mut self,
         record: &EventRecord,
         restarting: &BTreeSet<NodeId>,
-        reports: bool,
+        nodes_report: bool,
         timing: LeaseTiming,
     ) {
         let (at_ms, ranks) = (record.at.0, &mut self.ranks);
-        let restarts = !ranks.running.is_disjoint(restarting);
+        let is_restarting = !ranks.running.is_disjoint(restarting);
         match (&record.event, &mut self.interval) {
             (Event::StartAccepted { .. }, _) => {
                 ranks.running = self.allocations.iter().map(|part| part.node).collect();
@@ -68,7 +69,7 @@ impl Account {
             (Event::AllocationExited { epoch, node, .. }, _) if *epoch == self.epoch => {
                 ranks.running.remove(node);
             }
-            _ if !reports => {}
+            _ if !nodes_report => {}
             // After a gap in the log, such as a loss of quorum, every rank must report its run time.
             (Event::SilenceEnded { .. }, _) => ranks.awaiting_report.clone_from(&ranks.running),
             (event, interval) if recovered_node(event).is_some_and(|node| ranks.running.contains(&node)) => {
@@ -83,7 +84,7 @@ impl Account {
                     .filter(|report| report.epoch == self.epoch) =>
             {
                 ranks.awaiting_report.remove(&report.node);
-                if ranks.awaiting_report.is_empty() && !restarts && self.reachable && self.interval.is_some() {
+                if ranks.awaiting_report.is_empty() && !is_restarting && self.reachable && self.interval.is_some() {
                     self.resume(at_ms, true);
                 }
             }
@@ -92,8 +93,10 @@ impl Account {
                 interval.unnoticed_ms +=
                     record.at.since(contact).0.min(SILENCE_MS_MIN.max(timing.ttl_ms())) * u64::from(is_own);
             }
-            (Event::LeaseRepriced { from, .. }, Some(interval)) if restarts => interval.paused_since_ms = Some(from.0),
-            (_, Some(interval)) if restarts => interval.paused_since_ms = interval.paused_since_ms.or(Some(at_ms)),
+            (Event::LeaseRepriced { from, .. }, Some(interval)) if is_restarting => {
+                interval.paused_since_ms = Some(from.0)
+            }
+            (_, Some(interval)) if is_restarting => interval.paused_since_ms = interval.paused_since_ms.or(Some(at_ms)),
             _ => {}
         }
     }

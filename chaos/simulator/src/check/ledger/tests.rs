@@ -168,6 +168,7 @@ fn running_time_is_charged_once_at_the_price_of_the_devices() {
 #[test]
 fn wrong_amount_interval_or_rate_is_caught() {
     for line in [
+        // Wrong amount, end, start and unpaid time, in that order.
         charged(1_000, 4_000, 0, 6_001),
         charged(1_000, 4_001, 0, 6_002),
         charged(999, 4_000, 0, 6_002),
@@ -208,11 +209,14 @@ fn unreachable_time_is_billed_only_if_a_single_node_lease_reports_it() {
         events.extend([(5_000, THAWED), (6_000, line), (6_000, ENDING)]);
         events
     };
-    let (none, some) = (charged(1_000, 6_000, 3_000, 4_000), charged(1_000, 6_000, 500, 9_000));
-    assert_eq!(outcome(None, &[1], outage(None, none.clone())), Ok(()));
-    assert_eq!(outcome(None, &[1], outage(Some(returned(500)), some.clone())), Ok(()));
-    assert!(outcome(None, &[1, 2], outage(Some(returned(500)), some)).is_err());
-    assert_eq!(outcome(None, &[1, 2], outage(Some(returned(500)), none)), Ok(()));
+    let (outage_free, freeze_free) = (charged(1_000, 6_000, 3_000, 4_000), charged(1_000, 6_000, 500, 9_000));
+    assert_eq!(outcome(None, &[1], outage(None, outage_free.clone())), Ok(()));
+    assert_eq!(
+        outcome(None, &[1], outage(Some(returned(500)), freeze_free.clone())),
+        Ok(())
+    );
+    assert!(outcome(None, &[1, 2], outage(Some(returned(500)), freeze_free)).is_err());
+    assert_eq!(outcome(None, &[1, 2], outage(Some(returned(500)), outage_free)), Ok(()));
 }
 
 #[test]
