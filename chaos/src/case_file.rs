@@ -80,15 +80,15 @@ pub(crate) fn shrink(file: &Path, out: &Path, runs: u64) -> Result<Verdict, Box<
     let case = Case::read(file)?;
     let mut fewest_faults = case.plan.steps.len();
     let mut run_case = |case: &Case| {
-        let ran = case.rerun();
-        if ran.checker.is_some() && ran.plan.steps.len() < fewest_faults {
-            fewest_faults = ran.plan.steps.len();
+        let result = case.rerun();
+        if result.checker.is_some() && result.plan.steps.len() < fewest_faults {
+            fewest_faults = result.plan.steps.len();
             eprintln!("still fails with {fewest_faults} faults");
         }
-        ran
+        result
     };
     let stopped = command::interrupt_flag()?;
-    let should_continue = |ran| ran < runs && !stopped.load(SeqCst);
+    let should_continue = |runs_done| runs_done < runs && !stopped.load(SeqCst);
     let Some(shrunk) = shrink::shrink(&case, &should_continue, &mut run_case) else {
         return Err(format!("{} passes here, so there is nothing to shrink", file.display()).into());
     };

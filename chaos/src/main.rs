@@ -243,13 +243,16 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => {
             // clap returns `--help` and `--version` as errors.
-            let wanted = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+            let is_help = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
             let _ = error.print();
-            return ExitCode::from(if wanted { 0 } else { USAGE });
+            return ExitCode::from(if is_help { 0 } else { USAGE });
         }
     };
-    let told = arguments.log.as_deref().map_or(Ok(()), logging::init);
-    match told.map_err(Into::into).and_then(|()| dispatch(arguments.verb)) {
+    let logging_result = arguments.log.as_deref().map_or(Ok(()), logging::init);
+    match logging_result
+        .map_err(Into::into)
+        .and_then(|()| dispatch(arguments.verb))
+    {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
             eprint!("error: {error}");
@@ -292,7 +295,7 @@ fn dispatch(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
             prepare(from, count, keep.as_deref())?;
             let until_ms = budget.map(|Span(ms)| OsClock.boot_ms().saturating_add(ms));
             let stopped = command::interrupt_flag()?;
-            let over = || stopped.load(SeqCst) || until_ms.is_some_and(|until_ms| OsClock.boot_ms() >= until_ms);
+            let should_stop = || stopped.load(SeqCst) || until_ms.is_some_and(|until_ms| OsClock.boot_ms() >= until_ms);
             let options = world.options(None, false);
             let traces = traces.as_deref().map(create).transpose()?;
             let record = |report: &Report| {
@@ -303,7 +306,7 @@ fn dispatch(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
                 }
             };
             let run_seed = |seed| world::run(seed, &options);
-            let sweep = timed(|| sweep::run(from, count, jobs.into(), over, run_seed, record));
+            let sweep = timed(|| sweep::run(from, count, jobs.into(), should_stop, run_seed, record));
             print_summary(&sweep, json);
             Ok(sweep.verdict())
         }
@@ -415,7 +418,7 @@ fn print_summary(sweep: &Sweep, json: bool) {
         return;
     }
     let Sweep {
-        asked,
+        asked: requested,
         seeds,
         violations,
         void,
@@ -426,8 +429,8 @@ fn print_summary(sweep: &Sweep, json: bool) {
         pairs_met,
         ..
     } = sweep;
-    if seeds < asked {
-        println!("ran {seeds} of {asked} seeds: out of time or interrupted");
+    if seeds < requested {
+        println!("ran {seeds} of {requested} seeds: out of time or interrupted");
     }
     println!("{seeds} seeds: {violations} violations, {void} void, {undecided} undecided, {commands} commands");
     println!("{simulated_per_cpu:.1} simulated seconds per CPU second");
@@ -443,8 +446,8 @@ fn print_summary(sweep: &Sweep, json: bool) {
 
 /// CPU time of this process, summed over its threads.
 fn cpu_ms() -> u64 {
-    let spent = clock_gettime(ClockId::ProcessCPUTime);
-    u64::try_from(spent.tv_sec * 1_000 + spent.tv_nsec / 1_000_000).unwrap_or(0)
+    let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
+    u64::try_from(cpu_time.tv_sec * 1_000 + cpu_time.tv_nsec / 1_000_000).unwrap_or(0)
 }
 
 fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn Error>> {
@@ -458,17 +461,17 @@ fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn
     // Injected bugs make replicas panic. The checkers report that, so suppress the panic messages.
     std::panic::set_hook(Box::new(|_| ()));
     let hunt = |mutant| {
-        let caught = hunt(mutant, seeds, &|| stopped.load(SeqCst))?;
+        let result = hunt(mutant, seeds, &|| stopped.load(SeqCst))?;
         if !json {
             let name = mutant
                 .to_possible_value()
                 .map_or_else(String::new, |value| value.get_name().to_owned());
-            match (&caught.seeds, &caught.checker) {
+            match (&result.seeds, &result.checker) {
                 (Some(seed), Some(checker)) => println!("{name:<24} caught by {checker} in seed {seed}"),
                 _ => println!("{name:<24} not caught in {seeds} seeds"),
             }
         }
-        Some(caught)
+        Some(result)
     };
     let summary = MutantSummary::of(all.into_iter().map_while(hunt).collect());
     if summary.mutants.len() < requested {

@@ -182,12 +182,12 @@ async fn wait_for_voters(connector: &Connector) -> Result<Vec<Endpoint>, RealErr
 async fn start_workloads(
     connector: &Connector,
     endpoints: &[Endpoint],
-    work: &Path,
+    workload: &Path,
     heartbeat_dir: &Path,
 ) -> Result<(), RealError> {
     let client = connector.client(endpoints.iter().map(|endpoint| endpoint.address.clone()).collect())?;
     let command = [
-        work.display().to_string(),
+        workload.display().to_string(),
         "beat".to_owned(),
         heartbeat_dir.display().to_string(),
     ];
@@ -273,12 +273,12 @@ impl Nemesis<'_> {
 
     /// Injects one fault and heals it. An error is a violation: the checker's name and a description.
     async fn run_fault(&mut self, fault: NodeFault) -> Result<FaultResult, (&'static str, String)> {
-        let serves = |error: RigError| {
+        let serving_violation = |error: RigError| {
             let source = std::error::Error::source(&error).map(|source| format!(": {source}"));
             ("serves", format!("{error}{}", source.unwrap_or_default()))
         };
-        let heals = |reason| ("heals", reason);
-        let leader_index = self.wait_until_healthy().await.map_err(heals)?;
+        let recovery_violation = |reason| ("heals", reason);
+        let leader_index = self.wait_until_healthy().await.map_err(recovery_violation)?;
         if let Some(reason) = self.rig.ended().pop() {
             return Err(("serves", reason));
         }
@@ -287,9 +287,9 @@ impl Nemesis<'_> {
             Target::Replica(index) => usize::from(index),
         };
         let injected_ns = OsClock.boot_ns();
-        self.rig.inject(victim, fault.blow).await.map_err(serves)?;
+        self.rig.inject(victim, fault.blow).await.map_err(serving_violation)?;
         let timed_out = || {
-            heals(format!(
+            recovery_violation(format!(
                 "writes did not recover within {TIMEOUT:?} of the fault on {}",
                 self.rig.label(victim)
             ))
@@ -301,13 +301,13 @@ impl Nemesis<'_> {
                 .await
                 .ok_or_else(timed_out)?;
         }
-        let until = Duration::from_millis(fault.span_ms);
-        let passed = Duration::from_nanos(OsClock.boot_ns() - injected_ns);
+        let duration = Duration::from_millis(fault.span_ms);
+        let elapsed = Duration::from_nanos(OsClock.boot_ns() - injected_ns);
         // A stop request cuts a long fault short.
-        let _ = tokio::time::timeout(until.saturating_sub(passed), self.stop.wait_for(|stop| *stop)).await;
-        self.rig.heal(victim, fault.blow).await.map_err(serves)?;
+        let _ = tokio::time::timeout(duration.saturating_sub(elapsed), self.stop.wait_for(|stop| *stop)).await;
+        self.rig.heal(victim, fault.blow).await.map_err(serving_violation)?;
         let timed_out = || {
-            heals(format!(
+            recovery_violation(format!(
                 "writes did not recover within {TIMEOUT:?} of healing {}",
                 self.rig.label(victim)
             ))

@@ -107,10 +107,10 @@ pub fn run(options: Options) -> Result<Outcome, StressError> {
         .map(|_| runtime.spawn(write(cluster.handle(), next.clone(), written.clone(), options.events)))
         .collect();
     let (mut leader_changes, mut compactions) = (0, 0);
-    // Spread faults evenly: split the events into `all` intervals, and fire in the middle of each.
-    let due = |done: u64, all: u64| (2 * done + 1) * options.events / (2 * all.max(1));
+    // Spread faults evenly: split the events into `total` intervals, and fire in the middle of each.
+    let due = |done: u64, total: u64| (2 * done + 1) * options.events / (2 * total.max(1));
     loop {
-        let over = writers.iter().all(JoinHandle::is_finished);
+        let writers_done = writers.iter().all(JoinHandle::is_finished);
         let now = written.load(Ordering::SeqCst);
         if leader_changes < options.leader_changes && now >= due(leader_changes, options.leader_changes) {
             cluster.change_leader()?;
@@ -119,11 +119,11 @@ pub fn run(options: Options) -> Result<Outcome, StressError> {
             let slowest = positions.iter().map(|position| position.load(Ordering::SeqCst)).min();
             match cluster.compact(slowest.unwrap_or(0))? {
                 true => compactions += 1,
-                false if over => break,
+                false if writers_done => break,
                 // The slowest subscriber has not advanced by a full segment since the last compaction.
                 false => std::thread::sleep(POLL_INTERVAL * 50),
             }
-        } else if over {
+        } else if writers_done {
             break;
         } else {
             std::thread::sleep(POLL_INTERVAL);
@@ -157,7 +157,7 @@ async fn write(nodes: node::ClusterHandle, next: Arc<AtomicU64>, written: Arc<At
         if numbers.is_empty() {
             return;
         }
-        let all = numbers.len() as u64;
+        let total = numbers.len() as u64;
         while !numbers.is_empty() {
             attempt += 1;
             let Some((node, propose)) = nodes.leader(attempt) else {
@@ -171,7 +171,7 @@ async fn write(nodes: node::ClusterHandle, next: Arc<AtomicU64>, written: Arc<At
             let mut outcomes = outcomes.unwrap_or_default().into_iter();
             numbers.retain(|_| !matches!(outcomes.next(), Some(Proposed::Applied { .. })));
         }
-        written.fetch_add(all, Ordering::SeqCst);
+        written.fetch_add(total, Ordering::SeqCst);
     }
 }
 

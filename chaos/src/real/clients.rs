@@ -260,16 +260,19 @@ impl Shared {
         self.history().observations.push(returned);
     }
 
-    fn record_outcome(&self, request: RequestId, knowledge: RequestOutcome) {
+    fn record_outcome(&self, request: RequestId, outcome: RequestOutcome) {
         let mut history = self.history();
         let counts = &mut history.counts;
-        match knowledge {
+        match outcome {
             RequestOutcome::Acknowledged(_) => counts.acknowledged += 1,
             RequestOutcome::Refused => counts.refused += 1,
             RequestOutcome::Unknown => counts.unknown += 1,
         }
         let request = key(request);
-        history.observations.push(Observation::Answered { request, knowledge });
+        history.observations.push(Observation::Answered {
+            request,
+            knowledge: outcome,
+        });
     }
 
     fn record_ack(&self, writer: usize, sent_ns: u64) {

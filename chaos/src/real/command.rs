@@ -141,8 +141,8 @@ pub(crate) fn print_summary(outcome: &Outcome) -> Verdict {
     for violation in &outcome.broken {
         eprintln!("violation: {violation}");
     }
-    for open in &outcome.open {
-        eprintln!("undecided: {open}");
+    for undecided in &outcome.open {
+        eprintln!("undecided: {undecided}");
     }
     let verdict = outcome.verdict();
     if verdict == Verdict::Void {

@@ -42,15 +42,16 @@ pub fn expendable_leader(voters: &[Voter], down_max: usize) -> Result<Leader, St
         return Err("no voter is reachable".to_owned());
     };
     let newest = views().map(|view| view.applied).max().unwrap_or_default();
-    let follows = |view: &ClusterView| {
+    let is_caught_up = |view: &ClusterView| {
         let has_contact = view
             .leader_heard_ms_ago
             .is_some_and(|age_ms| age_ms <= HEARTBEAT_AGE_MS_MAX);
         has_contact && view.term == term && view.applied + LAG_MAX >= newest
     };
-    let is_up = |voter: &Voter| voter.view.as_ref().is_some_and(follows);
-    let leads = |voter: &Voter| is_up(voter) && voter.view.as_ref().is_some_and(|view| view.leader == Some(voter.node));
-    let Some(place) = voters.iter().position(leads) else {
+    let is_up = |voter: &Voter| voter.view.as_ref().is_some_and(is_caught_up);
+    let is_leader =
+        |voter: &Voter| is_up(voter) && voter.view.as_ref().is_some_and(|view| view.leader == Some(voter.node));
+    let Some(place) = voters.iter().position(is_leader) else {
         return Err(format!("no leader in the latest term, {term}"));
     };
     let down: Vec<&str> = voters
@@ -58,15 +59,15 @@ pub fn expendable_leader(voters: &[Voter], down_max: usize) -> Result<Leader, St
         .filter(|voter| !is_up(voter))
         .map(|voter| voter.label.as_str())
         .collect();
-    let left = voters.len() - down.len() - 1;
+    let remaining = voters.len() - down.len() - 1;
     let quorum = voters.len() / 2 + 1;
     let missing = match down.is_empty() {
         true => String::new(),
         false => format!(" (unreachable or lagging: {})", down.join(", ")),
     };
-    if left < quorum {
+    if remaining < quorum {
         return Err(format!(
-            "losing the leader would leave {left} of {} voters, but the quorum is {quorum}{missing}",
+            "losing the leader would leave {remaining} of {} voters, but the quorum is {quorum}{missing}",
             voters.len()
         ));
     }

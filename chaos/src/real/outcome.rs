@@ -73,12 +73,12 @@ pub struct Outcome {
 impl Outcome {
     /// Summarizes a run. The checkers must have finished.
     pub fn new(profile: Profile, runs: u64, recoveries: &[RecoveryTime], counts: Counts, checkers: &Checkers) -> Self {
-        let (broken, open) = (checkers.violations().to_vec(), checkers.undecided());
+        let (violations, undecided) = (checkers.violations().to_vec(), checkers.undecided());
         Self {
             double_runs: 0,
             failover_s: Seconds::of(recoveries.iter().map(|recovery| recovery.first_ns)),
-            violations: broken.len(),
-            undecided: open.len(),
+            violations: violations.len(),
+            undecided: undecided.len(),
             profile,
             seed: None,
             runs,
@@ -86,8 +86,8 @@ impl Outcome {
             every_client_s: Seconds::of(recoveries.iter().map(|recovery| recovery.all_ns)),
             starts: 0,
             counts,
-            broken,
-            open,
+            broken: violations,
+            open: undecided,
         }
     }
 

@@ -112,7 +112,7 @@ impl Profile {
             true => Target::Leader,
             false => Target::Replica(index),
         };
-        let (blow, span_ms) = match self {
+        let (kind, span_ms) = match self {
             Self::LeaderKill => (FaultKind::KillDaemon, 0),
             // Sometimes long enough for the node to be declared lost, so that its workloads migrate.
             Self::NodeKill | Self::ZoneLoss => (FaultKind::KillNode, log_uniform(&mut rng, 1_000, 4)),
@@ -123,12 +123,12 @@ impl Profile {
             }
             Self::Partition => (FaultKind::Cut(Direction::Both), log_uniform(&mut rng, 100, 7)),
             Self::OneWay => {
-                let way = if rng.chance(500) {
+                let direction = if rng.chance(500) {
                     Direction::Inward
                 } else {
                     Direction::Outward
                 };
-                (FaultKind::Cut(way), log_uniform(&mut rng, 100, 7))
+                (FaultKind::Cut(direction), log_uniform(&mut rng, 100, 7))
             }
             Self::Loss => {
                 let percent = u8::try_from(rng.between(5, 40)).expect("fits in u8");
@@ -137,7 +137,11 @@ impl Profile {
             Self::PowerLoss => (FaultKind::LosePower, rng.below(2_000)),
             Self::DiskError => (FaultKind::RefuseWrites, rng.below(2_000)),
         };
-        NodeFault { target, blow, span_ms }
+        NodeFault {
+            target,
+            blow: kind,
+            span_ms,
+        }
     }
 }
 
@@ -173,23 +177,28 @@ mod tests {
 
     #[test]
     fn pauses_are_short_and_long_and_hit_every_node() {
-        let strikes = faults(Profile::Pause);
+        let pauses = faults(Profile::Pause);
         let count = |low, high| {
             let within = |fault: &&NodeFault| (low..=high).contains(&fault.span_ms);
-            strikes.iter().filter(within).count()
+            pauses.iter().filter(within).count()
         };
-        assert_eq!(count(100, PAUSE_MS_MAX), strikes.len());
+        assert_eq!(count(100, PAUSE_MS_MAX), pauses.len());
         // A pause of over 5 s gets the node declared lost.
         assert!(count(100, 1_000) > 300 && count(5_000, PAUSE_MS_MAX) > 100);
         for index in 0..NODES {
-            assert!(strikes.iter().any(|fault| fault.target == Target::Replica(index)));
+            assert!(pauses.iter().any(|fault| fault.target == Target::Replica(index)));
         }
     }
 
     #[test]
     fn one_way_partitions_block_exactly_one_direction() {
-        let strikes = faults(Profile::OneWay);
-        let count = |way| strikes.iter().filter(|fault| fault.blow == FaultKind::Cut(way)).count();
+        let partitions = faults(Profile::OneWay);
+        let count = |direction| {
+            partitions
+                .iter()
+                .filter(|fault| fault.blow == FaultKind::Cut(direction))
+                .count()
+        };
         assert_eq!(count(Direction::Both), 0);
         assert!(count(Direction::Inward) > 400 && count(Direction::Outward) > 400);
     }

@@ -184,13 +184,13 @@ pub async fn compare_states(endpoints: &[Endpoint], checkers: &mut Checkers) {
 async fn hash_of(endpoint: &Endpoint) -> Result<(u64, u64), String> {
     let describe = |reason: String| format!("cannot read the state of {}: {reason}", endpoint.label);
     let mut bytes = Vec::new();
-    let take = |piece: &[u8]| {
-        bytes.extend_from_slice(piece);
+    let append = |chunk: &[u8]| {
+        bytes.extend_from_slice(chunk);
         Ok(())
     };
     let fetched = endpoint
         .client
-        .fetch("/v1/cluster/backup?consistency=stale", take)
+        .fetch("/v1/cluster/backup?consistency=stale", append)
         .await;
     fetched.map_err(|error| describe(error.to_string()))?;
     let header = backup::read(&bytes)

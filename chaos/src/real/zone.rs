@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct ZoneNemesis {
     cluster: LocalCluster,
     client: Client,
-    beats: PathBuf,
+    heartbeat_dir: PathBuf,
 }
 
 pub(super) async fn run(
@@ -40,18 +40,22 @@ pub(super) async fn run(
     progress: impl Fn(String),
 ) -> Result<Outcome, RealError> {
     let cluster = large::start(&options.program, nodes).await.map_err(RigError::from)?;
-    let (client, beats) = (
+    let (client, heartbeat_dir) = (
         cluster.client().map_err(RealError::Unready)?,
         cluster.path().join("beats"),
     );
-    std::fs::create_dir(&beats)?;
-    let (mut nemesis, mut checkers, mut took_ns) = (
-        ZoneNemesis { cluster, client, beats },
+    std::fs::create_dir(&heartbeat_dir)?;
+    let (mut nemesis, mut checkers, mut failovers_ns) = (
+        ZoneNemesis {
+            cluster,
+            client,
+            heartbeat_dir,
+        },
         Checkers::of(Vec::new()),
         Vec::new(),
     );
-    while (took_ns.len() as u64) < options.runs && !*stop.borrow() && checkers.violations().is_empty() {
-        let leases = nemesis.fill(options).await?;
+    while (failovers_ns.len() as u64) < options.runs && !*stop.borrow() && checkers.violations().is_empty() {
+        let leases = nemesis.start_leases(options).await?;
         let paused = nemesis.pause_leader().await?;
         let after = nemesis.leases().await?;
         let has_stayed = |lease: &LeaseView| after.iter().any(|now| (now.id, now.epoch) == (lease.id, lease.epoch));
@@ -67,7 +71,7 @@ pub(super) async fn run(
         let (zone, lost, ns) = nemesis.lose_zone().await?;
         progress(format!(
             "{:4}  zone {zone}: {lost} leases ran again after {:.2} s",
-            took_ns.len() + 1,
+            failovers_ns.len() + 1,
             ns as f64 / 1e9
         ));
         if Duration::from_nanos(ns) > FAILOVER_MAX {
@@ -76,10 +80,10 @@ pub(super) async fn run(
                 format!("the leases of zone {zone} took longer than {FAILOVER_MAX:?}"),
             );
         }
-        took_ns.push(ns);
+        failovers_ns.push(ns);
         nemesis.restore(&zone).await?;
     }
-    let starts = heartbeat::runs(&nemesis.beats)?;
+    let starts = heartbeat::runs(&nemesis.heartbeat_dir)?;
     let overlaps = heartbeat::overlaps(&starts);
     overlaps
         .iter()
@@ -89,11 +93,11 @@ pub(super) async fn run(
     }
     Ok(Outcome {
         double_runs: overlaps.len(),
-        failover_s: Seconds::of(took_ns.iter().copied()),
+        failover_s: Seconds::of(failovers_ns.iter().copied()),
         starts: starts.len(),
         ..Outcome::new(
             options.profile,
-            took_ns.len() as u64,
+            failovers_ns.len() as u64,
             &[],
             Default::default(),
             &checkers,
@@ -114,10 +118,10 @@ impl ZoneNemesis {
     }
 
     /// Waits until each of these leases has a run that started after `after_ns`. Returns the latest start time.
-    async fn running(&self, leases: &BTreeSet<String>, after_ns: u64) -> Result<u64, RealError> {
+    async fn wait_until_running(&self, leases: &BTreeSet<String>, after_ns: u64) -> Result<u64, RealError> {
         let waiting = async {
             loop {
-                let runs = heartbeat::runs(&self.beats)?;
+                let runs = heartbeat::runs(&self.heartbeat_dir)?;
                 let first = |lease: &String| {
                     runs.iter()
                         .find(|run| run.lease == *lease && run.first_ns > after_ns)
@@ -135,33 +139,33 @@ impl ZoneNemesis {
     }
 
     /// Leases half of the nodes, spread over the zones.
-    async fn fill(&self, options: &Options) -> Result<Vec<LeaseView>, RealError> {
+    async fn start_leases(&self, options: &Options) -> Result<Vec<LeaseView>, RealError> {
         let (command, mut ids) = (
             [
                 options.work.display().to_string(),
                 "beat".to_owned(),
-                self.beats.display().to_string(),
+                self.heartbeat_dir.display().to_string(),
             ],
             BTreeSet::new(),
         );
         for node in self.cluster.nodes().iter().take(self.cluster.nodes().len().div_ceil(2)) {
-            let mut order = LeaseOrder {
+            let mut request = LeaseOrder {
                 single_node: true,
                 ..LeaseOrder::new(large::GPUS, LEASE_MS, command.to_vec())
             };
-            order
+            request
                 .prefer_zones
                 .extend(node.spec.zone.parse().ok().map(|zone| (zone, 1)));
             ids.insert(
                 self.client
-                    .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+                    .command::<LeaseAccepted>(Method::POST, "/v1/leases", &request)
                     .await?
                     .body
                     .lease
                     .to_string(),
             );
         }
-        self.running(&ids, 0).await?;
+        self.wait_until_running(&ids, 0).await?;
         self.leases().await
     }
 
@@ -205,7 +209,11 @@ impl ZoneNemesis {
         for index in indexes {
             self.cluster.kill_all(index).await;
         }
-        Ok((zone, lost.len(), self.running(&lost, killed_ns).await? - killed_ns))
+        Ok((
+            zone,
+            lost.len(),
+            self.wait_until_running(&lost, killed_ns).await? - killed_ns,
+        ))
     }
 
     /// Brings the zone back and releases every lease.
@@ -221,13 +229,13 @@ impl ZoneNemesis {
                 .await
                 .map_err(RigError::from)?;
         }
-        let emptied = async {
+        let all_ended = async {
             while !self.leases().await?.is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
-        tokio::time::timeout(TIMEOUT, emptied)
+        tokio::time::timeout(TIMEOUT, all_ended)
             .await
             .map_err(|_| RealError::Unready("released leases did not end".to_owned()))?
     }

@@ -97,10 +97,10 @@ impl ClusterHandle {
         self.bearer.reveal().expose().clone()
     }
 
-    /// The subscription service of the running node that the random number `draw` selects.
-    pub(super) fn any(&self, draw: u64) -> Option<Arc<dyn ClientService>> {
+    /// The subscription service of the running node that the random number `random` selects.
+    pub(super) fn any(&self, random: u64) -> Option<Arc<dyn ClientService>> {
         let running = lock(&self.running);
-        let index = usize::try_from(draw % running.len().max(1) as u64).ok()?;
+        let index = usize::try_from(random % running.len().max(1) as u64).ok()?;
         running
             .values()
             .nth(index)
@@ -148,9 +148,9 @@ impl Cluster {
         let peer = Peer {
             address: setup::address(first).to_string(),
         };
-        let alone = BTreeMap::from([(first.0, peer)]);
+        let initial_members = BTreeMap::from([(first.0, peer)]);
         handle
-            .block_on(replica.raft().initialize(alone))
+            .block_on(replica.raft().initialize(initial_members))
             .map_err(StressError::of)?;
         let mut commands = setup::commands(&nodes);
         commands.push(setup::of_operator(first, cluster.token()));
@@ -218,9 +218,9 @@ impl Cluster {
         leading.max().map(|(_, node)| node)
     }
 
-    fn wait(&self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), StressError> {
+    fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) -> Result<(), StressError> {
         let deadline_ms = OsClock.boot_ms() + TIMEOUT_MS;
-        while !holds(self) {
+        while !condition(self) {
             if OsClock.boot_ms() > deadline_ms {
                 return Err(StressError(format!("timed out waiting for {what}")));
             }
@@ -306,8 +306,12 @@ impl Cluster {
     ) -> Result<NodeParts, StressError> {
         let (log, thread) = opened.start_thread::<TokioRuntime>(None).map_err(StressError::of)?;
         let (source, events, snapshots) = (machine.source(), machine.event_log(), machine.snapshots());
-        let (router, stamps, members) = (Arc::new(Router::new()), source.clone(), source.clone());
-        let RunningReplica { replica, questions, .. } = start(Parts {
+        let (router, stamp_source, membership_source) = (Arc::new(Router::new()), source.clone(), source.clone());
+        let RunningReplica {
+            replica,
+            questions: control_service,
+            ..
+        } = start(Parts {
             me,
             config: raft_config()?,
             kept: Arc::new(RaftStorage {
@@ -322,9 +326,9 @@ impl Cluster {
             transport: self.network.transport(me),
             router: router.clone(),
             clock: Arc::new(OsClock),
-            applied_stamp: Arc::new(move || stamps.state().applied.stamp),
+            applied_stamp: Arc::new(move || stamp_source.state().applied.stamp),
             trims: Arc::new(|| true),
-            picture: Arc::new(move || membership(&members.state())),
+            picture: Arc::new(move || membership(&membership_source.state())),
             may_vote: Arc::new(|_| true),
             authority_key: Arc::new(|| None),
             hashes: Arc::new(AppliedHashes(source.clone())),
@@ -335,7 +339,7 @@ impl Cluster {
         .map_err(StressError::of)?;
         router.register(
             Class::Control,
-            Arc::new(KindRouter::default().with(kind::CONTROL_REQUEST, questions)),
+            Arc::new(KindRouter::default().with(kind::CONTROL_REQUEST, control_service)),
         );
         self.network.add(me, router);
         self.network.heal(me);
@@ -392,6 +396,7 @@ fn build_api(
     let stub = Arc::new(Stub);
     Ok(Api::new(ApiParts {
         node: me,
+        // The CA's fingerprint.
         authority: [0; 32],
         propose: replica.clone(),
         linearize: replica.clone(),

@@ -84,8 +84,8 @@ async fn recover_and_crash(volume: &Volume, dir: &Path, round: u64, acked: &Arc<
     assert_eq!(found, (0..next).map(entry).collect::<Vec<_>>(), "round {round}");
     // Vary the crash point, so that it sometimes falls near a segment boundary.
     let wanted = durable + 300 + round * 611 % 4_000;
-    let (following, mut writing) = (acked.clone(), log.clone());
-    let writer = tokio::spawn(async move { write(&mut writing, next, &following).await });
+    let (writer_acked, mut writer_log) = (acked.clone(), log.clone());
+    let writer = tokio::spawn(async move { write(&mut writer_log, next, &writer_acked).await });
     while acked.load(Ordering::SeqCst) < wanted {
         tokio::task::yield_now().await;
     }
@@ -137,7 +137,7 @@ async fn log_stops_on_a_full_disk_and_reopens_once_space_is_freed() {
     for round in 0..rounds {
         let ballast = volume.at().join("ballast");
         let free = rustix::fs::statvfs(volume.at()).unwrap();
-        let room = free.f_bavail * free.f_frsize;
+        let free_bytes = free.f_bavail * free.f_frsize;
         // Leave space for only a few segments.
         let file = File::create(&ballast).unwrap();
         let leave = (3 + round % 3) << 20;
@@ -145,7 +145,7 @@ async fn log_stops_on_a_full_disk_and_reopens_once_space_is_freed() {
             &file,
             rustix::fs::FallocateFlags::empty(),
             0,
-            room.saturating_sub(leave).max(1),
+            free_bytes.saturating_sub(leave).max(1),
         )
         .unwrap();
         let opened = OpenedLog::open(Arc::new(RealDisk), &dir, OPTIONS).unwrap();

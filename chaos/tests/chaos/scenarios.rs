@@ -82,8 +82,8 @@ fn restart_of_a_quorum_freezes_nothing() {
 fn gang_continues_after_an_interruption_that_loses_its_node() {
     // Whether a gang on a given node lasts that long depends on the random leases.
     let continued = (0..3).any(|index| {
-        let blip = partition(Target::Replica(index), Direction::Both, 7_000);
-        let report = run_seed(LONG_GANGS, 10_000, &[(1_500, blip)], true);
+        let outage = partition(Target::Replica(index), Direction::Both, 7_000);
+        let report = run_seed(LONG_GANGS, 10_000, &[(1_500, outage)], true);
         let mut gangs = BTreeSet::new();
         events(&report).any(|event| match event {
             Event::PlacementCommitted { lease, allocations, .. } if allocations.len() > 1 => {
@@ -250,7 +250,7 @@ fn leader_with_an_outbound_partition_grants_no_renewal() {
 #[test]
 fn leaders_that_flap_lose_nothing() {
     let steps: Vec<(u64, Fault)> = (0..6)
-        .map(|turn| (1_000 + 1_500 * turn, partition(Target::Leader, Direction::Both, 900)))
+        .map(|round| (1_000 + 1_500 * round, partition(Target::Leader, Direction::Both, 900)))
         .collect();
     let counts = run_checked(11_000, &steps);
     assert!(counts.leader_changes > 2, "{counts:?}");
@@ -270,23 +270,23 @@ fn exit_while_the_daemon_is_down_is_reported_after_restart() {
 #[test]
 fn events_skipped_by_snapshots_are_backfilled_on_every_replica() {
     // Each partition lasts until the other replicas have compacted the missing entries.
-    let turns = (0..3).map(|index: u8| {
+    let partitions = (0..3).map(|index: u8| {
         let at_ms = 1_000 + 16_000 * u64::from(index);
         (at_ms, partition(Target::Replica(index), Direction::Both, 12_000))
     });
-    let counts = run_checked(50_000, &turns.collect::<Vec<_>>());
+    let counts = run_checked(50_000, &partitions.collect::<Vec<_>>());
     assert!(counts.snapshots_installed >= 3, "{counts:?}");
 }
 
 #[test]
 fn flapping_follower_does_not_depose_the_leader() {
-    let turns = (0..8).map(|turn| {
+    let partitions = (0..8).map(|round| {
         (
-            1_000 + 3_000 * turn,
+            1_000 + 3_000 * round,
             partition(Target::Replica(2), Direction::Both, 1_400),
         )
     });
-    let counts = run_checked(26_000, &turns.collect::<Vec<_>>());
+    let counts = run_checked(26_000, &partitions.collect::<Vec<_>>());
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
 
@@ -294,8 +294,8 @@ fn flapping_follower_does_not_depose_the_leader() {
 #[test]
 fn leaderless_period_loses_no_node() {
     // This seed restarts a learner at 1.3 s. If partitioned during startup, it would renew too late afterwards.
-    let alone = (0..3).map(|index| (2_500, partition(Target::Replica(index), Direction::Both, 30_000)));
-    let counts = run_checked(40_000, &alone.collect::<Vec<_>>());
+    let isolations = (0..3).map(|index| (2_500, partition(Target::Replica(index), Direction::Both, 30_000)));
+    let counts = run_checked(40_000, &isolations.collect::<Vec<_>>());
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
 
@@ -334,13 +334,13 @@ fn restart_with_fast_clocks_does_not_jump_cluster_time() {
 
 #[test]
 fn repeated_short_partitions_lose_no_node() {
-    let turns = (0..8).map(|turn| {
+    let partitions = (0..8).map(|round| {
         (
-            1_000 + 6_000 * turn,
+            1_000 + 6_000 * round,
             partition(Target::Replica(1), Direction::Both, 2_800),
         )
     });
-    let counts = run_checked(50_000, &turns.collect::<Vec<_>>());
+    let counts = run_checked(50_000, &partitions.collect::<Vec<_>>());
     assert!(counts.freezes > 0, "{counts:?}");
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
@@ -359,10 +359,10 @@ fn paused_leader_resumes_safely_after_being_deposed() {
 /// The new node joins as a learner and is then promoted, which restores the number of voters.
 #[test]
 fn destroyed_node_is_replaced_under_load_and_its_workloads_resume() {
-    let burn = Fault::Burn {
+    let destroy = Fault::Burn {
         target: Target::Replica(2),
     };
-    let counts = run_checked(15_000, &[(1_500, burn)]);
+    let counts = run_checked(15_000, &[(1_500, destroy)]);
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
     assert_eq!(counts.leader_changes, 0, "{counts:?}");
 }

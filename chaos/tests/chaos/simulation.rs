@@ -31,9 +31,9 @@ fn assert_passes(report: &Report) {
     );
 }
 
-fn run_shard(part: u64) {
+fn run_shard(shard: u64) {
     let (options, seeds) = (Options::default(), seeds());
-    for seed in (1..=seeds).filter(|seed| seed % 5 == part) {
+    for seed in (1..=seeds).filter(|seed| seed % 5 == shard) {
         let report = world::run(seed, &options);
         println!("{report}");
         assert_passes(&report);
@@ -121,7 +121,7 @@ const MUTANTS: [Mutant; 12] = [
 #[test]
 fn mutants_are_caught_within_a_few_seeds() {
     let results = MUTANTS.iter().filter_map(|mutant| hunt(*mutant, 6, &|| false));
-    let missed: Vec<_> = results.filter(|caught| caught.seeds.is_none()).collect();
+    let missed: Vec<_> = results.filter(|result| result.seeds.is_none()).collect();
     assert_eq!(missed, []);
 }
 
@@ -141,16 +141,16 @@ fn billing_checkers_catch_billing_bugs() {
         (Mutant::TaxBackdated, "books"),
         (Mutant::WrongClockTrusted, "time"),
     ] {
-        let caught = hunt(mutant, 6, &|| false).unwrap();
-        assert_eq!(caught.checker.as_deref(), Some(checker), "{mutant:?}");
+        let result = hunt(mutant, 6, &|| false).unwrap();
+        assert_eq!(result.checker.as_deref(), Some(checker), "{mutant:?}");
     }
 }
 
 #[test]
 fn volume_checker_catches_lost_writes() {
     for mutant in [Mutant::FinalSnapshotSkipped, Mutant::StaleWorkingCopy] {
-        let caught = hunt(mutant, 6, &|| false).unwrap();
-        assert_eq!(caught.checker.as_deref(), Some("volumes"), "{mutant:?}");
+        let result = hunt(mutant, 6, &|| false).unwrap();
+        assert_eq!(result.checker.as_deref(), Some("volumes"), "{mutant:?}");
     }
 }
 
@@ -163,7 +163,7 @@ fn sweep_checker_catches_array_and_dependency_bugs() {
         Mutant::TaskCostLost,
         Mutant::DependencyIgnored,
     ] {
-        let caught = hunt(mutant, 6, &|| false).unwrap();
-        assert_eq!(caught.checker.as_deref(), Some("sweeps"), "{mutant:?}");
+        let result = hunt(mutant, 6, &|| false).unwrap();
+        assert_eq!(result.checker.as_deref(), Some("sweeps"), "{mutant:?}");
     }
 }
