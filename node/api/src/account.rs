@@ -189,15 +189,16 @@ fn open_month(state: &Machine) -> Result<Month, Failure> {
     })
 }
 
-/// Returns the accounts of the chosen tenants.
+/// Returns the accounts of the selected tenants.
 pub(crate) fn views(
     state: &Machine,
     now: Timestamp,
-    chosen: &dyn Fn(&TenantId) -> bool,
+    is_selected: &dyn Fn(&TenantId) -> bool,
 ) -> Result<Vec<AccountView>, Failure> {
     let (month, currency) = (open_month(state)?, state.currency(state.cluster.tariff));
-    let accruals = state.accruals(now, chosen);
-    let mut others: BTreeMap<&TenantId, BTreeMap<String, i64>> = BTreeMap::new();
+    let accruals = state.accruals(now, is_selected);
+    // Non-zero balances in currencies other than the current tariff's.
+    let mut other_balances: BTreeMap<&TenantId, BTreeMap<String, i64>> = BTreeMap::new();
     let posted = state.books.balances().filter_map(|(book, other, _)| match book {
         Book::Tenant(tenant) => Some((tenant, other)),
         _ => None,
@@ -207,15 +208,18 @@ pub(crate) fn views(
         .map(|entry| (&entry.item.tenant, entry.item.currency.as_str()));
     for (tenant, other) in posted.chain(running).collect::<BTreeSet<_>>() {
         if other != currency
-            && chosen(tenant)
+            && is_selected(tenant)
             && let Ok(balance) = i64::try_from(state.balance_in(tenant, other, now))
             && balance != 0
         {
-            others.entry(tenant).or_default().insert(other.to_owned(), balance);
+            other_balances
+                .entry(tenant)
+                .or_default()
+                .insert(other.to_owned(), balance);
         }
     }
-    let drafts = state.books.drafts(&accruals, chosen);
-    let accounts = state.funds(now, chosen).into_iter().map(|(tenant, funds)| {
+    let drafts = state.books.drafts(&accruals, is_selected);
+    let accounts = state.funds(now, is_selected).into_iter().map(|(tenant, funds)| {
         let account = state.books.account(&tenant);
         let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, gauge)).collect();
         let stopping = limits
@@ -229,7 +233,7 @@ pub(crate) fn views(
             address: account.address.clone(),
             currency: currency.to_owned(),
             balance_micros: funds.balance_micros,
-            other_balances_micros: others.remove(&tenant).unwrap_or_default(),
+            other_balances_micros: other_balances.remove(&tenant).unwrap_or_default(),
             month,
             spent_micros: funds.spent_micros,
             billed_micros: sums.map(|sums| sums.net_micros),
@@ -246,8 +250,8 @@ pub(crate) fn views(
 /// Returns the accounts that a caller sees. A member gets the tenant's funds, with their own spending and budget.
 fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Result<Vec<AccountView>, Failure> {
     let (state, now) = (&*reading.state, reading.now);
-    let chosen = |tenant: &TenantId| caller.sees_common(tenant) && only.is_none_or(|only| only == tenant);
-    let mut accounts = views(state, now, &chosen)?;
+    let is_selected = |tenant: &TenantId| caller.sees_common(tenant) && only.is_none_or(|only| only == tenant);
+    let mut accounts = views(state, now, &is_selected)?;
     for account in accounts.iter_mut().filter(|_| caller.is_member()) {
         let is_own = |user: Option<&str>| caller.acts_for(state, user);
         account
@@ -270,6 +274,7 @@ fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Res
     Ok(accounts)
 }
 
+/// Describes one spend limit: the tenant's funds or a budget.
 fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
     let (kind, project) = match &gauge.scope {
         Scope::Funds => (SpendLimitKind::Funds, None),
@@ -277,7 +282,7 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
         Scope::Project(project) => (SpendLimitKind::Budget, Some(project.clone())),
     };
     // Stopping workloads for lack of funds can leave a remainder that rounds to zero. Report it as exhausted.
-    let is_empty = gauge.scope == Scope::Funds
+    let is_exhausted = gauge.scope == Scope::Funds
         && gauge.micros_per_hour == 0
         && round(gauge.left_micros, state.currency(state.cluster.tariff)) <= 0;
     SpendLimitView {
@@ -292,7 +297,7 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
         micros_per_hour: gauge.micros_per_hour,
         lasts_ms: gauge.runway().map(|runway| runway.0),
         stop: gauge.stops,
-        level: if is_empty {
+        level: if is_exhausted {
             Level::Exhausted
         } else {
             gauge.level(state.current_policy().stop_notice)

@@ -76,7 +76,7 @@ pub(crate) enum Party {
 #[derive(Debug)]
 pub(crate) struct Slot {
     node: OwnedSemaphorePermit,
-    _own: Option<OwnedSemaphorePermit>,
+    _party: Option<OwnedSemaphorePermit>,
 }
 
 impl Slot {
@@ -89,6 +89,7 @@ impl Slot {
 /// A token bucket, counted in thousandths of a request so that every millisecond adds a whole number.
 #[derive(Debug, Default)]
 pub(crate) struct Bucket {
+    /// Tokens taken and not yet refilled, as of `at_ms`. Zero is a full bucket.
     spent: u64,
     at_ms: u64,
 }
@@ -106,7 +107,7 @@ impl Bucket {
 }
 
 #[derive(Debug)]
-struct Account {
+struct Usage {
     requests: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     uploads: Arc<Semaphore>,
@@ -119,7 +120,7 @@ struct Account {
 #[derive(Debug, Default)]
 pub(crate) struct Accounts {
     limits: TenantLimits,
-    accounts: Mutex<BTreeMap<Party, Account>>,
+    accounts: Mutex<BTreeMap<Party, Usage>>,
 }
 
 impl Accounts {
@@ -128,9 +129,9 @@ impl Accounts {
         Self { limits, accounts }
     }
 
-    /// Runs `action` on a party's account. Operators have none.
-    fn with<T>(&self, party: &Party, action: impl FnOnce(&mut Account) -> T) -> Option<T> {
-        let open = || Account {
+    /// Runs `action` on a party's usage. Returns `None` for operators, whose usage is not tracked.
+    fn with<T>(&self, party: &Party, action: impl FnOnce(&mut Usage) -> T) -> Option<T> {
+        let new_usage = || Usage {
             requests: Arc::new(Semaphore::new(self.limits.in_flight_max.into())),
             streams: Arc::new(Semaphore::new(self.limits.streams_max.into())),
             uploads: Arc::new(Semaphore::new(TRANSFERS_MAX)),
@@ -140,7 +141,7 @@ impl Accounts {
         };
         (*party != Party::Operator).then(|| {
             let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
-            action(accounts.entry(party.clone()).or_insert_with(open))
+            action(accounts.entry(party.clone()).or_insert_with(new_usage))
         })
     }
 }
@@ -190,51 +191,67 @@ impl Api {
     /// Admits at least one and up to `wanted` requests.
     pub(crate) fn admit_requests(&self, party: &Party, wanted: usize) -> Result<Slot, Failure> {
         let limits = self.accounts.limits;
-        let own = self.accounts.with(party, |account| {
-            let open = take(&account.requests, wanted, 0);
-            let mut open = open.ok_or_else(|| format!("{} open requests", limits.in_flight_max))?;
+        let party_permit = self.accounts.with(party, |usage| {
+            let permits = take(&usage.requests, wanted, 0);
+            let mut permits = permits.ok_or_else(|| format!("{} open requests", limits.in_flight_max))?;
             let (now_ms, rate) = (self.parts.clock.boot_ms(), limits.requests_per_second);
-            let allowed = account.rate.take(now_ms, rate.into(), open.num_permits());
-            let allowed = open.split(allowed).filter(|_| allowed > 0);
+            let allowed = usage.rate.take(now_ms, rate.into(), permits.num_permits());
+            let allowed = permits.split(allowed).filter(|_| allowed > 0);
             allowed.ok_or_else(|| format!("{rate} requests per second"))
         });
-        let own = own.transpose().map_err(|limit| over_limit(party, &limit))?;
-        let wanted = own.as_ref().map_or(wanted, OwnedSemaphorePermit::num_permits);
+        let party_permit = party_permit.transpose().map_err(|limit| over_limit(party, &limit))?;
+        let wanted = party_permit.as_ref().map_or(wanted, OwnedSemaphorePermit::num_permits);
         let node = take(&self.in_flight, wanted, reserve(party, self.limits().in_flight_max)).ok_or_else(busy)?;
-        Ok(Slot { node, _own: own })
+        Ok(Slot {
+            node,
+            _party: party_permit,
+        })
     }
 
     /// Admits a stream or a session.
     pub(crate) fn admit_stream(&self, party: &Party) -> Result<Slot, Failure> {
         let full = || over_limit(party, &format!("{} open streams", self.accounts.limits.streams_max));
-        let own = self.accounts.with(party, |account| take(&account.streams, 1, 0));
-        let own = own.map(|own| own.ok_or_else(full)).transpose()?;
+        let party_permit = self.accounts.with(party, |usage| take(&usage.streams, 1, 0));
+        let party_permit = party_permit
+            .map(|party_permit| party_permit.ok_or_else(full))
+            .transpose()?;
         let node = take(&self.streams, 1, reserve(party, self.limits().streams_max)).ok_or_else(|| {
             let detail = "too many open streams on this node; try another node";
             Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
         })?;
-        Ok(Slot { node, _own: own })
+        Ok(Slot {
+            node,
+            _party: party_permit,
+        })
     }
 
     pub(crate) fn admit_download(&self, party: &Party) -> Result<Slot, Failure> {
         let full = || over_limit(party, &format!("{TRANSFERS_MAX} downloads"));
-        let own = self.accounts.with(party, |account| take(&account.downloads, 1, 0));
-        let own = own.map(|own| own.ok_or_else(full)).transpose()?;
+        let party_permit = self.accounts.with(party, |usage| take(&usage.downloads, 1, 0));
+        let party_permit = party_permit
+            .map(|party_permit| party_permit.ok_or_else(full))
+            .transpose()?;
         let node = take(&self.downloads, 1, 0).ok_or_else(|| {
             let detail = "too many downloads on this node";
             Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
         })?;
-        Ok(Slot { node, _own: own })
+        Ok(Slot {
+            node,
+            _party: party_permit,
+        })
     }
 
-    /// Waits for an upload's turn.
+    /// Waits for a free upload slot.
     pub(crate) async fn admit_upload(&self, party: &Party) -> Result<Slot, Failure> {
-        let own = match self.accounts.with(party, |account| account.uploads.clone()) {
+        let party_permit = match self.accounts.with(party, |usage| usage.uploads.clone()) {
             Some(pool) => Some(pool.acquire_owned().await.map_err(|_| busy())?),
             None => None,
         };
         let node = self.uploads.clone().acquire_owned().await.map_err(|_| busy())?;
-        Ok(Slot { node, _own: own })
+        Ok(Slot {
+            node,
+            _party: party_permit,
+        })
     }
 
     /// Rejects a new lease of a tenant whose queue is full. Requests already in flight may overshoot the limit.
@@ -243,19 +260,19 @@ impl Api {
             return Ok(());
         };
         let (state, limits) = (self.parts.committed.state(), self.accounts.limits);
-        let (most, mib) = (limits.queued_leases_max, limits.queued_mib_max);
+        let (leases_max, mib) = (limits.queued_leases_max, limits.queued_mib_max);
         // A retry must get its stored outcome.
         if state.requests.contains_key(request) {
             return Ok(());
         }
-        let fits = |account: &mut Account| {
+        let fits = |usage: &mut Usage| {
             let count = || queued::of_tenant(&state, tenant);
-            account
+            usage
                 .queued
                 .admit(self.parts.clock.boot_ms(), bytes, u64::from(mib) << 20, count)
         };
-        let queued = if state.has_queued(tenant, most) {
-            format!("{most} queued leases")
+        let queued = if state.has_queued(tenant, leases_max) {
+            format!("{leases_max} queued leases")
         } else if self.accounts.with(party, fits) == Some(false) {
             format!("{mib} MiB of commands and variables in queued leases")
         } else {

@@ -85,7 +85,8 @@ pub async fn list(
     Ok(views)
 }
 
-/// Returns a lease's request, conditions, gate and charges, however many other events lie between them.
+/// Returns a lease's request, conditions, dependency and array fields, and charges, however many other events lie
+/// between them.
 pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
     let (mut found, mut after) = (Vec::new(), Cursor::default());
     loop {
@@ -104,6 +105,7 @@ pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRec
     }
 }
 
+/// Whether the fields concern a lease's gate: the dependencies or array scheduling that hold back its start.
 fn is_about_gate(fields: &Fields) -> bool {
     fields.is_gated() || fields.task.is_some() || fields.gate_failure.is_some() || fields.array_result.is_some()
 }

@@ -31,9 +31,9 @@ use crate::token::access_role_word;
 /// Initial and maximum window size, in log entries. The size doubles with each window.
 const WINDOW_ENTRIES: [u64; 2] = [256, 4_096];
 /// Log entries that one request reads at most.
-const WORK_MAX: u64 = 50_000;
+const SCANNED_ENTRIES_MAX: u64 = 50_000;
 /// Looking up an archived lease's tenant counts as this many entries.
-const LOOKUP_WORK: u64 = 25;
+const LOOKUP_COST_ENTRIES: u64 = 25;
 
 #[derive(Deserialize)]
 pub(crate) struct LogQuery {
@@ -110,7 +110,7 @@ struct Search<'a> {
     audit: Option<Audit<'a>>,
     /// Archived leases whose tenant has been looked up.
     looked_up: BTreeSet<LeaseId>,
-    work: u64,
+    scanned: u64,
 }
 
 impl<'a> Search<'a> {
@@ -127,7 +127,7 @@ impl<'a> Search<'a> {
             filter: Filter::new(caller, filters)?.for_reader(Some(LATEST)),
             audit,
             looked_up: BTreeSet::new(),
-            work: 0,
+            scanned: 0,
         })
     }
 
@@ -137,7 +137,7 @@ impl<'a> Search<'a> {
         let newest = first_of(self.state.cluster.cursor.index + 1);
         let mut before = decode(list, query.cursor.as_deref())?.map_or(newest, |cursor: Cursor| cursor.min(newest));
         let (mut entries, mut width) = (Vec::new(), WINDOW_ENTRIES[0]);
-        'pages: while self.work < WORK_MAX {
+        'pages: while self.scanned < SCANNED_ENTRIES_MAX {
             let floor = self.log.floor().max(self.filter.earliest());
             let after = floor.max(scan::end_of(before.index.saturating_sub(width)));
             let window = self.window(after, before.index).await?;
@@ -152,7 +152,7 @@ impl<'a> Search<'a> {
                     entries.push(entry);
                 }
                 before = before.min(first_of(events[0].cursor.index));
-                if self.work >= WORK_MAX {
+                if self.scanned >= SCANNED_ENTRIES_MAX {
                     break 'pages;
                 }
             }
@@ -160,7 +160,7 @@ impl<'a> Search<'a> {
                 return Ok(LogPage { entries, next: None });
             }
             before = first_of(after.index + 1);
-            self.work += width;
+            self.scanned += width;
             width = (width * 2).min(WINDOW_ENTRIES[1]);
         }
         let next = Some(encode(list, &before));
@@ -224,7 +224,7 @@ impl<'a> Search<'a> {
                 && !self.state.leases.contains_key(&lease)
                 && self.looked_up.insert(lease)
             {
-                self.work += LOOKUP_WORK;
+                self.scanned += LOOKUP_COST_ENTRIES;
                 if let Some(ended) = self.log.ended_lease(lease).await? {
                     self.filter.record_tenant(lease, &ended.tenant);
                 }
@@ -234,7 +234,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The token and the person, if these are the events of a sign-in.
+/// The token and the user, if these are the events of a sign-in.
 fn session(events: &[Arc<EventRecord>]) -> Option<(TokenId, &str)> {
     events.iter().find_map(|record| match &record.event {
         Event::FieldsSet(set) if set.fields.parent.is_none() => match set.entity {
@@ -245,6 +245,7 @@ fn session(events: &[Arc<EventRecord>]) -> Option<(TokenId, &str)> {
     })
 }
 
+/// Returns the token behind a log entry; `None` if a node proposed it.
 fn actor(state: &Machine, events: &[Arc<EventRecord>], session: Option<(TokenId, &str)>) -> Option<Actor> {
     let principal = events.iter().find_map(|record| record.request).map(|key| key.principal);
     let is_node = |id: NodeId| state.nodes.contains_key(&id) || state.removed_nodes().any(|removed| removed == id);
@@ -266,7 +267,7 @@ fn is_named(actor: &Actor, name: &str) -> bool {
     person.is_some_and(|person| person.eq_ignore_ascii_case(name)) || name.parse().ok() == Some(actor.token)
 }
 
-/// Orders a request's events by how well they describe it: charges and optional fields usually accompany another event.
+/// Ranks a request's events; the lowest describes it best. Charges and optional fields usually accompany another event.
 fn rank(event: &Event) -> u8 {
     match event {
         // The end of a quorum outage (`SilenceEnded`) or of a month is incidental to the request.

@@ -202,9 +202,11 @@ fn missing() -> Failure {
 
 /// The time by which tokens expire: the wall clock, unless it has jumped far ahead of cluster time.
 pub(crate) fn token_time(api: &Api) -> Timestamp {
-    let wall = Timestamp(api.parts().clock.wall_ms());
-    let time = api.parts().standing.live_time();
-    time.filter(|time| wall.since(*time).0 > JUMP_MS_MAX).unwrap_or(wall)
+    let wall_time = Timestamp(api.parts().clock.wall_ms());
+    let cluster_time = api.parts().standing.live_time();
+    cluster_time
+        .filter(|cluster_time| wall_time.since(*cluster_time).0 > JUMP_MS_MAX)
+        .unwrap_or(wall_time)
 }
 
 /// Authenticates a bearer token.
@@ -229,8 +231,8 @@ pub fn verify(state: &Machine, bearer: &BearerToken, now: Timestamp) -> Result<C
     let reject = |code: &str, detail: String| Err(Failure::new(StatusCode::UNAUTHORIZED, code, detail));
     let access: Option<&Access> = state.access_tokens.get(&bearer.id).map(AsRef::as_ref);
     let digest = access.map(|access| access.token.secret).unwrap_or_default();
-    let proven = bearer.matches_digest(&digest);
-    let Some(access) = access.filter(|_| proven) else {
+    let secret_matches = bearer.matches_digest(&digest);
+    let Some(access) = access.filter(|_| secret_matches) else {
         let detail = format!(
             "token {} is not valid for this cluster; copy the whole token again, or ask an operator for one",
             bearer.id

@@ -20,7 +20,7 @@ use crate::problem::Failure;
 use crate::read::Reading;
 
 /// Chunks buffered for a slow client.
-const QUEUE: usize = 16;
+const BUFFERED_CHUNKS: usize = 16;
 
 /// Why a backup download was aborted.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +72,7 @@ impl MetricSource for Backups {
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Backup archive; verify it before relying on it", content_type = "application/octet-stream", body = Vec<u8>)))]
 pub async fn backup(reading: Reading) -> Result<Response, Failure> {
-    let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(QUEUE);
+    let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS);
     let state = reading.state;
     tokio::task::spawn_blocking(move || {
         let sent = backup::write(&state, env!("CARGO_PKG_VERSION"), |chunk| {

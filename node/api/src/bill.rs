@@ -56,10 +56,10 @@ pub async fn bill(
         off_runtime(move || state.books.records_of(lease).map_err(unreadable)).await?
     };
     records.retain(|record| caller.sees_lease(state, record.tenant(), lease));
-    let is_complete = state.books.month().is_some() && !state.books.is_importing();
+    let is_ledger_complete = state.books.month().is_some() && !state.books.is_importing();
     let (mut bill, tenant) = match caller.lease(state, &id) {
         Ok(lease) => (from_state(lease, &reading), lease.requested.tenant.clone()),
-        Err(unknown) if is_complete => match from_ledger(lease, &records) {
+        Err(unknown) if is_ledger_complete => match from_ledger(lease, &records) {
             Some(found) if !found.0.lines.is_empty() => found,
             // An array has no lines of its own, and only its events have its total.
             found => {
@@ -80,16 +80,16 @@ pub async fn bill(
         Record::Entry(entry) if entry.item.tenant == tenant => Some(entry),
         _ => None,
     });
-    let (time, mut other): (Vec<Entry>, Vec<Entry>) = entries.partition(is_time);
+    let (time, mut other): (Vec<Entry>, Vec<Entry>) = entries.partition(is_gpu_time);
     if query.explain || !state.leases.contains_key(&lease) {
         let posted = |entry: &Entry| Some(((entry.opened_at?, entry.until), entry.posted_at?));
-        locate(&mut bill, &time.iter().filter_map(posted).collect());
+        fill_charged_at(&mut bill, &time.iter().filter_map(posted).collect());
     }
     // Lines from before the ledger have no position in it.
     if query.explain && bill.lines.iter().any(|line| line.charged_at.is_none()) {
         match charges(&api, lease).await {
-            Ok(charged) => locate(&mut bill, &charged),
-            Err(HistoryError::Compacted { .. } | HistoryError::Reset { .. }) if is_complete => {}
+            Ok(charged) => fill_charged_at(&mut bill, &charged),
+            Err(HistoryError::Compacted { .. } | HistoryError::Reset { .. }) if is_ledger_complete => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -97,7 +97,7 @@ pub async fn bill(
     let policy = state.policy(bill.tariff);
     if policy.storage_micros_per_gb_month > 0 || policy.transfer_micros_per_gb > 0 {
         let accruals = state.accruals(reading.now, &|other| *other == tenant).into_iter();
-        other.extend(accruals.filter(|entry| entry.item.lease() == Some(lease) && !is_time(entry)));
+        other.extend(accruals.filter(|entry| entry.item.lease() == Some(lease) && !is_gpu_time(entry)));
     }
     other.retain(|entry| entry.item.currency == bill.currency);
     Ok(reading.respond(&with_entries(bill, &other)))
@@ -115,7 +115,7 @@ async fn of_array(api: &Api, reading: &Reading, array: Array) -> Result<FullBill
             .map(|first| first.requested_at),
     };
     off_runtime(move || {
-        let is_other = |entry: &Entry| !is_time(entry) && entry.item.currency == array.template.currency;
+        let is_other = |entry: &Entry| !is_gpu_time(entry) && entry.item.currency == array.template.currency;
         let other = array::bill::entries(&state, &array, (since, now), is_other).map_err(unreadable)?;
         Ok(with_entries(array::bill::total(&state, &array, now), &other))
     })
@@ -132,7 +132,7 @@ fn with_entries(bill: Bill, other: &[Entry]) -> FullBill {
 }
 
 /// Whether an entry is part of one of the bill's lines.
-fn is_time(entry: &Entry) -> bool {
+fn is_gpu_time(entry: &Entry) -> bool {
     matches!(entry.kind, Kind::Gpu | Kind::Grace | Kind::Minimum)
 }
 
@@ -181,7 +181,7 @@ fn from_ledger(lease: LeaseId, records: &[Record]) -> Option<(Bill, TenantId)> {
     Some((bill, item.tenant.clone()))
 }
 
-/// Returns the time that an unreachable node reported after the lease's final record.
+/// Returns the charges for run time that an unreachable node reported after the lease's final record.
 fn late_lines(lease: LeaseId, epoch: Epoch, records: &[Record]) -> Vec<ChargeLine> {
     let is_final = |record: &&Record| matches!(record, Record::Lease(month) if month.bill.is_some());
     let later = records.iter().rev().take_while(|record| !is_final(record));
@@ -210,7 +210,7 @@ fn key(line: &ChargeLine) -> Key {
 }
 
 /// Fills in each line's missing `charged_at`.
-fn locate(bill: &mut Bill, charged: &BTreeMap<Key, Cursor>) {
+fn fill_charged_at(bill: &mut Bill, charged: &BTreeMap<Key, Cursor>) {
     for line in bill.lines.iter_mut().filter(|line| line.charged_at.is_none()) {
         line.charged_at = charged.get(&(line.opened_at, Timestamp(line.until_ms))).copied();
     }

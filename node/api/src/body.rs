@@ -80,7 +80,7 @@ pub(crate) fn parse_value<T: DeserializeOwned>(value: &Value) -> Result<T, Failu
     serde_json::from_str(&text).map_err(|error| invalid::<T>(text.as_bytes(), &tree, &error, ""))
 }
 
-/// Rewrites `1000.0` as `1000`: JSON Schema counts it as an integer, and serde does not. Returns whether there was any.
+/// Rewrites `1000.0` as `1000`, which serde needs and JSON Schema does not. Returns whether anything changed.
 fn make_integers(value: &mut Value) -> bool {
     let is_exact = |number: &f64| number.fract() == 0.0 && number.abs() <= (1_u64 << f64::MANTISSA_DIGITS) as f64;
     let visit = |found: bool, child: &mut Value| make_integers(child) | found;

@@ -70,9 +70,10 @@ fn running_since(lease: &Lease) -> Option<Timestamp> {
     ))
 }
 
-/// Whether the restart that may last until `quiet_until` has held up checkpoints for too long.
-fn is_stalled(quiet_until: Timestamp, saved: Option<Timestamp>, now: Timestamp) -> bool {
-    let announced = Timestamp(quiet_until.0.saturating_sub(NODE_QUIET_MS_MAX));
+/// Whether a daemon restart, whose grace period ends at `grace_until`, has held up checkpoints for too long. `saved` is
+/// the time of the newest checkpoint.
+fn is_stalled(grace_until: Timestamp, saved: Option<Timestamp>, now: Timestamp) -> bool {
+    let announced = Timestamp(grace_until.0.saturating_sub(NODE_QUIET_MS_MAX));
     // A node that stays up during a voter's restart also gets a restart grace period, and may still commit.
     saved <= Some(announced) && now.0 >= announced.0 + RESTART_WARNING_MS
 }
@@ -120,13 +121,16 @@ pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option
 pub(crate) struct Names<'a>(BTreeMap<(u64, Digest), &'a str>);
 
 impl<'a> Names<'a> {
-    pub(crate) fn new(kept: Option<&'a CheckpointSet>, records: &'a [Arc<EventRecord>]) -> Self {
+    pub(crate) fn new(retained: Option<&'a CheckpointSet>, records: &'a [Arc<EventRecord>]) -> Self {
         let earlier = records.iter().filter_map(|record| match &record.event {
             Event::FieldsSet(set) => set.fields.checkpoints.as_deref(),
             _ => None,
         });
-        let all = earlier.chain(kept).flat_map(|set| &set.list);
-        Self(all.map(|one| ((one.step, one.manifest), one.name.as_str())).collect())
+        let all = earlier.chain(retained).flat_map(|set| &set.list);
+        Self(
+            all.map(|checkpoint| ((checkpoint.step, checkpoint.manifest), checkpoint.name.as_str()))
+                .collect(),
+        )
     }
 
     pub(crate) fn of(&self, event: &Event) -> Option<&'a str> {
@@ -278,6 +282,7 @@ mod tests {
     #[test]
     fn a_restart_stalls_checkpoints_after_ten_seconds_without_one() {
         let until = Timestamp(5_000 + NODE_QUIET_MS_MAX);
+        // The restart was announced at 5,000 ms.
         for (saved, now, stalled) in [
             (Some(1_000), 14_999, false),
             (Some(1_000), 15_000, true),

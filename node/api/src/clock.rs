@@ -26,9 +26,9 @@ const CALLER_SKEW_MS_MAX: u64 = 300_000;
 const DATE_MIN: Timestamp = Timestamp(1_767_225_600_000);
 
 pub(crate) async fn view(api: &Api) -> Option<ClockView> {
-    let (standing, mut view) = (&api.parts().standing, ClockView::default());
-    view.wall_ms = standing.wall_time().await?.0;
-    view.cluster_ms = standing.live_time()?.0;
+    let (consensus, mut view) = (&api.parts().standing, ClockView::default());
+    view.wall_ms = consensus.wall_time().await?.0;
+    view.cluster_ms = consensus.live_time()?.0;
     Some(view)
 }
 
@@ -53,8 +53,9 @@ pub(crate) async fn set_time(
     })?;
     let (time, wall) = (Timestamp(view.cluster_ms), Timestamp(view.wall_ms));
     if order.time_ms.abs_diff(wall.0) > CALLER_SKEW_MS_MAX {
-        let own = Timestamp(order.time_ms);
-        let detail = format!("the voters' clocks show {wall}, but yours shows {own}; correct the wrong one first");
+        let caller_time = Timestamp(order.time_ms);
+        let detail =
+            format!("the voters' clocks show {wall}, but yours shows {caller_time}; correct the wrong one first");
         return Err(Failure::new(StatusCode::CONFLICT, "clocks-disagree", detail));
     }
     // Propose without request IDs: their timestamps come from the wall clock, which disagrees with cluster time.
@@ -88,13 +89,14 @@ fn note(text: String) -> Command {
     Command::Annotate { subject, text }
 }
 
+/// Builds the command that rewinds cluster time to `wall`, plus the time spent here finding what was billed after it.
 async fn rewind(api: &Api, state: Arc<Machine>, wall: Timestamp) -> Result<Command, Failure> {
-    let began_ms = api.parts().clock.boot_ms();
+    let started_ms = api.parts().clock.boot_ms();
     let overbilled = tokio::task::spawn_blocking(move || state.books.overbilled(wall)).await;
     let overbilled = overbilled
         .unwrap_or_else(|error| Err(error.into()))
         .map_err(unreadable)?;
-    let to = wall.plus(Span(api.parts().clock.boot_ms() - began_ms));
+    let to = wall.plus(Span(api.parts().clock.boot_ms() - started_ms));
     Ok(Action::Rewind { to, overbilled }.into())
 }
 

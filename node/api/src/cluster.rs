@@ -178,7 +178,7 @@ pub(crate) fn too_few_nodes(state: &Machine) -> Option<ClusterWarning> {
     )))
 }
 
-/// Warns if every voter that runs is needed for the quorum.
+/// Warns if every running voter is needed for the quorum.
 fn no_spare_voter(state: &Machine) -> Option<ClusterWarning> {
     let running = running_voters(state);
     let remedy = match state.cluster.voters.len() < VOTERS_MIN && !state.drains.is_empty() {
@@ -297,8 +297,8 @@ pub async fn tariff(reading: Reading) -> Result<Response, Failure> {
 
 /// Returns the prices in force, which are empty before the cluster has any.
 pub(crate) fn tariff_of(state: &Machine) -> Tariff {
-    let present = state.tariffs.get(&state.cluster.tariff);
-    present.map(|tariff| Tariff::clone(tariff)).unwrap_or_else(|| Tariff {
+    let current = state.tariffs.get(&state.cluster.tariff);
+    current.map(|tariff| Tariff::clone(tariff)).unwrap_or_else(|| Tariff {
         version: 0,
         currency: String::new(),
         prices: Vec::new(),

@@ -30,7 +30,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// Largest message from a client.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Channel capacity in each direction, in messages.
-const QUEUED: usize = 4;
+const CHANNEL_CAPACITY: usize = 4;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct ConnectQuery {
@@ -44,15 +44,17 @@ fn check_running(state: &holdfast_storage::machine::State, lease: &Lease) -> Res
     let (code, detail) = match lease.status {
         LeaseStatus::Active => return Ok(()),
         LeaseStatus::Ending(_) | LeaseStatus::Ended(_)
-            if let Some(own) = state.workspace_of(id).filter(|own| own.status.writer == Some(id)) =>
+            if let Some(workspace) = state
+                .workspace_of(id)
+                .filter(|workspace| workspace.status.writer == Some(id)) =>
         {
             (
                 "lease-ended",
                 format!(
                     "{} is stopped{}; start it with `holdfast workspace start {}`",
-                    own.name,
+                    workspace.name,
                     cause_suffix(state, lease),
-                    own.name.name
+                    workspace.name.name
                 ),
             )
         }
@@ -94,18 +96,19 @@ pub(crate) async fn connect(
         let peer = relay(&api, node, lease, request.uri(), request.headers()).await?;
         return Ok(splice(api, caller, request, peer, slot));
     }
-    let own = api.clone();
-    let work = move |input, output| async move { Ok(own.jobs()?.clone().connect(lease, input, output).await?) };
-    accept(api, caller, request, slot, work).await
+    let session_api = api.clone();
+    let session =
+        move |input, output| async move { Ok(session_api.jobs()?.clone().connect(lease, input, output).await?) };
+    accept(api, caller, request, slot, session).await
 }
 
-/// Upgrades a request, and has `work` exchange frames until it returns an exit code.
+/// Upgrades a request, and has `session` exchange frames until it returns an exit code.
 pub(crate) async fn accept<F: Future<Output = Result<u8, Failure>> + Send + 'static>(
     api: Api,
     caller: Caller,
     request: Request,
     slot: Slot,
-    work: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F + Send + 'static,
+    session: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F + Send + 'static,
 ) -> Result<Response, Failure> {
     let subject = Subject::of(&request);
     let upgrade = WebSocketUpgrade::from_request_parts(&mut request.into_parts().0, &api).await;
@@ -114,7 +117,7 @@ pub(crate) async fn accept<F: Future<Output = Result<u8, Failure>> + Send + 'sta
         .max_message_size(MESSAGE_BYTES_MAX)
         .max_frame_size(MESSAGE_BYTES_MAX);
     Ok(upgrade.on_upgrade(move |socket| async move {
-        serve(&api, &caller, &subject, socket, work).await;
+        serve(&api, &caller, &subject, socket, session).await;
         drop(slot);
     }))
 }
@@ -153,10 +156,11 @@ async fn serve<F: Future<Output = Result<u8, Failure>>>(
     caller: &Caller,
     subject: &Subject,
     socket: WebSocket,
-    work: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F,
+    session: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F,
 ) {
     let (mut sink, mut source) = socket.split();
-    let ((input, received), (output, mut outgoing)) = (mpsc::channel(QUEUED), mpsc::channel(QUEUED));
+    let ((input, received), (output, mut outgoing)) =
+        (mpsc::channel(CHANNEL_CAPACITY), mpsc::channel(CHANNEL_CAPACITY));
     let read = async {
         while let Some(Ok(message)) = source.next().await {
             let frame = match message {
@@ -169,10 +173,10 @@ async fn serve<F: Future<Output = Result<u8, Failure>>>(
             let _ = input.send(frame).await;
         }
     };
-    let work = async move {
-        let served = work(received, output.clone());
+    let session = async move {
+        let running = session(received, output.clone());
         let last = tokio::select! {
-            served = served => served.map_or_else(|failure| Control::Error(failure.problem().detail.clone()), Control::Exit),
+            result = running => result.map_or_else(|failure| Control::Error(failure.problem().detail.clone()), Control::Exit),
             reason = revocation::ended(api, caller, subject) => Control::Error(reason.to_owned()),
         };
         let _ = output.send(Frame::Control(last)).await;
@@ -194,6 +198,6 @@ async fn serve<F: Future<Output = Result<u8, Failure>>>(
     tokio::select! {
         () = read => {}
         () = write => {}
-        () = async { work.await; std::future::pending().await } => {}
+        () = async { session.await; std::future::pending().await } => {}
     }
 }

@@ -31,7 +31,7 @@ use crate::source::before;
 use crate::{Api, Parts};
 
 /// Events scanned per batch.
-const PAGE: usize = 128;
+const BATCH_EVENTS: usize = 128;
 /// Delay after the log grows, to batch events that arrive close together.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying after a local failure.
@@ -71,27 +71,27 @@ async fn supervise(api: Api) {
     let mut tasks: BTreeMap<SubscriptionKey, JoinHandle<()>> = BTreeMap::new();
     loop {
         let state = api.parts().committed.state();
-        let leads = is_leader(api.parts());
+        let is_leading = is_leader(api.parts());
         tasks.retain(|key, task| {
-            let stays = leads && state.webhooks.contains_key(key) && !task.is_finished();
-            if !stays {
+            let keep = is_leading && state.webhooks.contains_key(key) && !task.is_finished();
+            if !keep {
                 task.abort();
             }
-            stays
+            keep
         });
-        for (key, hook) in state.webhooks.iter().filter(|_| leads) {
-            let begin = || tokio::spawn(deliver(api.clone(), key.clone(), hook.salt));
-            tasks.entry(key.clone()).or_insert_with(begin);
+        for (key, hook) in state.webhooks.iter().filter(|_| is_leading) {
+            let spawn_task = || tokio::spawn(deliver(api.clone(), key.clone(), hook.salt));
+            tasks.entry(key.clone()).or_insert_with(spawn_task);
         }
         let applied = state.applied.index;
         // Leadership can change without a log entry, so poll for it if there are webhooks.
-        let pause = if state.webhooks.is_empty() {
+        let poll_interval = if state.webhooks.is_empty() {
             Duration::MAX
         } else {
             RETRY_DELAY
         };
         drop(state);
-        let _ = timeout(pause, api.parts().committed.advanced(applied)).await;
+        let _ = timeout(poll_interval, api.parts().committed.advanced(applied)).await;
         sleep(BATCH_DELAY).await;
     }
 }
@@ -175,7 +175,7 @@ impl DeliveryTask<'_> {
 
     /// Scans the next batch for a matching event.
     async fn find(&mut self, after: Cursor, subscription: &SubscriptionState, hook: &WebhookState, now: Timestamp) {
-        let records = match self.parts.committed.events(after, PAGE).await {
+        let records = match self.parts.committed.events(after, BATCH_EVENTS).await {
             Ok(records) => records,
             Err(error @ HistoryError::Compacted { through }) => {
                 return self.delivery.lost(through, error.to_string());
@@ -240,7 +240,7 @@ impl DeliveryTask<'_> {
         })
     }
 
-    /// Signs with the current secret, then with each replaced one whose overlap has not ended.
+    /// Signs with the current secret, then with each rotated-out secret that is still within its overlap period.
     fn signatures(&self, id: &str, at_s: u64, body: &[u8]) -> String {
         let (state, now) = (self.parts.committed.state(), self.parts.standing.time());
         let fields = state.fields_of(&Entity::Webhook(self.key.clone()));

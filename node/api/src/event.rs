@@ -97,8 +97,8 @@ pub async fn events(
     Query(filters): Query<FilterQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let resumed = headers.get("last-event-id").and_then(|value| value.to_str().ok());
-    let (filter, after) = resolve_request(&api, caller, resumed, &query, &filters).await?;
+    let last_event_id = headers.get("last-event-id").and_then(|value| value.to_str().ok());
+    let (filter, after) = resolve_request(&api, caller, last_event_id, &query, &filters).await?;
     if let Some(limit) = query.limit {
         let reading = page_reading(&api, query.consistency.as_deref()).await?;
         return page(&api, reading, filter, after, limit).await;
@@ -119,19 +119,19 @@ pub async fn events(
 pub async fn resolve_request(
     api: &Api,
     caller: Caller,
-    resumed: Option<&str>,
+    last_event_id: Option<&str>,
     query: &EventQuery,
     filters: &FilterQuery,
 ) -> Result<(Filter, Cursor), Failure> {
-    let mut start = StartPosition::new(resumed, query)?;
+    let mut start = StartPosition::new(last_event_id, query)?;
     let mut filter = match &query.subscription {
         None => Filter::new(caller, filters)?,
         Some(name) => {
-            let subscribed = load_subscription(api, &caller, name, query, filters).await?;
+            let stored_subscription = load_subscription(api, &caller, name, query, filters).await?;
             if start == StartPosition::Unsaid {
-                start = StartPosition::After(subscribed.acknowledged);
+                start = StartPosition::After(stored_subscription.acknowledged);
             }
-            Filter::of_subscription(caller, &subscribed.filter)
+            Filter::of_subscription(caller, &stored_subscription.filter)
         }
     };
     filter.strict = query.strict;
@@ -140,7 +140,7 @@ pub async fn resolve_request(
     }
     check_cluster(api, query.cluster.as_deref())?;
     if let StartPosition::After(after) = start {
-        check_past(api, after).await?;
+        check_position_exists(api, after).await?;
     }
     Ok((
         filter.for_reader(query.version),
@@ -182,11 +182,11 @@ pub enum StartPosition {
 
 impl StartPosition {
     /// `Last-Event-ID` takes precedence over the query, because a reconnecting client reuses its URL.
-    fn new(resumed: Option<&str>, query: &EventQuery) -> Result<Self, Failure> {
+    fn new(last_event_id: Option<&str>, query: &EventQuery) -> Result<Self, Failure> {
         if query.after.is_some() && query.from.is_some() {
             return Err(Failure::bad_request("specify `after` or `from`, not both"));
         }
-        let requested = resumed.or(query.after.as_deref());
+        let requested = last_event_id.or(query.after.as_deref());
         match (requested, query.from.as_deref()) {
             (Some(text), _) => Ok(Self::After(text.parse()?)),
             (None, None) => Ok(Self::Unsaid),
@@ -217,11 +217,11 @@ impl StartPosition {
 
 /// Rejects a position from another cluster, where the same numbers identify different events.
 fn check_cluster(api: &Api, cluster: Option<&str>) -> Result<(), Failure> {
-    let here = api.parts().committed.state().cluster.id.map(|id| id.to_string());
-    match (cluster, here) {
-        (Some(requested), Some(here)) if requested != here => {
+    let local = api.parts().committed.state().cluster.id.map(|id| id.to_string());
+    match (cluster, local) {
+        (Some(requested), Some(local)) if requested != local => {
             let detail =
-                format!("position belongs to cluster {requested}, but this is {here}; restart with ?from=start");
+                format!("position belongs to cluster {requested}, but this is {local}; restart with ?from=start");
             Err(Failure::new(StatusCode::CONFLICT, code::OTHER_CLUSTER, detail))
         }
         _ => Ok(()),
@@ -230,7 +230,7 @@ fn check_cluster(api: &Api, cluster: Option<&str>) -> Result<(), Failure> {
 
 /// Rejects a position beyond the end of the log. This replica may be lagging, so it confirms with a linearizable read.
 /// If that fails, the stream waits for the position, which skips nothing.
-async fn check_past(api: &Api, after: Cursor) -> Result<(), Failure> {
+async fn check_position_exists(api: &Api, after: Cursor) -> Result<(), Failure> {
     let ahead = |state: &Machine| after.index > state.applied.index;
     if !ahead(&api.parts().committed.state()) {
         return Ok(());
@@ -263,7 +263,7 @@ async fn page(
 ) -> Result<Response, Failure> {
     let limit = limit.clamp(1, PAGE_MAX);
     let committed = &api.parts().committed;
-    let (source, mut passed) = (source(reading.state.cluster.id), Vec::new());
+    let (source, mut matching) = (source(reading.state.cluster.id), Vec::new());
     let mut page = Page {
         events: Vec::new(),
         next: after,
@@ -271,7 +271,7 @@ async fn page(
         telemetry_expired: None,
     };
     let mut scanned = 0;
-    while passed.len() < limit && scanned < PAGE_SCAN_MAX {
+    while matching.len() < limit && scanned < PAGE_SCAN_MAX {
         let records = committed.events(page.next, PAGE_MAX).await?;
         page.end = records.is_empty();
         if page.end {
@@ -282,19 +282,19 @@ async fn page(
             false => reading.state.clone(),
         };
         for record in &records {
-            if passed.len() == limit {
+            if matching.len() == limit {
                 break;
             }
             scanned += 1;
             page.next = record.cursor;
             if filter.passes(&state, record) {
                 let redacted = redact::redacted(record, Some(filter.caller()));
-                passed.push(redacted.map_or_else(|| record.clone(), Arc::new));
+                matching.push(redacted.map_or_else(|| record.clone(), Arc::new));
             }
         }
     }
     page.telemetry_expired = filter.lost_telemetry(committed.telemetry_floor(), after, Some(page.next));
-    let shown = passed
+    let shown = matching
         .iter()
         .map(|record| CloudEventRef::of(&source, record).strict(filter.strict));
     page.events.extend(shown);

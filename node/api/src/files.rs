@@ -61,7 +61,7 @@ pub(crate) async fn download(
     let (lease, rank, is_forwarded) = (id.parse()?, query.rank.unwrap_or(0), headers.contains_key(FORWARDED));
     crate::array::require_workload(&state, &caller, lease)?;
     // Nodes of earlier releases cannot list their files.
-    let merges = query.merge && query.rank.is_none() && state.cluster.level >= version::ACCOUNTING;
+    let should_merge = query.merge && query.rank.is_none() && state.cluster.level >= version::ACCOUNTING;
     let selection = match query.select.as_deref().filter(|_| is_forwarded) {
         Some("listing") => Selection::Listing,
         Some("members") => {
@@ -82,7 +82,7 @@ pub(crate) async fn download(
         download
             .read_node(download.node(&caller, &state, rank).await?, rank, selection)
             .await?
-    } else if merges && ranks.iter().any(|rank| *rank > 0) {
+    } else if should_merge && ranks.iter().any(|rank| *rank > 0) {
         merged::archive(download, &caller, &state, ranks).await?
     } else {
         download.read_rank(&caller, &state, rank).await?

@@ -62,6 +62,7 @@ fn view(state: &Machine) -> FleetHealth {
             evidence.push(format!("its last {count} leases failed"));
         }
         if slot.grade != Grade::Healthy {
+            // A health grade that stops the GPU's workloads gets the maximum risk score.
             score = if slot.grade.ends_work() {
                 100
             } else {
@@ -176,6 +177,7 @@ pub(crate) async fn start(
         .collect::<Result<Vec<_>, _>>()?;
     if nodes.is_empty() {
         let mut all: Vec<_> = state.present_nodes().map(|node| &node.spec).collect();
+        // Non-voters first and the leader last, to avoid needless elections.
         all.sort_by_key(|spec| {
             (
                 Some(spec.node) == leader,
@@ -256,13 +258,13 @@ pub(crate) fn write_metrics(out: &mut Exposition, state: &Machine) {
         ("failed", Failed),
     ] {
         // Uncordoning a failed node is how an operator says that it is repaired.
-        let is_open = |node: &&MaintenanceNode| phase != Failed || state.drains.contains_key(&node.node);
+        let is_unresolved = |node: &&MaintenanceNode| phase != Failed || state.drains.contains_key(&node.node);
         out.sample(
             &[("phase", name)],
             run.nodes
                 .iter()
                 .filter(|node| node.phase == phase)
-                .filter(is_open)
+                .filter(is_unresolved)
                 .count(),
         );
     }

@@ -86,8 +86,8 @@ pub(crate) async fn resolve(
         let unknown = || Failure::rejected(Rejection::LeaseUnknown { lease }, None);
         let is_visible = |owner: &TenantId| owner == tenant && caller.sees_lease(state, tenant, lease);
         let recorded = state.enclosing_array(lease).map(|array| &array.template.requested);
-        if let Some(known) = recorded.or_else(|| Some(&*state.leases.get(&lease)?.requested)) {
-            is_visible(&known.tenant).then_some(()).ok_or_else(unknown)?;
+        if let Some(requested_lease) = recorded.or_else(|| Some(&*state.leases.get(&lease)?.requested)) {
+            is_visible(&requested_lease.tenant).then_some(()).ok_or_else(unknown)?;
             continue;
         }
         let has_files = state.checkpoints_of(lease).is_some_and(|set| is_visible(&set.tenant));
@@ -99,6 +99,7 @@ pub(crate) async fn resolve(
             continue;
         }
         let ended = ended.filter(|ended| is_visible(&ended.tenant)).ok_or_else(unknown)?;
+        // A dependency must have succeeded unless it is in `after_any` and not in `after`.
         if (is_in(&fields.after) || !is_in(&fields.after_any)) && ended.reason != EndReason::Completed {
             let (label, reason) = (ended.label, ended.reason);
             let detail = format!(

@@ -17,7 +17,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_EVENTS: usize = 500;
 const CACHED_MAX: usize = 1_024;
 
-/// The timelines that were requested last, and how far each has been read.
+/// The most recently requested timelines, and how far each has been read.
 #[derive(Default)]
 pub(crate) struct Cache(tokio::sync::Mutex<VecDeque<(LeaseId, Cursor, Timeline)>>);
 
@@ -32,18 +32,18 @@ pub(crate) async fn of_lease(api: &Api, reading: &Reading, lease: LeaseId) -> Op
         .lock()
         .await
         .iter()
-        .find(|(id, read, _)| *id == lease && *read <= until)
+        .find(|(id, position, _)| *id == lease && *position <= until)
         .cloned();
-    let (_, mut read, mut timeline) = cached.unwrap_or((lease, Cursor::default(), Timeline::default()));
+    let (_, mut position, mut timeline) = cached.unwrap_or((lease, Cursor::default(), Timeline::default()));
     let catch_up = async {
-        while read < until {
-            let page = log.lease_events(lease, read, PAGE_EVENTS).await.ok()?;
-            let before = read;
+        while position < until {
+            let page = log.lease_events(lease, position, PAGE_EVENTS).await.ok()?;
+            let before = position;
             for record in page.iter().filter(|record| record.cursor <= until) {
                 timeline.add(record.at.0, &record.event);
-                read = record.cursor;
+                position = record.cursor;
             }
-            if page.len() < PAGE_EVENTS || read == before {
+            if page.len() < PAGE_EVENTS || position == before {
                 break;
             }
         }
@@ -53,7 +53,7 @@ pub(crate) async fn of_lease(api: &Api, reading: &Reading, lease: LeaseId) -> Op
     let goodput = timeline.goodput(reading.now.0).filter(|_| is_complete);
     let mut cache = api.goodput.0.lock().await;
     cache.retain(|(id, ..)| *id != lease);
-    cache.push_front((lease, read, timeline));
+    cache.push_front((lease, position, timeline));
     cache.truncate(CACHED_MAX);
     goodput
 }

@@ -30,11 +30,11 @@ async fn report(api: &Api, reading: &Reading, since_ms: u64, within: Duration) -
     let (log, mut cache) = (&*api.parts().committed, api.utilization.0.lock().await);
     let floor = log.floor();
     cache.take_if(|(read, _)| *read < floor);
-    let (read, tally) = cache.get_or_insert_with(|| (floor, Tally::beginning_after(floor, &reading.state)));
+    let (position, tally) = cache.get_or_insert_with(|| (floor, Tally::beginning_after(floor, &reading.state)));
     let catch_up = async {
-        while let Some(batch) = scan::batch(log, *read, Tally::wants).await? {
+        while let Some(batch) = scan::batch(log, *position, Tally::wants).await? {
             batch.wanted.iter().for_each(|record| tally.add(record));
-            *read = batch.last.cursor;
+            *position = batch.last.cursor;
             tokio::task::yield_now().await;
         }
         Ok::<_, HistoryError>(())

@@ -153,7 +153,7 @@ pub(crate) async fn admit_in(
     Ok((fields, require_cuda))
 }
 
-/// Checks that a tenant may use the image that a mirror names. Of an archive, only the name is kept.
+/// Checks that a tenant may use the image named in a volume's mirror. For an uploaded archive, only the name is kept.
 pub(crate) async fn readmit(
     api: &Api,
     tenant: &TenantId,
@@ -268,11 +268,11 @@ async fn constrain_placement(
             .clone()
             .has_image(tenant.clone(), pinned.reference.clone())
             .await;
-        let having = responses.into_iter().filter(|(_, has)| *has == Some(true));
-        let having: Vec<_> = having.map(|(node, _)| node).collect();
-        let is_enough = having.len() >= order.nodes.unwrap_or(1).max(1) as usize;
-        fields.image_nodes = Some(having);
-        if !is_enough || check(&fields).is_err() {
+        let cached_on = responses.into_iter().filter(|(_, has)| *has == Some(true));
+        let cached_on: Vec<_> = cached_on.map(|(node, _)| node).collect();
+        let has_enough_nodes = cached_on.len() >= order.nodes.unwrap_or(1).max(1) as usize;
+        fields.image_nodes = Some(cached_on);
+        if !has_enough_nodes || check(&fields).is_err() {
             let detail = format!(
                 "the registry of {} is unreachable, and too few nodes have the image",
                 pinned.reference

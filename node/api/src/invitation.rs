@@ -6,7 +6,7 @@ use holdfast_client::invitation::Invitation;
 use crate::Api;
 use crate::middleware::voters;
 
-/// Returns the line for `holdfast login`; without a token, it leads to single sign-on.
+/// Returns the invitation string for `holdfast login`. Without a token, it starts single sign-on.
 pub(crate) fn line(api: &Api, bearer: Option<&BearerToken>) -> String {
     let invitation = Invitation {
         fingerprint: api.parts().authority,

@@ -1,4 +1,5 @@
-//! The server side of the client lane ([`holdfast_client::wire::lane`]): pipelined commands as rkyv frames over QUIC.
+//! The server of the binary client protocol ([`holdfast_client::wire::lane`]): pipelined commands as rkyv frames over
+//! QUIC.
 //!
 //! It shares [`crate::auth`], [`crate::command`] and the limits of [`Api`] with HTTP. Every command that is read gets
 //! an outcome. The token is verified again for each frame, so a revocation takes effect at the next one.
@@ -109,14 +110,14 @@ impl LaneService {
         let parts = self.api.parts();
         let welcome = HelloResponse::Welcome {
             node: parts.node,
-            leader: self.leader_elsewhere(),
+            leader: self.remote_leader_address(),
             nodes: voters(&parts.committed.state()).collect(),
         };
         frame::encode(kind::HELLO_RESPONSE, &welcome)
     }
 
     /// Returns the leader's address, unless this node is the leader.
-    fn leader_elsewhere(&self) -> Option<String> {
+    fn remote_leader_address(&self) -> Option<String> {
         let parts = self.api.parts();
         let leader = parts
             .standing
@@ -160,6 +161,7 @@ impl LaneService {
                 }
             };
             let caller = authenticate(&self.api, bearer).await;
+            // `asks` is the wire name of the batch's requests.
             let runtime = match batch.asks.len() {
                 ..OFFLOAD_COMMANDS_MIN => Handle::current(),
                 _ => self.runtime.clone(),
@@ -227,7 +229,7 @@ impl LaneService {
                 results.extend(more);
             }
             let outcomes = ResultBatch {
-                leader: self.leader_elsewhere(),
+                leader: self.remote_leader_address(),
                 ends: results,
             };
             if sink.send(frame::encode(kind::RESULTS, &outcomes)).await.is_err() {

@@ -84,7 +84,7 @@ pub(crate) async fn create_with_options(
     if spec.resume_from.is_some() && spec.checkpoint_dir.is_none() {
         spec.checkpoint_dir = crate::order::resume::inherited_dir(&fresh(&api).await?.state, &tenant, &spec);
     }
-    let optional = gate::admit(&api, &caller, Some(request), &tenant, &options).await?;
+    let option_fields = gate::admit(&api, &caller, Some(request), &tenant, &options).await?;
     let user = crate::secret::user_for(&api, &caller, None);
     let mut fields = crate::image::admit(&api, &tenant, user, &mut spec, volume::copied_root(&options)).await?;
     volume::sync_mounts(&api, &caller, request, &tenant, &fields).await?;
@@ -96,14 +96,16 @@ pub(crate) async fn create_with_options(
         let reading = fresh(&api).await?;
         claim(&reading.state, &tenant, &mut spec, reading.now);
     }
-    let (wanted, limits) = (resources(spec.clone()), conditions(&spec));
-    check_rack_power(&api.parts().committed.state(), &wanted, &limits)?;
+    let (resource_request, constraints) = (resources(spec.clone()), conditions(&spec));
+    check_rack_power(&api.parts().committed.state(), &resource_request, &constraints)?;
     fields.merge(&shares(&spec, api.parts().committed.state().cluster.level));
-    fields.merge(&optional);
+    fields.merge(&option_fields);
     fields.merge(&crate::link::of_request(&api, &tenant, &spec, &options).await?);
     let done = issue(&api, &caller, request, command(spec, tenant).with_fields(fields))
         .await
-        .map_err(|failure| explain_constraints(&api.parts().committed.state(), &wanted, &limits, failure))?;
+        .map_err(|failure| {
+            explain_constraints(&api.parts().committed.state(), &resource_request, &constraints, failure)
+        })?;
     Ok(accepted(&done))
 }
 
@@ -264,7 +266,8 @@ pub async fn history(
         .leases
         .get(&lease)
         .map(|lease| view(&reading.state, lease, reading.state.applied.stamp));
-    // Progress events are too new for this list, but the last one says why a preparation or a save failed.
+    // Progress events are newer than the default reader version and so are omitted, but the last one says why a
+    // preparation or a save failed.
     let progress = current
         .as_ref()
         .and_then(|current| current.progress.clone())
@@ -276,14 +279,14 @@ pub async fn history(
             _ => None,
         })
         .collect();
-    let cause = |record: &EventRecord| match (&record.event, &progress, warnings.get(&record.cursor.index)) {
+    let cause_suffix = |record: &EventRecord| match (&record.event, &progress, warnings.get(&record.cursor.index)) {
         // Likewise for the warning in the entry that stops an idle or stalled lease.
         (Event::LeaseEnding { .. } | Event::AttemptEnded { .. }, _, Some(text)) => format!("; {text}"),
         (Event::LeaseEnded { .. }, Some(text), _) => format!("; last report: {text}"),
         _ => String::new(),
     };
     let members = current.map(|current| current.members).unwrap_or_default();
-    let stopped = notice::end_cause(&records);
+    let billing_cause = notice::end_cause(&records);
     let mut fields = archive::fields(lease, &records);
     fields.merge(reading.state.lease_fields(lease));
     let checkpoints = crate::checkpoint::Names::new(reading.state.checkpoints_of(lease), &records);
@@ -296,13 +299,13 @@ pub async fn history(
             cursor: record.cursor,
             at_ms: record.at.0,
             checkpoint: checkpoints.of(&record.event).map(str::to_owned),
-            text: notice::end_sentence(&record.event, stopped)
+            text: notice::end_sentence(&record.event, billing_cause)
                 .or_else(|| charge::sentence(&record.event, &mut charged_micros, &currency))
                 .or_else(|| gate_sentence(&record.event, &fields))
                 .or_else(|| outage::isolation_sentence(&record.event, isolation?, &name))
                 .unwrap_or_else(|| sentence_naming(&record.event, &name, &currency, checkpoints.of(&record.event)))
                 + &memory_advice(&record.event, &members)
-                + &cause(record)
+                + &cause_suffix(record)
                 + &array_note(&record.event, &fields),
             event: present(
                 &reading.state,
@@ -311,12 +314,12 @@ pub async fn history(
         })
         .collect();
     let outages = fields.outages.iter().flatten();
-    let outages = Vec::from_iter(outages.map(|one| outage::view(one, &records, &name)));
+    let outages = Vec::from_iter(outages.map(|recorded_outage| outage::view(recorded_outage, &records, &name)));
     let history = HistoryWithOutages { lines, next, outages };
     Ok(reading.respond(&history).into_response())
 }
 
-/// Describes the end of a gated lease, for which the end reason alone would be misleading.
+/// Describes the end of a lease that was held out of the queue (gated), where the end reason alone would mislead.
 fn gate_sentence(event: &Event, fields: &Fields) -> Option<String> {
     match (event, &fields.gate_failure) {
         (Event::LeaseEnding { .. }, Some(failure)) => Some(format!("ending: {failure}")),

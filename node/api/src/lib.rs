@@ -236,11 +236,13 @@ pub struct Api {
     in_flight: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     unauthenticated: Arc<ConnectionLimit>,
+    /// Each tenant's usage, for admission control.
     accounts: Arc<Accounts>,
     /// Limits the large chunks queued for event readers that are catching up.
     catch_up_permits: Arc<Semaphore>,
     ring: Arc<Ring>,
     pacer: Arc<Pacer>,
+    /// Caches replayed state for historical reads.
     past: Arc<ReplayCache>,
     peers: Arc<peer::Peers>,
     grants: Arc<auth::grant::Grants>,

@@ -1,4 +1,5 @@
-//! `/v1/leases/{lease}/links`: the addresses of a lease's ports, and tickets for them and for services. The gateway serves the hosts.
+//! `/v1/leases/{lease}/links`: links, the URLs at which the gateway serves a lease's ports, and tickets, the
+//! short-lived signed URLs that sign a browser in to a link or a service.
 
 use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;

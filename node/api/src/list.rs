@@ -40,8 +40,8 @@ pub(crate) fn encode(list: &str, position: &impl Serialize) -> String {
 /// Decodes the `cursor` parameter, and rejects one that came from another list.
 pub(crate) fn decode<T: DeserializeOwned>(list: &str, cursor: Option<&str>) -> Result<Option<T>, Failure> {
     let decode = |cursor| {
-        let (of, position): (String, T) = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()?;
-        (of == list).then_some(position)
+        let (list_name, position): (String, T) = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()?;
+        (list_name == list).then_some(position)
     };
     let invalid = || {
         let detail = "invalid query parameter `cursor`: expected the `next` member of this list's previous page";

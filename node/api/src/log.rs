@@ -142,10 +142,10 @@ pub async fn logs(
         return Ok(([(FILTERS, "1")], axum::Json(start)).into_response());
     }
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-    let structured = accept.is_some_and(|accept| accept.contains("application/x-ndjson"));
+    let is_ndjson = accept.is_some_and(|accept| accept.contains("application/x-ndjson"));
     // Plain text needs line buffering only if several ranks could interleave.
     let members = lease.and_then(|lease| Some(lease.placement.as_ref()?.members.len()));
-    options.raw |= !structured && (query.rank.is_some() || members == Some(1) || devices_max <= 1);
+    options.raw |= !is_ndjson && (query.rank.is_some() || members == Some(1) || devices_max <= 1);
     let (out, lines) = channel(if options.raw { CHUNKS_QUEUED } else { LINES_QUEUED });
     let follow = LogFollower {
         api: api.clone(),
@@ -163,7 +163,7 @@ pub async fn logs(
         });
     } else {
         match lease {
-            None => check_recorded(&follow).await?,
+            None => check_archived_placement(&follow).await?,
             Some(lease) => check_placed(lease, &query)?,
         }
         tokio::spawn(async move {
@@ -171,8 +171,8 @@ pub async fn logs(
             drop(permit);
         });
     }
-    let every = api.limits().bookmark_every;
-    Ok(respond(&reading, structured, query.raw, lines, every))
+    let heartbeat_interval = api.limits().bookmark_every;
+    Ok(respond(&reading, is_ndjson, query.raw, lines, heartbeat_interval))
 }
 
 /// Returns a visible lease's maximum GPU count, and whether it records stdout and stderr separately. The lease may be
@@ -202,7 +202,7 @@ async fn find(api: &Api, reading: &Reading, caller: &Caller, id: LeaseId) -> Res
     Ok((devices_max.unwrap_or(u32::MAX), job.is_some_and(|job| job.split_output)))
 }
 
-async fn check_recorded(follow: &LogFollower) -> Result<(), Failure> {
+async fn check_archived_placement(follow: &LogFollower) -> Result<(), Failure> {
     let id = follow.lease;
     let detail = match follow.last_placement().await {
         Some((_, members)) if members.is_empty() => return Err(Failure::bad_request(format!("{id} has no such rank"))),
@@ -249,23 +249,23 @@ fn with_heartbeats(
 
 fn respond(
     reading: &Reading,
-    structured: bool,
-    exact: bool,
+    is_ndjson: bool,
+    raw_bytes: bool,
     lines: Receiver<LogLine>,
     heartbeat_interval: Duration,
 ) -> Response {
-    let kind = match (structured, exact) {
+    let kind = match (is_ndjson, raw_bytes) {
         (true, _) => "application/x-ndjson",
         (false, true) => "application/octet-stream",
         (false, false) => "text/plain; charset=utf-8",
     };
-    let lines = ReceiverStream::new(lines).map(move |line| match (structured, exact) {
+    let lines = ReceiverStream::new(lines).map(move |line| match (is_ndjson, raw_bytes) {
         (true, _) => Bytes::from(serde_json::to_string(&line).unwrap_or_default() + "\n"),
         (false, true) => Bytes::from(line.bytes().into_owned()),
         (false, false) => Bytes::from(line.text),
     });
     // Only NDJSON gets heartbeats, which would corrupt plain output.
-    let body = match structured {
+    let body = match is_ndjson {
         true => Body::from_stream(with_heartbeats(lines, heartbeat_interval).map(Ok::<_, Infallible>)),
         false => Body::from_stream(lines.map(Ok::<_, Infallible>)),
     };

@@ -146,9 +146,9 @@ pub(crate) async fn test(
     let config =
         config_of(&api).map_err(|detail| Failure::new(StatusCode::CONFLICT, "email-not-configured", detail))?;
     let (config, state, node) = (config.clone(), api.parts().committed.state(), node_name(&api));
-    let letter = Writer::new(&state, order.language).test(&node, Timestamp(api.parts().clock.wall_ms()));
+    let rendered = Writer::new(&state, order.language).test(&node, Timestamp(api.parts().clock.wall_ms()));
     let failed = |error: SendError| Failure::new(StatusCode::CONFLICT, "email-failed", format!("node {node}: {error}"));
-    let message = message::build(&config, &state, &request.to_string(), to, letter).map_err(failed)?;
+    let message = message::build(&config, &state, &request.to_string(), to, rendered).map_err(failed)?;
     let sent = smtp::detached(move || Session::open(&config, TEST_TIMEOUT)?.send(&message)).await;
     sent.map_err(failed)?;
     Ok(Json(MailTested { node }))
@@ -178,7 +178,7 @@ pub(crate) async fn set_contact(
 ) -> Result<Response, Failure> {
     let email = order.email.map(|text| address("email", &text)).transpose()?;
     let state = read::fresh(&api).await?.state;
-    let earlier = state
+    let previous_language = state
         .tenant_fields(&tenant)
         .contact
         .as_ref()
@@ -187,7 +187,7 @@ pub(crate) async fn set_contact(
         email: email.map(|email| email.to_string()),
         language: order
             .language
-            .or(earlier)
+            .or(previous_language)
             .or(state.current_policy().language)
             .unwrap_or_default(),
     };

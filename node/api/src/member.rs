@@ -99,10 +99,10 @@ fn views(caller: &Caller, reading: &Reading, tenant: &TenantId) -> Vec<TenantMem
             && access.token.expires.is_none_or(|at| at > now)
     });
     let with_token: BTreeSet<_> = valid.filter_map(|access| state.user_of(access.token.token)).collect();
-    let seen = state
+    let visible = state
         .members_of(tenant)
         .filter(|(user, _)| caller.acts_for(state, Some(user)));
-    let views = seen.map(|(user, member)| TenantMember {
+    let views = visible.map(|(user, member)| TenantMember {
         user: user.to_owned(),
         role: if member.is_admin {
             MemberRole::Admin
@@ -138,8 +138,8 @@ pub(crate) async fn set(
 ) -> Result<Response, Failure> {
     let (tenant, mut change) = (tenant_of(&caller, of.tenant)?, MemberChange::default());
     change.is_admin = order.role.map(|role| role == MemberRole::Admin);
-    change.devices_max = order.devices_max.map(|most| most.unwrap_or(u32::MAX));
-    change.budget_micros = order.budget_micros.map(|most| most.unwrap_or(u64::MAX));
+    change.devices_max = order.devices_max.map(|limit| limit.unwrap_or(u32::MAX));
+    change.budget_micros = order.budget_micros.map(|limit| limit.unwrap_or(u64::MAX));
     let user = user_name(&api, &tenant, &user);
     if user.contains('@') && user.contains([',', ';', ' ', '<']) {
         return Err(Failure::bad_request(
@@ -181,7 +181,7 @@ pub(crate) async fn create_token(
     Query(of): Query<OfTenant>,
     JsonBody(order): JsonBody<MemberTokenOrder>,
 ) -> Result<Response, Failure> {
-    let (tenant, life) = (tenant_of(&caller, of.tenant)?, order.life_ms.map(Span));
+    let (tenant, lifetime) = (tenant_of(&caller, of.tenant)?, order.life_ms.map(Span));
     let (user, bearer) = (
         user_name(&api, &tenant, &user),
         BearerToken::generate(&*api.parts().entropy),
@@ -193,10 +193,10 @@ pub(crate) async fn create_token(
         tenant: Some(tenant),
         project: None,
         note: user.clone(),
-        expires: life.map(|life| token_time(&api).plus(life)),
+        expires: lifetime.map(|lifetime| token_time(&api).plus(lifetime)),
     };
     if caller.role != Role::Operator {
-        access = token::own::bounded(&api, &caller, access, life)?;
+        access = token::own::bounded(&api, &caller, access, lifetime)?;
     }
     let action = CustomerAction::MemberToken(user, access);
     token::reveal(&api, &issue(&api, &caller, request, command(action)).await?, &bearer)

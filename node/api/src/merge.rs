@@ -47,16 +47,16 @@ impl Merge {
 
     /// Returns the rank that supplies the whole result, if the requested path is a single file that the rank wrote.
     pub(crate) fn decided_by(&self) -> Option<u32> {
-        let top = self.chosen.get("")?;
-        (!top.is_directory && top.version.provenance == Provenance::Written).then_some(top.rank)
+        let root = self.chosen.get("")?;
+        (!root.is_directory && root.version.provenance == Provenance::Written).then_some(root.rank)
     }
 
     /// Returns the path hashes of the entries to take from each rank, and the paths that differ between ranks.
     pub(crate) fn finish(self) -> (BTreeMap<u32, BTreeSet<u64>>, BTreeSet<String>) {
         let (mut members, mut differing) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeSet::new());
         for (path, choice) in &self.chosen {
-            let top = (!path.is_empty()).then_some("");
-            let mut parents = top
+            let root = (!path.is_empty()).then_some("");
+            let mut parents = root
                 .into_iter()
                 .chain(path.match_indices('/').map(|(at, _)| &path[..at]));
             // Another rank has a file or a symlink where this one has a directory.
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn a_written_file_wins_and_then_the_lowest_rank() {
-        for (first, second, winner, is_named) in [
+        for (first, second, winner, is_differing) in [
             ((Given, None), (Given, None), 0, false),
             ((Given, None), (Written, None), 1, false),
             ((Restored, Some(1)), (Written, Some(2)), 1, false),
@@ -108,7 +108,7 @@ mod tests {
             merge.add(1, listed("a", second));
             let (members, differing) = merge.finish();
             let found = (Vec::from_iter(members.into_keys()), differing.contains("a"));
-            assert_eq!(found, (vec![winner], is_named), "{first:?} and {second:?}");
+            assert_eq!(found, (vec![winner], is_differing), "{first:?} and {second:?}");
         }
     }
 

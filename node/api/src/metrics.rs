@@ -245,15 +245,15 @@ fn write_subscription_sample(out: &mut Exposition, key: &SubscriptionKey, value:
 }
 
 fn write_webhooks(out: &mut Exposition, state: &Machine) {
-    let tries = "holdfast_webhook_failed_attempts";
+    let attempts_metric = "holdfast_webhook_failed_attempts";
     let help = "Failed attempts to deliver a webhook's next event; 0 while deliveries succeed.";
-    out.family(tries, Kind::Gauge, help);
+    out.family(attempts_metric, Kind::Gauge, help);
     for (key, hook) in &state.webhooks {
         let attempts = hook.failing.as_ref().map_or(0, |failing| failing.attempts);
         write_subscription_sample(out, key, attempts.into());
     }
-    let letters = "holdfast_webhook_dead_letters";
-    out.family(letters, Kind::Gauge, "Dead-lettered events of a webhook.");
+    let dead_letters_metric = "holdfast_webhook_dead_letters";
+    out.family(dead_letters_metric, Kind::Gauge, "Dead-lettered events of a webhook.");
     for (key, hook) in &state.webhooks {
         write_subscription_sample(out, key, hook.letters.len() as u64);
     }

@@ -28,9 +28,9 @@ pub async fn instrument(State(api): State<Api>, request: Request, next: Next) ->
         .map_or("none", MatchedPath::as_str)
         .to_owned();
     let method = request.method().clone();
-    let began = OsClock.boot_us();
+    let started_us = OsClock.boot_us();
     let mut response = serve(&api, request, next).await;
-    let latency = Duration::from_micros(OsClock.boot_us().saturating_sub(began));
+    let latency = Duration::from_micros(OsClock.boot_us().saturating_sub(started_us));
     api.histograms.observe_request(&method, &path, latency);
     api.requests.count(&method, &path, response.status());
 
@@ -49,15 +49,19 @@ pub async fn instrument(State(api): State<Api>, request: Request, next: Next) ->
 }
 
 async fn serve(api: &Api, request: Request, next: Next) -> Response {
-    let writes = request.method() != Method::GET;
+    let is_write = request.method() != Method::GET;
     match tokio::time::timeout(api.limits().request_timeout, next.run(request)).await {
         Ok(response) => response,
         Err(_) => {
-            let detail = match writes {
+            let detail = match is_write {
                 true => "request timed out and may still take effect; retry with the same request id",
                 false => "request timed out",
             };
-            let code = if writes { code::OUTCOME_UNKNOWN } else { code::TIMED_OUT };
+            let code = if is_write {
+                code::OUTCOME_UNKNOWN
+            } else {
+                code::TIMED_OUT
+            };
             Failure::new(StatusCode::GATEWAY_TIMEOUT, code, detail).into_response()
         }
     }
@@ -80,8 +84,8 @@ pub async fn sandbox(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     let headers = response.headers_mut();
     // Browsers enforce every policy, so an endpoint's own, such as the invoice's, cannot lift the sandbox.
-    let nothing = HeaderValue::from_static("default-src 'none'");
-    headers.entry(CONTENT_SECURITY_POLICY).or_insert(nothing);
+    let deny_all = HeaderValue::from_static("default-src 'none'");
+    headers.entry(CONTENT_SECURITY_POLICY).or_insert(deny_all);
     headers.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static(SANDBOX));
     response
 }

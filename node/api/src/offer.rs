@@ -57,17 +57,24 @@ pub(crate) fn offers(state: &Machine, tenant: Option<&TenantId>, now: Timestamp)
     let mut offers = BTreeMap::new();
     for node in nodes {
         let (id, zone) = (node.spec.node, &node.spec.zone);
-        let mut here = BTreeMap::new();
+        let mut gpus_on_node = BTreeMap::new();
         for slot in state.devices_of(id).filter(|slot| slot.device.kind == DeviceKind::Gpu) {
             let gpu = &slot.device;
-            let is_reserved = state.reserved_on(id, soon).any(|one| one.has_any(id, &[gpu.id]));
+            let is_reserved = state
+                .reserved_on(id, soon)
+                .any(|reservation| reservation.has_any(id, &[gpu.id]));
             let free = u32::from(node.is_schedulable() && state.is_free(slot) && !is_reserved);
-            let offer = offers.entry(&gpu.model).or_insert_with(|| priced(state, tenant, gpu));
+            let offer = offers
+                .entry(&gpu.model)
+                .or_insert_with(|| empty_offer(state, tenant, gpu));
             offer.memory_mib = offer.memory_mib.min(gpu.memory_mib);
             offer.compute_capability = offer.compute_capability.min(gpu.compute_capability);
-            offer.node_gpus = offer
-                .node_gpus
-                .max(*here.entry(&gpu.model).and_modify(|count| *count += 1).or_insert(1));
+            offer.node_gpus = offer.node_gpus.max(
+                *gpus_on_node
+                    .entry(&gpu.model)
+                    .and_modify(|count| *count += 1)
+                    .or_insert(1),
+            );
             offer.simulated &= node.inventory.as_ref().is_some_and(|inventory| inventory.simulated);
             offer.total += 1;
             offer.free += free;
@@ -91,7 +98,7 @@ pub(crate) fn discounted(state: &Machine, tenant: Option<&TenantId>, micros: u64
     })
 }
 
-fn priced(state: &Machine, tenant: Option<&TenantId>, gpu: &Device) -> GpuOffer {
+fn empty_offer(state: &Machine, tenant: Option<&TenantId>, gpu: &Device) -> GpuOffer {
     let tariff = state.cluster.tariff;
     let price = |plan| Some(discounted(state, tenant, state.price(tariff, &gpu.model, plan)?));
     GpuOffer {

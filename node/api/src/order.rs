@@ -71,10 +71,10 @@ pub(crate) fn fields(order: &LeaseOrder) -> Fields {
 /// the reserved amounts are the limits.
 pub(crate) fn shares(order: &LeaseOrder, cluster_version: u32) -> Fields {
     let has_share = order.devices > 0 && cluster_version >= version::FIELDS;
-    let open = |amount| (amount == NODE_SHARE && has_share).then_some(true);
+    let if_unspecified = |amount| (amount == NODE_SHARE && has_share).then_some(true);
     let mut fields = Fields::default();
-    fields.cpu_share = open(order.cpu_milli_per_device);
-    fields.memory_share = open(order.memory_mib_per_device);
+    fields.cpu_share = if_unspecified(order.cpu_milli_per_device);
+    fields.memory_share = if_unspecified(order.memory_mib_per_device);
     fields
 }
 

@@ -68,8 +68,8 @@ impl Kind {
                 Self::Checked(format!("^{word}(,{word})*$"))
             }
             ("/v1/leases/{lease}/logs", "after") => {
-                let place = "[0-9]{1,9}:[0-9]{1,9}:[0-9]{1,19}";
-                Self::Checked(format!("^{place}(,{place})*$"))
+                let log_position = "[0-9]{1,9}:[0-9]{1,9}:[0-9]{1,19}";
+                Self::Checked(format!("^{log_position}(,{log_position})*$"))
             }
             ("/v1/events" | "/v1/events/recent" | "/v1/audit" | "/v1/subscriptions", "node") => Self::Node,
             ("/v1/invoices/{month}", "format") => Self::OneOf(&["json", "table", "csv", "html", "focus", "hledger"]),

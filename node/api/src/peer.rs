@@ -131,7 +131,7 @@ pub(crate) struct GpuReport {
     pub(crate) samples: Vec<(u64, GpuMetrics)>,
 }
 
-/// Proof that a node is reachable.
+/// A reply from a node. Even without a report, it shows that the node is reachable.
 #[derive(Debug, Clone)]
 pub(crate) struct Reply {
     /// When it arrived, in cluster time.
@@ -158,6 +158,7 @@ pub(crate) struct Peers {
     pub(crate) scratch_mib: OnceLock<Option<u64>>,
     pub(crate) support: OnceLock<Support>,
     entries: watch::Sender<BTreeMap<NodeId, Entry>>,
+    /// Permits for calls, except for refreshes of nodes whose last call failed, which use `retries`.
     calls: Semaphore,
     retries: Semaphore,
 }

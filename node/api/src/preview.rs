@@ -49,7 +49,7 @@ pub(crate) async fn preview_with_options(
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
-    let optional = gate::admit(&api, &caller, None, &tenant, &options).await?;
+    let option_fields = gate::admit(&api, &caller, None, &tenant, &options).await?;
     let mounts = crate::volume::take_mounts(
         &reading.state,
         &tenant,
@@ -57,36 +57,43 @@ pub(crate) async fn preview_with_options(
         &mut order,
         crate::volume::copied_root(&options),
     )?;
-    claim_with(&reading.state, &tenant, &mut order, &optional, reading.now);
+    claim_with(&reading.state, &tenant, &mut order, &option_fields, reading.now);
     let (plan, priority) = (billed_plan(&reading.state, order.plan), order.priority);
-    let (right, length) = (Precedence { plan, priority }, Span(order.duration_ms));
-    let (wanted, conditions) = (resources(order.clone()), conditions(&order));
+    let (precedence, duration) = (Precedence { plan, priority }, Span(order.duration_ms));
+    let (resource_request, conditions) = (resources(order.clone()), conditions(&order));
     let mut fields = fields(&order);
-    fields.merge(&optional);
+    fields.merge(&option_fields);
     fields.merge(&mounts);
-    check_rack_power(&reading.state, &wanted, &conditions)?;
+    check_rack_power(&reading.state, &resource_request, &conditions)?;
     let ports = crate::link::admit(&reading.state, &tenant, &order, &options)?;
     let command = command(order, tenant.clone())
         .with_fields(ports)
-        .with_fields(optional)
+        .with_fields(option_fields)
         .with_fields(mounts);
     let after = simulate(&api, &caller, &reading.state, command)
-        .map_err(|failure| explain_constraints(&reading.state, &wanted, &conditions, failure))?;
-    let whole_nodes = reading.state.check_tenancy(&tenant, &wanted, &conditions, &fields);
+        .map_err(|failure| explain_constraints(&reading.state, &resource_request, &conditions, failure))?;
+    let whole_nodes = reading
+        .state
+        .check_tenancy(&tenant, &resource_request, &conditions, &fields);
     if let Ok(nodes) = whole_nodes
         && reading.state.is_sandboxed_rdma(&tenant, &fields)
     {
         (fields.nodes, fields.whole_nodes) = (nodes.or(fields.nodes), Some(nodes.is_some()));
     }
-    let explanation =
-        explain::new_lease_with_fields(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
+    let explanation = explain::new_lease_with_fields(
+        &reading.state,
+        &tenant,
+        (&resource_request, &conditions, &fields),
+        precedence,
+        duration,
+    );
     let mut preview = to_preview(&reading.state, explanation);
     if let Some(lease) = after
         .state()
         .leases
         .get(&LeaseId::from_index(reading.state.applied.index + 1))
     {
-        hold_at_gate(after.state(), lease, &mut preview);
+        apply_gate(after.state(), lease, &mut preview);
     }
     let mut response = (StatusCode::OK, axum::Json(&preview)).into_response();
     reading.add_headers(&mut response);
@@ -131,7 +138,7 @@ fn preview_lease(caller: &Caller, reading: &Reading, id: &str) -> Result<Respons
     Ok(reading.respond(&preview))
 }
 
-/// A gated lease is not queued yet, so it is planned like a new request.
+/// A gated lease (held back by dependencies, its array or quota) is not queued yet, so it is planned as a new request.
 fn of_gated(state: &Machine, lease: &Lease) -> Preview {
     let (id, requested) = (lease.id(), &lease.requested);
     let (plan, priority) = (requested.terms.plan, requested.terms.priority);
@@ -144,23 +151,23 @@ fn of_gated(state: &Machine, lease: &Lease) -> Preview {
         lease.duration,
     );
     let mut preview = to_preview(state, explanation);
-    hold_at_gate(state, lease, &mut preview);
+    apply_gate(state, lease, &mut preview);
     preview
 }
 
 /// If the lease's gate blocks it, replaces the planned placement with the reason.
-fn hold_at_gate(state: &Machine, lease: &Lease, preview: &mut Preview) {
+fn apply_gate(state: &Machine, lease: &Lease, preview: &mut Preview) {
     let step = state
         .gate(lease)
         .and_then(|_| state.gate_step(lease, &Room::of(state, &lease.requested.tenant), 0));
-    let is_last = || state.array(lease.id()).is_some_and(|array| array.unstarted() == 0);
+    let all_tasks_started = || state.array(lease.id()).is_some_and(|array| array.unstarted() == 0);
     let reason = match step {
         None => return,
         Some(Step::End(_, Some(failure))) => failure.to_string(),
         _ if let Some(reason) = gates::reason(state, lease) => wording::reason(&reason),
         Some(Step::Admit | Step::Spawn(_)) => return,
         Some(Step::End(..)) => "the array is ending".to_owned(),
-        Some(Step::Wait(Wait::Tasks)) if is_last() => "all of its tasks have started".to_owned(),
+        Some(Step::Wait(Wait::Tasks)) if all_tasks_started() => "all of its tasks have started".to_owned(),
         Some(Step::Wait(Wait::Tasks)) => "the array is at its limit of running tasks".to_owned(),
         Some(Step::Wait(Wait::Volume(name))) => format!("volume {name} is being written or saved"),
         Some(Step::Wait(Wait::Account(cause))) => cause.to_string(),
@@ -168,6 +175,7 @@ fn hold_at_gate(state: &Machine, lease: &Lease, preview: &mut Preview) {
         Some(Step::Wait(_)) => "it would exceed the quota".to_owned(),
     };
     (preview.fits, preview.reason, preview.earliest_ms) = (false, Some(reason), None);
+    // `give_way` counts the leases to preempt, and `before` those ahead in the queue.
     (preview.members, preview.give_way, preview.before) = (Vec::new(), 0, 0);
 }
 

@@ -29,9 +29,10 @@ use crate::read::{Reading, fresh};
 /// Rejects a request that needs the billing rules while some node lacks them.
 pub(crate) fn require_billing(state: &Machine) -> Result<(), Failure> {
     state.books.month().map(drop).ok_or_else(|| {
-        let present = state.cluster.level;
-        let detail =
-            format!("requires cluster version {BILLING}, but the cluster is at {present}; upgrade every node first");
+        let cluster_version = state.cluster.level;
+        let detail = format!(
+            "requires cluster version {BILLING}, but the cluster is at {cluster_version}; upgrade every node first"
+        );
         Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail)
     })
 }
@@ -77,10 +78,10 @@ fn visible(policy: &Policy, caller: &Caller) -> Policy {
 
 /// Completes a requested policy. Omitted optional settings keep their current values, because the client may not know
 /// them. Also resolves the time zone's offsets.
-fn complete(policy: &Policy, named: &Value, reading: &Reading) -> Result<Policy, Failure> {
+fn complete(policy: &Policy, requested_json: &Value, reading: &Reading) -> Result<Policy, Failure> {
     let (current, mut members) = (reading.state.current_policy(), json!(policy));
     for (name, value) in current.optional_members() {
-        if named.get(name).is_none() {
+        if requested_json.get(name).is_none() {
             members[name] = value;
         }
     }

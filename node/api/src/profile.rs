@@ -30,9 +30,9 @@ pub(crate) async fn show(caller: Caller, reading: Reading) -> Response {
         .cloned()
         .unwrap_or_default();
     // List tenants only for a sign-in session: a token that the person created may have been given to someone else.
-    let present = person.filter(|_| state.parent_of(caller.token).is_none());
+    let signed_in_person = person.filter(|_| state.parent_of(caller.token).is_none());
     reading.respond(&Profile {
-        tenants: present.map_or_else(Vec::new, |person| tenants(state, person, contact.email.as_deref())),
+        tenants: signed_in_person.map_or_else(Vec::new, |person| tenants(state, person, contact.email.as_deref())),
         email: contact.email,
         language: contact.language,
         email_enabled: state.storefront().is_some_and(|settings| settings.email),
@@ -56,22 +56,24 @@ fn tenants(state: &Machine, person: &str, email: Option<&str>) -> Vec<ProfileTen
     // Another tenant may know the person under another name, with the same verified address.
     let has_address =
         |user: &str| email.is_some() && state.contact_of(user).and_then(|contact| contact.email.as_deref()) == email;
-    let mut own = Vec::from_iter(
-        seats(state).filter(|seat| (is_own(seat.user) || has_address(seat.user)) && seat.is_open(state)),
-    );
+    // `seats` yields the memberships of all tenants.
+    let mut memberships =
+        Vec::from_iter(seats(state).filter(|membership| {
+            (is_own(membership.user) || has_address(membership.user)) && membership.is_open(state)
+        }));
     // Only one identity provider mapping rule applies to a person at a time, so keep the membership of the latest
     // sign-in.
-    let latest = own
+    let latest = memberships
         .iter()
-        .filter(|seat| seat.member.is_mapped)
-        .filter_map(|seat| seat.member.signed_in)
+        .filter(|membership| membership.member.is_mapped)
+        .filter_map(|membership| membership.member.signed_in)
         .max();
-    own.retain(|seat| !seat.member.is_mapped || seat.member.signed_in == latest);
-    own.sort_by_key(|seat| (seat.tenant, seat.member.status != MembershipStatus::Active));
-    own.dedup_by_key(|seat| seat.tenant);
-    Vec::from_iter(own.iter().map(|seat| ProfileTenant {
-        tenant: seat.tenant.clone(),
-        role: access_role_word(seat.role()).to_owned(),
-        status: seat.member.status,
+    memberships.retain(|membership| !membership.member.is_mapped || membership.member.signed_in == latest);
+    memberships.sort_by_key(|membership| (membership.tenant, membership.member.status != MembershipStatus::Active));
+    memberships.dedup_by_key(|membership| membership.tenant);
+    Vec::from_iter(memberships.iter().map(|membership| ProfileTenant {
+        tenant: membership.tenant.clone(),
+        role: access_role_word(membership.role()).to_owned(),
+        status: membership.member.status,
     }))
 }

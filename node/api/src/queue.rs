@@ -43,25 +43,28 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
     let state = &reading.state;
     let filter = Filter::new(query, caller, state)?;
     let limit = query.limit.unwrap_or(PAGE_MAX).min(PAGE_MAX);
-    let (mut waits, mut total) = (BTreeMap::<&TenantId, u32>::new(), 0);
+    let (mut queued_per_tenant, mut total) = (BTreeMap::<&TenantId, u32>::new(), 0);
     let is_queued = |lease: &Lease| lease.queue_key().is_some() && state.gate(lease).is_none();
     for lease in state.leases.values().filter(|lease| is_queued(lease)) {
-        *waits.entry(&lease.requested.tenant).or_default() += 1;
+        *queued_per_tenant.entry(&lease.requested.tenant).or_default() += 1;
         total += usize::from(filter.passes(lease));
     }
     // Positions change, so the cursor names the leases on both sides of the page break. If both have left the queue, so
     // have most of those ahead of them, and the page starts at the head.
-    let around: Option<[LeaseId; 2]> = decode("queue", query.cursor.as_deref())?;
+    let page_break: Option<[LeaseId; 2]> = decode("queue", query.cursor.as_deref())?;
     let is_listed = |id: &LeaseId| {
         let lease = state.leases.get(id);
         lease.is_some_and(|lease| is_queued(lease) && filter.passes(lease))
     };
-    let from = around.and_then(|[last, next]| [(next, 0), (last, 1)].into_iter().find(|(id, _)| is_listed(id)));
-    // Fetch one extra row to detect whether there is a next page.
-    let wanted = |queue: &[&Arc<Lease>]| {
-        let positions: Vec<usize> = (0..queue.len()).filter(|place| filter.passes(queue[*place])).collect();
+    let from = page_break.and_then(|[last, next]| [(next, 0), (last, 1)].into_iter().find(|(id, _)| is_listed(id)));
+    // Returns whether a prefix of the queue is long enough, and the page's positions in it. One extra row shows
+    // whether there is a next page.
+    let select_page = |queue: &[&Arc<Lease>]| {
+        let positions: Vec<usize> = (0..queue.len())
+            .filter(|position| filter.passes(queue[*position]))
+            .collect();
         let start = from.map_or(Some(0), |(id, skip)| {
-            Some(positions.iter().position(|place| queue[*place].id() == id)? + skip)
+            Some(positions.iter().position(|position| queue[*position].id() == id)? + skip)
         });
         let page: Vec<usize> = positions[start.unwrap_or(positions.len())..]
             .iter()
@@ -70,13 +73,13 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
             .collect();
         (page.len() > limit || positions.len() == total, page)
     };
-    let queue = head(state, limit + 1, |queue| wanted(queue).0);
-    let (_, positions) = wanted(&queue);
+    let queue = head(state, limit + 1, |queue| select_page(queue).0);
+    let (_, positions) = select_page(&queue);
     let starts = forecast::starts(state, reading.now);
-    let row = |place: &usize| {
-        let lease = queue[*place];
+    let row = |position: &usize| {
+        let lease = queue[*position];
         QueueLease {
-            place: u32::try_from(place + 1).unwrap_or(u32::MAX),
+            place: u32::try_from(position + 1).unwrap_or(u32::MAX),
             lease: lease.id(),
             tenant: lease.requested.tenant.clone(),
             devices: lease.requested.request.devices_min,
@@ -88,27 +91,27 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
             waits_because: lease.reason.as_deref().map(wording::reason),
         }
     };
-    let around = limit.checked_sub(1).and_then(|last| positions.get(last..=limit));
+    let page_break = limit.checked_sub(1).and_then(|last| positions.get(last..=limit));
     Ok(Page {
         list: QueueView {
-            waiting: waits.values().sum(),
+            waiting: queued_per_tenant.values().sum(),
             leases: positions.iter().take(limit).map(row).collect(),
-            tenants: tenants(state, caller, &waits),
+            tenants: tenants(state, caller, &queued_per_tenant),
         },
         total: Some(total as u64),
         total_is_partial: false,
-        next: around.map(|around| encode("queue", &[0, 1].map(|side| queue[around[side]].id()))),
+        next: page_break.map(|page_break| encode("queue", &[0, 1].map(|side| queue[page_break[side]].id()))),
     })
 }
 
 /// Summarizes each visible tenant that has queued leases, or current or past GPU usage.
-fn tenants(state: &Machine, caller: &Caller, waits: &BTreeMap<&TenantId, u32>) -> Vec<QueueTenant> {
+fn tenants(state: &Machine, caller: &Caller, queued_per_tenant: &BTreeMap<&TenantId, u32>) -> Vec<QueueTenant> {
     let now = state.applied.stamp;
     let allocated = devices_of(state);
     let all = state.tenants.keys().filter(|tenant| caller.sees_common(tenant));
     let row = |tenant: &TenantId| QueueTenant {
         tenant: tenant.clone(),
-        waiting: waits.get(tenant).copied().unwrap_or(0),
+        waiting: queued_per_tenant.get(tenant).copied().unwrap_or(0),
         devices: allocated.get(tenant).copied().unwrap_or(0),
         had_device_ms: u64::try_from(state.usage_of(tenant).decayed(now)).unwrap_or(u64::MAX),
     };

@@ -65,7 +65,7 @@ pub(crate) async fn quote_with_options(
 ) -> Result<Response, Failure> {
     require_billed(options.unbilled)?;
     let tenant = tenant_of(&caller, order.tenant.take())?;
-    let optional = gate::admit(&api, &caller, None, &tenant, &options).await?;
+    let option_fields = gate::admit(&api, &caller, None, &tenant, &options).await?;
     let reading = fresh(&api).await?;
     if order.spot_ceiling_micros.is_some() {
         require_billing(&reading.state)?;
@@ -77,10 +77,14 @@ pub(crate) async fn quote_with_options(
         &mut order,
         crate::volume::copied_root(&options),
     )?;
-    claim_with(&reading.state, &tenant, &mut order, &optional, reading.now);
+    claim_with(&reading.state, &tenant, &mut order, &option_fields, reading.now);
     order.tenant = Some(tenant);
     check_rack_power(&reading.state, &resources(order.clone()), &conditions(&order))?;
-    let quote = price_tasks(&reading.state, order, optional.array.map_or(1, |spec| spec.count()))?;
+    let quote = price_tasks(
+        &reading.state,
+        order,
+        option_fields.array.map_or(1, |spec| spec.count()),
+    )?;
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
     reading.add_headers(&mut response);
     Ok(response)
@@ -229,14 +233,14 @@ fn constraint_hint(state: &Machine, request: &ResourceRequest, conditions: &[Con
     if let Some(absent) = missing_device(state, conditions) {
         return format!("; {absent}");
     }
-    let limits = constraints_of(request, conditions);
+    let constraints = constraints_of(request, conditions);
     let mut candidate = (request.clone(), conditions.to_vec());
     let without = |candidate: &Candidate, constraint: &Constraint| {
         let mut relaxed = candidate.clone();
         (constraint.relax)(&mut relaxed);
         (state.most_that_fits(&relaxed.0, &relaxed.1), relaxed)
     };
-    let hints = limits.iter().filter_map(|constraint| {
+    let hints = constraints.iter().filter_map(|constraint| {
         let (fits, _) = without(&candidate, constraint);
         let note = (constraint.available)(state).map_or(String::new(), |text| format!(" ({text})"));
         (fits > most).then(|| format!("{fits} would fit without \"{}\"{note}", constraint.name))
@@ -250,7 +254,7 @@ fn constraint_hint(state: &Machine, request: &ResourceRequest, conditions: &[Con
     }
     // Drop each constraint without which there is still no fit. The rest form a minimal conflict.
     let mut conflicting = Vec::new();
-    for constraint in &limits {
+    for constraint in &constraints {
         match without(&candidate, constraint) {
             (0, relaxed) => candidate = relaxed,
             _ => conflicting.push(format!("\"{}\"", constraint.name)),
@@ -269,8 +273,8 @@ fn missing_device(state: &Machine, conditions: &[Condition]) -> Option<String> {
         return Some(format!("the cluster has no device {device}"));
     }
     let kind = only.kind?;
-    let is_there = state.devices.values().any(|slot| slot.device.traits().kind == kind);
-    (!is_there).then(|| format!("the cluster has no {}", format!("{kind:?}").to_lowercase()))
+    let exists = state.devices.values().any(|slot| slot.device.traits().kind == kind);
+    (!exists).then(|| format!("the cluster has no {}", format!("{kind:?}").to_lowercase()))
 }
 
 /// Lists the cluster's node labels with their node counts.

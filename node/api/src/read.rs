@@ -78,7 +78,7 @@ pub fn stale(api: &Api) -> Reading {
     let age_ms = parts.standing.leadership().heard_ms_ago.unwrap_or(u64::MAX);
     let state = parts.committed.state();
     // Without a leader, other nodes' workloads may have stopped, so time stays at the last entry. A leader that has
-    // lost quorum can still be reachable, so also check for a gap in the log.
+    // lost quorum can still be reachable, so also check for a gap in the log (`is_silence`).
     let (last, time) = (state.applied.stamp, parts.standing.time());
     let now = match age_ms <= LEADER_SILENT_MS && !state.is_silence(last, time) {
         true => last.max(time),

@@ -20,7 +20,7 @@ use crate::{Api, node, voter, worker};
 
 /// Shorter than a client's request timeout.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(12);
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves both routes that remove a node.
 pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
@@ -73,20 +73,20 @@ async fn demote(
     accept_data_loss: bool,
 ) -> Result<(), Failure> {
     let state = || api.parts().committed.state();
-    let votes = || state().cluster.voters.contains(&node);
+    let is_voter = || state().cluster.voters.contains(&node);
     let steps = async {
         while state().may_inherit_vote(node) {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        if votes() {
+        if is_voter() {
             let setting = Box::new(Setting::Demote { node, accept_data_loss });
             let command = Command::Set { setting };
             // The dry run keeps a waiting client's rejected retries out of the log.
             dry_run(api, caller, &state(), command.clone())?;
             issue_idempotent(api, caller, id, command).await?;
         }
-        while votes() {
-            sleep(POLL).await;
+        while is_voter() {
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };

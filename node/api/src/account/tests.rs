@@ -108,7 +108,7 @@ async fn a_lease_is_refunded_to_its_own_tenant_up_to_its_charges() {
         let problem = refund(changes).await;
         assert!(problem["detail"].as_str().unwrap().contains(detail), "{problem}");
     }
-    // The second part passes only if the first is not subtracted twice.
+    // The second partial refund passes only if the first is not subtracted twice.
     for (reference, amount) in [("a", charged - 1), ("b", 1)] {
         let done = refund(json!({ "reference": reference, "amount_micros": amount })).await;
         assert!(done["code"].is_null(), "{done}");
@@ -120,7 +120,7 @@ async fn a_lease_is_refunded_to_its_own_tenant_up_to_its_charges() {
 #[tokio::test]
 async fn a_token_reads_the_accounts_of_the_tenants_that_it_sees() {
     let world = world().await;
-    for (role, tenant, seen) in [
+    for (role, tenant, visible) in [
         (Role::Tenant, Some("blue"), &["blue"][..]),
         (Role::ReadOnly, Some("blue"), &["blue"]),
         (Role::ReadOnly, None, &["blue", "default", "red"]),
@@ -130,7 +130,7 @@ async fn a_token_reads_the_accounts_of_the_tenants_that_it_sees() {
         let accounts = list["accounts"].as_array().unwrap().iter();
         assert_eq!(
             accounts.map(|account| account["tenant"].clone()).collect::<Vec<_>>(),
-            seen
+            visible
         );
         let red = send_as(&world, &token, "GET /v1/tenants/red/account", Value::Null).await;
         assert_eq!(red["code"] == "tenant-unknown", tenant.is_some(), "{red}");
@@ -163,7 +163,7 @@ async fn budgets_are_set_and_removed_one_by_one() {
 async fn a_notice_is_the_cause_only_if_it_ended_the_lease() {
     let world = world().await;
     let (released, suspended) = (run(&world, "blue"), run(&world, "blue"));
-    // A few minutes of both.
+    // Enough credit to run both leases for a few minutes.
     let limit = json!({ "amount_micros": 200_000 });
     send(&world, "PUT /v1/tenants/blue/credit-limit", limit).await;
     let cause = async |lease| get(&world, &format!("/v1/leases/{lease}")).await["notice"]["cause"].take();

@@ -81,11 +81,11 @@ async fn refund_of(
         Record::Entry(entry) if entry.kind != Kind::Refund => Some(entry),
         _ => None,
     });
-    let recorded = entries.clone().next().map(|entry| &entry.item);
-    let remembered = state.leases.get(&lease).map(|lease| &lease.requested);
-    let (owner, billed_in) = recorded
+    let in_ledger = entries.clone().next().map(|entry| &entry.item);
+    let in_state = state.leases.get(&lease).map(|lease| &lease.requested);
+    let (owner, billed_in) = in_ledger
         .map(|item| (&item.tenant, item.currency.as_str()))
-        .or(remembered.map(|requested| (&requested.tenant, state.currency(requested.tariff))))
+        .or(in_state.map(|requested| (&requested.tenant, state.currency(requested.tariff))))
         .ok_or_else(|| Failure::rejected(Rejection::LeaseUnknown { lease }, None))?;
     check_equal("tenant", tenant.as_str(), owner.as_str(), lease)?;
     check_equal("currency", currency, billed_in, lease)?;

@@ -17,9 +17,9 @@ const FULL_RECOUNT_INTERVAL_MS: u64 = 500;
 
 fn of_lease(workload: &Workload, conditions: &[Condition], fields: &Fields) -> u64 {
     let variables = workload.environment.iter().flat_map(|(name, value)| [name, value]);
-    let words = workload.command.iter().chain(variables).chain(&workload.folder);
+    let strings = workload.command.iter().chain(variables).chain(&workload.folder);
     let options = serde_json::to_vec(&(conditions, fields)).map_or(0, |json| json.len());
-    (words.map(|word| word.len() + STRING_BYTES).sum::<usize>() + options) as u64
+    (strings.map(|string| string.len() + STRING_BYTES).sum::<usize>() + options) as u64
 }
 
 /// Returns the size of the lease that a command requests, if it requests one.
@@ -50,6 +50,7 @@ pub(super) struct QueuedBytes {
 }
 
 impl QueuedBytes {
+    /// Whether `bytes` more fit within `limit`. Calls `count` for the exact size only when the estimate is stale.
     pub(super) fn admit(&mut self, now_ms: u64, bytes: u64, limit: u64, count: impl FnOnce() -> u64) -> bool {
         let fits = |queued: &Self| queued.counted + queued.admitted_since + bytes <= limit;
         let is_old = |at_ms: u64| !fits(self) && now_ms >= at_ms + FULL_RECOUNT_INTERVAL_MS;

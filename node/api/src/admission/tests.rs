@@ -37,6 +37,7 @@ async fn tenants_leave_room_for_each_other_and_for_operators() {
     assert_eq!(held[0].count(), 256);
     assert_eq!(status(api.admit_requests(&tenant("t0"), 1)), 429);
     held.extend(["t1", "t2", "t3"].map(|other| api.admit_requests(&tenant(other), 1_030).unwrap()));
+    // The fourth tenant gets only what is left above the reserve.
     assert_eq!(held[3].count(), 128);
     for (party, expected) in [
         (tenant("t4"), 503),

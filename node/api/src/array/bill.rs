@@ -24,11 +24,11 @@ pub(crate) fn total(state: &State, array: &Array, now: Timestamp) -> Bill {
             .array_progress(array, now)
             .cost_micros
             .saturating_sub(so_far_micros),
-        open: open().min_by_key(|stretch| stretch.from).map(|first| OpenStretch {
+        open: open().min_by_key(|interval| interval.from).map(|first| OpenStretch {
             from_ms: first.from.0,
             unpaid_ms: 0,
             micros_per_hour: open()
-                .map(|stretch| stretch.micros_per_hour)
+                .map(|interval| interval.micros_per_hour)
                 .fold(0, u64::saturating_add),
             so_far_micros,
             opened_at: first.opened_at,
@@ -45,10 +45,10 @@ pub(crate) fn entries(
     (since, now): (Option<Timestamp>, Timestamp),
     is_wanted: impl Fn(&Entry) -> bool,
 ) -> io::Result<Vec<Entry>> {
-    let is_own = |lease: LeaseId| state.enclosing_array(lease).is_some_and(|of| of.id == array.id);
+    let is_in_array = |lease: LeaseId| state.enclosing_array(lease).is_some_and(|of| of.id == array.id);
     let (mut sums, tenant) = (BTreeMap::new(), &array.template.requested.tenant);
     let mut add = |entry: Entry| {
-        if is_wanted(&entry) && entry.item.tenant == *tenant && entry.item.lease().is_some_and(is_own) {
+        if is_wanted(&entry) && entry.item.tenant == *tenant && entry.item.lease().is_some_and(is_in_array) {
             let key = (entry.month, entry.kind, entry.unit_micros, entry.reference.clone());
             sums.entry(key).and_modify(|sum| merge(sum, &entry)).or_insert(entry);
         }

@@ -141,9 +141,9 @@ impl Run {
         if let Some(mib) = changes.memory_mib_per_device {
             (request.memory_mib_per_device, fields.memory_share) = (mib, None);
         }
-        if let Some((spec, most)) = fields.array.as_mut().zip(changes.running_max) {
-            within("running_max", most, 1..=u32::MAX).map_err(|rejection| Failure::rejected(rejection, None))?;
-            spec.running_max = Some(most);
+        if let Some((spec, running_max)) = fields.array.as_mut().zip(changes.running_max) {
+            within("running_max", running_max, 1..=u32::MAX).map_err(|rejection| Failure::rejected(rejection, None))?;
+            spec.running_max = Some(running_max);
         }
         gate::resolve(api, &caller, state, &requested.tenant, &mut fields).await?;
         check_dependencies(state, &fields)?;
@@ -195,7 +195,7 @@ impl Run {
         let CreateLease {
             tenant, request, terms, ..
         } = self.lease.clone();
-        let only = condition::only(&self.conditions).cloned().unwrap_or_default();
+        let filter = condition::only(&self.conditions).cloned().unwrap_or_default();
         let mut order = LeaseOrder {
             tenant: Some(tenant),
             devices_max: Some(request.devices_max),
@@ -209,11 +209,11 @@ impl Run {
             plan: terms.plan,
             cap_micros: terms.cap_micros,
             grace_ms: terms.grace.0,
-            device_kind: only.kind,
-            device_memory_mib_min: only.memory_mib_min,
-            compute_capability_min: only.compute_capability_min,
-            same_island: only.same_island,
-            device_ids: only.devices,
+            device_kind: filter.kind,
+            device_memory_mib_min: filter.memory_mib_min,
+            compute_capability_min: filter.compute_capability_min,
+            same_island: filter.same_island,
+            device_ids: filter.devices,
             reservation: condition::claimed(&self.conditions),
             nodes: self.fields.nodes,
             rdma: self.fields.rdma == Some(true),
@@ -275,12 +275,12 @@ fn next_fields(state: &Machine, array: &Array) -> Fields {
         .iter_mut()
         .flatten()
         .for_each(|mount| mount.snapshot = None);
-    // A task with a lease shows that the dependencies were met.
+    // A task with a lease shows that the dependencies were met. Keep only those of `after_any` that supply inputs.
     if state
         .task_history(array.id, 0)
         .any(|task| !array.runs.contains(&task.lease))
     {
-        let is_read = |id: &LeaseId| {
+        let is_input = |id: &LeaseId| {
             fields.lease_inputs.iter().flatten().any(|input| {
                 state
                     .enclosing_array(input.lease)
@@ -288,7 +288,7 @@ fn next_fields(state: &Machine, array: &Array) -> Fields {
                     || input.lease == *id
             })
         };
-        fields.after_any.iter_mut().for_each(|ids| ids.retain(is_read));
+        fields.after_any.iter_mut().for_each(|ids| ids.retain(is_input));
         fields.after = None;
     }
     // Resume from the array's own checkpoints: the original source lease may have newer ones by now, or none.

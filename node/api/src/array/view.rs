@@ -41,7 +41,7 @@ pub(super) fn accrued_micros(state: &State, array: &Array, now: Timestamp) -> u6
 /// run ended.
 pub(crate) fn with_totals(state: &State, fields: &Fields, now: Timestamp, mut view: LeaseView) -> LeaseView {
     if let Some(array) = state.array(view.id).filter(|array| array.run() == view.id) {
-        set(
+        set_totals(
             &mut view,
             array.spec(),
             array.runs.clone(),
@@ -57,12 +57,12 @@ pub(crate) fn with_totals(state: &State, fields: &Fields, now: Timestamp, mut vi
         }
     } else if let Some((spec, result)) = fields.array.as_deref().zip(fields.array_result.as_deref()) {
         let runs = fields.rerun.into_iter().chain([view.id]).collect();
-        set(&mut view, spec, runs, result.clone());
+        set_totals(&mut view, spec, runs, result.clone());
     }
     view
 }
 
-fn set(view: &mut LeaseView, spec: &ArraySpec, runs: Vec<LeaseId>, progress: ArrayProgress) {
+fn set_totals(view: &mut LeaseView, spec: &ArraySpec, runs: Vec<LeaseId>, progress: ArrayProgress) {
     (view.charged_micros, view.so_far_micros) = (progress.cost_micros, progress.cost_micros);
     let mut array = ArrayView::default();
     (array.indexes, array.matrix) = (spec.to_string(), spec.matrix.clone());

@@ -13,7 +13,7 @@ use crate::problem::Failure;
 /// A header that no other origin can send without a CORS preflight, which is never granted.
 const CSRF: &str = "holdfast-csrf";
 /// The cookie outlives its token by this long, so that the console can say that the session expired.
-const EXPIRED_KEPT_S: u64 = 86_400;
+const EXPIRED_RETENTION_S: u64 = 86_400;
 
 /// One of this cluster's cookies.
 #[derive(Debug, Clone, Copy)]
@@ -66,7 +66,11 @@ impl Cookie {
 /// Returns the `Set-Cookie` value that starts a session.
 pub(crate) fn session(api: &Api, bearer: &BearerToken, expires_ms: Option<u64>) -> String {
     let left_s = expires_ms.map(|at| at.saturating_sub(super::token_time(api).0) / 1_000);
-    Cookie::Session.set(api, bearer.reveal().expose(), left_s.map(|left| left + EXPIRED_KEPT_S))
+    Cookie::Session.set(
+        api,
+        bearer.reveal().expose(),
+        left_s.map(|left| left + EXPIRED_RETENTION_S),
+    )
 }
 
 /// Turns the session cookie of a same-origin request into an `Authorization` header, which other nodes accept too.
@@ -87,9 +91,9 @@ pub(crate) fn copy_to_bearer(api: &Api, request: &mut Request) -> Result<(), Fai
 
 /// The host and port that the client addressed. HTTP/2 has them in the URI.
 pub(crate) fn authority(request: &Request) -> Option<&str> {
-    let named = request.uri().authority().map(|authority| authority.as_str());
-    let named = named.or_else(|| request.headers().get(HOST)?.to_str().ok())?;
-    Some(named.strip_suffix(":443").unwrap_or(named))
+    let host = request.uri().authority().map(|authority| authority.as_str());
+    let host = host.or_else(|| request.headers().get(HOST)?.to_str().ok())?;
+    Some(host.strip_suffix(":443").unwrap_or(host))
 }
 
 fn check_origin(request: &Request) -> Result<(), Failure> {

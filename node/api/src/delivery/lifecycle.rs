@@ -73,8 +73,9 @@ impl DeliveryState {
         {
             return Step::Tell(Delivery::Through(self.position));
         }
-        if let Some(letter) = hook.letters.iter().find(|letter| letter.due) {
-            return Step::Post(letter.event);
+        // `due` marks a dead letter whose retry was requested.
+        if let Some(dead_letter) = hook.letters.iter().find(|dead_letter| dead_letter.due) {
+            return Step::Post(dead_letter.event);
         }
         if hook
             .failing
@@ -311,14 +312,14 @@ mod tests {
     #[test]
     fn failed_event_is_retried_for_a_day_then_dead_lettered() {
         let mut log = Log::new();
-        let began = log.now;
+        let start = log.now;
         let posted = log.run(&mut DeliveryState::default(), &[11, 12], true, |event| event != 11);
         assert_eq!(
             posted.iter().filter(|event| **event == 11).count(),
             ATTEMPTS_MAX as usize
         );
         assert_eq!(posted.last(), Some(&12));
-        let hours = log.now.since(began).0 / 3_600_000;
+        let hours = log.now.since(start).0 / 3_600_000;
         assert!((24..27).contains(&hours), "{hours} hours");
         assert_eq!(log.hook.letters[0].reason, "no room");
         // Manual retries: the first fails, the second succeeds.
@@ -364,15 +365,15 @@ mod tests {
             assert_eq!(log.run(&mut state, &[11], false, |_| true), [0; 0]);
         };
         fail(&mut log, 503, Some("7200"));
-        let began = log.now;
+        let start = log.now;
         assert_eq!(
             next_try(log.hook.failing.as_ref().unwrap()),
-            Some(began.plus(Span::seconds(7_200)))
+            Some(start.plus(Span::seconds(7_200)))
         );
 
         log.hook.failing.as_mut().unwrap().attempts = ATTEMPTS_MAX;
         fail(&mut log, 410, None);
-        log.now = began.plus(Span::seconds(30 * 86_400));
+        log.now = start.plus(Span::seconds(30 * 86_400));
         assert_eq!(
             log.run(&mut DeliveryState::default(), &[11, 12], true, |_| true),
             [0; 0]

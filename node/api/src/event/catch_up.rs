@@ -16,10 +16,10 @@ use super::redact::redacted;
 use crate::auth::Caller;
 
 /// The tag of a token's revocation.
-const REVOKED: u16 = 14;
+const TOKEN_REVOKED: u16 = 14;
 
 /// The tag of a lease request, whose environment may need redacting.
-const REQUESTED: u16 = 17;
+const LEASE_REQUESTED: u16 = 17;
 /// The tag of a service's revision, which has an environment too.
 const SERVICE_CONFIGURED: u16 = 104;
 /// The tag of a new access token, whose role may be newer than the reader.
@@ -58,7 +58,9 @@ pub(super) fn filter_batch(
     };
     for event in events {
         let tag = frame::peek_kind(&event.frame)?.wrapping_sub(frame::kind::EVENT);
-        if tag == REVOKED && EventRecord::decode(&event.frame)?.event == (Event::TokenRevoked { token: reader.token }) {
+        if tag == TOKEN_REVOKED
+            && EventRecord::decode(&event.frame)?.event == (Event::TokenRevoked { token: reader.token })
+        {
             batch.token_ended = true;
             break;
         }
@@ -66,10 +68,10 @@ pub(super) fn filter_batch(
             && !(matches!(tag, TOKEN_CREATED | REJECTED | FIELDS_SET)
                 && too_new(&EventRecord::decode(&event.frame)?.event))
         {
-            let requested = matches!(tag, REQUESTED | SERVICE_CONFIGURED | FIELDS_SET)
+            let decoded = matches!(tag, LEASE_REQUESTED | SERVICE_CONFIGURED | FIELDS_SET)
                 .then(|| EventRecord::decode(&event.frame))
                 .transpose()?;
-            let redacted = requested
+            let redacted = decoded
                 .and_then(|record| redacted(&record, Some(reader)))
                 .map(|record| record.encode());
             deliver::put(redacted.as_ref().unwrap_or(&event.frame), &mut out);
@@ -145,7 +147,7 @@ mod tests {
             1,
             Event::LeaseRequested(Box::new(LeaseRequested::clone(&requested))),
         )];
-        let chunk = filter_batch(&events, &BTreeSet::from([REQUESTED]), &reader(9), |_| false)
+        let chunk = filter_batch(&events, &BTreeSet::from([LEASE_REQUESTED]), &reader(9), |_| false)
             .unwrap()
             .chunk
             .unwrap();
@@ -168,7 +170,7 @@ mod tests {
     fn forwards_matching_frames_until_the_token_is_revoked() {
         let level = || Event::MachineLevelRaised { level: 3 };
         let revoked = |token| Event::TokenRevoked { token: TokenId(token) };
-        assert_eq!(revoked(1).tag(), REVOKED);
+        assert_eq!(revoked(1).tag(), TOKEN_REVOKED);
         let events = [
             raw(1, level()),
             raw(2, revoked(8)),
@@ -176,7 +178,7 @@ mod tests {
             raw(4, revoked(7)),
             raw(5, level()),
         ];
-        let all = BTreeSet::from([REVOKED, level().tag()]);
+        let all = BTreeSet::from([TOKEN_REVOKED, level().tag()]);
         let batch = filter_batch(&events, &all, &reader(9), |_| false).unwrap();
         assert_eq!((delivered(&batch), batch.token_ended), (vec![1, 2, 3, 4, 5], false));
         let few = BTreeSet::from([level().tag()]);

@@ -1,4 +1,4 @@
-//! Event streams over the QUIC client lane, as rkyv frames.
+//! Event streams over the client lane (the binary QUIC API), as rkyv frames.
 //!
 //! [`crate::lane`] hands over authenticated channels. Query parsing, filters, permissions and limits are shared with
 //! `GET /v1/events`. QUIC flow control provides backpressure: unsent events stay in the log, so a slow subscriber costs
@@ -22,7 +22,7 @@ const PATH: &str = "client-lane-events";
 
 /// Opens a stream. Each chunk is a complete frame.
 pub async fn open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<StreamChunk>, Failure> {
-    let opened = begin(api, caller, query).await;
+    let opened = parse_and_open(api, caller, query).await;
     let status = match &opened {
         Ok(_) => StatusCode::OK,
         Err(failure) => StatusCode::from_u16(failure.problem().status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
@@ -31,7 +31,7 @@ pub async fn open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Str
     opened
 }
 
-async fn begin(api: &Api, caller: Caller, query: &str) -> Result<Receiver<StreamChunk>, Failure> {
+async fn parse_and_open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<StreamChunk>, Failure> {
     let (params, filters): (EventQuery, FilterQuery) = (parse_query(query)?, parse_query(query)?);
     if params.limit.is_some() {
         return Err(Failure::bad_request("subscriptions are not paginated; omit `limit`"));

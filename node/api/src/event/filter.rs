@@ -16,10 +16,10 @@ use crate::auth::Caller;
 use crate::problem::Failure;
 
 /// Maximum lease IDs tracked to attribute the events of archived leases. The oldest are evicted first.
-const OWN_LEASES_MAX: usize = 65_536;
+const TENANT_LEASES_MAX: usize = 65_536;
 
 /// Tags of acknowledgements and failed delivery attempts, which event delivery itself produces.
-const BOOKKEEPING: [u16; 2] = [56, 59];
+const BOOKKEEPING_TAGS: [u16; 2] = [56, 59];
 
 /// Tags of periodic events: rollups, service metering and state hashes.
 const ROLLUP: u16 = 36;
@@ -189,11 +189,11 @@ impl Filter {
             && self.lease.is_none_or(|lease| event.lease() == Some(lease))
             && self.node.is_none_or(|node| mentions(event, node))
             && self.tenant.as_ref().is_none_or(|tenant| match event {
-                Event::TenantSet { tenant: of, .. } | Event::LimitsSet { tenant: of, .. } => of == tenant,
-                event if let Some(of) = event.account() => of == tenant,
+                Event::TenantSet { tenant: owner, .. } | Event::LimitsSet { tenant: owner, .. } => owner == tenant,
+                event if let Some(owner) = event.account() => owner == tenant,
                 event if let Some(service) = event.service() => service.tenant == *tenant,
-                event if let Some(of) = volume_owner(event) => of == tenant,
-                event if event.reservation().is_some() => event.reservation().map(|(_, of)| of) == Some(tenant),
+                event if let Some(owner) = volume_owner(event) => owner == tenant,
+                event if event.reservation().is_some() => event.reservation().map(|(_, owner)| owner) == Some(tenant),
                 event if event.subscription().is_some() => {
                     event.subscription().and_then(|key| key.tenant.as_ref()) == Some(tenant)
                 }
@@ -201,8 +201,8 @@ impl Filter {
             })
     }
 
-    /// Returns the telemetry floor if a read from `after` to `last` crosses it, and the reader named telemetry. It learns of the
-    /// loss there, once it has had all other events, so that resuming at the floor skips nothing.
+    /// Returns `floor`, up to which telemetry has expired, if a read from `after` to `last` crosses it and the filter
+    /// names telemetry. The gap is reported there, after all earlier events, so that resuming at `floor` skips nothing.
     pub(crate) fn lost_telemetry(&self, floor: Cursor, after: Cursor, last: Option<Cursor>) -> Option<Cursor> {
         let is_named = !self.topics.is_empty() || !self.types.is_empty();
         let wants = |tag| is_named && self.lease.is_none() && self.wants_kind(tag, Topic::Telemetry);
@@ -216,7 +216,7 @@ impl Filter {
             && match self.types.is_empty() {
                 true => {
                     version::of_event_tag(tag) <= self.reader_version
-                        && !(self.no_bookkeeping && BOOKKEEPING.contains(&tag))
+                        && !(self.no_bookkeeping && BOOKKEEPING_TAGS.contains(&tag))
                 }
                 false => self.types.contains(&tag),
             }
@@ -234,7 +234,7 @@ impl Filter {
     pub(crate) fn omits_as_routine(&self, tag: u16) -> bool {
         let is_routine = match tag {
             ROLLUP | SERVICE_METERED => !self.topics.contains(&Topic::Telemetry),
-            _ => tag == STATE_HASH || BOOKKEEPING.contains(&tag),
+            _ => tag == STATE_HASH || BOOKKEEPING_TAGS.contains(&tag),
         };
         is_routine && !self.types.contains(&tag)
     }
@@ -270,7 +270,7 @@ impl Filter {
     pub(crate) fn record_tenant(&mut self, lease: LeaseId, tenant: &TenantId) {
         if self.selected_tenant() == Some(tenant) {
             self.tenant_leases.insert(lease);
-            if self.tenant_leases.len() > OWN_LEASES_MAX {
+            if self.tenant_leases.len() > TENANT_LEASES_MAX {
                 self.tenant_leases.pop_first();
             }
         }

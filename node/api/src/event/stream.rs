@@ -231,8 +231,8 @@ impl Feed {
             let Some(token_ttl) = self.token_ttl() else {
                 return Stop::TokenEnded;
             };
-            let left = bookmark_every.saturating_sub(idle_time(&*clock, last_sent_ms));
-            match self.step(&*clock, left.min(token_ttl)).await {
+            let max_wait = bookmark_every.saturating_sub(idle_time(&*clock, last_sent_ms));
+            match self.step(&*clock, max_wait.min(token_ttl)).await {
                 Ok(true) => last_sent_ms = clock.boot_ms(),
                 Ok(false) if idle_time(&*clock, last_sent_ms) >= bookmark_every => {
                     if let Err(stop) = self.send(self.note(Note::Bookmark, self.after)).await {
@@ -246,8 +246,8 @@ impl Feed {
         }
     }
 
-    /// Reads and sends one batch, or waits up to `left` for new events. Returns whether anything was sent.
-    async fn step(&mut self, clock: &dyn Clock, left: Duration) -> Result<bool, Stop> {
+    /// Reads and sends one batch, or waits up to `max_wait` for new events. Returns whether anything was sent.
+    async fn step(&mut self, clock: &dyn Clock, max_wait: Duration) -> Result<bool, Stop> {
         let permits = self.api.catch_up_permits.clone();
         // Without a permit, the reader still makes progress in small batches.
         let permit = self.catching_up.then(|| permits.try_acquire_owned().ok()).flatten();
@@ -273,10 +273,10 @@ impl Feed {
             .map_err(Stop::of)?;
         self.catching_up = cached.len() == limit;
         if cached.is_empty() {
-            return self.idle(left).await;
+            return self.idle(max_wait).await;
         }
-        if let Some(floor) = self.lost_telemetry(cached.last().map(|line| line.record.cursor)) {
-            let below = cached.partition_point(|line| line.record.cursor < floor);
+        if let Some(floor) = self.lost_telemetry(cached.last().map(|event| event.record.cursor)) {
+            let below = cached.partition_point(|event| event.record.cursor < floor);
             self.send_matching(clock, &cached[..below], permit).await?;
             return Err(Stop::Compacted(floor));
         }
@@ -314,7 +314,7 @@ impl Feed {
             }
         }
         let bytes = self.format.write(passed.iter().map(Arc::as_ref), self.filter.strict);
-        let any = bytes.is_some();
+        let has_events = bytes.is_some();
         if let Some(bytes) = bytes {
             self.send(StreamChunk { bytes, _permit: permit }).await?;
         }
@@ -322,13 +322,13 @@ impl Feed {
         if end < events.len() {
             return Err(Stop::TokenEnded);
         }
-        if any && !self.catching_up {
+        if has_events && !self.catching_up {
             let delay = self.api.pacer.delay(clock.boot_ms(), self.api.limits().gather);
             if !delay.is_zero() {
                 sleep(delay).await;
             }
         }
-        Ok(any)
+        Ok(has_events)
     }
 
     /// Like `send_matching`, for undecoded events.
@@ -340,7 +340,7 @@ impl Feed {
             self.filter.is_too_new(event)
         })
         .map_err(|error| Stop::Broken(error.to_string()))?;
-        let any = batch.chunk.is_some();
+        let has_events = batch.chunk.is_some();
         if let Some(bytes) = batch.chunk {
             self.send(StreamChunk { bytes, _permit: permit }).await?;
         }
@@ -348,15 +348,15 @@ impl Feed {
         if batch.token_ended {
             return Err(Stop::TokenEnded);
         }
-        Ok(any)
+        Ok(has_events)
     }
 
     /// Waits for more events, or until it is time for a bookmark.
-    async fn idle(&self, left: Duration) -> Result<bool, Stop> {
+    async fn idle(&self, max_wait: Duration) -> Result<bool, Stop> {
         let committed = &self.api.parts().committed;
         tokio::select! {
             () = committed.grown(self.after) => Ok(false),
-            () = sleep(left) => Ok(false),
+            () = sleep(max_wait) => Ok(false),
             () = self.sender.closed() => Err(Stop::Closed),
         }
     }

@@ -31,7 +31,7 @@ enum Source {
 }
 
 /// The files that one rank can supply.
-struct Offer {
+struct RankFiles {
     rank: u32,
     /// `None` if the rank has nothing at the requested path.
     listing: Option<(Source, Archive)>,
@@ -43,7 +43,7 @@ struct Offer {
 
 async fn unless_empty(source: Source, listing: Archive) -> Option<(Source, Archive)> {
     let mut listing = listing
-        .try_filter(|piece| std::future::ready(!piece.is_empty()))
+        .try_filter(|chunk| std::future::ready(!chunk.is_empty()))
         .boxed();
     let first = listing.next().await?;
     Some((source, stream::iter([first]).chain(listing).boxed()))
@@ -60,7 +60,8 @@ fn is_output(download: &Download, state: &State) -> bool {
     wanted.is_some_and(|wanted| paths.any(|path| wanted.starts_with(&path)))
 }
 
-async fn offer(download: &Download, caller: &Caller, state: &State, rank: u32) -> Offer {
+/// Lists a rank's files from its node or, if that yields nothing, from its replicated outputs.
+async fn list_rank(download: &Download, caller: &Caller, state: &State, rank: u32) -> RankFiles {
     let from_node = async {
         let node = download.node(caller, state, rank).await?;
         let listing = download.read_node(node, rank, Selection::Listing).await?;
@@ -69,37 +70,37 @@ async fn offer(download: &Download, caller: &Caller, state: &State, rank: u32) -
     let (listing, failure) = from_node
         .await
         .map_or_else(|failure| (None, Some(failure)), |listing| (listing, None));
-    let mut offer = Offer {
+    let mut files = RankFiles {
         rank,
         listing,
         age: Age::Current,
         failure,
     };
-    let is_forgotten = !state.leases.contains_key(&download.lease);
-    if is_forgotten {
-        offer.failure = Some(JobError::NotFound("no outputs of its last attempt are stored".to_owned()).into());
+    let is_archived = !state.leases.contains_key(&download.lease);
+    if is_archived {
+        files.failure = Some(JobError::NotFound("no outputs of its last attempt are stored".to_owned()).into());
     }
     let Some(outputs) = download
         .outputs(caller, state, rank)
-        .filter(|_| offer.listing.is_none())
+        .filter(|_| files.listing.is_none())
     else {
-        return offer;
+        return files;
     };
     let is_final = saved::is_final(state, download.lease, rank);
     match download.read_outputs(outputs.clone(), Selection::Listing).await {
         Ok(listing) => {
-            offer.listing = unless_empty(Source::Outputs(outputs), listing).await;
-            offer.age = match Age::of(state, download.lease, rank) {
-                Age::Unknown if is_final && offer.failure.is_some() => Age::Current,
+            files.listing = unless_empty(Source::Outputs(outputs), listing).await;
+            files.age = match Age::of(state, download.lease, rank) {
+                Age::Unknown if is_final && files.failure.is_some() => Age::Current,
                 age => age,
             };
-            offer
+            files
                 .failure
-                .take_if(|_| is_final && (is_forgotten || is_output(download, state)));
+                .take_if(|_| is_final && (is_archived || is_output(download, state)));
         }
-        Err(error) => offer.failure = Some(error.into()),
+        Err(error) => files.failure = Some(error.into()),
     }
-    offer
+    files
 }
 
 /// Returns once every rank has begun to respond, because whole listings can take longer than a client waits for headers.
@@ -109,39 +110,39 @@ pub(super) async fn archive(
     state: &State,
     ranks: Vec<u32>,
 ) -> Result<Archive, Failure> {
-    let mut offers = join_all(ranks.into_iter().map(|rank| offer(&download, caller, state, rank))).await;
-    if offers.iter().all(|offer| offer.listing.is_none()) {
+    let mut by_rank = join_all(ranks.into_iter().map(|rank| list_rank(&download, caller, state, rank))).await;
+    if by_rank.iter().all(|files| files.listing.is_none()) {
         let absent = JobError::NotFound(format!(
             "{}: No such file or directory on any rank",
             download.query.path
         ));
-        return Err(offers
+        return Err(by_rank
             .into_iter()
-            .find_map(|offer| offer.failure)
+            .find_map(|files| files.failure)
             .unwrap_or_else(|| absent.into()));
     }
-    offers.sort_by_key(|offer| offer.age);
-    let warnings = saved::surplus_warnings(state, download.lease, offers.len());
-    Ok(stream::once(send(Arc::new(download), offers, warnings))
+    by_rank.sort_by_key(|files| files.age);
+    let warnings = saved::surplus_warnings(state, download.lease, by_rank.len());
+    Ok(stream::once(send(Arc::new(download), by_rank, warnings))
         .try_flatten()
         .boxed())
 }
 
-/// Adds a rank's listing to the merge. `weigh` returns the provenance that decides an entry's precedence, or `None` to
-/// skip the entry.
+/// Adds a rank's listing to the merge. `effective_provenance` returns the provenance that decides an entry's
+/// precedence, or `None` to skip the entry.
 pub(super) async fn add_listing(
     merge: &mut Merge,
     rank: u32,
-    weigh: impl Fn(Provenance) -> Option<Provenance>,
+    effective_provenance: impl Fn(Provenance) -> Option<Provenance>,
     mut listing: Archive,
 ) -> io::Result<()> {
     let mut line = Vec::new();
-    while let Some(piece) = listing.try_next().await? {
-        for part in piece.split_inclusive(|byte| *byte == b'\n') {
+    while let Some(chunk) = listing.try_next().await? {
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(part);
             if part.ends_with(b"\n") {
                 let mut listed: ListingEntry = serde_json::from_slice(&line)?;
-                if let Some(provenance) = weigh(listed.version.provenance) {
+                if let Some(provenance) = effective_provenance(listed.version.provenance) {
                     listed.version.provenance = provenance;
                     merge.add(rank, listed);
                 }
@@ -155,36 +156,37 @@ pub(super) async fn add_listing(
     Ok(())
 }
 
-async fn send(download: Arc<Download>, offers: Vec<Offer>, warnings: Vec<String>) -> io::Result<Archive> {
-    let newest = offers
+async fn send(download: Arc<Download>, by_rank: Vec<RankFiles>, warnings: Vec<String>) -> io::Result<Archive> {
+    let newest = by_rank
         .iter()
-        .find(|offer| offer.listing.is_some())
-        .map(|offer| offer.age);
+        .find(|files| files.listing.is_some())
+        .map(|files| files.age);
     let (mut merge, mut sources, mut failures) = (Merge::default(), Vec::new(), BTreeMap::new());
-    for Offer {
+    for RankFiles {
         rank,
         listing,
         age,
         failure,
-    } in offers
+    } in by_rank
     {
         failures.extend(failure.map(|failure| (rank, failure)));
         let Some((source, listing)) = listing else { continue };
         sources.push((rank, age, source));
-        let weigh = |own| Some(if Some(age) == newest { own } else { Provenance::Given });
-        if let Err(error) = add_listing(&mut merge, rank, weigh, listing).await {
+        // Files of older attempts get the lowest precedence.
+        let effective_provenance = |own| Some(if Some(age) == newest { own } else { Provenance::Given });
+        if let Err(error) = add_listing(&mut merge, rank, effective_provenance, listing).await {
             failures.insert(rank, JobError::Unavailable(error.to_string()).into());
         }
     }
     let decided_by = merge.decided_by().filter(|_| newest == Some(Age::Current));
     let (mut members, differing) = merge.finish();
-    let top = download.query.path.trim_end_matches('/');
-    let shown = |path: String| match top {
+    let root = download.query.path.trim_end_matches('/');
+    let full_path = |path: String| match root {
         "" | "." => path,
-        _ if path.is_empty() => top.to_owned(),
-        _ => format!("{top}/{path}"),
+        _ if path.is_empty() => root.to_owned(),
+        _ => format!("{root}/{path}"),
     };
-    let mut report = CopyReport::new(differing.into_iter().map(shown).collect());
+    let mut report = CopyReport::new(differing.into_iter().map(full_path).collect());
     let used = sources.iter().filter(|(rank, ..)| members.contains_key(rank));
     report.missing = used
         .filter_map(|(rank, age, _)| age.warning(*rank))

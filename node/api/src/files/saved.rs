@@ -110,11 +110,11 @@ async fn with_restored(
         let listing = download
             .read_outputs((tenant.clone(), shard.clone()), Selection::Listing)
             .await?;
-        let weigh = |provenance| match shard.rank == rank {
+        let effective_provenance = |provenance| match shard.rank == rank {
             true => Some(Provenance::Written),
             false => (provenance == Provenance::Restored).then_some(provenance),
         };
-        let added = add_listing(&mut merge, shard.rank, weigh, listing).await;
+        let added = add_listing(&mut merge, shard.rank, effective_provenance, listing).await;
         added.map_err(|error| JobError::Unavailable(error.to_string()))?;
     }
     let (mut members, _) = merge.finish();

@@ -40,20 +40,21 @@ struct Segment {
 pub(crate) struct Timeline {
     segments: Vec<Segment>,
     is_job: bool,
+    /// The lease's fraction of each GPU, in thousandths.
     milli: Option<u16>,
     epoch: Epoch,
     held: Arc<[Allocation]>,
     /// Ranks of the placement that have released their GPUs.
     released: usize,
     /// The checkpoints that a restart may resume from, oldest first, and when each was taken.
-    saves: Vec<((u64, Digest), u64)>,
+    checkpoint_times: Vec<((u64, Digest), u64)>,
     has_run: bool,
     attempt: Attempt,
 }
 
 #[derive(Clone, Default)]
 struct Attempt {
-    runs: bool,
+    is_running: bool,
     is_stalled: bool,
     /// One of the attempt's nodes is unreachable or has crashed.
     has_fault: bool,
@@ -82,7 +83,7 @@ impl Timeline {
                 members.map(|member| member.allocation.clone()).collect(),
             );
             timeline.has_run = lease.expires.is_some();
-            timeline.attempt.runs = matches!(lease.status, LeaseStatus::Active | LeaseStatus::Frozen);
+            timeline.attempt.is_running = matches!(lease.status, LeaseStatus::Active | LeaseStatus::Frozen);
             timeline.enter(0);
         }
         timeline
@@ -103,19 +104,25 @@ impl Timeline {
                 let restored = restore
                     .as_ref()
                     .map(|checkpoint| (checkpoint.step, checkpoint.manifest));
-                while self.saves.pop_if(|(save, _)| Some(*save) != restored).is_some() {}
+                // Discard checkpoints newer than the restored one.
+                while self
+                    .checkpoint_times
+                    .pop_if(|(save, _)| Some(*save) != restored)
+                    .is_some()
+                {}
             }
             Event::StartAccepted { .. } => {
                 self.attempt = Attempt::default();
+                // A restarted job repeats the work done since its last checkpoint.
                 if self.is_job {
                     self.relabel(
-                        self.saves.last().map_or(0, |(_, taken_ms)| *taken_ms),
+                        self.checkpoint_times.last().map_or(0, |(_, taken_ms)| *taken_ms),
                         at_ms,
                         Phase::Recomputation,
                     );
                 }
             }
-            Event::LeaseActivated { .. } => (self.has_run, self.attempt.runs) = (true, true),
+            Event::LeaseActivated { .. } => (self.has_run, self.attempt.is_running) = (true, true),
             Event::LeaseFrozen { .. } | Event::LeaseMigrating { .. } => self.attempt.has_fault = true,
             Event::AllocationExited {
                 epoch,
@@ -123,7 +130,7 @@ impl Timeline {
                 ..
             } if *epoch == self.epoch => self.attempt.has_fault = true,
             Event::LeaseThawed { .. } => self.attempt.has_fault = false,
-            Event::AttemptEnded { .. } => self.attempt.runs = false,
+            Event::AttemptEnded { .. } => self.attempt.is_running = false,
             Event::AllocationEnded { epoch, .. } if *epoch == self.epoch => {
                 self.released += 1;
                 if self.released >= self.held.len() {
@@ -138,18 +145,20 @@ impl Timeline {
                 self.attempt.reported.push(line.from.0..line.until.0);
             }
             Event::CheckpointCommitted { checkpoint, .. } => {
-                self.saves.drain(..self.saves.len().saturating_sub(KEPT));
-                self.saves.push(((checkpoint.step, checkpoint.manifest), at_ms));
+                self.checkpoint_times
+                    .drain(..self.checkpoint_times.len().saturating_sub(KEPT));
+                self.checkpoint_times
+                    .push(((checkpoint.step, checkpoint.manifest), at_ms));
             }
-            Event::FieldsSet(set) => self.set(&set.fields, at_ms),
+            Event::FieldsSet(set) => self.apply_fields(&set.fields, at_ms),
             _ => return,
         }
         self.enter(at_ms);
     }
 
-    fn set(&mut self, fields: &Fields, at_ms: u64) {
+    fn apply_fields(&mut self, fields: &Fields, at_ms: u64) {
         if let Some(set) = fields.checkpoints.as_ref().filter(|set| set.committed > 0) {
-            self.saves = set
+            self.checkpoint_times = set
                 .list
                 .iter()
                 .map(|save| ((save.step, save.manifest), save.taken.0))
@@ -177,17 +186,17 @@ impl Timeline {
     fn backdate(&mut self, line: &ChargeLine, at_ms: u64) {
         let reported = self.attempt.reported.iter().filter(|span| span.start >= line.from.0);
         let reported_ms: u64 = reported.map(|span| span.end.saturating_sub(span.start)).sum();
-        let free_ms = line.unpaid.0.saturating_sub(reported_ms);
-        let mut left_ms = line.until.since(line.from).0.saturating_sub(free_ms);
-        let mut ran = self
+        let unbilled_ms = line.unpaid.0.saturating_sub(reported_ms);
+        let mut left_ms = line.until.since(line.from).0.saturating_sub(unbilled_ms);
+        let mut running_spans = self
             .spans(line.from.0..at_ms)
             .filter(|(_, phase, _)| *phase < Phase::Failover);
-        let fault_ms = ran.find_map(|(span, ..)| {
+        let fault_ms = running_spans.find_map(|(span, ..)| {
             let end_ms = span.start + left_ms;
             left_ms = end_ms.saturating_sub(span.end);
             (left_ms == 0).then_some(end_ms)
         });
-        drop(ran);
+        drop(running_spans);
         self.relabel(fault_ms.unwrap_or(at_ms), at_ms, Phase::Failover);
     }
 
@@ -195,7 +204,7 @@ impl Timeline {
     fn enter(&mut self, from_ms: u64) {
         let phase = match &self.attempt {
             _ if !self.has_run => Phase::Startup,
-            attempt if !attempt.runs || attempt.has_fault => Phase::Failover,
+            attempt if !attempt.is_running || attempt.has_fault => Phase::Failover,
             attempt if attempt.is_stalled => Phase::Stall,
             _ => Phase::Productive,
         };
@@ -214,6 +223,7 @@ impl Timeline {
         }
     }
 
+    /// Moves the time since `from_ms` to `phase`, except for segments that are in a later variant already.
     fn relabel(&mut self, from_ms: u64, now_ms: u64, phase: Phase) {
         if from_ms >= now_ms {
             return;

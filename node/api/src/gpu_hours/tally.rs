@@ -30,10 +30,11 @@ enum Use {
     Startup,
     Failover,
     Free,
+    /// Free while a queued lease could use this model.
     Fragmented,
     Unhealthy,
     Cordoned,
-    /// The part of `Running` that readings cover, and the part of that in which kernels ran.
+    /// The part of `Running` that telemetry covers, and the part of that in which kernels ran.
     Measured,
     Busy,
     /// In kWh, not GPU hours.
@@ -48,13 +49,13 @@ type Key = (Name, Option<Name>, Use);
 struct Lease {
     tenant: Name,
     /// The GPU models that it is queued for, if it is queued. Empty means any model.
-    waits: Option<Vec<Name>>,
+    queued_for: Option<Vec<Name>>,
     models: Vec<Name>,
     share: f64,
     state: Use,
     since_ms: u64,
     has_run: bool,
-    holds: Vec<(Epoch, Allocation)>,
+    held_allocations: Vec<(Epoch, Allocation)>,
 }
 
 #[derive(Default)]
@@ -64,7 +65,7 @@ struct Node {
     is_down: bool,
     is_cordoned: bool,
     leases: Vec<LeaseId>,
-    /// Its contribution to `Tally::now`.
+    /// Its contribution to `Tally::current`.
     counted: Vec<(Key, f64)>,
 }
 
@@ -75,8 +76,8 @@ pub(super) struct Tally {
     /// How many leases wait for each model, or for any.
     waiting: BTreeMap<Option<Name>, usize>,
     /// GPUs in each use at this moment.
-    now: BTreeMap<Key, f64>,
-    booked_ms: Option<u64>,
+    current: BTreeMap<Key, f64>,
+    accounted_until_ms: Option<u64>,
     hours: BTreeMap<u64, BTreeMap<Key, f64>>,
     /// Timelines of live leases, which may still be relabelled. Each is added to the totals when its lease ends.
     timelines: BTreeMap<LeaseId, Timeline>,
@@ -100,7 +101,7 @@ impl Tally {
         for lease in state.live_leases().filter(|lease| lease.id().index <= floor.index) {
             tally.request(&lease.requested);
             if state.gate(lease).is_some() {
-                tally.change(lease.id(), |known| known.waits = None);
+                tally.change(lease.id(), |known| known.queued_for = None);
             }
             tally.timelines.insert(
                 lease.id(),
@@ -134,24 +135,24 @@ impl Tally {
     }
 
     pub(super) fn wants(tag: u16) -> bool {
-        // The events of the first release, and `fields-set`.
+        // The events of the first release, and `fields-set` (tag 90).
         tag <= 90
     }
 
     pub(super) fn add(&mut self, record: &EventRecord) {
         let at_ms = record.at.0;
         self.advance(at_ms, UPDATE_INTERVAL_MS);
-        self.trace(at_ms, &record.event);
+        self.update_timeline(at_ms, &record.event);
         match &record.event {
             Event::InventoryReported { node, inventory } => self.set_gpus(*node, inventory.devices.iter()),
-            Event::NodeUnreachable { node, .. } => self.on_node(*node, |node| node.is_down = true),
+            Event::NodeUnreachable { node, .. } => self.update_node(*node, |node| node.is_down = true),
             Event::NodeReturned { node, .. } | Event::NodeRegistered { node, .. } => {
-                self.on_node(*node, |node| node.is_down = false)
+                self.update_node(*node, |node| node.is_down = false)
             }
-            Event::NodeCordoned { node, cordoned, .. } => self.on_node(*node, |node| node.is_cordoned = *cordoned),
-            Event::NodeRemoved { node } => self.on_node(*node, |node| node.gpus.clear()),
+            Event::NodeCordoned { node, cordoned, .. } => self.update_node(*node, |node| node.is_cordoned = *cordoned),
+            Event::NodeRemoved { node } => self.update_node(*node, |node| node.gpus.clear()),
             // `edge` is a change in one GPU's health grade.
-            Event::DeviceGraded { node, edge } => self.on_node(*node, |node| {
+            Event::DeviceGraded { node, edge } => self.update_node(*node, |node| {
                 node.gpus
                     .entry(edge.device)
                     .and_modify(|gpu| gpu.1 = edge.grade == Grade::Healthy);
@@ -175,15 +176,19 @@ impl Tally {
             }
             Event::LeaseMigrating { lease, .. } => {
                 self.enter(*lease, Use::Failover, at_ms);
-                self.change(*lease, |lease| lease.waits = Some(lease.models.clone()));
+                self.change(*lease, |lease| lease.queued_for = Some(lease.models.clone()));
             }
             Event::AllocationEnded { lease, epoch, node } => {
                 self.change(*lease, |lease| {
-                    lease.holds.retain(|(held, part)| (held, part.node) != (epoch, *node))
+                    lease
+                        .held_allocations
+                        .retain(|(held, allocation)| (held, allocation.node) != (epoch, *node))
                 });
             }
             Event::LeaseEnded { lease, .. } => {
-                self.change(*lease, |lease| (lease.holds, lease.waits) = (Vec::new(), None));
+                self.change(*lease, |lease| {
+                    (lease.held_allocations, lease.queued_for) = (Vec::new(), None)
+                });
                 self.leases.remove(lease);
             }
             Event::RollupReported { node, rollups } => {
@@ -193,7 +198,7 @@ impl Tally {
         }
     }
 
-    fn trace(&mut self, at_ms: u64, event: &Event) {
+    fn update_timeline(&mut self, at_ms: u64, event: &Event) {
         self.first_ms.get_or_insert(at_ms);
         let Some(id) = event.lease() else { return };
         if matches!(event, Event::LeaseRequested(_)) || self.timelines.contains_key(&id) {
@@ -231,26 +236,26 @@ impl Tally {
         found
     }
 
-    /// Adds the time up to `until_ms` to the hourly totals, if more than `grain_ms` has passed.
-    pub(super) fn advance(&mut self, until_ms: u64, grain_ms: u64) {
-        let booked_ms = *self.booked_ms.get_or_insert(until_ms);
-        if until_ms <= booked_ms.saturating_add(grain_ms) {
+    /// Adds the time up to `until_ms` to the hourly totals, if more than `min_interval_ms` has passed.
+    pub(super) fn advance(&mut self, until_ms: u64, min_interval_ms: u64) {
+        let accounted_until_ms = *self.accounted_until_ms.get_or_insert(until_ms);
+        if until_ms <= accounted_until_ms.saturating_add(min_interval_ms) {
             return;
         }
-        let mut from_ms = booked_ms.max(until_ms.saturating_sub(HOURS_MAX * HOUR_MS));
+        let mut from_ms = accounted_until_ms.max(until_ms.saturating_sub(HOURS_MAX * HOUR_MS));
         while from_ms < until_ms {
             let (hour, next_ms) = (from_ms / HOUR_MS, until_ms.min((from_ms / HOUR_MS + 1) * HOUR_MS));
-            for ((model, tenant, how), gpus) in &self.now {
-                let is_wanted = [None, Some(model.clone())]
+            for ((model, tenant, gpu_use), gpus) in &self.current {
+                let has_demand = [None, Some(model.clone())]
                     .iter()
                     .any(|wanted| self.waiting.get(wanted).is_some_and(|count| *count > 0));
                 let key = (
                     model.clone(),
                     tenant.clone(),
-                    if *how == Use::Free && is_wanted {
+                    if *gpu_use == Use::Free && has_demand {
                         Use::Fragmented
                     } else {
-                        *how
+                        *gpu_use
                     },
                 );
                 *self.hours.entry(hour).or_default().entry(key).or_default() +=
@@ -265,13 +270,13 @@ impl Tally {
         {
             self.hours.pop_first();
         }
-        self.booked_ms = Some(until_ms);
+        self.accounted_until_ms = Some(until_ms);
     }
 
     fn set_gpus<'a>(&mut self, node: NodeId, devices: impl Iterator<Item = &'a Device>) {
         let gpus: Vec<_> = devices.filter(|device| device.kind == DeviceKind::Gpu).collect();
         self.models.extend(gpus.iter().map(|gpu| (gpu.id, gpu.model.clone())));
-        self.on_node(node, |node| {
+        self.update_node(node, |node| {
             for gpu in gpus {
                 node.gpus.entry(gpu.id).or_insert((gpu.model.clone(), true));
             }
@@ -282,30 +287,32 @@ impl Tally {
         let (tenant, models) = (requested.tenant.clone(), requested.request.models.clone());
         let lease = Lease {
             tenant,
-            waits: None,
+            queued_for: None,
             models,
             share: 1.0,
             state: Use::Startup,
             since_ms: 0,
             has_run: false,
-            holds: Vec::new(),
+            held_allocations: Vec::new(),
         };
         self.leases.insert(requested.lease, lease);
-        self.change(requested.lease, |lease| lease.waits = Some(lease.models.clone()));
+        self.change(requested.lease, |lease| lease.queued_for = Some(lease.models.clone()));
     }
 
     /// Excludes a gated lease (one not yet admitted to the queue) from the demand for GPUs.
     fn gate(&mut self, set: &FieldsSet) {
         let is_admitted = set.fields.gate == Some(GateChange::Admitted);
         if let Some(id) = set.lease().filter(|_| is_admitted || set.fields.is_gated()) {
-            self.change(id, |lease| lease.waits = is_admitted.then(|| lease.models.clone()));
+            self.change(id, |lease| lease.queued_for = is_admitted.then(|| lease.models.clone()));
         }
     }
 
     fn place<'a>(&mut self, lease: LeaseId, epoch: Epoch, allocations: impl Iterator<Item = &'a Allocation>) {
         self.change(lease, |lease| {
-            lease.holds.extend(allocations.map(|part| (epoch, part.clone())));
-            (lease.waits, lease.state) = (None, if lease.has_run { Use::Failover } else { Use::Startup });
+            lease
+                .held_allocations
+                .extend(allocations.map(|allocation| (epoch, allocation.clone())));
+            (lease.queued_for, lease.state) = (None, if lease.has_run { Use::Failover } else { Use::Startup });
         });
     }
 
@@ -320,16 +327,20 @@ impl Tally {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         let nodes_of = |lease: &Lease| {
             lease
-                .holds
+                .held_allocations
                 .iter()
-                .map(|(_, part)| part.node)
+                .map(|(_, allocation)| allocation.node)
                 .collect::<std::collections::BTreeSet<_>>()
         };
-        let (waited, before, (state, held)) = (lease.waits.clone(), nodes_of(lease), (lease.state, lease.holds.len()));
+        let (was_queued_for, before, (state, held)) = (
+            lease.queued_for.clone(),
+            nodes_of(lease),
+            (lease.state, lease.held_allocations.len()),
+        );
         change(lease);
-        for (models, step) in [(&waited, -1), (&lease.waits, 1)]
+        for (models, delta) in [(&was_queued_for, -1), (&lease.queued_for, 1)]
             .into_iter()
-            .filter_map(|(models, step)| Some((models.as_ref()?, step)))
+            .filter_map(|(models, delta)| Some((models.as_ref()?, delta)))
         {
             for model in models
                 .iter()
@@ -338,17 +349,18 @@ impl Tally {
                 .chain(models.is_empty().then_some(None))
             {
                 let count = self.waiting.entry(model).or_default();
-                *count = count.saturating_add_signed(step);
+                *count = count.saturating_add_signed(delta);
             }
         }
         let after = nodes_of(lease);
         // A large gang releases one node at a time. If nothing else changed, recount only the released nodes.
-        let has_only_left = lease.state == state && lease.holds.len() + before.difference(&after).count() == held;
+        let is_release_only =
+            lease.state == state && lease.held_allocations.len() + before.difference(&after).count() == held;
         for node in before
             .union(&after)
-            .filter(|node| !has_only_left || !after.contains(node))
+            .filter(|node| !is_release_only || !after.contains(node))
         {
-            self.on_node(*node, |known| {
+            self.update_node(*node, |known| {
                 known.leases.retain(|other| *other != id);
                 known.leases.extend(after.contains(node).then_some(id));
             });
@@ -357,11 +369,16 @@ impl Tally {
 
     fn holders(&self, node: &Node, gpu: DeviceId) -> impl Iterator<Item = &Lease> {
         let leases = node.leases.iter().filter_map(|lease| self.leases.get(lease));
-        leases.filter(move |lease| lease.holds.iter().any(|(_, part)| part.devices.contains(&gpu)))
+        leases.filter(move |lease| {
+            lease
+                .held_allocations
+                .iter()
+                .any(|(_, allocation)| allocation.devices.contains(&gpu))
+        })
     }
 
     /// Updates a node, then recounts its GPUs.
-    fn on_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
+    fn update_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
         let mut node = self.nodes.remove(&id).unwrap_or_default();
         change(&mut node);
         let mut counted = Vec::new();
@@ -387,13 +404,13 @@ impl Tally {
             .map(|one| (one, -1.0))
             .chain(counted.iter().map(|one| (one, 1.0)))
         {
-            *self.now.entry(key.clone()).or_default() += sign * gpus;
+            *self.current.entry(key.clone()).or_default() += sign * gpus;
         }
-        self.now.retain(|_, gpus| gpus.abs() > 1e-6);
+        self.current.retain(|_, gpus| gpus.abs() > 1e-6);
         self.nodes.insert(id, Node { counted, ..node });
     }
 
-    /// Attributes a reading to the leases that were running at its end. The remaining energy belongs to no tenant.
+    /// Attributes a telemetry rollup to the leases that were running at its end. The remaining energy has no tenant.
     fn measure(&mut self, node: NodeId, rollup: &Rollup, at_ms: u64) {
         let Some((node, (model, _))) = self
             .nodes
@@ -413,7 +430,7 @@ impl Tally {
         let (shares, mut left, mut found) = (running.iter().map(|lease| lease.share).sum::<f64>(), 1.0, Vec::new());
         for lease in running {
             let covered = lease.share * (at_ms.saturating_sub(lease.since_ms) as f64 / span_ms).min(1.0);
-            let mut add = |how, amount| found.push(((model.clone(), Some(lease.tenant.clone()), how), amount));
+            let mut add = |gpu_use, amount| found.push(((model.clone(), Some(lease.tenant.clone()), gpu_use), amount));
             add(Use::Energy, kwh * covered);
             left -= covered;
             if let Some(permille) = rollup.utilisation_permille {
@@ -438,14 +455,14 @@ impl Tally {
         );
         let hours = self.hours.range(since_ms / HOUR_MS..);
         let first_ms = hours.clone().next().map_or(since_ms, |(hour, _)| hour * HOUR_MS);
-        let (until_ms, mut live) = (self.booked_ms.unwrap_or(since_ms), BTreeMap::<Key, f64>::new());
+        let (until_ms, mut live) = (self.accounted_until_ms.unwrap_or(since_ms), BTreeMap::<Key, f64>::new());
         for (key, span, gpus) in self.timelines.keys().flat_map(|id| self.held(*id, first_ms..until_ms)) {
             *live.entry(key).or_default() += gpus * (span.end - span.start) as f64;
         }
-        for ((model, tenant, how), amount) in hours.flat_map(|(_, hour)| hour).chain(&live) {
+        for ((model, tenant, gpu_use), amount) in hours.flat_map(|(_, hour)| hour).chain(&live) {
             let own = tenant.as_ref().map(|tenant| tenants.entry(tenant).or_default());
             for sums in [&mut total, models.entry(model).or_default()].into_iter().chain(own) {
-                *sums.entry(*how).or_default() += amount;
+                *sums.entry(*gpu_use).or_default() += amount;
             }
         }
         let rows = |all: BTreeMap<&Name, Sums>| all.iter().map(|(name, sums)| row(name.as_str(), sums)).collect();
@@ -463,8 +480,8 @@ impl Tally {
 type Sums = BTreeMap<Use, f64>;
 
 fn row(name: &str, sums: &Sums) -> UtilizationRow {
-    let of = |how| sums.get(&how).copied().unwrap_or(0.0).max(0.0);
-    // The period's first reading also covers time before the period, so clamp the measured time.
+    let of = |gpu_use| sums.get(&gpu_use).copied().unwrap_or(0.0).max(0.0);
+    // The period's first rollup also covers time before the period, so clamp the measured time.
     let measured = of(Use::Measured).min(of(Use::Running));
     let busy = of(Use::Busy).min(measured);
     let hours = GpuHours {
@@ -478,6 +495,7 @@ fn row(name: &str, sums: &Sums) -> UtilizationRow {
         cordoned: of(Use::Cordoned),
         no_demand: of(Use::Free),
     };
+    // Of the nine parts, the first five are leased time.
     let sum = |parts: usize| hours.parts()[..parts].iter().map(|(_, hours)| hours).sum();
     UtilizationRow {
         name: name.to_owned(),
@@ -500,31 +518,31 @@ mod tests {
     fn every_gpu_hour_has_one_use() {
         let (mut tally, node, [first, second]) = (Tally::default(), NodeId(1), [1, 2].map(LeaseId::from_index));
         let (gpus, hour) = ([DeviceId([1; 16]), DeviceId([2; 16])], |hours: u64| hours * HOUR_MS);
-        tally.on_node(node, |node| {
+        tally.update_node(node, |node| {
             node.gpus = gpus.map(|gpu| (gpu, ("h100".parse().unwrap(), true))).into()
         });
         let request = |tally: &mut Tally, id| {
             let tenant = "blue".parse().unwrap();
             let lease = Lease {
                 tenant,
-                waits: None,
+                queued_for: None,
                 models: Vec::new(),
                 share: 1.0,
                 state: Use::Startup,
                 since_ms: 0,
                 has_run: false,
-                holds: Vec::new(),
+                held_allocations: Vec::new(),
             };
             tally.leases.insert(id, lease);
-            tally.change(id, |lease| lease.waits = Some(Vec::new()));
+            tally.change(id, |lease| lease.queued_for = Some(Vec::new()));
         };
         tally.advance(0, 0);
         request(&mut tally, first);
-        let part = serde_json::from_value(
+        let allocation = serde_json::from_value(
             json!({ "node": node, "rank": 0, "devices": [gpus[0]], "cpu_milli": 1, "memory_mib": 1 }),
         )
         .unwrap();
-        tally.place(first, Epoch(1), [&part].into_iter());
+        tally.place(first, Epoch(1), [&allocation].into_iter());
         tally.advance(hour(1), 0);
         tally.enter(first, Use::Running, hour(1));
         request(&mut tally, second);
@@ -533,12 +551,13 @@ mod tests {
         tally.measure(node, &serde_json::from_value(rollup).unwrap(), hour(5));
         tally.advance(hour(6), 0);
         tally.enter(first, Use::Failover, hour(6));
-        tally.on_node(node, |node| node.is_cordoned = true);
+        tally.update_node(node, |node| node.is_cordoned = true);
         tally.advance(hour(7), 0);
-        tally.on_node(node, |node| (node.is_down, node.is_cordoned) = (true, false));
+        tally.update_node(node, |node| (node.is_down, node.is_cordoned) = (true, false));
         tally.advance(hour(8), 0);
 
         let report = tally.report(0, true);
+        // Busy, idle lease, unmeasured, startup, failover, fragmentation, unhealthy, cordoned, no demand.
         assert_eq!(
             report.total.hours.parts().map(|(_, hours)| hours),
             [3.0, 1.0, 1.0, 1.0, 1.0, 5.0, 2.0, 1.0, 1.0]

@@ -12,7 +12,7 @@ use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::node::NodeRole;
 use holdfast_storage::machine::{HostNeeds, State, Unfit};
 
-/// Name, reference, range of compute capabilities and CUDA version.
+/// Name, reference, minimum and maximum compute capability, and minimum CUDA version. Versions are multiplied by ten.
 type Row = (&'static str, &'static str, u16, u16, u16);
 
 /// Images for amd64 only and without libibverbs, best first. They are preferred, being smaller.
@@ -42,7 +42,7 @@ fn is_slim(variant: &Variant) -> bool {
     SLIM.iter().any(|(_, reference, ..)| *reference == variant.reference)
 }
 
-/// The built-in images, as the operator has changed them.
+/// Returns the catalog: the built-in images with the operator's overrides.
 pub(super) fn of(state: &State) -> BTreeMap<Name, Vec<Variant>> {
     let mut catalog: BTreeMap<Name, Vec<Variant>> = BTreeMap::new();
     for (name, reference, compute_min, compute_max, cuda_min) in SLIM.into_iter().chain(WITH_VERBS) {
@@ -116,10 +116,10 @@ impl Request<'_> {
     fn fits(&self, job: &Job, excludes: fn(&Unfit) -> bool) -> bool {
         let candidates = self.candidates(job);
         let all: Vec<_> = candidates.iter().map(|(node, _)| *node).collect();
-        let left = candidates.iter().filter(|(_, why)| !why.as_ref().is_some_and(excludes));
-        let left: Vec<_> = left.map(|(node, _)| *node).collect();
-        let least = self.resources.devices_min.max(1);
-        self.most_on(&left) >= least || self.most_on(&all) < least
+        let eligible = candidates.iter().filter(|(_, why)| !why.as_ref().is_some_and(excludes));
+        let eligible: Vec<_> = eligible.map(|(node, _)| *node).collect();
+        let devices_needed = self.resources.devices_min.max(1);
+        self.most_on(&eligible) >= devices_needed || self.most_on(&all) < devices_needed
     }
 
     /// Fails with one node's reason if too few nodes could ever run the job.
@@ -137,6 +137,7 @@ impl Request<'_> {
         }
     }
 
+    /// Returns the first variant that enough nodes can run now or, failing that, once they are repaired.
     fn best<'v>(&self, variants: &'v [Variant], job: &Job) -> Option<&'v Variant> {
         let first = |requests: &[&Request<'_>], excludes: fn(&Unfit) -> bool| {
             variants.iter().find(|variant| {
@@ -150,7 +151,7 @@ impl Request<'_> {
             })
         };
         // A workspace keeps its image, so one that is created without GPUs prefers a variant that the cluster's GPUs can run.
-        let for_later = self.resources.is_cpu_only().then(|| {
+        let gpu_compatible = self.resources.is_cpu_only().then(|| {
             let resources = &ResourceRequest {
                 devices_min: 1,
                 devices_max: 1,
@@ -158,7 +159,7 @@ impl Request<'_> {
             };
             first(&[self, &Request { resources, ..*self }], is_mismatch)
         });
-        for_later
+        gpu_compatible
             .flatten()
             .or_else(|| first(&[self], |_| true))
             .or_else(|| first(&[self], is_mismatch))

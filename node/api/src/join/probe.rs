@@ -31,12 +31,19 @@ pub(super) async fn check(api: &Api, request: &JoinRequest) -> Result<(), Failur
     if !state.join_tokens.contains_key(&token) {
         state = fresh(api).await?.state;
     }
-    let usable = state.join_tokens.get(&token).is_some_and(|join| {
+    let is_token_valid = state.join_tokens.get(&token).is_some_and(|join| {
         let fleet = state.fleet_token(token);
-        let unused = fleet.map_or(join.used_by.is_none(), |(used, uses)| used < uses);
-        join.token.secret == secret && !join.revoked && unused && join.token.expires > api.parts().standing.time()
+        let has_uses_left = fleet.map_or(join.used_by.is_none(), |(used, uses)| used < uses);
+        join.token.secret == secret
+            && !join.revoked
+            && has_uses_left
+            && join.token.expires > api.parts().standing.time()
     });
-    let closed = if usable { closed_ports(&spec).await } else { Vec::new() };
+    let closed = if is_token_valid {
+        closed_ports(&spec).await
+    } else {
+        Vec::new()
+    };
     if closed.is_empty() {
         return Ok(());
     }
@@ -60,14 +67,14 @@ async fn closed_ports(spec: &NodeSpec) -> Vec<String> {
         .into_iter()
         .chain([("TCP", address.main_port)])
         .map(|(protocol, port)| async move {
-            let reached = timeout(RESPONSE_TIMEOUT, reach(spec, protocol, port)).await;
+            let reached = timeout(RESPONSE_TIMEOUT, probe_port(spec, protocol, port)).await;
             (!matches!(reached, Ok(Ok(())))).then(|| format!("{protocol} {port}"))
         });
     join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Succeeds if any address of the host responds.
-async fn reach(spec: &NodeSpec, protocol: &str, port: u16) -> io::Result<()> {
+async fn probe_port(spec: &NodeSpec, protocol: &str, port: u16) -> io::Result<()> {
     let (host, message) = (spec.address.host.trim_matches(['[', ']']), probe(spec.node));
     let attempt = async |target| match protocol {
         "TCP" => TcpStream::connect(target).await.map(drop),

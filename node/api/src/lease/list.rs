@@ -232,10 +232,10 @@ impl Scan {
         limit: usize,
     ) -> Result<Self, Failure> {
         let committed = &api.parts().committed;
-        let own = filter.caller.tenant.as_ref().filter(|_| !filter.caller.sees_all());
-        let tenant = own.or(filter.query.tenant.as_ref());
+        let caller_tenant = filter.caller.tenant.as_ref().filter(|_| !filter.caller.sees_all());
+        let tenant = caller_tenant.or(filter.query.tenant.as_ref());
         // A lease can no longer be shown once retention has deleted its request.
-        let deleted = match committed.events(Cursor::default(), 1).await {
+        let compacted_index = match committed.events(Cursor::default(), 1).await {
             Err(HistoryError::Compacted { through }) => through.index,
             _ => 0,
         };
@@ -247,12 +247,12 @@ impl Scan {
         let deadline = api.parts().clock.boot_ms() + SKIP_MS_MAX;
         for examined in (SCAN_BATCH..).step_by(SCAN_BATCH) {
             let batch = committed.ended(tenant.cloned(), Some(before), SCAN_BATCH).await?;
-            for lease in batch.iter().filter(|lease| lease.lease.index > deleted) {
+            for lease in batch.iter().filter(|lease| lease.lease.index > compacted_index) {
                 scan.add(api, lease, filter, position.boundary, limit).await;
             }
             // No lease was requested after its end.
             let is_in_range = |last: &&EndedLease| {
-                last.end.index > deleted && filter.query.since_ms.is_none_or(|since| last.ended_at.0 >= since)
+                last.end.index > compacted_index && filter.query.since_ms.is_none_or(|since| last.ended_at.0 >= since)
             };
             scan.stopped = batch.get(SCAN_BATCH - 1).filter(is_in_range).map(|last| last.end);
             // Only the first page computes the total.
@@ -260,10 +260,10 @@ impl Scan {
                 true => position.counted.is_some() || examined >= SCAN_MAX,
                 false => examined - scan.skipped >= SCAN_MAX,
             };
-            let is_late =
+            let is_timed_out =
                 scan.skipped > 0 && scan.stopped < Some(position.boundary) && api.parts().clock.boot_ms() > deadline;
             match scan.stopped {
-                Some(end) if !is_done && !is_late => before = end,
+                Some(end) if !is_done && !is_timed_out => before = end,
                 _ => break,
             }
         }

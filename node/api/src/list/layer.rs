@@ -68,8 +68,8 @@ pub(crate) async fn page(State(list): State<&'static List>, request: Request, ne
         return Ok(response);
     }
     let (mut head, body) = response.into_parts();
-    let whole = to_bytes(body, usize::MAX).await.map_err(internal)?;
-    let page = selection.apply(&whole).map_err(internal)?;
+    let full_list = to_bytes(body, usize::MAX).await.map_err(internal)?;
+    let page = selection.apply(&full_list).map_err(internal)?;
     head.headers.remove(CONTENT_LENGTH);
     Ok(Response::from_parts(head, Body::from(page)))
 }
@@ -80,8 +80,8 @@ fn internal(error: impl std::error::Error) -> Failure {
 }
 
 impl Selection {
-    fn apply(&self, whole: &[u8]) -> serde_json::Result<Vec<u8>> {
-        let mut members: BTreeMap<&str, Box<RawValue>> = serde_json::from_slice(whole)?;
+    fn apply(&self, full_list: &[u8]) -> serde_json::Result<Vec<u8>> {
+        let mut members: BTreeMap<&str, Box<RawValue>> = serde_json::from_slice(full_list)?;
         let items = members.remove(self.list.member).unwrap_or_default();
         let mut items: Vec<&RawValue> = serde_json::from_str(items.get())?;
         let mut total = items.len();
@@ -105,7 +105,7 @@ impl Selection {
             let item: Value = serde_json::from_str(raw.get())?;
             let passes = |(filter, text): &(&Filter, String)| {
                 let mut values = filter.kind.alternatives(text);
-                values.any(|value| filter.fields.iter().any(|field| has(&item, field, value)))
+                values.any(|value| filter.fields.iter().any(|field| field_matches(&item, field, value)))
             };
             if self.filters.iter().all(passes) {
                 let parts: Vec<Part> = self.list.order.iter().map(|sort| part(sort, &item)).collect();
@@ -117,12 +117,13 @@ impl Selection {
     }
 }
 
-fn has(value: &Value, pointer: &str, wanted: &str) -> bool {
+/// Whether the value at a JSON pointer equals `wanted`. An array matches if any of its elements does.
+fn field_matches(value: &Value, pointer: &str, wanted: &str) -> bool {
     match (value, pointer.strip_prefix('/')) {
-        (Value::Array(elements), _) => elements.iter().any(|element| has(element, pointer, wanted)),
+        (Value::Array(elements), _) => elements.iter().any(|element| field_matches(element, pointer, wanted)),
         (_, Some(path)) => {
             let (name, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
-            has(&value[name], rest, wanted)
+            field_matches(&value[name], rest, wanted)
         }
         (Value::String(text), None) => text == wanted,
         (Value::Bool(flag), None) => wanted.parse() == Ok(*flag),
@@ -138,6 +139,7 @@ fn part(sort: &Sort, item: &Value) -> Part {
             Some(number) => Part::Number(number),
             None => Part::Text(at(pointer).as_str().unwrap_or_default().to_owned()),
         },
+        // The bitwise complement reverses the order.
         Sort::Descending(pointer) => Part::Number(!at(pointer).as_u64().unwrap_or(0)),
         Sort::First(pointer, value) => Part::Number(u64::from(at(pointer) != value)),
     }
@@ -160,7 +162,7 @@ mod tests {
             transfer(2, "done", 5),
             transfer(3, "done", 5),
         ];
-        let whole = json!({ "transfers": transfers }).to_string();
+        let full_list = json!({ "transfers": transfers }).to_string();
         let mut selection = Selection {
             list: find("/v1/transfers").unwrap(),
             filters: Vec::new(),
@@ -168,7 +170,7 @@ mod tests {
             limit: Some(1),
         };
         for expected in transfers {
-            let page: Value = serde_json::from_slice(&selection.apply(whole.as_bytes()).unwrap()).unwrap();
+            let page: Value = serde_json::from_slice(&selection.apply(full_list.as_bytes()).unwrap()).unwrap();
             assert_eq!((&page["transfers"], &page["total"]), (&json!([expected]), &json!(4)));
             selection.after = decode("transfers", page["next"].as_str()).unwrap();
         }
@@ -178,7 +180,7 @@ mod tests {
     #[test]
     fn a_pointer_looks_into_each_element_of_an_array() {
         let gpu = json!({ "lease": null, "parts": [{ "lease": "lease-1" }, { "lease": "lease-2" }] });
-        assert!(has(&gpu, "/parts/lease", "lease-2"));
-        assert!(!has(&gpu, "/parts/lease", "lease-3") && !has(&gpu, "/lease", "null"));
+        assert!(field_matches(&gpu, "/parts/lease", "lease-2"));
+        assert!(!field_matches(&gpu, "/parts/lease", "lease-3") && !field_matches(&gpu, "/lease", "null"));
     }
 }

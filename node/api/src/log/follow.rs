@@ -69,7 +69,7 @@ pub struct LogFollower {
     pub out: Sender<LogLine>,
 }
 
-/// The parts of a lease whose change may bring new output.
+/// A lease's epoch, attempt and status. A change in any of them may bring new output.
 type LeaseProgress = (Epoch, Attempt, LeaseStatus);
 /// Ranks and their nodes.
 type RankNodes = Vec<(u32, NodeId)>;
@@ -84,27 +84,27 @@ impl LogFollower {
 
     /// As [`Self::run`], with options.
     pub(super) async fn read(&self, options: LogOptions) {
-        let (mut shown, raw) = (self.last_read_epoch(), options.raw);
-        let mut unread = shown.unwrap_or_default();
-        let mut starts = self.starts(unread, options).await;
+        let (mut announced_epoch, raw) = (self.last_read_epoch(), options.raw);
+        let mut next_epoch = announced_epoch.unwrap_or_default();
+        let mut starts = self.starts(next_epoch, options).await;
         while let Some((progress, members)) = self.last_placement().await {
-            for (epoch, mut members) in self.earlier_placements(unread, progress.0).await {
+            for (epoch, mut members) in self.earlier_placements(next_epoch, progress.0).await {
                 members.retain(|(rank, _)| !matches!(starts.get(&(epoch, *rank)), Some(Ok(start)) if start.empty));
                 self.seek(&mut starts, epoch, &members, raw).await;
-                self.send_heading(&mut shown, epoch, &members).await;
+                self.send_heading(&mut announced_epoch, epoch, &members).await;
                 self.stream_ranks(&members, epoch, false, raw).await;
             }
-            unread = progress.0;
+            next_epoch = progress.0;
             if !members.is_empty() {
                 self.seek(&mut starts, progress.0, &members, raw).await;
-                self.send_heading(&mut shown, progress.0, &members).await;
+                self.send_heading(&mut announced_epoch, progress.0, &members).await;
                 tokio::select! {
                     () = self.stream_ranks(&members, progress.0, self.follow, raw) => {}
                     // A slow client may still be far behind.
                     () = self.superseded(progress.0), if self.follow => self.stream_ranks(&members, progress.0, false, raw).await,
                     () = self.out.closed() => return,
                 }
-                unread = progress.0.next();
+                next_epoch = progress.0.next();
             }
             if progress.2.is_ended() || !self.follow {
                 return;
@@ -263,7 +263,7 @@ impl LogFollower {
     /// Returns the latest epoch that the client has read.
     fn last_read_epoch(&self) -> Option<Epoch> {
         let places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        places.values().map(|place| place.epoch).max()
+        places.values().map(|log_position| log_position.epoch).max()
     }
 
     /// Returns the placements from epoch `known` up to but excluding `current`.
@@ -286,8 +286,8 @@ impl LogFollower {
     }
 
     /// Sends a heading with the epoch and its nodes, unless the lease has had only one placement.
-    async fn send_heading(&self, shown: &mut Option<Epoch>, epoch: Epoch, members: &[(u32, NodeId)]) {
-        let moved = shown
+    async fn send_heading(&self, announced_epoch: &mut Option<Epoch>, epoch: Epoch, members: &[(u32, NodeId)]) {
+        let moved = announced_epoch
             .replace(epoch)
             .map_or(epoch.0 > 1 || self.has_moved(epoch), |last| last != epoch);
         if let Some((rank, _)) = members.first().filter(|_| moved) {
@@ -433,7 +433,7 @@ impl LogFollower {
         let state = self.api.parts().committed.state();
         let label = label(&state, node);
         let known = state.nodes.get(&node).map(|known| (known.status, known.since));
-        let why = || match known {
+        let reason = || match known {
             None => format!("{label}, which is no longer in the cluster"),
             Some((NodeStatus::Unreachable | NodeStatus::Lost, since)) => {
                 format!("{label}, which has been unreachable since {since}")
@@ -444,16 +444,16 @@ impl LogFollower {
         let response = self
             .fetch(rank, node, epoch, follow, &format!("&raw={raw}"))
             .await
-            .ok_or_else(why)?;
+            .ok_or_else(reason)?;
         let mut bytes = response.bytes_stream();
         let mut lines = Lines::of_json();
-        while let Some(chunk) = timeout(IDLE_TIMEOUT, bytes.next()).await.map_err(|_| why())? {
-            let chunk = chunk.map_err(|_| why())?;
+        while let Some(chunk) = timeout(IDLE_TIMEOUT, bytes.next()).await.map_err(|_| reason())? {
+            let chunk = chunk.map_err(|_| reason())?;
             for (_, text) in lines.push(&chunk) {
                 if text.trim_end().is_empty() {
                     continue; // Keepalive.
                 }
-                let line = serde_json::from_str::<LogLine>(&text).map_err(|_| why())?;
+                let line = serde_json::from_str::<LogLine>(&text).map_err(|_| reason())?;
                 if !self.emit(line).await {
                     return Ok(());
                 }
@@ -469,7 +469,7 @@ impl LogFollower {
         node: NodeId,
         epoch: Epoch,
         follow: bool,
-        more: &str,
+        extra_query: &str,
     ) -> Option<reqwest::Response> {
         let copy = || async move {
             // A rank that may still be running has no copy. Skip the search, because following clients retry often.
@@ -477,8 +477,8 @@ impl LogFollower {
                 return None;
             }
             let search = self.api.jobs().ok()?.log_holder(node, self.lease, epoch);
-            let (holder, more) = (search.await?, format!("{more}&origin={node}"));
-            self.send(rank, holder, epoch, false, &more).await
+            let (holder, extra_query) = (search.await?, format!("{extra_query}&origin={node}"));
+            self.send(rank, holder, epoch, false, &extra_query).await
         };
         // Try the copy first, to avoid waiting for a powered-off node to time out.
         let is_up = self.api.parts().committed.state().is_up(node);
@@ -488,7 +488,7 @@ impl LogFollower {
         let clock = &self.api.parts().clock;
         let started_ms = clock.boot_ms();
         for tried in 1..=TRIES {
-            if let Some(response) = self.send(rank, node, epoch, follow, more).await {
+            if let Some(response) = self.send(rank, node, epoch, follow, extra_query).await {
                 return Some(response);
             }
             let timed_out = Duration::from_millis(clock.boot_ms() - started_ms) >= RESPONSE_TIMEOUT;
@@ -500,8 +500,15 @@ impl LogFollower {
         if is_up { copy().await } else { None }
     }
 
-    /// Sends a log request to a node, with `more` query parameters.
-    async fn send(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
+    /// Sends a log request to a node, with `extra_query` appended to its query string.
+    async fn send(
+        &self,
+        rank: u32,
+        node: NodeId,
+        epoch: Epoch,
+        follow: bool,
+        extra_query: &str,
+    ) -> Option<reqwest::Response> {
         let parts = self.api.parts();
         let address = parts.committed.state().nodes.get(&node)?.spec.address.to_string();
         let position = self.position(rank, epoch);
@@ -514,7 +521,7 @@ impl LogFollower {
             ..LogOptions::default()
         }
         .query();
-        let query = format!("{}{more}{stream}", request.url().query()?);
+        let query = format!("{}{extra_query}{stream}", request.url().query()?);
         request.url_mut().set_query(Some(&query));
         if let Some(authorization) = &self.authorization {
             let grant = crate::auth::grant::exchange(&self.api, authorization, node, self.lease).await?;
@@ -539,29 +546,29 @@ impl LogFollower {
         let places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
         places
             .get(&rank)
-            .filter(|place| place.epoch == epoch)
-            .map_or(0, |place| place.position)
+            .filter(|log_position| log_position.epoch == epoch)
+            .map_or(0, |log_position| log_position.position)
     }
 
     /// Sends a line and advances the position. Returns false if the client has disconnected.
     async fn emit(&self, line: LogLine) -> bool {
-        let place = LogPosition {
+        let log_position = LogPosition {
             epoch: Epoch(line.epoch),
             position: line.position,
         };
         let rank = line.rank;
         let sent = self.out.send(line).await.is_ok();
         if sent {
-            self.advance(rank, place);
+            self.advance(rank, log_position);
         }
         sent
     }
 
-    fn advance(&self, rank: u32, place: LogPosition) {
+    fn advance(&self, rank: u32, log_position: LogPosition) {
         self.places
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .insert(rank, place);
+            .insert(rank, log_position);
     }
 }
 

@@ -24,10 +24,10 @@ pub(super) fn of_mail(config: &Config, state: &State, id: &MailId, mail: &Mail) 
         .to
         .parse::<Address>()
         .map_err(|error| Fault::Recipient.error(&mail.to, error))?;
-    let letter = Writer::new(state, mail.language).render(&id.tenant, mail);
+    let rendered = Writer::new(state, mail.language).render(&id.tenant, mail);
     // Hashed, because a log position reveals how busy the cluster is.
     let key = blake3::hash(format!("{} {} {} {}", id.tenant, id.cursor, mail.created.0, mail.to).as_bytes());
-    build(config, state, &key.to_hex()[..32], to, letter)
+    build(config, state, &key.to_hex()[..32], to, rendered)
 }
 
 /// `key` is the unique part of the Message-ID.
@@ -36,7 +36,7 @@ pub(super) fn build(
     state: &State,
     key: &str,
     to: Address,
-    letter: RenderedMail,
+    rendered: RenderedMail,
 ) -> Result<Message, SendError> {
     let failed = |error: lettre::error::Error| Fault::Message.error("cannot build a message", error);
     let from = &config.from.email;
@@ -49,8 +49,8 @@ pub(super) fn build(
         .envelope(Envelope::new(Some(from.clone()), vec![to.clone()]).map_err(failed)?)
         .from(Mailbox::new(None, from.clone()))
         .to(Mailbox::new(None, to))
-        .subject(header_text(&letter.subject))
-        .date(UNIX_EPOCH + Duration::from_millis(letter.date.0))
+        .subject(header_text(&rendered.subject))
+        .date(UNIX_EPOCH + Duration::from_millis(rendered.date.0))
         .message_id(Some(format!("<{key}@{}>", from.domain())))
         .raw_header(automatic)
         .header(ContentType::TEXT_PLAIN);
@@ -60,9 +60,9 @@ pub(super) fn build(
     {
         builder = builder.reply_to(Mailbox::new(None, support.email));
     }
-    let mut message = builder.body(letter.body).map_err(failed)?;
+    let mut message = builder.body(rendered.body).map_err(failed)?;
     // Set last, because the builder parses this header again, and an unusual name must not stop all email.
-    let name = header_text(config.from.name.as_ref().unwrap_or(&letter.operator));
+    let name = header_text(config.from.name.as_ref().unwrap_or(&rendered.operator));
     let sender = Mailboxes::new().with(Mailbox::new(Some(name), from.clone()));
     message.headers_mut().set(header::From::from(sender));
     Ok(message)

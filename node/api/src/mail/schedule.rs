@@ -21,11 +21,11 @@ struct Backoff {
 }
 
 impl Backoff {
-    fn fail(&mut self, now_ms: u64, most_ms: u64) {
-        (self.failed_ms, self.delay_ms) = (now_ms, (self.delay_ms * 2).clamp(1_000, most_ms));
+    fn fail(&mut self, now_ms: u64, max_ms: u64) {
+        (self.failed_ms, self.delay_ms) = (now_ms, (self.delay_ms * 2).clamp(1_000, max_ms));
     }
 
-    fn is_over(&self, now_ms: u64) -> bool {
+    fn has_elapsed(&self, now_ms: u64) -> bool {
         now_ms >= self.failed_ms + self.delay_ms
     }
 }
@@ -36,6 +36,7 @@ pub(super) struct Schedule {
     server: Backoff,
     deferred: BTreeMap<MailId, Backoff>,
     last_tenant: Option<TenantId>,
+    /// When the server last accepted a message.
     accepted_ms: u64,
     /// Delivered or abandoned, but not yet recorded in the log.
     pub(super) done: BTreeSet<MailId>,
@@ -48,17 +49,20 @@ impl Schedule {
         outbox: impl Iterator<Item = (&'a MailId, T)>,
         now_ms: u64,
     ) -> Vec<(&'a MailId, T)> {
-        if !self.server.is_over(now_ms) {
+        if !self.server.has_elapsed(now_ms) {
             return Vec::new();
         }
-        let (mut turns, mut due) = (BTreeMap::new(), BTreeMap::new());
+        let (mut queued_per_tenant, mut due) = (BTreeMap::new(), BTreeMap::new());
         for (id, mail) in outbox.filter(|(id, _)| !self.done.contains(id)) {
             let backoff = self.deferred.get(id);
-            if backoff.is_none_or(|backoff| backoff.is_over(now_ms)) {
-                let turn = *turns.entry(&id.tenant).and_modify(|turn| *turn += 1).or_insert(0_usize);
+            if backoff.is_none_or(|backoff| backoff.has_elapsed(now_ms)) {
+                let round = *queued_per_tenant
+                    .entry(&id.tenant)
+                    .and_modify(|round| *round += 1)
+                    .or_insert(0_usize);
                 let was_served = Some(&id.tenant) <= self.last_tenant.as_ref();
                 // Retries go last, so that a message that breaks the connection blocks no other.
-                due.insert((backoff.map(|backoff| backoff.failed_ms), turn, was_served, id), mail);
+                due.insert((backoff.map(|backoff| backoff.failed_ms), round, was_served, id), mail);
             }
         }
         due.into_iter()
@@ -76,13 +80,13 @@ impl Schedule {
         self.last_tenant = Some(id.tenant.clone());
         let earlier = self.deferred.remove(id);
         // Rule out a configuration error only if another message was accepted since this one last failed.
-        let others_pass = earlier
+        let others_accepted = earlier
             .as_ref()
             .is_some_and(|earlier| self.accepted_ms > earlier.failed_ms);
         match fault {
             None => (self.server, self.accepted_ms) = (Backoff::default(), now_ms),
             Some(Fault::Recipient) => {}
-            Some(Fault::Unclear | Fault::Message) if age_ms > AMBIGUOUS_REJECTION_MS_MAX && others_pass => {}
+            Some(Fault::Unclear | Fault::Message) if age_ms > AMBIGUOUS_REJECTION_MS_MAX && others_accepted => {}
             Some(fault) => {
                 if fault == Fault::Server {
                     self.server_failed(now_ms);

@@ -35,8 +35,8 @@ pub(super) struct RenderedMail {
 pub(super) struct Writer<'a> {
     state: &'a State,
     language: Language,
-    /// The reader may top up.
-    may_pay: bool,
+    /// Whether the recipient is an administrator of the tenant.
+    can_top_up: bool,
 }
 
 impl<'a> Writer<'a> {
@@ -44,14 +44,14 @@ impl<'a> Writer<'a> {
         Self {
             state,
             language,
-            may_pay: true,
+            can_top_up: true,
         }
     }
 
     pub(super) fn render(mut self, tenant: &TenantId, mail: &Mail) -> RenderedMail {
         let at = mail.created;
-        let is_reader = |contact: &Contact| contact.email.as_ref() == Some(&mail.to);
-        self.may_pay = self.state.administrators_of(tenant).into_iter().any(is_reader);
+        let is_recipient = |contact: &Contact| contact.email.as_ref() == Some(&mail.to);
+        self.can_top_up = self.state.administrators_of(tenant).into_iter().any(is_recipient);
         let content = match &mail.topic {
             MailTopic::LowBalance {
                 left_micros,
@@ -80,7 +80,7 @@ impl<'a> Writer<'a> {
                 ],
             ),
         };
-        self.sign(content, at)
+        self.add_signature(content, at)
     }
 
     pub(super) fn test(&self, node: &str, at: Timestamp) -> RenderedMail {
@@ -93,7 +93,7 @@ impl<'a> Writer<'a> {
             ),
             self.link(localized!(self, "Console:", "控制台："), ""),
         ];
-        self.sign((localized!(self, "Test message", "测试邮件"), paragraphs), at)
+        self.add_signature((localized!(self, "Test message", "测试邮件"), paragraphs), at)
     }
 
     fn low_balance(&self, tenant: &TenantId, at: Timestamp, micros: i64, per_hour: u64, currency: &str) -> Content {
@@ -295,7 +295,7 @@ impl<'a> Writer<'a> {
         ))
     }
 
-    fn sign(&self, (subject, mut paragraphs): Content, date: Timestamp) -> RenderedMail {
+    fn add_signature(&self, (subject, mut paragraphs): Content, date: Timestamp) -> RenderedMail {
         let settings = self.state.storefront();
         let name = settings
             .map(|settings| settings.name.trim())
@@ -319,7 +319,7 @@ impl<'a> Writer<'a> {
     }
 
     fn top_up(&self) -> String {
-        match self.may_pay {
+        match self.can_top_up {
             true => self.link(localized!(self, "Top up:", "充值："), "top-up"),
             false => localized!(
                 self,
@@ -337,7 +337,7 @@ impl<'a> Writer<'a> {
             .unwrap_or_default()
     }
 
-    /// Writes a moment in the tariff's zone, such as `2027-01-15 16:00 (Asia/Shanghai)`.
+    /// Formats a timestamp in the tariff's time zone, such as `2027-01-15 16:00 (Asia/Shanghai)`.
     fn time(&self, at: Timestamp) -> String {
         let policy = self.state.current_policy();
         let local = policy.zone().local(at).to_string().replace('T', " ");

@@ -105,17 +105,17 @@ impl Histograms {
                 let wait = first.granted.since(lease.requested_at);
                 self.queue_wait.observe(seconds(wait));
             }
-            let ran = old.filter(|old| old.status == LeaseStatus::Active);
-            let known = interrupted
+            let was_active = old.filter(|old| old.status == LeaseStatus::Active);
+            let ongoing = interrupted
                 .remove(id)
-                .or_else(|| ran.map(|old| interruption(old, lease)));
-            match (known, lease.status) {
-                (Some(known), LeaseStatus::Active) if lease.epoch > known.epoch => {
-                    let outage = seconds(lease.since.since(known.since));
-                    self.failover.get_or_create(&cause(known.node_lost)).observe(outage);
+                .or_else(|| was_active.map(|old| interruption(old, lease)));
+            match (ongoing, lease.status) {
+                (Some(ongoing), LeaseStatus::Active) if lease.epoch > ongoing.epoch => {
+                    let outage = seconds(lease.since.since(ongoing.since));
+                    self.failover.get_or_create(&cause(ongoing.node_lost)).observe(outage);
                 }
                 (None, _) | (_, LeaseStatus::Active | LeaseStatus::Ending(_) | LeaseStatus::Ended(_)) => {}
-                (Some(known), _) => drop(interrupted.insert(*id, known)),
+                (Some(ongoing), _) => drop(interrupted.insert(*id, ongoing)),
             }
         }
     }

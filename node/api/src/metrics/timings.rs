@@ -26,13 +26,13 @@ impl Window {
     fn add(&mut self, now: Duration, value: Duration, worse: fn(Duration, Duration) -> Duration) {
         let number = now.as_secs() / SLOT_SECONDS;
         let slot = &mut self.0[(number % SLOTS) as usize];
-        let current = slot.filter(|(held, _)| *held == number);
+        let current = slot.filter(|(slot_number, _)| *slot_number == number);
         *slot = Some((number, current.map_or(value, |(_, old)| worse(old, value))));
     }
 
     fn values(&self, now: Duration) -> impl Iterator<Item = Duration> {
         let (slots, number) = (self.0.iter().flatten(), now.as_secs() / SLOT_SECONDS);
-        slots.filter_map(move |(held, value)| (held + SLOTS > number).then_some(*value))
+        slots.filter_map(move |(slot_number, value)| (slot_number + SLOTS > number).then_some(*value))
     }
 }
 

@@ -63,8 +63,8 @@ impl<R: NamesModels, O> NamesModels for WithOptions<R, O> {
 
 impl NamesModels for LeaseOrder {
     fn resolve(&mut self, state: &Machine) {
-        list(&mut self.models, state);
-        keys(&mut self.prefer_models, state);
+        resolve_list(&mut self.models, state);
+        resolve_keys(&mut self.prefer_models, state);
     }
 }
 
@@ -82,8 +82,8 @@ impl NamesModels for ServiceUpdate {
 
 impl NamesModels for ReservationOrder {
     fn resolve(&mut self, state: &Machine) {
-        list(&mut self.models, state);
-        keys(&mut self.prefer_models, state);
+        resolve_list(&mut self.models, state);
+        resolve_keys(&mut self.prefer_models, state);
     }
 }
 
@@ -94,16 +94,16 @@ impl NamesModels for LimitsOrder {
             .models
             .clone()
             .into_iter()
-            .filter(|(_, most)| most.is_none())
+            .filter(|(_, limit)| limit.is_none())
             .collect();
-        keys(&mut self.models, state);
+        resolve_keys(&mut self.models, state);
         self.models.extend(removed);
     }
 }
 
 impl NamesModels for ComparisonOrder {
     fn resolve(&mut self, state: &Machine) {
-        list(&mut self.models, state);
+        resolve_list(&mut self.models, state);
     }
 }
 
@@ -135,12 +135,12 @@ impl NamesModels for Tariff {
                 .any(|old| (&old.model, old.plan) == (&price.model, price.plan))
         };
         let (mut kept, mut added): (Vec<_>, Vec<_>) = prices.drain(..).partition(exists);
-        let present = state.models();
+        let cluster_models = state.models();
         for price in &mut added {
-            let meant = resolve(&price.model, &present);
-            if meant != price.model {
-                kept.retain(|old| (&old.model, old.plan) != (&meant, price.plan));
-                price.model = meant;
+            let resolved = resolve(&price.model, &cluster_models);
+            if resolved != price.model {
+                kept.retain(|old| (&old.model, old.plan) != (&resolved, price.plan));
+                price.model = resolved;
             }
         }
         *prices = [kept, added].concat();
@@ -148,25 +148,25 @@ impl NamesModels for Tariff {
     }
 }
 
-fn list(models: &mut Vec<Name>, state: &Machine) {
+fn resolve_list(models: &mut Vec<Name>, state: &Machine) {
     if (1..=MODELS_MAX).contains(&models.len()) {
-        let present = state.models();
-        for typed in std::mem::take(models) {
-            let meant = resolve(&typed, &present);
-            if !models.contains(&meant) {
-                models.push(meant);
+        let cluster_models = state.models();
+        for requested in std::mem::take(models) {
+            let resolved = resolve(&requested, &cluster_models);
+            if !models.contains(&resolved) {
+                models.push(resolved);
             }
         }
     }
 }
 
-/// An alias overrides an entry under the resolved name, such as one that `--work` adds.
-fn keys<T>(by_model: &mut BTreeMap<Name, T>, state: &Machine) {
+/// Resolves a map's keys. An alias overrides an entry under the resolved name, such as one that `--work` adds.
+fn resolve_keys<T>(by_model: &mut BTreeMap<Name, T>, state: &Machine) {
     if (1..=MODELS_MAX).contains(&by_model.len()) {
-        let present = state.models();
-        for typed in by_model.keys().cloned().collect::<Vec<_>>() {
-            if let Some(value) = by_model.remove(&typed) {
-                by_model.insert(resolve(&typed, &present), value);
+        let cluster_models = state.models();
+        for requested in by_model.keys().cloned().collect::<Vec<_>>() {
+            if let Some(value) = by_model.remove(&requested) {
+                by_model.insert(resolve(&requested, &cluster_models), value);
             }
         }
     }

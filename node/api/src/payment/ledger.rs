@@ -74,11 +74,11 @@ impl ReportedPayment {
     /// Whether this payment is the rejected one stored under `slot`. Ignores the currency, which the provider may have
     /// corrected since.
     fn matches_uncredited(&self, state: &State, slot: &str) -> bool {
-        let mut kept = find(state, &format!("{UNCREDITED}:{slot}"))
+        let mut reversals = find(state, &format!("{UNCREDITED}:{slot}"))
             .into_iter()
             .flat_map(|payment| &payment.reversals);
-        kept.any(|(name, owed)| {
-            owed.micros == self.micros && name.split_once(':').is_some_and(|(cause, _)| *name == self.name(cause))
+        reversals.any(|(name, reversal)| {
+            reversal.micros == self.micros && name.split_once(':').is_some_and(|(cause, _)| *name == self.name(cause))
         })
     }
 
@@ -179,18 +179,18 @@ pub(super) async fn credit(api: &Api, received: &ReportedPayment, checked: Resul
                 ?currency,
                 "an operator has credited this payment with another amount"
             );
-            return keep_uncredited(api, reference, received, &problem.code).await;
+            return store_uncredited(api, reference, received, &problem.code).await;
         }
     }
-    let kept = received.slot(&api.parts().committed.state(), is_taken.into());
+    let slot = received.slot(&api.parts().committed.state(), is_taken.into());
     tracing::error!(?reference, ?tenant, micros, ?currency, cause = ?problem.detail, "cannot credit a payment");
     if problem.code != code::OUTCOME_UNKNOWN {
-        keep_uncredited(api, &kept, received, &problem.code).await?;
+        store_uncredited(api, &slot, received, &problem.code).await?;
     }
     Err(failure)
 }
 
-async fn keep_uncredited(api: &Api, reference: &str, received: &ReportedPayment, cause: &str) -> Result<(), Failure> {
+async fn store_uncredited(api: &Api, reference: &str, received: &ReportedPayment, cause: &str) -> Result<(), Failure> {
     let (state, payment) = (api.parts().committed.state(), format!("{UNCREDITED}:{reference}"));
     let count = uncredited(&state)
         .filter(|other| method_of(&other.reference) == method_of(&received.reference))
@@ -221,13 +221,13 @@ async fn keep_uncredited(api: &Api, reference: &str, received: &ReportedPayment,
 pub(super) fn uncredited(state: &State) -> impl Iterator<Item = UncreditedPayment> {
     state.payments().filter_map(|(key, payment)| {
         let reference = key.strip_prefix(UNCREDITED)?.strip_prefix(':')?;
-        let (name, owed) = payment.reversals.first_key_value()?;
+        let (name, reversal) = payment.reversals.first_key_value()?;
         let (cause, tenant) = name.split_once(':')?;
         Some(UncreditedPayment {
             reference: reference.to_owned(),
             tenant: tenant.to_owned(),
-            amount_micros: owed.micros,
-            currency: owed.currency.clone(),
+            amount_micros: reversal.micros,
+            currency: reversal.currency.clone(),
             cause: cause.to_owned(),
         })
     })

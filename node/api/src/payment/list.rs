@@ -85,11 +85,11 @@ fn view(caller: &Caller, reference: &str, payment: &OnlinePayment) -> Option<Pay
 }
 
 fn reversed(payment: &OnlinePayment, is_dispute: bool) -> u64 {
-    let standing = payment
+    let effective = payment
         .reversals
         .values()
         .filter(|reversal| reversal.is_dispute == is_dispute && !reversal.is_returned);
-    standing.map(|reversal| reversal.micros).sum()
+    effective.map(|reversal| reversal.micros).sum()
 }
 
 /// Whether the money has since gone back to its payer, or into the ledger.

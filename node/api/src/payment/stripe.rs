@@ -29,7 +29,7 @@ fn unit(currency: &str) -> u64 {
 
 /// Identifies the cluster by the public ID of its first token. A restore changes the cluster's own ID and its CA, but tokens
 /// that an operator created stay in the state, even when revoked.
-fn cluster_mark(state: &State) -> String {
+fn cluster_tag(state: &State) -> String {
     let tokens = state.access_tokens.iter();
     let permanent = tokens.filter(|(id, _)| state.person_of(**id).is_none() && state.parent_of(**id).is_none());
     permanent
@@ -40,8 +40,8 @@ fn cluster_mark(state: &State) -> String {
 
 /// Only a holder of the account's API key can set a session's metadata.
 fn is_ours(state: &State, session: &Value) -> bool {
-    let mark = session["metadata"]["holdfast_cluster"].as_str().unwrap_or_default();
-    mark.parse::<TokenId>()
+    let tag = session["metadata"]["holdfast_cluster"].as_str().unwrap_or_default();
+    tag.parse::<TokenId>()
         .is_ok_and(|id| state.access_tokens.contains_key(&id))
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn checkout(
         ),
         ("line_items[0][price_data][product_data][name]", product.clone()),
         ("payment_intent_data[description]", product),
-        ("metadata[holdfast_cluster]", cluster_mark(state)),
+        ("metadata[holdfast_cluster]", cluster_tag(state)),
         ("metadata[holdfast_tenant]", tenant.to_string()),
         ("metadata[holdfast_micros]", format!("{micros} {currency}")),
     ];

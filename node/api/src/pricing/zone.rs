@@ -43,6 +43,7 @@ mod tests {
     /// The years include Asunción's skipped midnight of 2023-10-01 and Havana's repeated one of 2026-11-01.
     #[test]
     fn months_start_at_local_midnight_in_every_zone() {
+        // January 2023: months count from 1970.
         let first = Month(53 * 12);
         assert_eq!(
             resolve("asia/shanghai", first.start()).unwrap().0.unwrap(),

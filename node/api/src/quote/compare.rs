@@ -36,7 +36,7 @@ use crate::pricing::require_billing;
 use crate::problem::Failure;
 use crate::read::fresh;
 
-const WINDOWS: RangeInclusive<u64> = WINDOW_MS_MIN..=WINDOW_MS_MAX;
+const RESERVATION_DURATIONS_MS: RangeInclusive<u64> = WINDOW_MS_MIN..=WINDOW_MS_MAX;
 
 /// Prices the same usage on each model: on demand, spot, and under each commitment. Nothing is reserved.
 #[utoipa::path(post, path = "/v1/quotes/compare", tag = "leases", request_body = ComparisonOrder,
@@ -97,16 +97,16 @@ fn comparison(
         &fields(lease),
     )?;
     for model in &models {
-        let alone = LeaseOrder {
+        let single_model = LeaseOrder {
             models: vec![model.clone()],
             ..lease.clone()
         };
         if order.devices == 0 {
             plans.extend(usage.metered(model, Plan::OnDemand).transpose()?);
-        } else if models_to_price(state, &usage.tenant, &alone).is_ok() {
+        } else if models_to_price(state, &usage.tenant, &single_model).is_ok() {
             plans.extend(usage.metered(model, Plan::OnDemand).transpose()?);
             plans.extend(usage.metered(model, Plan::Spot).transpose()?);
-            for months in usage.terms(model) {
+            for months in usage.commitment_lengths(model) {
                 plans.extend(usage.reserved(model, months).transpose()?);
             }
         }
@@ -161,7 +161,7 @@ impl Usage<'_> {
 
     fn metered(&self, model: &ModelName, plan: Plan) -> Priced {
         let (state, order, tariff) = (self.state, self.order, self.state.cluster.tariff);
-        let (least, most) = self.billed(model).into_inner();
+        let (min_milli, max_milli) = self.billed(model).into_inner();
         let rate = |price: u64, milli| {
             state.billed_rate(
                 tariff,
@@ -171,7 +171,7 @@ impl Usage<'_> {
             )
         };
         let (now, highest) = unit_prices(state, self.lease, model, plan)?;
-        let (now, highest) = (rate(now, least), rate(highest, most));
+        let (now, highest) = (rate(now, min_milli), rate(highest, max_milli));
         let time = |rate| TimeCost::of_lease(rate, Span(order.duration_ms), &self.fees);
         let times = time(now).zip(time(highest)).ok_or_else(cost_overflow);
         Some(times.and_then(|times| self.cost(model, (plan, None), (now, highest), times)))
@@ -179,13 +179,13 @@ impl Usage<'_> {
 
     /// Returns the lengths, in months, of the commitments that cover the usage. Includes `None` if a reservation
     /// without a commitment has its own price.
-    fn terms(&self, model: &ModelName) -> BTreeSet<Option<u32>> {
+    fn commitment_lengths(&self, model: &ModelName) -> BTreeSet<Option<u32>> {
         let (state, duration_ms) = (self.state, self.order.duration_ms);
         let needed = u32::try_from(duration_ms.div_ceil(STANDARD_MONTH.0)).unwrap_or(u32::MAX);
         let offered = state.current_policy().commitments.iter();
         let months = offered.map(|term| term.months.max(needed));
         let listed = state.price(state.cluster.tariff, model, Plan::Reserved);
-        let plain = (listed.is_some() && WINDOWS.contains(&duration_ms)).then_some(None);
+        let plain = (listed.is_some() && RESERVATION_DURATIONS_MS.contains(&duration_ms)).then_some(None);
         let all = months.filter(|months| *months <= COMMITMENT_MONTHS_MAX).map(Some);
         // Only whole GPUs can be reserved.
         all.chain(plain).filter(|_| self.order.share_milli.is_none()).collect()
@@ -202,11 +202,11 @@ impl Usage<'_> {
             memory_mib: 0,
         };
         let whole = self.state.reservation_rate(&self.tenant, &[sample], months).ok()?;
-        let (least, most) = self.billed(model).into_inner();
-        let [rate, highest] = [least, most].map(|milli| scale(whole, milli.into(), DEVICE_MILLI.into()));
-        let term = months.map_or(self.order.duration_ms, |months| STANDARD_MONTH.0 * u64::from(months));
+        let (min_milli, max_milli) = self.billed(model).into_inner();
+        let [rate, highest] = [min_milli, max_milli].map(|milli| scale(whole, milli.into(), DEVICE_MILLI.into()));
+        let duration_ms = months.map_or(self.order.duration_ms, |months| STANDARD_MONTH.0 * u64::from(months));
         let time = |rate| {
-            let gpu = amount_micros(Span(term), rate)?;
+            let gpu = amount_micros(Span(duration_ms), rate)?;
             Some(TimeCost {
                 gpu,
                 ..TimeCost::default()

@@ -1,4 +1,4 @@
-//! Quotes against the ledger, and the plans' rules, through the API and the real state machine.
+//! Checks that quotes match the ledger's charges, and each plan's rules, through the API and the real state machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use crate::testing::{World, name};
 const HOUR_MS: u64 = 3_600_000;
 
 /// A cluster with a stopped clock, and a client of tenant `blue`.
-struct Shop {
+struct Fixture {
     world: Arc<World>,
     operator: Client,
     blue: Client,
 }
 
-impl Shop {
+impl Fixture {
     /// H100s cost 2.95 on demand and 1.25 as spot; `blue` has 12.5 % off and pays 8.875 % tax.
     async fn open(mut policy: Value) -> Self {
         let world = World::start().await;
@@ -53,11 +53,12 @@ impl Shop {
         policy["discounts"] = json!({ "blue": 125_000, "red": 500_000 });
         policy["tenant_tax"] = json!({ "blue": 88_750, "red": 0 });
         let blue = world.client(Some(&world.token(Role::Tenant, Some("blue"), None)));
-        let shop = Self { world, operator, blue };
-        shop.set(json!({ "tariff": shop.tariff("USD"), "policy": policy }))
+        let fixture = Self { world, operator, blue };
+        fixture
+            .set(json!({ "tariff": fixture.tariff("USD"), "policy": policy }))
             .await
             .unwrap();
-        shop
+        fixture
     }
 
     fn tariff(&self, currency: &str) -> Value {
@@ -168,41 +169,44 @@ fn order(devices: u32, more: Value) -> Value {
 }
 
 /// Moves the clock to the start of a month, so that a short test is on one invoice.
-fn start_month(shop: &Shop) {
-    let now = shop.world.state().applied.stamp;
-    shop.world
+fn start_month(fixture: &Fixture) {
+    let now = fixture.world.state().applied.stamp;
+    fixture
+        .world
         .jump(Duration::from_millis(Month::of(now).end().since(now).0));
-    shop.world.apply_as_node(Action::Tick.into());
+    fixture.world.apply_as_node(Action::Tick.into());
 }
 
 #[tokio::test]
 async fn the_ledger_equals_the_quote_on_demand_and_as_spot() {
     const BYTES: u64 = 200_000_000_000;
     for (plan, rate) in [(Plan::OnDemand, 7_743_750), (Plan::Spot, 3_281_250)] {
-        let shop = Shop::open(json!({ "minimum": 600_000, "storage_micros_per_gb_month": 23_000 })).await;
-        start_month(&shop);
+        let fixture = Fixture::open(json!({ "minimum": 600_000, "storage_micros_per_gb_month": 23_000 })).await;
+        start_month(&fixture);
         let usage = json!({ "devices": 3, "duration_ms": 60_000, "grace_ms": 45_000,
             "checkpoints": 5, "checkpoint_bytes": BYTES, "keep_checkpoints_ms": 48 * HOUR_MS });
-        let cost = shop.compared(usage, plan, None).await;
+        let cost = fixture.compared(usage, plan, None).await;
         let order = order(
             3,
             json!({ "plan": plan, "grace_ms": 45_000, "keep_checkpoints_ms": 48 * HOUR_MS }),
         );
-        let quote: Quote = shop.post("/v1/quotes", &order).await;
+        let quote: Quote = fixture.post("/v1/quotes", &order).await;
         assert_eq!((cost.micros_per_hour, quote.offers[0].micros_per_hour), (rate, rate));
 
-        let lease = shop.lease(&order).await;
-        shop.world.run(lease);
+        let lease = fixture.lease(&order).await;
+        fixture.world.run(lease);
         for step in 1..=5 {
-            shop.run_for(12);
-            shop.checkpoint(lease, step, BYTES);
+            fixture.run_for(12);
+            fixture.checkpoint(lease, step, BYTES);
         }
-        shop.expire(lease);
-        shop.run_for(45);
-        shop.world.finish(lease, 0);
-        shop.world.jump(Duration::from_millis(48 * HOUR_MS));
+        fixture.expire(lease);
+        fixture.run_for(45);
+        fixture.world.finish(lease, 0);
+        fixture.world.jump(Duration::from_millis(48 * HOUR_MS));
         let change = Box::new(CheckpointChange::Expire);
-        shop.world.apply_as_node(Command::ChangeCheckpoints { lease, change });
+        fixture
+            .world
+            .apply_as_node(Command::ChangeCheckpoints { lease, change });
 
         let quoted = [
             (Kind::Gpu, cost.gpu_micros),
@@ -211,8 +215,8 @@ async fn the_ledger_equals_the_quote_on_demand_and_as_spot() {
             (Kind::Storage, cost.storage_micros),
             (Kind::Tax, cost.tax_micros),
         ];
-        assert_eq!(shop.ledger(), quoted.into(), "{plan:?}");
-        assert_eq!(shop.invoiced(), cost.total_micros);
+        assert_eq!(fixture.ledger(), quoted.into(), "{plan:?}");
+        assert_eq!(fixture.invoiced(), cost.total_micros);
         assert_eq!(quote.most_micros, cost.subtotal_micros - cost.storage_micros);
     }
 }
@@ -220,42 +224,42 @@ async fn the_ledger_equals_the_quote_on_demand_and_as_spot() {
 #[tokio::test]
 async fn the_ledger_equals_the_quote_of_a_commitment_kept_or_cancelled() {
     for cancels in [false, true] {
-        let shop = Shop::open(json!({})).await;
+        let fixture = Fixture::open(json!({})).await;
         let usage = json!({ "devices": 8, "duration_ms": 60_000 });
-        let cost = shop.compared(usage, Plan::Reserved, Some(12)).await;
+        let cost = fixture.compared(usage, Plan::Reserved, Some(12)).await;
         let order = json!({ "devices": 8, "months": 12 });
-        let quote: ReservationQuote = shop.post("/v1/reservations/quote", &order).await;
+        let quote: ReservationQuote = fixture.post("/v1/reservations/quote", &order).await;
         // 8 × 2.95 × 60 % × 87.5 % × 8,760 hours.
         assert_eq!(
             [cost.gpu_micros, quote.total_micros, quote.cancelled_micros],
             [108_536_400_000; 3]
         );
         assert_eq!(quote.tax_micros, cost.tax_micros);
-        let reservation = shop
+        let reservation = fixture
             .post::<ReservationAccepted>("/v1/reservations", &order)
             .await
             .reservation;
 
-        let lease = shop
+        let lease = fixture
             .lease(&self::order(8, json!({ "plan": "reserved", "grace_ms": 45_000 })))
             .await;
-        shop.world.run(lease);
-        shop.run_for(60);
-        shop.expire(lease);
-        shop.run_for(45);
-        shop.world.finish(lease, 0);
-        let listed: ReservationList = shop.blue.get("/v1/reservations").await.unwrap().body;
+        fixture.world.run(lease);
+        fixture.run_for(60);
+        fixture.expire(lease);
+        fixture.run_for(45);
+        fixture.world.finish(lease, 0);
+        let listed: ReservationList = fixture.blue.get("/v1/reservations").await.unwrap().body;
         let view = &listed.reservations[0];
         assert_eq!([view.total_micros, view.cancelled_micros], [quote.total_micros; 2]);
         if cancels {
-            shop.world.operate(Command::CancelReservation { reservation });
+            fixture.world.operate(Command::CancelReservation { reservation });
         } else {
-            shop.world.keep_time(Duration::from_millis(8_760 * HOUR_MS));
-            shop.world.apply_as_node(Action::Tick.into());
-            shop.world.apply_as_node(Command::EndReservation { reservation });
+            fixture.world.keep_time(Duration::from_millis(8_760 * HOUR_MS));
+            fixture.world.apply_as_node(Action::Tick.into());
+            fixture.world.apply_as_node(Command::EndReservation { reservation });
         }
-        let mut ledger = shop.ledger();
-        // Each of the 13 invoices rounds its own tax.
+        let mut ledger = fixture.ledger();
+        // Each of the 13 invoices rounds its own tax, by up to half a cent.
         assert!(ledger.remove(&Kind::Tax).unwrap().abs_diff(cost.tax_micros) <= 13 * 5_000);
         assert_eq!(ledger.values().sum::<u64>(), cost.subtotal_micros, "{ledger:?}");
     }
@@ -263,25 +267,25 @@ async fn the_ledger_equals_the_quote_of_a_commitment_kept_or_cancelled() {
 
 #[tokio::test]
 async fn a_cap_includes_the_grace_period() {
-    let shop = Shop::open(json!({ "grace_max": 60_000 })).await;
+    let fixture = Fixture::open(json!({ "grace_max": 60_000 })).await;
     let order = order(8, json!({ "grace_ms": 30_000, "cap_micros": 400_000 }));
-    let quote: Quote = shop.post("/v1/quotes", &order).await;
-    let lease = shop.lease(&order).await;
-    shop.world.run(lease);
-    let state = shop.world.state();
+    let quote: Quote = fixture.post("/v1/quotes", &order).await;
+    let lease = fixture.lease(&order).await;
+    fixture.world.run(lease);
+    let state = fixture.world.state();
     let (due, reason) = state.lease_due(state.leases.get(&lease).unwrap()).unwrap();
     assert_eq!((reason, quote.most_micros), (EndReason::Capped, 400_000));
     assert_eq!(quote.offers[0].capped_after_ms, Some(due.since(state.applied.stamp).0));
 
     let long = self::order(1, json!({ "grace_ms": 60_001 }));
-    let quoted = shop.blue.query::<Value>("/v1/quotes", &long).await.unwrap_err();
-    let leased = shop.blue.command::<Value>(Method::POST, "/v1/leases", &long).await;
+    let quoted = fixture.blue.query::<Value>("/v1/quotes", &long).await.unwrap_err();
+    let leased = fixture.blue.command::<Value>(Method::POST, "/v1/leases", &long).await;
     assert_eq!(quoted.to_string(), leased.unwrap_err().to_string());
 }
 
 #[tokio::test]
 async fn floating_spot_is_quoted_up_to_the_list_price_or_the_ceiling() {
-    let shop = Shop::open(json!({ "spot_floating": true })).await;
+    let fixture = Fixture::open(json!({ "spot_floating": true })).await;
     for (ceiling, most) in [
         (None, 2_581_250),
         (Some(2_000_000), 1_750_000),
@@ -291,14 +295,16 @@ async fn floating_spot_is_quoted_up_to_the_list_price_or_the_ceiling() {
             1,
             json!({ "plan": "spot", "duration_ms": HOUR_MS, "spot_ceiling_micros": ceiling }),
         );
-        let quote: Quote = shop.post("/v1/quotes", &order).await;
+        let quote: Quote = fixture.post("/v1/quotes", &order).await;
         assert_eq!((quote.offers[0].total_micros, quote.most_micros), (1_093_750, most));
-        let lease = shop.lease(&order).await;
-        assert_eq!(shop.world.state().lease_fields(lease).spot_ceiling_micros, ceiling);
+        let lease = fixture.lease(&order).await;
+        assert_eq!(fixture.world.state().lease_fields(lease).spot_ceiling_micros, ceiling);
     }
     let (model, micros) = (name("h100"), 590_000);
-    shop.world.apply_as_node(Action::AnnounceSpot { model, micros }.into());
-    let spot = shop
+    fixture
+        .world
+        .apply_as_node(Action::AnnounceSpot { model, micros }.into());
+    let spot = fixture
         .blue
         .get::<PricingView>("/v1/pricing")
         .await
@@ -314,36 +320,40 @@ async fn floating_spot_is_quoted_up_to_the_list_price_or_the_ceiling() {
 
 #[tokio::test]
 async fn spot_price_change_does_not_reset_progress_at_risk() {
-    let shop = Shop::open(json!({ "spot_floating": true, "spot_notice": 10_000 })).await;
-    let lease = shop.lease(&order(1, json!({ "plan": "spot" }))).await;
-    shop.world.run(lease);
-    shop.run_for(5);
-    shop.checkpoint(lease, 1, 1);
+    let fixture = Fixture::open(json!({ "spot_floating": true, "spot_notice": 10_000 })).await;
+    let lease = fixture.lease(&order(1, json!({ "plan": "spot" }))).await;
+    fixture.world.run(lease);
+    fixture.run_for(5);
+    fixture.checkpoint(lease, 1, 1);
     let (model, micros) = (name("h100"), 590_000);
-    shop.world.apply_as_node(Action::AnnounceSpot { model, micros }.into());
-    shop.run_for(12);
-    shop.world.apply_as_node(Action::Tick.into());
-    let state = shop.world.state();
+    fixture
+        .world
+        .apply_as_node(Action::AnnounceSpot { model, micros }.into());
+    fixture.run_for(12);
+    fixture.world.apply_as_node(Action::Tick.into());
+    let state = fixture.world.state();
     let lease = state.leases.get(&lease).unwrap();
     let failover = crate::checkpoint::failover(&state, lease, state.applied.stamp).unwrap();
     assert_eq!((lease.meter.lines.len(), failover.would_lose_ms), (1, Some(12_000)));
 }
 
 #[tokio::test]
-async fn the_reserved_plan_claims_what_has_room_and_is_overage_beyond() {
-    let shop = Shop::open(json!({})).await;
-    let later = shop.world.state().applied.stamp.0 + HOUR_MS;
-    shop.post::<Value>(
-        "/v1/reservations",
-        &json!({ "devices": 2, "months": 1, "from_ms": later }),
-    )
-    .await;
+async fn the_reserved_plan_uses_a_reservation_with_room_and_is_otherwise_overage() {
+    let fixture = Fixture::open(json!({})).await;
+    let later = fixture.world.state().applied.stamp.0 + HOUR_MS;
+    fixture
+        .post::<Value>(
+            "/v1/reservations",
+            &json!({ "devices": 2, "months": 1, "from_ms": later }),
+        )
+        .await;
     let others = json!({ "tenant": "red", "devices": 2, "months": 1 });
-    shop.operator
+    fixture
+        .operator
         .command::<Value>(Method::POST, "/v1/reservations", &others)
         .await
         .unwrap();
-    let own: ReservationAccepted = shop
+    let own: ReservationAccepted = fixture
         .post("/v1/reservations", &json!({ "devices": 3, "months": 1 }))
         .await;
     for (devices, memory_mib, claims) in [
@@ -359,37 +369,40 @@ async fn the_reserved_plan_claims_what_has_room_and_is_overage_beyond() {
             json!({ "plan": "reserved", "memory_mib_per_device": memory_mib }),
         );
         let (quote, expected) = (
-            shop.post::<Quote>("/v1/quotes", &order).await,
+            fixture.post::<Quote>("/v1/quotes", &order).await,
             claims.then_some(own.reservation),
         );
         assert_eq!((quote.reservation, quote.overage), (expected, !claims), "{order}");
         let rate = if claims { 0 } else { 2_581_250 * u64::from(devices) };
         assert_eq!(quote.offers[0].micros_per_hour, rate);
-        // The retry finds the room taken, by its own first attempt.
-        let (request, before) = (shop.blue.new_request_id(), shop.world.state().leases.len());
+        // A retry must return the same lease, although its first attempt has used the reservation's capacity.
+        let (request, before) = (fixture.blue.new_request_id(), fixture.world.state().leases.len());
         let send = || {
-            shop.blue
+            fixture
+                .blue
                 .command_as::<LeaseAccepted>(request, Method::POST, "/v1/leases", &order)
         };
         let lease = send().await.unwrap().body.lease;
         assert_eq!(
-            (send().await.unwrap().body.lease, shop.world.state().leases.len()),
+            (send().await.unwrap().body.lease, fixture.world.state().leases.len()),
             (lease, before + 1)
         );
-        let view: LeaseView = shop.blue.get(&format!("/v1/leases/{lease}")).await.unwrap().body;
+        let view: LeaseView = fixture.blue.get(&format!("/v1/leases/{lease}")).await.unwrap().body;
         assert_eq!((view.reservation, view.plan), (expected, Plan::OnDemand));
     }
 }
 
 #[tokio::test]
 async fn a_reservation_keeps_its_currency() {
-    let shop = Shop::open(json!({})).await;
-    shop.post::<Value>("/v1/reservations", &json!({ "devices": 1, "duration_ms": HOUR_MS }))
+    let fixture = Fixture::open(json!({})).await;
+    fixture
+        .post::<Value>("/v1/reservations", &json!({ "devices": 1, "duration_ms": HOUR_MS }))
         .await;
-    shop.set(json!({ "tariff": shop.tariff("EUR"), "policy": {} }))
+    fixture
+        .set(json!({ "tariff": fixture.tariff("EUR"), "policy": {} }))
         .await
         .unwrap();
-    let listed: ReservationList = shop.blue.get("/v1/reservations").await.unwrap().body;
+    let listed: ReservationList = fixture.blue.get("/v1/reservations").await.unwrap().body;
     let view = &listed.reservations[0];
     assert_eq!(
         (&*view.currency, view.micros_per_hour, view.cancelled_micros),
@@ -399,19 +412,21 @@ async fn a_reservation_keeps_its_currency() {
 
 #[tokio::test]
 async fn a_tenant_sees_no_other_tenants_terms() {
-    let shop = Shop::open(json!({})).await;
-    let later = shop.world.state().applied.stamp.0 + HOUR_MS;
+    let fixture = Fixture::open(json!({})).await;
+    let later = fixture.world.state().applied.stamp.0 + HOUR_MS;
     let policy = json!({ "discounts": { "blue": 1, "red": 2 }, "tenant_tax": { "red": 3 } });
-    shop.set(json!({ "tariff": shop.tariff("USD"), "policy": policy, "effective_ms": later }))
+    fixture
+        .set(json!({ "tariff": fixture.tariff("USD"), "policy": policy, "effective_ms": later }))
         .await
         .unwrap();
-    let own = shop.blue.text("/v1/pricing").await.unwrap();
+    let own = fixture.blue.text("/v1/pricing").await.unwrap();
     assert!(
         own.contains(r#""blue":125000"#) && own.contains(r#""blue":1}"#) && !own.contains(r#""red""#),
         "{own}"
     );
     assert_eq!(
-        shop.operator
+        fixture
+            .operator
             .text("/v1/pricing")
             .await
             .unwrap()
@@ -420,7 +435,7 @@ async fn a_tenant_sees_no_other_tenants_terms() {
         4
     );
     let usage = json!({ "tenant": "red", "devices": 1, "duration_ms": HOUR_MS });
-    let error = shop
+    let error = fixture
         .blue
         .query::<Value>("/v1/quotes/compare", &usage)
         .await
@@ -429,13 +444,13 @@ async fn a_tenant_sees_no_other_tenants_terms() {
 }
 
 #[tokio::test]
-async fn a_bad_or_dry_tariff_changes_nothing() {
-    let shop = Shop::open(json!({})).await;
+async fn an_invalid_or_dry_run_tariff_changes_nothing() {
+    let fixture = Fixture::open(json!({})).await;
     let (before, earlier) = (
-        shop.operator.text("/v1/pricing").await.unwrap(),
-        shop.world.state().applied.stamp.0 + 1,
+        fixture.operator.text("/v1/pricing").await.unwrap(),
+        fixture.world.state().applied.stamp.0 + 1,
     );
-    shop.world.jump(Duration::from_secs(60));
+    fixture.world.jump(Duration::from_secs(60));
     for dry_run in [true, false] {
         for (policy, effective_ms, error) in [
             (json!({}), Some(earlier), "effective date"),
@@ -444,26 +459,27 @@ async fn a_bad_or_dry_tariff_changes_nothing() {
             (json!({ "transfer_micros_per_gb": u64::MAX }), None, "transfer price"),
             (json!({ "discounts": { "nobody": 1 } }), None, "nobody"),
         ] {
-            let order = json!({ "tariff": shop.tariff("USD"), "policy": policy, "effective_ms": effective_ms, "dry_run": dry_run });
-            let found = shop.set(order).await.unwrap_err();
+            let order = json!({ "tariff": fixture.tariff("USD"), "policy": policy, "effective_ms": effective_ms, "dry_run": dry_run });
+            let found = fixture.set(order).await.unwrap_err();
             assert!(found.contains(error), "{found}");
         }
     }
-    shop.set(json!({ "tariff": shop.tariff("EUR"), "policy": {}, "dry_run": true }))
+    fixture
+        .set(json!({ "tariff": fixture.tariff("EUR"), "policy": {}, "dry_run": true }))
         .await
         .unwrap();
-    assert_eq!(shop.operator.text("/v1/pricing").await.unwrap(), before);
+    assert_eq!(fixture.operator.text("/v1/pricing").await.unwrap(), before);
 }
 
 #[tokio::test]
 async fn a_comparison_lengthens_commitments_and_bounds_its_input() {
-    let shop = Shop::open(json!({})).await;
+    let fixture = Fixture::open(json!({})).await;
     let mut usage = json!({ "devices": 1, "duration_ms": 9_000 * HOUR_MS, "checkpoints": 9, "checkpoint_bytes": 1e14 });
-    let months = shop.post::<Comparison>("/v1/quotes/compare", &usage).await.plans;
+    let months = fixture.post::<Comparison>("/v1/quotes/compare", &usage).await.plans;
     let months: Vec<_> = months.iter().filter_map(|cost| cost.months).collect();
     assert_eq!(months, [13, 36]);
     usage["checkpoint_bytes"] = json!(u64::MAX);
-    let error = shop
+    let error = fixture
         .blue
         .query::<Value>("/v1/quotes/compare", &usage)
         .await
@@ -472,7 +488,7 @@ async fn a_comparison_lengthens_commitments_and_bounds_its_input() {
 }
 
 #[tokio::test]
-async fn before_the_upgrade_old_quotes_stay_and_new_routes_say_why_not() {
+async fn below_the_billing_version_quotes_work_and_new_routes_name_the_required_version() {
     let world = World::start().await;
     let client = world.client(Some(&world.operator));
     let quote: Quote = client

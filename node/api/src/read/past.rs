@@ -15,7 +15,7 @@ use crate::problem::Failure;
 use crate::read::fresh;
 
 /// Events replayed before yielding to other tasks.
-const PAGE: usize = 4_096;
+const BATCH_EVENTS: usize = 4_096;
 
 /// Caches the most recently rebuilt state.
 #[derive(Debug, Default)]
@@ -24,19 +24,19 @@ pub struct ReplayCache(tokio::sync::Mutex<Option<Arc<State>>>);
 /// Returns the state after entry `index`.
 pub async fn at(api: &Api, index: u64) -> Result<Arc<State>, Failure> {
     let committed = &api.parts().committed;
-    let mut present = committed.state();
-    if index > present.applied.index {
-        present = fresh(api).await?.state;
+    let mut current = committed.state();
+    if index > current.applied.index {
+        current = fresh(api).await?.state;
     }
-    if index > present.applied.index {
+    if index > current.applied.index {
         let detail = format!(
             "entry {index} does not exist yet; the latest is {}",
-            present.applied.index
+            current.applied.index
         );
         return Err(Failure::new(StatusCode::BAD_REQUEST, code::CURSOR_FROM_FUTURE, detail));
     }
-    if index == present.applied.index {
-        return Ok(present);
+    if index == current.applied.index {
+        return Ok(current);
     }
     // Serialize these reads, because each may replay the whole log.
     let mut cached = api.past.0.lock().await;
@@ -50,7 +50,7 @@ async fn replay(api: &Api, mut state: Arc<State>, index: u64) -> Result<Arc<Stat
     let committed = &api.parts().committed;
     loop {
         let records = committed
-            .events(state.cluster.cursor, PAGE)
+            .events(state.cluster.cursor, BATCH_EVENTS)
             .await
             .map_err(history_failure)?;
         let through = committed.telemetry_floor();

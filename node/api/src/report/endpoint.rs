@@ -56,7 +56,7 @@ fn account_scope(caller: &Caller, state: &State, tenant: Option<TenantId>) -> Re
 }
 
 fn respond(reading: &Reading, format: Format, name: &str, body: String) -> Response {
-    let (media, disposition, ending) = match format {
+    let (media, disposition, extension) = match format {
         Format::Json => ("application/json", "inline", "json"),
         Format::Table => ("text/plain; charset=utf-8", "inline", "txt"),
         Format::Html => ("text/html; charset=utf-8", "inline", "html"),
@@ -65,7 +65,7 @@ fn respond(reading: &Reading, format: Format, name: &str, body: String) -> Respo
         Format::Hledger => ("text/plain; charset=utf-8", "attachment", "journal"),
     };
     let disposition = format!(
-        "{disposition}; filename*=UTF-8''{}.{ending}",
+        "{disposition}; filename*=UTF-8''{}.{extension}",
         segment(&name.replace('/', "-"))
     );
     let headers = [

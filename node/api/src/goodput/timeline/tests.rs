@@ -9,8 +9,9 @@ use super::*;
 
 const RUN: (LeaseId, Epoch, id::Attempt, NodeId) = (LeaseId { cell: 0, index: 1 }, Epoch(0), id::Attempt(1), NodeId(1));
 
-/// Returns the parts at time 1,000 of a lease with one GPU that started at time 10.
-fn parts(is_job: bool, events: &[(u64, Event)]) -> [u64; 5] {
+/// Returns the productive, startup, failover, recomputation and stall time, as of time 1,000, of a lease with one GPU
+/// that started at time 10.
+fn phase_times(is_job: bool, events: &[(u64, Event)]) -> [u64; 5] {
     let (lease, epoch, attempt, node) = RUN;
     let rank = Allocation {
         node,
@@ -57,19 +58,19 @@ fn a_stall_lasts_from_the_last_progress_to_the_next_without_its_freezes() {
         (450, thawed),
         (600, stall(None)),
     ];
-    assert_eq!(parts(true, &events), [490, 10, 50, 0, 450]);
+    assert_eq!(phase_times(true, &events), [490, 10, 50, 0, 450]);
 }
 
 #[test]
 fn a_rewind_drops_the_time_that_never_passed() {
     assert_eq!(
-        parts(true, &[(9_000, stall(Some(8_000))), (600, stall(None))]),
+        phase_times(true, &[(9_000, stall(Some(8_000))), (600, stall(None))]),
         [990, 10, 0, 0, 0]
     );
 }
 
 #[test]
-fn a_power_cut_is_failover_and_only_a_job_recomputes() {
+fn a_power_loss_is_failover_and_only_a_job_recomputes() {
     let (lease, epoch, attempt, node) = RUN;
     let line = ChargeLine {
         lease,
@@ -95,8 +96,8 @@ fn a_power_cut_is_failover_and_only_a_job_recomputes() {
         Event::StartAccepted { lease, epoch, attempt },
     ]
     .map(|event| (900, event));
-    assert_eq!(parts(true, &events), [0, 10, 800, 190, 0]);
-    assert_eq!(parts(false, &events), [190, 10, 800, 0, 0]);
+    assert_eq!(phase_times(true, &events), [0, 10, 800, 190, 0]);
+    assert_eq!(phase_times(false, &events), [190, 10, 800, 0, 0]);
 }
 
 #[test]
@@ -120,5 +121,5 @@ fn a_daemon_restart_before_a_fault_is_not_failover() {
         (880, Event::LeaseFrozen { lease, node }),
         (900, charged(DEVICE_TIME, 10, 860, 300)),
     ];
-    assert_eq!(parts(true, &events), [850, 10, 140, 0, 0]);
+    assert_eq!(phase_times(true, &events), [850, 10, 140, 0, 0]);
 }

@@ -58,6 +58,7 @@ impl Classifier {
         if known != Kind::Single || state.cluster.level < ARRAYS {
             return known;
         }
+        // A task is labelled `ARRAY_INDEX`: its array's name and its index.
         let name = lease.label.as_ref().and_then(|label| label.as_str().rsplit_once('_'));
         let name = name.filter(|(_, index)| index.parse::<u32>().is_ok());
         let key = name.map(|(name, _)| (lease.tenant.clone(), name.to_owned()));
