@@ -49,7 +49,7 @@ fn crate_sources(dir: &str) -> impl Iterator<Item = Source> {
 }
 
 /// The production code of a file: everything before its test module.
-fn shipped(source: &Source) -> &str {
+fn production_code(source: &Source) -> &str {
     source
         .text
         .split("\n#[cfg(test)]\nmod tests")
@@ -69,7 +69,7 @@ fn ban(dir: &str, words: &[&str], except: &[&str], why: &str, violations: &mut V
         if except.iter().any(|allowed| source.path.starts_with(allowed)) {
             continue;
         }
-        for (at, line) in code_lines(shipped(&source)) {
+        for (at, line) in code_lines(production_code(&source)) {
             for word in words {
                 // `RT::Instant` is the clock of the runtime that the caller chose.
                 if line.contains(word) && !line.contains("RT::Instant") {
@@ -86,7 +86,9 @@ fn assert_clean(violations: &[String]) {
 
 /// The names that follow `prefix`, as in `crate::a::b` or `crate::{a, b}`. Hidden re-exports of released paths do not count.
 fn imported(source: &Source, prefix: &str) -> Vec<String> {
-    let code: String = code_lines(shipped(source)).flat_map(|(_, line)| [line, " "]).collect();
+    let code: String = code_lines(production_code(source))
+        .flat_map(|(_, line)| [line, " "])
+        .collect();
     let code = code
         .replace("#[doc(hidden)] pub use crate::", "")
         .replace("$crate::", "");
@@ -293,8 +295,8 @@ fn no_unfinished_code_or_vague_file_names() {
             for (at, line) in source.text.lines().enumerate() {
                 for word in ["todo!(", "unimplemented!(", "FIXME", "TODO", "#[ignore"] {
                     // A missing data set is the only reason to ignore a test.
-                    let is_needs_data = word == "#[ignore" && source.path == "chaos/macros/src/lib.rs";
-                    if line.contains(word) && !is_needs_data {
+                    let is_needs_data_macro = word == "#[ignore" && source.path == "chaos/macros/src/lib.rs";
+                    if line.contains(word) && !is_needs_data_macro {
                         violations.push(format!("{}:{}: `{word}`", source.path, at + 1));
                     }
                 }
@@ -332,7 +334,7 @@ fn files_stay_within_the_line_limit() {
     let mut violations = Vec::new();
     for dir in ["storage/src", "node", "chaos/src", "chaos/simulator/src"] {
         for source in crate_sources(dir) {
-            let lines = shipped(&source).lines().count();
+            let lines = production_code(&source).lines().count();
             if lines > LINES_MAX && !source.is_test() {
                 violations.push(format!(
                     "{}: {lines} lines, {LINES_MAX} at most without its tests",
