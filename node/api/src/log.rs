@@ -130,7 +130,11 @@ pub async fn logs(
     }
     if let Some(stream) = query.stream {
         let logs = api.logs().of_stream(stream).filter(|_| split);
-        let merged = || Failure::bad_request(format!("{id} has one merged stream; `holdfast run` keeps them apart"));
+        let merged = || {
+            Failure::bad_request(format!(
+                "{id} has one merged stream; `holdfast run` records stdout and stderr separately"
+            ))
+        };
         api.log_stream = Some((stream, logs.ok_or_else(merged)?));
     }
     let mut options = query.options(api.parts().clock.wall_ms())?;

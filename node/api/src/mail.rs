@@ -107,7 +107,7 @@ fn address(field: &str, text: &str) -> Result<Address, Failure> {
     config::mailbox(text).map(|mailbox| mailbox.email).ok_or_else(invalid)
 }
 
-/// Reports the email that waits for delivery, and what holds it up.
+/// Reports the queued email, and what blocks its delivery.
 #[utoipa::path(get, path = "/v1/mail", tag = "accounts", operation_id = "show_mail",
     responses((status = 200, description = "The outbox", body = MailStatus)))]
 pub(crate) async fn show(State(api): State<Api>, request: Request) -> Response {

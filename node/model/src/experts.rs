@@ -37,7 +37,7 @@ impl Topology {
         } = self;
         let slots = experts.saturating_add(redundant);
         if slots > SLOTS_MAX || gpus > SLOTS_MAX {
-            Err(format!("at most {SLOTS_MAX} slots and GPUs are planned for"))
+            Err(format!("a plan can have at most {SLOTS_MAX} slots and GPUs"))
         } else if !slots.is_multiple_of(gpus) {
             let next = slots.next_multiple_of(gpus) - experts;
             Err(format!(

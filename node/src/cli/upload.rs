@@ -124,7 +124,7 @@ impl Upload {
             let described = local.metadata().and_then(|metadata| describe(&local, path, &metadata));
             upload.files.extend(described.map_err(CliError::at(&local))?);
         }
-        upload.within_limits("name the model as it is called on a model hub")
+        upload.within_limits("use the model's ID on a model hub")
     }
 
     pub(super) fn has(&self, path: &str) -> bool {

@@ -67,7 +67,7 @@ fn log_disk(data: &Path, has_weight: bool, sysfs: &Path) -> Check {
             true => Check::ok("raft-log", format!("{shared}, under I/O weights")),
             false => Check::warning(
                 "raft-log",
-                format!("{shared}, and no I/O weight acts on its disk"),
+                format!("{shared}, and I/O weights have no effect on its disk"),
                 "set storage.raft_directory to another disk, or use cgroup v2 with io.cost or the BFQ scheduler",
             ),
         };

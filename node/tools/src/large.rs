@@ -48,6 +48,6 @@ pub async fn ready(cluster: &LocalCluster) -> Result<(), LocalError> {
     }
     Err(LocalError::NotReady {
         label: "of the cluster".to_owned(),
-        text: "it has not reported its GPUs, or too few vote".to_owned(),
+        text: "it has not reported its GPUs, or there are too few voters".to_owned(),
     })
 }

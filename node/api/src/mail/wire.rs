@@ -13,7 +13,7 @@ pub struct MailStatus {
     pub queued: u64,
     /// When the oldest of them was queued, in milliseconds since 1970.
     pub oldest_ms: Option<u64>,
-    /// What holds delivery up.
+    /// What blocks delivery.
     pub problem: Option<String>,
 }
 
