@@ -5,7 +5,7 @@ use holdfast_proto::condition::{Condition, Share};
 use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{
-    Attempt, BootId, ClusterId, DeviceId, Digest, Epoch, Era, Generation, Incarnation, LeaseId, Name, NodeId, TokenId,
+    BootId, ClusterId, DeviceId, Digest, Epoch, Era, Incarnation, LeaseId, Name, NodeId, TokenId,
 };
 use holdfast_proto::lease::{EndReason, Isolation, LeaseKind, LeaseStatus, Plan, ResourceRequest, Spread, Terms};
 use holdfast_proto::node::{BootProof, Inventory, IsolationLevel, NodeAddress, NodeRole, NodeSpec};
@@ -685,7 +685,6 @@ fn lease_ends_at_its_spending_cap() {
     let ended = cluster.state().leases.get(&lease).unwrap();
     let bill = cluster.state().bill(ended, Timestamp(cluster.now_ms + 3_600_000));
     assert_eq!(bill.total_micros, 11_110, "one more millisecond would exceed the cap");
-    let _ = (Attempt(0), Generation(0));
 }
 
 #[test]
