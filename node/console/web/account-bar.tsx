@@ -31,14 +31,16 @@ export function Preferences(): JSX.Element {
 }
 
 export function AccountBar(): JSX.Element {
-  const [who, funds, profile, action] = [session.value, account.value, useProfile(), useAction()];
+  const [identity, funds, profile, action] = [session.value, account.value, useProfile(), useAction()];
   const signOut = async (): Promise<void> => {
     await api.DELETE("/v1/session");
     location.replace("/");
   };
-  const [name, ...rest] = [who?.user || who?.person || who?.note, who?.tenant, roleName(who?.role ?? "")].filter(
-    Boolean,
-  );
+  const [name, ...rest] = [
+    identity?.user || identity?.person || identity?.note,
+    identity?.tenant,
+    roleName(identity?.role ?? ""),
+  ].filter(Boolean);
   return (
     <section class="account" aria-label={t("Your account")}>
       <p class="person">

@@ -21,7 +21,7 @@ function decimals(currency: string): number {
   return /BHD|IQD|JOD|KWD|LYD|OMR|TND/.test(currency) ? 3 : 2;
 }
 
-/** Rounds micro-units to the currency's minor unit. A tie goes to the even one. */
+/** Rounds micro-units to the currency's minor unit. Ties round to even. */
 export function round(micros: number, currency: string): number {
   const unit = 10 ** (6 - decimals(currency));
   const below = Math.floor(micros / unit);

@@ -1,12 +1,12 @@
-// The address within the console. It lives in the fragment, so every path outside /assets stays the API's.
+// Hash routing. The console's URL is in the fragment, so every path outside /assets belongs to the API.
 import { signal } from "@preact/signals";
 
 function current(): URL {
   return new URL(`http://console/${location.hash.replace(/^#?\/*/, "")}`);
 }
 
-/** Keeps the address across a visit to the identity provider, so that a link from an email still leads to its page. */
-export function rememberAddress(): void {
+/** Keeps the URL across a visit to the identity provider, so that a link from an email still leads to its page. */
+export function rememberUrl(): void {
   if (current().pathname !== "/") sessionStorage.setItem("address", location.hash);
 }
 
@@ -14,9 +14,9 @@ const remembered = sessionStorage.getItem("address");
 sessionStorage.removeItem("address");
 if (remembered && !location.hash) history.replaceState(null, "", remembered);
 
-export const address = signal(current());
+export const currentUrl = signal(current());
 addEventListener("hashchange", () => {
-  address.value = current();
+  currentUrl.value = current();
 });
 
 /** Returns an `href`, as in `link("/leases", { status: "active" })`. Empty parameters are left out. */
@@ -26,12 +26,12 @@ export function link(path: string, query: Record<string, string | undefined> = {
 }
 
 export function parameter(name: string): string {
-  return address.value.searchParams.get(name) ?? "";
+  return currentUrl.value.searchParams.get(name) ?? "";
 }
 
 /** Changes parameters without a history entry, so that a filtered view can be shared and reloaded. */
 export function setParameters(changes: Record<string, string | undefined>): void {
-  const { pathname, searchParams } = address.peek();
+  const { pathname, searchParams } = currentUrl.peek();
   history.replaceState(null, "", link(pathname, { ...Object.fromEntries(searchParams), ...changes }));
-  address.value = current();
+  currentUrl.value = current();
 }

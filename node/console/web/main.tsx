@@ -1,7 +1,7 @@
-// Shows the sign-in page or the console, and follows the cluster while someone is signed in.
+// Shows the sign-in page or the console, and follows the event stream while someone is signed in.
 import { type JSX, render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { ApiError, api, body, rejected } from "./api/client";
+import { ApiError, api, body, sessionError } from "./api/client";
 import { follow, watchQuorum } from "./api/live";
 import { useQuery } from "./api/query";
 import { session } from "./session";
@@ -13,9 +13,9 @@ import "./style.css";
 function Console(): JSX.Element {
   const [hidden, setHidden] = useState(document.hidden);
   useEffect(() => {
-    const note = (): void => setHidden(document.hidden);
-    document.addEventListener("visibilitychange", note);
-    return () => document.removeEventListener("visibilitychange", note);
+    const update = (): void => setHidden(document.hidden);
+    document.addEventListener("visibilitychange", update);
+    return () => document.removeEventListener("visibilitychange", update);
   }, []);
   useEffect(() => {
     // Over HTTP/1.1 all tabs share six connections, so a hidden one closes its stream.
@@ -33,7 +33,7 @@ function App(): JSX.Element {
     session.value ??= await body(api.GET("/v1/session"));
   });
   const forbidden = error instanceof ApiError && error.status === 403;
-  if (rejected.value || forbidden || session.value?.role === "subscriber") return <SignIn />;
+  if (sessionError.value || forbidden || session.value?.role === "subscriber") return <SignIn />;
   if (session.value) return <Console />;
   return <main class="gate">{error ? <Failure error={error} retry={reload} /> : <Loading />}</main>;
 }

@@ -1,8 +1,8 @@
-// The main navigation, in groups that fold.
+// The main navigation, in collapsible groups.
 import type { JSX } from "preact";
 import { link } from "./location";
 import type { Route } from "./pages";
-import { seesAll } from "./session";
+import { seesAllTenants } from "./session";
 import { type Text, t } from "./text";
 
 /** Outlines on a 16 × 16 grid. */
@@ -27,7 +27,7 @@ function Title({ text }: { text: Text }): JSX.Element {
 }
 
 export function Menu({ routes, path }: { routes: Route[]; path: string }): JSX.Element {
-  const first: Text[] = seesAll() ? ["Business", "Operate"] : [];
+  const first: Text[] = seesAllTenants() ? ["Business", "Operate"] : [];
   const groups = new Set([...first, ...routes.flatMap((route) => (route.menu ? [route.menu[0]] : []))]);
   const isCurrent = (route: Route): boolean =>
     path === route.path || (route.path !== "/gpus" && path.startsWith(`${route.path}/`));

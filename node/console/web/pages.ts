@@ -27,7 +27,7 @@ import { Utilization } from "./operator/utilization";
 import { CreateService } from "./services/create";
 import { Services } from "./services/list";
 import { Service } from "./services/service";
-import { isAdmin, isMember, isOperator, mayRent, seesAll } from "./session";
+import { isAdmin, isMember, isOperator, mayRent, seesAllTenants } from "./session";
 import { Payments } from "./storefront/payments";
 import { Storefront } from "./storefront/settings";
 import { TopUp } from "./storefront/top-up";
@@ -37,7 +37,7 @@ import { Workspaces } from "./workspaces/list";
 import { Workspace } from "./workspaces/workspace";
 
 export interface Route {
-  /** One that ends in a slash takes the rest of the address as `id`. */
+  /** A path that ends in a slash passes the rest of the URL path as `id`. */
   path: string;
   view: ComponentType<{ id: string }>;
   menu?: [group: Text, title: Text];
@@ -57,7 +57,7 @@ export const ROUTES: Route[] = [
   { path: "/services/", view: Service },
   { path: "/new-service", view: CreateService, allowed: mayRent },
   { path: "/commitments", view: Commitments, menu: ["Rent", "Commitments"] },
-  { path: "/top-up", view: TopUp, menu: ["Account", "Top up"], allowed: () => isAdmin() && !seesAll() },
+  { path: "/top-up", view: TopUp, menu: ["Account", "Top up"], allowed: () => isAdmin() && !seesAllTenants() },
   { path: "/usage", view: Usage, menu: ["Account", "Usage"] },
   { path: "/invoices", view: Invoices, menu: ["Account", "Invoices"], allowed: seesInvoices },
   { path: "/invoices/", view: Invoice, allowed: seesInvoices },
@@ -65,19 +65,19 @@ export const ROUTES: Route[] = [
   { path: "/members", view: Members, menu: ["Team", "Members"], allowed: isAdmin },
   { path: "/tokens", view: Tokens, menu: ["Team", "Tokens"], allowed: mayRent },
   { path: "/secrets", view: Secrets, menu: ["Team", "Secrets"], allowed: mayRent },
-  { path: "/fleet", view: Fleet, menu: ["Operate", "Fleet"], allowed: seesAll },
-  { path: "/nodes/", view: NodePage, allowed: seesAll },
-  { path: "/gpus/", view: Gpu, allowed: seesAll },
-  { path: "/health", view: Health, menu: ["Operate", "Health"], allowed: seesAll },
-  { path: "/utilization", view: Utilization, menu: ["Operate", "GPU utilization"], allowed: seesAll },
-  { path: "/raft", view: Raft, menu: ["Operate", "Raft"], allowed: seesAll },
-  { path: "/queue", view: Queue, menu: ["Operate", "Queue"], allowed: seesAll },
-  { path: "/tenants", view: Tenants, menu: ["Business", "Tenants"], allowed: seesAll },
-  { path: "/prices", view: Prices, menu: ["Business", "Prices"], allowed: seesAll },
+  { path: "/fleet", view: Fleet, menu: ["Operate", "Fleet"], allowed: seesAllTenants },
+  { path: "/nodes/", view: NodePage, allowed: seesAllTenants },
+  { path: "/gpus/", view: Gpu, allowed: seesAllTenants },
+  { path: "/health", view: Health, menu: ["Operate", "Health"], allowed: seesAllTenants },
+  { path: "/utilization", view: Utilization, menu: ["Operate", "GPU utilization"], allowed: seesAllTenants },
+  { path: "/raft", view: Raft, menu: ["Operate", "Raft"], allowed: seesAllTenants },
+  { path: "/queue", view: Queue, menu: ["Operate", "Queue"], allowed: seesAllTenants },
+  { path: "/tenants", view: Tenants, menu: ["Business", "Tenants"], allowed: seesAllTenants },
+  { path: "/prices", view: Prices, menu: ["Business", "Prices"], allowed: seesAllTenants },
   { path: "/prices/edit", view: TariffEditor, allowed: isOperator },
-  { path: "/revenue", view: Revenue, menu: ["Business", "Revenue"], allowed: seesAll },
+  { path: "/revenue", view: Revenue, menu: ["Business", "Revenue"], allowed: seesAllTenants },
   { path: "/payments", view: Payments, menu: ["Business", "Online payments"], allowed: isOperator },
   { path: "/storefront", view: Storefront, menu: ["Business", "Storefront"], allowed: isOperator },
-  { path: "/events", view: Events, menu: ["Operate", "Events"], allowed: seesAll },
+  { path: "/events", view: Events, menu: ["Operate", "Events"], allowed: seesAllTenants },
   { path: "/audit", view: Audit, menu: ["Operate", "Audit log"], allowed: isOperator },
 ];

@@ -29,6 +29,6 @@ export function mayManage(owner: string | null | undefined): boolean {
 }
 
 /** Whether the session sees every tenant. */
-export function seesAll(): boolean {
+export function seesAllTenants(): boolean {
   return isOperator() || !session.value?.tenant;
 }

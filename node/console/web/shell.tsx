@@ -8,10 +8,10 @@ import { useQuery } from "./api/query";
 import { FundsWarning, useOwnAccount } from "./home/funds";
 import { OperatorHome } from "./home/operator";
 import { TenantHome } from "./home/tenant";
-import { address, link } from "./location";
+import { currentUrl, link } from "./location";
 import { Menu } from "./menu";
 import { ROUTES, type Route } from "./pages";
-import { seesAll } from "./session";
+import { seesAllTenants } from "./session";
 import { SignInOutcome } from "./sign-in";
 import { brand, loadStorefront } from "./storefront/public";
 import { t } from "./text";
@@ -34,10 +34,10 @@ function Banner({ path }: { path: string }): JSX.Element {
 }
 
 export function Shell(): JSX.Element {
-  const path = address.value.pathname;
+  const path = currentUrl.value.pathname;
   useQuery(null, loadStorefront);
   const routes = ROUTES.filter((route) => route.allowed?.() ?? true);
-  const home: Route = { path: "/", view: seesAll() ? OperatorHome : TenantHome };
+  const home: Route = { path: "/", view: seesAllTenants() ? OperatorHome : TenantHome };
   const route =
     path === "/"
       ? home

@@ -2,9 +2,9 @@
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { Preferences } from "./account-bar";
-import { ApiError, api, body, rejected } from "./api/client";
+import { ApiError, api, body, sessionError } from "./api/client";
 import { useAction, useQuery } from "./api/query";
-import { parameter, rememberAddress } from "./location";
+import { parameter, rememberUrl } from "./location";
 import { Landing } from "./storefront/landing";
 import { brand, loadStorefront, signInLink, storefront } from "./storefront/public";
 import { t } from "./text";
@@ -28,16 +28,16 @@ function reason(rejection: ApiError | null): string {
   }
 }
 
-/** Why the identity provider's redirect brought no new session. */
+/** Shows why single sign-on failed, after the redirect from the identity provider. */
 export function SignInOutcome(): JSX.Element | null {
   const error = new ApiError(403, parameter("code"), parameter("error"));
   if (!error.detail) return null;
   return error.code === "sign-up-pending" ? <p class="callout busy">{error.message}</p> : <Failure error={error} />;
 }
 
-/** With `isPublic`, most visitors have no token, so its form is folded. */
+/** With `isPublic`, most visitors have no token, so its form is collapsed. */
 function Methods({ provider, isPublic }: { provider?: string; isPublic?: boolean }): JSX.Element {
-  const [[token, setToken], [rejection], action] = [useState(""), useState(rejected.peek()), useAction()];
+  const [[token, setToken], [rejection], action] = [useState(""), useState(sessionError.peek()), useAction()];
   const submit = (event: Event): void => {
     event.preventDefault();
     action.run(async () => {
@@ -64,7 +64,7 @@ function Methods({ provider, isPublic }: { provider?: string; isPublic?: boolean
     <>
       {error ? <Failure error={error} /> : <SignInOutcome />}
       {provider && (
-        <a class={isPublic ? "button" : "button primary"} href={signInLink({})} onClick={rememberAddress}>
+        <a class={isPublic ? "button" : "button primary"} href={signInLink({})} onClick={rememberUrl}>
           {t("Sign in with {provider}", { provider })}
         </a>
       )}
@@ -96,7 +96,7 @@ export function SignIn(): JSX.Element {
     );
   const title = t("Sign in to {name}", { name });
   // The proxy of `holdfast console` accepts only its own links.
-  const needsLink = rejected.value?.code === "link-required";
+  const needsLink = sessionError.value?.code === "link-required";
   if (page && !needsLink && (page.models.length || page.sign_up !== "off")) {
     const hasApplied = ["sign-up-pending", "sign-up-rejected"].includes(parameter("code"));
     return (

@@ -1,9 +1,9 @@
-// How the person who is signed in here signs in to the CLI.
+// Shows the `holdfast login` command for the signed-in user.
 import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
 import { shellWords } from "../leases/order";
-import { seesAll, session } from "../session";
+import { seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { Card, Copyable } from "../ui/layout";
 
@@ -14,7 +14,7 @@ export function CliLogin(): JSX.Element | null {
   const words = ["holdfast", "login", oidc.invitation];
   // The invitation has the nodes' own addresses, which may be private. Plain HTTP is the proxy of `holdfast console`.
   if (location.protocol === "https:") words.push(`--address=${location.hostname}:${location.port || 443}`);
-  if (tenant && !seesAll()) words.push(`--tenant=${tenant}`);
+  if (tenant && !seesAllTenants()) words.push(`--tenant=${tenant}`);
   return (
     <Card title={t("Sign in to the CLI")}>
       <Copyable text={shellWords(words)} />

@@ -26,14 +26,14 @@ const ROLES: Record<Role, Text> = {
 };
 
 /** A person's token lasts at most 90 days, and any other token of a tenant no longer than its creator. */
-function longestLife(): number {
+function maxLifetimeMs(): number {
   const { person, expires_ms } = session.value ?? {};
   if (isOperator()) return Infinity;
   return (person ? PERSONAL_DAYS_MAX * DAY_MS : (expires_ms ?? Infinity) - Date.now()) - SKEW_MS;
 }
 
 function Lifetime(): JSX.Element {
-  const longest = longestLife();
+  const longest = maxLifetimeMs();
   const days = [1, 7, 30, PERSONAL_DAYS_MAX].filter((days) => days * DAY_MS <= longest + SKEW_MS);
   return (
     <Field label={t("Lifetime")}>
@@ -105,7 +105,11 @@ function Inputs(): JSX.Element {
   );
 }
 
-export function Made({ made: { token, invitation, expires_ms } }: { made: Schemas["TokenMade"] }): JSX.Element {
+export function CreatedToken({
+  created: { token, invitation, expires_ms },
+}: {
+  created: Schemas["TokenMade"];
+}): JSX.Element {
   return (
     <>
       <p class="banner" role="status">
@@ -128,18 +132,18 @@ export function Made({ made: { token, invitation, expires_ms } }: { made: Schema
 export function CreateToken({ done }: { done: () => void }): JSX.Element {
   const submit = async (value: Values): Promise<JSX.Element> => {
     const own = isOperator() ? undefined : session.value;
-    const life = Math.min(Number(value("days")) * DAY_MS, Math.max(1, longestLife()));
-    const order = {
+    const lifetimeMs = Math.min(Number(value("days")) * DAY_MS, Math.max(1, maxLifetimeMs()));
+    const request = {
       kind: "access",
       role: value("role") as Role,
       tenant: own?.tenant ?? (value("tenant") || undefined),
       project: own?.project ?? (value("project").trim() || undefined),
       note: value("note").trim(),
-      life_ms: life === Infinity ? undefined : life,
+      life_ms: lifetimeMs === Infinity ? undefined : lifetimeMs,
     } as const;
-    const made = await body(api.POST("/v1/tokens", { body: order }));
+    const created = await body(api.POST("/v1/tokens", { body: request }));
     done();
-    return <Made made={made} />;
+    return <CreatedToken created={created} />;
   };
   return (
     <DialogButton label={t("Create token")} title={t("New token")} look="primary" submit={submit}>

@@ -5,7 +5,7 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { chosenTenant, TenantChoice, type Values } from "../billing/inputs";
 import { PagedTable } from "../billing/parts";
-import { isAdmin, isMember, mayManage, seesAll } from "../session";
+import { isAdmin, isMember, mayManage, seesAllTenants } from "../session";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Page } from "../ui/layout";
@@ -27,14 +27,14 @@ type Secret = Pick<Props, "user"> & { name: string; owner?: string | null; share
 
 /** `owned` lacks the tenant's secrets that have no owner and are not shared. */
 function rowsOf({ secrets, owned = [] }: Schemas["SecretList"]): Secret[] {
-  const plain = isAdmin()
+  const unowned = isAdmin()
     ? secrets.filter((name) => !owned.some((one) => one.name === name && (one.shared || !one.personal)))
     : [];
   const others = owned.map((one) => ({ ...one, user: (one.personal && one.owner) || undefined }));
-  return [...plain.map((name) => ({ name })), ...others].sort((one, other) => one.name.localeCompare(other.name));
+  return [...unowned.map((name) => ({ name })), ...others].sort((one, other) => one.name.localeCompare(other.name));
 }
 
-function NameInput({ taken }: { taken: string[] }): JSX.Element {
+function NameInput({ existingNames }: { existingNames: string[] }): JSX.Element {
   const [name, setName] = useState("");
   return (
     <>
@@ -47,7 +47,7 @@ function NameInput({ taken }: { taken: string[] }): JSX.Element {
           onInput={(event) => setName(event.currentTarget.value.trim())}
         />
       </Field>
-      {taken.includes(name) && (
+      {existingNames.includes(name) && (
         <p class="banner" role="status">
           {t("{name} exists. Its value will be replaced.", { name })}
         </p>
@@ -62,8 +62,8 @@ function SetSecret({
   user,
   done,
   name: given,
-  taken = [],
-}: Props & { name?: string; taken?: string[] }): JSX.Element {
+  existingNames = [],
+}: Props & { name?: string; existingNames?: string[] }): JSX.Element {
   const submit = async (values: Values): Promise<undefined> => {
     const [name, value] = [given ?? values("name").trim(), values("value")];
     if (!/^[A-Za-z_]\w{0,127}$/.test(name))
@@ -79,7 +79,7 @@ function SetSecret({
       look={given ? "small" : "primary"}
       submit={submit}
     >
-      {!given && <NameInput taken={taken} />}
+      {!given && <NameInput existingNames={existingNames} />}
       <Field label={t("Value")} hint={t("Stored exactly as entered, with spaces and line breaks.")}>
         <textarea
           name="value"
@@ -119,9 +119,9 @@ export function Secrets(): JSX.Element {
     <Page
       title={t("Secrets")}
       subtitle={t("A workload gets a secret as an environment variable with --secret NAME. Values are never shown.")}
-      actions={<SetSecret {...props} taken={own.map(({ name }) => name)} />}
+      actions={<SetSecret {...props} existingNames={own.map(({ name }) => name)} />}
     >
-      {seesAll() && (
+      {seesAllTenants() && (
         <div class="filters">
           <TenantChoice fallback="default" />
         </div>

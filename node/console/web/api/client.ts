@@ -23,10 +23,10 @@ export class ApiError extends Error {
   }
 }
 
-/** Whether the last read had to be served from this node's own copy, because no leader confirmed it. */
+/** Whether reads fall back to stale ones from this node, because a linearizable read failed with `not-fresh`. */
 export const noQuorum = signal(false);
-/** The last rejection of the session itself. */
-export const rejected = signal<ApiError | null>(null);
+/** The last 401 error. */
+export const sessionError = signal<ApiError | null>(null);
 
 const ATTEMPTS = 3;
 
@@ -47,7 +47,7 @@ async function attempt(request: Request): Promise<Response> {
   const problem: Partial<Schemas["Problem"]> = await response.json().catch(() => ({}));
   const { code = "internal", detail = response.statusText, rejection } = problem;
   const error = new ApiError(response.status, code, detail, rejection ?? {});
-  if (response.status === 401) rejected.value = error;
+  if (response.status === 401) sessionError.value = error;
   throw error;
 }
 
@@ -73,10 +73,10 @@ export async function send(request: Request): Promise<Response> {
       return await (isRead ? read(request) : attempt(request));
     } catch (error) {
       // A browser drops its requests when the network changes.
-      const passing = error instanceof ApiError && (isRead ? [0] : [0, 503, 504]).includes(error.status);
+      const isTransient = error instanceof ApiError && (isRead ? [0] : [0, 503, 504]).includes(error.status);
       // A snapshot takes as long as its files need.
-      const pending = passing && error.code === "snapshot-pending";
-      if (!passing || (!pending && attempts === ATTEMPTS) || noQuorum.peek()) throw error;
+      const pending = isTransient && error.code === "snapshot-pending";
+      if (!isTransient || (!pending && attempts === ATTEMPTS) || noQuorum.peek()) throw error;
       await pause(pending ? 500 : 500 * attempts++);
     }
   }

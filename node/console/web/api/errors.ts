@@ -78,8 +78,8 @@ const MESSAGES: Record<string, Text> = {
   "request-from-future": "Your computer’s clock differs from the cluster’s. Check its date and time.",
 };
 
-/** Codes with many causes. They keep the server's text, which other languages introduce with these. */
-const INTRODUCTIONS: Record<string, Text> = {
+/** Codes with many causes. They keep the server's English text, which gets a translated prefix in other languages. */
+const PREFIXES: Record<string, Text> = {
   "bad-request": "Invalid input: {detail}",
   "out-of-range": "Invalid input: {detail}",
   "not-allowed": "Not allowed: {detail}",
@@ -99,6 +99,6 @@ export function errorMessage(code: string, detail: string, rejection: Rejection)
   if (text && [...text.matchAll(/\{(\w+)\}/g)].every(([, name = ""]) => name in rejection))
     return t(text, rejection as Record<string, string>);
   if (language.value === "en") return withoutCommands(detail);
-  const introduction = Object.hasOwn(INTRODUCTIONS, code) && INTRODUCTIONS[code];
-  return t(introduction || "The request failed: {detail}", { detail: withoutCommands(detail) });
+  const prefix = Object.hasOwn(PREFIXES, code) && PREFIXES[code];
+  return t(prefix || "The request failed: {detail}", { detail: withoutCommands(detail) });
 }

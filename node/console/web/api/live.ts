@@ -5,7 +5,7 @@ import { noQuorum, pause, send } from "./client";
 /** The cluster version whose events the console understands. */
 export const VERSION = 14;
 /** A node sends a bookmark every five seconds; a longer silence means that the connection is dead. */
-const SILENCE_MS = 12_000;
+const IDLE_TIMEOUT_MS = 12_000;
 const RETRY_MS = 1_000;
 const PROBE_MS = 2_000;
 
@@ -38,25 +38,25 @@ export function reloadAll(): void {
   publish(null);
 }
 
-/** Yields the objects of an NDJSON response, and fails after `silenceMs` without data. */
-export async function* ndjson<T>(path: string, signal: AbortSignal, silenceMs?: number): AsyncGenerator<T> {
-  const silent = new AbortController();
-  const watch = (): number | undefined => silenceMs && setTimeout(() => silent.abort(), silenceMs);
-  let timer = watch();
+/** Yields the objects of an NDJSON response, and fails after `idleTimeoutMs` without data. */
+export async function* ndjson<T>(path: string, signal: AbortSignal, idleTimeoutMs?: number): AsyncGenerator<T> {
+  const idle = new AbortController();
+  const startTimer = (): number | undefined => idleTimeoutMs && setTimeout(() => idle.abort(), idleTimeoutMs);
+  let timer = startTimer();
   try {
-    const init = { headers: { accept: "application/x-ndjson" }, signal: AbortSignal.any([signal, silent.signal]) };
+    const init = { headers: { accept: "application/x-ndjson" }, signal: AbortSignal.any([signal, idle.signal]) };
     const reader = (await send(new Request(path, init))).body?.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
     for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
       clearTimeout(timer);
-      timer = watch();
+      timer = startTimer();
       const lines = (rest + chunk.value).split("\n");
       rest = lines.pop() ?? "";
       for (const line of lines) if (line) yield JSON.parse(line);
     }
   } finally {
     clearTimeout(timer);
-    silent.abort();
+    idle.abort();
   }
 }
 
@@ -68,7 +68,7 @@ export async function follow(signal: AbortSignal): Promise<void> {
       for await (const line of ndjson<LiveEvent | { note: string }>(
         `/v1/events?version=${VERSION}`,
         signal,
-        SILENCE_MS,
+        IDLE_TIMEOUT_MS,
       )) {
         offline.value = false;
         if (first) publish(null);

@@ -1,4 +1,4 @@
-// An array's bill has only sums. Those of its tasks have the lines.
+// An array's cost, summed by kind of charge. The individual charges are on its tasks' bills.
 import type { JSX } from "preact";
 import { kindTitle } from "../billing/parts";
 import { money, round } from "../format";

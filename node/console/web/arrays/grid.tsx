@@ -1,13 +1,13 @@
-// One page of an array's tasks, with its filters in the address.
+// One page of an array's tasks, with its filters in the URL.
 import type { JSX } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, number } from "../format";
-import { useSettled } from "../leases/settled";
+import { useDebounced } from "../leases/settled";
 import type { LeaseView } from "../leases/status";
 import { link, parameter, setParameters } from "../location";
-import { useRoving } from "../operator/roving";
+import { useRovingTabIndex } from "../operator/roving";
 import { t, word } from "../text";
 import { Field } from "../ui/form";
 import { Empty, Loaded } from "../ui/states";
@@ -53,7 +53,7 @@ function Cell({ task, currency }: { task: Task; currency: string }): JSX.Element
 
 function Cells({ tasks, currency }: { tasks: Task[]; currency: string }): JSX.Element {
   const list = useRef<HTMLUListElement>(null);
-  useRoving(list);
+  useRovingTabIndex(list);
   if (!tasks.length) return <Empty>{t("No task matches.")}</Empty>;
   return (
     <ul ref={list} class="task-grid" aria-label={t("Tasks")}>
@@ -67,7 +67,7 @@ function Cells({ tasks, currency }: { tasks: Task[]; currency: string }): JSX.El
 export function Grid({ lease, array }: { lease: LeaseView; array: ArrayView }): JSX.Element {
   const { id, currency } = lease;
   const status = STATUSES.find((status) => status === parameter("status"));
-  const first = useSettled(Math.min(Math.max(Math.ceil(Number(parameter("from"))) || 0, 0), INDEX_MAX));
+  const first = useDebounced(Math.min(Math.max(Math.ceil(Number(parameter("from"))) || 0, 0), INDEX_MAX));
   const paging = usePaging([status, first], PAGE_SIZE);
   const params = { path: { lease: id }, query: { status, from: Number(paging.cursor ?? first), limit: paging.limit } };
   const query = useQuery(params, () => body(api.GET("/v1/leases/{lease}/tasks", { params })), { keep: true });

@@ -18,7 +18,7 @@ export const TONES: Record<Status, Tone> = {
 };
 export const STATUSES = Object.keys(TONES) as Status[];
 
-/** A busy array's `reason` to wait comes and goes, so it shares a line and does not move the grid. */
+/** The wait `reason` of a busy array appears and disappears, so it is inline and does not shift the layout. */
 export function Progress({ array, reason }: { array: ArrayView; reason?: string | null }): JSX.Element {
   return (
     <div class="array-progress">

@@ -5,10 +5,10 @@ import { amountText } from "../amount";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { number } from "../format";
-import { useOnce } from "../leases/once";
+import { useIdempotentRequest } from "../leases/once";
 import { parseAmount, parseDuration, spellDuration } from "../leases/parse";
 import { Price } from "../leases/quote";
-import { useSettled } from "../leases/settled";
+import { useDebounced } from "../leases/settled";
 import type { LeaseView } from "../leases/status";
 import { t } from "../text";
 import { DialogButton, Field, PLAIN } from "../ui/form";
@@ -21,7 +21,7 @@ function terms(duration: string, cap: string, currency: string): { duration_ms: 
 function Form({ lease, count }: { lease: LeaseView; count: number }): JSX.Element {
   const [duration, setDuration] = useState(spellDuration(lease.duration_ms));
   const [cap, setCap] = useState(amountText(lease.cap_micros));
-  const [typed, { currency, share_milli }] = [useSettled({ duration, cap }), lease];
+  const [typed, { currency, share_milli }] = [useDebounced({ duration, cap }), lease];
   const query = useQuery(typed, async () => {
     const request = { params: { path: { lease: lease.id } }, body: terms(typed.duration, typed.cap, currency) };
     const quote = await body(api.POST("/v1/leases/{lease}/rerun/quote", request));
@@ -59,12 +59,12 @@ function Form({ lease, count }: { lease: LeaseView; count: number }): JSX.Elemen
 }
 
 export function Rerun({ lease, done }: { lease: LeaseView; done: () => void }): JSX.Element | null {
-  const once = useOnce<Schemas["Rerun"]>();
+  const sendOnce = useIdempotentRequest<Schemas["Rerun"]>();
   const count = lease.array ? lease.array.failed + lease.array.cancelled : 0;
   if (!count || lease.status !== "ended") return null;
   const submit = async (value: (name: string) => string): Promise<undefined> => {
     const order = terms(value("duration"), value("cap"), lease.currency);
-    await once([lease.id, order], order, ({ body, params }) =>
+    await sendOnce([lease.id, order], order, ({ body, params }) =>
       api.POST("/v1/leases/{lease}/rerun", { body, params: { ...params, path: { lease: lease.id } } }),
     );
     done();

@@ -21,7 +21,7 @@ export interface Customer {
 const BALANCE_MS = 5_000;
 const TONES: Record<Limit["level"], Tone> = { ok: "good", low: "warn", critical: "bad", exhausted: "bad" };
 
-/** Charges are left to the timer: a busy cluster posts many each second. */
+/** Charges are polled instead, because a busy cluster posts many each second. */
 function changesAccounts({ type }: LiveEvent): boolean {
   return /^holdfast\.(tenant-set|limits-set|account-set|spend-alerted|month-closed|tariff-set)$/.test(type);
 }
@@ -48,7 +48,7 @@ export function AccountStatus({ status }: { status: Account["status"] }): JSX.El
   return <Badge tone={status === "suspended" ? "warn" : "plain"}>{status}</Badge>;
 }
 
-function lasts({ lasts_ms, limits, micros_per_hour }: Account): string {
+function runway({ lasts_ms, limits, micros_per_hour }: Account): string {
   if (typeof lasts_ms === "number") return duration(lasts_ms);
   if (!limits.some((limit) => limit.stop && !limit.project && !limit.user)) return t("No limit");
   return t(micros_per_hour ? "Beyond this month" : "Not spending");
@@ -80,7 +80,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
           ]),
           [t("Month before tax"), money(account.billed_micros ?? account.spent_micros, currency)],
           [t("Hourly rate"), rate(account.micros_per_hour, currency)],
-          [t("Money lasts"), blocked ? t("Nothing left") : lasts(account)],
+          [t("Money lasts"), blocked ? t("Nothing left") : runway(account)],
         ]}
       />
     </>
@@ -155,8 +155,8 @@ export function Limits({
   );
 }
 
-export function outOf(used: string, most: string | undefined): string {
-  return most === undefined ? t("{used}, no limit", { used }) : t("{used} of {most}", { used, most });
+export function outOf(used: string, max: string | undefined): string {
+  return max === undefined ? t("{used}, no limit", { used }) : t("{used} of {most}", { used, most: max });
 }
 
 export function gpusHeld({ devices_held, devices_max }: Pick<Tenant, "devices_held" | "devices_max">): string {

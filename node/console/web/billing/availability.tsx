@@ -4,7 +4,7 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { duration, money, number } from "../format";
 import { parameter } from "../location";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t } from "../text";
 import { Card, Facts, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
@@ -28,7 +28,7 @@ function Report({ report, filters }: { report: Schemas["SlaReport"]; filters: un
   const { objective_ppm: objective, leases, reservations = [] } = report;
   const figures: (Column<Row> | false)[] = [
     { title: t("Name"), minor: true, cell: (row) => row.label },
-    seesAll() && { title: t("Tenant"), minor: true, cell: (row) => row.tenant },
+    seesAllTenants() && { title: t("Tenant"), minor: true, cell: (row) => row.tenant },
     { title: t("Availability"), numeric: true, cell: (row) => measured(row.availability_ppm, objective) },
     { title: t("Time measured"), numeric: true, minor: true, cell: (row) => duration(row.covered_ms) },
     { title: t("Downtime"), numeric: true, cell: (row) => duration(row.down_ms) },
@@ -86,7 +86,7 @@ export function Availability(): JSX.Element {
     >
       <div class="filters">
         <Choice label={t("Month")} name="month" options={[["", t("This month")], ...earlierMonths()]} />
-        {seesAll() && <TenantChoice />}
+        {seesAllTenants() && <TenantChoice />}
       </div>
       <Loaded query={report}>{(report) => <Report report={report} filters={query} />}</Loaded>
     </Page>

@@ -4,10 +4,10 @@ import { useRef, useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, rate, time } from "../format";
-import { useOnce } from "../leases/once";
+import { useIdempotentRequest } from "../leases/once";
 import { GPUS_MAX, parseName } from "../leases/order";
 import { parseCount } from "../leases/parse";
-import { useSettled } from "../leases/settled";
+import { useDebounced } from "../leases/settled";
 import { TenantField } from "../leases/tenant-field";
 import { parameter } from "../location";
 import { t, word } from "../text";
@@ -18,7 +18,7 @@ import { chosenTenant, type Values } from "./inputs";
 import { percent } from "./parts";
 
 /** The generated type is `unknown`, because the schema has alternatives. */
-interface Order {
+interface CommitmentRequest {
   tenant?: string;
   models: string[];
   devices: number;
@@ -27,7 +27,7 @@ interface Order {
 }
 
 interface Quoted {
-  order: Order;
+  order: CommitmentRequest;
   quote: Schemas["ReservationQuote"];
 }
 
@@ -64,17 +64,17 @@ function Quote({ quote }: Quoted): JSX.Element {
   );
 }
 
-/** `shown` gets the quote while it matches the inputs. */
-function Inputs({ models, terms, shown }: Props & { shown: { current?: Quoted } }): JSX.Element {
+/** `quoteRef` gets the quote while it matches the inputs. */
+function Inputs({ models, terms, quoteRef }: Props & { quoteRef: { current?: Quoted } }): JSX.Element {
   const [draft, setDraft] = useState({
     tenant: chosenTenant() ?? "",
     model: models.find((model) => model === parameter("model")) ?? models[0] ?? "",
     gpus: "1",
     months: String((terms.find(({ months }) => String(months) === parameter("months")) ?? terms[0])?.months),
   });
-  const settled = useSettled(draft);
+  const debounced = useDebounced(draft);
   const load = async (): Promise<Quoted> => {
-    const { tenant, model, gpus, months } = settled;
+    const { tenant, model, gpus, months } = debounced;
     const order = {
       tenant: tenant || undefined,
       models: [model],
@@ -83,8 +83,8 @@ function Inputs({ models, terms, shown }: Props & { shown: { current?: Quoted } 
     };
     return { order, quote: await body(api.POST("/v1/reservations/quote", { body: order })) };
   };
-  const quoted = useQuery(settled, load, { everyMs: 3_000 });
-  shown.current = JSON.stringify(settled) === JSON.stringify(draft) ? quoted.data : undefined;
+  const quoted = useQuery(debounced, load, { everyMs: 3_000 });
+  quoteRef.current = JSON.stringify(debounced) === JSON.stringify(draft) ? quoted.data : undefined;
   const bind = (name: keyof typeof draft): object => ({
     value: draft[name],
     onInput: (event: { currentTarget: { value: string } }) => setDraft({ ...draft, [name]: event.currentTarget.value }),
@@ -125,22 +125,22 @@ function Inputs({ models, terms, shown }: Props & { shown: { current?: Quoted } 
 }
 
 export function BuyCommitment({ done }: { done: () => void }): JSX.Element | null {
-  const [shown, once] = [useRef<Quoted>(), useOnce<Order>()];
+  const [quoteRef, sendOnce] = [useRef<Quoted>(), useIdempotentRequest<CommitmentRequest>()];
   const { data } = useQuery(null, async (): Promise<Props> => {
     const [{ policy }, { offers }] = await Promise.all([body(api.GET("/v1/pricing")), body(api.GET("/v1/offers"))]);
     return { terms: policy.commitments ?? [], models: offers.map(({ model }) => model) };
   });
   if (!data?.terms.length || !data.models.length) return null;
   const submit = async (value: Values): Promise<undefined> => {
-    if (!shown.current) throw new Error(t("There is no quote for this choice yet."));
+    if (!quoteRef.current) throw new Error(t("There is no quote for this choice yet."));
     const name = value("name").trim();
-    const order = { ...shown.current.order, label: name ? parseName(name) : undefined };
-    await once(order, order, (request) => api.POST("/v1/reservations", request));
+    const order = { ...quoteRef.current.order, label: name ? parseName(name) : undefined };
+    await sendOnce(order, order, (request) => api.POST("/v1/reservations", request));
     done();
   };
   return (
     <DialogButton label={t("Buy commitment")} title={t("New commitment")} look="primary" submit={submit}>
-      <Inputs {...data} shown={shown} />
+      <Inputs {...data} quoteRef={quoteRef} />
     </DialogButton>
   );
 }

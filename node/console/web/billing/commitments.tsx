@@ -6,7 +6,7 @@ import { useQuery } from "../api/query";
 import { duration, money, rate, round, time } from "../format";
 import { link } from "../location";
 import { LeaseLinks } from "../operator/parts";
-import { isAdmin, isOperator, mayRent, seesAll } from "../session";
+import { isAdmin, isOperator, mayRent, seesAllTenants } from "../session";
 import { t } from "../text";
 import { DialogButton } from "../ui/form";
 import { Badge, Card, Facts, Page } from "../ui/layout";
@@ -73,13 +73,13 @@ function Commitment(props: Props): JSX.Element {
   ) : (
     <Badge tone="bad">no GPUs available</Badge>
   );
-  const launch = link("/launch", { model: models[0], plan: "reserved", tenant: seesAll() ? tenant : "" });
+  const launch = link("/launch", { model: models[0], plan: "reserved", tenant: seesAllTenants() ? tenant : "" });
   return (
     <Card title={label ?? id} actions={status}>
       <Facts
         list
         items={[
-          seesAll() && [t("Tenant"), tenant],
+          seesAllTenants() && [t("Tenant"), tenant],
           [t("GPUs"), `${devices} × ${models.join(" / ").toUpperCase() || "GPU"}`],
           [t("Duration"), months ? t("{months}-month commitment", { months }) : duration(until_ms - from_ms)],
           [t("Begins"), time(from_ms)],
@@ -124,7 +124,7 @@ export function Commitments(): JSX.Element {
       subtitle={t("Guaranteed GPUs at a discount. Amounts are before added tax.")}
       actions={actions}
     >
-      {seesAll() && (
+      {seesAllTenants() && (
         <div class="filters">
           <TenantChoice />
         </div>

@@ -4,7 +4,7 @@ import { VERSION } from "../api/live";
 
 export interface Evidence {
   event: Schemas["CloudEvent"];
-  /** The sentence of a lease's history. */
+  /** Its description in the lease's history. */
   text?: string;
 }
 
@@ -18,8 +18,8 @@ function compare(one: string, other: string): number {
   return index - otherIndex || offset - otherOffset;
 }
 
-/** Events expire before invoices do, which is no failure. */
-function unlessExpired(error: unknown): undefined {
+/** Events expire before invoices do, so 404 and 410 are expected. */
+function ignoreExpired(error: unknown): undefined {
   if (error instanceof ApiError && [404, 410].includes(error.status)) return undefined;
   throw error;
 }
@@ -28,16 +28,16 @@ async function eventAt(position: string): Promise<Evidence[]> {
   const [index, offset] = split(position);
   const query = { after: offset ? `${index}.${offset - 1}` : `${index - 1}`, limit: 1, version: VERSION };
   const headers = { accept: "application/json" };
-  const page = await body(api.GET("/v1/events", { params: { query }, headers })).catch(unlessExpired);
+  const page = await body(api.GET("/v1/events", { params: { query }, headers })).catch(ignoreExpired);
   return (page?.events ?? []).filter((event) => event.id === position).map((event) => ({ event }));
 }
 
-/** A lease's history from `from` through `through`, after the placement that fixed its rate. */
+/** A lease's history from `from` through `through`, preceded by the placement that set its rate. */
 async function history(lease: string, from: string, through?: string | null): Promise<Evidence[]> {
   let lines: Schemas["HistoryLine"][] = [];
   for (let after: string | undefined; !after || !through || compare(after, through) < 0; ) {
     const params = { path: { lease }, query: { after } };
-    const page = await body(api.GET("/v1/leases/{lease}/events", { params })).catch(unlessExpired);
+    const page = await body(api.GET("/v1/leases/{lease}/events", { params })).catch(ignoreExpired);
     if (!page || page.next === after) break;
     lines = lines.concat(page.lines);
     after = page.next;
@@ -53,9 +53,11 @@ async function history(lease: string, from: string, through?: string | null): Pr
 export async function evidence(entry: Schemas["BillEntry"], lease?: string | null): Promise<Evidence[]> {
   const { opened_at, posted_at } = entry;
   const from = opened_at ?? posted_at;
-  const told = lease && from ? await history(lease, from, posted_at) : [];
+  const fromHistory = lease && from ? await history(lease, from, posted_at) : [];
   // A history leaves out postings to the ledger.
-  const missing = [...new Set([opened_at, posted_at])].filter((at) => told.every(({ event }) => event.id !== at));
+  const missing = [...new Set([opened_at, posted_at])].filter((at) =>
+    fromHistory.every(({ event }) => event.id !== at),
+  );
   const others = await Promise.all(missing.map((at) => (at ? eventAt(at) : [])));
-  return [...told, ...others.flat()].sort((one, other) => compare(one.event.id, other.event.id));
+  return [...fromHistory, ...others.flat()].sort((one, other) => compare(one.event.id, other.event.id));
 }

@@ -4,15 +4,16 @@ import { useState } from "preact/hooks";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
 import { parameter, setParameters } from "../location";
-import { seesAll, session } from "../session";
+import { seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { Field, PLAIN } from "../ui/form";
 
+/** Returns the value of a submitted form's named input. */
 export type Values = (name: string) => string;
 
-/** The session's own tenant, or else the one in the address; `undefined` stands for all. */
+/** The session's own tenant, or else the one in the URL; `undefined` stands for all. */
 export function chosenTenant(): string | undefined {
-  return (seesAll() ? parameter("tenant") : session.value?.tenant) || undefined;
+  return (seesAllTenants() ? parameter("tenant") : session.value?.tenant) || undefined;
 }
 
 export function useTenantNames(): string[] {
@@ -22,7 +23,7 @@ export function useTenantNames(): string[] {
   return query.data?.tenants.map(({ tenant }) => tenant) ?? [];
 }
 
-/** A select whose value is the parameter `name` of the address. The first option is the default. */
+/** A select whose value is the URL parameter `name`. The first option is the default. */
 export function Choice(props: { label: string; name: string; options: [value: string, label: string][] }): JSX.Element {
   const { label, name, options } = props;
   const value = parameter(name) || options[0]?.[0];
@@ -66,7 +67,7 @@ export function Search({ label }: { label: string }): JSX.Element {
 }
 
 /** Returns the rows whose text contains what was typed into `Search`. */
-export function found<T>(rows: readonly T[], text: (row: T) => string): readonly T[] {
+export function filterBySearch<T>(rows: readonly T[], text: (row: T) => string): readonly T[] {
   const wanted = parameter("q").trim().toLowerCase();
   return wanted ? rows.filter((row) => text(row).toLowerCase().includes(wanted)) : rows;
 }
@@ -104,7 +105,7 @@ export function Edit(props: {
   );
 }
 
-/** Whether the user changed an `Edit` or `Check`. Sending only those leaves another operator's changes alone. */
+/** Whether the user changed an `Edit` or `Check`. Sending only those preserves concurrent changes. */
 export function edited(value: Values, name: string): boolean {
   return value(name) !== value(`${name}.was`);
 }

@@ -9,7 +9,7 @@ import { type Text, t, word } from "../text";
 import { Card, Facts, Page } from "../ui/layout";
 import { Empty, Failure, Loaded } from "../ui/states";
 import { Explanation } from "./explain";
-import { chosenTenant, found, Search } from "./inputs";
+import { chosenTenant, filterBySearch, Search } from "./inputs";
 import { useInvoices } from "./invoices";
 import { Balance, Due, Finality, kindTitle, metered, monthName, PagedTable, percent, Subject } from "./parts";
 import { apiLink } from "./report";
@@ -101,7 +101,7 @@ function taxRows({ taxes, tax_name, tax_ppm, tax_micros, currency }: Document): 
 function Lines({ invoice }: { invoice: Document }): JSX.Element {
   const { currency } = invoice;
   const [explained, setExplained] = useState<Line>();
-  const lines = found(
+  const lines = filterBySearch(
     invoice.lines,
     (line) =>
       `${line.lease ?? line.reservation ?? ""} ${line.label ?? ""} ${line.project ?? ""} ${line.models} ${title(line)} ${line.reference} ${line.note}`,

@@ -4,7 +4,7 @@ import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
 import { money } from "../format";
 import { link } from "../location";
-import { seesAll, session } from "../session";
+import { seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
@@ -47,7 +47,7 @@ function List({ tenant }: { tenant?: string }): JSX.Element {
               minor: true,
               cell: (row) => row.number,
             },
-            seesAll() && { title: t("Tenant"), name: true, cell: (row) => row.tenant },
+            seesAllTenants() && { title: t("Tenant"), name: true, cell: (row) => row.tenant },
             { title: t("Status"), cell: (row) => (row.due ? <Due totals={row} /> : <Finality final={row.is_final} />) },
             {
               title: t("Subtotal"),
@@ -76,7 +76,7 @@ function List({ tenant }: { tenant?: string }): JSX.Element {
 }
 
 export function Invoices(): JSX.Element {
-  const [tenant, project] = [chosenTenant(), !seesAll() && session.value?.project];
+  const [tenant, project] = [chosenTenant(), !seesAllTenants() && session.value?.project];
   return (
     <Page
       title={t("Invoices")}
@@ -89,7 +89,7 @@ export function Invoices(): JSX.Element {
         )
       }
     >
-      {seesAll() && (
+      {seesAllTenants() && (
         <div class="filters">
           <TenantChoice />
         </div>

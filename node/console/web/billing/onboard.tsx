@@ -27,15 +27,15 @@ function Invitation({ tenant, text }: { tenant: string; text: string }): JSX.Ele
 
 export function CreateTenant({ currency }: { currency: string }): JSX.Element {
   // It takes several requests, so a second try continues after those that succeeded.
-  const [begun, setBegun] = useState<{ tenant: string; paid?: boolean }>();
+  const [partial, setPartial] = useState<{ tenant: string; paid?: boolean }>();
   const submit = async (value: Values): Promise<JSX.Element> => {
     const amount = (name: string): number | undefined =>
       value(name).trim() ? parseAmount(value(name), currency) : undefined;
     const [tenant, devices_max] = [parseName(value("name").trim()), quota(value) ?? undefined];
     const [limit, amount_micros, reference] = [amount("limit"), amount("payment"), value("reference").trim()];
     if (amount_micros && !reference) throw new Error(t("A payment needs a reference."));
-    const [params, earlier] = [{ path: { tenant } }, begun?.tenant === tenant ? begun : undefined];
-    // The same request changes an existing tenant.
+    const [params, earlier] = [{ path: { tenant } }, partial?.tenant === tenant ? partial : undefined];
+    // The PUT below is an upsert, so check that the tenant is new.
     const { tenants } = await body(api.GET("/v1/tenants", { params: { query: { name: tenant } } }));
     if (tenants.length && !earlier) throw new Error(t("Tenant {tenant} already exists.", { tenant }));
     await api.PUT("/v1/tenants/{tenant}", { params, body: { devices_max, trusted: Boolean(value("trusted")) } });
@@ -52,13 +52,13 @@ export function CreateTenant({ currency }: { currency: string }): JSX.Element {
         paid = true;
       }
       // The token comes last: nobody can use the tenant before it has its limit.
-      const made = await body(
+      const created = await body(
         api.POST("/v1/tokens", { body: { kind: "access", role: "tenant", tenant, note: tenant } }),
       );
-      setBegun(undefined);
-      return <Invitation tenant={tenant} text={made.invitation ?? made.token} />;
+      setPartial(undefined);
+      return <Invitation tenant={tenant} text={created.invitation ?? created.token} />;
     } catch (error) {
-      setBegun({ tenant, paid });
+      setPartial({ tenant, paid });
       throw error;
     }
   };
@@ -79,9 +79,11 @@ export function CreateTenant({ currency }: { currency: string }): JSX.Element {
       </div>
       <Edit name="address" label={t("Name and address on invoices")} initial="" rows={2} />
       <TenantInputs />
-      {begun && (
+      {partial && (
         <p class="banner">
-          {t("{tenant} was created, but its setup is incomplete. Submit again to finish it.", { tenant: begun.tenant })}
+          {t("{tenant} was created, but its setup is incomplete. Submit again to finish it.", {
+            tenant: partial.tenant,
+          })}
         </p>
       )}
     </DialogButton>

@@ -135,7 +135,7 @@ export function Subject({ id }: { id: string }): JSX.Element {
   );
 }
 
-/** Repeats a figure that stands beside it, so screen readers skip it. */
+/** A bar that repeats the number next to it, so it is hidden from screen readers. */
 export function Bar({ share, tone = "" }: { share: number; tone?: string }): JSX.Element {
   return (
     <span class={`share ${tone}`} aria-hidden="true">
@@ -145,7 +145,7 @@ export function Bar({ share, tone = "" }: { share: number; tone?: string }): JSX
 }
 
 type PagedProps<T> = Parameters<typeof Table<T>>[0] & {
-  /** The first page returns when this changes. */
+  /** Paging resets to the first page when this changes. */
   filters?: unknown;
   limit?: number;
 };

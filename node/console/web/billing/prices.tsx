@@ -10,7 +10,7 @@ import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Card, Facts, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
-import { Check, Edit, edited, found, Search, type Values } from "./inputs";
+import { Check, Edit, edited, filterBySearch, Search, type Values } from "./inputs";
 import { PagedTable } from "./parts";
 import { GROUPS, shownText } from "./settings";
 import { type Changes, differences, PLANS, type Plan, type Pricing, price, setPrices } from "./tariff";
@@ -148,7 +148,7 @@ function PriceList({ pricing, done }: Props): JSX.Element {
       </div>
       <PagedTable
         label={t("Prices")}
-        rows={found(models, (model) => model)}
+        rows={filterBySearch(models, (model) => model)}
         rowKey={(model) => model}
         filters={parameter("q")}
         limit={8}

@@ -53,7 +53,7 @@ function useReport(query: {
 }
 
 function Columns({ rows, currency }: { rows: Row[]; currency: string }): JSX.Element {
-  const [months, most] = [lastYear(), Math.max(1, ...rows.map((row) => row.rounded_micros))];
+  const [months, maxMicros] = [lastYear(), Math.max(1, ...rows.map((row) => row.rounded_micros))];
   return (
     <ol class="months" aria-label={currency}>
       {months.map((month, index) => {
@@ -71,7 +71,7 @@ function Columns({ rows, currency }: { rows: Row[]; currency: string }): JSX.Ele
               onClick={() => setParameters({ month: value })}
             >
               <span>{micros ? short : ""}</span>
-              <span class="column" style={{ height: `${(Math.max(0, micros) / most) * 7}rem` }} />
+              <span class="column" style={{ height: `${(Math.max(0, micros) / maxMicros) * 7}rem` }} />
               <span class="muted">{monthName(month, { month: "short" })}</span>
             </button>
           </li>

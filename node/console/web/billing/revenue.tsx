@@ -8,7 +8,7 @@ import { type Totals, useInvoices } from "./invoices";
 import { Amounts, byCurrency, lastYear, total } from "./parts";
 import { apiLink, Breakdown, Months, PeriodChoice, period } from "./report";
 
-/** The part of the revenue for which nobody has paid, if there is any. */
+/** The part of the revenue that trial credit covered, if any. */
 export function trialFigures(invoices: Totals[]): [label: string, value: string][] {
   const sums = byCurrency(invoices.filter((row) => row.trial_micros)).map(([currency, rows]) =>
     money(

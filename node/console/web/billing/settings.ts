@@ -2,12 +2,12 @@
 import { amountText, parseAmount } from "../amount";
 import type { Schemas } from "../api/client";
 import { duration, money } from "../format";
-import { parseSpan, spellDuration } from "../leases/parse";
+import { parseUnboundedDuration, spellDuration } from "../leases/parse";
 import { type Text, t } from "../text";
 
 export type Policy = Schemas["BillingPolicy"];
 
-interface Kind<T = unknown> {
+interface InputType<T = unknown> {
   /** Its text in an input. */
   text(value: T): string;
   parse(text: string, currency: string, before?: T): T;
@@ -19,7 +19,7 @@ interface Kind<T = unknown> {
 export interface Setting {
   path: keyof Policy | `cpu.${keyof Schemas["CpuTerms"]}`;
   label: Text;
-  kind: Kind;
+  kind: InputType;
   /** What an empty input means, if the setting can be unset. */
   unset?: Text;
   hint?: Text;
@@ -32,27 +32,27 @@ export function parsePercent(text: string): number {
   return Math.round(Number(digits) * 1e4);
 }
 
-const AMOUNT: Kind<number> = {
+const AMOUNT: InputType<number> = {
   text: amountText,
   parse: (text, currency) => parseAmount(text || "0", currency),
   show: (micros, currency) => money(micros, currency, true),
 };
-const PERCENT: Kind<number> = { text: (ppm) => `${ppm / 1e4}%`, parse: (text) => parsePercent(text || "0") };
-const WORDS: Kind<string> = { text: String, parse: String };
-const COUNT: Kind<number> = {
+const PERCENT: InputType<number> = { text: (ppm) => `${ppm / 1e4}%`, parse: (text) => parsePercent(text || "0") };
+const TEXT: InputType<string> = { text: String, parse: String };
+const COUNT: InputType<number> = {
   text: String,
   parse(text) {
     if (!/^\d{1,9}$/.test(text.normalize("NFKC"))) throw new Error(t("Enter a whole number."));
     return Number(text.normalize("NFKC"));
   },
 };
-const SPAN: Kind<number> = {
+const DURATION: InputType<number> = {
   text: (ms) => spellDuration(ms) || "0s",
-  parse: (text) => (/^0*$/.test(text) ? 0 : parseSpan(text)),
+  parse: (text) => (/^0*$/.test(text) ? 0 : parseUnboundedDuration(text)),
   // `duration` drops small units, which would hide a change.
   show: (ms) => (/^\d+[dhms]$/.test(spellDuration(ms)) ? duration(ms) : spellDuration(ms)),
 };
-const FLAG: Kind<boolean> = {
+const FLAG: InputType<boolean> = {
   text: (on) => (on ? "on" : ""),
   parse: Boolean,
   choices: [
@@ -60,7 +60,7 @@ const FLAG: Kind<boolean> = {
     ["on", "Yes"],
   ],
 };
-const LANGUAGE: Kind<string | null> = {
+const LANGUAGE: InputType<string | null> = {
   text: (code) => (code === "zh" ? code : ""),
   parse: (text) => text || null,
   choices: [
@@ -69,7 +69,7 @@ const LANGUAGE: Kind<string | null> = {
   ],
 };
 
-function pairs<K, V>(text: string, keys: Kind<K>, values: Kind<V>): Map<K, V> {
+function pairs<K, V>(text: string, keys: InputType<K>, values: InputType<V>): Map<K, V> {
   const found = new Map<K, V>();
   for (const line of text.split("\n").filter((line) => line.trim())) {
     const [, key, value] = /^([^\s=:：＝]+)[\s=:：＝]+([^\s=:：＝].*)$/.exec(line.trim()) ?? [];
@@ -80,7 +80,7 @@ function pairs<K, V>(text: string, keys: Kind<K>, values: Kind<V>): Map<K, V> {
   return found;
 }
 
-function byTenant<T>(kind: Kind<T>): Kind<Record<string, T>> {
+function byTenant<T>(kind: InputType<T>): InputType<Record<string, T>> {
   return {
     rows: 3,
     text: (all) =>
@@ -88,12 +88,12 @@ function byTenant<T>(kind: Kind<T>): Kind<Record<string, T>> {
         .map(([tenant, value]) => `${tenant} = ${kind.text(value)}`)
         .sort()
         .join("\n"),
-    parse: (text) => Object.fromEntries(pairs(text, WORDS, kind)),
+    parse: (text) => Object.fromEntries(pairs(text, TEXT, kind)),
   };
 }
 
-/** A list of percentages, ascending by the member `key`. */
-function tiers(key: string, kind: Kind<number>, share: string): Kind<Record<string, number>[]> {
+/** A list of percentages, sorted by the field `key`. */
+function tiers(key: string, kind: InputType<number>, share: string): InputType<Record<string, number>[]> {
   return {
     rows: 3,
     text: (all) => all.map((tier) => `${kind.text(tier[key] ?? 0)} = ${PERCENT.text(tier[share] ?? 0)}`).join("\n"),
@@ -142,14 +142,14 @@ export const GROUPS: [Text, Setting[]][] = [
   [
     "Tax",
     [
-      { path: "tax_name", label: "Name of the tax", kind: WORDS },
+      { path: "tax_name", label: "Name of the tax", kind: TEXT },
       { path: "tax_ppm", label: "Tax rate", kind: PERCENT },
       { path: "tax_included", label: "Tax included in prices", kind: FLAG },
       { path: "tenant_tax", label: "Tenants’ tax rates", kind: byTenant(PERCENT), hint: PER_TENANT },
       {
         path: "tenant_tax_ids",
         label: "Tenants’ tax IDs",
-        kind: byTenant(WORDS),
+        kind: byTenant(TEXT),
         hint: "One on each line, such as blue = GB123456789.",
       },
     ],
@@ -157,14 +157,14 @@ export const GROUPS: [Text, Setting[]][] = [
   [
     "Invoices",
     [
-      { path: "seller", label: "Seller", kind: { ...WORDS, rows: 3 }, hint: "Name and address on invoices" },
-      { path: "seller_tax_id", label: "Seller's tax ID", kind: WORDS, unset: "None" },
-      { path: "time_zone", label: "Billing time zone", kind: WORDS, unset: "UTC", hint: "Such as Asia/Shanghai." },
+      { path: "seller", label: "Seller", kind: { ...TEXT, rows: 3 }, hint: "Name and address on invoices" },
+      { path: "seller_tax_id", label: "Seller's tax ID", kind: TEXT, unset: "None" },
+      { path: "time_zone", label: "Billing time zone", kind: TEXT, unset: "UTC", hint: "Such as Asia/Shanghai." },
       { path: "language", label: "Invoice language", kind: LANGUAGE },
       {
         path: "first_invoice_number",
         label: "First invoice number",
-        kind: WORDS,
+        kind: TEXT,
         unset: "None",
         hint: "Such as INV-000001.",
       },
@@ -180,10 +180,10 @@ export const GROUPS: [Text, Setting[]][] = [
     [
       { path: "storage_micros_per_gb_month", label: "Storage per GB-month", kind: AMOUNT },
       { path: "transfer_micros_per_gb", label: "Cross-zone transfer per GB", kind: AMOUNT },
-      { path: "minimum", label: "Minimum charge", kind: SPAN, hint: "Such as 2h, 90min or 1d 12h." },
-      { path: "grace_max", label: "Longest grace period", kind: SPAN },
-      { path: "stop_notice", label: "Notice before funds run out", kind: SPAN },
-      { path: "keep_unpaid", label: "Unpaid volumes kept for", kind: SPAN, unset: "No limit" },
+      { path: "minimum", label: "Minimum charge", kind: DURATION, hint: "Such as 2h, 90min or 1d 12h." },
+      { path: "grace_max", label: "Longest grace period", kind: DURATION },
+      { path: "stop_notice", label: "Notice before funds run out", kind: DURATION },
+      { path: "keep_unpaid", label: "Unpaid volumes kept for", kind: DURATION, unset: "No limit" },
     ],
   ],
   [
@@ -198,8 +198,8 @@ export const GROUPS: [Text, Setting[]][] = [
     "Spot",
     [
       { path: "spot_floating", label: "Floating spot prices", kind: FLAG },
-      { path: "spot_notice", label: "Spot price notice", kind: SPAN },
-      { path: "reclaim_notice", label: "Spot reclaim notice", kind: SPAN },
+      { path: "spot_notice", label: "Spot price notice", kind: DURATION },
+      { path: "reclaim_notice", label: "Spot reclaim notice", kind: DURATION },
       { path: "free_first_hour", label: "Free if reclaimed in the first hour", kind: FLAG },
     ],
   ],
@@ -208,7 +208,7 @@ export const GROUPS: [Text, Setting[]][] = [
     [
       { path: "sla_credits", label: "SLA credits", kind: FLAG },
       { path: "sla_objective_ppm", label: "Availability objective", kind: PERCENT, unset: "99.95% by default" },
-      { path: "lost_work_max", label: "Most lost work credited", kind: SPAN, unset: "None" },
+      { path: "lost_work_max", label: "Most lost work credited", kind: DURATION, unset: "None" },
       {
         path: "sla_tiers",
         label: "Custom SLA tiers",
@@ -221,10 +221,10 @@ export const GROUPS: [Text, Setting[]][] = [
 
 export const SETTINGS = GROUPS.flatMap(([, settings]) => settings);
 
-type Members = Record<string, unknown>;
+type JsonObject = Record<string, unknown>;
 
 function read(policy: Policy, { path }: Setting): unknown {
-  return path.split(".").reduce<unknown>((value, name) => (value as Members | undefined)?.[name], policy);
+  return path.split(".").reduce<unknown>((value, name) => (value as JsonObject | undefined)?.[name], policy);
 }
 
 export function inputText(policy: Policy, setting: Setting): string {
@@ -239,9 +239,9 @@ export function shownText(policy: Policy, setting: Setting, currency: string): s
   return text ? (kind.show?.(read(policy, setting), currency) ?? text) || t("None") : t(unset ?? "None");
 }
 
-/** Returns the policy with one setting changed. Every other member stays, whether or not the console knows it. */
+/** Returns the policy with one setting changed. Every other field is preserved, whether or not the console knows it. */
 export function withSetting(policy: Policy, setting: Setting, text: string, currency: string): Policy {
   const value = setting.unset && !text ? null : setting.kind.parse(text, currency, read(policy, setting));
   const [name = "", inner] = setting.path.split(".");
-  return { ...policy, [name]: inner ? { ...((policy as Members)[name] as Members), [inner]: value } : value };
+  return { ...policy, [name]: inner ? { ...((policy as JsonObject)[name] as JsonObject), [inner]: value } : value };
 }

@@ -12,12 +12,12 @@ import { Card, Page } from "../ui/layout";
 import { Failure, Loaded } from "../ui/states";
 import { Differences } from "./prices";
 import { GROUPS, inputText, SETTINGS, type Setting, withSetting } from "./settings";
-import { changed, differences, PLANS, type Plan, price } from "./tariff";
+import { differences, PLANS, type Plan, price, withPrices } from "./tariff";
 
 type Pricing = Schemas["PricingView"];
-type Order = Schemas["PricingOrder"];
+type PricingRequest = Schemas["PricingOrder"];
 /** The text of each input that the operator has touched. */
-type Typed = Record<string, string>;
+type Edits = Record<string, string>;
 
 /** The tariff in force, and the GPU models that the cluster has. */
 interface Base {
@@ -31,41 +31,41 @@ function priceInputs(models: string[]): { name: string; label: string; model: st
   );
 }
 
-function orderOf({ pricing, models }: Base, typed: Typed): Order {
+function buildRequest({ pricing, models }: Base, edits: Edits): PricingRequest {
   const parsed = <T,>(name: string, label: string, parse: (text: string) => T): T | undefined => {
     try {
-      return typed[name] === undefined ? undefined : parse(typed[name].trim());
+      return edits[name] === undefined ? undefined : parse(edits[name].trim());
     } catch (error) {
       document.getElementsByName(name)[0]?.focus();
       throw new Error(t("{field}: {problem}", { field: label, problem: (error as Error).message }));
     }
   };
-  const currency = (typed.currency ?? pricing.tariff.currency).toUpperCase().replace("RMB", "CNY");
+  const currency = (edits.currency ?? pricing.tariff.currency).toUpperCase().replace("RMB", "CNY");
   let [tariff, policy] = [{ ...pricing.tariff, currency, version: pricing.tariff.version + 1 }, pricing.policy];
   // A GPU that is added later must not rent for its dollar price in yuan.
   if (currency !== pricing.tariff.currency) tariff.prices = tariff.prices.filter(({ model }) => models.includes(model));
   for (const { name, label, model, plan } of priceInputs(models)) {
     const micros = parsed(name, label, (text) => (text ? parseAmount(text, currency) : null));
-    if (micros !== undefined) tariff = changed(tariff, tariff.version, model, new Map([[plan, micros]]));
+    if (micros !== undefined) tariff = withPrices(tariff, tariff.version, model, new Map([[plan, micros]]));
   }
   for (const setting of SETTINGS)
     policy = parsed(setting.path, t(setting.label), (text) => withSetting(policy, setting, text, currency)) ?? policy;
-  return { tariff, policy, effective_ms: typed.effective ? Date.parse(typed.effective) : undefined };
+  return { tariff, policy, effective_ms: edits.effective ? Date.parse(edits.effective) : undefined };
 }
 
 function Inputs({
   base: { pricing, models },
-  typed,
+  edits,
   change,
 }: {
   base: Base;
-  typed: Typed;
-  change: (typed: Typed) => void;
+  edits: Edits;
+  change: (edits: Edits) => void;
 }): JSX.Element {
   const bind = (name: string, initial: string): object => ({
     name,
-    value: typed[name] ?? initial,
-    onInput: (event: { currentTarget: { value: string } }) => change({ ...typed, [name]: event.currentTarget.value }),
+    value: edits[name] ?? initial,
+    onInput: (event: { currentTarget: { value: string } }) => change({ ...edits, [name]: event.currentTarget.value }),
   });
   const input = (setting: Setting): JSX.Element => {
     const [{ kind, unset }, bound] = [setting, bind(setting.path, inputText(pricing.policy, setting))];
@@ -118,14 +118,22 @@ function Inputs({
   );
 }
 
-function Review({ pricing, order, back }: { pricing: Pricing; order: Order; back: () => void }): JSX.Element {
-  const [action, { scheduled }, { currency }] = [useAction(), pricing, order.tariff];
+function Review({
+  pricing,
+  request,
+  back,
+}: {
+  pricing: Pricing;
+  request: PricingRequest;
+  back: () => void;
+}): JSX.Element {
+  const [action, { scheduled }, { currency }] = [useAction(), pricing, request.tariff];
   const apply = async (): Promise<void> => {
-    await api.PUT("/v1/pricing", { body: order });
+    await api.PUT("/v1/pricing", { body: request });
     location.hash = link("/prices");
   };
   return (
-    <Card title={order.effective_ms ? t("Scheduled for {time}", { time: time(order.effective_ms) }) : t("Changes")}>
+    <Card title={request.effective_ms ? t("Scheduled for {time}", { time: time(request.effective_ms) }) : t("Changes")}>
       {currency !== pricing.tariff.currency && (
         <p class="banner">
           {t(
@@ -141,7 +149,7 @@ function Review({ pricing, order, back }: { pricing: Pricing; order: Order; back
           {t("This discards the tariff scheduled for {time}.", { time: time(scheduled.effective_ms) })}
         </p>
       )}
-      <Differences label={t("Changes")} now={pricing} later={order} />
+      <Differences label={t("Changes")} now={pricing} later={request} />
       <p class="muted">
         {t(
           "Existing leases and reservations keep their prices and tax rate. Invoice settings apply to the open month.",
@@ -161,24 +169,24 @@ function Review({ pricing, order, back }: { pricing: Pricing; order: Order; back
 }
 
 function Editor(base: Base): JSX.Element {
-  const [[typed, setTyped], action] = [useState<Typed>({}), useAction()];
-  const [review, setReview] = useState<{ pricing: Pricing; order: Order }>();
+  const [[edits, setEdits], action] = [useState<Edits>({}), useAction()];
+  const [review, setReview] = useState<{ pricing: Pricing; request: PricingRequest }>();
   if (review) return <Review {...review} back={() => setReview(undefined)} />;
   const check = (event: Event): void => {
     event.preventDefault();
     action.run(async () => {
-      // The edits go on top of the newest tariff, whose version then rejects a change made during the review.
+      // Apply the edits to the newest tariff. Its version number then detects a concurrent change during the review.
       const pricing = await body(api.GET("/v1/pricing"));
-      const order = orderOf({ ...base, pricing }, typed);
-      if (!differences(pricing, order).length) throw new Error(t("Nothing has changed."));
-      await api.PUT("/v1/pricing", { body: { ...order, dry_run: true } });
-      setReview({ pricing, order });
+      const request = buildRequest({ ...base, pricing }, edits);
+      if (!differences(pricing, request).length) throw new Error(t("Nothing has changed."));
+      await api.PUT("/v1/pricing", { body: { ...request, dry_run: true } });
+      setReview({ pricing, request });
       scrollTo(0, 0);
     });
   };
   return (
     <form class="stack" onSubmit={check}>
-      <Inputs base={base} typed={typed} change={setTyped} />
+      <Inputs base={base} edits={edits} change={setEdits} />
       <div class="row end pinned">
         {action.error && <Failure error={action.error} />}
         <a class="button" href={link("/prices")}>

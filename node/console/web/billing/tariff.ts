@@ -21,15 +21,15 @@ export function price(tariff: Tariff, model: string, plan: Plan): number | undef
   return tariff.prices.find((price) => price.model === model && price.plan === plan)?.micros_per_device_hour;
 }
 
-export function changed(tariff: Tariff, version: number, model: string, changes: Changes): Tariff {
+export function withPrices(tariff: Tariff, version: number, model: string, changes: Changes): Tariff {
   const prices = tariff.prices.filter((price) => price.model !== model || !changes.has(price.plan));
   for (const [plan, micros] of changes)
     if (micros !== null) prices.push({ model, plan, micros_per_device_hour: micros });
   return { ...tariff, version, prices };
 }
 
-/** Responses omit some settings at their default, and `PUT` keeps those that it is not given. This names their defaults. */
-function replacing(current: Pricing["policy"], next: Pricing["policy"]): Pricing["policy"] {
+/** Responses omit some default settings, and `PUT` leaves omitted ones unchanged, so they are reset explicitly. */
+function withExplicitDefaults(current: Pricing["policy"], next: Pricing["policy"]): Pricing["policy"] {
   const initial = ([name, value]: [string, unknown]): [string, unknown] => {
     if (typeof value === "object") return [name, Array.isArray(value) ? [] : {}];
     return [name, typeof value === "boolean" ? false : null];
@@ -38,23 +38,23 @@ function replacing(current: Pricing["policy"], next: Pricing["policy"]): Pricing
 }
 
 /**
- * Changes the newest tariff, and with `scheduledToo` the scheduled one. The version rejects a concurrent change.
+ * Changes the newest tariff, and with `scheduledToo` the scheduled one. The version detects a concurrent change.
  * Returns the cluster's name for the model, which may have been typed as an alias.
  */
-export async function setPrices(typed: string, changes: Changes, scheduledToo: boolean): Promise<string> {
+export async function setPrices(modelInput: string, changes: Changes, scheduledToo: boolean): Promise<string> {
   const { tariff: before } = await body(api.GET("/v1/pricing"));
   // Unlike `PUT /v1/pricing`, this keeps the policy and a scheduled tariff.
-  await api.PUT("/v1/tariff", { body: { tariff: changed(before, before.version + 1, typed, changes) } });
+  await api.PUT("/v1/tariff", { body: { tariff: withPrices(before, before.version + 1, modelInput, changes) } });
   const { scheduled, tariff, policy } = await body(api.GET("/v1/pricing"));
   const isNew = (now: Schemas["Price"]): boolean => now.micros_per_device_hour !== price(before, now.model, now.plan);
-  const isListed = tariff.prices.some(({ model }) => model === typed);
-  const model = isListed ? typed : (tariff.prices.find(isNew)?.model ?? typed);
+  const isListed = tariff.prices.some(({ model }) => model === modelInput);
+  const model = isListed ? modelInput : (tariff.prices.find(isNew)?.model ?? modelInput);
   if (scheduled && scheduledToo) {
     await api.PUT("/v1/pricing", {
       body: {
         ...scheduled,
-        policy: replacing(policy, scheduled.policy),
-        tariff: changed(scheduled.tariff, tariff.version + 1, model, changes),
+        policy: withExplicitDefaults(policy, scheduled.policy),
+        tariff: withPrices(scheduled.tariff, tariff.version + 1, model, changes),
       },
     });
   }

@@ -16,7 +16,7 @@ interface Props {
   done: () => void;
 }
 
-function about({ tenant }: Account): { path: { tenant: string } } {
+function tenantParams({ tenant }: Account): { path: { tenant: string } } {
   return { path: { tenant } };
 }
 
@@ -43,7 +43,7 @@ export function TenantInputs({ tenant }: { tenant?: Customer["tenant"] }): JSX.E
 
 export function EditTenant({ account, tenant, done }: Props & Customer): JSX.Element {
   const submit = async (value: Values): Promise<undefined> => {
-    const params = about(account);
+    const params = tenantParams(account);
     const devices_max = edited(value, "devices") ? quota(value) : undefined;
     const trusted = edited(value, "trusted") ? Boolean(value("trusted")) : undefined;
     const micros_per_hour_max = value("hourly").trim() ? parseAmount(value("hourly"), account.currency) : null;
@@ -73,7 +73,7 @@ export function SetCreditLimit({ account, done }: Props): JSX.Element {
   const { currency, limits, balance_micros } = account;
   const submit = async (value: Values): Promise<undefined> => {
     await api.PUT("/v1/tenants/{tenant}/credit-limit", {
-      params: about(account),
+      params: tenantParams(account),
       body: { amount_micros: parseAmount(value("amount"), currency) },
     });
     done();
@@ -100,8 +100,8 @@ export function SetCreditLimit({ account, done }: Props): JSX.Element {
 export function SetBudget({ account, budget, done }: Props & { budget?: Limit }): JSX.Element {
   const submit = async (value: Values): Promise<undefined> => {
     const query = { project: (budget ? budget.project : value("project").trim()) || undefined };
-    const order = { amount_micros: parseAmount(value("amount"), account.currency), stop: Boolean(value("stop")) };
-    await api.PUT("/v1/tenants/{tenant}/budget", { params: { ...about(account), query }, body: order });
+    const request = { amount_micros: parseAmount(value("amount"), account.currency), stop: Boolean(value("stop")) };
+    await api.PUT("/v1/tenants/{tenant}/budget", { params: { ...tenantParams(account), query }, body: request });
     done();
   };
   return (
@@ -129,7 +129,7 @@ export function SetBudget({ account, budget, done }: Props & { budget?: Limit })
 
 export function RemoveLimit({ account, limit, done }: Props & { limit: Limit }): JSX.Element {
   const submit = async (): Promise<undefined> => {
-    const params = about(account);
+    const params = tenantParams(account);
     if (limit.kind === "funds") await api.DELETE("/v1/tenants/{tenant}/credit-limit", { params });
     else
       await api.DELETE("/v1/tenants/{tenant}/budget", {
@@ -148,7 +148,7 @@ export function SetStatus({ account, done }: Props): JSX.Element {
   const active = account.status === "active";
   const submit = async (): Promise<undefined> => {
     await api.PUT("/v1/tenants/{tenant}/status", {
-      params: about(account),
+      params: tenantParams(account),
       body: { status: active ? "suspended" : "active" },
     });
     done();
@@ -176,7 +176,7 @@ export function SetStatus({ account, done }: Props): JSX.Element {
 export function CloseTenant({ account, done }: Props): JSX.Element {
   const submit = async (value: Values): Promise<undefined> => {
     checkTyped(value, account.tenant);
-    await api.PUT("/v1/tenants/{tenant}/status", { params: about(account), body: { status: "closed" } });
+    await api.PUT("/v1/tenants/{tenant}/status", { params: tenantParams(account), body: { status: "closed" } });
     done();
   };
   return (

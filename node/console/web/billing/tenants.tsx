@@ -17,7 +17,7 @@ import {
   type Tenant,
   useCustomers,
 } from "./account";
-import { found, Search } from "./inputs";
+import { filterBySearch, Search } from "./inputs";
 import { CreateTenant } from "./onboard";
 import { Balance, PagedTable } from "./parts";
 import { CloseTenant, EditTenant, RemoveLimit, SetBudget, SetCreditLimit, SetStatus } from "./tenant-actions";
@@ -27,7 +27,7 @@ function Trust({ tenant: { trusted } }: { tenant: Tenant }): JSX.Element {
   return <Badge tone={trusted ? "busy" : "plain"}>{trusted ? "trusted" : "sandboxed"}</Badge>;
 }
 
-function Standing({ account }: Pick<Customer, "account">): JSX.Element {
+function StatusBadge({ account }: Pick<Customer, "account">): JSX.Element {
   const blocked = account.status === "active" && isBlocked(account);
   return blocked ? <Badge tone="bad">exhausted</Badge> : <AccountStatus status={account.status} />;
 }
@@ -44,7 +44,7 @@ function List(): JSX.Element {
         {(customers) => (
           <PagedTable
             label={t("Tenants")}
-            rows={found(customers, ({ account }) => account.tenant)}
+            rows={filterBySearch(customers, ({ account }) => account.tenant)}
             rowKey={({ account }) => account.tenant}
             filters={parameter("q")}
             empty={t("No tenant matches.")}
@@ -54,7 +54,7 @@ function List(): JSX.Element {
                 name: true,
                 cell: ({ account: { tenant } }) => <a href={link("/tenants", { tenant })}>{tenant}</a>,
               },
-              { title: t("Status"), cell: ({ account }) => <Standing account={account} /> },
+              { title: t("Status"), cell: ({ account }) => <StatusBadge account={account} /> },
               { title: t("Trust"), minor: true, cell: ({ tenant }) => <Trust tenant={tenant} /> },
               { title: t("GPUs held"), numeric: true, minor: true, cell: ({ tenant }) => number(tenant.devices_held) },
               {
@@ -173,7 +173,7 @@ function Account({ customer, done }: { customer: Customer; done: () => void }): 
   );
 }
 
-function One({ name }: { name: string }): JSX.Element {
+function TenantPage({ name }: { name: string }): JSX.Element {
   const query = useCustomers(name);
   const [customer, done] = [query.data?.[0], query.reload];
   return (
@@ -184,7 +184,7 @@ function One({ name }: { name: string }): JSX.Element {
           <a href={link("/tenants")}>{t("All tenants")}</a>
           {customer && (
             <>
-              <Standing account={customer.account} />
+              <StatusBadge account={customer.account} />
               <Trust tenant={customer.tenant} />
             </>
           )}
@@ -210,5 +210,5 @@ function One({ name }: { name: string }): JSX.Element {
 
 export function Tenants(): JSX.Element {
   const name = parameter("tenant");
-  return name ? <One key={name} name={name} /> : <List />;
+  return name ? <TenantPage key={name} name={name} /> : <List />;
 }

@@ -24,7 +24,7 @@ const KINDS: Record<Kind, [label: Text, effect: Text]> = {
   adjustment: ["Add charge", "Adds a line to the current invoice. Enter the amount before added tax."],
 };
 
-function Refunded({ account }: { account: Account }): JSX.Element {
+function RefundFields({ account }: { account: Account }): JSX.Element {
   const months = new Set([account.month, ...(useInvoices(account.tenant).data ?? []).map(({ month }) => month)]);
   const [month, setMonth] = useState(account.month);
   return (
@@ -91,7 +91,7 @@ export function Transaction({ kind, account, done }: { kind: Kind; account: Acco
           </select>
         </Field>
       )}
-      {kind === "refund" && <Refunded account={account} />}
+      {kind === "refund" && <RefundFields account={account} />}
       <Field label={t("Reference")} hint={t("Such as the bank transfer’s ID. Each can be used only once.")}>
         <input name="reference" required autocomplete="off" />
       </Field>

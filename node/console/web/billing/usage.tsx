@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { money, rate } from "../format";
 import { parameter } from "../location";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t } from "../text";
 import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
@@ -12,7 +12,7 @@ import { Amounts, total } from "./parts";
 import { apiLink, Breakdown, GROUPINGS, type Grouping, Months, PeriodChoice, period } from "./report";
 
 /** Every account is counted in the tariff's currency. */
-function Everyone({ customers }: { customers: Customer[] }): JSX.Element | null {
+function ClusterTotals({ customers }: { customers: Customer[] }): JSX.Element | null {
   const currency = customers[0]?.account.currency;
   if (!currency) return null;
   return (
@@ -48,16 +48,16 @@ export function Usage(): JSX.Element {
   const tenant = chosenTenant();
   const customers = useCustomers(tenant);
   const customer = tenant ? customers.data?.[0] : undefined;
-  const groupings = (Object.keys(GROUPINGS) as Grouping[]).filter((name) => name !== "tenant" || seesAll());
+  const groupings = (Object.keys(GROUPINGS) as Grouping[]).filter((name) => name !== "tenant" || seesAllTenants());
   const by = groupings.find((name) => name === parameter("by")) ?? "model";
   return (
     <Page
       title={t("Usage")}
       subtitle={t("Charges are before tax and include running workloads. Months are in the billing time zone.")}
-      actions={seesAll() && <TenantChoice />}
+      actions={seesAllTenants() && <TenantChoice />}
     >
       <Loaded query={customers}>
-        {(all) => (customer ? <AccountFigures account={customer.account} /> : <Everyone customers={all} />)}
+        {(all) => (customer ? <AccountFigures account={customer.account} /> : <ClusterTotals customers={all} />)}
       </Loaded>
       <Card title={t("Cost by month")}>
         <Months tenant={tenant} />

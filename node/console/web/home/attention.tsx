@@ -12,14 +12,14 @@ import { type Text, t } from "../text";
 import { Card, type Tone } from "../ui/layout";
 import { Empty, Failure, Loading } from "../ui/states";
 
-export const SLOWLY = { everyMs: 15_000 };
+export const SLOW_POLL = { everyMs: 15_000 };
 
-/** Card networks usually accept a dispute for this long. */
+/** Payment card networks usually accept a dispute for this long. */
 const DISPUTE_MS = 120 * 86_400_000;
 
 type Item = [text: Text, count: number | undefined, tone: Tone, path: string];
 
-async function selfService(): Promise<Item[]> {
+async function storefrontItems(): Promise<Item[]> {
   if (!isOperator()) return [];
   const [{ sign_ups }, { payments, uncredited }, mail] = await Promise.all([
     body(api.GET("/v1/sign-ups")),
@@ -47,17 +47,17 @@ export function Attention(props: {
   invoices: Query<Schemas["InvoiceTotals"][]>;
 }): JSX.Element {
   const { gpus, invoices } = props;
-  const [nodes, shop] = [useNodes(), useQuery(null, selfService, SLOWLY)];
-  const cluster = useQuery(null, () => body(api.GET("/v1/cluster")), SLOWLY);
+  const [nodes, storefront] = [useNodes(), useQuery(null, storefrontItems, SLOW_POLL)];
+  const cluster = useQuery(null, () => body(api.GET("/v1/cluster")), SLOW_POLL);
   const all: Item[] = [
     ["Nodes that are down", nodes.data?.filter(isDown).length, "bad", "/fleet"],
     ["GPUs that are not healthy", gpus.data?.filter(({ grade }) => grade !== "healthy").length, "bad", "/health"],
-    ...(shop.data ?? []),
+    ...(storefront.data ?? []),
     ["Overdue invoices", invoices.data?.filter(({ is_overdue }) => is_overdue).length, "warn", "/invoices"],
     ["Cordoned nodes", nodes.data?.filter(isCordoned).length, "warn", "/fleet"],
   ];
-  const [items, queries] = [all.filter(([, count]) => count), [gpus, invoices, nodes, shop, cluster]];
-  const [failed, isKnown] = [queries.find(({ error, data }) => error && !data), queries.every(({ data }) => data)];
+  const [items, queries] = [all.filter(([, count]) => count), [gpus, invoices, nodes, storefront, cluster]];
+  const [failed, isLoaded] = [queries.find(({ error, data }) => error && !data), queries.every(({ data }) => data)];
   return (
     <Card title={t("Needs attention")}>
       {items.map(([text, count = 0, tone, path]) => (
@@ -67,8 +67,8 @@ export function Attention(props: {
         </div>
       ))}
       <Warnings cluster={cluster.data} />
-      {failed?.error ? <Failure error={failed.error} retry={failed.reload} /> : !isKnown && <Loading />}
-      {isKnown && !items.length && !cluster.data?.warnings?.length && <Empty>{t("Nothing needs attention.")}</Empty>}
+      {failed?.error ? <Failure error={failed.error} retry={failed.reload} /> : !isLoaded && <Loading />}
+      {isLoaded && !items.length && !cluster.data?.warnings?.length && <Empty>{t("Nothing needs attention.")}</Empty>}
     </Card>
   );
 }

@@ -5,21 +5,21 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { AccountFigures } from "../billing/account";
 import { duration } from "../format";
-import { seesAll, session } from "../session";
+import { seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { TopUpLink } from "../ui/states";
 import { REFRESH } from "../workspaces/status";
 
 const BALANCE_MS = 3_000;
-/** Workloads stop before the balance is exactly zero, and the level of what remains is `ok` while nothing runs. */
-const REMAINDER_MICROS = 1e6;
+/** Workloads stop just before the balance reaches zero, and the API reports the rest as `ok` while nothing runs. */
+const NEARLY_EMPTY_MICROS = 1e6;
 
 export const account = signal<Schemas["AccountView"] | null>(null);
 
 /** Keeps `account` current. */
 export function useOwnAccount(): void {
   const load = async (): Promise<void> => {
-    const tenant = !seesAll() && session.value?.tenant;
+    const tenant = !seesAllTenants() && session.value?.tenant;
     if (tenant) account.value = await body(api.GET("/v1/tenants/{tenant}/account", { params: { path: { tenant } } }));
   };
   useQuery(null, load, { on: REFRESH.on, everyMs: BALANCE_MS });
@@ -37,7 +37,7 @@ export function OwnFigures(): JSX.Element | null {
 export function FundsWarning(): JSX.Element | null {
   const funds = account.value?.limits.find(({ kind }) => kind === "funds");
   if (!funds || account.value?.status !== "active") return null;
-  const isEmpty = funds.level === "exhausted" || (funds.lasts_ms == null && funds.left_micros < REMAINDER_MICROS);
+  const isEmpty = funds.level === "exhausted" || (funds.lasts_ms == null && funds.left_micros < NEARLY_EMPTY_MICROS);
   if (!isEmpty && (funds.level === "ok" || funds.lasts_ms == null)) return null;
   return (
     <div class="banner row spread">

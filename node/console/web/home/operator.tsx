@@ -12,7 +12,7 @@ import { holders, useGpus } from "../operator/inventory";
 import { t } from "../text";
 import { Card, Facts, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
-import { Attention, SLOWLY } from "./attention";
+import { Attention, SLOW_POLL } from "./attention";
 
 type Figure = [label: string, value: string];
 
@@ -36,8 +36,8 @@ function income(accounts: Schemas["AccountView"][], invoices: Schemas["InvoiceTo
 
 export function OperatorHome(): JSX.Element {
   const [invoices, gpus] = [useInvoices(undefined), useGpus()];
-  const accounts = useQuery(null, () => body(api.GET("/v1/accounts")), SLOWLY);
-  const day = useQuery(null, () => body(api.GET("/v1/utilization")), SLOWLY).data?.total;
+  const accounts = useQuery(null, () => body(api.GET("/v1/accounts")), SLOW_POLL);
+  const day = useQuery(null, () => body(api.GET("/v1/utilization")), SLOW_POLL).data?.total;
   const leased = gpus.data?.filter((gpu) => holders(gpu).length).length ?? 0;
   return (
     <Page title={t("Home")}>

@@ -14,16 +14,16 @@ const TEMPLATE = "jupyter";
 const MODELS_MAX = 4;
 
 /** Returns the first catalog image that the template is the default for. Without one, the workspace has no image. */
-async function software(): Promise<{ image?: string }> {
+async function defaultImage(): Promise<{ image?: string }> {
   const [{ images }, { templates }] = await Promise.all([body(api.GET("/v1/images")), body(api.GET("/v1/templates"))]);
-  const usual = templates.find(({ name }) => name === TEMPLATE)?.template.default_for;
-  return { image: usual?.find((image) => images.some(({ name }) => name === image)) };
+  const candidates = templates.find(({ name }) => name === TEMPLATE)?.template.default_for;
+  return { image: candidates?.find((image) => images.some(({ name }) => name === image)) };
 }
 
 export function QuickStart({ done }: { done: () => void }): JSX.Element {
-  const [query, chosen, action] = [useOffers(""), useQuery(null, software), useAction()];
+  const [query, chosen, action] = [useOffers(""), useQuery(null, defaultImage), useAction()];
   const start = async (model: string): Promise<void> => {
-    const { image } = chosen.data ?? (await software());
+    const { image } = chosen.data ?? (await defaultImage());
     // A member cannot see which names colleagues have taken.
     const name = isMember() ? `notebook-${requestId().slice(-4)}` : "notebook";
     const job = image ? { image: parseImage(image) } : undefined;

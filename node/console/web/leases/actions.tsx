@@ -16,10 +16,10 @@ export function Actions({ lease }: { lease: LeaseView }): JSX.Element {
     await api.DELETE("/v1/leases/{lease}", { params });
   };
   const price = lease.micros_per_hour;
-  const isFixed = lease.array || (lease.task && lease.cap_micros);
+  const cannotRenew = lease.array || (lease.task && lease.cap_micros);
   return (
     <>
-      {!isFixed && (
+      {!cannotRenew && (
         <DialogButton label={t("Renew")} title={t("Renew {name}", { name })} submit={renew}>
           <Field label={t("Additional time")} hint={t("Such as 2h, 90min or 1d 12h.")}>
             <input name="more" required defaultValue="1h" autocomplete="off" />

@@ -38,7 +38,7 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
   // Without a price of its own, a reservation costs the same as on demand.
   const reserved = offer.reserved_micros === offer.on_demand_micros ? null : offer.reserved_micros;
   const prices = { "on-demand": offer.on_demand_micros, spot: offer.spot_micros, reserved };
-  // The list lacks the discount of a tenant that an operator has chosen.
+  // The public price list omits the discount of a tenant that an operator has selected, so derive it.
   const discount = (offer.on_demand_micros ?? 1) / (listed?.on_demand_micros || 1);
   const term = (months: number): JSX.Element | string => {
     const text = t("{months}-month commitment", { months });

@@ -1,4 +1,4 @@
-// BLAKE3, by which uploads name their chunks. Web Crypto lacks it.
+// BLAKE3, the digest of upload chunks. Web Crypto lacks it. A leaf here is what the BLAKE3 specification calls a chunk.
 const IV = new Int32Array([
   0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a, 0x510e527f, 0x9b05688c, 0x1f83d9ab, 0x5be0cd19,
 ]);
@@ -34,10 +34,10 @@ function compress(chain: Int32Array, leaf: number, length: number, flags: number
   for (let step = 0; step < 8 * ROUNDS; step++) {
     // A round mixes the four columns, and then the four diagonals.
     const a = step & 3;
-    const slant = (step >> 2) & 1;
-    const b = 4 + ((a + slant) & 3);
-    const c = 8 + ((a + 2 * slant) & 3);
-    const d = 12 + ((a + 3 * slant) & 3);
+    const diagonal = (step >> 2) & 1;
+    const b = 4 + ((a + diagonal) & 3);
+    const c = 8 + ((a + 2 * diagonal) & 3);
+    const d = 12 + ((a + 3 * diagonal) & 3);
     mix(a, b, c, d, 2 * step, 16, 12);
     mix(a, b, c, d, 2 * step + 1, 8, 7);
   }

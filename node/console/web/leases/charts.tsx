@@ -1,4 +1,4 @@
-// What a lease's GPUs have been doing.
+// Charts of a lease's GPU utilization, memory, power and temperature.
 import type { JSX } from "preact";
 import { ApiError, api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
@@ -12,28 +12,28 @@ import type { LeaseView } from "./status";
 const REFRESH_MS = 5_000;
 
 const MEASURES = [
-  { title: "Utilization", unit: "%", member: "utilisation_permille", per: 10, max: 100 },
-  { title: "GPU memory", unit: "GiB", member: "memory_used_mib", per: 1_024, max: undefined },
-  { title: "Power", unit: "W", member: "power_mw", per: 1_000, max: undefined },
-  { title: "Temperature", unit: "°C", member: "temperature_c", per: 1, max: undefined },
+  { title: "Utilization", unit: "%", field: "utilisation_permille", divisor: 10, max: 100 },
+  { title: "GPU memory", unit: "GiB", field: "memory_used_mib", divisor: 1_024, max: undefined },
+  { title: "Power", unit: "W", field: "power_mw", divisor: 1_000, max: undefined },
+  { title: "Temperature", unit: "°C", field: "temperature_c", divisor: 1, max: undefined },
 ] as const;
 
 function Measures({ set: { times_ms, series, total } }: { set: Schemas["SeriesSet"] }): JSX.Element {
-  if (!series.some((gpu) => MEASURES.some(({ member }) => gpu[member].some((value) => value !== null))))
+  if (!series.some((gpu) => MEASURES.some(({ field }) => gpu[field].some((value) => value !== null))))
     return <Empty>{t("No readings from these GPUs.")}</Empty>;
   return (
     <>
       <div class="lease-charts">
-        {MEASURES.map(({ title, unit, member, per, max }) => (
+        {MEASURES.map(({ title, unit, field, divisor, max }) => (
           <Chart
-            key={member}
+            key={field}
             title={t(title)}
             unit={unit}
             max={max}
             times={times_ms}
             series={series.map((gpu) => ({
               label: gpu.label,
-              values: gpu[member].map((value) => (value === null ? null : value / per)),
+              values: gpu[field].map((value) => (value === null ? null : value / divisor)),
             }))}
           />
         ))}

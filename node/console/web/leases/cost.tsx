@@ -8,7 +8,7 @@ import { type Text, t, word } from "../text";
 import { Card } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Table } from "../ui/table";
-import { about, type Line, type NodeName, sentence } from "./history";
+import { isLeaseEvent, type Line, type NodeName, sentence } from "./history";
 
 const REFRESH_MS = 5_000;
 
@@ -22,7 +22,7 @@ const METERS: Record<string, Text> = {
 type Bill = Schemas["FullBill"];
 
 interface Charge {
-  what: string;
+  description: string;
   from: number;
   billedMs?: number;
   microsPerHour?: number;
@@ -33,7 +33,7 @@ interface Charge {
 
 export function useBill(lease: string, live: boolean): Query<Bill> {
   const params = { path: { lease }, query: { explain: true } };
-  const refresh = { on: about(lease), everyMs: live ? REFRESH_MS : undefined };
+  const refresh = { on: isLeaseEvent(lease), everyMs: live ? REFRESH_MS : undefined };
   return useQuery(lease, () => body(api.GET("/v1/leases/{lease}/bill", { params })), refresh);
 }
 
@@ -44,7 +44,7 @@ function charges(bill: Bill, cpuOnly?: boolean): Charge[] {
     : METERS;
   const add = runningTotal(currency);
   const closed = lines.map((line) => ({
-    what: word(meters[line.meter] ?? line.meter),
+    description: word(meters[line.meter] ?? line.meter),
     from: line.from_ms,
     billedMs: line.until_ms - line.from_ms - line.unpaid_ms,
     microsPerHour: line.micros_per_hour,
@@ -52,7 +52,7 @@ function charges(bill: Bill, cpuOnly?: boolean): Charge[] {
     events: [line.opened_at, line.charged_at],
   }));
   const running = (open ? [open] : []).map((open) => ({
-    what: t(cpuOnly ? "CPU and memory time so far" : "GPU time so far"),
+    description: t(cpuOnly ? "CPU and memory time so far" : "GPU time so far"),
     from: open.from_ms,
     billedMs: as_of_ms - open.from_ms - open.unpaid_ms,
     microsPerHour: open.micros_per_hour,
@@ -60,7 +60,7 @@ function charges(bill: Bill, cpuOnly?: boolean): Charge[] {
     events: [open.opened_at],
   }));
   const other = other_entries.map((entry, index) => ({
-    what: [kindTitle(entry.kind), entry.note].filter(Boolean).join(": "),
+    description: [kindTitle(entry.kind), entry.note].filter(Boolean).join(": "),
     from: entry.from_ms,
     micros: other_rounded_micros?.[index] ?? round(entry.amount_micros, currency),
     events: [entry.opened_at, entry.posted_at],
@@ -82,9 +82,9 @@ function Charges({ bill, lines, name, cpuOnly }: Omit<CostProps, "bill"> & { bil
     const line = known.get(cursor);
     return line && <li key={cursor}>{`${time(line.at_ms)} · ${sentence(line, name, currency)}`}</li>;
   };
-  const what = ({ what, events }: Charge): JSX.Element => (
+  const description = ({ description, events }: Charge): JSX.Element => (
     <div class="lease-charge">
-      {what}
+      {description}
       <ul class="muted">{[...new Set(events)].map((cursor) => cursor && explain(cursor))}</ul>
     </div>
   );
@@ -97,7 +97,7 @@ function Charges({ bill, lines, name, cpuOnly }: Omit<CostProps, "bill"> & { bil
         rowKey={(row) => rows.indexOf(row)}
         empty={t("Nothing has been charged.")}
         columns={[
-          { title: t("Charge and its events"), cell: what },
+          { title: t("Charge and its events"), cell: description },
           { title: t("Since"), cell: ({ from }) => time(from), minor: true },
           {
             title: t("Billed time"),

@@ -2,11 +2,11 @@
 import { duration, money, rate } from "../format";
 import { t, word } from "../text";
 
-const PLACES_MAX = 3;
+const NAMES_MAX = 3;
 
 type Exit = string | { code?: number; signal?: number; "launch-failed"?: string };
 
-/** The members of lease events that the console reads. Each event has those of its own type only. */
+/** The fields of lease events that the console reads. Each event has those of its own type only. */
 export interface EventData {
   epoch: number;
   attempt: number;
@@ -50,11 +50,11 @@ export function unpack(event: { type: string; data: unknown }): [string, EventDa
   return [event.type.replace(/^holdfast\./, ""), event.data as EventData];
 }
 
-/** Lists names, and abbreviates those of a large gang. */
-export function places(names: string[]): string {
-  const shown = names.slice(0, PLACES_MAX).join(", ");
-  return names.length > PLACES_MAX
-    ? t("{names} and {count} more", { names: shown, count: names.length - PLACES_MAX })
+/** Joins the first few names, and counts the rest. */
+export function abbreviateList(names: string[]): string {
+  const shown = names.slice(0, NAMES_MAX).join(", ");
+  return names.length > NAMES_MAX
+    ? t("{names} and {count} more", { names: shown, count: names.length - NAMES_MAX })
     : shown;
 }
 
@@ -88,7 +88,7 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "lease-requested": () => requested(data),
     "placement-deferred": () => t("Waiting: {reason}", { reason }),
     "placement-committed": () => {
-      const nodes = places(data.allocations.map(({ node }) => name(node)));
+      const nodes = abbreviateList(data.allocations.map(({ node }) => name(node)));
       const placed = currency
         ? t("Placed on {nodes} at {rate}", { nodes, rate: rate(data.micros_per_hour, currency) })
         : t("Placed on {nodes}", { nodes });
@@ -120,7 +120,7 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "checkpoint-committed": () =>
       t("Checkpoint stored on {nodes}: {name}", {
         name: checkpointLabel(data.checkpoint.step, context.checkpoint),
-        nodes: places(data.checkpoint.holders.map((holder) => name(holder))),
+        nodes: abbreviateList(data.checkpoint.holders.map((holder) => name(holder))),
       }),
     "checkpoint-passed-over": () =>
       step

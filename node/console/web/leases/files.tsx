@@ -8,7 +8,7 @@ import { t } from "../text";
 import { Card } from "../ui/layout";
 import { Failure, Loaded } from "../ui/states";
 import { Table } from "../ui/table";
-import { about } from "./history";
+import { isLeaseEvent } from "./history";
 import { RankField } from "./rank-field";
 import { type LeaseView, workspaceOf } from "./status";
 
@@ -28,7 +28,7 @@ async function checkpointsOf(lease: string): Promise<Schemas["CheckpointList"]> 
 export function Files({ lease }: { lease: LeaseView }): JSX.Element {
   const { id, failover, job } = lease;
   const [[rank, setRank], action] = [useState("0"), useAction()];
-  const query = useQuery(id, () => checkpointsOf(id), { on: about(id) });
+  const query = useQuery(id, () => checkpointsOf(id), { on: isLeaseEvent(id) });
   const archive = (what: string, path: string): JSX.Element => {
     const [href, name] = [`/v1/leases/${id}/${path}`, `${id}-${what}.tar`];
     const start = (event: Event): void => {

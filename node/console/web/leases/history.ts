@@ -13,7 +13,7 @@ export type Line = Schemas["HistoryLine"];
 /** Returns a node's name, or with `zone` its name and zone. */
 export type NodeName = (id: string, zone?: boolean) => string;
 
-export function about(lease: string): (event: LiveEvent) => boolean {
+export function isLeaseEvent(lease: string): (event: LiveEvent) => boolean {
   return ({ subject }) => subject === lease;
 }
 
@@ -28,7 +28,7 @@ export function useHistory(lease: string, currency: string): Query<Line[]> {
       known.current = { lines: lines.concat(page.lines), after: page.next };
     }
   };
-  return useQuery(lease, load, { on: about(lease) });
+  return useQuery(lease, load, { on: isLeaseEvent(lease) });
 }
 
 export function useNodeNames(lease: LeaseView): NodeName {
@@ -40,7 +40,7 @@ export function useNodeNames(lease: LeaseView): NodeName {
   };
 }
 
-/** Format: the server's translation of a stored reason follows this prefix. The event holds the raw one. */
+/** API format: this prefix precedes the readable form of an interruption's reason. The event has the raw one. */
 const INTERRUPTED = "interrupted: ";
 
 export function sentence(line: Line, node: NodeName, currency: string, stopped?: string): string {

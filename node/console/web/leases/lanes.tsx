@@ -1,8 +1,8 @@
-// The drawing of the timeline: a lane for each placement, with outages across all of them.
+// The timeline chart: a swimlane for each placement, with outages across all of them.
 import type { JSX } from "preact";
 import { duration, time } from "../format";
 import { t, word } from "../text";
-import { places } from "./describe";
+import { abbreviateList } from "./describe";
 import type { NodeName } from "./history";
 import { type Activity, type Lane, type Outage, scale } from "./phases";
 
@@ -53,7 +53,7 @@ export function Lanes({ lanes: all, outages, now, name }: LanesProps): JSX.Eleme
   const breaks = lanes.flatMap(({ phases }) => phases.flatMap(({ from, until = now }) => [from, until]));
   const [x, start, end] = [scale(breaks), Math.min(...breaks), Math.max(...breaks)];
   const title = ({ epoch, nodes }: Lane): string =>
-    epoch ? places(nodes.map((node) => name(node, true))) : t("In the queue");
+    epoch ? abbreviateList(nodes.map((node) => name(node, true))) : t("In the queue");
   const bands = outages.filter(({ until = now }) => until > start);
   return (
     <figure class="timeline">

@@ -9,23 +9,23 @@ import { Card, Copyable, Page } from "../ui/layout";
 import { Empty, Failure, Loaded } from "../ui/states";
 import { type Offers, useOffers } from "./available";
 import { type Form, MainFields, MoreFields, NotifyField } from "./launch-fields";
-import { useOnce } from "./once";
-import { BLANK, commandLine, type Draft, type Order, readDraft } from "./order";
+import { useIdempotentRequest } from "./once";
+import { BLANK, commandLine, type Draft, type LeaseRequest, readDraft } from "./order";
 import { Outlook } from "./outlook";
 import { Price } from "./quote";
-import { useSettled } from "./settled";
+import { useDebounced } from "./settled";
 import { UploadField, UploadProgress, useUpload } from "./upload-field";
 
 const REFRESH_MS = 3_000;
 
 interface Quoted {
-  order: Order;
+  order: LeaseRequest;
   quote: Schemas["Quote"];
   preview: Schemas["Preview"];
 }
 
-export function useQuote(typed: Order | undefined): Query<Quoted | undefined> {
-  const order = useSettled(typed);
+export function useQuote(typed: LeaseRequest | undefined): Query<Quoted | undefined> {
+  const order = useDebounced(typed);
   const load = async (): Promise<Quoted | undefined> => {
     if (!order) return undefined;
     const [quote, preview] = await Promise.all([
@@ -57,10 +57,15 @@ export function LiveQuote({ quoted }: { quoted?: Query<Quoted | undefined> }): J
 
 function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Element {
   const { order, errors } = readDraft(draft, offers.currency);
-  const [quoted, once, upload, action] = [useQuote(order), useOnce<Order>(), useUpload(), useAction()];
-  const submit = async (typed: Order, reservation: Order["reservation"]): Promise<void> => {
-    const whole = { ...(await upload.attach(typed)), reservation };
-    const { lease } = await once([typed, whole.job?.upload?.root], whole, (request) =>
+  const [quoted, sendOnce, upload, action] = [
+    useQuote(order),
+    useIdempotentRequest<LeaseRequest>(),
+    useUpload(),
+    useAction(),
+  ];
+  const submit = async (typed: LeaseRequest, reservation: LeaseRequest["reservation"]): Promise<void> => {
+    const fullRequest = { ...(await upload.attach(typed)), reservation };
+    const { lease } = await sendOnce([typed, fullRequest.job?.upload?.root], fullRequest, (request) =>
       body(api.POST("/v1/leases", request)),
     );
     location.hash = link(`/leases/${lease}`);
@@ -71,7 +76,7 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
     const invalid = event.currentTarget.querySelector<HTMLElement>("[aria-invalid=true]");
     invalid?.closest("details")?.setAttribute("open", "");
     invalid?.focus();
-    // If another lease takes the quoted reservation's room, this one waits rather than paying what was not quoted.
+    // Pin the quoted reservation: if another lease fills it, this one waits rather than paying an unquoted price.
     const current = JSON.stringify(quoted.data?.order) === JSON.stringify(order) ? quoted.data : undefined;
     if (order && !action.busy) action.run(() => submit(order, current?.quote.reservation));
   };

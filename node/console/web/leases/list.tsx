@@ -1,4 +1,4 @@
-// The leases, newest first, with search and filters in the address.
+// The leases, newest first, with search and filters in the URL.
 import type { JSX } from "preact";
 import { useRef } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
@@ -6,15 +6,15 @@ import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
 import { money, time } from "../format";
 import { link, parameter, setParameters } from "../location";
-import { mayRent, seesAll } from "../session";
+import { mayRent, seesAllTenants } from "../session";
 import { type Text, t, word } from "../text";
 import { Field } from "../ui/form";
 import { Page } from "../ui/layout";
 import { Owner } from "../ui/share";
 import { Loaded } from "../ui/states";
 import { type Column, Pager, Table, usePaging } from "../ui/table";
-import { places } from "./describe";
-import { useSettled } from "./settled";
+import { abbreviateList } from "./describe";
+import { useDebounced } from "./settled";
 import { gpus, type LeaseView, StatusCell } from "./status";
 import { TenantField } from "./tenant-field";
 
@@ -42,12 +42,12 @@ function columns(leases: LeaseView[]): (Column<LeaseView> | false)[] {
       <a href={link(`/leases/${id}`)}>{label ?? id}</a> {label && <span class="muted">{id}</span>}
     </span>
   );
-  const hasOwners = !seesAll() && leases.some(({ owner }) => owner);
+  const hasOwners = !seesAllTenants() && leases.some(({ owner }) => owner);
   const cost = (lease: LeaseView): string => money(lease.so_far_micros ?? lease.charged_micros, lease.currency);
   return [
     { title: t("Lease"), cell: name, name: true },
     { title: t("Status"), cell: (lease) => <StatusCell lease={lease} /> },
-    seesAll() && { title: t("Tenant"), cell: (lease) => lease.tenant, minor: true },
+    seesAllTenants() && { title: t("Tenant"), cell: (lease) => lease.tenant, minor: true },
     hasOwners && {
       title: t("Owner"),
       cell: (lease) => <Owner {...lease} />,
@@ -58,7 +58,7 @@ function columns(leases: LeaseView[]): (Column<LeaseView> | false)[] {
     { title: t("Plan"), cell: (lease) => <span class="whole">{word(lease.plan)}</span>, minor: true },
     !hasOwners && {
       title: t("Nodes"),
-      cell: (lease) => places(lease.members.map(({ label }) => label)) || "–",
+      cell: (lease) => abbreviateList(lease.members.map(({ label }) => label)) || "–",
       minor: true,
     },
     { title: t("Requested"), cell: (lease) => <span class="whole">{time(lease.requested_ms)}</span>, minor: true },
@@ -70,7 +70,7 @@ export function Leases(): JSX.Element {
   const [search, status, tenant] = [parameter("search"), parameter("status"), parameter("tenant")];
   const group = GROUPS.find(([value]) => value === status);
   const filters = {
-    search: useSettled(search.trim()) || undefined,
+    search: useDebounced(search.trim()) || undefined,
     status: group?.[2] ?? ALL,
     tenant: tenant || undefined,
   };

@@ -33,20 +33,21 @@ interface Writer {
   rows: LogLine[];
   row: number;
   /** The next text replaces the line. */
-  returned: boolean;
+  atLineStart: boolean;
   colour: string;
   bold: boolean;
   /** The start of an escape sequence that the next chunk completes. */
   pending: string;
 }
 
-function restyle(writer: Writer, parameters: string): void {
+/** Applies ANSI SGR codes: 0 resets, 1 and 22 switch bold, 30-37 and 90-97 set a colour, and 39 resets it. */
+function applySgr(writer: Writer, parameters: string): void {
   const codes = parameters.split(";").map(Number);
   for (let code = codes.shift(); code !== undefined; code = codes.shift()) {
     if (code === 0 || code === 1 || code === 22) writer.bold = code === 1;
     if (code === 0 || code === 38 || code === 39) writer.colour = "";
     if ((code >= 30 && code <= 37) || (code >= 90 && code <= 97)) writer.colour = COLOURS[code % 10] ?? "";
-    // Other colours could be unreadable in one of the themes; skip their arguments.
+    // 256-colour and RGB codes could be unreadable in one of the themes; skip their arguments.
     if (code === 38 || code === 48) codes.splice(0, codes[0] === 5 ? 2 : 4);
   }
 }
@@ -58,7 +59,7 @@ export class LogBuffer {
   private readonly writers = new Map<number, Writer>();
   private nextId = 0;
 
-  /** The `after` parameter that resumes behind all that was added. */
+  /** The `after` parameter that resumes the stream after the last record added. */
   get after(): string {
     return [...this.writers].map(([rank, { epoch, position }]) => `${rank}:${epoch}:${position}`).join(",");
   }
@@ -78,7 +79,7 @@ export class LogBuffer {
       // The first record of a tail is empty, and marks where it starts.
       if (!writer && !text && position) this.isPartial = true;
       if (writer?.epoch !== epoch)
-        writer = { epoch, position, rows: [], row: 0, returned: false, colour: "", bold: false, pending: "" };
+        writer = { epoch, position, rows: [], row: 0, atLineStart: false, colour: "", bold: false, pending: "" };
       this.writers.set(rank, Object.assign(writer, { position }));
       this.write(writer, rank, text);
     }
@@ -103,37 +104,39 @@ export class LogBuffer {
   private write(writer: Writer, rank: number, chunk: string): void {
     const input = writer.pending + chunk;
     writer.pending = "";
+    // CSI commands: G moves to a column, m sets the style, A moves up, and K erases the line.
     for (const [token, parameters = "", command, unfinished, text] of input.matchAll(TOKENS)) {
       if (text) this.print(writer, rank, text);
       else if (unfinished) writer.pending = unfinished.length < ESCAPE_CHARS_MAX ? unfinished : "";
-      else if (token === "\n") this.feed(writer, rank);
-      else if (token === "\r" || (command === "G" && Number(parameters) <= 1)) writer.returned = true;
-      else if (token === "\b") this.erase(writer, rank);
-      else if (command === "m") restyle(writer, parameters);
+      else if (token === "\n") this.lineFeed(writer, rank);
+      else if (token === "\r" || (command === "G" && Number(parameters) <= 1)) writer.atLineStart = true;
+      else if (token === "\b") this.backspace(writer, rank);
+      else if (command === "m") applySgr(writer, parameters);
       else if (command === "A") writer.row = Math.max(0, writer.row - (Number(parameters) || 1));
-      else if (command === "K" && (writer.returned || parameters === "2")) this.current(writer, rank).spans = [];
+      else if (command === "K" && (writer.atLineStart || parameters === "2")) this.current(writer, rank).spans = [];
     }
   }
 
   private print(writer: Writer, rank: number, text: string): void {
-    const held = writer.returned ? [] : (writer.rows[writer.row]?.spans ?? []);
-    if (held.reduce((sum, span) => sum + span.text.length, text.length) > LINE_CHARS_MAX) this.feed(writer, rank);
+    const existing = writer.atLineStart ? [] : (writer.rows[writer.row]?.spans ?? []);
+    if (existing.reduce((sum, span) => sum + span.text.length, text.length) > LINE_CHARS_MAX)
+      this.lineFeed(writer, rank);
     const [line, look] = [this.current(writer, rank), `${writer.colour}${writer.bold ? " bold" : ""}`];
-    if (writer.returned) line.spans = [];
-    writer.returned = false;
+    if (writer.atLineStart) line.spans = [];
+    writer.atLineStart = false;
     const last = line.spans.at(-1);
     if (last?.look === look) last.text += text;
     else line.spans.push({ text, look });
   }
 
-  private erase(writer: Writer, rank: number): void {
+  private backspace(writer: Writer, rank: number): void {
     const last = this.current(writer, rank).spans.findLast(({ text }) => text);
     if (last) last.text = last.text.slice(0, -1);
   }
 
-  private feed(writer: Writer, rank: number): void {
+  private lineFeed(writer: Writer, rank: number): void {
     this.current(writer, rank);
-    writer.returned = true;
+    writer.atLineStart = true;
     if (writer.row < ROWS_MAX) writer.row++;
     else writer.rows.shift();
   }

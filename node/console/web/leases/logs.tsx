@@ -11,7 +11,7 @@ import { RankField } from "./rank-field";
 import type { LeaseView } from "./status";
 
 /** A node sends an empty line every five seconds. */
-const SILENCE_MS = 12_000;
+const IDLE_TIMEOUT_MS = 12_000;
 const RETRY_MS = 1_000;
 const DRAW_MS = 100;
 /** Lines to start with for each rank of a large gang. */
@@ -30,12 +30,12 @@ async function follow({ buffer, lease, rank, changed }: Reader, signal: AbortSig
   for (; !signal.aborted; await pause(RETRY_MS)) {
     const { id, members, status } = lease();
     const tail = Math.max(TAIL_MIN, Math.floor(LINES_MAX / ((!rank && members.length) || 1)));
-    // A second tail would skip what a rank that had been silent wrote during the break.
+    // On reconnecting, `tail` could skip lines that a rank without earlier output wrote in the meantime.
     const start = buffer.after ? `after=${buffer.after}` : `tail=${tail}`;
     const path = `/v1/leases/${id}/logs?follow=true&raw=true&${start}${rank && `&rank=${rank}`}`;
     try {
-      for await (const record of ndjson<Schemas["LogLine"]>(path, signal, SILENCE_MS)) {
-        // The timeline calls an epoch a placement, and in a training log the word means something else.
+      for await (const record of ndjson<Schemas["LogLine"]>(path, signal, IDLE_TIMEOUT_MS)) {
+        // Show a lease epoch as a placement, as the timeline does, so that it is not mistaken for a training epoch.
         const note = record.note?.replace(
           /^— epoch (\d+) on /,
           (_, epoch) => `— ${t("Placement {epoch}", { epoch })} · `,

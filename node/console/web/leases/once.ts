@@ -1,27 +1,29 @@
-// Keeps a second click from buying twice.
+// Reuses a request ID across retries, so that a second click cannot buy twice.
 import { useRef } from "preact/hooks";
 import { ApiError, requestId } from "../api/client";
 
-type Named<T> = {
+type RequestWithId<T> = {
   body: T;
   params: { header: { "Holdfast-Request-Id": string } };
 };
 
-type Once<T> = <R>(key: unknown, body: T, post: (request: Named<T>) => Promise<R>) => Promise<R>;
+type SendOnce<T> = <R>(key: unknown, body: T, post: (request: RequestWithId<T>) => Promise<R>) => Promise<R>;
 
 /** Returns a function that sends a request. While an outcome is unknown, the same key repeats the same request. */
-export function useOnce<T>(): Once<T> {
-  const open = useRef<{ key: string; request: Named<T> }>();
+export function useIdempotentRequest<T>(): SendOnce<T> {
+  const pending = useRef<{ key: string; request: RequestWithId<T> }>();
   return async (given, body, post) => {
     const key = JSON.stringify(given);
-    if (open.current?.key !== key)
-      open.current = { key, request: { body, params: { header: { "Holdfast-Request-Id": requestId() } } } };
+    if (pending.current?.key !== key)
+      pending.current = { key, request: { body, params: { header: { "Holdfast-Request-Id": requestId() } } } };
     try {
-      const result = await post(open.current.request);
-      open.current = undefined;
+      const result = await post(pending.current.request);
+      pending.current = undefined;
       return result;
     } catch (error) {
-      if (error instanceof ApiError && [400, 402, 403, 409, 410, 422].includes(error.status)) open.current = undefined;
+      // After a definite rejection, the next attempt is a new request.
+      if (error instanceof ApiError && [400, 402, 403, 409, 410, 422].includes(error.status))
+        pending.current = undefined;
       throw error;
     }
   };

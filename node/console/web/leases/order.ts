@@ -3,7 +3,7 @@ import type { Schemas } from "../api/client";
 import { t } from "../text";
 import { parseAmount, parseCount, parseDuration, spellDuration } from "./parse";
 
-export type Order = Schemas["LeaseOrder"];
+export type LeaseRequest = Schemas["LeaseOrder"];
 
 export const BLANK = {
   tenant: "",
@@ -107,7 +107,7 @@ export function parseImage(name: string): Schemas["Image"] {
 }
 
 /** Whatever the form leaves out gets the server's default, which is also the CLI's. */
-export function readDraft(draft: Draft, currency: string): { order?: Order; errors: Errors } {
+export function readDraft(draft: Draft, currency: string): { order?: LeaseRequest; errors: Errors } {
   const errors: Errors = {};
   const required = <T>(field: keyof Draft, parse: (text: string) => T): T | undefined => {
     try {
@@ -123,7 +123,7 @@ export function readDraft(draft: Draft, currency: string): { order?: Order; erro
   if (nodes && devices % nodes) errors.nodes = t("The GPUs must divide evenly among the nodes.");
   const script = draft.command.trim();
   const command = script ? ["sh", "-c", script] : ["sh"];
-  const order: Order = {
+  const order: LeaseRequest = {
     tenant: draft.tenant || undefined,
     devices,
     models: draft.model ? [draft.model] : [],
@@ -133,7 +133,7 @@ export function readDraft(draft: Draft, currency: string): { order?: Order; erro
     label: optional("name", parseName),
     // A session's workload is a shell that waits, so that the lease lasts for terminals.
     kind: script ? "job" : "session",
-    command: command as Order["command"],
+    command: command as LeaseRequest["command"],
     single_node: nodes === 1,
     nodes: nodes === 1 ? undefined : nodes,
     zones: draft.zone ? [draft.zone] : [],
@@ -160,7 +160,7 @@ export function shellWords(words: string[]): string {
 }
 
 /** `run` also uploads the current directory. */
-export function commandLine(order: Order, verb: "lease" | "run" = "lease"): string {
+export function commandLine(order: LeaseRequest, verb: "lease" | "run" = "lease"): string {
   const flag = (name: string, ...values: (string | number | false | null | undefined)[]): string[] =>
     values.flatMap((value) => {
       if (!value) return [];

@@ -3,11 +3,11 @@ import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { time } from "../format";
 import { t } from "../text";
-import { places } from "./describe";
+import { abbreviateList } from "./describe";
 
 export function Outlook({ preview, cpuOnly }: { preview: Schemas["Preview"]; cpuOnly?: boolean }): JSX.Element {
-  const { fits, reason, before, earliest_ms, removed } = preview;
-  const nodes = places(preview.members.map(({ node, zone }) => t("{node} (zone {zone})", { node, zone })));
+  const { fits, reason, before: leasesAhead, earliest_ms, removed } = preview;
+  const nodes = abbreviateList(preview.members.map(({ node, zone }) => t("{node} (zone {zone})", { node, zone })));
   if (fits) return <p class="callout good">{t("Would start now on {nodes}.", { nodes })}</p>;
   return (
     <div class="callout warn">
@@ -16,7 +16,7 @@ export function Outlook({ preview, cpuOnly }: { preview: Schemas["Preview"]; cpu
       </p>
       {reason && <p>{reason}</p>}
       <ul>
-        <li>{t("Leases ahead in the queue: {count}", { count: before })}</li>
+        <li>{t("Leases ahead in the queue: {count}", { count: leasesAhead })}</li>
         {!cpuOnly && <li>{t("Most GPUs that could start now: {count}", { count: preview.largest })}</li>}
         {earliest_ms && <li>{t("Estimated start: {time}", { time: time(earliest_ms) })}</li>}
         {removed.map(({ nodes, what }) => (

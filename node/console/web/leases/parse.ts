@@ -15,7 +15,7 @@ const UNITS: [RegExp, number][] = [
 ];
 
 /** Turns the full-width digits and signs of an input method into ASCII. */
-function plain(text: string): string {
+function normalize(text: string): string {
   return text.normalize("NFKC").trim();
 }
 
@@ -38,20 +38,20 @@ function withUnits(text: string): number {
 }
 
 /** Returns milliseconds. */
-export function parseSpan(text: string): number {
-  const ms = slurm(plain(text)) ?? withUnits(plain(text));
+export function parseUnboundedDuration(text: string): number {
+  const ms = slurm(normalize(text)) ?? withUnits(normalize(text));
   if (Number.isNaN(ms)) throw new Error(t("Use numbers with units, such as 2h, 90min or 1d 12h."));
   return ms;
 }
 
-/** Like `parseSpan`, within the limits of a lease. */
+/** Like `parseUnboundedDuration`, within the limits of a lease. */
 export function parseDuration(text: string): number {
-  const ms = parseSpan(text);
+  const ms = parseUnboundedDuration(text);
   if (ms < SECOND || ms > DURATION_MAX) throw new Error(t("Use between 1 second and 400 days."));
   return ms;
 }
 
-/** Spells a duration exactly, for a command line. */
+/** Formats a duration exactly, for a command line. */
 export function spellDuration(ms: number): string {
   const parts = {
     d: ms / DAY,
@@ -75,7 +75,7 @@ function signsOf(currency: string): string[] {
 /** Returns micro-units. Like the CLI, it rejects `1,000` and `2,90`, whose comma is ambiguous. */
 export function parseAmount(text: string, currency: string): number {
   const match = /^([^\d.,-]*)(\d*|\d{1,3}(?:(?:,\d{3}){2,}|,\d{3}(?=\.)))(?:\.(\d{1,6}))?([^\d.,-]*)$/.exec(
-    plain(text),
+    normalize(text),
   );
   const [, before = "", whole = "", fraction = "", after = ""] = match ?? [];
   const micros = Number(whole.replaceAll(",", "") + fraction.padEnd(6, "0"));
@@ -87,7 +87,7 @@ export function parseAmount(text: string, currency: string): number {
 }
 
 export function parseCount(text: string, most: number): number {
-  const count = /^\d+$/.test(plain(text)) ? Number(plain(text)) : 0;
+  const count = /^\d+$/.test(normalize(text)) ? Number(normalize(text)) : 0;
   if (count < 1 || count > most) throw new Error(t("Use a whole number from 1 to {most}.", { most }));
   return count;
 }

@@ -15,7 +15,7 @@ export interface Phase {
   until?: number;
 }
 
-/** One placement, or with epoch 0 the wait for the first. */
+/** A swimlane of the timeline: one placement, or with epoch 0 the wait for the first. */
 export interface Lane {
   epoch: number;
   nodes: string[];
@@ -25,18 +25,19 @@ export interface Lane {
   checkpoints: { at: number; name: string }[];
 }
 
-/** A time in which a lease that had run did not. */
+/** A period in which a previously running lease was not running. */
 export interface Outage {
   cause: Line;
   /** A node failed, as opposed to a planned move or the workload's own failure. */
   fault: boolean;
+  /** The placement that was interrupted. */
   left: Lane;
   until?: number;
   /** Absent if the lease has not run since. */
   resumed?: Lane;
 }
 
-const BEGINS: Record<string, Activity | undefined> = {
+const ACTIVITY_AFTER: Record<string, Activity | undefined> = {
   "lease-requested": "waiting",
   "placement-committed": "starting",
   "lease-activated": "running",
@@ -59,8 +60,8 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
       lane.checkpoints.push({ at, name: checkpointLabel(data.checkpoint.step, line.checkpoint) });
     if (["lease-activated", "placement-committed", "attempt-ended"].includes(type))
       started = type === "lease-activated";
-    const activity = BEGINS[type];
-    // A gang thaws once, when its last node is back, even one that was lost. Nothing revives a lease that is stopping.
+    const activity = ACTIVITY_AFTER[type];
+    // `lease-thawed` comes when a gang's last node is back, even if its workload is gone. Stopping is final.
     const resumes = type !== "lease-thawed" || started;
     if (type !== "lease-ended" && (!activity || !resumes || phase?.activity === "stopping")) continue;
     if (activity === "paused" && phase?.activity === "running") {

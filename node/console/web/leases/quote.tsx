@@ -4,10 +4,10 @@ import type { Schemas } from "../api/client";
 import { duration, money, number, rate } from "../format";
 import { t } from "../text";
 import { Facts } from "../ui/layout";
-import type { Order } from "./order";
+import type { LeaseRequest } from "./order";
 
 type Quote = Schemas["Quote"];
-type Size = Pick<Order, "devices" | "share_milli" | "duration_ms">;
+type Size = Pick<LeaseRequest, "devices" | "share_milli" | "duration_ms">;
 
 function percent(ppm: number): string {
   return number(ppm / 1e6, { style: "percent", maximumFractionDigits: 4 });

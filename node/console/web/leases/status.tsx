@@ -21,7 +21,7 @@ const TONES: Record<string, Tone> = {
   capped: "warn",
 };
 
-const STOPS: Record<string, Text> = {
+const STOP_REASONS: Record<string, Text> = {
   funds: "out of funds",
   budget: "over budget",
   storage: "over storage quota",
@@ -31,14 +31,14 @@ const STOPS: Record<string, Text> = {
 
 type Status = Pick<LeaseView, "id" | "status" | "end_reason" | "notice" | "cap_micros">;
 
-/** Why its account ended a lease, if it did. The end reason says only `capped` or `released`. */
+/** The account limit or status that stopped a lease, if any. `end_reason` says only `capped` or `released`. */
 export function stopReason({ end_reason, notice, cap_micros }: Status): Text | undefined {
-  if (end_reason && notice) return STOPS[notice.cause];
+  if (end_reason && notice) return STOP_REASONS[notice.cause];
   // An archived lease has no notice any more.
   return end_reason === "capped" && !cap_micros ? "account limit" : undefined;
 }
 
-/** Lists leave the notice out. */
+/** Fetches the lease, because list responses omit its stop `notice`. */
 function Capped({ lease }: { lease: Status }): JSX.Element {
   const { data } = useQuery(lease.id, () =>
     body(api.GET("/v1/leases/{lease}", { params: { path: { lease: lease.id } } })),
@@ -67,13 +67,13 @@ export function StatusCell({ lease }: { lease: LeaseView }): JSX.Element {
 /** Such as `8 × H100`. */
 export function gpus(lease: LeaseView): string {
   if (!lease.devices_min) return t("No GPU");
-  const asked = lease.devices_max ? `${lease.devices_min}–${lease.devices_max}` : lease.devices_min;
-  const count = lease.share_milli ? lease.share_milli / 1_000 : (!lease.array && lease.devices) || asked;
+  const requested = lease.devices_max ? `${lease.devices_min}–${lease.devices_max}` : lease.devices_min;
+  const count = lease.share_milli ? lease.share_milli / 1_000 : (!lease.array && lease.devices) || requested;
   const gpus = `${count} × ${lease.models.join(" / ").toUpperCase() || "GPU"}`;
   return lease.array ? t("{gpus} per task", { gpus }) : gpus;
 }
 
-/** The name of the workspace of which it is a start. */
+/** The name of the workspace that the lease runs, if any. */
 export function workspaceOf({ mounts }: LeaseView): string | undefined {
   return mounts?.find(({ kind, writable }) => kind === "workspace" && writable)?.name;
 }

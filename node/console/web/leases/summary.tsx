@@ -6,12 +6,12 @@ import { Amounts } from "../billing/parts";
 import { duration, money, rate, share, time } from "../format";
 import { link } from "../location";
 import { LeaseLinks } from "../operator/parts";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Card, Copyable, Facts } from "../ui/layout";
 import { TopUpLink } from "../ui/states";
 import { Table } from "../ui/table";
-import { about } from "./history";
+import { isLeaseEvent } from "./history";
 import { shellWords } from "./order";
 import { Outlook } from "./outlook";
 import { gpus, type LeaseView, stopReason } from "./status";
@@ -32,15 +32,15 @@ const CAUSES = {
 function Waiting({ lease }: { lease: LeaseView }): JSX.Element {
   const { id, waits_because, devices_min } = lease;
   const params = { path: { lease: id } };
-  const refresh = { on: about(id), everyMs: REFRESH_MS };
+  const refresh = { on: isLeaseEvent(id), everyMs: REFRESH_MS };
   const { data } = useQuery(id, () => body(api.GET("/v1/leases/{lease}/preview", { params })), refresh);
-  // Until its dependencies end it is outside the queue, whose figures would mislead.
-  const isOutside =
+  // Until its dependencies end it is not queued, so a queue position would mislead.
+  const awaitsDependencies =
     (lease.after || lease.after_any || lease.lease_inputs) && data?.reason && !data.before && !data.earliest_ms;
   return (
     <Card title={t("Why it waits")}>
       {waits_because && waits_because !== data?.reason && <p>{waits_because}</p>}
-      {isOutside ? <p>{data.reason}</p> : data && <Outlook preview={data} cpuOnly={!devices_min} />}
+      {awaitsDependencies ? <p>{data.reason}</p> : data && <Outlook preview={data} cpuOnly={!devices_min} />}
     </Card>
   );
 }
@@ -65,7 +65,11 @@ function Stop({ lease }: { lease: LeaseView }): JSX.Element | null {
     <p class="callout warn row spread" role="alert">
       {text}
       {(!notice || notice.cause === "funds") &&
-        (seesAll() ? <a href={link("/tenants", { tenant })}>{t("Open {name}", { name: tenant })}</a> : <TopUpLink />)}
+        (seesAllTenants() ? (
+          <a href={link("/tenants", { tenant })}>{t("Open {name}", { name: tenant })}</a>
+        ) : (
+          <TopUpLink />
+        ))}
     </p>
   );
 }
@@ -190,7 +194,7 @@ export function Details({ lease }: { lease: LeaseView }): JSX.Element {
               { title: t("Rank"), cell: ({ rank }) => rank },
               {
                 title: t("Node"),
-                cell: ({ node, label }) => (seesAll() ? <a href={link(`/nodes/${node}`)}>{label}</a> : label),
+                cell: ({ node, label }) => (seesAllTenants() ? <a href={link(`/nodes/${node}`)}>{label}</a> : label),
               },
               { title: t("Zone"), cell: ({ zone }) => zone },
               { title: t("GPUs"), cell: ({ devices }) => devices.length, minor: true },

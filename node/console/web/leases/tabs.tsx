@@ -1,4 +1,4 @@
-// Tabs whose choice lives in the address.
+// Tabs whose selection is stored in the URL.
 import type { ComponentChildren, JSX } from "preact";
 import { parameter, setParameters } from "../location";
 

@@ -2,13 +2,13 @@
 import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t } from "../text";
 import { Field } from "../ui/form";
 
 interface TenantProps {
   value: string;
-  /** What no choice means. */
+  /** The label of the empty option. */
   none: string;
   change: (tenant: string) => void;
 }
@@ -31,5 +31,5 @@ function Choice({ value, none, change }: TenantProps): JSX.Element {
 }
 
 export function TenantField(props: TenantProps): JSX.Element | null {
-  return seesAll() ? <Choice {...props} /> : null;
+  return seesAllTenants() ? <Choice {...props} /> : null;
 }

@@ -5,25 +5,29 @@ import { t } from "../text";
 import { Card } from "../ui/layout";
 import { RankField } from "./rank-field";
 import type { LeaseView } from "./status";
-import type { Ending } from "./xterm";
+import type { ExitStatus } from "./xterm";
 
 function Screen({ lease, rank, reopen }: { lease: LeaseView; rank: string; reopen: () => void }): JSX.Element {
-  const [box, [ending, setEnding], [epoch]] = [useRef<HTMLDivElement>(null), useState<Ending>(), useState(lease.epoch)];
+  const [box, [exitStatus, setExitStatus], [epoch]] = [
+    useRef<HTMLDivElement>(null),
+    useState<ExitStatus>(),
+    useState(lease.epoch),
+  ];
   const path = `/v1/leases/${lease.id}/connect?rank=${rank}`;
   useEffect(() => {
     let close: (() => void) | undefined;
     import("./xterm")
       .then(({ openTerminal }) => {
-        if (box.current) close = openTerminal(box.current, path, setEnding);
+        if (box.current) close = openTerminal(box.current, path, setExitStatus);
       })
-      .catch((error: Error) => setEnding({ error: error.message }));
+      .catch((error: Error) => setExitStatus({ error: error.message }));
     return () => close?.();
-  }, [path, box, setEnding]);
+  }, [path, box, setExitStatus]);
   const status = (): string | false => {
-    if (ending?.exit !== undefined) return t("The shell exited with code {code}.", { code: ending.exit });
+    if (exitStatus?.exit !== undefined) return t("The shell exited with code {code}.", { code: exitStatus.exit });
     // The connection to a node that has lost power stays open for a while.
     if (lease.epoch !== epoch) return t("The lease has moved, and this shell is gone.");
-    return ending !== undefined && (ending.error ?? t("The connection was closed."));
+    return exitStatus !== undefined && (exitStatus.error ?? t("The connection was closed."));
   };
   return (
     <>
@@ -45,7 +49,7 @@ function Screen({ lease, rank, reopen }: { lease: LeaseView; rank: string; reope
 }
 
 export function TerminalCard({ lease }: { lease: LeaseView }): JSX.Element {
-  const [[open, setOpen], [rank, setRank], [opened, setOpened]] = [useState(false), useState("0"), useState(0)];
+  const [[open, setOpen], [rank, setRank], [reconnects, setReconnects]] = [useState(false), useState("0"), useState(0)];
   const active = lease.status === "active";
   const actions = (
     <>
@@ -58,7 +62,7 @@ export function TerminalCard({ lease }: { lease: LeaseView }): JSX.Element {
   return (
     <Card title={t("Terminal")} actions={actions}>
       {open ? (
-        <Screen key={`${rank} ${opened}`} lease={lease} rank={rank} reopen={() => setOpened(opened + 1)} />
+        <Screen key={`${rank} ${reconnects}`} lease={lease} rank={rank} reopen={() => setReconnects(reconnects + 1)} />
       ) : (
         <p class="muted">
           {t(active ? "A shell in the workload’s directory and environment." : "Available while the lease runs.")}

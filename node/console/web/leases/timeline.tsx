@@ -1,11 +1,11 @@
-// What happened to a lease: the drawing, its outages in words, and its events.
+// What happened to a lease: a chart of its placements, a summary of each outage, and its events.
 import type { JSX } from "preact";
 import { useMemo, useState } from "preact/hooks";
 import { duration, time } from "../format";
 import { t } from "../text";
 import { Card } from "../ui/layout";
 import { Empty } from "../ui/states";
-import { places, unpack } from "./describe";
+import { abbreviateList, unpack } from "./describe";
 import { type Line, type NodeName, sentence } from "./history";
 import { Lanes } from "./lanes";
 import { fold, type Lane, type Outage, sameNodes } from "./phases";
@@ -23,20 +23,26 @@ const TONES: [RegExp, string][] = [
   [/committed/, "busy"],
 ];
 
-interface Story {
+interface TimelineProps {
   lease: LeaseView;
   lines: Line[];
   name: NodeName;
 }
 
-function Recovery({ outage, now, lease, name }: Omit<Story, "lines"> & { outage: Outage; now: number }): JSX.Element {
+function Recovery({
+  outage,
+  now,
+  lease,
+  name,
+}: Omit<TimelineProps, "lines"> & { outage: Outage; now: number }): JSX.Element {
   const { cause, fault, left, resumed, until } = outage;
   const length = { time: duration((until ?? now) - cause.at_ms) };
-  const only = (lane: Lane, other: Lane): string => {
+  const differingNodes = (lane: Lane, other: Lane): string => {
     const changed = lane.nodes.filter((node) => !other.nodes.includes(node));
-    return places((changed.length ? changed : lane.nodes).map((node) => name(node, true)));
+    return abbreviateList((changed.length ? changed : lane.nodes).map((node) => name(node, true)));
   };
-  const moved = resumed && resumed !== left && { from: only(left, resumed), to: only(resumed, left) };
+  const moved = resumed &&
+    resumed !== left && { from: differingNodes(left, resumed), to: differingNodes(resumed, left) };
   const headline = (): string => {
     if (!moved) return sentence(cause, name, lease.currency);
     if (sameNodes(left, resumed)) return t("Restarted on {nodes}", { nodes: moved.to });
@@ -66,7 +72,7 @@ function advice({ event, text }: Line): string | false {
   return (exit === "out-of-memory" || (type === "lease-ended" && !text.startsWith(`ended: ${reason}`))) && text;
 }
 
-function EventList({ lease, lines, name }: Story): JSX.Element {
+function EventList({ lease, lines, name }: TimelineProps): JSX.Element {
   const [[routine, setRoutine], [count, setCount]] = [useState(false), useState(EVENTS_STEP)];
   const isCheckpoint = (line?: Line): boolean => line?.event.type === "holdfast.checkpoint-committed";
   // Of consecutive checkpoints, only the newest matters.
@@ -114,7 +120,7 @@ function EventList({ lease, lines, name }: Story): JSX.Element {
   );
 }
 
-export function Timeline({ lease, lines, name }: Story): JSX.Element {
+export function Timeline({ lease, lines, name }: TimelineProps): JSX.Element {
   const { lanes, outages } = useMemo(() => fold(lines), [lines]);
   const now = Math.max(lease.as_of_ms ?? 0, lines.at(-1)?.at_ms ?? 0);
   const drawn = lanes.filter(({ phases }) => phases.length);

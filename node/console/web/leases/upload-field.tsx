@@ -3,32 +3,32 @@ import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { bytes, number } from "../format";
 import { type Text, t } from "../text";
-import { places } from "./describe";
-import type { Order } from "./order";
-import { type Chosen, sizeOf, upload } from "./upload";
+import { abbreviateList } from "./describe";
+import type { LeaseRequest } from "./order";
+import { type FilesByPath, sizeOf, upload } from "./upload";
 
 export interface Upload {
-  files: Chosen;
-  choose: (files: Chosen) => void;
+  files: FilesByPath;
+  choose: (files: FilesByPath) => void;
   /** Set while it runs. */
   progress?: number;
   /** Uploads the files, and returns the request that refers to them. */
-  attach: (order: Order) => Promise<Order>;
+  attach: (order: LeaseRequest) => Promise<LeaseRequest>;
 }
 
 export function useUpload(): Upload {
-  const [[files, choose], [progress, setProgress]] = [useState<Chosen>(new Map()), useState<number>()];
+  const [[files, choose], [progress, setProgress]] = [useState<FilesByPath>(new Map()), useState<number>()];
   // Leaving the page must not start a workload minutes later.
-  const [left] = useState(() => new AbortController());
-  useEffect(() => () => left.abort(), [left]);
+  const [unmounted] = useState(() => new AbortController());
+  useEffect(() => () => unmounted.abort(), [unmounted]);
   const report = (share: number): void => {
-    left.signal.throwIfAborted();
+    unmounted.signal.throwIfAborted();
     setProgress(Math.floor(share * 100) / 100);
   };
-  const attach = async (order: Order): Promise<Order> => {
+  const attach = async (order: LeaseRequest): Promise<LeaseRequest> => {
     if (!files.size) return order;
     const sent = await upload(files, order.tenant ?? undefined, report).finally(() => setProgress(undefined));
-    left.signal.throwIfAborted();
+    unmounted.signal.throwIfAborted();
     return { ...order, job: { ...order.job, upload: sent } };
   };
   return { files, choose, progress, attach };
@@ -79,7 +79,7 @@ export function UploadField({ upload }: { upload: Upload }): JSX.Element {
           <strong>
             {t("Files: {count} ({size})", { count: number(files.size), size: bytes(sizeOf(files.values())) })}
           </strong>{" "}
-          {places([...files.keys()])}
+          {abbreviateList([...files.keys()])}
         </p>
       )}
       <small class="muted">

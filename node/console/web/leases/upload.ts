@@ -7,12 +7,12 @@ import { blake3 } from "./blake3";
 const [CHUNK_BYTES, FILES_MAX, BYTES_MAX] = [2 ** 20, 100_000, 10 * 2 ** 30];
 const BATCH_BYTES = 4 * CHUNK_BYTES;
 /** The node holds chunks for ten minutes after they were last listed. */
-const ROUND_MS = 5 * 60_000;
-/** A second node may take over and lack every chunk, but not again and again. */
+const RELIST_MS = 5 * 60_000;
+/** Bounds the rounds without progress. One can follow a failover to a node that has none of the chunks. */
 const RESTARTS_MAX = 3;
 
 /** Files by their path in the working directory. */
-export type Chosen = ReadonlyMap<string, File>;
+export type FilesByPath = ReadonlyMap<string, File>;
 
 export function sizeOf(blobs: Iterable<Blob>): number {
   return [...blobs].reduce((sum, blob) => sum + blob.size, 0);
@@ -25,7 +25,7 @@ function isProgram(start: Uint8Array): boolean {
 }
 
 async function scan(
-  files: Chosen,
+  files: FilesByPath,
   advance: (bytes: number) => void,
 ): Promise<[Schemas["FileEntry"][], Map<string, Blob>]> {
   const [entries, blobs] = [new Map<string, Schemas["FileEntry"]>(), new Map<string, Blob>()];
@@ -56,7 +56,7 @@ async function scan(
   return [[...entries.values()], blobs];
 }
 
-/** Takes one request's chunks from `pending`, each behind its length. */
+/** Takes one request's chunks from `pending`, each prefixed with its length. */
 function batch(pending: Blob[]): Blob {
   const parts: BlobPart[] = [];
   for (let size = 0; pending.length && size < BATCH_BYTES; ) {
@@ -70,13 +70,14 @@ function batch(pending: Blob[]): Blob {
 
 /** Returns the upload once it is replicated. `report` gets the share that is done, and may throw to cancel. */
 export async function upload(
-  files: Chosen,
+  files: FilesByPath,
   tenant: string | undefined,
   report: (share: number) => void,
 ): Promise<Schemas["Shard"]> {
   const total = sizeOf(files.values());
   if (files.size > FILES_MAX || total > BYTES_MAX)
     throw new Error(t("An upload is limited to 100,000 files and 10 GiB."));
+  // Each byte counts twice: once when it is hashed, and once when it is sent.
   let done = 0;
   const advance = (bytes: number): void => {
     done += bytes;
@@ -84,13 +85,13 @@ export async function upload(
   };
   const [entries, blobs] = await scan(files, advance);
   const url = `/v1/uploads/chunks?${new URLSearchParams(tenant ? { tenant } : {})}`;
-  for (let restarts = 0, lacked = Infinity; restarts < RESTARTS_MAX; ) {
+  for (let restarts = 0, previouslyMissing = Infinity; restarts < RESTARTS_MAX; ) {
     const status = await body(api.POST("/v1/uploads", { params: { query: { tenant } }, body: { entries } }));
     if (status.upload) return status.upload;
     const pending = status.missing.flatMap(({ digest }) => blobs.get(digest) ?? []);
-    if (pending.length >= lacked) restarts++;
-    [lacked, done] = [pending.length, 2 * total - sizeOf(pending)];
-    for (const until = Date.now() + ROUND_MS; pending.length && Date.now() < until; ) {
+    if (pending.length >= previouslyMissing) restarts++;
+    [previouslyMissing, done] = [pending.length, 2 * total - sizeOf(pending)];
+    for (const until = Date.now() + RELIST_MS; pending.length && Date.now() < until; ) {
       const chunks = await batch(pending).arrayBuffer();
       await send(new Request(url, { method: "PUT", body: chunks }));
       advance(chunks.byteLength);

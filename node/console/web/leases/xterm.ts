@@ -4,12 +4,13 @@ import { Terminal } from "@xterm/xterm";
 import "@xterm/xterm/css/xterm.css";
 
 const SHELL = ["sh", "-c", "command -v bash >/dev/null && exec bash || exec sh"];
+/** The first byte of a binary message is its stream number. */
 const STDIN = 0;
 /** The server accepts messages of up to 1 MiB. */
 const MESSAGE_BYTES = 64 * 1_024;
 
 /** The server's last message; empty if the connection broke. */
-export interface Ending {
+export interface ExitStatus {
   exit?: number;
   error?: string;
 }
@@ -35,36 +36,36 @@ function allowStyles(): () => void {
   return () => Reflect.deleteProperty(document, "createElement");
 }
 
-function connect(terminal: Terminal, path: string, ended: (ending: Ending) => void): WebSocket {
+function connect(terminal: Terminal, path: string, ended: (exitStatus: ExitStatus) => void): WebSocket {
   const socket = new WebSocket(`${location.origin.replace(/^http/, "ws")}${path}`);
   socket.binaryType = "arraybuffer";
   const size = (): object => ({ rows: terminal.rows, columns: terminal.cols });
-  const early: (string | Uint8Array)[] = [];
+  const queued: (string | Uint8Array)[] = [];
   const send = (message: string | Uint8Array): void => {
-    if (socket.readyState === WebSocket.CONNECTING) early.push(message);
+    if (socket.readyState === WebSocket.CONNECTING) queued.push(message);
     else if (socket.readyState === WebSocket.OPEN) socket.send(message);
   };
-  const type = (data: Uint8Array): void => {
+  const sendInput = (data: Uint8Array): void => {
     for (let at = 0; at < data.length; at += MESSAGE_BYTES)
       send(Uint8Array.of(STDIN, ...data.subarray(at, at + MESSAGE_BYTES)));
   };
   send(JSON.stringify({ exec: { command: SHELL, terminal: ["xterm-256color", size()] } }));
-  terminal.onData((text) => type(new TextEncoder().encode(text)));
-  terminal.onBinary((text) => type(Uint8Array.from(text, (byte) => byte.charCodeAt(0))));
+  terminal.onData((text) => sendInput(new TextEncoder().encode(text)));
+  terminal.onBinary((text) => sendInput(Uint8Array.from(text, (byte) => byte.charCodeAt(0))));
   terminal.onResize(() => send(JSON.stringify({ resize: size() })));
-  let ending: Ending = {};
-  socket.onopen = () => early.splice(0).forEach(send);
-  socket.onclose = () => ended(ending);
+  let exitStatus: ExitStatus = {};
+  socket.onopen = () => queued.splice(0).forEach(send);
+  socket.onclose = () => ended(exitStatus);
   socket.onmessage = ({ data }: MessageEvent<string | ArrayBuffer>) => {
     if (typeof data !== "string") return terminal.write(new Uint8Array(data, 1));
-    ending = JSON.parse(data);
+    exitStatus = JSON.parse(data);
     socket.close();
   };
   return socket;
 }
 
 /** Opens a terminal in `box`, and returns a function that closes it. */
-export function openTerminal(box: HTMLElement, path: string, ended: (ending: Ending) => void): () => void {
+export function openTerminal(box: HTMLElement, path: string, ended: (exitStatus: ExitStatus) => void): () => void {
   const [restore, { fontFamily, backgroundColor }] = [allowStyles(), getComputedStyle(box)];
   const [terminal, fit] = [
     new Terminal({ fontFamily, fontSize: 13, minimumContrastRatio: 4.5, theme: { background: backgroundColor } }),

@@ -9,15 +9,15 @@ import { Copyable } from "../ui/layout";
 async function create(value: (name: string) => string): Promise<JSX.Element> {
   const [role, count] = [value("role") as Schemas["NodeRole"], Number(value("uses"))];
   // Any `uses`, even 1, lengthens the token's life from 15 minutes to a day.
-  const made = await body(
+  const created = await body(
     api.POST("/v1/tokens", { body: { kind: "join", role, uses: count > 1 ? count : undefined } }),
   );
   return (
     <>
       <p>{t("Install Holdfast on the machine and run this as root. Add --zone to name its zone.")}</p>
-      <Copyable text={`${made.join_line} --service`} />
+      <Copyable text={`${created.join_line} --service`} />
       <p class="muted">
-        {t("The token is shown only once, and expires at {time}.", { time: time(made.expires_ms ?? 0) })}
+        {t("The token is shown only once, and expires at {time}.", { time: time(created.expires_ms ?? 0) })}
       </p>
     </>
   );

@@ -11,7 +11,7 @@ import { Table } from "../ui/table";
 import { type Drain, isCordoned, type NodeView } from "./inventory";
 import { LeaseLinks, ReasonField, Warnings } from "./parts";
 
-const LEAVES: Record<string, Text> = {
+const EVICTION_TIMES: Record<string, Text> = {
   stops: "Stopping now",
   "when-placed": "Once it fits elsewhere",
   "at-deadline": "At the deadline",
@@ -84,7 +84,7 @@ export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
           columns={[
             { title: t("Lease"), cell: (row) => <LeaseLinks ids={[row.lease]} /> },
             { title: t("Tenant"), minor: true, cell: (row) => row.tenant },
-            { title: t("Leaves"), cell: (row) => word(LEAVES[row.leaves] ?? row.leaves) },
+            { title: t("Leaves"), cell: (row) => word(EVICTION_TIMES[row.leaves] ?? row.leaves) },
             { title: t("Checkpoint number"), numeric: true, cell: (row) => row.checkpoint_step ?? "–" },
           ]}
         />

@@ -1,4 +1,4 @@
-// Names events for people. Their types stay in each event's data.
+// Display titles for events. The keys are the stored event types and field names.
 import type { Schemas } from "../api/client";
 import { kindTitle } from "../billing/parts";
 import { money } from "../format";

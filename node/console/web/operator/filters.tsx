@@ -1,4 +1,4 @@
-// Filters that live in the address.
+// Filters that are stored in the URL.
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { api, body } from "../api/client";
@@ -14,7 +14,7 @@ interface Filter {
 
 export function Choice({ name, label, choices }: Filter & { choices: [value: string, title: string][] }): JSX.Element {
   const value = parameter(name);
-  // An address may name what the list lacks, and a filter must not act unseen.
+  // The URL may have a value that the list lacks, and an active filter must be visible.
   const all = !value || choices.some(([choice]) => choice === value) ? choices : [...choices, [value, value]];
   return (
     <Field label={label}>
@@ -30,8 +30,8 @@ export function Choice({ name, label, choices }: Filter & { choices: [value: str
   );
 }
 
-/** Applies on Enter, on leaving it or when emptied: half an ID would be rejected. */
-export function Typed({ name, label, example }: Filter & { example?: string }): JSX.Element {
+/** Applies on Enter, on blur or when cleared, because a partial ID would be rejected. */
+export function TextFilter({ name, label, example }: Filter & { example?: string }): JSX.Element {
   const value = parameter(name);
   const [draft, setDraft] = useState(value);
   useEffect(() => setDraft(value), [value]);

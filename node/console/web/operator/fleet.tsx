@@ -44,8 +44,10 @@ function Totals({ nodes, gpus, readings, cluster }: Inventory & { cluster?: Sche
 }
 
 function Models({ nodes, gpus }: Inventory): JSX.Element {
-  const open = new Set(nodes.filter((node) => node.status === "ready" && node.cordoned == null).map(({ id }) => id));
-  const isFree = (gpu: GpuView): boolean => !gpu.leased && gpu.grade === "healthy" && open.has(gpu.node);
+  const schedulable = new Set(
+    nodes.filter((node) => node.status === "ready" && node.cordoned == null).map(({ id }) => id),
+  );
+  const isFree = (gpu: GpuView): boolean => !gpu.leased && gpu.grade === "healthy" && schedulable.has(gpu.node);
   const rows = [...new Set(gpus.map((gpu) => gpu.model))].sort().map((model) => {
     const all = gpus.filter((gpu) => gpu.model === model);
     return {

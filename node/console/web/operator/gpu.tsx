@@ -11,7 +11,7 @@ import { DialogButton } from "../ui/form";
 import { Card, Facts, Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
 import { type GpuView, gpuName, holders, useGpus, useReadings } from "./inventory";
-import { MEASURES, MEMORY, type Measure, shown, UTILIZATION } from "./measures";
+import { formatReading, MEASURES, MEMORY, type Measure, UTILIZATION } from "./measures";
 import { Health, LeaseLinks, ReasonField } from "./parts";
 import { READING_RANGES, timeRange } from "./range";
 
@@ -19,7 +19,7 @@ const HISTORY_POLL_MS = 5_000;
 
 type Series = Schemas["SeriesSet"];
 
-/** A young GPU's data would be a dot at the edge of a day, so a mostly empty range is loaded again from its first value. */
+/** Reloads a mostly empty range from its first value, so that a new GPU's data fills the chart. */
 async function loadHistory(gpu: string, sinceMs: number): Promise<Series> {
   const from = (since_ms: number): Promise<Series> =>
     body(api.GET("/v1/gpus/{gpu}/series", { params: { path: { gpu }, query: { since_ms } } }));
@@ -32,7 +32,7 @@ function History({ gpu }: { gpu: GpuView }): JSX.Element {
   const [rangeMs, range] = timeRange(READING_RANGES, "24h");
   const load = (): Promise<Series> => loadHistory(gpu.id, Date.now() - rangeMs);
   const history = useQuery(rangeMs, load, { everyMs: HISTORY_POLL_MS, keep: true });
-  const top = (measure: Measure): number | undefined =>
+  const axisMax = (measure: Measure): number | undefined =>
     measure === UTILIZATION ? 100 : measure === MEMORY ? gpu.memory_mib / MEMORY.scale : undefined;
   return (
     <Card title={t("History")} actions={range}>
@@ -45,7 +45,7 @@ function History({ gpu }: { gpu: GpuView }): JSX.Element {
                 title={t(measure.title)}
                 unit={measure.unit}
                 times={times_ms}
-                max={top(measure)}
+                max={axisMax(measure)}
                 series={series.map((one) => ({
                   label: t(measure.title),
                   values: one[measure.field].map((raw) => (raw === null ? null : raw / measure.scale)),
@@ -59,9 +59,10 @@ function History({ gpu }: { gpu: GpuView }): JSX.Element {
   );
 }
 
-function Service({ gpu }: { gpu: GpuView }): JSX.Element {
+function HealthActions({ gpu }: { gpu: GpuView }): JSX.Element {
   const name = { gpu: `${gpu.label} · ${gpuName(gpu)}` };
-  const grade =
+  // `grade` is the API's name for a GPU's health status.
+  const setHealth =
     (grade: GpuView["grade"]) =>
     async (value: (name: string) => string): Promise<undefined> => {
       const body = { grade, reason: value("reason") };
@@ -74,7 +75,7 @@ function Service({ gpu }: { gpu: GpuView }): JSX.Element {
           label={t("Return to service")}
           title={t("Return {gpu} to service", name)}
           look="primary"
-          submit={grade("healthy")}
+          submit={setHealth("healthy")}
         >
           <p>{t("The GPU takes new leases again. Repair or reset it first if it had a fault.")}</p>
           {gpu.checks?.some(({ name }) => name === "kernel") && (
@@ -88,7 +89,7 @@ function Service({ gpu }: { gpu: GpuView }): JSX.Element {
           label={t("Take out of service")}
           title={t("Take {gpu} out of service", name)}
           look="danger"
-          submit={grade("quarantined")}
+          submit={setHealth("quarantined")}
         >
           <p>{t("The GPU is quarantined. Its workloads stop and resume elsewhere from their last checkpoint.")}</p>
           <ReasonField />
@@ -153,9 +154,9 @@ function Details({ first }: { first: GpuView }): JSX.Element {
           </span>
         </>
       }
-      actions={isOperator() && <Service gpu={gpu} />}
+      actions={isOperator() && <HealthActions gpu={gpu} />}
     >
-      <Facts items={MEASURES.map((measure) => [t(measure.title), shown(measure, reading)])} />
+      <Facts items={MEASURES.map((measure) => [t(measure.title), formatReading(measure, reading)])} />
       <GpuFacts gpu={gpu} />
       <History gpu={gpu} />
     </Page>

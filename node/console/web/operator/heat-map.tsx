@@ -7,13 +7,13 @@ import { link, parameter, setParameters } from "../location";
 import { t, word } from "../text";
 import { Card, Facts } from "../ui/layout";
 import { type Drain, type GpuView, gpuName, holders, isDown, type NodeView, type Reading } from "./inventory";
-import { MEASURES, type Measure, measured, POWER, shown, TEMPERATURE, UTILIZATION } from "./measures";
-import { GRADES, Health, NodeState, Switch } from "./parts";
-import { useRoving } from "./roving";
+import { formatReading, MEASURES, type Measure, measured, POWER, TEMPERATURE, UTILIZATION } from "./measures";
+import { HEALTH_TONES, Health, NodeState, Switch } from "./parts";
+import { useRovingTabIndex } from "./roving";
 import "./heat-map.css";
 
 /** Up to this many GPUs, cells are large and name their lease. */
-const ROOMY_GPUS = 96;
+const LARGE_CELL_GPUS_MAX = 96;
 /** The top of the power scale for a GPU that reports no limit: an H100's. */
 const DEFAULT_LIMIT_MW = 700_000;
 const COLOURINGS: Record<string, Measure> = { utilisation: UTILIZATION, temperature: TEMPERATURE, power: POWER };
@@ -39,7 +39,7 @@ function scaleOf(measure: Measure, gpus: GpuView[]): Scale {
   return { measure, bounds: [1, 2, 3, 4].map((fifths) => Math.round((top * fifths) / 5 / POWER.scale)) };
 }
 
-function holding(gpu: GpuView): string {
+function leaseText(gpu: GpuView): string {
   return holders(gpu).join(", ") || t("Not leased");
 }
 
@@ -47,31 +47,31 @@ interface CellProps {
   gpu: GpuView;
   reading?: Reading;
   scale?: Scale;
-  roomy: boolean;
+  large: boolean;
   down: boolean;
 }
 
-function Cell({ gpu, reading, scale, roomy, down }: CellProps): JSX.Element {
-  const tone = GRADES[gpu.grade];
+function Cell({ gpu, reading, scale, large, down }: CellProps): JSX.Element {
+  const tone = HEALTH_TONES[gpu.grade];
   const value = scale && measured(scale.measure, reading);
   const level =
     value === undefined ? "unread" : `level-${scale?.bounds.filter((at) => Math.round(value) >= at).length}`;
   // An unreachable node cannot report a fault, so its last "healthy" is stale.
-  const graded = !scale && !(down && tone === "good");
-  const text = graded ? word(gpu.grade) : scale ? shown(scale.measure, reading) : "–";
-  const brief = graded ? SIGNS[tone] : value === undefined ? "–" : Math.round(value);
-  const name = [`${gpu.label} ${gpuName(gpu)}`, `${text} ${holding(gpu)}`, scale && word(gpu.grade)].filter(Boolean);
+  const showsHealth = !scale && !(down && tone === "good");
+  const text = showsHealth ? word(gpu.grade) : scale ? formatReading(scale.measure, reading) : "–";
+  const brief = showsHealth ? SIGNS[tone] : value === undefined ? "–" : Math.round(value);
+  const name = [`${gpu.label} ${gpuName(gpu)}`, `${text} ${leaseText(gpu)}`, scale && word(gpu.grade)].filter(Boolean);
   return (
     <td>
       <a
         href={link(`/gpus/${gpu.id}`)}
-        class={`heat ${graded ? "graded" : level} ${tone} ${gpu.leased ? "leased" : "unleased"}`}
+        class={`heat ${showsHealth ? "graded" : level} ${tone} ${gpu.leased ? "leased" : "unleased"}`}
         tabIndex={-1}
         data-gpu={gpu.id}
         aria-label={name.join(", ")}
       >
-        {roomy ? `${text} ` : brief}
-        {roomy && <small>{holding(gpu)}</small>}
+        {large ? `${text} ` : brief}
+        {large && <small>{leaseText(gpu)}</small>}
       </a>
     </td>
   );
@@ -87,7 +87,7 @@ function Legend({ scale }: { scale?: Scale }): JSX.Element {
     </li>
   );
   const grades = (tone: string): string =>
-    Object.entries(GRADES)
+    Object.entries(HEALTH_TONES)
       .flatMap(([grade, its]) => (its === tone ? [word(grade)] : []))
       .join(", ");
   const ranges = scale && [0, ...scale.bounds].map((from, level) => [from, scale.bounds[level]] as const);
@@ -110,7 +110,7 @@ function Legend({ scale }: { scale?: Scale }): JSX.Element {
 }
 
 /** The values of the cell that has the pointer or the focus. Only this renders again when they move. */
-function Tip({ cell, gpus, readings }: Inventory & { cell: Signal<HTMLElement | null> }): JSX.Element | null {
+function Tooltip({ cell, gpus, readings }: Inventory & { cell: Signal<HTMLElement | null> }): JSX.Element | null {
   useEffect(() => {
     const dismiss = (event: KeyboardEvent): void => {
       if (event.key === "Escape") cell.value = null;
@@ -142,8 +142,11 @@ function Tip({ cell, gpus, readings }: Inventory & { cell: Signal<HTMLElement | 
         list
         items={[
           [t("Model"), gpu.model],
-          [t("Lease"), holding(gpu)],
-          ...MEASURES.map((measure): [string, string] => [t(measure.title), shown(measure, readings.get(gpu.id))]),
+          [t("Lease"), leaseText(gpu)],
+          ...MEASURES.map((measure): [string, string] => [
+            t(measure.title),
+            formatReading(measure, readings.get(gpu.id)),
+          ]),
         ]}
       />
     </div>
@@ -156,12 +159,12 @@ function grouped<T>(items: T[], key: (item: T) => string): Map<string, T[]> {
   return groups;
 }
 
-const naturally = new Intl.Collator("en", { numeric: true }).compare;
+const naturalCompare = new Intl.Collator("en", { numeric: true }).compare;
 
 function Zones({ nodes, gpus, readings, drains, scale }: Inventory & { scale?: Scale }): JSX.Element {
-  const roomy = gpus.length <= ROOMY_GPUS;
+  const large = gpus.length <= LARGE_CELL_GPUS_MAX;
   const byNode = grouped(gpus, (gpu) => gpu.node);
-  const sorted = nodes.toSorted((a, b) => naturally(a.zone, b.zone) || naturally(a.label, b.label));
+  const sorted = nodes.toSorted((a, b) => naturalCompare(a.zone, b.zone) || naturalCompare(a.label, b.label));
   const row = (node: NodeView): JSX.Element => {
     const own = byNode.get(node.id) ?? [];
     const models = [...grouped(own, (gpu) => gpu.model)].map(([model, all]) => `${all.length} × ${model}`);
@@ -175,7 +178,7 @@ function Zones({ nodes, gpus, readings, drains, scale }: Inventory & { scale?: S
           <NodeState node={node} drain={drains?.get(node.id)} quiet />
         </th>
         {own.map((gpu) => (
-          <Cell key={gpu.id} gpu={gpu} reading={readings.get(gpu.id)} scale={scale} roomy={roomy} down={isDown(node)} />
+          <Cell key={gpu.id} gpu={gpu} reading={readings.get(gpu.id)} scale={scale} large={large} down={isDown(node)} />
         ))}
       </tr>
     );
@@ -209,7 +212,7 @@ export function HeatMap(inventory: Inventory): JSX.Element {
   const measure = COLOURINGS[by];
   const scale = measure && scaleOf(measure, inventory.gpus);
   const [table, hint, cell] = [useRef<HTMLTableElement>(null), useId(), useSignal<HTMLElement | null>(null)];
-  useRoving(table);
+  useRovingTabIndex(table);
   const point = ({ target }: { target: EventTarget | null }): void => {
     cell.value = target instanceof Element ? target.closest<HTMLElement>("[data-gpu]") : null;
   };
@@ -227,7 +230,7 @@ export function HeatMap(inventory: Inventory): JSX.Element {
           ref={table}
           // biome-ignore lint/a11y/noNoninteractiveElementToInteractiveRole: ARIA's pattern for a table with one tab stop
           role="grid"
-          class={`heat-map ${inventory.gpus.length <= ROOMY_GPUS ? "roomy" : "dense"}`}
+          class={`heat-map ${inventory.gpus.length <= LARGE_CELL_GPUS_MAX ? "roomy" : "dense"}`}
           aria-label={t("Heat map")}
           aria-describedby={hint}
           onPointerMove={point}
@@ -240,7 +243,7 @@ export function HeatMap(inventory: Inventory): JSX.Element {
         <p id={hint} class="muted heat-hint">
           {t("Arrow keys move between GPUs and nodes; Enter opens one.")}
         </p>
-        <Tip {...inventory} cell={cell} />
+        <Tooltip {...inventory} cell={cell} />
       </div>
     </Card>
   );

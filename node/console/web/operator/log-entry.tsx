@@ -12,11 +12,11 @@ import { LeaseLinks } from "./parts";
 
 export type Entry = Schemas["LogEntry"];
 
-export function when({ event }: Entry): number {
+export function entryTime({ event }: Entry): number {
   return Date.parse(event.time);
 }
 
-export function what(entry: Entry): string {
+export function entryTitle(entry: Entry): string {
   return entry.sign_in ? t("Signed in") : eventTitle(entry.event);
 }
 
@@ -59,7 +59,7 @@ export function EntryDialog({ entry, close }: { entry: Entry; close: () => void 
     <dialog ref={dialog} class="log-entry" aria-labelledby={id} onClose={close}>
       <form method="dialog" class="stack">
         <div class="row spread">
-          <h2 id={id}>{what(entry)}</h2>
+          <h2 id={id}>{entryTitle(entry)}</h2>
           <button type="submit" class="small">
             {t("Close")}
           </button>
@@ -67,7 +67,7 @@ export function EntryDialog({ entry, close }: { entry: Entry; close: () => void 
         <Facts
           list
           items={[
-            [t("Time"), time(when(entry))],
+            [t("Time"), time(entryTime(entry))],
             [t("Type"), <code key="type">{eventName(event)}</code>],
             [t("ID"), event.id],
             [t("Topic"), typeTitle(event.topic)],

@@ -11,9 +11,9 @@ import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Pager, Table, usePaging } from "../ui/table";
 import { typeTitle } from "./event-title";
-import { Choice, TenantChoice, Typed } from "./filters";
+import { Choice, TenantChoice, TextFilter } from "./filters";
 import { type NodeView, useNodes } from "./inventory";
-import { Actor, type Entry, EntryDialog, Outcome, Subject, what, when } from "./log-entry";
+import { Actor, type Entry, EntryDialog, entryTime, entryTitle, Outcome, Subject } from "./log-entry";
 
 const TOPICS = ["lease", "placement", "node", "telemetry", "billing", "security", "cluster"];
 const FILTERS = ["actor", "topic", "type", "lease", "tenant", "node"];
@@ -24,10 +24,10 @@ function Filters({ audit, nodes }: { audit?: boolean; nodes?: NodeView[] }): JSX
   const clear = (): void => setParameters(Object.fromEntries(FILTERS.map((name) => [name, undefined])));
   return (
     <div class="filters log-filters">
-      {audit && <Typed name="actor" label={t("Person or token")} />}
+      {audit && <TextFilter name="actor" label={t("Person or token")} />}
       <Choice name="topic" label={t("Topic")} choices={TOPICS.map((topic) => [topic, typeTitle(topic)])} />
       <Choice name="type" label={t("Type")} choices={types.data?.map((type) => [type, typeTitle(type)]) ?? []} />
-      <Typed name="lease" label={t("Lease")} example="lease-12" />
+      <TextFilter name="lease" label={t("Lease")} example="lease-12" />
       <TenantChoice />
       <Choice name="node" label={t("Node")} choices={nodes?.map(({ id, label }) => [id, label]) ?? []} />
       <button type="button" disabled={!FILTERS.some(parameter)} onClick={clear}>
@@ -70,11 +70,11 @@ function Entries({
             : "No entries match.",
         )}
         columns={[
-          { title: t("Time"), cell: (entry) => time(when(entry)) },
+          { title: t("Time"), cell: (entry) => time(entryTime(entry)) },
           !!audit && { title: t("Who"), cell: (entry) => <Actor entry={entry} /> },
           {
             title: t(audit ? "What" : "Type"),
-            cell: what,
+            cell: entryTitle,
           },
           { title: t("Subject"), minor: true, cell: (entry) => <Subject entry={entry} nodes={nodes} /> },
           audit
@@ -138,7 +138,7 @@ export function RecentEvents({ nodes }: { nodes: NodeView[] }): JSX.Element {
     on: topics(...RECENT.topic.split(",")),
   });
   const clock = (entry: Entry): string =>
-    new Date(when(entry)).toLocaleTimeString(language.value, { hourCycle: "h23" });
+    new Date(entryTime(entry)).toLocaleTimeString(language.value, { hourCycle: "h23" });
   return (
     <Card title={t("Recent events")} actions={<a href={link("/events")}>{t("All events")}</a>}>
       <Loaded query={log}>
@@ -150,7 +150,7 @@ export function RecentEvents({ nodes }: { nodes: NodeView[] }): JSX.Element {
             empty={t("No entries match.")}
             columns={[
               { title: t("Time"), cell: clock },
-              { title: t("Type"), cell: what },
+              { title: t("Type"), cell: entryTitle },
               { title: t("Subject"), cell: (entry) => <Subject entry={entry} nodes={nodes} /> },
             ]}
           />

@@ -22,7 +22,7 @@ export function measured({ field, scale }: Measure, reading: Reading | undefined
   return raw == null ? undefined : raw / scale;
 }
 
-export function shown(measure: Measure, reading: Reading | undefined): string {
+export function formatReading(measure: Measure, reading: Reading | undefined): string {
   const value = measured(measure, reading);
   return value === undefined ? "–" : `${number(Math.round(value))} ${measure.unit}`;
 }

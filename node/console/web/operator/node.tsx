@@ -22,7 +22,7 @@ import {
   useNodes,
   useReadings,
 } from "./inventory";
-import { MEASURES, shown } from "./measures";
+import { formatReading, MEASURES } from "./measures";
 import { Health, LeaseLinks, NodeState } from "./parts";
 
 function NodeFacts({ node }: { node: NodeView }): JSX.Element {
@@ -71,7 +71,7 @@ function Gpus({ node }: { node: NodeView }): JSX.Element {
       title: t(measure.title),
       numeric: true,
       minor: true,
-      cell: (gpu) => shown(measure, isDown(node) ? undefined : readings.data?.get(gpu.id)),
+      cell: (gpu) => formatReading(measure, isDown(node) ? undefined : readings.data?.get(gpu.id)),
     }),
   );
   const name = (gpu: GpuView): JSX.Element => (

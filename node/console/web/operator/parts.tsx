@@ -8,7 +8,8 @@ import { Badge, type Tone } from "../ui/layout";
 import { type Drain, isCordoned, isDown, type NodeView } from "./inventory";
 import "./parts.css";
 
-export const GRADES: Record<Schemas["Grade"], Tone> = {
+/** `Grade` is the API's name for a GPU's health status. */
+export const HEALTH_TONES: Record<Schemas["Grade"], Tone> = {
   healthy: "good",
   suspect: "warn",
   dirty: "warn",
@@ -17,7 +18,7 @@ export const GRADES: Record<Schemas["Grade"], Tone> = {
 };
 
 export function Health({ grade }: { grade: Schemas["Grade"] }): JSX.Element {
-  return <Badge tone={GRADES[grade]}>{grade}</Badge>;
+  return <Badge tone={HEALTH_TONES[grade]}>{grade}</Badge>;
 }
 
 /** A node's status and its cordon or drain. With `quiet`, a ready node has no badge. */

@@ -42,6 +42,7 @@ function Waiting({ leases }: { leases: Schemas["QueueLease"][] }): JSX.Element {
   );
 }
 
+/** `had_device_ms` is a tenant's past GPU time, decayed with a half-life of six hours. */
 function FairShare({ tenants }: { tenants: Schemas["QueueTenant"][] }): JSX.Element {
   const hours = (ms: number): string => number(ms / 3_600_000, { minimumFractionDigits: 1, maximumFractionDigits: 1 });
   return (

@@ -1,4 +1,4 @@
-// The time range of a page's charts, which lives in the address.
+// The time range of a page's charts, which is stored in the URL.
 import type { JSX } from "preact";
 import { duration } from "../format";
 import { parseDuration } from "../leases/parse";

@@ -1,4 +1,4 @@
-// Makes the links of a table or list one tab stop, within which the arrow keys move.
+// Roving tabindex: the links of a table or list are one tab stop, and the arrow keys move between them.
 import type { RefObject } from "preact";
 import { useLayoutEffect } from "preact/hooks";
 
@@ -36,8 +36,8 @@ function move(table: Element, event: KeyboardEvent): void {
   target()?.focus();
 }
 
-/** The links must be rendered with `tabIndex={-1}`. The stop moves in the DOM, which spares a render for each key. */
-export function useRoving(table: RefObject<HTMLElement>): void {
+/** The links must be rendered with `tabIndex={-1}`. The DOM is updated directly, to avoid a render per key. */
+export function useRovingTabIndex(table: RefObject<HTMLElement>): void {
   useLayoutEffect(() => {
     const element = table.current;
     if (!element) return;

@@ -1,4 +1,4 @@
-// What became of the GPU hours of a period.
+// The utilization report: a period's GPU hours by use, model and tenant.
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
@@ -65,7 +65,7 @@ interface Point {
   busy: number | null;
 }
 
-/** Reports are sums up to now, so a step is the difference of two. */
+/** Each report is cumulative from its start until now, so a point is the difference between two reports. */
 async function trend(whole: Schemas["Utilization"], rangeMs: number): Promise<Point[]> {
   const [points, hour] = [[] as Point[], whole.until_ms - (whole.until_ms % HOUR_MS)];
   let later = { all: 0, allocated: 0, busy: 0 };

@@ -4,7 +4,7 @@ import { api, body } from "../api/client";
 import { reloadAll } from "../api/live";
 import { checkTyped, TypedName, type Values } from "../billing/inputs";
 import { link } from "../location";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Copyable } from "../ui/layout";
@@ -31,7 +31,7 @@ export function Open({ service }: Props): JSX.Element {
           ? t("This service is private. Run this on your computer to open it in your browser:")
           : t("This cluster has no domain for links. Run this on your computer to open it in your browser:")}
       </p>
-      <Copyable text={`holdfast service open ${name}${seesAll() ? ` --tenant ${tenant}` : ""}`} />
+      <Copyable text={`holdfast service open ${name}${seesAllTenants() ? ` --tenant ${tenant}` : ""}`} />
     </DialogButton>
   );
 }
@@ -68,8 +68,8 @@ export function RollBack({ service }: Props): JSX.Element | null {
   const others = service.revisions.filter((revision) => revision !== service.revision).sort((a, b) => b - a);
   if (!others.length) return null;
   const submit = async (value: Values): Promise<undefined> => {
-    const order = { revision: Number(value("revision")) || undefined };
-    await api.POST("/v1/services/{service}/rollback", { params: paramsOf(service), body: order });
+    const request = { revision: Number(value("revision")) || undefined };
+    await api.POST("/v1/services/{service}/rollback", { params: paramsOf(service), body: request });
     reloadAll();
   };
   return (

@@ -6,7 +6,7 @@ import { useAction } from "../api/query";
 import { useOffers } from "../leases/available";
 import { LiveQuote, useQuote } from "../leases/launch";
 import { type Form, HardwareFields, ImageField, Input, VariableFields } from "../leases/launch-fields";
-import { BLANK, type Draft, type Order, readDraft } from "../leases/order";
+import { BLANK, type Draft, type LeaseRequest, readDraft } from "../leases/order";
 import { TenantField } from "../leases/tenant-field";
 import { UploadField, UploadProgress, useUpload } from "../leases/upload-field";
 import { link } from "../location";
@@ -17,9 +17,12 @@ import { Failure, Loaded } from "../ui/states";
 import { RangeFields } from "./actions";
 
 /** Instances are leases of a day, which the cluster renews. */
-const TERM_MS = 86_400_000;
+const INSTANCE_LEASE_MS = 86_400_000;
 
-function serviceOrder({ label, cap_micros, kind, ...order }: Order, values: FormData): Schemas["ServiceOrder"] {
+function serviceRequest(
+  { label, cap_micros, kind, ...order }: LeaseRequest,
+  values: FormData,
+): Schemas["ServiceOrder"] {
   const value = (name: string): string => String(values.get(name) ?? "").trim();
   const [port, path] = [Number(value("port")), value("health")];
   if (kind === "session" && !order.job?.image) throw new Error(t("Give a command, an image, or both."));
@@ -27,9 +30,9 @@ function serviceOrder({ label, cap_micros, kind, ...order }: Order, values: Form
     name: label ?? "",
     instance: {
       ...order,
-      command: (kind === "session" ? [] : order.command) as Order["command"],
+      command: (kind === "session" ? [] : order.command) as LeaseRequest["command"],
       environment: port ? { ...order.environment, PORT: String(port) } : order.environment,
-      duration_ms: TERM_MS,
+      duration_ms: INSTANCE_LEASE_MS,
       isolation: "keep",
     },
     settings: { instances_min: Number(value("min")), instances_max: Number(value("max")), cap_micros },
@@ -85,7 +88,7 @@ function ServiceForm(form: Omit<Form, "errors">): JSX.Element {
     const values = new FormData(event.currentTarget);
     if (!order || action.busy) return;
     action.run(async () => {
-      const service = serviceOrder(order, values);
+      const service = serviceRequest(order, values);
       await api.POST("/v1/services", { body: { ...service, instance: await upload.attach(service.instance) } });
       location.hash = link(`/services/${service.name}`, { tenant: form.draft.tenant });
     });

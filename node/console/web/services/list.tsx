@@ -6,7 +6,7 @@ import { useQuery } from "../api/query";
 import { PagedTable } from "../billing/parts";
 import { money, number, rate } from "../format";
 import { link } from "../location";
-import { mayRent, seesAll } from "../session";
+import { mayRent, seesAllTenants } from "../session";
 import { t } from "../text";
 import { Badge, Page, type Tone } from "../ui/layout";
 import { Owner } from "../ui/share";
@@ -67,7 +67,7 @@ export function Services(): JSX.Element {
                 cell: ({ tenant, name }) => <a href={link(`/services/${name}`, { tenant })}>{name}</a>,
               },
               { title: t("Status"), cell: (service) => <Status of={service} /> },
-              seesAll() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
+              seesAllTenants() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
               services.some(({ owner }) => owner) && {
                 title: t("Owner"),
                 cell: (one) => <Owner {...one} />,

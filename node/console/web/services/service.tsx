@@ -143,7 +143,7 @@ function Details({ service }: Props): JSX.Element {
 }
 
 export function Service({ id: given }: { id: string }): JSX.Element {
-  // Unlike decodeURIComponent, this does not throw on a malformed address.
+  // Unlike decodeURIComponent, this does not throw on a malformed URL.
   const id = new URLSearchParams(`name=${given}`).get("name") || "-";
   const params = { path: { service: id }, query: { tenant: parameter("tenant") || undefined } };
   const query = useQuery(params, () => body(api.GET("/v1/services/{service}", { params })), REFRESH);

@@ -11,7 +11,7 @@ import "./storefront.css";
 
 type Public = Schemas["PublicPage"];
 
-/** The server reports no greater number to strangers. */
+/** The server caps the count of free GPUs that it shows to anonymous visitors. */
 const FREE_MAX = 8;
 const MIB = 2 ** 20;
 

@@ -5,7 +5,7 @@ import { errorMessage } from "../api/errors";
 import { type Query, useQuery } from "../api/query";
 import { PagedTable } from "../billing/parts";
 import { money, time } from "../format";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t } from "../text";
 import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
@@ -40,7 +40,7 @@ export function History({ payments }: { payments: Payment[] }): JSX.Element {
       empty={t("No online payments yet.")}
       columns={[
         { title: t("Time"), cell: ({ at_ms }) => (at_ms ? time(at_ms) : "–") },
-        seesAll() && { title: t("Tenant"), cell: ({ tenant }) => tenant, name: true },
+        seesAllTenants() && { title: t("Tenant"), cell: ({ tenant }) => tenant, name: true },
         { title: t("Reference"), cell: ({ reference }) => <code>{reference}</code>, minor: true },
         { title: t("Amount"), cell: (payment) => <Amount {...payment} />, numeric: true },
       ]}

@@ -14,7 +14,7 @@ export function brand(): string {
   return storefront.value?.name || "Holdfast";
 }
 
-/** The way to the identity provider. `tenant` switches to that tenant, or accepts its invitation. */
+/** The URL that starts single sign-on. `tenant` switches to that tenant, or accepts its invitation. */
 export function signInLink(query: { sign_up?: "true"; tenant?: string }): string {
   return link("/v1/sign-in/oidc", { ...query, language: languageCode() }).slice(1);
 }

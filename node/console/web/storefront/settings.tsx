@@ -17,7 +17,7 @@ type Settings = Schemas["Storefront"];
 type Mode = Schemas["SignUpMode"];
 
 const MODES: Record<Mode, Text> = { off: "Nobody", open: "Anyone", approval: "With approval" };
-const [PER_HOUR, PER_HOUR_MAX] = [20, 1_000_000];
+const [PER_HOUR_DEFAULT, PER_HOUR_MAX] = [20, 1_000_000];
 const STUCK_MS = 5 * 60_000;
 
 export function isStuck({ problem, oldest_ms }: Schemas["MailStatus"]): boolean {
@@ -73,7 +73,7 @@ function Inputs(given: Settings): JSX.Element {
         <Edit
           name="sign_ups_per_hour"
           label={t("Sign-ups per hour")}
-          initial={`${settings.sign_ups_per_hour ?? PER_HOUR}`}
+          initial={`${settings.sign_ups_per_hour ?? PER_HOUR_DEFAULT}`}
         />
       </div>
       <Edit
@@ -126,7 +126,7 @@ export function Storefront(): JSX.Element {
                 items={[
                   [t("Who can sign up"), t(MODES[settings.sign_up ?? "off"])],
                   [t("Allowed domains"), settings.domains?.join(", ") || t("All")],
-                  [t("Sign-ups per hour"), number(settings.sign_ups_per_hour ?? PER_HOUR)],
+                  [t("Sign-ups per hour"), number(settings.sign_ups_per_hour ?? PER_HOUR_DEFAULT)],
                   [t("All tenants can invite"), state(settings.invitations)],
                   [t("Send email"), state(settings.email)],
                   mail && mail.queued > 0 && [t("Queued emails"), number(mail.queued)],

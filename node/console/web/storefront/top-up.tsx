@@ -36,8 +36,8 @@ function Checkout({ currency, min_micros, max_micros, methods }: Schemas["TopUpM
       const amount_micros = parseAmount(amount.normalize("NFKC").trim(), currency);
       if (!isAllowed(amount_micros)) throw new Error(range);
       if (round(amount_micros, currency) !== amount_micros) throw new Error(t("The amount has too many decimals."));
-      const order = { amount_micros, method, language: languageCode() };
-      location.assign((await body(api.POST("/v1/top-ups", { body: order }))).url);
+      const request = { amount_micros, method, language: languageCode() };
+      location.assign((await body(api.POST("/v1/top-ups", { body: request }))).url);
     });
   };
   return (

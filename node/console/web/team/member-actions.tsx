@@ -1,7 +1,7 @@
 // Inviting, changing and removing a tenant's members.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { Made } from "../access/create-token";
+import { CreatedToken } from "../access/create-token";
 import { amountText, parseAmount } from "../amount";
 import { api, body, type Schemas } from "../api/client";
 import { Edit, edited, type Values } from "../billing/inputs";
@@ -23,21 +23,21 @@ async function save({ team: { tenant, currency }, done }: Props, user: string, v
     if (!edited(value, name)) return undefined;
     return value(name).trim() ? parse(value(name).trim()) : null;
   };
-  const order = {
+  const request = {
     role: edited(value, "role") ? (value("role") as Member["role"]) : undefined,
     devices_max: limit("gpus", (text) => (text === "0" ? 0 : parseCount(text, GPUS_MAX))),
     budget_micros: limit("budget", (text) => parseAmount(text, currency)),
   };
-  await api.PUT("/v1/members/{user}", { params: { path: { user }, query: { tenant } }, body: order });
+  await api.PUT("/v1/members/{user}", { params: { path: { user }, query: { tenant } }, body: request });
   done();
 }
 
 async function issueToken({ team: { tenant }, done }: Props, user: string): Promise<JSX.Element> {
-  const made = await body(
+  const created = await body(
     api.POST("/v1/members/{user}/tokens", { params: { path: { user }, query: { tenant } }, body: {} }),
   );
   done();
-  return <Made made={made} />;
+  return <CreatedToken created={created} />;
 }
 
 function Inputs({ team: { currency, sign_in_url }, member }: Pick<Props, "team"> & { member?: Member }): JSX.Element {

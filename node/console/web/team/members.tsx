@@ -6,7 +6,7 @@ import { outOf } from "../billing/account";
 import { chosenTenant, TenantChoice } from "../billing/inputs";
 import { PagedTable } from "../billing/parts";
 import { money, number } from "../format";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t } from "../text";
 import { Badge, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
@@ -58,7 +58,7 @@ export function Members(): JSX.Element {
       subtitle={t("Members spend one balance. Each sees only their own resources, and what colleagues share.")}
       actions={query.data && <Invite team={query.data} done={query.reload} />}
     >
-      {seesAll() && (
+      {seesAllTenants() && (
         <div class="filters">
           <TenantChoice fallback="default" />
         </div>

@@ -64,21 +64,28 @@ function options(labels: string[], unit: string, max: number | undefined, locale
 export function Chart({ title, unit, times, series, max }: ChartProps): JSX.Element {
   const [box, plot] = [useRef<HTMLDivElement>(null), useRef<uPlot>()];
   const hasData = series.some(({ values }) => values.some((value) => value !== null));
-  const look = JSON.stringify([series.map(({ label }) => label), unit, max, language.value, theme.value, hasData]);
+  const optionsKey = JSON.stringify([
+    series.map(({ label }) => label),
+    unit,
+    max,
+    language.value,
+    theme.value,
+    hasData,
+  ]);
   useEffect(() => {
     const element = box.current;
     if (!element) return;
-    const [labels, unit, max, locale] = JSON.parse(look);
-    const made = new uPlot(options(labels, unit, max ?? undefined, locale), undefined, element);
-    const resize = new ResizeObserver(() => made.setSize({ width: element.clientWidth, height: HEIGHT }));
+    const [labels, unit, max, locale] = JSON.parse(optionsKey);
+    const chart = new uPlot(options(labels, unit, max ?? undefined, locale), undefined, element);
+    const resize = new ResizeObserver(() => chart.setSize({ width: element.clientWidth, height: HEIGHT }));
     resize.observe(element);
-    plot.current = made;
+    plot.current = chart;
     return () => {
       resize.disconnect();
-      made.destroy();
+      chart.destroy();
       plot.current = undefined;
     };
-  }, [look, box, plot]);
+  }, [optionsKey, box, plot]);
   useEffect(() => plot.current?.setData([times, ...series.map(({ values }) => values)]));
   return (
     <figure class="chart">

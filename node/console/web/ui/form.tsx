@@ -1,4 +1,4 @@
-// Labelled inputs, and buttons that ask before they act.
+// Labelled inputs, and buttons that open a confirmation dialog.
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
 import { useAction } from "../api/query";
@@ -21,7 +21,7 @@ export function Field(props: { label: string; hint?: string; children: Component
 }
 
 interface DialogProps {
-  /** Names the button, and without `confirm` the one that submits. */
+  /** The text of the button that opens the dialog, and without `confirm` also of the submit button. */
   label: string;
   confirm?: string;
   title: string;
@@ -29,7 +29,7 @@ interface DialogProps {
   look?: string;
   /** Gets the values of the named inputs. What it returns replaces the form, as a new token does; otherwise the dialog closes. */
   submit?: (value: (name: string) => string) => Promise<JSX.Element | undefined>;
-  /** Called when the dialog closes, to cancel what `submit` still does. */
+  /** Called when the dialog closes, to cancel a `submit` in progress. */
   closed?: () => void;
   children: ComponentChildren;
 }

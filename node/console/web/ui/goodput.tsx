@@ -1,4 +1,4 @@
-// What became of the GPU time that leases held.
+// Goodput: allocated GPU time, split into productive time and each kind of overhead.
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { number, share } from "../format";

@@ -3,7 +3,7 @@ import type { ComponentChildren, JSX } from "preact";
 import { ApiError } from "../api/client";
 import type { Query } from "../api/query";
 import { link } from "../location";
-import { isAdmin, seesAll } from "../session";
+import { isAdmin, seesAllTenants } from "../session";
 import { t } from "../text";
 
 export function Loading(): JSX.Element {
@@ -18,9 +18,9 @@ export function Empty({ children }: { children: ComponentChildren }): JSX.Elemen
   return <div class="empty">{children}</div>;
 }
 
-/** The way out of a lack of funds. An operator records payments with the tenant instead. */
+/** Links to the top-up page. Operators get no link: they record payments on the tenant's page. */
 export function TopUpLink(): JSX.Element | null {
-  if (seesAll()) return null;
+  if (seesAllTenants()) return null;
   if (!isAdmin()) return <span>{t("Ask an administrator to top up.")}</span>;
   return (
     <a class="button small primary" href={link("/top-up")}>

@@ -62,6 +62,7 @@ export function Table<T>({ label, rows, rowKey, columns, empty }: TableProps<T>)
 export interface Paging {
   limit: number;
   cursor?: string;
+  /** The cursors that led to the current page; empty on the first. */
   trail: string[];
   move: (trail: string[]) => void;
 }

@@ -44,7 +44,7 @@ function Stop({ workspace, done }: Props): JSX.Element {
   );
 }
 
-/** What its state allows. */
+/** The buttons that apply in the workspace's current state. */
 export function Controls(props: Props): JSX.Element {
   const { workspace } = props;
   const { state, links } = workspace;
@@ -60,9 +60,9 @@ export function Controls(props: Props): JSX.Element {
 
 export function Fork({ workspace, snapshot }: { workspace: View; snapshot?: Snapshot }): JSX.Element {
   const submit = async (value: Values): Promise<undefined> => {
-    const order = { name: parseName(value("name").trim()), snapshot: snapshot?.id };
-    await api.POST("/v1/workspaces/{name}/fork", { params: paramsOf(workspace), body: order });
-    location.hash = link(`/workspaces/${order.name}`, { tenant: workspace.tenant });
+    const request = { name: parseName(value("name").trim()), snapshot: snapshot?.id };
+    await api.POST("/v1/workspaces/{name}/fork", { params: paramsOf(workspace), body: request });
+    location.hash = link(`/workspaces/${request.name}`, { tenant: workspace.tenant });
   };
   const title = t("Fork {name}", { name: workspace.name });
   return (

@@ -2,12 +2,12 @@
 import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
-import { chosenTenant, found, Search, TenantChoice, type Values } from "../billing/inputs";
+import { chosenTenant, filterBySearch, Search, TenantChoice, type Values } from "../billing/inputs";
 import { PagedTable, Subject } from "../billing/parts";
 import { bytes } from "../format";
 import { parseName } from "../leases/order";
 import { link, parameter } from "../location";
-import { mayRent, seesAll, session } from "../session";
+import { mayRent, seesAllTenants, session } from "../session";
 import { t } from "../text";
 import { DialogButton } from "../ui/form";
 import { Card, Page } from "../ui/layout";
@@ -25,7 +25,7 @@ const PAGE_SIZE = 12;
 export function Tile({ workspace, done }: Props): JSX.Element {
   const { name, tenant, image, owner, shared } = workspace;
   const about = [
-    seesAll() && tenant,
+    seesAllTenants() && tenant,
     owner !== session.value?.user && owner,
     image ?? t("No image"),
     shared && t("shared with team"),
@@ -57,7 +57,7 @@ export function Tile({ workspace, done }: Props): JSX.Element {
 
 function Tiles({ all, done }: { all: View[]; done: () => void }): JSX.Element {
   const paging = usePaging([chosenTenant(), parameter("q")], PAGE_SIZE);
-  const [rows, start] = [found(all, ({ name }) => name), paging.trail.length * PAGE_SIZE];
+  const [rows, start] = [filterBySearch(all, ({ name }) => name), paging.trail.length * PAGE_SIZE];
   const shown = rows.slice(start, start + PAGE_SIZE);
   if (!rows.length) return <Empty>{t(all.length ? "No workspace matches." : "No workspaces yet.")}</Empty>;
   const next = start + PAGE_SIZE < rows.length ? "more" : undefined;
@@ -109,13 +109,13 @@ function Volumes({ tenant }: { tenant?: string }): JSX.Element {
         {({ volumes }) => (
           <PagedTable
             label={t("Volumes")}
-            rows={found(volumes, ({ name }) => name)}
+            rows={filterBySearch(volumes, ({ name }) => name)}
             rowKey={({ tenant, name }) => `${tenant}/${name}`}
             filters={[tenant, parameter("q")]}
             empty={t("No volumes. Jobs and workspaces mount one with --volume NAME:/data.")}
             columns={[
               { title: t("Name"), cell: name, name: true },
-              seesAll() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
+              seesAllTenants() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
               { title: t("Used by"), cell: (volume) => <Users volume={volume} />, minor: true },
               { title: t("Files saved"), cell: saved, minor: true },
               { title: t("Size"), cell: (volume) => bytes(volume.bytes), numeric: true, minor: true },
@@ -151,7 +151,7 @@ export function Workspaces(): JSX.Element {
     >
       <search class="filters">
         <Search label={t("Search")} />
-        {seesAll() && <TenantChoice />}
+        {seesAllTenants() && <TenantChoice />}
       </search>
       <Loaded query={query}>{({ workspaces }) => <Tiles all={workspaces} done={query.reload} />}</Loaded>
       <Volumes tenant={tenant} />

@@ -5,23 +5,23 @@ import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { chosenTenant, type Values } from "../billing/inputs";
 import { type Offers, useOffers } from "../leases/available";
-import { GPUS_MAX, type Order, parseImage, parseName } from "../leases/order";
+import { GPUS_MAX, type LeaseRequest, parseImage, parseName } from "../leases/order";
 import { parseCount, parseDuration } from "../leases/parse";
 import { Price } from "../leases/quote";
-import { useSettled } from "../leases/settled";
+import { useDebounced } from "../leases/settled";
 import { t } from "../text";
 import { DialogButton, Field, PLAIN } from "../ui/form";
 import { Loaded } from "../ui/states";
 import { hardware, type Props, paramsOf, type View, Warnings } from "./status";
 
-/** Choices beside the GPU models, whose names have no colon. */
+/** Extra options of the GPU model list. Model names have no colon, so these cannot collide. */
 const [SAME, NO_GPU] = [":same", ":none"];
 const REFRESH_MS = 5_000;
 
 /** The server's default, which it shortens to fit before a reservation. */
-const DURATION = "7d";
+const DEFAULT_DURATION = "7d";
 
-type Start = Partial<Pick<Order, "duration_ms" | "devices" | "models">>;
+type Start = Partial<Pick<LeaseRequest, "duration_ms" | "devices" | "models">>;
 
 function readStart(value: Values): Start {
   const [model, duration] = [value("model"), value("duration").trim()];
@@ -32,13 +32,13 @@ function readStart(value: Values): Start {
 }
 
 /** The request to quote: a start, and the priced fields that it inherits, as in `WorkspaceStart::merged`. */
-function priced(start: Start, tenant?: string, last?: View["request"]): Order {
+function quoteRequest(start: Start, tenant?: string, last?: View["request"]): LeaseRequest {
   const inherits = (name: string): boolean =>
     /^(cap_micros|grace_ms)$/.test(name) ||
     (start.devices !== 0 && /^(plan|spot_ceiling_micros)$/.test(name)) ||
     (start.devices === undefined && /device|^(models|share_milli|compute_capability_min)$/.test(name));
   const inherited = Object.fromEntries(Object.entries(last ?? {}).filter(([name]) => inherits(name)));
-  const duration_ms = start.duration_ms ?? parseDuration(DURATION);
+  const duration_ms = start.duration_ms ?? parseDuration(DEFAULT_DURATION);
   return {
     devices: 0,
     ...inherited,
@@ -60,13 +60,13 @@ interface HardwareProps {
 function HardwareFields({ tenant, workspace, offers }: HardwareProps & Pick<Offers, "offers">): JSX.Element {
   const first = workspace ? SAME : ((offers.find(({ free }) => free) ?? offers[0])?.model ?? NO_GPU);
   const [draft, setDraft] = useState<Record<string, string>>({ model: first, count: "1", duration: "" });
-  const settled = useSettled(draft);
-  const load = async (): Promise<{ order: Order; quote: Schemas["Quote"] }> => {
-    const start = readStart((name) => settled[name] ?? "");
-    const order = priced(start, tenant, workspace?.request);
+  const debounced = useDebounced(draft);
+  const load = async (): Promise<{ order: LeaseRequest; quote: Schemas["Quote"] }> => {
+    const start = readStart((name) => debounced[name] ?? "");
+    const order = quoteRequest(start, tenant, workspace?.request);
     return { order, quote: await body(api.POST("/v1/quotes", { body: order })) };
   };
-  const quoted = useQuery(settled, load, { keep: true, everyMs: REFRESH_MS });
+  const quoted = useQuery(debounced, load, { keep: true, everyMs: REFRESH_MS });
   const change = ({ currentTarget: { name, value } }: { currentTarget: { name: string; value: string } }): void =>
     setDraft((last) => ({ ...last, [name]: value }));
   return (
@@ -89,7 +89,13 @@ function HardwareFields({ tenant, workspace, offers }: HardwareProps & Pick<Offe
           </Field>
         )}
         <Field label={t("Stop after")}>
-          <input name="duration" value={draft.duration} onInput={change} placeholder={DURATION} autocomplete="off" />
+          <input
+            name="duration"
+            value={draft.duration}
+            onInput={change}
+            placeholder={DEFAULT_DURATION}
+            autocomplete="off"
+          />
         </Field>
       </div>
       <Loaded query={quoted}>{(shown) => <Price {...shown} />}</Loaded>
@@ -108,7 +114,7 @@ function Software({ tenant }: { tenant?: string }): JSX.Element {
   const own = useQuery(query, () => body(api.GET("/v1/saved-images", { params: { query } }))).data?.images ?? [];
   const templates = useQuery(null, () => body(api.GET("/v1/templates"))).data?.templates ?? [];
   const [id, [image, setImage], [chosen, setChosen]] = [useId(), useState(""), useState<string>()];
-  const usual = templates.find(({ template }) => template.default_for?.includes(image.trim()))?.name;
+  const defaultTemplate = templates.find(({ template }) => template.default_for?.includes(image.trim()))?.name;
   return (
     <>
       <Field label={t("Image")} hint={t("Optional. A catalog name, a saved image or a registry reference.")}>
@@ -122,7 +128,7 @@ function Software({ tenant }: { tenant?: string }): JSX.Element {
       <Field label={t("Template")}>
         <select
           name="template"
-          value={chosen ?? usual ?? ""}
+          value={chosen ?? defaultTemplate ?? ""}
           onChange={(event) => setChosen(event.currentTarget.value)}
         >
           <option value="">{t("None")}</option>

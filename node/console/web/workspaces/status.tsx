@@ -5,7 +5,7 @@ import { withoutCommands } from "../api/errors";
 import type { LiveEvent } from "../api/live";
 import { bytes, duration, money, rate, time } from "../format";
 import { shellWords } from "../leases/order";
-import { seesAll } from "../session";
+import { seesAllTenants } from "../session";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
 
@@ -43,7 +43,7 @@ export function paramsOf({ name, tenant }: Pick<View, "name" | "tenant">): {
 
 /** A CLI command for a started workspace. An operator names its lease, because tenants may share a name. */
 export function command({ name, last_lease }: View, verb: string, ...more: string[]): string {
-  return shellWords(["holdfast", verb, (seesAll() && last_lease) || name, ...more]);
+  return shellWords(["holdfast", verb, (seesAllTenants() && last_lease) || name, ...more]);
 }
 
 export function isStarted({ state }: View): boolean {
@@ -63,7 +63,7 @@ export function hardware(view: View): string {
   return view.gpus === "none" ? t("No GPU") : (view.gpus ?? "–").toUpperCase().replace("X", " × ");
 }
 
-/** How much the loss of its node would take. */
+/** The age of the last save, if a node may have newer files (`dirty_on`). A node failure would lose those. */
 export function saved({ dirty_on, snapshot, saved_ms, as_of_ms }: View): string {
   if (!snapshot) return t("No snapshot");
   return dirty_on ? t("{time} ago", { time: duration(as_of_ms - saved_ms) }) : t("Up to date");

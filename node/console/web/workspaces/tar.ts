@@ -8,6 +8,7 @@ function header(name: Uint8Array, type: string, size: number, modifiedMs: number
   const put = (at: number, text: string): void => block.set(encoder.encode(text), at);
   const octal = (at: number, digits: number, value: number): void => put(at, value.toString(8).padStart(digits, "0"));
   block.set(name.subarray(0, NAME_BYTES));
+  // Field offsets: mode 100, uid 108, gid 116, size 124, mtime 136, checksum 148, type 156, magic 257.
   octal(100, 7, 0o644);
   octal(108, 7, 0);
   octal(116, 7, 0);

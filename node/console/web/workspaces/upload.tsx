@@ -9,6 +9,7 @@ import { DialogButton, Field, PLAIN } from "../ui/form";
 import type { Props, View } from "./status";
 import { tar } from "./tar";
 
+/** The first byte of a binary message is its stream number. */
 const STDIN = 0;
 /** The server accepts messages of up to 1 MiB. */
 const MESSAGE_BYTES = 512 * 1_024;
@@ -46,7 +47,7 @@ async function stream(socket: WebSocket, archive: Blob, progress: (share: number
 
 export function Upload({ workspace, done, look }: Props & { look?: string }): JSX.Element {
   const [files, directory] = [useRef<HTMLInputElement>(null), useRef<HTMLInputElement>(null)];
-  const [open, [share, setShare]] = [useRef<WebSocket>(), useState<number>()];
+  const [socketRef, [share, setShare]] = [useRef<WebSocket>(), useState<number>()];
   const { name, state, kind } = workspace;
   const submit = async (value: Values): Promise<JSX.Element> => {
     const chosen = [...(files.current?.files ?? []), ...(directory.current?.files ?? [])];
@@ -57,11 +58,12 @@ export function Upload({ workspace, done, look }: Props & { look?: string }): JS
       throw new Error(t("A workload is using it. Stop that first."));
     const size = chosen.reduce((sum, file) => sum + file.size, 0);
     const socket = connect(workspace, size);
-    open.current = socket;
+    socketRef.current = socket;
     const send = async (): Promise<void> => {
       await new Promise((resolve) => socket.addEventListener("open", resolve));
       socket.send(JSON.stringify({ put: `${value("path").trim() || "."}/` }));
       await stream(socket, tar(chosen), setShare);
+      // An empty stdin message ends a copy into a running workspace, and `exit` commits an import.
       socket.send(state === "running" ? Uint8Array.of(STDIN) : JSON.stringify({ exit: 0 }));
     };
     await Promise.all([outcome(socket), send()]).finally(() => {
@@ -73,7 +75,13 @@ export function Upload({ workspace, done, look }: Props & { look?: string }): JS
   };
   const title = t("Upload to {name}", { name });
   return (
-    <DialogButton label={t("Upload")} title={title} look={look} submit={submit} closed={() => open.current?.close()}>
+    <DialogButton
+      label={t("Upload")}
+      title={title}
+      look={look}
+      submit={submit}
+      closed={() => socketRef.current?.close()}
+    >
       <Field label={t("Files")}>
         <input type="file" multiple ref={files} />
       </Field>

@@ -95,7 +95,7 @@ function Details({ workspace }: { workspace: View }): JSX.Element {
 }
 
 export function Workspace({ id }: { id: string }): JSX.Element {
-  // Unlike decodeURIComponent, this does not throw on a malformed address.
+  // Unlike decodeURIComponent, this does not throw on a malformed URL.
   const name = new URLSearchParams(`name=${id}`).get("name") || "-";
   const params = paramsOf({ name, tenant: parameter("tenant") });
   const query = useQuery(params, () => body(api.GET("/v1/workspaces/{name}", { params })), REFRESH);
