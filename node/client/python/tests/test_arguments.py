@@ -78,14 +78,14 @@ def test_invalid_amounts(cap):
 
 def test_options():
     options = {"secrets": "KEY", "inputs": ["s3://b/set/", "s3://b/12:00:in"], "outputs": ["a:s3://b/k"], "cap": None}
-    order = _order.build("h100", "1h", "true", {**options, "memory": "16G", "gpu_memory": "80GB", "cpu": 0.5})
-    assert order["job"] == {
+    request = _order.build("h100", "1h", "true", {**options, "memory": "16G", "gpu_memory": "80GB", "cpu": 0.5})
+    assert request["job"] == {
         "split_output": True,
         "secrets": ["KEY"],
         "inputs": [{"url": "s3://b/set/", "path": "set"}, {"url": "s3://b/12:00", "path": "in"}],
         "outputs": [{"path": "a", "url": "s3://b/k"}],
     }
-    sizes = order["memory_mib_per_device"], order["device_memory_mib_min"], order["cpu_milli_per_device"]
+    sizes = request["memory_mib_per_device"], request["device_memory_mib_min"], request["cpu_milli_per_device"]
     assert sizes == (16384, 76293, 500)
     with pytest.raises(TypeError, match="unknown option 'imgae'"):
         _order.build("h100", "1h", "true", {"imgae": "x"})

@@ -19,7 +19,7 @@ def included(root):
     return {path.relative_to(root).as_posix() for path in _ignore.walk(root) if path.is_file()}
 
 
-def test_gitignore_means_what_it_does_to_git(tmp_path):
+def test_gitignore_matches_the_same_files_as_git(tmp_path):
     subprocess.run(["git", "init", "-q", tmp_path], check=True)
     rules = "*.key\n/app/top\nbuild/\n**/logs/**\n!**/logs/keep\n\\#a\nb[0-9]\nc[!x] \napp/**/deep\n# d\n\\\n{z,}\n"
     names = "a.key .b.key top sub/top build/x sub/build logs/x logs/keep #a b1 bx cx cy deep x/y/deep local sub/ok.key"
@@ -80,6 +80,7 @@ def test_an_unsafe_archive_changes_nothing(target, members):
     assert snapshot(target.parent) == before
 
 
+# The archive is truncated between its two members, or inside the second one's data.
 @pytest.mark.parametrize("size", [1024, 1537])
 def test_a_broken_connection_changes_nothing(target, size):
     def chunks():

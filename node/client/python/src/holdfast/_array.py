@@ -12,7 +12,7 @@ from ._errors import NotFoundError, RejectedError, TransferError, UnavailableErr
 from ._models import Task
 from ._transport import Params, Transport
 
-# Tasks that a message names.
+# The most tasks that one message lists.
 SHOWN_MAX = 10
 # Each unreachable task takes the whole retry period.
 UNREACHABLE_MAX = 3
@@ -30,37 +30,37 @@ def tasks(transport: Transport, array: str, status: str | None = None) -> Iterat
         start = page.get("next")
 
 
-def _listed(reasons: dict[int, str]) -> str:
+def _summarize(reasons: dict[int, str]) -> str:
     shown = ", ".join(f"{index} ({reason})" for index, reason in islice(reasons.items(), SHOWN_MAX))
     return f"{len(reasons)} task(s): {shown}{', ...' if len(reasons) > SHOWN_MAX else ''}"
 
 
 def download(transport: Transport, array: str, params: Params, path: str, to: str | os.PathLike[str]) -> Path:
-    """Copies each task's file, or its directory's contents, into `to/INDEX`, and then reports what it lacks."""
+    """Copies each task's file, or its directory's contents, into `to/INDEX`, and then reports missing ones."""
     root, copied, unreachable = Path(to).expanduser().resolve(), 0, 0
     unfinished: dict[int, str] = {}
-    lost: dict[int, str] = {}
-    for one in tasks(transport, array):
-        if one.status != "succeeded":
-            unfinished[one.index] = one.status
-        if not one.lease or one.status == "waiting":
+    failures: dict[int, str] = {}
+    for current in tasks(transport, array):
+        if current.status != "succeeded":
+            unfinished[current.index] = current.status
+        if not current.lease or current.status == "waiting":
             continue
         if unreachable == UNREACHABLE_MAX:
-            lost[one.index] = "not tried"
+            failures[current.index] = "not tried"
             continue
         try:
             _download.fetch(
-                transport, f"/v1/leases/{one.lease}/files", params, path, root / str(one.index), contents=True
+                transport, f"/v1/leases/{current.lease}/files", params, path, root / str(current.index), contents=True
             )
             copied += 1
         except (NotFoundError, RejectedError) as error:
-            if one.status == "succeeded":
-                lost[one.index] = str(error)
+            if current.status == "succeeded":
+                failures[current.index] = str(error)
         except (TransferError, UnavailableError) as error:
-            lost[one.index] = str(error)
+            failures[current.index] = str(error)
             unreachable += isinstance(error, UnavailableError)
     if unfinished and copied:
-        warnings.warn(f"{path!r} is missing or may be incomplete for {_listed(unfinished)}", stacklevel=3)
-    if lost or not copied:
-        raise TransferError(f"copied {path!r} of {copied} task(s), but not of {_listed(lost or unfinished)}")
+        warnings.warn(f"{path!r} is missing or may be incomplete for {_summarize(unfinished)}", stacklevel=3)
+    if failures or not copied:
+        raise TransferError(f"copied {path!r} of {copied} task(s), but not of {_summarize(failures or unfinished)}")
     return root

@@ -15,10 +15,10 @@ import httpx
 from . import _array, _credentials, _download, _lookup, _order, _upload
 from ._errors import NotFoundError, RejectedError, WaitTimeoutError
 from ._events import EventStream
-from ._lookup import Which
+from ._lookup import LeaseRef
 from ._models import Bill, Json, Lease, LogLine, Quote, Task, Usage, Volume, Workspace
 from ._order import Command, Options, strings
-from ._transport import PAUSE, Params, Transport, checked_request_id
+from ._transport import RETRY_DELAY, Params, Transport, checked_request_id
 from ._units import Amount, Duration
 from ._volumes import SavedImages, Volumes, Workspaces
 from ._wait import polls, seconds
@@ -62,7 +62,7 @@ class Client:
         """Closes the connections. Leases continue."""
         self._transport.close()
 
-    def _id(self, lease: Which) -> str:
+    def _id(self, lease: LeaseRef) -> str:
         return _lookup.lease_id(self._transport, lease)
 
     def _is_array(self, lease: str) -> bool:
@@ -71,21 +71,24 @@ class Client:
             return self.lease(lease).array is not None
         return False
 
-    def _order(self, gpus: str, duration: Duration, command: Command, options: Options) -> Json:
-        order = _order.build(gpus, duration, command, options)
-        _order.resolve(order, lambda lease: _lookup.lease_id(self._transport, lease, options.get("tenant")))
-        return order
+    def _build_request(self, gpus: str, duration: Duration, command: Command, options: Options) -> Json:
+        request = _order.build(gpus, duration, command, options)
+        _order.resolve(request, lambda lease: _lookup.lease_id(self._transport, lease, options.get("tenant")))
+        return request
 
-    def _upload(self, directory: str | os.PathLike[str], order: Json) -> object:
-        # A symlink may lead into either kind of input.
-        job, saved = order.get("job", {}), [{"path": one["destination"]} for one in order.get("lease_inputs", [])]
-        job = {**job, "inputs": job.get("inputs", []) + saved}
-        return _upload.upload(self._transport, directory, order.get("tenant"), job)
+    def _upload(self, directory: str | os.PathLike[str], request: Json) -> object:
+        # A symlink may point into an S3 input or into another lease's files, so the symlink check gets both.
+        job, lease_inputs = (
+            request.get("job", {}),
+            [{"path": one["destination"]} for one in request.get("lease_inputs", [])],
+        )
+        job = {**job, "inputs": job.get("inputs", []) + lease_inputs}
+        return _upload.upload(self._transport, directory, request.get("tenant"), job)
 
     def quote(self, gpus: str, duration: Duration, **options: Unpack[Options]) -> Quote:
         """Prices what `run` would lease with the same arguments. Nothing is reserved."""
-        order = self._order(gpus, duration, ["true"], options)
-        return Quote.from_json(self._transport.call("POST", "/v1/quotes", body=order))
+        request = self._build_request(gpus, duration, ["true"], options)
+        return Quote.from_json(self._transport.call("POST", "/v1/quotes", body=request))
 
     def run(
         self,
@@ -102,33 +105,33 @@ class Client:
         A string `command` runs in `sh -c`; without one, the image's own runs. The job starts in a copy of
         `directory`, or else in an empty directory.
         """
-        order = self._order(gpus, duration, command, options)
+        request = self._build_request(gpus, duration, command, options)
         if directory is not None:
-            order["job"]["upload"] = self._upload(directory, order)
-        accepted = self._transport.call("POST", "/v1/leases", body=order, request_id=checked_request_id(request_id))
+            request["job"]["upload"] = self._upload(directory, request)
+        accepted = self._transport.call("POST", "/v1/leases", body=request, request_id=checked_request_id(request_id))
         return str(accepted["lease"])
 
-    def lease(self, lease: Which) -> Lease:
+    def lease(self, lease: LeaseRef) -> Lease:
         """Reads a lease."""
         return Lease.from_json(self._transport.call("GET", f"/v1/leases/{self._id(lease)}"))
 
-    def task(self, array: Which, index: int) -> Task:
+    def task(self, array: LeaseRef, index: int) -> Task:
         """Reads a task of an array."""
         return _array.task(self._transport, self._id(array), index)
 
-    def tasks(self, array: Which, *, status: str | None = None) -> list[Task]:
+    def tasks(self, array: LeaseRef, *, status: str | None = None) -> list[Task]:
         """Lists the tasks of an array by index, or only those with a `status` such as `failed`."""
         return list(_array.tasks(self._transport, self._id(array), status))
 
-    def bill(self, lease: Which) -> Bill:
+    def bill(self, lease: LeaseRef) -> Bill:
         """Reads the bill of a lease, or of all tasks of an array."""
         return Bill.from_json(self._transport.call("GET", f"/v1/leases/{self._id(lease)}/bill"))
 
-    def wait(self, lease: Which, timeout: float | Duration | None = None) -> Lease:
+    def wait(self, lease: LeaseRef, timeout: float | Duration | None = None) -> Lease:
         """Returns the lease once it has ended, for whatever reason. A number as `timeout` is in seconds."""
         return self.wait_all([lease], timeout)[0]
 
-    def wait_all(self, leases: Iterable[Which], timeout: float | Duration | None = None) -> list[Lease]:
+    def wait_all(self, leases: Iterable[LeaseRef], timeout: float | Duration | None = None) -> list[Lease]:
         """Returns the leases in the same order once all have ended. `timeout` is for all together."""
         limit, ended = seconds(timeout), list[Lease]()
         # Names are looked up once, because a later lease may reuse one.
@@ -146,7 +149,7 @@ class Client:
                 return ended
         raise WaitTimeoutError(f"{state} after {limit:g} s, and continues")
 
-    def release(self, lease: Which, *, request_id: str | None = None) -> None:
+    def release(self, lease: LeaseRef, *, request_id: str | None = None) -> None:
         """Ends a lease, an array or one task, and stops the workload. Does nothing if that is ending or has ended."""
         found = _lookup.find(self._transport, lease)
         path = f"{found.array}/tasks/{found.index}" if isinstance(found, Task) else found
@@ -155,14 +158,14 @@ class Client:
         except (NotFoundError, RejectedError) as error:
             if isinstance(found, Task) and error.code == "array-state":
                 return
-            # A lease that ended long ago is unknown to writes, but can still be read.
-            is_late = error.code in ("lease-state", "lease-unknown")
-            if not is_late or self.lease(found).status not in ("ending", "ended"):
+            # A write to a lease that ended long ago fails with `lease-unknown`, but the lease can still be read.
+            may_have_ended = error.code in ("lease-state", "lease-unknown")
+            if not may_have_ended or self.lease(found).status not in ("ending", "ended"):
                 raise
 
     def quote_rerun(
         self,
-        array: Which,
+        array: LeaseRef,
         duration: Duration | None = None,
         *,
         cap: Amount | None = None,
@@ -172,12 +175,12 @@ class Client:
         fresh: bool = False,
     ) -> Quote:
         """Prices what `rerun` would lease with the same arguments."""
-        order = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max, env=env, fresh=fresh)
-        return Quote.from_json(self._transport.call("POST", f"/v1/leases/{self._id(array)}/rerun/quote", body=order))
+        request = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max, env=env, fresh=fresh)
+        return Quote.from_json(self._transport.call("POST", f"/v1/leases/{self._id(array)}/rerun/quote", body=request))
 
     def rerun(
         self,
-        array: Which,
+        array: LeaseRef,
         duration: Duration | None = None,
         *,
         cap: Amount | None = None,
@@ -193,16 +196,16 @@ class Client:
         What is not given repeats the last run. `directory` replaces its upload, and `env` adds or replaces variables.
         Each task resumes from its last checkpoint, unless `fresh` is set.
         """
-        order = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max, env=env, fresh=fresh)
+        request = _order.rerun(duration, cap=cap, memory=memory, running_max=running_max, env=env, fresh=fresh)
         array = self._id(array)
         if directory is not None:
-            order["upload"] = self._upload(directory, self.lease(array).raw)
+            request["upload"] = self._upload(directory, self.lease(array).raw)
         path = f"/v1/leases/{array}/rerun"
-        return str(self._transport.call("POST", path, body=order, request_id=checked_request_id(request_id))["lease"])
+        return str(self._transport.call("POST", path, body=request, request_id=checked_request_id(request_id))["lease"])
 
     def logs(
         self,
-        lease: Which,
+        lease: LeaseRef,
         *,
         follow: bool = False,
         rank: int | None = None,
@@ -235,22 +238,22 @@ class Client:
 
     def _logs(self, lease: str, task: int | None, follow: bool, filters: Params) -> Generator[LogLine, None, None]:
         path = f"/v1/leases/{lease}/logs"
-        places: dict[int, str] = {}
+        cursors: dict[int, str] = {}
         while True:
-            after = ",".join(places.values()) or None
+            after = ",".join(cursors.values()) or None
             params = {**filters, "follow": follow, "after": after}
             with suppress(httpx.RequestError), closing(self._transport.records(path, params)) as records:
                 for record in records:
                     line = LogLine(record["text"], record["rank"], record["epoch"], record.get("note"), task)
-                    places[line.rank] = f"{line.rank}:{line.epoch}:{record['position']}"
+                    cursors[line.rank] = f"{line.rank}:{line.epoch}:{record['position']}"
                     yield line
                 # A node that shuts down may end the stream early.
                 if not follow or self.lease(lease).status == "ended":
                     return
-            time.sleep(PAUSE)
+            time.sleep(RETRY_DELAY)
 
     def download(
-        self, lease: Which, path: str = ".", to: str | os.PathLike[str] = ".", *, rank: int | None = None
+        self, lease: LeaseRef, path: str = ".", to: str | os.PathLike[str] = ".", *, rank: int | None = None
     ) -> Path:
         """Copies a file or directory of the workload into the directory `to`, and returns its local path.
 
@@ -282,7 +285,7 @@ class Client:
         self,
         *,
         after: str | None = None,
-        lease: Which | None = None,
+        lease: LeaseRef | None = None,
         types: str | Sequence[str] = (),
         topics: str | Sequence[str] = (),
         tenant: str | None = None,

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ._errors import ConfigError
-from ._trust import Authority, fetch_authority
+from ._trust import ClusterCa, fetch_ca
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -27,7 +27,7 @@ ADDRESS = re.compile(r"(?:\[(?P<v6>[^]]+)\]|(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?)(?:
 @dataclass(frozen=True)
 class Credentials:
     addresses: list[str]
-    authority: Authority
+    cluster_ca: ClusterCa
     token: str = field(repr=False)
 
 
@@ -91,16 +91,16 @@ def _load(path: Path) -> Credentials:
     addresses, token = table["addresses"], table.get("token", "")
     if not isinstance(addresses, list):
         raise ConfigError(f"{path}: `addresses` must be a list of HOST:PORT")
-    authority = Authority.from_pem(str(table["ca"]), f"{path}: `ca`")
-    if authority.fingerprint != str(table["ca_fingerprint"]).strip().lower():
+    cluster_ca = ClusterCa.from_pem(str(table["ca"]), f"{path}: `ca`")
+    if cluster_ca.fingerprint != str(table["ca_fingerprint"]).strip().lower():
         raise ConfigError(f"{path}: `ca_fingerprint` does not match the certificate in `ca`")
-    return Credentials(_addresses([str(address) for address in addresses]), authority, str(token).strip())
+    return Credentials(_addresses([str(address) for address in addresses]), cluster_ca, str(token).strip())
 
 
-def _authority(ca: str | os.PathLike[str]) -> Authority:
+def _load_ca(ca: str | os.PathLike[str]) -> ClusterCa:
     if isinstance(ca, str) and "-----BEGIN" in ca:
-        return Authority.from_pem(ca, "the given CA")
-    return Authority.from_pem(_read(Path(ca)), str(ca))
+        return ClusterCa.from_pem(ca, "the given CA")
+    return ClusterCa.from_pem(_read(Path(ca)), str(ca))
 
 
 def find(
@@ -112,24 +112,24 @@ def find(
     if not context and not token.startswith("hfi."):
         token = token or os.environ.get("HOLDFAST_TOKEN", "").strip()
         address, ca = address or os.environ.get("HOLDFAST_ADDRESS"), ca or os.environ.get("HOLDFAST_CA")
-    addresses, authority = _addresses(address or []), _authority(ca) if ca else None
+    addresses, cluster_ca = _addresses(address or []), _load_ca(ca) if ca else None
 
     if token.startswith("hfi."):
         if not (match := INVITATION.fullmatch(token)) or not (addresses := addresses or _addresses(match[3])):
             raise ConfigError("malformed invitation; copy the whole line again")
-        if authority and authority.fingerprint != match[1].lower():
+        if cluster_ca and cluster_ca.fingerprint != match[1].lower():
             raise ConfigError("the invitation is for another cluster than the given CA; unset HOLDFAST_CA or `ca`")
-        return Credentials(addresses, authority or fetch_authority(addresses, match[1].lower()), match[2])
+        return Credentials(addresses, cluster_ca or fetch_ca(addresses, match[1].lower()), match[2])
 
-    if not (token and addresses and authority) and (path := _context_file(context)):
+    if not (token and addresses and cluster_ca) and (path := _context_file(context)):
         stored = _load(path)
         # A stored token is never sent to another cluster.
-        if authority is None or authority.fingerprint == stored.authority.fingerprint:
-            token, addresses, authority = token or stored.token, addresses or stored.addresses, stored.authority
-    if not (token and addresses and authority):
-        settings = {"HOLDFAST_ADDRESS": addresses, "HOLDFAST_TOKEN": token, "HOLDFAST_CA": authority}
+        if cluster_ca is None or cluster_ca.fingerprint == stored.cluster_ca.fingerprint:
+            token, addresses, cluster_ca = token or stored.token, addresses or stored.addresses, stored.cluster_ca
+    if not (token and addresses and cluster_ca):
+        settings = {"HOLDFAST_ADDRESS": addresses, "HOLDFAST_TOKEN": token, "HOLDFAST_CA": cluster_ca}
         missing = ", ".join(name for name, value in settings.items() if not value)
         raise ConfigError(f"no credentials: pass an invitation, run `holdfast login`, or set {missing}")
     if not TOKEN.fullmatch(token):
         raise ConfigError("not an access token (prefix `hfa`) or invitation (prefix `hfi`); copy all of it again")
-    return Credentials(addresses, authority, token)
+    return Credentials(addresses, cluster_ca, token)

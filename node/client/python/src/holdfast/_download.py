@@ -22,9 +22,9 @@ from ._errors import TransferError, UnavailableError
 from ._transport import Params, Transport
 
 # Seconds. The serving node may be waiting for a lost peer to time out.
-STALL = 120.0
+READ_TIMEOUT = 120.0
 ATTEMPTS = 3
-# More than the longest report after an archive.
+# An archive merged from several ranks is followed by a JSON report, the trailer. This exceeds the longest one.
 TRAILER_BYTES_MAX = 32 << 20
 
 
@@ -80,6 +80,7 @@ def _stage(archive: tarfile.TarFile, member: tarfile.TarInfo, staged: Path, dept
 
 
 def _commit(root: Path, directories: set[Path], files: dict[Path, Path]) -> None:
+    """Moves the staged files into place, after checking that no target path conflicts or crosses a symlink."""
     for path in [*directories, *files]:
         directories.update(parent for parent in path.parents if parent.is_relative_to(root))
     for path in directories:
@@ -110,12 +111,12 @@ def _check_ranks(trailer: bytearray) -> list[str]:
         report = json.loads(trailer or b"{}")
     except ValueError as error:
         raise TransferError(f"the archive is damaged: {error}") from error
-    notes: list[str] = report.get("missing", [])
+    messages: list[str] = report.get("missing", [])
     if report.get("incomplete"):
-        raise TransferError("; ".join([*notes, "pass rank= to download the other ranks"]))
+        raise TransferError("; ".join([*messages, "pass rank= to download the other ranks"]))
     if count := report.get("differing_count"):
-        notes.append(f"took the lowest rank's version of {count} path(s), such as {report['differing'][:10]}")
-    return notes
+        messages.append(f"took the lowest rank's version of {count} path(s), such as {report['differing'][:10]}")
+    return messages
 
 
 def top_name(path: str) -> str:
@@ -153,13 +154,13 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str, contents: bool = False
                         skipped.append("/".join(parts))
         except tarfile.TarError as error:
             raise TransferError(f"the archive is damaged: {error}") from error
-        # tarfile takes a cut between two members for the end; the connection reports it.
+        # tarfile mistakes truncation between two members for the end. Draining the stream raises the connection error.
         for _ in chunks:
             pass
-        notes = _check_ranks(trailer)
+        messages = _check_ranks(trailer)
         _commit(root, directories, files)
-    for note in notes:
-        warnings.warn(note, stacklevel=4)
+    for message in messages:
+        warnings.warn(message, stacklevel=4)
     if skipped:
         reason = "that lead outside the target or cannot be created"
         warnings.warn(f"skipped {len(skipped)} symlink(s) {reason}, such as {skipped[0]!r}", stacklevel=4)
@@ -171,7 +172,7 @@ def fetch(
     """Copies `path` into the directory `to`, and returns its local path."""
     root, top, params = Path(to).expanduser().resolve(), top_name(path), {"path": path, **params}
     for _ in range(ATTEMPTS):
-        response = transport.send("GET", url, params, media_type="application/x-tar", timeout=STALL, stream=True)
+        response = transport.send("GET", url, params, media_type="application/x-tar", timeout=READ_TIMEOUT, stream=True)
         with suppress(httpx.RequestError), closing(response):
             root.mkdir(parents=True, exist_ok=True)
             unpack(response.iter_bytes(), root, top, contents)

@@ -8,12 +8,13 @@ import httpx
 
 from ._errors import CompactedError
 from ._models import Event
-from ._transport import PAUSE, Params, Transport
+from ._transport import RETRY_DELAY, Params, Transport
 
 U32_MAX = 2**32 - 1
 
 
-def _order(position: str) -> tuple[int, int]:
+def _sort_key(position: str) -> tuple[int, int]:
+    """Parses `INDEX.SUB`, a Raft log index and an event of that entry. A bare `INDEX` follows all its events."""
     index, _, sub = position.partition(".")
     return int(index), int(sub or U32_MAX)
 
@@ -53,8 +54,8 @@ class EventStream(Iterator[Event]):
             self._events = None
 
     def _advance(self, position: str) -> bool:
-        """Moves forward only: a node that lags takes nothing back."""
-        is_new = self.position == "start" or _order(position) > _order(self.position)
+        """Advances `position`, and returns whether it did. A lagging node cannot move it backwards."""
+        is_new = self.position == "start" or _sort_key(position) > _sort_key(self.position)
         if is_new:
             self.position = position
         return is_new
@@ -72,13 +73,13 @@ class EventStream(Iterator[Event]):
                     elif note == "bookmark" and self._advance(record["next"]):
                         resets = 0
                     elif note == "reset" and resets < len(self._transport.addresses):
-                        # A snapshot took this node past the events; another may have them.
+                        # This node skipped the events by installing a Raft snapshot; another may have them.
                         resets += 1
                         self._transport.rotate()
                         break
                     elif note in ("compacted", "reset"):
                         raise self._compacted(record["next"])
-            time.sleep(PAUSE)
+            time.sleep(RETRY_DELAY)
 
     def _compacted(self, position: str) -> CompactedError:
         error = CompactedError(

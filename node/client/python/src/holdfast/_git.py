@@ -50,7 +50,8 @@ def _text(file: Path) -> str:
 
 
 def index(top: Path) -> list[Tracked]:
-    # Each record is `TAG MODE OBJECT STAGE\tPATH`. Assume-unchanged makes the tag lowercase.
+    # Each record is `TAG MODE OBJECT STAGE\tPATH`. Mode 160000 is a submodule.
+    # Tag S is skip-worktree, and assume-unchanged makes the tag lowercase.
     records = _run(top, "ls-files", "-z", "-v", "--stage").split("\0")[:-1]
     return [
         Tracked(top / record.partition("\t")[2], record[2:8] == "160000", record[0] in "Ss", record[0] in "Sshm")
@@ -65,8 +66,8 @@ def ignores_case(top: Path) -> bool:
 def exclude_files(top: Path) -> list[Path]:
     """The ignore files outside the working tree, lowest precedence first."""
     # In a submodule or a linked worktree, `.git` is a file that points to the real directory.
-    own = top / (_text(top / ".git").removeprefix("gitdir: ") or ".git")
-    common = own / _text(own / "commondir")
+    git_dir = top / (_text(top / ".git").removeprefix("gitdir: ") or ".git")
+    common = git_dir / _text(git_dir / "commondir")
     xdg = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     setting = _config(top, "--path", "core.excludesFile")
     if setting is None and _config(top, "--list") is None:

@@ -29,7 +29,8 @@ class Scope:
     """The rules in force in one directory. In each list, the last match wins."""
 
     git: list[Rule]
-    own: list[Rule]
+    overrides: list[Rule]
+    """From .holdfastignore files, which take precedence over `git`."""
     has_index: bool
     ignores_case: bool = False
     is_ignored: bool = False
@@ -37,7 +38,7 @@ class Scope:
 
 
 def _lines(file: Path) -> Iterator[str]:
-    # Unlike `is_file`, `access` does not raise below a directory that is closed to the user.
+    # Unlike `is_file`, `access` does not raise below a directory that the user may not access.
     data = file.read_bytes() if os.access(file, os.F_OK) and file.is_file() else b""
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     for line in re.split(r"\r?\n", data.decode(encoding, errors="replace")):
@@ -78,8 +79,8 @@ def _enter_repository(scope: Scope, top: Path) -> Scope:
 
 
 class Walk:
-    def __init__(self, root: Path, notes: list[str]) -> None:
-        self.root, self.notes = root, notes
+    def __init__(self, root: Path, warnings: list[str]) -> None:
+        self.root, self.warnings = root, warnings
         # Tracked paths, and the directories above them.
         self.tracked: set[Path] = set()
         self.submodules: set[Path] = set()
@@ -93,16 +94,17 @@ class Walk:
         if top is None:
             # Outside a repository, the directories above do not count.
             return _enter_repository(Scope([], [], has_index=False), root)
-        own = [rule for above in reversed(root.parents) for rule in _rules(above, IGNORE_FILE)]
-        scope = _enter_repository(Scope([], own, self.read_index(top)), top)
+        overrides = [rule for above in reversed(root.parents) for rule in _rules(above, IGNORE_FILE)]
+        scope = _enter_repository(Scope([], overrides, self.read_index(top)), top)
         path, git, is_ignored = top, scope.git, False
         for name in root.relative_to(top).parts:
             git = git + _rules(path, ".gitignore", scope.ignores_case)
             path /= name
             is_ignored |= bool(_excludes(git, path, True))
         if is_ignored:
-            self.notes.append(f"the repository at {top} ignores this directory, which is uploaded nevertheless")
+            self.warnings.append(f"the repository at {top} ignores this directory, which is uploaded nevertheless")
             # An unrelated repository, such as one for dotfiles that ignores `*`, must not empty the project.
+            # No pattern spells out a name of NUL bytes, so only catch-all rules match it.
             if scope.has_index and root not in self.tracked:
                 git = [rule for rule in git if not _excludes([rule], root / "\0\0", True)]
         return replace(scope, git=git)
@@ -112,7 +114,7 @@ class Walk:
         try:
             index = [entry for entry in _git.index(top) if entry.path.is_relative_to(self.root)]
         except _git.GitError as cause:
-            self.notes.append(f"committed files in {top} that match an ignore pattern are not uploaded: {cause}")
+            self.warnings.append(f"committed files in {top} that match an ignore pattern are not uploaded: {cause}")
             return False
         for entry in index:
             path = entry.path
@@ -123,7 +125,7 @@ class Walk:
         self.hidden.update(entry.path for entry in index if entry.hides_changes)
         if absent := next((entry.path for entry in index if entry.is_sparse and not os.path.lexists(entry.path)), None):
             name = absent.relative_to(self.root)
-            self.notes.append(f"files outside the sparse checkout, such as {name}, are not uploaded")
+            self.warnings.append(f"files outside the sparse checkout, such as {name}, are not uploaded")
         return True
 
     def visit(self, directory: Path, scope: Scope) -> Iterator[Path]:
@@ -133,27 +135,29 @@ class Walk:
                 scope = replace(scope, git=[], is_ignored=False)
             scope = _enter_repository(scope, directory)
         git = scope.git + _rules(directory, ".gitignore", scope.ignores_case)
-        own = scope.own + _rules(directory, IGNORE_FILE)
+        overrides = scope.overrides + _rules(directory, IGNORE_FILE)
         children = sorted(directory.iterdir())
         if not children and directory in self.submodules:
             name = directory.relative_to(self.root)
-            self.notes.append(f"submodule {name} is empty; run `git submodule update --init --recursive`")
+            self.warnings.append(f"submodule {name} is empty; run `git submodule update --init --recursive`")
         for path in children:
             is_directory = not path.is_symlink() and path.is_dir()
-            excluded = _excludes(own, path, is_directory)
+            excluded = _excludes(overrides, path, is_directory)
             is_ignored = scope.is_ignored or (excluded is None and bool(_excludes(git, path, is_directory)))
             if is_ignored and excluded is None and path in self.hidden:
                 self.withheld.append(path)
             elif path.name != ".git" and not excluded and (not is_ignored or path in self.tracked):
                 yield path
                 if is_directory:
-                    yield from self.visit(path, replace(scope, git=git, own=own, is_ignored=is_ignored))
+                    yield from self.visit(path, replace(scope, git=git, overrides=overrides, is_ignored=is_ignored))
 
 
-def walk(root: Path, notes: list[str] | None = None) -> Iterator[Path]:
+def walk(root: Path, warnings: list[str] | None = None) -> Iterator[Path]:
     """Yields the included paths below the absolute `root`, parents first, and adds warnings to `notes`."""
-    state = Walk(root, [] if notes is None else notes)
+    state = Walk(root, [] if warnings is None else warnings)
     yield from state.visit(root, state.root_scope())
     if state.withheld:
         name = state.withheld[0].relative_to(root)
-        state.notes.append(f"ignored files marked skip-worktree or assume-unchanged, such as {name}, are not uploaded")
+        state.warnings.append(
+            f"ignored files marked skip-worktree or assume-unchanged, such as {name}, are not uploaded"
+        )

@@ -89,8 +89,8 @@ class Task:
 
     @classmethod
     def from_json(cls, array: str, raw: Json) -> "Task":
-        own = {name: raw[name] for name in ("index", "status", "variables", "lease", "end_reason", "exit_code")}
-        return cls(array, **own, cost=_amount(raw["cost_micros"]), raw=raw)
+        copied = {name: raw[name] for name in ("index", "status", "variables", "lease", "end_reason", "exit_code")}
+        return cls(array, **copied, cost=_amount(raw["cost_micros"]), raw=raw)
 
 
 @dataclass(frozen=True)
@@ -227,8 +227,8 @@ class Workspace(Volume):
 
     @classmethod
     def from_json(cls, raw: Json) -> "Workspace":
-        own = {name: raw[name] for name in ("image", "gpus", "stopped_because", "ssh")}
-        return cls(**vars(Volume.from_json(raw)), **own, links={link["port"]: link["url"] for link in raw["links"]})
+        copied = {name: raw[name] for name in ("image", "gpus", "stopped_because", "ssh")}
+        return cls(**vars(Volume.from_json(raw)), **copied, links={link["port"]: link["url"] for link in raw["links"]})
 
 
 @dataclass(frozen=True)

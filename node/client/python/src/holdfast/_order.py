@@ -8,7 +8,7 @@ from itertools import groupby, islice, pairwise
 from typing import Any, TypedDict
 
 from . import _units
-from ._lookup import Which
+from ._lookup import LeaseRef
 from ._units import Amount, Duration
 
 Command = str | Sequence[str | os.PathLike[str]]
@@ -63,8 +63,8 @@ class Options(StartOptions, total=False):
     array: str | Iterable[int] | None
     matrix: Mapping[str, Iterable[object]] | None
     running_max: int | None
-    after: Which | Iterable[Which] | None
-    after_any: Which | Iterable[Which] | None
+    after: LeaseRef | Iterable[LeaseRef] | None
+    after_any: LeaseRef | Iterable[LeaseRef] | None
     wait_for_quota: bool | None
 
 
@@ -78,14 +78,14 @@ def items(value: Any) -> Iterable[Any]:
     return value if isinstance(value, Iterable) and not isinstance(value, str) else [value]
 
 
-def _bounded(values: Iterable[Any], most: int, what: str) -> list[Any]:
-    if not 1 <= len(taken := list(islice(values, most + 1))) <= most:
-        raise ValueError(f"{what} needs 1 to {most} values")
+def _bounded(values: Iterable[Any], count_max: int, what: str) -> list[Any]:
+    if not 1 <= len(taken := list(islice(values, count_max + 1))) <= count_max:
+        raise ValueError(f"{what} needs 1 to {count_max} values")
     return taken
 
 
 def _indexes(array: str | Iterable[int]) -> str:
-    """Spells indexes in Slurm's notation."""
+    """Formats indexes in Slurm's notation."""
     if isinstance(array, str):
         return array
     if not isinstance(array, Iterable):
@@ -95,7 +95,7 @@ def _indexes(array: str | Iterable[int]) -> str:
         raise ValueError(f"invalid array index {indexes[0]}; indexes start at 0")
     if len(steps := {later - index for index, later in pairwise(indexes)}) == 1:
         return f"{indexes[0]}-{indexes[-1]}:{steps.pop()}"
-    # Consecutive indexes are equally far from their positions.
+    # Within a run of consecutive indexes, the index minus its list position is constant.
     runs = ([index for _, index in run] for _, run in groupby(enumerate(indexes), lambda pair: pair[1] - pair[0]))
     return ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
 
@@ -145,50 +145,50 @@ def _secret(name: str) -> str:
     return name
 
 
-def _same(value: object) -> object:
+def _identity(value: object) -> object:
     return value
 
 
 # Each option's field in the lease request, and its conversion. The cluster validates the values.
-MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
-    "name": ("label", _same),
-    "tenant": ("tenant", _same),
+OPTION_FIELDS: dict[str, tuple[str, Callable[[Any], object]]] = {
+    "name": ("label", _identity),
+    "tenant": ("tenant", _identity),
     "image": ("job.image", lambda name: {"name": name}),
-    "entrypoint": ("entrypoint", _same),
-    "args": ("image_args", _same),
+    "entrypoint": ("entrypoint", _identity),
+    "args": ("image_args", _identity),
     "env": ("environment", dict),
     "secrets": ("job.secrets", lambda names: list(map(_secret, strings(names)))),
     "inputs": ("job.inputs", lambda texts: list(map(_input, strings(texts)))),
     "outputs": ("job.outputs", lambda texts: list(map(_output, strings(texts)))),
-    "from_workspace": ("from_workspace", _same),
-    "notify": ("notify", _same),
+    "from_workspace": ("from_workspace", _identity),
+    "notify": ("notify", _identity),
     "array": ("array", _indexes),
     "matrix": ("matrix", _matrix),
     "running_max": ("running_max", operator.index),
     "after": ("after", lambda leases: list(items(leases))),
     "after_any": ("after_any", lambda leases: list(items(leases))),
-    "wait_for_quota": ("wait_for_quota", _same),
+    "wait_for_quota": ("wait_for_quota", _identity),
     "volumes": ("job.volumes", lambda texts: list(map(_volume, strings(texts)))),
     "templates": ("templates", strings),
     "ports": ("ports", list),
     "public_ports": ("public_ports", list),
-    "checkpoints": ("checkpoints", _same),
-    "checkpoint_dir": ("checkpoint_dir", _same),
+    "checkpoints": ("checkpoints", _identity),
+    "checkpoint_dir": ("checkpoint_dir", _identity),
     "keep_checkpoints": ("keep_checkpoints_ms", _units.duration_ms),
-    "resume_from": ("resume_from", _same),
-    "retries": ("retries", _same),
+    "resume_from": ("resume_from", _identity),
+    "retries": ("retries", _identity),
     "stall": ("stall_ms", _units.duration_ms),
     "failover_after": ("failover_after_ms", lambda wait: 0 if wait in (0, "0") else _units.duration_ms(wait)),
     "grace": ("grace_ms", _units.duration_ms),
     "spot": ("plan", lambda spot: "spot" if spot else "on-demand"),
     "max_price": ("spot_ceiling_micros", lambda amount: _units.scaled(amount, 1_000_000, "max_price")),
     "cap": ("cap_micros", lambda amount: _units.scaled(amount, 1_000_000, "cap")),
-    "reservation": ("reservation", _same),
-    "priority": ("priority", _same),
-    "nodes": ("nodes", _same),
+    "reservation": ("reservation", _identity),
+    "priority": ("priority", _identity),
+    "nodes": ("nodes", _identity),
     "zones": ("zones", strings),
     "labels": ("labels", strings),
-    "rdma": ("rdma", _same),
+    "rdma": ("rdma", _identity),
     "cpu": ("cpu_milli_per_device", lambda cores: _units.scaled(cores, 1_000, "cpu")),
     "memory": ("memory_mib_per_device", lambda size: _units.mebibytes(size, 1024)),
     # A GPU that is sold as 80GB reports less than 80 GiB.
@@ -196,68 +196,68 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
 }
 
 
-def _words(command: Command) -> list[str]:
+def _argv(command: Command) -> list[str]:
     return [os.fspath(word) for word in (["sh", "-c", command] if command and isinstance(command, str) else command)]
 
 
-def _apply(order: dict[str, Any], options: Mapping[str, object], known: Collection[str]) -> None:
+def _apply(request: dict[str, Any], options: Mapping[str, object], known: Collection[str]) -> None:
     for option, value in options.items():
         if option not in known:
             raise TypeError(f"unknown option {option!r}; expected one of {', '.join(known)}")
         if value is not None:
-            member, convert = MEMBERS[option]
-            (order["job"] if member.startswith("job.") else order)[member.removeprefix("job.")] = convert(value)
-    if "spot_ceiling_micros" in order and not options.get("spot"):
+            field, convert = OPTION_FIELDS[option]
+            (request["job"] if field.startswith("job.") else request)[field.removeprefix("job.")] = convert(value)
+    if "spot_ceiling_micros" in request and not options.get("spot"):
         raise ValueError("max_price applies only to spot leases; add spot=True")
 
 
 def start(gpus: str | None, duration: Duration | None, command: Command, options: StartOptions) -> dict[str, Any]:
     """Builds a workspace's start. It has only what was given, because the rest repeats the last start."""
-    order: dict[str, Any] = {"job": {}}
-    order |= {} if gpus is None else _units.gpus(gpus)
-    order |= {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
-    order |= {"command": _words(command)} if command else {}
+    request: dict[str, Any] = {"job": {}}
+    request |= {} if gpus is None else _units.gpus(gpus)
+    request |= {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
+    request |= {"command": _argv(command)} if command else {}
     # The tenant is a query parameter.
-    _apply(order, {**options, "tenant": None}, StartOptions.__annotations__)
-    return order
+    _apply(request, {**options, "tenant": None}, StartOptions.__annotations__)
+    return request
 
 
 def rerun(duration: Duration | None, *, fresh: bool = False, **options: object) -> dict[str, Any]:
     """Builds a rerun. It has only what was given, because the rest repeats the last run."""
-    order = {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
-    _apply(order, options, MEMBERS)
-    return order | ({"fresh": True} if fresh else {})
+    request = {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
+    _apply(request, options, OPTION_FIELDS)
+    return request | ({"fresh": True} if fresh else {})
 
 
-def resolve(order: dict[str, Any], lease_id: Callable[[Which], str]) -> None:
+def resolve(request: dict[str, Any], lease_id: Callable[[LeaseRef], str]) -> None:
     """Replaces each lease that a request depends on with its ID."""
-    for member in ("after", "after_any"):
-        if leases := order.pop(member, None):
-            order[member] = list(map(lease_id, leases))
-    for source in order.get("lease_inputs", []):
+    for field in ("after", "after_any"):
+        if leases := request.pop(field, None):
+            request[field] = list(map(lease_id, leases))
+    for source in request.get("lease_inputs", []):
         source["lease"] = lease_id(source["lease"])
 
 
 def build(gpus: str, duration: Duration, command: Command, options: Options) -> dict[str, Any]:
-    order = _units.gpus(gpus)
-    order |= {"duration_ms": _units.duration_ms(duration), "job": {"split_output": True}}
+    request = _units.gpus(gpus)
+    request |= {"duration_ms": _units.duration_ms(duration), "job": {"split_output": True}}
     if not command and not options.get("image"):
         raise ValueError("a command is required")
-    order["command"] = _words(command)
+    request["command"] = _argv(command)
     inputs = strings(options.get("inputs") or [])
-    _apply(order, {**options, "inputs": [text for text in inputs if "://" in text] or None}, MEMBERS)
-    if saved := [_lease_input(text) for text in inputs if "://" not in text]:
-        order["lease_inputs"] = saved
-    if "running_max" in order:
-        if not order.keys() & {"array", "matrix"} or "%" in order.get("array", ""):
+    _apply(request, {**options, "inputs": [text for text in inputs if "://" in text] or None}, OPTION_FIELDS)
+    if lease_inputs := [_lease_input(text) for text in inputs if "://" not in text]:
+        request["lease_inputs"] = lease_inputs
+    if "running_max" in request:
+        if not request.keys() & {"array", "matrix"} or "%" in request.get("array", ""):
             raise ValueError("running_max needs a matrix, or an array without a % limit")
-        order["array"] = f"{order.get('array', '')}%{order.pop('running_max')}"
-    has_program = order["command"] and not order["command"][0].startswith("-")
-    if options.get("image") and (not has_program or order.keys() & {"entrypoint", "image_args"}):
+        request["array"] = f"{request.get('array', '')}%{request.pop('running_max')}"
+    has_program = request["command"] and not request["command"][0].startswith("-")
+    if options.get("image") and (not has_program or request.keys() & {"entrypoint", "image_args"}):
         # The working directory is the image's.
         named = [text for text in strings(options.get("outputs") or []) if text.startswith("/workspace/")]
-        order |= {"workspace_outputs": [_output(text)["path"] for text in named]} if named else {}
+        request |= {"workspace_outputs": [_output(text)["path"] for text in named]} if named else {}
     # One node needs no even split, so it also suits an elastic lease.
-    if order.get("nodes") == 1:
-        order["single_node"] = bool(order.pop("nodes"))
-    return order
+    if request.get("nodes") == 1:
+        request["single_node"] = bool(request.pop("nodes"))
+    return request

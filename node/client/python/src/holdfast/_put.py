@@ -21,12 +21,13 @@ MESSAGE_BYTES = 256 << 10
 # Seconds. A node reads nothing while the copy waits behind the tenant's other copies.
 WRITE_TIMEOUT = 600.0
 # Seconds between two checks for an early error, after which a node discards what it gets.
-CHECK_EVERY = 0.5
+ERROR_CHECK_INTERVAL = 0.5
+# The first byte of a binary message is its stream number.
 STDIN = b"\0"
 
 
 class _Socket(io.RawIOBase):
-    """A file over stream 0 of a connection."""
+    """A writable file over the stdin stream of a WebSocket connection."""
 
     def __init__(self, stream: httpcore.NetworkStream) -> None:
         self._stream, self._protocol = stream, Connection(CLIENT)
@@ -38,7 +39,7 @@ class _Socket(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         self._stream.write(self._protocol.send(BytesMessage(STDIN + data)), WRITE_TIMEOUT)
-        if time.monotonic() > self._checked + CHECK_EVERY:
+        if time.monotonic() > self._checked + ERROR_CHECK_INTERVAL:
             self._checked = time.monotonic()
             with suppress(httpcore.ReadTimeout):
                 self.receive(0.001)
@@ -59,7 +60,7 @@ class _Socket(io.RawIOBase):
 
 
 def _pack(source: Path, top: str, socket: _Socket) -> None:
-    def plain(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    def normalize(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         if member.isdev():
             warnings.warn(f"skipped {member.name!r}, which is not a file, directory or symlink", stacklevel=1)
             return None
@@ -70,7 +71,7 @@ def _pack(source: Path, top: str, socket: _Socket) -> None:
         return member
 
     with tarfile.open(fileobj=socket, mode="w|", bufsize=MESSAGE_BYTES, format=tarfile.GNU_FORMAT) as archive:
-        archive.add(source, top, filter=plain)
+        archive.add(source, top, filter=normalize)
 
 
 def put(transport: Transport, url: str, params: Params, local: str, to: str, *, commit: bool) -> None:

@@ -13,7 +13,7 @@ Tree = dict[PurePosixPath, str | None]
 
 
 def _missing(tree: Tree, link: PurePosixPath) -> PurePosixPath | None:
-    """The path that remains where resolution leaves the upload, or `link` itself for a loop."""
+    """Returns the path outside `tree` that `link` resolves to, `link` itself for a loop, or else `None`."""
     reached, rest, hops = PurePosixPath(), list(link.parts), 0
     while rest:
         name = rest.pop(0)
@@ -38,7 +38,7 @@ def unresolved(root: Path, entries: list[dict[str, Any]], job: dict[str, Any]) -
     ]
     for link, target in tree.items():
         path = _missing(tree, link) if target else None
-        if path is None or any((WORKSPACE / path).is_relative_to(WORKSPACE / above) for above in provided):
+        if path is None or any((WORKSPACE / path).is_relative_to(WORKSPACE / mount) for mount in provided):
             continue
         if path == link:
             problem = "is a loop"

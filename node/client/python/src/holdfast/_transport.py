@@ -20,10 +20,10 @@ from ._trust import CONNECT_TIMEOUT
 Params = Mapping[str, str | int | bool | None]
 
 # All times are in seconds.
-PAUSE = 0.2
-# While there are other nodes to try, one that hangs is passed over sooner.
+RETRY_DELAY = 0.2
+# While there are other nodes to try, the first round uses this shorter timeout.
 FIRST_TIMEOUT = 4.0
-# A stream carries a sign of life every 5 s.
+# A stream carries a heartbeat every 5 s.
 TIMEOUT = 15.0
 # Codes of errors that had no effect, and that another node or a later attempt may not have.
 TRANSIENT = {"busy", "not-fresh", "not-here", "node-unreachable", "job-unavailable"}
@@ -73,7 +73,7 @@ def _describe(failures: Mapping[str, Exception]) -> str:
     return "; ".join(f"{address}: {str(error) or type(error).__name__}" for address, error in failures.items())
 
 
-def _unknown(request_id: str, reason: str) -> OutcomeUnknownError:
+def _outcome_unknown(request_id: str, reason: str) -> OutcomeUnknownError:
     error = OutcomeUnknownError(f"outcome of request {request_id} is unknown ({reason}); retry with this request_id")
     error.request_id = request_id
     return error
@@ -85,10 +85,10 @@ class Transport:
         self.addresses = credentials.addresses
         self.retry_for = retry_for
         self._has_connected = False
-        self._server_name = credentials.authority.server_name
+        self._server_name = credentials.cluster_ca.server_name
         self._new_pool = partial(
             httpx.Client,
-            verify=credentials.authority.context(),
+            verify=credentials.cluster_ca.context(),
             headers={"authorization": f"Bearer {credentials.token}"},
             # Proxy variables and .netrc would divert the request or replace the token.
             trust_env=False,
@@ -133,7 +133,7 @@ class Transport:
                 # A snapshot takes as long as its files need, so `retry_for` does not limit this.
                 if error.code != "snapshot-pending":
                     raise
-            time.sleep(PAUSE)
+            time.sleep(RETRY_DELAY)
 
     def send(
         self,
@@ -177,11 +177,11 @@ class Transport:
                     if error.code not in TRANSIENT and not _is_uncertain(error):
                         # These are rejected before the cluster looks the request ID up.
                         if request_id and uncertain and (error.status in (401, 429) or error.code == "request-too-old"):
-                            raise _unknown(request_id, str(error)) from error
+                            raise _outcome_unknown(request_id, str(error)) from error
                         raise
                     failures[address] = error
                 uncertain |= _is_uncertain(failures[address])
-            self._pause(failures, deadline, request_id if uncertain else None)
+            self._wait_or_raise(failures, deadline, request_id if uncertain else None)
             limit = timeout or TIMEOUT
 
     def _attempt(self, pool: httpx.Client, address: str, request: httpx.Request, stream: bool) -> httpx.Response:
@@ -191,25 +191,25 @@ class Transport:
             with closing(response):
                 response.read()
             raise _problem(response)
-        named = []
+        advertised = []
         with suppress(ConfigError):
-            named = [parse_address(text) for text in response.headers.get("holdfast-nodes", "").split(",")]
+            advertised = [parse_address(text) for text in response.headers.get("holdfast-nodes", "").split(",")]
         # The node that responded stays first: an upload's chunks must all reach one node.
-        self.addresses = list(dict.fromkeys([address, *self.addresses, *named]))
+        self.addresses = list(dict.fromkeys([address, *self.addresses, *advertised]))
         response.extensions["address"] = address
         return response
 
-    def _pause(self, failures: Mapping[str, Exception], deadline: float, pending: str | None) -> None:
-        """Waits before the next round, or raises if there is none. `pending` is a write that may have been executed."""
+    def _wait_or_raise(self, failures: Mapping[str, Exception], deadline: float, uncertain_id: str | None) -> None:
+        """Waits before the next round, or raises. `uncertain_id` identifies a write that may have been executed."""
         problems = [error for error in failures.values() if isinstance(error, ProblemError)]
-        pause = max([PAUSE, *(problem.retry_after or 0 for problem in problems)])
+        pause = max([RETRY_DELAY, *(problem.retry_after or 0 for problem in problems)])
         untrusted = all(map(_is_untrusted, failures.values()))
         # If the only address has never accepted a connection, it is probably wrong.
         refused = not self._has_connected and [type(error) for error in failures.values()] == [httpx.ConnectError]
-        if time.monotonic() + pause < deadline and (pending or not (untrusted or refused)):
+        if time.monotonic() + pause < deadline and (uncertain_id or not (untrusted or refused)):
             time.sleep(pause)
-        elif pending:
-            raise _unknown(pending, _describe(failures))
+        elif uncertain_id:
+            raise _outcome_unknown(uncertain_id, _describe(failures))
         elif untrusted:
             raise CertificateError(f"cannot verify the server against the cluster CA ({_describe(failures)})")
         else:
@@ -217,7 +217,7 @@ class Transport:
             raise next(busy, UnavailableError(f"no node served the request ({_describe(failures)})"))
 
     def demote(self, response: httpx.Response) -> None:
-        """Tries the node that sent this response last from now on."""
+        """Moves the node that sent this response to the end of the address list."""
         self.addresses = sorted(self.addresses, key=lambda address: address == response.extensions["address"])
 
     def records(self, path: str, params: Params) -> Generator[dict[str, Any], None, None]:

@@ -13,11 +13,12 @@ from ._errors import CertificateError, ConfigError, UnavailableError
 
 CONNECT_TIMEOUT = 3.0
 PEM = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+# The DER tag of an X.509 certificate's optional version field.
 VERSION_TAG = 0xA0
 
 
 @dataclass(frozen=True)
-class Authority:
+class ClusterCa:
     """A cluster's CA certificate."""
 
     der: bytes
@@ -26,7 +27,7 @@ class Authority:
     """SHA-256 of the SubjectPublicKeyInfo, in hexadecimal."""
 
     @classmethod
-    def from_pem(cls, text: str, source: str) -> "Authority":
+    def from_pem(cls, text: str, source: str) -> "ClusterCa":
         with suppress(ValueError, IndexError, ssl.SSLError):
             der = ssl.PEM_cert_to_DER_cert(PEM.findall(text)[0])
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=der)
@@ -83,7 +84,7 @@ def _chain(address: str) -> list[str]:
         return [certificate.public_bytes() for certificate in connection._sslobj.get_unverified_chain()]
 
 
-def fetch_authority(addresses: Sequence[str], fingerprint: str) -> Authority:
+def fetch_ca(addresses: Sequence[str], fingerprint: str) -> ClusterCa:
     """Finds the CA with this fingerprint in a node's chain. Every later connection is verified against it."""
     failures = []
     for address in addresses:
@@ -94,8 +95,8 @@ def fetch_authority(addresses: Sequence[str], fingerprint: str) -> Authority:
             continue
         for pem in chain:
             with suppress(ConfigError):
-                if (authority := Authority.from_pem(pem, address)).fingerprint == fingerprint:
-                    return authority
+                if (ca := ClusterCa.from_pem(pem, address)).fingerprint == fingerprint:
+                    return ca
     if len(failures) == len(addresses):
         raise UnavailableError(f"cannot reach a node ({'; '.join(failures)})")
     raise CertificateError(f"the CA at {', '.join(addresses)} does not match the invitation; check the address")

@@ -44,7 +44,7 @@ def duration_ms(value: Duration) -> int:
 
 
 def scaled(value: Amount, unit: int, what: str) -> int:
-    """Multiplies exactly. A float counts as the digits that it prints."""
+    """Multiplies exactly. A float is taken as its decimal representation."""
     text = f"{Decimal(str(value)):f}" if isinstance(value, Decimal | float) else str(value).strip()
     if not re.fullmatch(NUMBER, text) or (product := Fraction(text) * unit).denominator != 1:
         raise ValueError(
@@ -63,7 +63,7 @@ def mebibytes(value: str, kilo: int) -> int:
 
 
 def gpus(value: str) -> dict[str, Any]:
-    """Parses a GPU request into members of a lease order."""
+    """Parses a GPU request into fields of a lease request."""
     try:
         return _gpus(str(value).strip().lower())
     except ValueError as error:
@@ -92,13 +92,13 @@ def _gpus(text: str) -> dict[str, Any]:
     counts = [int(number) for number in count.split("-")] if re.fullmatch(r"[0-9]+(-[0-9]+)?", count) else [0]
     if not 1 <= counts[0] <= counts[-1] <= GPUS_MAX or len(set(counts)) < len(counts):
         raise ValueError(f"the count must be 1 to {GPUS_MAX}, or a rising range of such counts")
-    order: dict[str, Any] = dict(zip(["devices", "devices_max"], counts, strict=False))
+    fields: dict[str, Any] = dict(zip(["devices", "devices_max"], counts, strict=False))
     models, colon, part = rest.partition(":")
     profile = part if MIG_PROFILE.fullmatch(part) else ""
     if colon and not profile:
         if counts != [1] or not re.fullmatch(r"[0-9]{1,2}(\.[0-9])?%", part) or not Fraction(part[:-1]):
             raise ValueError("after the colon comes a MIG profile, or 0.1% to 99.9% of a single GPU")
-        order["share_milli"] = int(Fraction(part[:-1]) * 10)
+        fields["share_milli"] = int(Fraction(part[:-1]) * 10)
     if models.startswith("(") and models.endswith(")"):
         models = models[1:-1]
     if models == "any" and profile:
@@ -106,7 +106,7 @@ def _gpus(text: str) -> dict[str, Any]:
     names = [] if models == "any" else [_model(word.strip(), profile) for word in re.split(r"[|,]", models)]
     if len(set(names)) < len(names):
         raise ValueError("a model is listed twice")
-    return order | {"models": names}
+    return fields | {"models": names}
 
 
 def _model(word: str, profile: str) -> str:

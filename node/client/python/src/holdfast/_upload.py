@@ -16,7 +16,7 @@ from blake3 import blake3
 from ._errors import TransferError
 from ._ignore import walk
 from ._symlinks import unresolved
-from ._transport import PAUSE, Params, Transport
+from ._transport import RETRY_DELAY, Params, Transport
 
 CHUNK_BYTES = 1 << 20
 BATCH_BYTES = 4 << 20
@@ -26,12 +26,12 @@ SCANNED_MAX = 2 * FILES_MAX
 WARNINGS_MAX = 10
 BYTES_MAX = 10 << 30
 # Seconds. A node holds chunks for ten minutes after they were last listed.
-ROUND = 300.0
+RELIST_INTERVAL = 300.0
 # Seconds. A little more than a node allows a request by default.
 TIMEOUT = 35.0
 
 # The file and offset of each digest.
-Places = dict[str, tuple[Path, int]]
+ChunkLocations = dict[str, tuple[Path, int]]
 
 
 def _heaviest(weights: dict[Path, int], root: Path, unit: Callable[[int], str]) -> str:
@@ -42,6 +42,7 @@ def _heaviest(weights: dict[Path, int], root: Path, unit: Callable[[int], str]) 
         for depth in range(len(parts)):
             totals[parts[: depth + 1]] += weight
     tops = [parts for parts, _ in totals.most_common() if len(parts) == 1][:3]
+    # Directories with at most 5 % of the heaviest one's weight are left out.
     narrowed = [
         max(parts for parts in totals if parts[:1] == top and totals[parts] >= 0.9 * totals[top])
         for top in tops
@@ -64,15 +65,15 @@ def _check_limits(root: Path, found: dict[Path, os.stat_result]) -> None:
     raise TransferError(f"{root} has more than {limits} ({cause}); exclude some in .holdfastignore")
 
 
-def _scan(root: Path, job: dict[str, Any], notes: list[str]) -> tuple[list[dict[str, Any]], Places]:
+def _scan(root: Path, job: dict[str, Any], messages: list[str]) -> tuple[list[dict[str, Any]], ChunkLocations]:
     if root == root.parent or root == Path.home().resolve():
         raise TransferError(f"not uploading {root}, which may hold your keys; pass a project directory")
-    found = {path: path.lstat() for path in islice(walk(root, notes), SCANNED_MAX)}
+    found = {path: path.lstat() for path in islice(walk(root, messages), SCANNED_MAX)}
     _check_limits(root, found)
     if not found and any(path.name != ".git" for path in root.iterdir()):
-        notes.append("every file in this directory is ignored, so nothing is uploaded")
+        messages.append("every file in this directory is ignored, so nothing is uploaded")
     entries = []
-    places: Places = {}
+    locations: ChunkLocations = {}
     for path, status in found.items():
         name = path.relative_to(root).as_posix()
         if name.encode(errors="replace").decode() != name:
@@ -83,24 +84,24 @@ def _scan(root: Path, job: dict[str, Any], notes: list[str]) -> tuple[list[dict[
         elif stat.S_ISLNK(status.st_mode):
             entries.append(entry | {"link": path.readlink().as_posix()})
         elif stat.S_ISREG(status.st_mode):
-            entries.append(entry | {"chunks": _hash(path, status.st_size, places)})
-    notes.extend(unresolved(root, entries, job))
-    return entries, places
+            entries.append(entry | {"chunks": _hash(path, status.st_size, locations)})
+    messages.extend(unresolved(root, entries, job))
+    return entries, locations
 
 
-def _hash(path: Path, size: int, places: Places) -> list[dict[str, Any]]:
+def _hash(path: Path, size: int, locations: ChunkLocations) -> list[dict[str, Any]]:
     chunks = []
     with path.open("rb") as file:
         for offset in range(0, size, CHUNK_BYTES):
             if data := file.read(CHUNK_BYTES):
                 digest = blake3(data).hexdigest()
-                places[digest] = (path, offset)
+                locations[digest] = (path, offset)
                 chunks.append({"digest": digest, "bytes": len(data)})
     return chunks
 
 
-def _reread(chunk: dict[str, Any], places: Places) -> bytes:
-    path, offset = places[chunk["digest"]]
+def _reread(chunk: dict[str, Any], locations: ChunkLocations) -> bytes:
+    path, offset = locations[chunk["digest"]]
     with path.open("rb") as file:
         file.seek(offset)
         data = file.read(chunk["bytes"])
@@ -109,10 +110,10 @@ def _reread(chunk: dict[str, Any], places: Places) -> bytes:
     return data
 
 
-def _send(transport: Transport, params: Params, missing: list[dict[str, Any]], places: Places) -> None:
-    batch, deadline = bytearray(), time.monotonic() + ROUND
+def _send(transport: Transport, params: Params, missing: list[dict[str, Any]], locations: ChunkLocations) -> None:
+    batch, deadline = bytearray(), time.monotonic() + RELIST_INTERVAL
     for count, chunk in enumerate(missing, 1):
-        data = _reread(chunk, places)
+        data = _reread(chunk, locations)
         batch += len(data).to_bytes(4, "big") + data
         if len(batch) >= BATCH_BYTES or count == len(missing):
             binary = "application/octet-stream"
@@ -126,19 +127,19 @@ def upload(
     transport: Transport, directory: str | os.PathLike[str], tenant: str | None, job: dict[str, Any] | None = None
 ) -> Any:
     """Returns the `job.upload` of a request once it is replicated, or `None` for an empty directory."""
-    notes: list[str] = []
-    entries, places = _scan(Path(directory).expanduser().resolve(), job or {}, notes)
-    if len(notes) > WARNINGS_MAX:
-        notes[WARNINGS_MAX:] = [f"and {len(notes) - WARNINGS_MAX} more; `holdfast run --dry-run` lists them"]
-    for note in notes:
-        warnings.warn("".join(c if c.isprintable() else "\ufffd" for c in note), stacklevel=3)
+    messages: list[str] = []
+    entries, locations = _scan(Path(directory).expanduser().resolve(), job or {}, messages)
+    if len(messages) > WARNINGS_MAX:
+        messages[WARNINGS_MAX:] = [f"and {len(messages) - WARNINGS_MAX} more; `holdfast run --dry-run` lists them"]
+    for message in messages:
+        warnings.warn("".join(c if c.isprintable() else "\ufffd" for c in message), stacklevel=3)
     listing, params = json.dumps({"entries": entries}).encode(), {"tenant": tenant}
     while entries:
         status = transport.send("POST", "/v1/uploads", params, listing, timeout=TIMEOUT).json()
         if status.get("upload"):
             return status["upload"]
         if status["missing"]:
-            _send(transport, params, status["missing"], places)
+            _send(transport, params, status["missing"], locations)
         else:
-            time.sleep(PAUSE)
+            time.sleep(RETRY_DELAY)
     return None

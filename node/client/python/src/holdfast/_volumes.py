@@ -69,7 +69,7 @@ class _Directories(_Collection[T]):
     def restore(
         self, name: str, snapshot: int | Snapshot, *, tenant: str | None = None, request_id: str | None = None
     ) -> T:
-        """Makes a snapshot current, unless a lease writes."""
+        """Makes a snapshot current, unless a lease has write access."""
         self._write("POST", self._path(name, "/restore"), tenant, request_id, {"snapshot": _snapshot_id(snapshot)})
         return self.get(name, tenant=tenant)
 
@@ -103,6 +103,7 @@ class _Directories(_Collection[T]):
             current = self.get(name, tenant=tenant)
             if current.lease and current.state == "running":
                 return _download.fetch(self._transport, f"/v1/leases/{current.lease.id}/files", {}, path, to)
+            # `dirty_on` is set while a node may have changes that no snapshot contains.
             if current.raw["dirty_on"]:
                 self._write("POST", self._path(name, "/snapshots"), tenant, None)
         params = {"tenant": tenant, "snapshot": _snapshot_id(snapshot)}
@@ -143,7 +144,7 @@ class Workspaces(_Directories[Workspace]):
         body["name"] = name
         body["job"] |= {"image": {"name": image}} if image else {}
         self._write("POST", "/v1/workspaces", tenant := options.get("tenant"), request_id, body)
-        return self._started(name, tenant, limit) if wait else self.get(name, tenant=tenant)
+        return self._wait_until_running(name, tenant, limit) if wait else self.get(name, tenant=tenant)
 
     def start(
         self,
@@ -159,9 +160,9 @@ class Workspaces(_Directories[Workspace]):
         """Starts a stopped workspace, by default with its last GPUs and options. With `wait`, returns once it runs."""
         body, limit = _order.start(gpus, duration, (), options), seconds(timeout)
         self._write("POST", self._path(name, "/start"), tenant := options.get("tenant"), request_id, body)
-        return self._started(name, tenant, limit) if wait else self.get(name, tenant=tenant)
+        return self._wait_until_running(name, tenant, limit) if wait else self.get(name, tenant=tenant)
 
-    def _started(self, name: str, tenant: str | None, limit: float | None) -> Workspace:
+    def _wait_until_running(self, name: str, tenant: str | None, limit: float | None) -> Workspace:
         for _ in polls(limit):
             current = self.get(name, tenant=tenant)
             if current.state == "running":

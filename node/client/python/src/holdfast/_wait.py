@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator
 
-from ._transport import PAUSE
+from ._transport import RETRY_DELAY
 from ._units import Duration, duration_ms
 
 # A number is in seconds.
@@ -19,7 +19,7 @@ def seconds(timeout: Timeout) -> float | None:
 
 def polls(limit: float | None) -> Iterator[None]:
     """Yields at once, and then after each pause until `limit` seconds have passed."""
-    deadline, pause = time.monotonic() + (float("inf") if limit is None else limit), PAUSE
+    deadline, pause = time.monotonic() + (float("inf") if limit is None else limit), RETRY_DELAY
     yield
     while (left := deadline - time.monotonic()) > 0:
         time.sleep(min(pause, left))
