@@ -15,10 +15,10 @@ from transformers.trainer_utils import get_last_checkpoint
 
 CHECKPOINTS, ADAPTER = Path("checkpoints"), Path("adapter")
 REVISION = os.environ.get("MODEL_REVISION", "main")
-# The label of a token that is not learned.
+# The label of a token that the loss ignores.
 IGNORED = -100
-# More held-back examples make the loss no more telling, only slower to compute.
-HELD_BACK_MAX = 500
+# A larger validation set makes the loss slower to compute, but hardly more accurate.
+EVAL_EXAMPLES_MAX = 500
 PLAIN_TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}"
     "{% if message.role == 'assistant' %}{{ eos_token }}{% endif %}{{ '\\n' }}{% endfor %}"
@@ -27,13 +27,13 @@ PLAIN_TEMPLATE = (
 Example = dict[str, list[int]]
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     if os.environ.get("RANK", "0") == "0":
         print(text, flush=True)
 
 
 def encode(record: dict[str, Any], tokenizer: Any) -> Example:
-    """Tokenizes an example. Of a conversation, only the assistant's turns without weight 0 are learned."""
+    """Tokenizes an example. In a conversation, the loss covers only assistant turns whose weight is not 0."""
     if "text" in record:
         tokens = tokenizer(record["text"] + (tokenizer.eos_token or ""))["input_ids"]
         return {"input_ids": tokens, "labels": tokens}
@@ -55,19 +55,21 @@ def encode(record: dict[str, Any], tokenizer: Any) -> Example:
 
 
 def load_examples(tokenizer: Any) -> tuple[list[Example], list[Example]]:
-    """Returns the examples to train on and those held back, the same at every restart."""
+    """Returns the training and validation sets. The split is the same at every restart."""
     context = int(os.environ["CONTEXT"])
     with Path(os.environ["DATA"]).open(encoding="utf-8") as lines:
-        whole = [encode(json.loads(line), tokenizer) for line in lines if line.strip()]
-    cut = [{name: tokens[:context] for name, tokens in example.items()} for example in whole]
-    examples = [example for example in cut if any(label != IGNORED for label in example["labels"][1:])]
-    if long := sum(len(example["input_ids"]) > context for example in whole):
-        say(f"warning: {long} examples were cut to {context} tokens; {len(cut) - len(examples)} lost their answer")
+        encoded = [encode(json.loads(line), tokenizer) for line in lines if line.strip()]
+    truncated = [{name: tokens[:context] for name, tokens in example.items()} for example in encoded]
+    examples = [example for example in truncated if any(label != IGNORED for label in example["labels"][1:])]
+    if long := sum(len(example["input_ids"]) > context for example in encoded):
+        log(
+            f"warning: {long} examples were cut to {context} tokens; {len(truncated) - len(examples)} lost their answer"
+        )
     if len(examples) < 2:
         raise SystemExit("fewer than two examples have tokens to learn; raise the context")
     random.Random(0).shuffle(examples)
-    held = min(max(1, round(len(examples) * float(os.environ["HOLDOUT"]))), HELD_BACK_MAX, len(examples) - 1)
-    return examples[held:], examples[:held]
+    eval_count = min(max(1, round(len(examples) * float(os.environ["HOLDOUT"]))), EVAL_EXAMPLES_MAX, len(examples) - 1)
+    return examples[eval_count:], examples[:eval_count]
 
 
 def load_model(dtype: Any) -> Any:
@@ -85,15 +87,15 @@ def load_model(dtype: Any) -> Any:
 
 
 class Progress(transformers.TrainerCallback):  # type: ignore[misc]  # transformers is not installed for linting
-    """Prints progress, and saves by the clock and on SIGTERM."""
+    """Prints progress, and saves a checkpoint every SAVE_SECONDS and on SIGTERM."""
 
     def __init__(self) -> None:
-        self.saved = time.monotonic()
+        self.last_save = time.monotonic()
         self.stopping = self.exiting = False
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "stopping", True))
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        due = time.monotonic() - self.saved >= float(os.environ["SAVE_SECONDS"])
+        due = time.monotonic() - self.last_save >= float(os.environ["SAVE_SECONDS"])
         flags = torch.tensor([due, self.stopping], dtype=torch.int32, device=args.device)
         # All ranks must save at the same step.
         if torch.distributed.is_initialized():
@@ -102,7 +104,7 @@ class Progress(transformers.TrainerCallback):  # type: ignore[misc]  # transform
         control.should_save = bool(flags.any())
 
     def on_save(self, *_: Any, **__: Any) -> None:
-        self.saved = time.monotonic()
+        self.last_save = time.monotonic()
         if self.exiting:
             raise SystemExit(128 + signal.SIGTERM)
 
@@ -110,7 +112,7 @@ class Progress(transformers.TrainerCallback):  # type: ignore[misc]  # transform
         for key, name in [("loss", "training loss"), ("eval_loss", "held-back loss")]:
             if key in logs:
                 step = f"step {state.global_step}/{state.max_steps}" if state.global_step else "before training"
-                say(f"{step}: {name} {float(logs[key]):.4f}")
+                log(f"{step}: {name} {float(logs[key]):.4f}")
 
 
 def main() -> None:
@@ -120,20 +122,22 @@ def main() -> None:
     tokenizer = transformers.AutoTokenizer.from_pretrained(os.environ["MODEL"], revision=REVISION)
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-    train, held_back = load_examples(tokenizer)
-    say(f"{len(train)} examples to train on, {len(held_back)} held back")
+    train, eval_examples = load_examples(tokenizer)
+    log(f"{len(train)} examples to train on, {len(eval_examples)} held back")
     model = load_model(torch.bfloat16 if bf16 else torch.float16 if gpu else torch.float32)
-    # One sequence at a time is what `holdfast fit` sized; short ones share a pass.
+    # `holdfast fit` sizes GPU memory for one sequence of CONTEXT tokens, so a micro-batch has at most that many.
     batch = max(1, int(os.environ["BATCH"]) // int(os.environ.get("WORLD_SIZE", 1)))
-    room = int(os.environ["CONTEXT"]) // max(len(example["input_ids"]) for example in train + held_back)
-    at_once = max(size for size in range(1, batch + 1) if batch % size == 0 and size <= room)
+    sequences_per_context = int(os.environ["CONTEXT"]) // max(
+        len(example["input_ids"]) for example in train + eval_examples
+    )
+    micro_batch = max(size for size in range(1, batch + 1) if batch % size == 0 and size <= sequences_per_context)
     arguments = transformers.TrainingArguments(
         output_dir=CHECKPOINTS,
         num_train_epochs=float(os.environ["EPOCHS"]),
         learning_rate=float(os.environ["LEARNING_RATE"]),
-        per_device_train_batch_size=at_once,
-        per_device_eval_batch_size=at_once,
-        gradient_accumulation_steps=batch // at_once,
+        per_device_train_batch_size=micro_batch,
+        per_device_eval_batch_size=micro_batch,
+        gradient_accumulation_steps=batch // micro_batch,
         gradient_checkpointing=gpu,
         gradient_checkpointing_kwargs={"use_reentrant": False},
         bf16=bf16,
@@ -152,7 +156,7 @@ def main() -> None:
         model=model,
         args=arguments,
         train_dataset=train,
-        eval_dataset=held_back,
+        eval_dataset=eval_examples,
         data_collator=transformers.DataCollatorForSeq2Seq(tokenizer),
         callbacks=[Progress()],
     )
@@ -161,7 +165,7 @@ def main() -> None:
     before = trainer.evaluate()["eval_loss"]
     checkpoint = get_last_checkpoint(CHECKPOINTS)
     if checkpoint:
-        say(f"resuming from {Path(checkpoint).name}")
+        log(f"resuming from {Path(checkpoint).name}")
     trainer.train(resume_from_checkpoint=checkpoint)
     after = trainer.evaluate()["eval_loss"]
     if trainer.is_world_process_zero():
@@ -170,7 +174,7 @@ def main() -> None:
         tokenizer.save_pretrained(ADAPTER)
         result = {"held_back_loss_before": before, "held_back_loss": after, "steps": trainer.state.global_step}
         (ADAPTER / "result.json").write_text(json.dumps(result))
-    say(f"held-back loss {before:.4f} -> {after:.4f}")
+    log(f"held-back loss {before:.4f} -> {after:.4f}")
     trainer.accelerator.end_training()
 
 
