@@ -194,13 +194,20 @@ fn incarnation(node: NodeId) -> Incarnation {
 pub fn run(seed: u64, nodes: u64, changes: u64) -> Outcome {
     let shared = Arc::new(Shared {
         nodes: Mutex::default(),
-        outcome: Mutex::default(),
+        outcome: Mutex::new(Outcome {
+            margin_ms_min: u64::MAX,
+            ..Outcome::default()
+        }),
     });
     let judge = Judge::default();
     let world = run_scenario(shared.clone(), judge.clone(), nodes, changes);
     let ((), finished) = Simulated::seeded(seed).simulate(world);
     let mut outcome = lock(&shared.outcome).clone();
     outcome.nodes = nodes;
+    if outcome.margin_ms_min == u64::MAX {
+        // No node lease was renewed.
+        outcome.margin_ms_min = 0;
+    }
     outcome.leader_changes = judge.counts().leader_changes;
     outcome.simulated_ms = u64::try_from(finished.elapsed.as_millis()).unwrap_or(u64::MAX);
     outcome.trace = format!("{:016x}", finished.trace.hash());
@@ -306,12 +313,7 @@ fn record_margin(shared: &Shared, before: Option<u64>, after: Option<u64>) {
     shared.count(|outcome| {
         outcome.renewals += 1;
         if let Some(remaining_ms) = remaining_ms {
-            let least = if outcome.margin_ms_min == 0 {
-                u64::MAX
-            } else {
-                outcome.margin_ms_min
-            };
-            outcome.margin_ms_min = least.min(remaining_ms);
+            outcome.margin_ms_min = outcome.margin_ms_min.min(remaining_ms);
         }
     });
 }
