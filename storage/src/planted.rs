@@ -27,7 +27,7 @@ impl PlantedBug {
     /// Looks up a bug by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|plant| plant.name() == name)
+        Self::ALL.into_iter().find(|bug| bug.name() == name)
     }
 }
 

@@ -82,12 +82,12 @@ impl PromiseFile {
     ///
     /// # Errors
     /// [`PromiseError`] on an I/O error. The file is never left partly written.
-    pub fn save(&self, promised: &AckedIndexes) -> Result<(), PromiseError> {
-        self.write(promised).map_err(|error| self.io_error(error))
+    pub fn save(&self, acked: &AckedIndexes) -> Result<(), PromiseError> {
+        self.write(acked).map_err(|error| self.io_error(error))
     }
 
-    fn write(&self, promised: &AckedIndexes) -> io::Result<()> {
-        let pairs: Vec<(u64, u64)> = promised.iter().map(|(node, index)| (*node, *index)).collect();
+    fn write(&self, acked: &AckedIndexes) -> io::Result<()> {
+        let pairs: Vec<(u64, u64)> = acked.iter().map(|(node, index)| (*node, *index)).collect();
         let temporary = self.path.with_extension("new");
         let file = self.disk.open(&temporary, Open::Create)?;
         file.write_at(&frame::encode(kind::PROMISES, &pairs), 0)?;

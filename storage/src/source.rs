@@ -196,19 +196,19 @@ impl Progress {
     }
 
     fn advance(&self, index: u64) {
-        self.wake(|reached| reached.index = reached.index.max(index));
+        self.wake(|progress| progress.index = progress.index.max(index));
     }
 
     fn close(&self) {
-        self.wake(|reached| reached.closed = true);
+        self.wake(|progress| progress.closed = true);
     }
 
     /// Wakes outside the lock, because a waker can run arbitrary code.
     fn wake(&self, change: impl FnOnce(&mut ProgressState)) {
         let waiting = {
-            let mut reached = self.lock();
-            change(&mut reached);
-            std::mem::take(&mut reached.waiting)
+            let mut progress = self.lock();
+            change(&mut progress);
+            std::mem::take(&mut progress.waiting)
         };
         waiting.into_values().for_each(Waker::wake);
     }
@@ -225,9 +225,9 @@ pub struct Subscription {
 impl Subscription {
     fn new(progress: Arc<Progress>) -> Self {
         let (id, seen) = {
-            let mut reached = progress.lock();
-            reached.next_id += 1;
-            (reached.next_id, reached.index)
+            let mut state = progress.lock();
+            state.next_id += 1;
+            (state.next_id, state.index)
         };
         Self { progress, id, seen }
     }
@@ -249,15 +249,15 @@ impl Subscription {
     }
 
     fn poll_reached(&mut self, index: u64, cx: &mut Context<'_>) -> Poll<Option<u64>> {
-        let mut reached = self.progress.lock();
-        if reached.index >= index {
-            self.seen = reached.index;
-            return Poll::Ready(Some(reached.index));
+        let mut progress = self.progress.lock();
+        if progress.index >= index {
+            self.seen = progress.index;
+            return Poll::Ready(Some(progress.index));
         }
-        if reached.closed {
+        if progress.closed {
             return Poll::Ready(None);
         }
-        reached.waiting.insert(self.id, cx.waker().clone());
+        progress.waiting.insert(self.id, cx.waker().clone());
         Poll::Pending
     }
 }

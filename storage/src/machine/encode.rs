@@ -96,7 +96,12 @@ trait Sink<E>: FnMut(&[u8]) -> Result<(), E> {}
 
 impl<E, F: FnMut(&[u8]) -> Result<(), E>> Sink<E> for F {}
 
-fn encode_map<K, V, T, E>(out: &mut impl Sink<E>, kind: u16, map: &Map<K, V>, plain: impl Fn(&V) -> T) -> Result<(), E>
+fn encode_map<K, V, T, E>(
+    out: &mut impl Sink<E>,
+    kind: u16,
+    map: &Map<K, V>,
+    to_stored: impl Fn(&V) -> T,
+) -> Result<(), E>
 where
     K: Clone,
     Vec<(K, T)>: for<'a> rkyv::Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
@@ -106,7 +111,7 @@ where
         let batch: Vec<(K, T)> = entries
             .by_ref()
             .take(ENTRIES_PER_FRAME)
-            .map(|(key, value)| (key.clone(), plain(value)))
+            .map(|(key, value)| (key.clone(), to_stored(value)))
             .collect();
         if batch.is_empty() {
             return Ok(());
@@ -129,7 +134,7 @@ where
     encode_entries(out, kind, rest)
 }
 
-fn decode_entries<K, V, T>(map: &mut Map<K, V>, payload: &[u8], shared: impl Fn(T) -> V) -> Result<(), FrameError>
+fn decode_entries<K, V, T>(map: &mut Map<K, V>, payload: &[u8], from_stored: impl Fn(T) -> V) -> Result<(), FrameError>
 where
     K: Ord + Clone,
     V: Clone,
@@ -138,7 +143,12 @@ where
         for<'a> CheckBytes<HighValidator<'a, Error>> + rkyv::Deserialize<Vec<(K, T)>, HighDeserializer<Error>>,
 {
     let entries = frame::decode_payload::<Vec<(K, T)>>(payload)?;
-    map.append(entries.into_iter().map(|(key, value)| (key, shared(value))).collect());
+    map.append(
+        entries
+            .into_iter()
+            .map(|(key, value)| (key, from_stored(value)))
+            .collect(),
+    );
     Ok(())
 }
 
@@ -319,6 +329,7 @@ impl State {
 /// Returns the length of the first frame in `bytes`, or `None` if it is truncated.
 fn frame_length(bytes: &[u8]) -> Option<usize> {
     let head = bytes.first_chunk::<HEADER_BYTES>()?;
+    // Bytes 8..12 of the header hold the payload length.
     let payload = u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize;
     let length = HEADER_BYTES.checked_add(payload)?;
     (length <= bytes.len()).then_some(length)

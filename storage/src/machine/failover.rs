@@ -57,20 +57,25 @@ impl State {
         first.filter(|(until, _)| now < *until)
     }
 
-    /// Whether an exit is a failure during, or shortly after, an interruption that its running attempt has waited out.
+    /// Whether a failed exit is attributed to an interruption: it came during or shortly after a node or quorum outage
+    /// in the same attempt, and the lease has a failover delay.
     pub(super) fn blames_interruption(&self, key: (LeaseId, Epoch), exit: &Exit, at: Timestamp) -> bool {
-        let running = self.books.attempts.get(&key).filter(|tab| tab.stopped.is_none());
+        let running = self
+            .books
+            .attempts
+            .get(&key)
+            .filter(|attempt| attempt.stopped.is_none());
         let lease = self.leases.get(&key.0).filter(|lease| lease.epoch == key.1);
         // Outages are listed from cluster version 24 on.
         let outages = self.lease_fields(key.0).outages.as_deref().unwrap_or_default();
-        let (Some(tab), Some(lease), Some(outage)) = (running, lease, outages.last()) else {
+        let (Some(attempt), Some(lease), Some(outage)) = (running, lease, outages.last()) else {
             return false;
         };
         exit.implies_started()
             && !exit.is_success()
             && self.failover_after(lease) > Span(0)
             && matches!(outage.cause, OutageCause::Unreachable(_) | OutageCause::NoQuorum)
-            && outage.from >= tab.accepted
+            && outage.from >= attempt.accepted
             && outage.until.is_none_or(|until| at.since(until) <= ATTRIBUTION_WINDOW)
     }
 

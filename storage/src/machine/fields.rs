@@ -127,14 +127,14 @@ impl State {
         };
         // Weighted by device memory, so that a MIG instance counts for less than a whole GPU beside it.
         let weight = |device: &Device| u64::from(device.memory_mib.max(1));
-        let all: u64 = inventory.devices.iter().map(weight).sum();
+        let total_weight: u64 = inventory.devices.iter().map(weight).sum();
         let own = inventory
             .devices
             .iter()
             .filter(|device| allocation.devices.contains(&device.id));
         let own: u64 = own.map(weight).sum();
         let share = |total: u32| {
-            let whole = u64::from(total).saturating_mul(own) / all.max(1);
+            let whole = u64::from(total).saturating_mul(own) / total_weight.max(1);
             // A limit of zero would be no limit, unless the node itself states no amount.
             u32::try_from(share_of(whole, self.milli_of(lease)))
                 .unwrap_or(total)

@@ -48,13 +48,13 @@ impl State {
             .find(|risk| risk.device == device)
     }
 
-    /// Whether a lease should keep off a GPU: the lease is long, and the GPU has a warning.
+    /// Whether a lease should avoid a GPU: the lease is long, and the GPU has a failure-risk warning.
     #[must_use]
     pub fn avoids(&self, lease: &Lease, device: DeviceId) -> bool {
         lease.duration >= LONG_LEASE && self.risk_of(device).is_some_and(|risk| risk.warned.is_some())
     }
 
-    /// Returns the GPU that the policy moves a lease off, if there is one.
+    /// Returns the at-risk GPU from which the health policy migrates a lease, if there is one.
     #[must_use]
     pub fn evacuates(&self, lease: &Lease) -> Option<DeviceId> {
         let can_move =
@@ -140,10 +140,11 @@ impl State {
         let crashed = placement.members.iter().any(
             |member| matches!(&member.run, Run::Exited(exit @ (Exit::Code(_) | Exit::Signal(_))) if !exit.is_success()),
         );
-        let is_credible = self.lease_fields(lease.id()).gpu_moves < Some(GPU_MOVES_MAX);
-        let kills = |slot: &Slot| slot.xid.is_some() || (is_credible && slot.reason.starts_with(DRIVER_FAULT));
+        let has_migrations_left = self.lease_fields(lease.id()).gpu_moves < Some(GPU_MOVES_MAX);
+        let is_fatal =
+            |slot: &Slot| slot.xid.is_some() || (has_migrations_left && slot.reason.starts_with(DRIVER_FAULT));
         self.suspect_gpus(lease)
-            .find(|slot| timed_out || (crashed && kills(slot) && at.since(slot.since) <= FAULT_TO_CRASH_MAX))
+            .find(|slot| timed_out || (crashed && is_fatal(slot) && at.since(slot.since) <= FAULT_TO_CRASH_MAX))
     }
 
     /// Returns the current or the last maintenance run.
@@ -182,23 +183,23 @@ impl State {
         let run = self.maintenance()?;
         let has_room = run.stopped.is_none()
             && run.steps.iter().filter(|step| step.is_busy()).count() < run.terms.parallel as usize;
-        let due =
-            |step: &MaintenanceStep| {
-                let (status, drain) = (self.status_of(step.node), self.drains.get(&step.node));
-                let may_go = || status == NodeStatus::Ready && self.can_spare(run, step.node);
-                match step.phase {
-                    StepPhase::Done | StepPhase::Failed => None,
-                    _ if status == NodeStatus::Removed => Some(Ok(StepPhase::Done)),
-                    StepPhase::Waiting => (has_room && may_go()).then_some(Ok(StepPhase::Draining)),
-                    _ if drain.is_none() => Some(Err("it was uncordoned")),
-                    StepPhase::Draining if run.stopped.is_some() => Some(Ok(StepPhase::Waiting)),
-                    StepPhase::Draining if status == NodeStatus::Lost => Some(Err("it was lost")),
-                    StepPhase::Draining => (drain.is_some_and(|drain| drain.drained.is_some()) && may_go())
-                        .then_some(Ok(StepPhase::Running)),
-                    StepPhase::Running => (now.since(step.since) >= Span(run.terms.timeout_ms))
-                        .then_some(Err("it did not finish in time")),
+        let due = |step: &MaintenanceStep| {
+            let (status, drain) = (self.status_of(step.node), self.drains.get(&step.node));
+            let can_take_down = || status == NodeStatus::Ready && self.can_spare(run, step.node);
+            match step.phase {
+                StepPhase::Done | StepPhase::Failed => None,
+                _ if status == NodeStatus::Removed => Some(Ok(StepPhase::Done)),
+                StepPhase::Waiting => (has_room && can_take_down()).then_some(Ok(StepPhase::Draining)),
+                _ if drain.is_none() => Some(Err("it was uncordoned")),
+                StepPhase::Draining if run.stopped.is_some() => Some(Ok(StepPhase::Waiting)),
+                StepPhase::Draining if status == NodeStatus::Lost => Some(Err("it was lost")),
+                StepPhase::Draining => (drain.is_some_and(|drain| drain.drained.is_some()) && can_take_down())
+                    .then_some(Ok(StepPhase::Running)),
+                StepPhase::Running => {
+                    (now.since(step.since) >= Span(run.terms.timeout_ms)).then_some(Err("it did not finish in time"))
                 }
-            };
+            }
+        };
         // Handle failures before starting to drain another node.
         let all = run
             .steps

@@ -48,7 +48,7 @@ pub(super) struct Gates {
     pub arrays: Map<LeaseId, Arc<Array>>,
     /// By array, index and lease.
     pub tasks: Map<(LeaseId, u32, LeaseId), Task>,
-    /// The array of each run and task, and a task's index.
+    /// The array of each run (a submission or rerun of it) and task, and a task's index.
     pub members: Map<LeaseId, (LeaseId, Option<u32>)>,
     /// Pairs of a source lease or array and a live lease that reads its files.
     pub readers: Map<(LeaseId, LeaseId), ()>,
@@ -121,7 +121,7 @@ impl State {
 
     pub(super) fn gates_of<'a>(&'a self, tenant: &'a TenantId) -> impl Iterator<Item = (LeaseId, &'a Gate)> {
         let from = self.books.gates.gated.iter_from(&(tenant.clone(), FIRST));
-        from.map_while(move |((of, id), gate)| (of == tenant).then_some((*id, gate)))
+        from.map_while(move |((owner, id), gate)| (owner == tenant).then_some((*id, gate)))
     }
 
     /// Resolves a dependency to its lease, name and end reason. An array resolves to its latest run.
@@ -206,31 +206,41 @@ impl State {
                 Step::Wait(Wait::Tasks)
             }
         };
-        let left = self.uncommitted(array).filter(|_| !self.is_uncharged(run));
-        let costs = left.and_then(|_| self.task_costs(run));
-        let is_spent = array.run_micros > 0 && left.is_some_and(|left| left <= costs.map_or(0, |(least, _)| least));
+        let cap_left = self.uncommitted(array).filter(|_| !self.is_uncharged(run));
+        let costs = cap_left.and_then(|_| self.task_costs(run));
+        let is_exhausted = array.run_micros > 0
+            && cap_left.is_some_and(|cap_left| cap_left <= costs.map_or(0, |(min_cost, _)| min_cost));
         if array.unstarted() <= planned {
             return match array.succeeded == array.spec().count() {
                 true => end(EndReason::Completed, None),
-                false => end(if is_spent { EndReason::Capped } else { EndReason::Failed }, None),
+                false => end(
+                    if is_exhausted {
+                        EndReason::Capped
+                    } else {
+                        EndReason::Failed
+                    },
+                    None,
+                ),
             };
         }
         if self.is_repriced(run) {
             return end(EndReason::Failed, Some(GateFailure::TariffChanged));
         }
         let queued = self.live_tasks(array).filter(|task| task.queue_key().is_some()).count();
-        if queued + planned as usize >= QUEUED_MAX || array.spec().running_max.is_some_and(|most| live >= most) {
+        if queued + planned as usize >= QUEUED_MAX
+            || array.spec().running_max.is_some_and(|running_max| live >= running_max)
+        {
             return Step::Wait(Wait::Tasks);
         }
         // Each task's cap is its maximum cost, so the array's cap can stop only the last task early.
-        match (left, costs) {
+        match (cap_left, costs) {
             (None, _) => Step::Spawn(None),
-            (Some(left), Some((_, most))) if most.saturating_mul(u64::from(planned) + 1) <= left => {
-                Step::Spawn(Some(most))
+            (Some(cap_left), Some((_, max_cost))) if max_cost.saturating_mul(u64::from(planned) + 1) <= cap_left => {
+                Step::Spawn(Some(max_cost))
             }
             _ if live > 0 => Step::Wait(Wait::Cap),
-            _ if is_spent => Step::End(EndReason::Capped, None),
-            (left, _) => Step::Spawn(left),
+            _ if is_exhausted => Step::End(EndReason::Capped, None),
+            (cap_left, _) => Step::Spawn(cap_left),
         }
     }
 

@@ -88,7 +88,7 @@ impl State {
         hasher.update(&sum(&self.requests, |name, outcome| {
             scratch.digest(&(*name, outcome.clone()))
         }));
-        self.hash_later_parts(&scratch, &mut hasher);
+        self.hash_optional_parts(&scratch, &mut hasher);
         if !self.fields.is_empty() {
             hasher.update(b"fields");
             hasher.update(&sum(&self.fields, |entity, fields| {
@@ -124,9 +124,9 @@ impl State {
         macro_rules! add {
             ($offset:literal, $map:ident) => {
                 // Older builds lack the maps above 14. Skip those while they are empty, so that the hashes match.
-                let is_later = $offset > 14;
-                if !(is_later && self.books.$map.is_empty()) {
-                    hasher.update(if is_later { &[$offset][..] } else { &[] });
+                let is_optional = $offset > 14;
+                if !(is_optional && self.books.$map.is_empty()) {
+                    hasher.update(if is_optional { &[$offset][..] } else { &[] });
                     hasher.update(&sum(&self.books.$map, |key, value| {
                         scratch.digest(&owned(key, value))
                     }));
@@ -137,7 +137,7 @@ impl State {
     }
 
     /// Hashes the parts that older builds lack. Empty ones are skipped, so that the hashes match.
-    fn hash_later_parts(&self, scratch: &Scratch, hasher: &mut blake3::Hasher) {
+    fn hash_optional_parts(&self, scratch: &Scratch, hasher: &mut blake3::Hasher) {
         if !self.conditions.is_empty() {
             hasher.update(&sum(&self.conditions, |lease, conditions| {
                 scratch.digest(&(*lease, (**conditions).clone()))

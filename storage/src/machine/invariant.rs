@@ -98,7 +98,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     books(state, &mut violations);
     invoices(state, &mut violations);
     metering(state, &mut violations);
-    loss(state, &mut violations);
+    lost_ranks(state, &mut violations);
     reservations(state, &mut violations);
     subscriptions(state, &mut violations);
     webhooks(state, &mut violations);
@@ -122,9 +122,9 @@ fn devices(state: &State, violations: &mut Violations) {
             for device in members.flat_map(|member| &member.allocation.devices) {
                 let before = holders.insert(*device, Holder { lease: *id, epoch });
                 // A later epoch of the same lease may take a device over from an earlier one.
-                let twice = before.filter(|other| other.lease != *id || other.epoch >= epoch);
-                violations.require(twice.is_none(), 1, || {
-                    format!("device {device} is in {twice:?} and in {id}")
+                let conflict = before.filter(|other| other.lease != *id || other.epoch >= epoch);
+                violations.require(conflict.is_none(), 1, || {
+                    format!("device {device} is in {conflict:?} and in {id}")
                 });
             }
         }
@@ -153,9 +153,9 @@ fn devices(state: &State, violations: &mut Violations) {
 fn shares(state: &State, id: DeviceId, whole: bool, violations: &mut Violations) {
     let sharers = state.sharers(id);
     let held: u32 = sharers.iter().map(|sharer| u32::from(sharer.milli)).sum();
-    let most = if whole { 0 } else { u32::from(DEVICE_MILLI) };
-    violations.require(held <= most, 1, || {
-        format!("{held} thousandths of device {id} are held, above the limit of {most}: {sharers:?}")
+    let limit = if whole { 0 } else { u32::from(DEVICE_MILLI) };
+    violations.require(held <= limit, 1, || {
+        format!("{held} thousandths of device {id} are held, above the limit of {limit}: {sharers:?}")
     });
 }
 
@@ -237,7 +237,7 @@ fn status(state: &State, lease: &Lease, violations: &mut Violations) {
         || state
             .array(id)
             .is_some_and(|array| array.run() == id && !array.live.is_empty());
-    let agrees = match lease.status {
+    let is_consistent = match lease.status {
         LeaseStatus::Pending => placement.is_none(),
         LeaseStatus::Placed => placement.is_some_and(|placement| !placement.given_up) && !runs,
         LeaseStatus::Starting => runs && !activated,
@@ -247,7 +247,7 @@ fn status(state: &State, lease: &Lease, violations: &mut Violations) {
         LeaseStatus::Ending(_) => holds_resources,
         LeaseStatus::Ended(_) => !holds_resources,
     };
-    violations.require(agrees, 9, || {
+    violations.require(is_consistent, 9, || {
         format!("{id} is {:?}, which is inconsistent with its ranks", lease.status)
     });
     let metered = matches!(lease.status, LeaseStatus::Active | LeaseStatus::Frozen);
@@ -291,7 +291,8 @@ fn charges(lease: &Lease, violations: &mut Violations) {
     violations.require(total <= cap, 8, || format!("{id} costs {total}, its cap is {cap}"));
 }
 
-/// 8: an active lease is billed unless a report is awaited, and every attempt and reservation that is tracked exists.
+/// 8: an active lease is billed unless a run-time report is outstanding (`asked`) or its node is restarting, and every
+/// attempt and reservation that is tracked exists.
 fn metering(state: &State, violations: &mut Violations) {
     let books = &state.books;
     for lease in state
@@ -302,18 +303,19 @@ fn metering(state: &State, violations: &mut Violations) {
             .attempts
             .get(&(lease.id(), lease.epoch))
             .into_iter()
-            .flat_map(|tab| &tab.ranks);
+            .flat_map(|attempt| &attempt.ranks);
         let awaits = ranks.any(|(node, rank)| rank.asked || (!rank.exited && state.is_restarting(*node)));
         violations.require(awaits, 8, || format!("{} is active and not billed", lease.id()));
     }
-    for ((id, epoch), tab) in &books.attempts {
+    for ((id, epoch), attempt) in &books.attempts {
         let reports = |lease: &Lease| {
-            tab.ranks
+            attempt
+                .ranks
                 .iter()
                 .all(|(node, rank)| rank.exited || rank.asked || lease.holds_gpus_on(*epoch, *node))
         };
-        let ends = !tab.is_over() && state.leases.get(id).is_some_and(|lease| reports(lease));
-        violations.require(ends, 8, || format!("no report will settle {tab:?} of {id}"));
+        let ends = !attempt.is_over() && state.leases.get(id).is_some_and(|lease| reports(lease));
+        violations.require(ends, 8, || format!("no report will settle {attempt:?} of {id}"));
     }
     let covered = state.cluster.level < ACCOUNTING || books.coverage.keys().eq(state.reservations.keys());
     violations.require(covered, 8, || "reservations and their coverage differ".to_owned());
@@ -345,7 +347,8 @@ fn books(state: &State, violations: &mut Violations) {
     violations.require(booked, 7, || "the live and the billed reservations differ".to_owned());
 }
 
-/// 7: an invoice's bands hold all its lines, closing it posted exactly its total, and no number is used twice.
+/// 7: an invoice's per-tax-rate totals (bands) cover all its lines, closing it posted exactly its total, and no
+/// number is used twice.
 fn invoices(state: &State, violations: &mut Violations) {
     let books = &state.books;
     for (month, tenant, currency, totals) in books.statements().filter(|(month, ..)| books.is_tallied(*month)) {
@@ -379,7 +382,7 @@ fn invoices(state: &State, violations: &mut Violations) {
 }
 
 /// 10: a rank is lost only while its node is lost in the same generation.
-fn loss(state: &State, violations: &mut Violations) {
+fn lost_ranks(state: &State, violations: &mut Violations) {
     for lease in state.live_leases() {
         let placement = lease.placement.iter();
         for member in placement
@@ -403,20 +406,20 @@ fn loss(state: &State, violations: &mut Violations) {
 
 /// 1: reservations of a device never overlap, and other leases end before a reservation begins.
 fn reservations(state: &State, violations: &mut Violations) {
-    let over = state
+    let ended = state
         .reserved_with
         .keys()
         .find(|id| !state.reservations.contains_key(id));
-    violations.require(over.is_none(), 1, || {
-        format!("{over:?} has ended but still has conditions")
+    violations.require(ended.is_none(), 1, || {
+        format!("{ended:?} has ended but still has conditions")
     });
-    for (id, one) in &state.reservations {
+    for (id, reserved) in &state.reservations {
         // Ignore the past: it may since have moved to devices that another reservation held then.
         let window = Window {
-            from: one.made.window.from.max(state.applied.stamp),
-            ..one.made.window
+            from: reserved.made.window.from.max(state.applied.stamp),
+            ..reserved.made.window
         };
-        for part in &one.made.allocations {
+        for part in &reserved.made.allocations {
             let others = state.reserved_on(part.node, window);
             let mut twice = others.filter(|other| other.made.reservation > *id);
             let twice = twice.find(|other| other.has_any(part.node, &part.devices));
@@ -427,11 +430,14 @@ fn reservations(state: &State, violations: &mut Violations) {
     }
     for lease in state.live_leases().filter(|lease| lease.keeps_placement()) {
         let Some(expires) = lease.expires else { continue };
-        let gone = expires.plus(lease.requested.terms.grace);
+        let stopped_at = expires.plus(lease.requested.terms.grace);
         // Neither placement, renewal nor a later reservation may create an overlap.
-        let by = state.leaves_by(lease, state.applied.stamp);
-        violations.require(by.is_none_or(|by| gone <= by), 1, || {
-            format!("{} lasts until {gone}, but must free its devices by {by:?}", lease.id())
+        let deadline = state.leaves_by(lease, state.applied.stamp);
+        violations.require(deadline.is_none_or(|deadline| stopped_at <= deadline), 1, || {
+            format!(
+                "{} lasts until {stopped_at}, but must free its devices by {deadline:?}",
+                lease.id()
+            )
         });
     }
 }
@@ -439,34 +445,37 @@ fn reservations(state: &State, violations: &mut Violations) {
 /// 5: no acknowledged position is past the last event, and no owner exceeds the subscription limit.
 fn subscriptions(state: &State, violations: &mut Violations) {
     let mut counts: BTreeMap<Option<&TenantId>, usize> = BTreeMap::new();
-    for (key, one) in &state.subscriptions {
+    for (key, subscription) in &state.subscriptions {
         *counts.entry(key.tenant.as_ref()).or_default() += 1;
         let what = || {
             format!(
                 "subscription {} acknowledges {} of {}",
-                key.subscription, one.acknowledged, state.cluster.cursor
+                key.subscription, subscription.acknowledged, state.cluster.cursor
             )
         };
-        violations.require(one.acknowledged <= state.cluster.cursor, 5, what);
+        violations.require(subscription.acknowledged <= state.cluster.cursor, 5, what);
     }
-    let most = counts.values().copied().max().unwrap_or(0);
-    violations.require(most <= SUBSCRIPTIONS_MAX, 5, || {
-        format!("one owner has {most} subscriptions")
+    let largest = counts.values().copied().max().unwrap_or(0);
+    violations.require(largest <= SUBSCRIPTIONS_MAX, 5, || {
+        format!("one owner has {largest} subscriptions")
     });
 }
 
 /// 5: every webhook has a subscription. Its failing event is unacknowledged, and its dead letters are acknowledged.
 fn webhooks(state: &State, violations: &mut Violations) {
     for (key, hook) in &state.webhooks {
-        let position = state.subscriptions.get(key).map(|one| one.acknowledged);
+        let position = state
+            .subscriptions
+            .get(key)
+            .map(|subscription| subscription.acknowledged);
         let is_acknowledged = |letter: &FailedDelivery| Some(letter.event) <= position;
         let ordered = hook.letters.is_sorted_by(|left, right| left.event < right.event);
-        let sound = position.is_some()
+        let is_consistent = position.is_some()
             && !hook.failing.as_ref().is_some_and(is_acknowledged)
             && hook.letters.iter().all(is_acknowledged)
             && ordered
             && hook.letters.len() <= DEAD_LETTERS_MAX;
-        violations.require(sound, 5, || {
+        violations.require(is_consistent, 5, || {
             format!(
                 "webhook {} is inconsistent with its position {position:?}: {hook:?}",
                 key.subscription

@@ -17,7 +17,8 @@ impl State {
         self.fields_of(&Entity::Cluster).lease_timing.unwrap_or_default()
     }
 
-    /// Returns the next step towards the configured timing. WAN timing applies if any node that may vote requests it.
+    /// Returns the next step towards the configured timing. WAN timing (longer node leases than the default, `Metro`)
+    /// applies if any node that may vote requests it.
     #[must_use]
     pub fn next_lease_timing(&self) -> Option<LeaseTiming> {
         let mut eligible = self.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);

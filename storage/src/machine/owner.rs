@@ -68,14 +68,14 @@ impl State {
         if let Some(parent) = self.parent_resource(*id) {
             return self.ownership(&parent);
         }
-        let kept = self.books.owners.get(&id.index);
-        kept.map_or_else(Ownership::default, |kept| Ownership {
-            owner: kept.user.as_deref(),
-            is_shared: kept.is_shared,
+        let record = self.books.owners.get(&id.index);
+        record.map_or_else(Ownership::default, |record| Ownership {
+            owner: record.user.as_deref(),
+            is_shared: record.is_shared,
         })
     }
 
-    /// Returns the workspace, service or array whose sharing a lease follows.
+    /// Returns the workspace, service or array from which a lease inherits its owner and sharing.
     #[must_use]
     pub fn parent_resource(&self, id: LeaseId) -> Option<Entity> {
         if let Some(array) = self.enclosing_array(id) {

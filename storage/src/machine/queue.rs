@@ -147,7 +147,7 @@ impl State {
         self.usage.get(tenant).copied().unwrap_or_default()
     }
 
-    /// Moves a replacement instance to the class of requeued leases; see [`queue_class`].
+    /// Moves a replacement instance to the class of requeued leases, by clearing the lowest bit; see [`queue_class`].
     pub(super) fn inherited_key(&self, (class, lease): (u16, LeaseId)) -> (u16, LeaseId) {
         (class & !u16::from(self.lease_fields(lease).replaces.is_some()), lease)
     }
@@ -159,8 +159,8 @@ impl State {
             position: None,
         };
         for (class, tenants) in self.classes(next) {
-            let (young, more) = self.push_aged(class, now, &mut order);
-            if !more || !self.push_by_fair_share(class, &tenants, young, now, next, &mut order) {
+            let (first_unaged, more) = self.push_aged(class, now, &mut order);
+            if !more || !self.push_by_fair_share(class, &tenants, first_unaged, now, next, &mut order) {
                 break;
             }
         }
@@ -177,9 +177,9 @@ impl State {
             key = beyond.map(|(key, ())| key);
         }
         if let Some((class, tenant)) = next {
-            let there = classes.entry(class).or_default();
-            if !there.contains(&tenant) {
-                there.push(tenant);
+            let class_tenants = classes.entry(class).or_default();
+            if !class_tenants.contains(&tenant) {
+                class_tenants.push(tenant);
             }
         }
         classes
@@ -214,15 +214,15 @@ impl State {
         let owned: u128 = self.members_of(tenant).map(|(user, _)| weight_of(user)).sum();
         let mut weights = BTreeMap::from([(None, self.usage_of(tenant).weight(now).saturating_sub(owned))]);
         let queued = self.index.queues.iter_from(&(class, tenant.clone(), from));
-        let mut turns = Vec::new();
+        let mut weighted = Vec::new();
         for ((.., id), ()) in queued.take_while(|(key, ())| key.0 == class && key.1 == *tenant) {
             let user = self.owner_of(id.index);
             let weight = weights.entry(user).or_insert_with(|| user.map_or(0, weight_of));
-            turns.push((*weight, *id));
+            weighted.push((*weight, *id));
             *weight += u128::from(self.leases.get(id).map_or(0, |lease| lease.devices)) * HELD_PENALTY_MS;
         }
-        turns.sort_unstable();
-        Some(turns.into_iter().map(|(_, id)| id).collect())
+        weighted.sort_unstable();
+        Some(weighted.into_iter().map(|(_, id)| id).collect())
     }
 
     /// Appends the rest of a class, always taking the next lease of the tenant with the lowest weight. Returns whether
@@ -231,15 +231,21 @@ impl State {
         &'a self,
         class: u16,
         tenants: &[&'a TenantId],
-        young: LeaseId,
+        first_unaged: LeaseId,
         now: Timestamp,
         next: Option<(u16, &TenantId)>,
         order: &mut Order,
     ) -> bool {
-        let is_requester = |tenant: &TenantId| next.is_some_and(|(of, requester)| of == class && requester == tenant);
-        let mut turns: BTreeMap<_, _> = tenants
+        let is_requester =
+            |tenant: &TenantId| next.is_some_and(|(next_class, requester)| next_class == class && requester == tenant);
+        let mut user_orders: BTreeMap<_, _> = tenants
             .iter()
-            .filter_map(|tenant| Some((*tenant, self.order_by_user(class, tenant, young, now)?.into_iter())))
+            .filter_map(|tenant| {
+                Some((
+                    *tenant,
+                    self.order_by_user(class, tenant, first_unaged, now)?.into_iter(),
+                ))
+            })
             .collect();
         let mut candidate = |weight: u128, tenant: &'a TenantId, from: LeaseId| -> Option<Candidate<'a>> {
             let mut from = self.index.queues.iter_from(&(class, tenant.clone(), from));
@@ -247,7 +253,7 @@ impl State {
                 .next()
                 .map(|(key, ())| key)
                 .filter(|key| key.0 == class && key.1 == *tenant);
-            let id = turns
+            let id = user_orders
                 .get_mut(tenant)
                 .map_or(own.map(|key| key.2), Iterator::next)
                 .or_else(|| is_requester(tenant).then_some(NEXT))?;
@@ -255,7 +261,7 @@ impl State {
         };
         let mut candidates: BinaryHeap<Candidate<'a>> = tenants
             .iter()
-            .filter_map(|tenant| candidate(self.usage_of(tenant).weight(now), tenant, young))
+            .filter_map(|tenant| candidate(self.usage_of(tenant).weight(now), tenant, first_unaged))
             .collect();
         while let Some(Reverse((weight, id, tenant))) = candidates.pop() {
             if id == NEXT {

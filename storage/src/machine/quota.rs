@@ -96,11 +96,13 @@ impl State {
     #[must_use]
     pub fn reserved_by(&self, tenant: &TenantId) -> LimitUsage {
         let now = self.applied.stamp;
-        let open = self.reservations_of(tenant).filter(|one| one.made.window.has(now));
-        open.fold(LimitUsage::default(), |mut sum, one| {
+        let open = self
+            .reservations_of(tenant)
+            .filter(|reserved| reserved.made.window.has(now));
+        open.fold(LimitUsage::default(), |mut sum, reserved| {
             sum.add(&LimitUsage {
-                models: self.models_in(one.made.allocations.iter()),
-                micros_per_hour: one.made.micros_per_hour,
+                models: self.models_in(reserved.made.allocations.iter()),
+                micros_per_hour: reserved.made.micros_per_hour,
             });
             sum
         })
@@ -114,8 +116,8 @@ impl State {
     pub fn reserved_rate(&self, allocations: &[Allocation]) -> Result<u64, Rejection> {
         let price = |model: &ModelName, plan| self.price(self.cluster.tariff, model, plan);
         let parts = self.billed_reserved(allocations).into_iter().map(|(model, milli)| {
-            let one = price(&model, Plan::Reserved).or_else(|| price(&model, Plan::OnDemand));
-            Ok((one.ok_or(Rejection::PriceUnknown { model })?, milli))
+            let unit_price = price(&model, Plan::Reserved).or_else(|| price(&model, Plan::OnDemand));
+            Ok((unit_price.ok_or(Rejection::PriceUnknown { model })?, milli))
         });
         parts.collect::<Result<Vec<_>, _>>().map(total)
     }
@@ -219,8 +221,9 @@ impl State {
                         .insert(limit.model.clone(), free.max(guaranteed.of(&limit.model)));
                 }
                 Limit::Spend(limit) => {
-                    let free = |most: u64| {
-                        most.saturating_sub(others.micros_per_hour)
+                    let free = |limit_micros: u64| {
+                        limit_micros
+                            .saturating_sub(others.micros_per_hour)
                             .max(guaranteed.micros_per_hour)
                     };
                     left.micros_per_hour = limit.micros_per_hour_max.map(free);

@@ -42,10 +42,12 @@ impl State {
     /// Whether `node` is up, and another node that stays in service could take its replicas.
     #[must_use]
     pub fn can_hand_over(&self, node: NodeId) -> bool {
-        let stores = self
+        let storage_nodes = self
             .present_nodes()
             .filter(|other| other.spec.role != NodeRole::Witness);
-        let mut others = stores.map(|other| other.spec.node).filter(|other| *other != node);
+        let mut others = storage_nodes
+            .map(|other| other.spec.node)
+            .filter(|other| *other != node);
         self.can_copy(node) && others.any(|other| self.can_copy(other) && !self.drains.contains_key(&other))
     }
 

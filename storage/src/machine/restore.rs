@@ -55,6 +55,7 @@ impl State {
         for reserved in self.reservations.values() {
             // The scheduler assigns new devices once nodes have joined. Until then the reservation is free.
             let mut unassigned = ReservationRecord::clone(reserved);
+            // `had` is how long it held GPUs up to the time `counted`.
             unassigned.had = reserved.served_time(self.applied.stamp);
             unassigned.counted = self.applied.stamp;
             unassigned.made.allocations.clear();

@@ -55,7 +55,7 @@ pub struct InstanceRef<'a> {
     pub id: LeaseId,
     /// Its record in the service.
     pub instance: &'a Instance,
-    /// Absent if the lease ended so long ago that it is forgotten.
+    /// Absent if the lease ended so long ago that it was evicted from the state.
     pub lease: Option<&'a Lease>,
 }
 
@@ -163,11 +163,11 @@ impl State {
     #[must_use]
     pub fn template_of(&self, revision: &Revision) -> InstanceTemplate {
         let mut template = revision.template.clone();
-        let kept = self.checkpoints_of(LeaseId::from_index(revision.index));
-        if let (Some(job), Some(kept)) = (&mut template.fields.job, kept) {
+        let files = self.checkpoints_of(LeaseId::from_index(revision.index));
+        if let (Some(job), Some(files)) = (&mut template.fields.job, files) {
             let archive = job.image.iter_mut().flat_map(|image| &mut image.archive);
             for shard in job.upload.iter_mut().chain(archive) {
-                if let Some(current) = kept.uploads.iter().find(|current| current.root == shard.root) {
+                if let Some(current) = files.uploads.iter().find(|current| current.root == shard.root) {
                     shard.holders.clone_from(&current.holders);
                 }
                 shard

@@ -46,8 +46,8 @@ impl State {
     #[must_use]
     pub fn holders(&self, device: DeviceId) -> Vec<Holder> {
         let whole = self.devices.get(&device).and_then(|slot| slot.holder);
-        let parts = self.sharers(device).iter().map(Sharer::holder);
-        whole.into_iter().chain(parts).collect()
+        let fractions = self.sharers(device).iter().map(Sharer::holder);
+        whole.into_iter().chain(fractions).collect()
     }
 
     /// Returns the thousandths of a device that are not held by leases other than `lease`.
@@ -77,12 +77,12 @@ impl State {
 
     /// Whether this epoch of a lease holds the device or a fraction of it.
     pub(super) fn holds(&self, device: DeviceId, holder: Holder) -> bool {
-        let part = |sharer: &Sharer| sharer.holder() == holder;
+        let is_sharer = |sharer: &Sharer| sharer.holder() == holder;
         let whole = self
             .devices
             .get(&device)
             .is_some_and(|slot| slot.holder == Some(holder));
-        whole || self.sharers(device).iter().any(part)
+        whole || self.sharers(device).iter().any(is_sharer)
     }
 
     /// Sets which epoch of `lease` holds the device or its fraction. `None` releases it.
@@ -115,16 +115,16 @@ impl Index {
     }
 
     fn set_fraction(&mut self, device: DeviceId, milli: u16, lease: LeaseId, holder: Option<Holder>) {
-        let mut parts = self
+        let mut fractions = self
             .sharers
             .get(&device)
-            .map_or_else(Vec::new, |parts| (**parts).clone());
-        parts.retain(|part| part.lease != lease);
-        parts.extend(holder.map(|Holder { lease, epoch }| Sharer { lease, epoch, milli }));
-        parts.sort_unstable();
-        match parts.is_empty() {
+            .map_or_else(Vec::new, |fractions| (**fractions).clone());
+        fractions.retain(|sharer| sharer.lease != lease);
+        fractions.extend(holder.map(|Holder { lease, epoch }| Sharer { lease, epoch, milli }));
+        fractions.sort_unstable();
+        match fractions.is_empty() {
             true => drop(self.sharers.remove(&device)),
-            false => drop(self.sharers.insert(device, Arc::new(parts))),
+            false => drop(self.sharers.insert(device, Arc::new(fractions))),
         }
     }
 }

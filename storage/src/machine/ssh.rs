@@ -19,8 +19,8 @@ impl State {
     /// Returns all SSH keys, by tenant and name.
     pub fn ssh_keys(&self) -> impl Iterator<Item = (&TenantId, &Name, &SshKey)> {
         // The leases, which are most of the entities, sort before this one.
-        const BEFORE: Entity = Entity::Cluster;
-        let entities = self.fields.iter_from(&BEFORE);
+        const SCAN_START: Entity = Entity::Cluster;
+        let entities = self.fields.iter_from(&SCAN_START);
         let entities = entities.take_while(|(entity, _)| !matches!(entity, Entity::Person(_)));
         entities.filter_map(|(entity, fields)| match entity {
             Entity::SshKey(tenant, name) => Some((tenant, name, fields.ssh_key.as_deref()?)),

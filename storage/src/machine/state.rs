@@ -531,6 +531,7 @@ pub struct RequestOutcome {
 /// and within a priority, requeued leases precede new ones.
 #[must_use]
 pub fn queue_class(plan: Plan, priority: u8, is_requeued: bool) -> u16 {
+    // Bit 9 is the plan, bits 1 to 8 are the inverted priority, and bit 0 is set for a new lease.
     let spot = u16::from(plan == Plan::Spot) * 512;
     spot + u16::from(u8::MAX - priority) * 2 + u16::from(!is_requeued)
 }

@@ -35,18 +35,18 @@ impl State {
             return false;
         };
         let person = self.person_of(caller).filter(|_| self.parent_of(caller).is_none());
-        let is_within = (own.token.role == Role::Tenant || [own.token.role, theirs.token.role] == [Role::Member; 2])
+        let is_in_scope = (own.token.role == Role::Tenant || [own.token.role, theirs.token.role] == [Role::Member; 2])
             && theirs.token.role != Role::Operator
             && own.token.tenant == theirs.token.tenant;
         let administers =
             [own.token.role, theirs.token.role] == [Role::Tenant, Role::Member] && self.parent_of(caller).is_none();
         self.parent_of(other) == Some(caller)
-            || (administers && is_within)
-            || (person.is_some() && person == self.person_of(other) && (caller == other || is_within))
+            || (administers && is_in_scope)
+            || (person.is_some() && person == self.person_of(other) && (caller == other || is_in_scope))
     }
 
     /// Whether a session token or tenant-created token ended long enough ago to be garbage-collected.
-    fn is_old(&self, access: &Access, now: Timestamp) -> bool {
+    fn is_obsolete(&self, access: &Access, now: Timestamp) -> bool {
         let (id, long_ago) = (access.token.token, |at| now.since(at) > PERSONAL_TOKEN_LIFE_MAX);
         let expired = access.token.expires.is_some_and(long_ago);
         // The time of a revocation is not stored. A person's token expires soon anyway.
@@ -59,12 +59,15 @@ impl State {
 
     pub(super) fn kept_tokens(&self, now: Timestamp) -> impl Iterator<Item = &Access> {
         let all = self.access_tokens.values().map(AsRef::as_ref);
-        all.filter(move |access: &&Access| !self.is_old(access, now))
+        all.filter(move |access: &&Access| !self.is_obsolete(access, now))
     }
 
     /// Garbage-collects old tokens. Otherwise every sign-in would grow the state.
     pub(super) fn forget_old_tokens(&mut self, now: Timestamp) {
-        let old = self.access_tokens.iter().filter(|(_, access)| self.is_old(access, now));
+        let old = self
+            .access_tokens
+            .iter()
+            .filter(|(_, access)| self.is_obsolete(access, now));
         for id in old.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.access_tokens.remove(&id);
             self.fields.remove(&Entity::Token(id));

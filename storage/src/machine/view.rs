@@ -281,12 +281,12 @@ impl State {
         for lease in leases {
             for placement in lease.placements() {
                 if let Some(member) = placement.member(node).filter(|member| !member.released) {
-                    let want = desired_action(lease, placement, member);
+                    let action = desired_action(lease, placement, member);
                     all.push(Assignment {
                         lease,
                         placement,
                         member,
-                        want,
+                        want: action,
                     });
                 }
             }

@@ -126,8 +126,8 @@ impl State {
     /// Returns all volumes, workspaces and saved images, by tenant, kind and name.
     pub fn volumes(&self) -> impl Iterator<Item = VolumeRef<'_>> {
         // Their entities sort right after this one.
-        const BEFORE: Entity = Entity::Cluster;
-        let entities = self.fields.iter_from(&BEFORE);
+        const SCAN_START: Entity = Entity::Cluster;
+        let entities = self.fields.iter_from(&SCAN_START);
         entities
             .take_while(|(entity, _)| matches!(entity, Entity::Cluster | Entity::Volume(_)))
             .filter_map(|(_, fields)| self.volume_in(fields))
@@ -174,7 +174,7 @@ impl State {
         })
     }
 
-    /// Whether the attempt of a working copy may still run, perhaps once its lost node is back.
+    /// Whether the attempt that writes a working copy may still be running, or may resume when its lost node returns.
     #[must_use]
     pub fn may_write(&self, copy: WorkingCopy) -> bool {
         let placements = self

@@ -1,4 +1,4 @@
-//! Which voters must give up their vote because they are drained or removed, and which nodes can take it.
+//! Which voters must be demoted because they are drained or removed, and which nodes can replace them.
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::NodeId;

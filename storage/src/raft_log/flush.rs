@@ -88,7 +88,7 @@ fn drain<RT: AsyncRuntime>(
     jobs: &mpsc::Receiver<Job<RT>>,
     mut observer: Option<Box<dyn SyncObserver>>,
 ) {
-    let mut preparing = None;
+    let mut preallocator = None;
     while let Ok(first) = jobs.recv() {
         if let Some(observer) = &mut observer {
             observer.writes();
@@ -97,22 +97,22 @@ fn drain<RT: AsyncRuntime>(
         if let Some(observer) = &mut observer {
             observer.begins();
         }
-        let spare = writer.finish(group);
+        let preallocation = writer.finish(group);
         if let Some(observer) = &mut observer {
             observer.ends();
         }
-        if let Some(spare) = spare {
+        if let Some(preallocation) = preallocation {
             // Zeroing a segment takes as long as many fsyncs. If the spawn fails, the writer creates the segment
             // itself.
-            preparing = thread::Builder::new()
+            preallocator = thread::Builder::new()
                 .name("holdfast-segment".into())
-                .spawn(move || spare.run())
+                .spawn(move || preallocation.run())
                 .ok();
         }
     }
     // Leave no thread writing to the directory, which may be reopened right away.
-    if let Some(preparing) = preparing {
-        let _ = preparing.join();
+    if let Some(preallocator) = preallocator {
+        let _ = preallocator.join();
     }
     writer.close();
 }
@@ -170,8 +170,8 @@ async fn serve<RT: AsyncRuntime>(
         }
         let group = writer.write(waiting);
         RT::sleep(sync_time()).await;
-        if let Some(spare) = writer.finish(group) {
-            spare.run();
+        if let Some(preallocation) = writer.finish(group) {
+            preallocation.run();
         }
     }
     writer.close();

@@ -118,8 +118,8 @@ impl Index {
 
     /// Returns the actual and expected first index of a replayed log, if they differ.
     pub(super) fn gap(&self) -> Option<(u64, u64)> {
-        let wanted = self.purged.map_or(0, |id| id.index + 1);
-        (self.has_positions() && self.first != wanted).then_some((self.first, wanted))
+        let expected = self.purged.map_or(0, |id| id.index + 1);
+        (self.has_positions() && self.first != expected).then_some((self.first, expected))
     }
 
     /// Caches an entry that `job` will write.
@@ -204,11 +204,11 @@ impl Index {
 
     /// Applies a purge to the writer's view.
     pub(super) fn purge_positions(&mut self, upto: LogId) {
-        let gone = (upto.index + 1)
+        let removed = (upto.index + 1)
             .saturating_sub(self.first)
             .min(self.positions.len() as u64);
-        self.positions.drain(..gone as usize);
-        self.first += gone;
+        self.positions.drain(..removed as usize);
+        self.first += removed;
     }
 
     /// Marks jobs up to `job` as written, and evicts written entries while the cache is over its limit.

@@ -48,6 +48,7 @@ pub(super) fn encode_header(header: &Header) -> Bytes {
 
 /// Checks the header's CRC, which distinguishes a newer format version from a flipped bit.
 fn has_valid_checksum(head: &[u8]) -> bool {
+    // Bytes 12..16 of the frame header hold the CRC of everything else.
     let (prefix, payload) = (&head[..12], &head[frame::HEADER_BYTES..]);
     let sum = crc32c::crc32c_append(crc32c::crc32c(prefix), payload);
     head[12..frame::HEADER_BYTES] == sum.to_le_bytes()
@@ -67,6 +68,7 @@ impl SnapshotFile {
         let size = file.size().map_err(failed)?;
         let mut head = vec![0; frame::HEADER_BYTES];
         let got = file.read_at(&mut head, 0).map_err(failed)?;
+        // Bytes 8..12 of the frame header hold the payload length.
         let Some(length) = head.get(8..12).filter(|_| got == head.len()) else {
             return Err(damaged("the file is too short".into()));
         };

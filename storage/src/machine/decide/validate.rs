@@ -220,10 +220,14 @@ fn only(only: &Only, request: &ResourceRequest) -> Result<(), Rejection> {
             "one that asks for something",
         ));
     }
-    let (named, most) = (only.devices.len(), LEASE_DEVICES_MAX as usize);
+    let (named, max_devices) = (only.devices.len(), LEASE_DEVICES_MAX as usize);
     match only.devices.is_empty() {
         true => Ok(()),
-        false => within("number of named devices", named, request.devices_min as usize..=most),
+        false => within(
+            "number of named devices",
+            named,
+            request.devices_min as usize..=max_devices,
+        ),
     }
 }
 
@@ -252,14 +256,14 @@ fn weights(level: u32, what: &str, weights: &[Weight], accepted: &[Name]) -> Res
             return Err(out_of_range(
                 &format!("preferred {what}"),
                 &weight.name,
-                &format!("one that the request accepts: {}", listed(accepted)),
+                &format!("one that the request accepts: {}", comma_separated(accepted)),
             ));
         }
     }
     Ok(())
 }
 
-fn listed(names: &[Name]) -> String {
+fn comma_separated(names: &[Name]) -> String {
     names.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
 }
 
@@ -292,6 +296,7 @@ pub(super) fn workload(workload: &Workload, has_default_command: bool) -> Result
         words,
         usize::from(!has_default_command)..=WORKLOAD_WORDS_MAX,
     )?;
+    // Each string counts with its terminating NUL, and an environment entry also with its `=`.
     let environment = workload
         .environment
         .iter()

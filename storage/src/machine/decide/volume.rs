@@ -90,14 +90,14 @@ pub(super) fn decide(
         VolumeAction::RestoreArchive(shard) => change.files.uploads = vec![mirror::archive(draft, volume, shard)?],
         VolumeAction::DeleteSnapshots(only) => {
             only.map_or(Ok(()), |id| check_unused_snapshot(state, volume, id))?;
-            let needed = change.needed(state);
+            let snapshots_in_use = change.snapshots_in_use(state);
             history::prune(&mut change.files.list, |id| {
-                needed.contains(&id) || only.is_some_and(|only| only != id)
+                snapshots_in_use.contains(&id) || only.is_some_and(|only| only != id)
             });
         }
         VolumeAction::Restore(id) => {
             check_no_writer(state, volume)?;
-            stored(state, volume, *id)?;
+            stored_shard(state, volume, *id)?;
             // Discard an over-limit working copy: it could never be saved as a recovered snapshot.
             if std::mem::take(&mut change.status.over_limit) {
                 (change.status.dirty, change.status.failure) = (None, None);
@@ -118,6 +118,7 @@ pub(super) fn decide(
     Ok(())
 }
 
+/// Checks the size of a workspace's launch defaults, which are opaque JSON here.
 fn checked_request(request: &str) -> Result<String, Rejection> {
     validate::within("bytes of the request", request.len(), 0..=REQUEST_BYTES_MAX).map(|()| request.to_owned())
 }
@@ -161,7 +162,7 @@ fn create(
         }
         record.image = original.image();
         if let Some(id) = source.snapshot.or(original.status.head) {
-            copied = Some(stored(state, original, id)?);
+            copied = Some(stored_shard(state, original, id)?);
             warning = snapshot::warning_of(&original.files.list, id);
         }
     }
@@ -206,7 +207,7 @@ fn check_name(draft: &Draft, name: &VolumeName) -> Result<(), Rejection> {
             "something other than a lease ID",
         ));
     }
-    let own = || {
+    let tenant_volumes = || {
         draft
             .state()
             .volumes()
@@ -215,18 +216,18 @@ fn check_name(draft: &Draft, name: &VolumeName) -> Result<(), Rejection> {
     let collides = |other: &VolumeName| {
         other.name == name.name && (other.kind == VolumeKind::Image) == (name.kind == VolumeKind::Image)
     };
-    match own().find(|volume| collides(volume.name)) {
+    match tenant_volumes().find(|volume| collides(volume.name)) {
         Some(existing) => Err(existing.conflict(VolumeProblem::Exists)),
         None => validate::within(
             "number of volumes, workspaces and saved images",
-            own().count() + 1,
+            tenant_volumes().count() + 1,
             0..=VOLUMES_MAX,
         ),
     }
 }
 
 /// Returns the files of a snapshot that a node still has.
-fn stored<'a>(state: &State, volume: VolumeRef<'a>, id: u64) -> Result<&'a Shard, Rejection> {
+fn stored_shard<'a>(state: &State, volume: VolumeRef<'a>, id: u64) -> Result<&'a Shard, Rejection> {
     match volume.shard(id) {
         Some(shard) if state.is_stored(shard) => Ok(shard),
         None if volume.status.head != Some(id) => Err(volume.conflict(VolumeProblem::SnapshotUnknown(id))),
@@ -310,7 +311,7 @@ pub(super) fn check_unused(state: &State, volume: VolumeRef<'_>) -> Result<(), R
 }
 
 /// The snapshots that services' revisions mount, each with its service.
-fn served<'a>(state: &'a State, volume: &'a VolumeName) -> impl Iterator<Item = (&'a Name, u64)> {
+fn service_snapshots<'a>(state: &'a State, volume: &'a VolumeName) -> impl Iterator<Item = (&'a Name, u64)> {
     state.services_of(&volume.tenant).flat_map(move |(name, service)| {
         let mounts = service
             .revisions
@@ -328,7 +329,7 @@ fn check_unused_snapshot(state: &State, volume: VolumeRef<'_>, id: u64) -> Resul
         _ if volume.snapshot(id).is_none() => VolumeProblem::SnapshotUnknown(id),
         _ if volume.status.head == Some(id) => VolumeProblem::SnapshotCurrent(id),
         Some((lease, _)) => VolumeProblem::Read(lease),
-        None if let Some((service, _)) = served(state, volume.name).find(|(_, read)| *read == id) => {
+        None if let Some((service, _)) = service_snapshots(state, volume.name).find(|(_, read)| *read == id) => {
             VolumeProblem::Served(service.clone())
         }
         None => return Ok(()),

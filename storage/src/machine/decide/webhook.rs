@@ -22,11 +22,16 @@ use super::super::draft::Draft;
 use super::super::state::WebhookState;
 use super::{fields, subscription, validate};
 
-pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command, fields: &Fields) -> Result<(), Rejection> {
+pub(super) fn decide(
+    draft: &mut Draft,
+    principal: &Principal,
+    command: &Command,
+    fields: &Fields,
+) -> Result<(), Rejection> {
     validate::cluster_version(draft.state().cluster.level, LEVEL, "webhooks")?;
     match command {
-        Command::CreateWebhook(args) => create(draft, who, args),
-        Command::RotateWebhook(args) => rotate(draft, who, args, fields.overlap),
+        Command::CreateWebhook(args) => create(draft, principal, args),
+        Command::RotateWebhook(args) => rotate(draft, principal, args, fields.overlap),
         Command::ReportDelivery { key, delivery } => report(draft, key, delivery),
         Command::TestWebhook { key } => {
             find(draft, key)?;
@@ -43,14 +48,14 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command, fiel
 }
 
 /// Returns the ID of the caller's token.
-fn token(who: &Principal) -> TokenId {
-    let Principal::Bearer { token, .. } = who else {
+fn token(principal: &Principal) -> TokenId {
+    let Principal::Bearer { token, .. } = principal else {
         unreachable!("authorization lets only token holders create webhooks");
     };
     *token
 }
 
-fn create(draft: &mut Draft, who: &Principal, args: &CreateWebhook) -> Result<(), Rejection> {
+fn create(draft: &mut Draft, principal: &Principal, args: &CreateWebhook) -> Result<(), Rejection> {
     check_url(&args.url)?;
     subscription::create(draft, &args.subscription)?;
     draft.emit(Event::WebhookCreated(Box::new(Webhook {
@@ -58,12 +63,17 @@ fn create(draft: &mut Draft, who: &Principal, args: &CreateWebhook) -> Result<()
         url: args.url.clone(),
         salt: args.salt,
         secret: args.secret,
-        token: token(who),
+        token: token(principal),
     })));
     Ok(())
 }
 
-fn rotate(draft: &mut Draft, who: &Principal, args: &RotateWebhook, overlap: Option<Span>) -> Result<(), Rejection> {
+fn rotate(
+    draft: &mut Draft,
+    principal: &Principal,
+    args: &RotateWebhook,
+    overlap: Option<Span>,
+) -> Result<(), Rejection> {
     let old = find(draft, &args.key)?;
     let span = overlap.unwrap_or(Span(0));
     validate::within("overlap", span, Span(0)..=OVERLAP_MAX)?;
@@ -72,7 +82,7 @@ fn rotate(draft: &mut Draft, who: &Principal, args: &RotateWebhook, overlap: Opt
         url: old.url.clone(),
         salt: args.salt,
         secret: args.secret,
-        token: token(who),
+        token: token(principal),
     })));
     let entity = Entity::Webhook(args.key.clone());
     let earlier = draft.state().fields_of(&entity).retired_secrets.as_ref();
@@ -95,9 +105,9 @@ fn rotate(draft: &mut Draft, who: &Principal, args: &RotateWebhook, overlap: Opt
 
 /// Checks a URL's syntax. Its destination is checked by the node that delivers to it.
 fn check_url(given: &str) -> Result<(), Rejection> {
-    let plain = given.bytes().all(|byte| byte.is_ascii_graphic());
-    let web = given.starts_with("https://") || given.starts_with("http://");
-    match plain && web && given.len() <= URL_BYTES_MAX {
+    let is_printable = given.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_http = given.starts_with("https://") || given.starts_with("http://");
+    match is_printable && is_http && given.len() <= URL_BYTES_MAX {
         true => Ok(()),
         false => {
             let allowed = format!("https://HOST/…, at most {URL_BYTES_MAX} printable characters");

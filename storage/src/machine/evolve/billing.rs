@@ -1,5 +1,9 @@
 //! Folds events into the billing state. It runs before the lease is updated, so it sees the lease as it was before the
 //! event.
+//!
+//! `books` is the billing state. In it, a `Tab` is a live lease's running totals, a `Store` is a storage meter, a
+//! `Booking` is a reservation's billing state, `tallies` are invoice totals by tax rate, and `levels` are the last
+//! spend alerts. `cluster.level` is the cluster version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,19 +48,19 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             micros_per_hour,
             from,
         } => repriced(state, *lease, *micros_per_hour, *from, record.cursor),
-        Event::ReservationMade(made) => {
-            let booking = state.booking_of(made);
-            state.books.bookings.insert(made.reservation, Arc::new(booking));
+        Event::ReservationMade(reservation) => {
+            let booking = state.booking_of(reservation);
+            state.books.bookings.insert(reservation.reservation, Arc::new(booking));
         }
         Event::ReservationCharged(charge) => reservation_charged(state, charge, month, record),
-        Event::FieldsSet(set) if set.fields.snapshots_of.is_none() => stored_files(state, set, at),
+        Event::FieldsSet(set) if set.fields.snapshots_of.is_none() => meter_stored_files(state, set, at),
         Event::TransferMetered { lease, bytes } => {
             change_store(state, state.metered_as(*lease), at, |store| {
                 store.transferred_bytes = store.transferred_bytes.saturating_add(*bytes)
             });
         }
-        Event::LedgerPosted(entry) => posted(state, entry, record),
-        Event::MonthClosed { month, next } => closed(state, *month, *next, at),
+        Event::LedgerPosted(entry) => entry_posted(state, entry, record),
+        Event::MonthClosed { month, next } => month_closed(state, *month, *next, at),
         Event::AccountSet { tenant, account } => account_set(state, tenant, account),
         Event::SpendAlerted(alert) => match (alert.level, (alert.tenant.clone(), alert.scope.clone())) {
             (Level::Ok, key) => drop(books.levels.remove(&key)),
@@ -229,7 +233,7 @@ fn reservation_charged(state: &mut State, charge: &ReservationCharge, month: Mon
 }
 
 /// Meters the checkpoints and outputs that a node of the cluster holds.
-fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
+fn meter_stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
     let (Entity::Checkpoints(lease), Some(files)) = (&set.entity, &set.fields.checkpoints) else {
         return;
     };
@@ -246,18 +250,18 @@ fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
             .flat_map(|checkpoint| &checkpoint.shards)
             .map(|shard| shard.root),
     );
-    let mut counts = |shard: &Shard| {
+    let mut is_billable = |shard: &Shard| {
         shard
             .holders
             .iter()
             .any(|node| state.status_of(*node) != NodeStatus::Removed)
             && seen.insert(shard.root)
     };
-    let checkpoints = files.checkpoint_bytes(&mut counts);
-    let outputs = files.outputs.iter().filter(|shard| counts(shard));
+    let checkpoints = files.checkpoint_bytes(&mut is_billable);
+    let outputs = files.outputs.iter().filter(|shard| is_billable(shard));
     let bytes = outputs.map(|shard| shard.bytes).fold(checkpoints, u64::saturating_add);
     if state.enclosing_array(*lease).is_some() {
-        return stored_by_array(state, *lease, bytes, at);
+        return meter_array_storage(state, *lease, bytes, at);
     }
     change_store(state, *lease, at, |store| store.bytes = bytes);
     if files.is_empty() && files.expires.is_some() {
@@ -265,7 +269,8 @@ fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
     }
 }
 
-fn stored_by_array(state: &mut State, member: LeaseId, bytes: u64, at: Timestamp) {
+/// Meters the files of an array's run or task on the run's shared storage meter.
+fn meter_array_storage(state: &mut State, member: LeaseId, bytes: u64, at: Timestamp) {
     let stored = &mut state.books.gates.stored;
     let before = if bytes == 0 {
         stored.remove(&member)
@@ -300,6 +305,7 @@ fn change_store(state: &mut State, id: LeaseId, at: Timestamp, change: impl FnOn
     }
 }
 
+/// Removes a storage meter that has no charges left to post.
 pub(super) fn drop_if_billed(state: &mut State, lease: LeaseId, at: Timestamp) {
     let store = state.books.stores.get(&lease);
     if store.is_some_and(|store| state.store_entries(store, Month::default(), at).next().is_none()) {
@@ -307,7 +313,7 @@ pub(super) fn drop_if_billed(state: &mut State, lease: LeaseId, at: Timestamp) {
     }
 }
 
-fn posted(state: &mut State, entry: &Entry, record: &EventRecord) {
+fn entry_posted(state: &mut State, entry: &Entry, record: &EventRecord) {
     let accrue = |accrued: &mut Accrued| {
         accrued.micros = accrued.micros.saturating_add_signed(entry.amount_micros);
         accrued.span.0 = accrued.span.0.saturating_add(entry.quantity);
@@ -369,8 +375,8 @@ fn refunded(books: &mut Books, entry: &Entry) {
             rest -= left.min(rest);
         }
     }
-    for (against, micros) in parts.into_iter().filter(|(_, micros)| *micros > 0) {
-        update(&mut books.refunded, (tenant.clone(), against), |sum| {
+    for (target, micros) in parts.into_iter().filter(|(_, micros)| *micros > 0) {
+        update(&mut books.refunded, (tenant.clone(), target), |sum| {
             *sum = sum.saturating_add(micros)
         });
     }
@@ -388,14 +394,15 @@ fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
         .levels
         .clone()
         .keys()
-        .filter(|(of, scope)| of == tenant && !is_limit(scope))
+        .filter(|(owner, scope)| owner == tenant && !is_limit(scope))
     {
         books.levels.remove(key);
     }
     books.accounts.insert(tenant.clone(), Arc::new(account.clone()));
 }
 
-fn closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
+/// Closes a month: records uptime, issues the invoices, expires old records and resets the monthly totals.
+fn month_closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
     super::owner::close_month(state, month);
     let (end, policy) = (state.books.month_end(month), state.current_policy().clone());
     if state.cluster.level >= RESILIENCE {
@@ -406,7 +413,7 @@ fn closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
     let mut billed: Vec<&TenantId> = state
         .books
         .statements()
-        .filter(|(of, ..)| *of == month)
+        .filter(|(statement_month, ..)| *statement_month == month)
         .map(|(_, tenant, ..)| tenant)
         .collect();
     billed.dedup();

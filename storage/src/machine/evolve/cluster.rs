@@ -57,6 +57,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::PreemptionSet { preemption } => state.preemption = *preemption,
         Event::TimeSet { time } if *time < record.at => super::rewind::fold(state, record.at, *time),
         Event::TimeSet { time } => state.cluster.time_floor = *time,
+        // The cluster had no quorum from `since` until now, which is not billed.
         Event::SilenceEnded { since } => {
             let running = state.live_leases().filter(|lease| lease.meter.runs());
             let running: Vec<_> = running.map(|lease| lease.id()).collect();
@@ -86,15 +87,15 @@ fn version_raised(state: &mut State, level: u32, at: Timestamp) {
 
 fn join_token(state: &mut State, token: &JoinToken, at: Timestamp) {
     // Prune tokens that expired long ago. They are then rejected as unknown instead of expired.
-    let keep = Span(JOIN_TOKEN_MS_MAX);
-    let old = |join: &Join| join.token.expires.plus(keep) < at;
-    let gone: Vec<TokenId> = state
+    let retention = Span(JOIN_TOKEN_MS_MAX);
+    let old = |join: &Join| join.token.expires.plus(retention) < at;
+    let expired: Vec<TokenId> = state
         .join_tokens
         .values()
         .filter(|join| old(join))
         .map(|join| join.token.token)
         .collect();
-    for token in gone {
+    for token in expired {
         state.join_tokens.remove(&token);
         state.fields.remove(&Entity::Token(token));
     }

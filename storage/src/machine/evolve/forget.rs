@@ -1,4 +1,4 @@
-//! Forgets removed nodes, ended tokens and rejected sign-ups, by mark and sweep at each month's end.
+//! Garbage-collects removed nodes, revoked or expired tokens and rejected sign-ups, by mark and sweep at month end.
 //!
 //! Month ends are counted instead of time, because a clock that jumps ahead closes only one month.
 
@@ -18,7 +18,9 @@ const MONTHS_KEPT: u8 = 3;
 
 pub(super) fn close_month(state: &mut State, end: Timestamp) {
     let marked = std::mem::take(&mut state.books.obsolete);
-    let obsolete = nodes(state).chain(tokens(state, end)).chain(people(state));
+    let obsolete = obsolete_nodes(state)
+        .chain(obsolete_tokens(state, end))
+        .chain(rejected_applicants(state));
     for entity in obsolete.collect::<Vec<_>>() {
         match marked.get(&entity).map_or(0, |months| months + 1) {
             MONTHS_KEPT.. => forget(state, &entity),
@@ -27,7 +29,7 @@ pub(super) fn close_month(state: &mut State, end: Timestamp) {
     }
 }
 
-fn nodes(state: &State) -> impl Iterator<Item = Entity> {
+fn obsolete_nodes(state: &State) -> impl Iterator<Item = Entity> {
     let removed = state.nodes.values().filter(|node| node.status == NodeStatus::Removed);
     let placed: BTreeSet<NodeId> = state.live_leases().flat_map(|lease| lease.nodes()).collect();
     removed
@@ -36,8 +38,8 @@ fn nodes(state: &State) -> impl Iterator<Item = Entity> {
         .map(Entity::Node)
 }
 
-/// The tokens that operators issued. Sessions and tenants' own tokens have [`State::forget_old_tokens`].
-fn tokens(state: &State, end: Timestamp) -> impl Iterator<Item = Entity> {
+/// Revoked or expired tokens that operators issued. [`State::forget_old_tokens`] collects sessions and tenants' own.
+fn obsolete_tokens(state: &State, end: Timestamp) -> impl Iterator<Item = Entity> {
     let issued = || {
         let all = state.access_tokens.iter();
         all.filter(|(id, _)| state.person_of(**id).is_none() && state.parent_of(**id).is_none())
@@ -54,7 +56,7 @@ fn tokens(state: &State, end: Timestamp) -> impl Iterator<Item = Entity> {
 }
 
 /// Rejected applicants, unless a tenant has them as members and so needs their addresses.
-fn people(state: &State) -> impl Iterator<Item = Entity> {
+fn rejected_applicants(state: &State) -> impl Iterator<Item = Entity> {
     let members = state.tenants.keys().flat_map(|tenant| state.members_of(tenant));
     let members: BTreeSet<&str> = members.map(|(user, _)| user).collect();
     state

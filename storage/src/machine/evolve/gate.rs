@@ -1,4 +1,7 @@
-//! Folds events into gates and the records of arrays. It runs after the fold of the lease itself.
+//! Folds events into scheduling gates and the records of arrays. It runs after the fold of the lease itself.
+//!
+//! A gate holds a lease out of the queue until its preconditions are met. A run is one submission of an array: the
+//! first, or a rerun.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,9 +26,9 @@ const TASK_BYTES: u64 = 100;
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     match &record.event {
         Event::FieldsSet(set) if let Entity::Lease(id) = set.entity => match (set.fields.gate, set.fields.task) {
-            (Some(change), _) => changed(state, id, change),
-            (_, Some(task)) => spawned(state, id, task),
-            _ if set.fields.is_gated() => gated(state, id, &set.fields),
+            (Some(change), _) => gate_changed(state, id, change),
+            (_, Some(task)) => task_spawned(state, id, task),
+            _ if set.fields.is_gated() => create_gate(state, id, &set.fields),
             _ => {}
         },
         Event::LeaseActivated { lease, .. } => change_array(state, *lease, |array| array.has_started = true),
@@ -56,7 +59,7 @@ fn sources(state: &State, fields: &Fields) -> Vec<LeaseId> {
     all.map(|id| state.array(id).map_or(id, |array| array.id)).collect()
 }
 
-fn gated(state: &mut State, id: LeaseId, fields: &Fields) {
+fn create_gate(state: &mut State, id: LeaseId, fields: &Fields) {
     let Some(lease) = state.leases.get(&id).cloned() else {
         return;
     };
@@ -75,7 +78,7 @@ fn gated(state: &mut State, id: LeaseId, fields: &Fields) {
         .chain(any)
         .chain(fields.after.iter().flatten().map(|id| (*id, true)));
     let awaited: BTreeMap<_, _> = all
-        .filter_map(|(id, strict)| Some((state.outcome_of(id)?.0, strict)))
+        .filter_map(|(id, must_succeed)| Some((state.outcome_of(id)?.0, must_succeed)))
         .collect();
     let mut gate = Gate {
         turn: id.index,
@@ -92,7 +95,7 @@ fn gated(state: &mut State, id: LeaseId, fields: &Fields) {
         .queue_key()
         .into_iter()
         .for_each(|key| state.index.dequeue(key, tenant));
-    count(state, &lease, 0);
+    set_quota_devices(state, &lease, 0);
     if fields.array.is_some() {
         start_run(state, template, bytes);
     }
@@ -113,7 +116,7 @@ fn resolve(state: &State, Gate { awaited, failure, .. }: &mut Gate) {
 }
 
 /// Sets how many GPUs of the quota a pending lease takes.
-fn count(state: &mut State, lease: &Lease, devices: u32) {
+fn set_quota_devices(state: &mut State, lease: &Lease, devices: u32) {
     update_quota_usage(state, &lease.requested.tenant, lease.devices, devices);
     state.change_lease(lease.id(), |lease| (lease.devices, lease.reason) = (devices, None));
 }
@@ -150,6 +153,7 @@ fn start_run(state: &mut State, template: Template, bytes: u64) {
     find_next(state, run);
 }
 
+/// Advances an array's `next` to the first index that has no task yet.
 fn find_next(state: &mut State, run: LeaseId) {
     let next = state.array(run).and_then(|array| {
         let mut indexes = array.spec().indexes_from(array.next?);
@@ -171,7 +175,7 @@ fn add_task(state: &mut State, TaskId { array, index, .. }: TaskId, lease: Lease
     find_next(state, array);
 }
 
-fn spawned(state: &mut State, lease: LeaseId, task: TaskId) {
+fn task_spawned(state: &mut State, lease: LeaseId, task: TaskId) {
     let Some(array) = state.array(task.array) else { return };
     let key = (array.template.requested.tenant.clone(), array.run());
     state
@@ -187,7 +191,7 @@ fn spawned(state: &mut State, lease: LeaseId, task: TaskId) {
     add_task(state, task, lease, None);
 }
 
-fn changed(state: &mut State, id: LeaseId, change: GateChange) {
+fn gate_changed(state: &mut State, id: LeaseId, change: GateChange) {
     match change {
         GateChange::Admitted if let Some(lease) = state.leases.get(&id).cloned() => {
             let tenant = &lease.requested.tenant;
@@ -196,7 +200,7 @@ fn changed(state: &mut State, id: LeaseId, change: GateChange) {
                 .queue_key()
                 .into_iter()
                 .for_each(|key| state.index.enqueue(key, tenant));
-            count(state, &lease, lease.requested.request.devices_min);
+            set_quota_devices(state, &lease, lease.requested.request.devices_min);
         }
         GateChange::Skipped(index) if let Some(array) = state.array(id) => {
             add_task(state, TaskId::new(array.id, index), id, Some(EndReason::Released));

@@ -36,16 +36,16 @@ impl State {
         self.index = index;
     }
 
-    /// Returns a node's shape, unless it was removed or has not reported its inventory.
+    /// Returns a node's shape (its capacity, zone and labels), unless it was removed or has not reported its inventory.
     pub(in super::super) fn shape(&self, node: &Node) -> Option<Shape> {
         let inventory = node.inventory.as_ref().filter(|_| node.status != NodeStatus::Removed)?;
         let mut devices: BTreeMap<ModelName, u32> = BTreeMap::new();
-        let mut others = BTreeSet::new();
+        let mut non_gpu_models = BTreeSet::new();
         for slot in node.devices.iter().filter_map(|device| self.devices.get(device)) {
             if !slot.grade.ends_work() {
                 *devices.entry(slot.device.model.clone()).or_default() += 1;
                 if slot.device.kind != DeviceKind::Gpu {
-                    others.insert(slot.device.model.clone());
+                    non_gpu_models.insert(slot.device.model.clone());
                 }
             }
         }
@@ -54,7 +54,7 @@ impl State {
             cpu_milli: inventory.cpu_milli,
             memory_mib: inventory.memory_mib,
             devices: devices.into_iter().collect(),
-            others: others.into_iter().collect(),
+            others: non_gpu_models.into_iter().collect(),
             labels: self.labels.get(&node.spec.node).cloned().unwrap_or_default(),
         })
     }

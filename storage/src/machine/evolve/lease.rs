@@ -86,7 +86,7 @@ fn ending(state: &mut State, id: LeaseId, reason: EndReason, record: &EventRecor
 
 fn charged(state: &mut State, line: &ChargeLine) {
     state.change_lease(line.lease, |lease| lease.meter.charge(line));
-    // A service adds an instance's bill to its total when it forgets the instance, which may be before this line.
+    // A service adds an instance's bill to its total when it removes the instance, which may be before this charge.
     let ended = state
         .leases
         .get(&line.lease)
@@ -175,7 +175,7 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
     if state.task_id(lease).is_some() {
         state.books.gates.ended.insert(record.cursor, lease);
     }
-    while let Some((cursor, oldest)) = next_to_forget(state, record.at) {
+    while let Some((cursor, oldest)) = next_to_evict(state, record.at) {
         state.ended.remove(&cursor);
         state.books.gates.ended.remove(&cursor);
         state.leases.remove(&oldest);
@@ -184,18 +184,19 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
     }
 }
 
-fn next_to_forget(state: &State, now: Timestamp) -> Option<(Cursor, LeaseId)> {
+/// Returns the next ended lease to evict from the state, by age or count. Array tasks have a separate count limit.
+fn next_to_evict(state: &State, now: Timestamp) -> Option<(Cursor, LeaseId)> {
     // A lease stays until its unreachable nodes have reported how long it ran.
     let oldest = |ended: &Map<Cursor, LeaseId>| {
         let mut ended = ended.iter().map(|(cursor, lease)| (*cursor, *lease));
         ended.find(|(_, lease)| state.attempts_of(*lease).next().is_none())
     };
     let (tasks, (cursor, id)) = (&state.books.gates.ended, oldest(&state.ended)?);
-    let is_aged = state
+    let is_expired = state
         .leases
         .get(&id)
         .is_none_or(|lease| lease.since.plus(Span(ENDED_LEASE_MS)) < now);
-    if is_aged || state.ended.len() > ENDED_LEASES_MAX + tasks.len() {
+    if is_expired || state.ended.len() > ENDED_LEASES_MAX + tasks.len() {
         return Some((cursor, id));
     }
     oldest(tasks).filter(|_| tasks.len() > ENDED_LEASES_MAX)

@@ -53,8 +53,9 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             clear_fields(state, *node);
         }
         Event::NodeLabelled { node, labels } => labelled(state, *node, labels),
+        // The node announced a restart, and is not marked unreachable before `until`.
         Event::NodeQuieted { node, until } => state.change_node(*node, |node| node.quiet_until = Some(*until)),
-        Event::DeviceGraded { node, edge } => graded(state, *node, edge, at),
+        Event::DeviceGraded { node, edge } => health_changed(state, *node, edge, at),
         Event::ClockSuspected { node, offset_ms } => {
             state.change_node(*node, |node| node.clock_offset_ms = Some(*offset_ms));
         }
@@ -135,14 +136,14 @@ fn registered(
 }
 
 fn inventory_reported(state: &mut State, node: NodeId, inventory: &Inventory, at: Timestamp) {
-    let moved = |device: &Device| {
+    let previous_node = |device: &Device| {
         state
             .devices
             .get(&device.id)
             .map(|slot| slot.node)
             .filter(|owner| *owner != node)
     };
-    let mut touched: Vec<NodeId> = inventory.devices.iter().filter_map(moved).collect();
+    let mut touched: Vec<NodeId> = inventory.devices.iter().filter_map(previous_node).collect();
     touched.sort_unstable();
     touched.dedup();
     touched.push(node);
@@ -249,7 +250,8 @@ fn removed(state: &mut State, node: NodeId, at: Timestamp) {
     }
 }
 
-fn graded(state: &mut State, node: NodeId, edge: &HealthEdge, at: Timestamp) {
+/// Records a device's new health (`grade`). If the device is now unusable, the placements on it are abandoned.
+fn health_changed(state: &mut State, node: NodeId, edge: &HealthEdge, at: Timestamp) {
     state.drop_shape(node);
     let holder = state.devices.get_mut(&edge.device).and_then(|slot| {
         let slot = Arc::make_mut(slot);

@@ -1,7 +1,8 @@
 //! Folds the start and end of a lease's outages.
 //!
 //! An outage starts when the platform fails a lease that has run, and ends when the lease runs again or starts to end.
-//! Preemption, resizing, a requested migration and the workload's own failures are not outages.
+//! Preemption, resizing, a requested migration and the workload's own failures are not outages. A lease's downtime is
+//! kept in its `Tab`, its running billing state.
 
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
@@ -45,7 +46,9 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
         }
         // The log had a gap: nothing was committed between `since` and now.
         Event::SilenceEnded { since } => fold_log_gap(state, *since, at, month_end),
-        Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
+        Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => {
+            exclude_from_outages(state, *lease)
+        }
         Event::PlacementAbandoned { lease, avoid, .. } => abandoned(state, *lease, avoid, at),
         Event::LeaseMigrating { lease, .. } => state.begin_outage(*lease, at, OutageCause::Rescheduled),
         Event::AllocationExited {
@@ -86,21 +89,21 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
             state.end_outage(*lease, until, month_end);
             state.books.change_tab(*lease, |tab| tab.excused = false);
         }
-        event => overdue(state, event, at, month_end),
+        event => record_overdue_restart(state, event, at, month_end),
     }
 }
 
 fn abandoned(state: &mut State, lease: LeaseId, avoid: &[NodeId], at: Timestamp) {
     // A requested migration, a price ceiling or the job's own stall is not an outage. A lost checkpoint or a
     // GPU fault is.
-    let is_own = |lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none();
+    let is_own_stall = |lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none();
     let found = state.leases.get(&lease);
-    if !avoid.is_empty() || found.is_some_and(|lease| state.notice_of(lease).is_some() || is_own(lease)) {
-        excuse(state, lease);
+    if !avoid.is_empty() || found.is_some_and(|lease| state.notice_of(lease).is_some() || is_own_stall(lease)) {
+        exclude_from_outages(state, lease);
     }
 }
 
-fn excuse(state: &mut State, lease: LeaseId) {
+fn exclude_from_outages(state: &mut State, lease: LeaseId) {
     state.books.change_tab(lease, |tab| tab.excused = true);
 }
 
@@ -110,7 +113,7 @@ fn announced_downtime_end(state: &State, node: NodeId) -> Option<Timestamp> {
 }
 
 /// Workloads froze if a restart outlasted its announced downtime. After a reboot, their exits start the outage instead.
-fn overdue(state: &mut State, event: &Event, at: Timestamp, month_end: Timestamp) {
+fn record_overdue_restart(state: &mut State, event: &Event, at: Timestamp, month_end: Timestamp) {
     let last_boot = |node: &NodeId| Some(state.nodes.get(node)?.boot?.boot);
     let node = match event {
         Event::NodeRegistered { node, boot, .. } if last_boot(node) == Some(boot.boot) => *node,

@@ -1,4 +1,5 @@
-//! Keeps the owners of everything that is billed. They outlive a lease's fields, as its checkpoints and charges do.
+//! Records which user owns each lease, volume and reservation. The record outlives a lease's fields, as its checkpoints
+//! and charges do.
 
 use std::sync::Arc;
 
@@ -17,11 +18,11 @@ pub(super) fn fold(state: &mut State, set: &FieldsSet) {
     if (user.is_some() || shared.is_some())
         && let Some((index, tenant)) = subject(state, &set.entity)
     {
-        let kept = state.books.owners.get(&index);
+        let existing = state.books.owners.get(&index);
         let owner = Owner {
             tenant: tenant.clone(),
-            user: user.clone().or_else(|| kept?.user.clone()),
-            is_shared: shared.unwrap_or(kept.is_some_and(|kept| kept.is_shared)),
+            user: user.clone().or_else(|| existing?.user.clone()),
+            is_shared: shared.unwrap_or(existing.is_some_and(|existing| existing.is_shared)),
         };
         state.books.owners.insert(index, Arc::new(owner));
     }
@@ -45,7 +46,7 @@ pub(super) fn count_devices(state: &mut State, lease: LeaseId, before: u32, now:
     }
 }
 
-/// Records a closing month's owners in the ledger, and forgets those that can have no further charge.
+/// Records a closing month's owners in the ledger, and drops those that can have no further charge.
 pub(super) fn close_month(state: &mut State, month: Month) {
     for (&index, owner) in &state.books.owners.clone() {
         if let Some(user) = owner.user.clone() {

@@ -28,14 +28,14 @@ impl State {
             outcome.events += 1;
             return;
         }
-        let refused = match &record.event {
+        let rejection = match &record.event {
             Event::RequestRefused { rejection } => Some(Box::new(rejection.clone())),
             _ => None,
         };
         let outcome = RequestOutcome {
             index: record.cursor.index,
             events: 1,
-            refused,
+            refused: rejection,
         };
         self.requests.insert(name, outcome);
         self.evict_requests(record.at, REQUESTS_REMEMBERED_MAX);
@@ -74,10 +74,10 @@ impl State {
         }
         let mut owners = Vec::from_iter(by_owner);
         owners.sort_by_key(|(_, names)| names.len());
-        let (mut room, count) = (capacity, owners.len());
+        let (mut remaining, count) = (capacity, owners.len());
         for (index, (owner, mut names)) in owners.into_iter().enumerate() {
-            let kept = names.len().min(room / (count - index));
-            room -= kept;
+            let kept = names.len().min(remaining / (count - index));
+            remaining -= kept;
             names.sort_unstable();
             names.truncate(names.len() - kept);
             for name in &names {
@@ -159,6 +159,7 @@ mod tests {
             state.requests.insert(RequestName { id, principal }, outcome);
             state.evict_requests(Timestamp(1_000), 100);
         };
+        // Tenant blue and the operator send 10 requests each. Then red floods the table, whose capacity is 100.
         (0..20).for_each(|at| remember(3 + at % 2, 900 + at));
         (0..500).for_each(|at| remember(1 + at % 2, 5_000 + at));
 

@@ -1,4 +1,6 @@
 //! Folds reservation events.
+//!
+//! In a `ReservationRecord`, `made` is the reservation, and `had` is how long it held GPUs up to the time `counted`.
 
 use std::sync::Arc;
 

@@ -30,7 +30,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
     let lease = record.event.lease().and_then(|lease| state.leases.get(&lease));
     let charged = lease.map_or(0, |lease| lease.meter.charged_micros);
-    let had_place = state.cluster.level >= UNATTENDED && lease.is_some_and(|lease| state.had_place(lease));
+    let was_placed = state.cluster.level >= UNATTENDED && lease.is_some_and(|lease| state.had_place(lease));
     let Some(service) = state.services.get_mut(name).map(Arc::make_mut) else {
         return;
     };
@@ -54,7 +54,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             Some(instance) => drop(service.instances.insert(changed.lease, instance.clone())),
             None => {
                 service.instances.remove(&changed.lease);
-                service.vacancies.extend(had_place.then_some(changed.lease));
+                service.vacancies.extend(was_placed.then_some(changed.lease));
                 service.spent_micros = service.spent_micros.saturating_add(charged);
             }
         },
@@ -71,6 +71,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::ServiceMetered(metered) => service.traffic.add(&metered.rollup, record.at),
         _ => {}
     }
+    // `vacancies` lists former instances whose replacements inherit their queue position. Keep only as many as the
+    // service is short of instances.
     if !service.vacancies.is_empty() {
         let staying = service
             .instances

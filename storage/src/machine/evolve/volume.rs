@@ -24,11 +24,11 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::TariffSet(_) | Event::PolicySet(_) | Event::NodeJoined { .. } | Event::NodeRemoved { .. } => {
             state.volumes().map(VolumeRef::id).collect()
         }
-        Event::SilenceEnded { since } => return postpone(state, record.at.since(*since)),
+        Event::SilenceEnded { since } => return postpone_deletions(state, record.at.since(*since)),
         _ => return,
     };
     for id in changed {
-        follow_tariff(state, id, record.at);
+        apply_current_tariff(state, id, record.at);
         let bytes = state.volume_by_id(id).map(|volume| state.billed_bytes(volume));
         // Advance the meter only when the size changes, so that a month which closes late is still billed up to its
         // exact end.
@@ -49,7 +49,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
 }
 
 /// Starts, ends or reprices a meter. The tariff handler has already posted the charges due at the old price.
-fn follow_tariff(state: &mut State, id: LeaseId, at: Timestamp) {
+fn apply_current_tariff(state: &mut State, id: LeaseId, at: Timestamp) {
     let Some(volume) = state.volume_by_id(id) else { return };
     let (tariff, is_billed) = (state.cluster.tariff, state.billed_bytes(volume) > 0);
     let item = Item::of_volume(volume.name, volume.record, state.currency(tariff).to_owned());
@@ -63,7 +63,7 @@ fn follow_tariff(state: &mut State, id: LeaseId, at: Timestamp) {
 }
 
 /// An outage or a clock jump does not count towards the last warning's notice, because nobody could pay meanwhile.
-fn postpone(state: &mut State, by: Span) {
+fn postpone_deletions(state: &mut State, by: Span) {
     let warned = state.volumes().filter(|volume| volume.has_last_warning());
     for entity in Vec::from_iter(warned.map(|volume| Entity::Volume(volume.name.clone()))) {
         let fields = state.fields.get_mut(&entity).map(Arc::make_mut);

@@ -11,7 +11,7 @@ use super::super::state::{FailedDelivery, State, WebhookState};
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     match &record.event {
         Event::WebhookCreated(webhook) => {
-            let hooked = WebhookState {
+            let hook = WebhookState {
                 url: webhook.url.clone(),
                 salt: webhook.salt,
                 secret: webhook.secret,
@@ -19,7 +19,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                 failing: None,
                 letters: Vec::new(),
             };
-            state.webhooks.insert(webhook.key.clone(), Arc::new(hooked));
+            state.webhooks.insert(webhook.key.clone(), Arc::new(hook));
         }
         Event::WebhookRotated(webhook) => state.change_webhook(&webhook.key, |hook| {
             (hook.salt, hook.secret, hook.token) = (webhook.salt, webhook.secret, webhook.token);
@@ -91,8 +91,9 @@ impl State {
 
     /// Clears a webhook's current failure once that event is acknowledged.
     pub(super) fn advance_webhook(&mut self, key: &SubscriptionKey, through: Cursor) {
-        let passed = |hook: &Arc<WebhookState>| hook.failing.as_ref().is_some_and(|failing| failing.event <= through);
-        if self.webhooks.get(key).is_some_and(passed) {
+        let is_acknowledged =
+            |hook: &Arc<WebhookState>| hook.failing.as_ref().is_some_and(|failing| failing.event <= through);
+        if self.webhooks.get(key).is_some_and(is_acknowledged) {
             self.change_webhook(key, |hook| hook.failing = None);
         }
     }

@@ -39,11 +39,11 @@ impl<'a> Room<'a> {
         })
     }
 
-    fn with_leases(state: &'a State, tenant: &'a TenantId, counts: impl Fn(&Lease) -> bool) -> Self {
+    fn with_leases(state: &'a State, tenant: &'a TenantId, is_counted: impl Fn(&Lease) -> bool) -> Self {
         let open = state
             .reservations_of(tenant)
-            .filter(|one| one.made.window.has(state.applied.stamp));
-        let claims = open.map(|one| Some(one.made.reservation)).chain([None]);
+            .filter(|reserved| reserved.made.window.has(state.applied.stamp));
+        let claims = open.map(|reserved| Some(reserved.made.reservation)).chain([None]);
         let mut room = Self {
             state,
             tenant,
@@ -55,8 +55,10 @@ impl<'a> Room<'a> {
                 .map(|claim| (claim, state.unclaimed(tenant, claim, state.applied.stamp)))
                 .collect(),
         };
-        let own = state.live_leases().filter(|lease| lease.requested.tenant == *tenant);
-        own.filter(|lease| counts(lease)).for_each(|lease| room.take(lease));
+        let tenant_leases = state.live_leases().filter(|lease| lease.requested.tenant == *tenant);
+        tenant_leases
+            .filter(|lease| is_counted(lease))
+            .for_each(|lease| room.take(lease));
         room
     }
 
@@ -67,20 +69,20 @@ impl<'a> Room<'a> {
         self.devices = self.devices.saturating_add(devices);
         self.cpu_only += u32::from(request.is_cpu_only());
         if let Some(owner) = state.owner_of(lease.id().index) {
-            let own = self.by_owner.entry(owner).or_default();
-            *own = own.saturating_add(devices);
+            let held = self.by_owner.entry(owner).or_default();
+            *held = held.saturating_add(devices);
         }
         if !state.limits_of(self.tenant).is_empty() {
             self.used.add(&state.used_once_admitted(lease));
         }
     }
 
-    fn fits(&self, lease: &Lease) -> bool {
+    fn fits_quota(&self, lease: &Lease) -> bool {
         let quota = self
             .state
             .tenants
             .get(self.tenant)
-            .map_or(0, |own| own.quota.devices_max);
+            .map_or(0, |tenant| tenant.quota.devices_max);
         let reserved = self
             .unclaimed
             .get(&self.state.claim_of(lease.id()))
@@ -94,8 +96,8 @@ impl<'a> Room<'a> {
     pub fn obstacle(&self, lease: &Lease) -> Option<Wait> {
         let (state, request) = (self.state, &lease.requested.request);
         let owner_left = state.owner_of(lease.id().index).and_then(|owner| {
-            let most = state.membership(self.tenant, owner)?.devices_max?;
-            Some(most.saturating_sub(self.by_owner.get(owner).copied().unwrap_or(0)))
+            let limit = state.membership(self.tenant, owner)?.devices_max?;
+            Some(limit.saturating_sub(self.by_owner.get(owner).copied().unwrap_or(0)))
         });
         if owner_left.is_some_and(|left| left < request.devices_min) {
             return Some(Wait::Owner);
@@ -107,7 +109,7 @@ impl<'a> Room<'a> {
         {
             return Some(Wait::Limit);
         }
-        (!self.fits(lease)).then_some(Wait::Quota)
+        (!self.fits_quota(lease)).then_some(Wait::Quota)
     }
 
     fn is_within_limits(&self, lease: &Lease) -> bool {

@@ -1,4 +1,4 @@
-//! The invariants of gates and arrays.
+//! The invariants of arrays and of gated leases, which are held out of the queue until their preconditions are met.
 
 use super::Violations;
 use crate::machine::State;
@@ -35,14 +35,14 @@ fn tasks(state: &State, array: &Array, violations: &mut Violations) {
         .iter()
         .filter(|task| task.end_reason.is_none())
         .map(|task| task.lease);
-    let is_counted = open.eq(state
+    let counts_match = open.eq(state
         .live_tasks(array)
         .filter(|task| !task.status.is_ended())
         .map(|task| task.id()))
         && history.iter().filter(|task| task.has_succeeded()).count() == array.succeeded as usize
         && array.next.is_some() == (array.unstarted() > 0)
         && array.live.len() <= array.ended.map_or(array.spec().running_max.unwrap_or(u32::MAX), |_| 0) as usize;
-    violations.require(is_counted, 2, || format!("{id} has miscounted its tasks"));
+    violations.require(counts_match, 2, || format!("{id} has miscounted its tasks"));
     let charged = history
         .iter()
         .map(|task| task.charged_micros)
@@ -51,13 +51,13 @@ fn tasks(state: &State, array: &Array, violations: &mut Violations) {
         .live_tasks(array)
         .map(|task| task.requested.terms.cap_micros.unwrap_or(task.meter.charged_micros));
     let committed = committed.fold(array.run_micros, u64::saturating_add);
-    let is_capped = array
+    let is_within_cap = array
         .template
         .requested
         .terms
         .cap_micros
         .is_none_or(|cap| committed <= cap);
-    violations.require(charged == array.charged_micros && is_capped, 8, || {
+    violations.require(charged == array.charged_micros && is_within_cap, 8, || {
         format!(
             "{id} costs {} and may cost {committed}; its tasks cost {charged}",
             array.charged_micros

@@ -19,18 +19,18 @@ pub(super) fn check(state: &State, violations: &mut Violations) {
 /// the volume.
 fn records(state: &State, violations: &mut Violations) {
     for (entity, fields) in &state.fields {
-        let is_whole = match entity {
+        let is_complete = match entity {
             Entity::Volume(name) => state.volume(name).is_ok_and(|volume| volume.name == name),
             Entity::Checkpoints(id) if fields.snapshots_of.is_some() => state
                 .volume_by_id(*id)
                 .is_some_and(|volume| volume.id() == *id && volume.files.expires.is_none()),
             _ => true,
         };
-        violations.require(is_whole, 5, || format!("{entity:?} is not part of a whole volume"));
+        violations.require(is_complete, 5, || format!("{entity:?} is not part of a whole volume"));
     }
     for volume in state.volumes() {
         let (status, mut nodes) = (volume.status, BTreeSet::new());
-        let is_sound = status
+        let is_consistent = status
             .dirty
             .iter()
             .chain(&status.superseded)
@@ -38,7 +38,7 @@ fn records(state: &State, violations: &mut Violations) {
             && status
                 .clean_on
                 .is_none_or(|node| status.dirty.is_none() && nodes.insert(node));
-        violations.require(is_sound, 5, || {
+        violations.require(is_consistent, 5, || {
             format!("{} has conflicting working copies: {status:?}", volume.name)
         });
     }

@@ -7,11 +7,11 @@ use super::{FANOUT_MAX, Kind, Map, Tree, split};
 impl<K: Ord + Clone, V: Clone> Map<K, V> {
     /// Inserts entries. If they are sorted and all follow the last key, they are appended as whole leaves.
     pub fn append(&mut self, entries: Vec<(K, V)>) {
-        let ascends = entries.is_sorted_by(|(one, _), (next, _)| one < next);
-        let follows = entries
+        let is_sorted = entries.is_sorted_by(|(one, _), (next, _)| one < next);
+        let is_after_last = entries
             .first()
             .is_some_and(|(first, _)| self.last().is_none_or(|(last, _)| last < first));
-        if !(ascends && follows) {
+        if !(is_sorted && is_after_last) {
             for (key, value) in entries {
                 self.insert(key, value);
             }

@@ -39,11 +39,11 @@ impl<K: Ord, V: PartialEq> Map<K, V> {
                     own.skip();
                     other.skip();
                 }
-                (high, low) => {
-                    if high >= low {
+                (own_height, other_height) => {
+                    if own_height >= other_height {
                         own.descend();
                     }
-                    if low >= high {
+                    if other_height >= own_height {
                         other.descend();
                     }
                 }

@@ -13,7 +13,8 @@ use crate::machine::state::Lease;
 
 /// How long open requests may delay a preemption.
 pub(super) const EVICTION_DRAIN: Span = Span::seconds(30);
-/// How long unpaid GPUs are held for a replacement. A service whose backoff is longer keeps only its place in the queue.
+/// How long a former instance's GPUs are held, unbilled, for its replacement. A service whose backoff is longer keeps
+/// only its queue position.
 const VACANCY_MAX: Span = Span::seconds(10);
 
 impl InstanceRef<'_> {
@@ -125,7 +126,8 @@ impl State {
         self.cluster.level >= UNATTENDED && health.is_some_and(|health| health.has_passed)
     }
 
-    /// Returns the instance that a new one replaces. A scale-up, or an update to more or other GPUs, waits its turn.
+    /// Returns the instance whose queue position a new one inherits. A scale-up, or an update to more or other GPUs,
+    /// inherits none.
     pub(in crate::machine) fn predecessor(&self, service: &Service, template: &InstanceTemplate) -> Option<LeaseId> {
         // Until the service has all its instances, a launch fills a vacancy or adds capacity.
         let is_full = service.instances.len() >= service.desired as usize;
@@ -138,12 +140,12 @@ impl State {
         let (request, milli) = (&template.lease.request, condition::milli(&template.conditions));
         service.vacancies.iter().copied().chain(leaving).find(|id| {
             self.leases.get(id).is_some_and(|lease| {
-                let had = &lease.requested.request;
-                let is_alike =
-                    (&request.models, template.lease.terms.plan) == (&had.models, lease.requested.terms.plan);
+                let previous = &lease.requested.request;
+                let is_same_kind =
+                    (&request.models, template.lease.terms.plan) == (&previous.models, lease.requested.terms.plan);
                 self.had_place(lease)
-                    && is_alike
-                    && request.devices_max <= had.devices_max
+                    && is_same_kind
+                    && request.devices_max <= previous.devices_max
                     && milli <= self.milli_of(*id)
             })
         })

@@ -18,11 +18,11 @@ use super::super::State;
 use super::place::EVICTION_DRAIN;
 use super::{InstanceRef, Phase};
 
-/// Failures after which a revision is abandoned, during its rollout or its probation.
+/// Failures after which a revision is abandoned, during its rollout or its probation (the bake time that follows).
 const FAILURES_MAX: u32 = 3;
 /// How long a new instance must be healthy before it replaces an old one.
 const READY_TIME_MIN: Span = Span::seconds(3);
-/// How long a new instance must be healthy before earlier failures are forgotten.
+/// How long a new instance must be healthy before the failure count is reset.
 const FAILURE_RESET_DELAY: Span = Span::seconds(30);
 /// How long an instance that was healthy may fail its checks before it is replaced.
 const UNHEALTHY_MAX: Span = Span::seconds(60);
@@ -50,7 +50,7 @@ pub enum Step {
     Promote,
     /// The rollout or the probation has failed.
     Halt,
-    /// Forget earlier failures.
+    /// Reset the failure count.
     Recover,
     /// The cost cap is reached.
     Cap,
@@ -99,6 +99,7 @@ impl State {
             .or_else(|| instance_set.shrink())
     }
 
+    /// Whether a ready spot instance must drain now, because its price is about to exceed its ceiling.
     fn is_near_ceiling_stop(&self, member: &InstanceRef<'_>, now: Timestamp) -> bool {
         let is_near =
             |notice: Notice| notice.cause == Some(Cause::PriceCeiling) && notice.stop <= now.plus(EVICTION_DRAIN);
@@ -183,13 +184,14 @@ impl InstanceSet<'_> {
         })
     }
 
+    /// Promotes or halts a rollout, or resets the failure count.
     fn progress(&self) -> Option<Step> {
         let status = &self.service.status;
         if let Some(fallback) = self.service.fallback() {
             // Restarting a failing revision serves more requests than rolling back to one that cannot start.
-            let can_return =
+            let can_roll_back =
                 || status.stable == Some(fallback) || self.state.missing_secret(self.service, fallback).is_none();
-            if status.probation.failures >= FAILURES_MAX && can_return() {
+            if status.probation.failures >= FAILURES_MAX && can_roll_back() {
                 return Some(Step::Halt);
             }
             let served = status.probation.since.map(|since| self.now.since(since));
@@ -198,12 +200,12 @@ impl InstanceSet<'_> {
             }
         }
         if !status.halted && status.stable != Some(status.revision) {
-            let is_alone = self
+            let has_no_old_revision = self
                 .old
                 .iter()
                 .all(|member| member.instance.revision == status.revision);
             // The first revision replaces nothing, so there is nothing to wait for.
-            if is_alone
+            if has_no_old_revision
                 && self
                     .ready_for(status.stable.map_or(Span(0), |_| READY_TIME_MIN))
                     .next()
@@ -215,9 +217,10 @@ impl InstanceSet<'_> {
                 return Some(Step::Halt);
             }
         }
-        let is_later =
+        let is_after_backoff =
             |member: &InstanceRef<'_>| member.lease.is_some_and(|lease| lease.requested_at >= status.retry_at);
-        let recovered = status.failures > 0 && !status.blocked && self.ready_for(FAILURE_RESET_DELAY).any(is_later);
+        let recovered =
+            status.failures > 0 && !status.blocked && self.ready_for(FAILURE_RESET_DELAY).any(is_after_backoff);
         recovered.then_some(Step::Recover)
     }
 
@@ -228,6 +231,7 @@ impl InstanceSet<'_> {
             .iter()
             .filter(|member| member.phase() == Phase::Stopping && member.instance.draining.is_none());
         let taken = self.current.len() + failing.count();
+        // A rolling update may exceed the desired count by 25 % or by one instance, whichever is more.
         let surge = (self.desired() / 4).max(1);
         let has_room = taken < self.desired() && taken + self.old.len() < self.desired() + surge;
         (has_room && self.now >= self.service.status.retry_at).then_some(Step::Launch(self.all.len()))
@@ -250,10 +254,10 @@ impl InstanceSet<'_> {
         // The last instance keeps serving, unless its revision was abandoned and the fallback waits for such GPUs.
         let inherits =
             |member: &InstanceRef<'_>| waits(member) && self.state.lease_fields(member.id).replaces.is_some();
-        let has_failed = self.current.iter().any(inherits)
+        let is_rolling_back = self.current.iter().any(inherits)
             && self.service.status.halted
             && victim.instance.revision > self.revision.number;
-        let makes_room = is_stuck && available >= self.desired().max(if has_failed { 1 } else { 2 });
+        let makes_room = is_stuck && available >= self.desired().max(if is_rolling_back { 1 } else { 2 });
         (victim.phase() != Phase::Ready || available > self.desired() || makes_room)
             .then_some(Step::Drain(victim.id, reason))
     }
@@ -274,16 +278,20 @@ impl InstanceSet<'_> {
     }
 
     /// Chooses the instance whose loss matters least: by its phase, then from the most crowded zone, then the newest.
-    fn victim<'a>(&self, among: &'a [InstanceRef<'a>], may_go: impl Fn(Phase) -> bool) -> Option<&'a InstanceRef<'a>> {
-        let mut crowds = std::collections::BTreeMap::new();
+    fn victim<'a>(
+        &self,
+        among: &'a [InstanceRef<'a>],
+        is_eligible: impl Fn(Phase) -> bool,
+    ) -> Option<&'a InstanceRef<'a>> {
+        let mut zone_counts = std::collections::BTreeMap::new();
         for member in self.current.iter().chain(&self.old) {
-            *crowds.entry(self.state.zone_of(member)).or_insert(0_usize) += 1;
+            *zone_counts.entry(self.state.zone_of(member)).or_insert(0_usize) += 1;
         }
-        let candidates = among.iter().filter(|member| may_go(member.phase()));
+        let candidates = among.iter().filter(|member| is_eligible(member.phase()));
         candidates.min_by_key(|member| {
             (
                 member.phase(),
-                Reverse((crowds.get(&self.state.zone_of(member)).copied(), member.id)),
+                Reverse((zone_counts.get(&self.state.zone_of(member)).copied(), member.id)),
             )
         })
     }

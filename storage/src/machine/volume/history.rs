@@ -12,11 +12,13 @@ const KEPT_PER_RULE: usize = 3;
 /// The first snapshot of an hour and of a day are kept longer.
 const PERIODS_MS: [u64; 2] = [3_600_000, 86_400_000];
 
+/// Returns a snapshot's parent and the bytes that it shares with it.
 fn parent_of(snapshot: &ShardedCheckpoint) -> Option<(u64, u64)> {
     let contents = snapshot.contents.as_ref()?;
     Some((contents.parent?, contents.shared_bytes))
 }
 
+/// Returns the total size of snapshots. Data shared with an earlier one in the list counts once.
 pub(in crate::machine) fn bytes<'a>(list: impl Iterator<Item = &'a ShardedCheckpoint>) -> u64 {
     let mut counted = BTreeSet::new();
     list.fold(0, |sum, snapshot| {
@@ -34,7 +36,7 @@ pub(in crate::machine) fn bytes<'a>(list: impl Iterator<Item = &'a ShardedCheckp
 /// first of each recent hour and day.
 pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> {
     let (recovered, ordinary): (Vec<_>, Vec<_>) = list.iter().partition(|snapshot| snapshot.name == RECOVERED);
-    let stops = ordinary
+    let non_periodic = ordinary
         .iter()
         .copied()
         .filter(|snapshot| snapshot.name != PERIODIC)
@@ -43,8 +45,8 @@ pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> 
         let periods = ordinary.chunk_by(|a, b| a.taken.0 / ms == b.taken.0 / ms);
         periods.map(|period| period[0]).collect()
     });
-    let rules = [ordinary, stops, recovered].into_iter().chain(firsts);
-    rules
+    let groups = [ordinary, non_periodic, recovered].into_iter().chain(firsts);
+    groups
         .flat_map(|chosen| chosen.into_iter().rev().take(KEPT_PER_RULE))
         .map(|snapshot| snapshot.id)
         .collect()
@@ -127,7 +129,9 @@ mod tests {
 
     #[test]
     fn files_that_were_deleted_and_restored_count_once() {
+        // (removed snapshot or 0 for none, total bytes)
         for (removed, expected) in [(0, 111), (1, 111), (2, 110), (3, 111), (4, 106)] {
+            // (parent, shared bytes, total bytes) of snapshots 1 to 4
             let sizes = [(0, 0, 100), (1, 0, 1), (1, 100, 105), (3, 105, 110)];
             let mut list: Vec<_> = (1..).zip(sizes).map(|(id, sizes)| snapshot(id, FINAL, sizes)).collect();
             prune(&mut list, |id| id != removed);

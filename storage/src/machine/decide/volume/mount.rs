@@ -1,4 +1,4 @@
-//! Decides what a lease may mount, and hands its volumes from one attempt to the next.
+//! Validates a lease's mounts, and transfers write access to its volumes from one attempt to the next.
 
 use holdfast_proto::command::CreateLease;
 use holdfast_proto::fields::Fields;
@@ -9,7 +9,7 @@ use holdfast_proto::lease::{Isolation, LeaseKind};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::volume::{Mount, SNAPSHOTS_MAX, VolumeKind, VolumeProblem, WorkingCopy};
 
-use super::{Change, check_no_writer, check_quota, stored};
+use super::{Change, check_no_writer, check_quota, stored_shard};
 use crate::machine::State;
 use crate::machine::decide::validate;
 use crate::machine::draft::Draft;
@@ -59,7 +59,7 @@ pub(in crate::machine::decide) fn check(draft: &Draft, create: &CreateLease, fie
             .or(volume.status.head)
             .filter(|_| !mount.writable || state.unsaved_node(volume).is_none())
         {
-            stored(state, volume, head)?;
+            stored_shard(state, volume, head)?;
         }
     }
     Ok(())
@@ -114,9 +114,9 @@ fn check_root(volume: VolumeRef<'_>, mount: &Mount, create: &CreateLease, job: &
 
 fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     require(volume.name.kind != VolumeKind::Image, volume, "writable", "read-only")?;
-    let is_alone = create.request.single_node || create.request.devices_max <= 1;
+    let is_single_node = create.request.single_node || create.request.devices_max <= 1;
     require(
-        is_alone,
+        is_single_node,
         volume,
         "written from several nodes",
         "written from one node, or mounted with :ro",
@@ -135,7 +135,7 @@ fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, fiel
     let blocks = |other: &VolumeRef<'_>| {
         other.status.over_limit && other.name.tenant == create.tenant && !volume.status.over_limit
     };
-    // A workspace may be the means of repairing a volume that it mounts.
+    // An over-limit volume blocks the tenant's other writers, except a lease that mounts it writable to repair it.
     if let Some(other) = state.volumes().filter(blocks).find(|other| {
         fields
             .mounts
@@ -159,17 +159,17 @@ pub(in crate::machine::decide) fn resolve(state: &State, tenant: &TenantId, moun
     }
 }
 
-fn change_written(draft: &mut Draft, lease: LeaseId, rule: impl Fn(&Draft, &mut Change)) {
+fn change_writable_volumes(draft: &mut Draft, lease: LeaseId, update: impl Fn(&Draft, &mut Change)) {
     let written = draft.state().mounted_by(lease).filter(|(mount, _)| mount.writable);
     for mut change in Vec::from_iter(written.map(|(_, volume)| Change::of(volume))) {
-        rule(draft, &mut change);
+        update(draft, &mut change);
         change.emit(draft);
     }
 }
 
 /// Makes a new lease the writer of its volumes.
 pub(in crate::machine::decide) fn requested(draft: &mut Draft, lease: LeaseId) {
-    change_written(draft, lease, |_, Change { status, .. }| {
+    change_writable_volumes(draft, lease, |_, Change { status, .. }| {
         (status.writer, status.rollback, status.bytes_max) = (Some(lease), None, None);
         status.preempted = None;
     });
@@ -185,7 +185,7 @@ pub(in crate::machine::decide) fn preempted(draft: &mut Draft, lease: LeaseId, r
 
 /// Fences the working copies of other nodes, so that the snapshot which this node restores stays current.
 pub(in crate::machine::decide) fn placed(draft: &mut Draft, lease: LeaseId, node: NodeId) {
-    change_written(draft, lease, |draft, change| {
+    change_writable_volumes(draft, lease, |draft, change| {
         if change.status.dirty.is_some_and(|copy| copy.node != node) {
             change.supersede(draft);
         }
@@ -194,7 +194,7 @@ pub(in crate::machine::decide) fn placed(draft: &mut Draft, lease: LeaseId, node
 
 /// Gives an accepted attempt the right to commit snapshots.
 pub(in crate::machine::decide) fn accepted(draft: &mut Draft, lease: LeaseId, node: NodeId, fence: Fence) {
-    change_written(draft, lease, |draft, Change { status, .. }| {
+    change_writable_volumes(draft, lease, |draft, Change { status, .. }| {
         match status.dirty.replace(WorkingCopy { node, lease, fence }) {
             Some(earlier) => assert_eq!(earlier.node, node, "{lease} was placed without fencing a working copy"),
             None => status.saved = draft.at(),

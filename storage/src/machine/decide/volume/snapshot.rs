@@ -35,9 +35,9 @@ pub(super) fn warning_of(list: &[ShardedCheckpoint], id: u64) -> Option<String> 
 
 impl Change {
     /// The current snapshot, and those that leases and services read.
-    pub(super) fn needed(&self, state: &State) -> BTreeSet<u64> {
+    pub(super) fn snapshots_in_use(&self, state: &State) -> BTreeSet<u64> {
         let read = state.readers_of(&self.name).filter_map(|(_, snapshot)| snapshot);
-        read.chain(super::served(state, &self.name).map(|(_, id)| id))
+        read.chain(super::service_snapshots(state, &self.name).map(|(_, id)| id))
             .chain(self.status.head)
             .collect()
     }
@@ -60,7 +60,7 @@ impl Change {
             shards: vec![new.shard.clone()],
             contents: Some(Box::new(contents)),
         });
-        let kept = &history::retained(&self.files.list) | &self.needed(draft.state());
+        let kept = &history::retained(&self.files.list) | &self.snapshots_in_use(draft.state());
         history::prune(&mut self.files.list, |id| kept.contains(&id));
     }
 
@@ -76,7 +76,7 @@ impl Change {
             .take_if(|rollback| id < draft.index() || rollback.at < draft.at());
     }
 
-    /// Retains the current snapshot for as long as one taken at a stop.
+    /// Relabels a periodic current snapshot as final (taken at a stop), so that it is retained longer.
     fn mark_final(&mut self) {
         let head = self
             .files
@@ -107,6 +107,8 @@ impl Change {
     }
 }
 
+/// Applies a node's save report. The final snapshot of a fenced working copy is kept as a recovered snapshot, and does
+/// not become current.
 pub(super) fn report(
     draft: &mut Draft,
     name: &VolumeName,
@@ -178,7 +180,7 @@ fn enforce_quota(draft: &mut Draft, name: &VolumeName) {
         .bytes_max
         .unwrap_or(bytes.saturating_add(OVER_QUOTA_BYTES));
     change.status.bytes_max = check_quota(state, name, 0).is_err().then_some(bytes_max);
-    let is_over = change.status.bytes_max.is_some_and(|most| bytes > most) && volume.status.dirty.is_some();
+    let is_over = change.status.bytes_max.is_some_and(|limit| bytes > limit) && volume.status.dirty.is_some();
     let stopped = state
         .writer_of(volume)
         .filter(|lease| is_over && lease.end_reason().is_none())

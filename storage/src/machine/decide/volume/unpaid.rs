@@ -17,7 +17,7 @@ use crate::machine::volume::VolumeRef;
 const LAST_NOTICE: Span = Span::seconds(3 * 86_400);
 
 impl State {
-    /// Whether a volume adds to a debt beyond the credit limit, and nothing uses it. Funds that are only held back are no debt.
+    /// Whether a volume is unused and adds to a debt beyond the credit limit. Holds on funds do not count as debt.
     fn is_unpaid(&self, volume: VolumeRef<'_>, funds: &Funds) -> bool {
         let limit = self.books.account(&volume.name.tenant).credit_limit_micros;
         limit.is_some_and(|limit| funds.balance_micros.saturating_add_unsigned(limit) < 0)
@@ -33,12 +33,12 @@ impl State {
         funds: Option<&Funds>,
         now: Timestamp,
     ) -> Option<UnpaidNotice> {
-        let keep = self.current_policy().keep_unpaid;
-        let keep = keep.filter(|_| funds.is_some_and(|funds| self.is_unpaid(volume, funds)));
-        let (stage, deadline) = match (keep, volume.status.unpaid) {
+        let retention = self.current_policy().keep_unpaid;
+        let retention = retention.filter(|_| funds.is_some_and(|funds| self.is_unpaid(volume, funds)));
+        let (stage, deadline) = match (retention, volume.status.unpaid) {
             (None, unpaid) => (UnpaidStage::Cancelled, unpaid?.deadline),
-            (Some(keep), None) => (UnpaidStage::Warning, now.plus(keep)),
-            (Some(keep), Some(unpaid)) => next_stage(unpaid, keep, now)?,
+            (Some(retention), None) => (UnpaidStage::Warning, now.plus(retention)),
+            (Some(retention), Some(unpaid)) => next_stage(unpaid, retention, now)?,
         };
         let volume = volume.name.clone();
         Some(UnpaidNotice {
@@ -49,14 +49,15 @@ impl State {
     }
 }
 
-fn next_stage(unpaid: Unpaid, keep: Span, now: Timestamp) -> Option<(UnpaidStage, Timestamp)> {
+fn next_stage(unpaid: Unpaid, retention: Span, now: Timestamp) -> Option<(UnpaidStage, Timestamp)> {
     let Unpaid {
         since,
         deadline,
         is_final,
     } = unpaid;
-    if since.plus(keep) > deadline {
-        return Some((UnpaidStage::Warning, since.plus(keep)));
+    // The retention period was extended, so warn again with the later deadline.
+    if since.plus(retention) > deadline {
+        return Some((UnpaidStage::Warning, since.plus(retention)));
     }
     if is_final {
         return (now >= deadline).then_some((UnpaidStage::Deleted, deadline));
