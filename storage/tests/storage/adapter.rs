@@ -50,7 +50,7 @@ fn entry(index: u64, payload: Payload) -> Entry {
     }
 }
 
-fn note_entry(index: u64) -> Entry {
+fn annotation_entry(index: u64) -> Entry {
     let envelope = commands::note(&format!("note {index}"), 1000 + index);
     entry(index, Payload::Normal(Proposal(envelope.encode())))
 }
@@ -60,7 +60,7 @@ async fn apply(adapter: &mut Adapter<Runtime>, range: std::ops::RangeInclusive<u
     let entries = range.map(|index| match index {
         0 => entry(0, Payload::Blank),
         1 => entry(1, Payload::Normal(Proposal(commands::init().encode()))),
-        _ => note_entry(index),
+        _ => annotation_entry(index),
     });
     let stream = futures_util::stream::iter(entries.map(|entry| Ok((entry, None))));
     adapter.apply(stream).await.unwrap();
@@ -121,8 +121,9 @@ async fn events_are_trimmed_only_once_the_cluster_version_allows() {
         before = now;
     }
     assert_eq!(adapter.source().state().cluster.level, TRIMMED_LEVEL);
-    let (trimmed, whole) = grown.split_last().unwrap();
-    assert!(whole.iter().all(|bytes| bytes * 3 > trimmed * 4), "{grown:?}");
+    let (trimmed, untrimmed) = grown.split_last().unwrap();
+    // Trimming saves more than 25 %.
+    assert!(untrimmed.iter().all(|bytes| bytes * 3 > trimmed * 4), "{grown:?}");
 }
 
 #[tokio::test]
@@ -133,7 +134,7 @@ async fn undecodable_committed_entry_stops_the_replica() {
         2,
         Payload::Normal(Proposal(Bytes::from_static(b"from a newer version"))),
     );
-    let entries = [entry(1, Payload::Blank), damaged, note_entry(3)];
+    let entries = [entry(1, Payload::Blank), damaged, annotation_entry(3)];
     let stream = futures_util::stream::iter(entries.map(|entry| Ok((entry, None))));
     let error = adapter.apply(stream).await.unwrap_err().to_string();
     assert!(error.contains("cannot decode committed entry 2"), "{error}");
@@ -203,8 +204,8 @@ async fn corrupt_snapshot_falls_back_to_the_previous_one() {
     let dir = Path::new("/data/snapshots");
     let newest = disk.list(dir).unwrap().pop().unwrap();
     disk.corrupt(&dir.join(newest), 0, |bytes| bytes.fill(0));
-    let (mut adapter, opening) = open_adapter(disk);
-    assert_eq!(opening.damaged.len(), 1);
+    let (mut adapter, report) = open_adapter(disk);
+    assert_eq!(report.damaged.len(), 1);
     assert_eq!(adapter.applied_state().await.unwrap().0.unwrap().index, 20);
     apply(&mut adapter, 21..=40).await;
     assert_eq!(adapter.source().state_hash(), hash);
@@ -249,7 +250,7 @@ async fn snapshot_with_mismatched_metadata_is_rejected() {
     apply(&mut adapter, 0..=20).await;
     snapshot(&mut adapter).await;
     let mut sent = adapter.get_current_snapshot().await.unwrap().unwrap();
-    sent.meta.last_log_id = Some(note_entry(21).log_id);
+    sent.meta.last_log_id = Some(annotation_entry(21).log_id);
     let (mut other, _) = open_adapter(MemoryDisk::new(2));
     let error = other
         .install_snapshot(&sent.meta, sent.snapshot)
@@ -285,7 +286,7 @@ async fn run_until_failure(disk: &MemoryDisk, first: u64) -> u64 {
     acknowledged
 }
 
-fn notes(events: &[EventRecord]) -> Vec<u64> {
+fn annotation_numbers(events: &[EventRecord]) -> Vec<u64> {
     let text = |event: &EventRecord| match &event.event {
         Event::Annotated { text, .. } => Some(text.parse().unwrap()),
         _ => None,
@@ -318,7 +319,7 @@ async fn single_node_crashes_lose_no_acknowledged_writes() {
             continue;
         }
         single.propose(&commands::note("100", 9000)).await.unwrap();
-        let found = notes(&events(&*single.source, Cursor::default()));
+        let found = annotation_numbers(&events(&*single.source, Cursor::default()));
         let expected: Vec<u64> = (1..=found.len() as u64 - 1).chain([100]).collect();
         assert_eq!(found, expected, "call {call}");
         assert!(

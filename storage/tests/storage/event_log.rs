@@ -138,12 +138,12 @@ fn raw_disk_reads_continue_into_memory_without_a_gap() {
 #[test]
 fn trimmed_events_save_space_and_read_back_as_full_frames() {
     let disks = [1, 2].map(MemoryDisk::new);
-    let [log, whole] = [&disks[0], &disks[1]].map(|disk| open(disk).0);
-    append(&whole, 1..=900);
+    let [log, untrimmed] = [&disks[0], &disks[1]].map(|disk| open(disk).0);
+    append(&untrimmed, 1..=900);
     append(&log, 1..=300);
     log.trim();
     append(&log, 301..=900);
-    assert!(log.disk_bytes() < whole.disk_bytes());
+    assert!(log.disk_bytes() < untrimmed.disk_bytes());
     log.sync().unwrap();
     let (reopened, _) = open(&disks[0]);
     let all = expected(1..=900);
@@ -284,12 +284,12 @@ fn snapshot_keeps_existing_events_and_readers_see_the_gaps() {
 
 #[test]
 fn gaps_are_backfilled_newest_first() {
-    let (disk, whole) = (MemoryDisk::new(1), open(&MemoryDisk::new(2)).0);
-    append(&whole, 1..=230);
+    let (disk, peer) = (MemoryDisk::new(1), open(&MemoryDisk::new(2)).0);
+    append(&peer, 1..=230);
     let mut log = with_two_gaps(&disk);
     let newest = log.gap().unwrap();
     assert_eq!((newest.after, newest.upto), (at(119, 2), at(203, 2)));
-    fill_all(&log, &whole).unwrap();
+    fill_all(&log, &peer).unwrap();
     log.sync().unwrap();
     for restarted in [false, true] {
         assert_eq!((log.gap(), log.floor()), (None, Cursor::default()));
@@ -332,11 +332,11 @@ fn inconsistent_backfill_is_rejected() {
 #[test]
 fn unrecoverable_gap_reads_as_compacted_and_keeps_older_events() {
     let disk = MemoryDisk::new(1);
-    let (log, whole) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
-    append(&whole, 1..=230);
+    let (log, peer) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
+    append(&peer, 1..=230);
     let gap = log.gap().unwrap();
     log.abandon_gap(gap, at(150, 1)).unwrap();
-    fill_all(&log, &whole).unwrap();
+    fill_all(&log, &peer).unwrap();
     let result = log.after(gap.after, 1);
     assert!(
         matches!(result, Err(EventsError::Compacted { gone }) if gone == at(150, 1)),
@@ -364,9 +364,9 @@ fn unrecoverable_gap_reads_as_compacted_and_keeps_older_events() {
 #[test]
 fn retention_deletes_oldest_first_across_backfilled_ranges() {
     let disk = MemoryDisk::new(1);
-    let (log, whole) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
-    append(&whole, 1..=230);
-    fill_all(&log, &whole).unwrap();
+    let (log, peer) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
+    append(&peer, 1..=230);
+    fill_all(&log, &peer).unwrap();
     let mut floor = log.floor();
     for segments in (1..=log.disk_bytes() / 4096).rev() {
         log.retain(Retention {
@@ -396,8 +396,8 @@ fn retention_deletes_oldest_first_across_backfilled_ranges() {
 
 #[test]
 fn reset_and_backfill_resume_after_any_crash() {
-    let whole = open(&MemoryDisk::new(2)).0;
-    append(&whole, 1..=130);
+    let peer = open(&MemoryDisk::new(2)).0;
+    append(&peer, 1..=130);
     let snapshot = at(99, 2);
     let run = |disk: &MemoryDisk| -> Option<()> {
         let (log, _) = EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS).ok()?;
@@ -411,7 +411,7 @@ fn reset_and_backfill_resume_after_any_crash() {
             log.append(events(index)).and_then(|()| log.write()).ok()?;
         }
         log.sync().ok()?;
-        fill_all(&log, &whole).ok()
+        fill_all(&log, &peer).ok()
     };
     let calls = {
         let disk = MemoryDisk::new(0);

@@ -191,6 +191,7 @@ async fn newer_segment_format_requires_an_upgrade() {
         let data = golden_copy();
         let file = first_file(&data.path().join(part), "seg");
         let mut bytes = fs::read(&file).unwrap();
+        // Raise the format version in the segment header, and recompute the header's CRC.
         bytes[7] += 1;
         let sum = crc32c::crc32c(&bytes[..60]);
         bytes[60..64].copy_from_slice(&sum.to_le_bytes());
@@ -239,6 +240,7 @@ async fn newer_snapshot_or_backup_requires_an_upgrade() {
     let data = golden_copy();
     let bump_version = |path: &Path| {
         let mut bytes = fs::read(path).unwrap();
+        // Frame header: the version is at byte 2, the payload length at 8..12 and the CRC at 12..16.
         bytes[2] += 1;
         let length = u32::from_le_bytes(bytes[8..12].try_into().unwrap()) as usize;
         let sum = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..16 + length]);

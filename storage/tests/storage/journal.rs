@@ -141,6 +141,7 @@ fn bit_flip_is_repaired_in_the_last_group_and_fatal_elsewhere() {
     let last_segment = layout.last().unwrap().0.segment;
     assert!(last_segment > 1);
     for (at, (position, record)) in layout.iter().enumerate() {
+        // Offsets across the 40-byte record header, and the middle of the payload.
         let touched = [0, 4, 8, 13, 16, 30, 39, 40 + record.payload.len() / 2];
         for byte in touched.into_iter().filter(|byte| *byte < 40 + record.payload.len()) {
             let disk = MemoryDisk::new(1);
@@ -173,6 +174,7 @@ fn bit_flip_is_repaired_in_the_last_group_and_fatal_elsewhere() {
 fn corruption_error_names_file_offset_and_next_step() {
     let disk = MemoryDisk::new(1);
     append(&mut open(&disk, Scan::All).unwrap().0, 1, 60, 2).1.unwrap();
+    // The first record's payload, after the 64-byte segment header and the 40-byte record header.
     disk.corrupt(&segment(1), 64 + 41, |bytes| bytes[0] ^= 1);
     let text = open(&disk, Scan::All).unwrap_err().to_string();
     for part in [

@@ -54,7 +54,7 @@ fn filled(disk: &MemoryDisk, entries: u64) -> EventLog {
 }
 
 /// Checks that the log lacks only telemetry below its floor, and returns how many events that is.
-fn missing(log: &EventLog, entries: u64) -> usize {
+fn count_expired(log: &EventLog, entries: u64) -> usize {
     let mut found: Vec<EventRecord> = Vec::new();
     while let page = log
         .after(found.last().map(|last| last.cursor).unwrap_or_default(), 7)
@@ -73,17 +73,17 @@ fn missing(log: &EventLog, entries: u64) -> usize {
 }
 
 #[test]
-fn telemetry_pushes_out_no_other_event() {
+fn telemetry_does_not_evict_other_events() {
     let (disk, limit) = (MemoryDisk::new(1), 16 * SEGMENT);
     let log = filled(&disk, 1_000);
     assert!(log.disk_bytes() > 2 * limit);
     assert!(!log.expire_telemetry(UNLIMITED, u64::MAX).unwrap());
-    assert_eq!(missing(&log, 1_000), 0);
+    assert_eq!(count_expired(&log, 1_000), 0);
     while log.expire_telemetry(UNLIMITED, limit).unwrap() {}
     for log in [log, open(&disk)] {
         assert!(!log.expire_telemetry(UNLIMITED, limit).unwrap());
         log.retain(bytes(limit)).unwrap();
-        assert!((500..950).contains(&missing(&log, 1_000)));
+        assert!((500..950).contains(&count_expired(&log, 1_000)));
         assert!(disk.used() <= limit);
     }
 }
@@ -96,14 +96,14 @@ fn telemetry_expires_by_age_under_a_reader() {
         ..UNLIMITED
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| (0..5).map(|_| missing(&log, 600)).max());
+        scope.spawn(|| (0..5).map(|_| count_expired(&log, 600)).max());
         while log.expire_telemetry(retention, u64::MAX).unwrap() {}
     });
     assert!((350..400).contains(&log.telemetry_floor().index));
 }
 
 #[test]
-fn no_crash_or_failed_write_loses_an_event_unannounced() {
+fn crash_or_failed_write_never_loses_an_event_silently() {
     for seed in 0..240 {
         let disk = MemoryDisk::new(seed);
         let (log, call) = (filled(&disk, 100), Some(seed / 8));
@@ -114,14 +114,14 @@ fn no_crash_or_failed_write_loses_an_event_unannounced() {
         });
         while log.expire_telemetry(bytes(0), u64::MAX).unwrap_or(false) {}
         if seed % 4 == 0 {
-            missing(&log, 100);
+            count_expired(&log, 100);
         }
         disk.crash();
         disk.set_faults(Faults::default());
         let log = open(&disk);
-        missing(&log, 100);
+        count_expired(&log, 100);
         while log.expire_telemetry(bytes(0), u64::MAX).unwrap() {}
-        assert!(missing(&log, 100) > 50);
+        assert!(count_expired(&log, 100) > 50);
     }
 }
 
@@ -145,10 +145,10 @@ fn a_backfill_closes_a_gap_whose_last_event_has_expired() {
             let events = piece.iter().map(|event| EventRecord::decode(&event.frame).unwrap());
             log.fill(gap, events.collect()).unwrap();
         }
-        assert!(missing(&log, 300) > 50);
+        assert!(count_expired(&log, 300) > 50);
         disk.crash();
         let log = open(&disk);
         assert_eq!((log.gap(), log.floor()), (None, Cursor::default()));
-        missing(&log, 300);
+        count_expired(&log, 300);
     }
 }

@@ -1,4 +1,4 @@
-//! The script lines of billing, and an audit of the ledger.
+//! Parses the billing commands of golden scripts. Also has a ledger audit, and a test cluster for long histories.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub(super) fn micros(text: &str) -> Result<u64, String> {
 pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, String> {
     let state = world.machine.state();
     let tenant = name(words.opt("tenant").unwrap_or("blue"))?;
-    let wrong = |error: serde_json::Error| error.to_string();
+    let to_message = |error: serde_json::Error| error.to_string();
     let action = match words.verb.as_str() {
         "set-policy" => {
             let mut tariff = tariff(words, state.cluster.tariff + 1)?;
@@ -39,12 +39,12 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
             }
             Action::SetTariff(Box::new(TariffChange {
                 tariff,
-                policy: serde_json::from_str(&world.json(words.opt("policy").unwrap_or("{}"))).map_err(wrong)?,
+                policy: serde_json::from_str(&world.json(words.opt("policy").unwrap_or("{}"))).map_err(to_message)?,
                 effective: words.seconds("effective").ok().map(Timestamp),
             }))
         }
         "set-account" => {
-            let change = serde_json::from_str(&world.json(words.get("change")?)).map_err(wrong)?;
+            let change = serde_json::from_str(&world.json(words.get("change")?)).map_err(to_message)?;
             Action::SetAccount { tenant, change }
         }
         "post" => Action::Post(Transaction {
@@ -93,7 +93,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
     Ok(action.into())
 }
 
-/// Writes the events whose JSON is too long to read.
+/// Formats the billing events whose JSON is too long to read.
 pub(super) fn render(event: &Event) -> Option<String> {
     let details = match event {
         Event::LedgerPosted(entry) => format!(
@@ -179,7 +179,7 @@ pub(super) fn audit(state: &State) -> Result<(), String> {
             *leases.entry(lease).or_default() -= late.amount_micros;
         }
     }
-    let wrong = [
+    let violations = [
         balances
             .iter()
             .find(|(_, rest)| **rest != 0)
@@ -193,14 +193,14 @@ pub(super) fn audit(state: &State) -> Result<(), String> {
             .find(|(_, sum)| **sum % 10_000 != 0)
             .map(|odd| format!("{odd:?} is not whole cents")),
     ];
-    wrong.into_iter().flatten().next().map_or(Ok(()), Err)
+    violations.into_iter().flatten().next().map_or(Ok(()), Err)
 }
 
 /// A cluster with one leader, for histories that are too long for a script.
 pub(super) struct TestCluster(pub World);
 
 impl TestCluster {
-    /// Starts at `at_ms` with nodes n1 to n3 in zones of their own, each with `devices`.
+    /// Starts at `at_ms` and cluster version `level`, with nodes n1 to n3 in separate zones, each with `devices`.
     pub(super) fn new(at_ms: u64, devices: &str, prices: &str, level: u32) -> Self {
         let mut sim = Self(World {
             now_ms: at_ms,
@@ -264,7 +264,7 @@ impl TestCluster {
         ));
     }
 
-    /// Lets time pass with a leader, which ticks when that is due. Entries without events are not kept.
+    /// Advances the clock as a leader would, with billing ticks when due. `keep-time` entries are not recorded.
     pub(super) fn wait(&mut self, seconds: u64) {
         let until = self.0.now_ms + seconds * 1_000;
         let mut keep_time = self.0.envelope(&Words::parse("keep-time").unwrap()).unwrap();

@@ -16,9 +16,11 @@ use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use super::billing::{TestCluster, audit, entries, records};
 use crate::support::open_adapter;
 
+/// January 2027, in months since 1970.
 const JANUARY: Month = Month(57 * 12);
 
-/// One GPU costs a cent a second.
+/// One GPU costs a cent (10,000 micros) a second. `level` is the cluster version: 13 adds the ledger, 19 run-time
+/// reports, and 24 the list of outages.
 fn new_cluster(seconds_before_february: u64, level: u32) -> TestCluster {
     TestCluster::new(
         JANUARY.end().0 - seconds_before_february * 1_000,
@@ -284,7 +286,7 @@ fn a_month_from_before_the_ledger_is_rounded_and_not_taxed() {
 #[test]
 fn an_outage_that_outlasts_a_lease_does_not_cancel_its_bill() {
     let mut sim = new_cluster(90_000, 13);
-    let (silent, frozen) = (
+    let (active, frozen) = (
         sim.start("devices=1 for=100", "n1:0"),
         sim.start("devices=1 for=100", "n2:0"),
     );
@@ -292,14 +294,14 @@ fn an_outage_that_outlasts_a_lease_does_not_cancel_its_bill() {
     sim.apply("mark-node-unreachable node=n2");
     sim.0.now_ms += 7_200_000;
     sim.apply("return-node node=n2 generation=1");
-    for lease in [silent, frozen] {
+    for lease in [active, frozen] {
         sim.exit(lease, "code:0");
         assert_eq!(billed(sim.state(), lease), [900_000]);
     }
 }
 
 #[test]
-fn downtime_counts_from_the_fault_and_a_requested_move_is_none() {
+fn downtime_starts_at_the_fault_and_excludes_a_requested_migration() {
     let mut sim = new_cluster(9_000, 13);
     let lease = sim.start("devices=1", "n2:0");
     sim.wait(100);
@@ -336,6 +338,7 @@ fn a_commitment_is_billed_month_by_month_although_the_cluster_was_off() {
     sim.0.now_ms = Month(JANUARY.0 + 3).start().0;
     sim.apply("tick");
     sim.apply(&format!("cancel-reservation reservation=reservation-{reservation}"));
+    // One GPU-hour of the commitment costs 21.60.
     let hours: Vec<_> = entries(sim.state())
         .iter()
         .map(|entry| (entry.kind, entry.amount_micros / 21_600_000))
@@ -412,7 +415,7 @@ fn an_announced_restart_is_an_outage_only_if_the_workload_did_not_survive_it() {
 }
 
 #[test]
-fn a_lease_is_remembered_until_its_isolated_node_has_reported() {
+fn an_ended_lease_is_not_evicted_until_its_isolated_node_has_reported() {
     let mut sim = new_cluster(100_000, 19);
     let lease = sim.start("devices=1 isolation=keep", "n2:0");
     sim.apply("mark-node-unreachable node=n2");

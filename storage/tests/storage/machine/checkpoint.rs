@@ -1,4 +1,4 @@
-//! The script lines `change-checkpoints` and `migrate-lease`.
+//! Parses the golden scripts' `change-checkpoints` and `migrate-lease` commands.
 
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
 use holdfast_proto::command::Command;

@@ -1,4 +1,5 @@
-//! Self-service commands in scripts, and what a script cannot show: every order of reports, the queue, and closed months.
+//! Parses the golden scripts' self-service commands. Tests payment webhooks, fair share among members, owners, member
+//! budgets and low-balance emails.
 
 use holdfast_proto::billing::ledger::Record;
 use holdfast_proto::command::Command;
@@ -10,7 +11,8 @@ use super::billing::{TestCluster, entries, micros, records};
 use super::words::Words;
 use super::world::{World, name, tenant_token};
 
-/// `customer VERB NAME key=value …`. After `enter` or `token`, `as=@NAME` authenticates with the new token.
+/// `customer VERB NAME key=value …`. After `enter` (sign in) or `token`, `as=@NAME` authenticates with the new token.
+/// `take` reports a refund or dispute of a payment, and `return` reports that the funds came back.
 pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
     let [verb, subject] = &words.positional[..] else {
         return Err("customer VERB NAME".to_owned());
@@ -52,6 +54,7 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
 
 #[test]
 fn every_order_and_repetition_of_reports_gives_one_ledger() {
+    // `order` numbers the 4! permutations of the payment provider's reports.
     for order in 0..24 {
         let (mut sim, mut rest) = (TestCluster::new(100_000, "8xh100", "h100:36", 22), order);
         let mut reports = vec![
@@ -77,7 +80,7 @@ fn every_order_and_repetition_of_reports_gives_one_ledger() {
 }
 
 #[test]
-fn members_take_turns_and_one_who_has_gpus_goes_last() {
+fn fair_share_alternates_members_and_queues_a_gpu_holder_last() {
     let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 22);
     for user in ["a", "b", "c"] {
         sim.apply(&format!("customer enter {user}"));
@@ -97,7 +100,7 @@ fn members_take_turns_and_one_who_has_gpus_goes_last() {
 }
 
 #[test]
-fn the_ledger_keeps_the_owner_that_a_closed_month_forgets() {
+fn closing_a_month_moves_a_deleted_resources_owner_to_the_ledger() {
     let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 22);
     sim.apply("customer enter a");
     sim.apply("workspace create dev as=@a");

@@ -64,11 +64,11 @@ fn month_end() -> i64 {
 fn failovers() -> i64 {
     let mut sim = new_cluster("2026-03", 2, 0, "a100:1.39", "");
     let lease = sim.start("devices=1", "n2:0");
-    for (moves, seconds) in [1234, 2, 777, 3600, 59, 4001, 600, 1111, 77, 999, 1333, 1205]
+    for (failover, seconds) in [1234, 2, 777, 3600, 59, 4001, 600, 1111, 77, 999, 1333, 1205]
         .into_iter()
         .enumerate()
     {
-        let (from, to, generation) = (2 + moves % 2, 3 - moves % 2, 1 + moves / 2);
+        let (from, to, generation) = (2 + failover % 2, 3 - failover % 2, 1 + failover / 2);
         sim.wait(seconds);
         sim.apply(&format!("mark-node-unreachable node=n{from} generation={generation}"));
         sim.wait(5);
@@ -81,7 +81,7 @@ fn failovers() -> i64 {
     total(&sim)
 }
 
-/// Eight GPUs that are frozen for 30 minutes, from `after` seconds of `seconds`.
+/// Runs eight GPUs for `seconds`, including a 30-minute freeze that starts `after` seconds in.
 fn frozen(mut sim: TestCluster, after: u64, seconds: u64) -> TestCluster {
     let lease = sim.start("devices=8", "n2:0-7");
     sim.wait(after);
@@ -169,13 +169,13 @@ fn sla_credit() -> i64 {
     cents(&sim, |kind, _| kind == Kind::SlaCredit)
 }
 
-fn ties() -> i64 {
+fn half_cent_rounding() -> i64 {
     let sim = run(new_cluster("2026-03", 2, 0, "h100:0.005", ""), 1, HOUR);
     assert_eq!(total(&sim), 0);
     total(&run(sim, 3, HOUR))
 }
 
-/// Each example's name, the cents that the state machine charged, and the right amount.
+/// Each example's name, the cents that the state machine charged, and the expected cents.
 fn examples() -> Vec<(&'static str, i64, i64)> {
     let simple = |month, day, at, prices, devices, seconds| {
         total(&run(new_cluster(month, day, at, prices, ""), devices, seconds))
@@ -200,12 +200,12 @@ fn examples() -> Vec<(&'static str, i64, i64)> {
         ("B17", commitment(false), 1_033_680),
         ("B18", commitment(true), 1_036_040),
         ("B20", sla_credit(), -169_920),
-        ("B23", ties(), 2),
+        ("B23", half_cent_rounding(), 2),
     ]
 }
 
 #[test]
-fn the_examples_hold_to_the_cent() {
+fn the_examples_are_billed_to_the_cent() {
     for (id, charged, cents) in examples() {
         assert_eq!(charged, cents, "{id}");
     }

@@ -87,21 +87,21 @@ fn growth(level: u32) -> (State, BTreeMap<u16, i64>) {
     sim.apply("set-policy policy={'keep_months':1,'storage_micros_per_gb_month':1000000}");
     sim.apply("customer storefront - value={'sign_up':'approval','email':true}");
     sim.apply("create-service devices=1 for=3600 settings={}");
-    let mut summer = BTreeMap::new();
+    let mut baseline = BTreeMap::new();
     for day in 0..=365 {
         sim.0.now_ms = day * DAY_MS + 100_000;
         sim.apply("tick");
         churn(&mut sim, day);
         if day == 212 {
-            summer = sizes(sim.state());
+            baseline = sizes(sim.state());
         }
     }
     assert_eq!(invariant::check(sim.state()), []);
     let mut grown = sizes(sim.state());
-    assert!(grown.remove(&RECORDS) < Some(summer[&RECORDS] * 11 / 10));
+    assert!(grown.remove(&RECORDS) < Some(baseline[&RECORDS] * 11 / 10));
     grown
         .iter_mut()
-        .for_each(|(kind, bytes)| *bytes -= summer.get(kind).unwrap_or(&0));
+        .for_each(|(kind, bytes)| *bytes -= baseline.get(kind).unwrap_or(&0));
     grown.retain(|_, bytes| *bytes > 0);
     (sim.state().clone(), grown)
 }

@@ -61,14 +61,15 @@ fn outcome(sim: &TestCluster) -> (i64, i64) {
     (funds.balance_micros, write_offs.map(|entry| -entry.amount_micros).sum())
 }
 
-/// Checks that the funds are spent and not overdrawn, and that no more was written off than that takes.
-fn assert_spent(sim: &TestCluster, limit_micros: i64, case: &str) {
+/// Checks that either at most 3 cents are left and nothing was written off, or nothing is left after a write-off of at
+/// most 3 cents.
+fn assert_funds_exhausted(sim: &TestCluster, limit_micros: i64, case: &str) {
     let (balance, written_off) = outcome(sim);
     let found = (balance + limit_micros, written_off);
     assert!(matches!(found, (0..=30_000, 0) | (0, 1..=30_000)), "{case}: {found:?}");
 }
 
-/// Pays exactly the quote of a reservation, and makes it. Returns its index.
+/// Prepays exactly a reservation's quoted price with tax, then creates it. Returns the cluster and its log index.
 fn reserve_as_quoted(seconds: u64, tax_ppm: u32, term: &str) -> (TestCluster, u64) {
     let request = format!("reserve-devices devices=1 on=n1:0 {term}");
     let mut probe = before_month_end(seconds, tax_ppm);
@@ -94,7 +95,7 @@ fn a_minimum_charge_held_across_a_month_end_never_overdraws() {
                 let lease = sim.start("devices=1", "n1:0");
                 sim.wait(seconds + 1);
                 sim.exit(lease, "code:0");
-                assert_spent(&sim, limit, &format!("{tax_ppm} ppm, {paid} paid, {seconds} s"));
+                assert_funds_exhausted(&sim, limit, &format!("{tax_ppm} ppm, {paid} paid, {seconds} s"));
             }
         }
     }
@@ -108,7 +109,7 @@ fn a_reservation_funded_as_quoted_never_overdraws() {
             let (mut sim, index) = reserve_as_quoted(seconds, tax_ppm, &format!("for={length}"));
             sim.wait(length);
             sim.apply(&format!("end-reservation reservation=reservation-{index}"));
-            assert_spent(&sim, 0, &format!("{tax_ppm} ppm, {seconds} s"));
+            assert_funds_exhausted(&sim, 0, &format!("{tax_ppm} ppm, {seconds} s"));
         }
     }
 }
@@ -125,7 +126,7 @@ fn a_commitment_funded_as_quoted_can_be_cancelled_around_a_month_end() {
                 sim.apply(&format!("cancel-reservation reservation=reservation-{index} as=blue"));
                 let case = format!("{tax_ppm} ppm, {seconds} s, cancelled after {elapsed} s");
                 match outage_ms {
-                    0 => assert_spent(&sim, 0, &case),
+                    0 => assert_funds_exhausted(&sim, 0, &case),
                     _ => assert!(outcome(&sim).0 >= 0, "{case} and an outage"),
                 }
             }
@@ -135,7 +136,7 @@ fn a_commitment_funded_as_quoted_can_be_cancelled_around_a_month_end() {
 
 #[test]
 fn only_an_overdraft_from_rounding_is_written_off() {
-    // The invoice is 0.62.
+    // The invoice is 0.62. Cases are (paid, (balance, written off)), in micros.
     for (paid, expected) in [(630_000, (10_000, 0)), (617_000, (0, 3_000)), (500_000, (-120_000, 0))] {
         let mut sim = before_month_end(1_000, 0);
         sim.apply("reserve-devices devices=1 on=n1:0 for=60");

@@ -102,6 +102,7 @@ impl Generator {
         }
     }
 
+    /// Returns a pseudo-random number in `0..bound`.
     fn below(&mut self, bound: usize) -> usize {
         self.seed = self
             .seed
@@ -149,7 +150,7 @@ impl Generator {
             }
         };
         let text = if world.machine.state().cluster.level >= ACCOUNTING {
-            self.metered(world, text)
+            self.add_metering(world, text)
         } else {
             text
         };
@@ -158,7 +159,7 @@ impl Generator {
     }
 
     /// Adds arbitrary run-time reports, announced restarts and isolated workloads.
-    fn metered(&mut self, world: &World, text: String) -> String {
+    fn add_metering(&mut self, world: &World, text: String) -> String {
         let (alive, frozen) = (self.below(400_000), self.below(3) * 2_000);
         let time = format!("fields={{'run_time':{{'alive':{alive},'frozen':{frozen}}}}}");
         let node = self.some_node(world, |_| true).unwrap();
@@ -261,24 +262,24 @@ impl Generator {
     fn place(&mut self, world: &World) -> Option<String> {
         let state = world.machine.state();
         let lease = self.some_lease(world, |lease| lease.queue_key().is_some())?;
-        let blind = self.below(8) == 0;
+        let ignores_availability = self.below(8) == 0;
         let mut missing = lease.requested.request.devices_min as usize;
         let mut parts = Vec::new();
         let start = self.below(NODES.len());
         for node in (0..NODES.len()).map(|at| NODES[(start + at) % NODES.len()]) {
             let id = holdfast_proto::id::NodeId(world.labels.iter().position(|label| label == node)? as u64 + 1);
-            let mine = |slot: &holdfast_storage::machine::state::Slot| {
+            let is_own = |slot: &holdfast_storage::machine::state::Slot| {
                 slot.holder.is_some_and(|holder| holder.lease == lease.id())
             };
             let milli = state.milli_of(lease.id());
             let free: Vec<String> = state
                 .devices_of(id)
-                .filter(|slot| blind || mine(slot) || state.milli_free(slot, lease.id()) >= milli)
+                .filter(|slot| ignores_availability || is_own(slot) || state.milli_free(slot, lease.id()) >= milli)
                 .take(missing)
                 .map(|slot| slot.device.id.0[15].to_string())
                 .collect();
-            let takes = state.nodes.get(&id).is_some_and(|node| node.is_schedulable());
-            if free.is_empty() || !(takes || blind) {
+            let is_schedulable = state.nodes.get(&id).is_some_and(|node| node.is_schedulable());
+            if free.is_empty() || !(is_schedulable || ignores_availability) {
                 continue;
             }
             missing -= free.len();

@@ -23,7 +23,7 @@ fn apply_line(world: &mut World, text: &str) -> bool {
     world.apply(&envelope).outcome.is_ok()
 }
 
-fn play(seed: u64, billing: bool, event_counts: &mut BTreeMap<&'static str, u64>) {
+fn run_history(seed: u64, billing: bool, event_counts: &mut BTreeMap<&'static str, u64>) {
     let mut generator = Generator::new(seed).with_billing(billing);
     let mut world = World::default();
     for text in super::random::cluster() {
@@ -31,6 +31,7 @@ fn play(seed: u64, billing: bool, event_counts: &mut BTreeMap<&'static str, u64>
     }
     // Half of the billing runs upgrade to the latest cluster version, at the start or midway.
     let upgrade = (billing && seed % 2 == 1).then_some(if seed % 4 == 1 { 0 } else { ENTRIES / 2 });
+    // `level` is the cluster version. The setup ends at 7, and 13 adds billing.
     for level in (8..=13).filter(|_| billing) {
         assert!(apply_line(&mut world, &format!("raise-machine-level level={level}")));
     }
@@ -96,10 +97,10 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
     let mut event_counts = BTreeMap::new();
     let seeds = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..seeds.unwrap_or(SEEDS) {
-        play(seed, false, &mut event_counts);
+        run_history(seed, false, &mut event_counts);
     }
     // Guard against a generator that never reaches the difficult transitions.
-    for (event, least) in [
+    for (event, minimum) in [
         ("lease-activated", 150),
         ("lease-migrating", 60),
         ("lease-thawed", 30),
@@ -112,8 +113,8 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
     ] {
         let count = event_counts.get(event).copied().unwrap_or(0);
         assert!(
-            count >= least,
-            "{event}: {count} of at least {least}; all: {event_counts:?}"
+            count >= minimum,
+            "{event}: {count} of at least {minimum}; all: {event_counts:?}"
         );
     }
 }
@@ -123,7 +124,7 @@ fn random_histories_with_billing_keep_the_ledger_consistent() {
     let mut event_counts = BTreeMap::new();
     let seeds = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..seeds.unwrap_or(2 * SEEDS) {
-        play(seed, true, &mut event_counts);
+        run_history(seed, true, &mut event_counts);
     }
     for event in [
         "month-closed",

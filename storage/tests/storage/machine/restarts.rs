@@ -9,8 +9,9 @@ use holdfast_storage::machine::LEVEL_MAX;
 
 use super::billing::{TestCluster, audit, records};
 
+/// January 2027, in months since 1970.
 const JANUARY: Month = Month(57 * 12);
-const ANNOUNCE: &str = "quiet-node node=n2 span=120";
+const ANNOUNCE_RESTART: &str = "quiet-node node=n2 span=120";
 const STOP_VOTER: &str = "set value={'node-lease':{'stopping':['n-1','i-0000000000000001']}} as=n1";
 const REGISTER: &str = "register-node node=n2 incarnation=2 replaces=1";
 
@@ -25,8 +26,8 @@ fn reserved() -> TestCluster {
     sim
 }
 
-/// Returns the reservation's measured time, downtime and outages in each month.
-fn months(sim: &TestCluster) -> Vec<(u64, u64, u32)> {
+/// Returns the reservation's measured time (ms), downtime (ms) and outage count in each month.
+fn monthly_uptime(sim: &TestCluster) -> Vec<(u64, u64, u32)> {
     assert_eq!(audit(sim.state()), Ok(()));
     let posted = records(sim.state()).into_iter().filter_map(|record| match record {
         Record::Lease(row) if row.item.lease().is_none() => Some(row),
@@ -41,9 +42,10 @@ fn months(sim: &TestCluster) -> Vec<(u64, u64, u32)> {
 
 #[test]
 fn a_starting_gang_does_not_pay_while_a_node_restarts() {
+    // (command before the rank on n3 starts, command 30 s later, expected charge)
     for (before, after, micros) in [
-        (ANNOUNCE, REGISTER, 0),
-        (ANNOUNCE, "keep-time", 0),
+        (ANNOUNCE_RESTART, REGISTER, 0),
+        (ANNOUNCE_RESTART, "keep-time", 0),
         ("keep-time", REGISTER, 0),
         ("keep-time", "keep-time", 600_000),
     ] {
@@ -75,11 +77,11 @@ fn an_election_that_delays_the_close_moves_no_downtime_between_months() {
     sim.apply("return-node node=n2 generation=1");
     sim.apply("tick");
     sim.wait(8);
-    assert_eq!(months(&sim), [(100_000, 5_000, 1), (10_000, 1_000, 1)]);
+    assert_eq!(monthly_uptime(&sim), [(100_000, 5_000, 1), (10_000, 1_000, 1)]);
 }
 
 #[test]
-fn an_announced_loss_of_quorum_is_no_outage_in_either_month() {
+fn an_announced_loss_of_quorum_is_not_an_outage_in_either_month() {
     let register = "register-node node=n1 incarnation=2 replaces=1";
     for (first, second) in [("tick", register), (register, "tick")] {
         let mut sim = reserved();
@@ -89,7 +91,7 @@ fn an_announced_loss_of_quorum_is_no_outage_in_either_month() {
         sim.apply(first);
         sim.apply(second);
         sim.wait(10);
-        assert_eq!(months(&sim), [(90_000, 0, 0), (10_000, 0, 0)], "{first}");
+        assert_eq!(monthly_uptime(&sim), [(90_000, 0, 0), (10_000, 0, 0)], "{first}");
     }
 }
 
@@ -121,7 +123,7 @@ fn a_restart_of_the_cluster_hides_no_outage_in_any_order_of_return() {
             }
             sim.wait(8);
             assert_eq!(
-                months(&sim),
+                monthly_uptime(&sim),
                 [expected],
                 "{order:?}, {announced:?}, rebooted: {rebooted:?}"
             );
@@ -130,7 +132,7 @@ fn a_restart_of_the_cluster_hides_no_outage_in_any_order_of_return() {
 }
 
 #[test]
-fn a_later_reboot_leaves_a_restart_of_the_cluster_excused() {
+fn a_later_reboot_does_not_turn_a_cluster_restart_into_an_outage() {
     let mut sim = reserved();
     sim.wait(10);
     sim.apply(STOP_VOTER);
@@ -138,7 +140,7 @@ fn a_later_reboot_leaves_a_restart_of_the_cluster_excused() {
     sim.apply("register-node node=n1 incarnation=2 replaces=1");
     sim.wait(40);
     sim.apply(&format!("{REGISTER} boot=2"));
-    assert_eq!(months(&sim), [(50_000, 0, 0)]);
+    assert_eq!(monthly_uptime(&sim), [(50_000, 0, 0)]);
 }
 
 #[test]
@@ -156,7 +158,7 @@ fn a_restart_across_a_month_end_is_an_outage_only_with_a_reboot() {
             lease
         });
         sim.wait(90);
-        sim.apply(ANNOUNCE);
+        sim.apply(ANNOUNCE_RESTART);
         sim.wait(30);
         sim.apply(&format!("{REGISTER}{boot}"));
         if let Some(lease) = lease {
@@ -164,7 +166,7 @@ fn a_restart_across_a_month_end_is_an_outage_only_with_a_reboot() {
             sim.apply(&format!("report-started lease={lease} node=n2 {time}"));
         }
         sim.wait(10);
-        assert_eq!(months(&sim), expected);
+        assert_eq!(monthly_uptime(&sim), expected);
     }
 }
 
@@ -176,7 +178,7 @@ fn an_outage_across_two_month_ends_counts_in_three_months() {
     sim.apply("tick");
     let february = 28 * 86_400_000;
     assert_eq!(
-        months(&sim),
+        monthly_uptime(&sim),
         [(100_000, 10_000, 1), (february, february, 1), (20_000, 20_000, 1)]
     );
 }

@@ -1,5 +1,8 @@
-//! The script lines of services: `create-service` and `update-service` with the arguments of `create-lease`, `settings` and `job`;
-//! `service action=JSON`; and `check lease=L1 node=n1 finding=JSON`.
+//! Parses the golden scripts' service commands:
+//!
+//! - `create-service` and `update-service`, with `settings`, `job` and the arguments of `create-lease`.
+//! - `service action=JSON`.
+//! - `check lease=L1 node=n1 finding=JSON`, which reports a health check result.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
@@ -48,7 +51,7 @@ pub(super) fn command(world: &mut World, words: &Words, request: Option<Command>
     Ok(action.on(service_name(words)?))
 }
 
-/// Writes an event about a service without the records that it repeats whole.
+/// Formats a service event, omitting the full records that it carries.
 pub(super) fn render(event: &Event) -> Option<String> {
     let text = match event {
         Event::ServiceConfigured(configured) => {

@@ -1,4 +1,4 @@
-//! The script line `volume`.
+//! Parses the golden scripts' `volume` command.
 
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::command::Command;

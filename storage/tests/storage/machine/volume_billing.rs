@@ -1,4 +1,4 @@
-//! The storage bills of volumes, and a shorthand for the scripts about them.
+//! Tests storage billing of volumes, and parses the golden scripts' `workspace` command.
 
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::command::Command;
@@ -70,7 +70,7 @@ fn store(world: &mut World, words: &Words, volume: &VolumeName) -> Result<Volume
 }
 
 /// A workspace has cost a cent a second for 100 s.
-fn stored() -> TestCluster {
+fn cluster_with_workspace() -> TestCluster {
     let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 20);
     sim.apply("set-policy policy={'storage_micros_per_gb_month':26280000000}");
     sim.apply("workspace create dev");
@@ -87,7 +87,7 @@ fn balance_at(state: &State, seconds: u64) -> i64 {
 
 #[test]
 fn a_cluster_restored_from_a_backup_does_not_bill_files_that_it_lacks() {
-    let sim = stored();
+    let sim = cluster_with_workspace();
     let restored = sim.state().restored();
     assert_eq!(
         [sim.state(), &restored].map(|state| balance_at(state, 300)),
@@ -98,7 +98,7 @@ fn a_cluster_restored_from_a_backup_does_not_bill_files_that_it_lacks() {
 
 #[test]
 fn a_new_tax_rate_applies_only_to_later_storage() {
-    let mut sim = stored();
+    let mut sim = cluster_with_workspace();
     sim.apply("set-policy policy={'storage_micros_per_gb_month':26280000000,'tax_ppm':100000}");
     sim.wait(100);
     sim.apply("workspace delete dev");

@@ -11,12 +11,12 @@ fn cluster() -> TestCluster {
 
 #[test]
 fn the_only_voter_waits_for_an_unreachable_successor() {
-    for silence in ["quiet-node node=n2 span=120", "mark-node-unreachable node=n2"] {
+    for take_offline in ["quiet-node node=n2 span=120", "mark-node-unreachable node=n2"] {
         let (mut sim, voter) = (cluster(), NodeId(1));
-        for line in ["remove-node node=n3", silence, "drain-node node=n1 for=600"] {
+        for line in ["remove-node node=n3", take_offline, "drain-node node=n1 for=600"] {
             sim.apply(line);
         }
-        assert!(sim.state().awaits_handover(voter, voter), "{silence}");
+        assert!(sim.state().awaits_handover(voter, voter), "{take_offline}");
         assert!(!sim.state().must_yield_vote(voter));
         sim.apply("drain-node node=n2 for=600");
         assert!(!sim.state().awaits_handover(voter, voter));

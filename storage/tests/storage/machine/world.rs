@@ -157,8 +157,9 @@ impl World {
         })
     }
 
+    /// Returns the principal (`as=`) and the proposing node (`via=`). The default is a caller that the command allows.
     fn caller(&mut self, words: &Words, command: &Command) -> ParseResult<(Principal, NodeId)> {
-        let about = words
+        let subject_node = words
             .opt("node")
             .map(|text| text.rsplit('/').next().unwrap_or(text).to_owned());
         let default = match holdfast_proto::origin::allowed(command) {
@@ -169,7 +170,7 @@ impl World {
                 tenant.map_or("operator".to_owned(), ToString::to_string)
             }
             holdfast_proto::origin::Allowed::Voter => "n1".to_owned(),
-            _ => about.unwrap_or_else(|| "n1".to_owned()),
+            _ => subject_node.unwrap_or_else(|| "n1".to_owned()),
         };
         let who = words.opt("as").unwrap_or(&default).to_owned();
         let first = self.node("n1");
@@ -282,7 +283,7 @@ impl World {
             }
             "volume" => super::volume::command(self, words),
             "set" => self.setting_command(words),
-            "displace-lease" | "resize-lease" => self.displacing_command(words),
+            "displace-lease" | "resize-lease" => self.displacement_command(words),
             "commit-placement" | "defer-placement" | "report-prepared" | "report-started" | "report-exited" => {
                 self.placement_command(words)
             }
@@ -526,7 +527,7 @@ impl World {
         })
     }
 
-    /// Reads `n1.3:GRADE[:XID][:REASON]`.
+    /// Reads a change in a device's health: `n1.3:GRADE[:XID][:REASON]`.
     fn edge(&mut self, text: &str) -> ParseResult<HealthEdge> {
         let mut parts = text.splitn(4, ':');
         let device = self.device(parts.next().ok_or("edge")?)?;
@@ -693,7 +694,7 @@ impl World {
     }
 
     /// Reads `reservation=R1`, `by=L2`, `outranked=L2` or `devices=4` as the cause.
-    fn displacing_command(&mut self, words: &Words) -> ParseResult<Command> {
+    fn displacement_command(&mut self, words: &Words) -> ParseResult<Command> {
         let lease = self.lease(words)?;
         let devices = words.opt("devices").map(|_| words.number("devices")).transpose()?;
         let devices = devices.unwrap_or(0) as u32;
