@@ -274,19 +274,20 @@ fn open_adapter(data: &Path) -> Adapter<TokioRuntime> {
     adapter
 }
 
+/// Encodes an annotation command, as filler for the log.
 fn note(index: u64) -> bytes::Bytes {
     commands::note("a note of about the length that one has", 1_000_000 + index).encode()
 }
 
-/// Times loading a snapshot and replaying the `behind` entries after it. Excludes process startup.
-async fn start(live: u64, behind: u64) {
+/// Times loading a snapshot and replaying the `tail_entries` after it. Excludes process startup.
+async fn start(live: u64, tail_entries: u64) {
     let data = tempfile::tempdir().unwrap();
     let state = state(live, live);
     let first = state.applied.index + 1;
     let snapshot_bytes = write_snapshot(&state, data.path());
     let (mut log, thread) = open_log(&data.path().join("raft"));
     log.purge(id(first - 1)).await.unwrap();
-    fill(&mut log, first..first + behind, note).await;
+    fill(&mut log, first..first + tail_entries, note).await;
     drop(log);
     thread.join();
     drop(state);
@@ -301,7 +302,7 @@ async fn start(live: u64, behind: u64) {
             (log.join().unwrap(), adapter)
         });
         let open_at = began.elapsed();
-        let entries = log.entries_stream(first..first + behind).await;
+        let entries = log.entries_stream(first..first + tail_entries).await;
         let entries = futures_util::StreamExt::map(entries, |entry| entry.map(|entry| (entry, None)));
         adapter.apply(Box::pin(entries)).await.unwrap();
         best = best.min((began.elapsed(), cpu() - cpu_began, open_at));
@@ -313,7 +314,7 @@ async fn start(live: u64, behind: u64) {
     println!(
         "{}",
         json!({
-            "bench": "start", "live_leases": live, "entries_after_snapshot": behind, "snapshot_mib": snapshot_bytes >> 20,
+            "bench": "start", "live_leases": live, "entries_after_snapshot": tail_entries, "snapshot_mib": snapshot_bytes >> 20,
             "wall_ms": ms(best.0), "cpu_ms": ms(best.1), "open_ms": ms(best.2), "apply_ms": ms(best.0 - best.2),
         })
     );
@@ -327,6 +328,7 @@ async fn pause(leases: u64) {
     write_snapshot(&state, data.path());
     drop(state);
     let mut adapter = open_adapter(data.path());
+    // Throttle to 64 MiB/s.
     adapter.pace_snapshots(Arc::new(|bytes| {
         std::thread::sleep(Duration::from_nanos(bytes as u64 * 1_000_000_000 / (64 << 20)))
     }));

@@ -69,10 +69,10 @@ async fn load(endpoints: &str, clients: u64, seconds: u64, json: bool) -> Result
     }
     let (mut latencies, mut writes, mut failures) = (Vec::new(), 0, 0);
     while let Some(done) = tasks.join_next().await {
-        let (own, made, failed) = done?;
-        latencies.extend(own);
-        writes += made;
-        failures += failed;
+        let (client_latencies, client_writes, client_failures) = done?;
+        latencies.extend(client_latencies);
+        writes += client_writes;
+        failures += client_failures;
     }
     latencies.sort_unstable();
     let percentile = |permille: usize| {
@@ -104,7 +104,7 @@ enum Writer {
 impl Writer {
     async fn write(&mut self, key: u64) -> Result<(), Failure> {
         match self {
-            Self::Grpc(connection) => call(connection, "/etcdserverpb.KV/Put", write_snapshot(key))
+            Self::Grpc(connection) => call(connection, "/etcdserverpb.KV/Put", put_request(key))
                 .await
                 .map(drop),
             Self::Json(gateway) => gateway.put(key).await,
@@ -156,6 +156,7 @@ impl Gateway {
     }
 }
 
+/// Writes until `ends`. Returns the latencies in microseconds since `begins`, and the counts of writes and failures.
 async fn write_until(mut writer: Writer, client: u64, begins: Instant, ends: Instant) -> (Vec<u64>, u64, u64) {
     let (mut latencies, mut writes, mut failures) = (Vec::new(), 0, 0);
     let mut key = client;
@@ -164,6 +165,7 @@ async fn write_until(mut writer: Writer, client: u64, begins: Instant, ends: Ins
         if sent_at >= ends {
             return (latencies, writes, failures);
         }
+        // The stride is coprime with `KEYS`, so it visits every key.
         key = (key + 997) % KEYS;
         match writer.write(key).await {
             Ok(()) => {
@@ -243,8 +245,8 @@ async fn call(connection: &SendRequest<Bytes>, path: &'static str, message: Byte
     }
 }
 
-/// `PutRequest`: 1 is the key, 2 the value.
-fn write_snapshot(key: u64) -> BytesMut {
+/// Encodes a `PutRequest`: field 1 (tag `0x0a`) is the key, and field 2 (tag `0x12`) is the value.
+fn put_request(key: u64) -> BytesMut {
     let key = format!("bench/{key:08}");
     let mut message = BytesMut::with_capacity(key.len() + VALUE_BYTES + 8);
     message.put_u8(0x0a);

@@ -347,10 +347,10 @@ impl<RT: AsyncRuntime> Adapter<RT> {
 
 /// Selects the records that belong in the reply to the proposer.
 fn reply_records(records: &[Arc<EventRecord>]) -> Vec<Arc<EventRecord>> {
-    let own = records
+    let response_records = records
         .iter()
         .filter(|record| ApplyOutcome::is_response_event(&record.event));
-    own.cloned().collect()
+    response_records.cloned().collect()
 }
 
 /// Whether an event matters only to subscribers and cannot affect workloads.

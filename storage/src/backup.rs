@@ -194,13 +194,14 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
 /// [`BackupError::NoCluster`] if the cluster is not initialized, or [`BackupError::Incomplete`] as for [`write()`].
 pub fn encode(state: &State, made_by: &str) -> Result<Bytes, BackupError> {
     let mut out = Vec::new();
-    write(state, made_by, |piece| {
-        out.extend_from_slice(piece);
+    write(state, made_by, |frame| {
+        out.extend_from_slice(frame);
         Ok::<(), BackupError>(())
     })?;
     Ok(out.into())
 }
 
+/// Returns the first frame, whose header holds the payload length in bytes 8 to 11.
 fn first_frame(bytes: &[u8]) -> Option<&[u8]> {
     let length = bytes.get(8..12)?.try_into().ok().map(u32::from_le_bytes)?;
     bytes.get(..frame::HEADER_BYTES.checked_add(length as usize)?)

@@ -38,7 +38,7 @@ struct Point {
     lazy_hash: Mutex<LazyHash>,
 }
 
-/// This replica's recent hash points and the leader's latest claim.
+/// This replica's recent hash points and the leader's latest hash (its claim).
 #[derive(Debug, Default)]
 pub(crate) struct HashPoints {
     inner: Mutex<Inner>,

@@ -227,8 +227,8 @@ impl Machine {
         let floor_ms = self.state.requests_floor_ms(principal);
         let oldest = at.0.saturating_sub(REQUEST_MEMORY_MS).max(floor_ms);
         // Early eviction raises the floor, and also evicts requests exactly at the floor.
-        let forgotten = id.client_ms == oldest && oldest == floor_ms && oldest > 0;
-        if id.client_ms < oldest || forgotten {
+        let maybe_evicted = id.client_ms == oldest && oldest == floor_ms && oldest > 0;
+        if id.client_ms < oldest || maybe_evicted {
             return Err(Rejection::RequestTooOld {
                 memory: Span(REQUEST_MEMORY_MS),
             });

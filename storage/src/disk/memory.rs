@@ -123,6 +123,7 @@ impl MemoryDisk {
             calls: 0,
             syncs: 0,
             random: seed,
+            // The FNV-1a offset basis.
             trace: 0xcbf2_9ce4_8422_2325,
             generation: 0,
         };
@@ -167,7 +168,7 @@ impl MemoryDisk {
         shared.faults = Faults::default();
         shared.locks.clear();
         let mut namespace = std::mem::take(&mut shared.namespace);
-        namespace.crash(|below| shared.draw(below));
+        namespace.crash(|below| shared.random_below(below));
         // Hard links share an inode. The first visit drains its unsynced writes, so they count once.
         let lost = namespace
             .current
@@ -253,7 +254,7 @@ impl MemoryDisk {
 
 impl Shared {
     /// Returns a pseudorandom number less than `below`, using splitmix64.
-    fn draw(&mut self, below: u64) -> u64 {
+    fn random_below(&mut self, below: u64) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -261,6 +262,7 @@ impl Shared {
         (z ^ (z >> 31)) % below.max(1)
     }
 
+    /// Folds a call into the FNV-1a hash in `trace`.
     fn trace_call(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) {
         let mut hash = self.trace;
         let mut fold = |bytes: &[u8]| {
@@ -276,7 +278,7 @@ impl Shared {
     }
 
     /// Traces and counts a mutating call, and fails it if a fault is due.
-    fn admit(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    fn begin_call(&mut self, call: &str, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.trace_call(call, path, offset, bytes);
         self.calls += 1;
         self.check_power()?;
@@ -308,12 +310,12 @@ impl Shared {
     fn lose_unsynced(&mut self, content: &mut Content) -> usize {
         let mut lost = 0;
         for (offset, bytes) in std::mem::take(&mut content.unsynced) {
-            let kept = match self.draw(3) {
+            let kept = match self.random_below(3) {
                 0 => 0,
                 1 => bytes.len(),
                 _ => {
                     let sectors = (offset + bytes.len()).div_ceil(SECTOR) - offset / SECTOR;
-                    let cut = (offset / SECTOR + self.draw(sectors as u64 + 1) as usize) * SECTOR;
+                    let cut = (offset / SECTOR + self.random_below(sectors as u64 + 1) as usize) * SECTOR;
                     cut.saturating_sub(offset).min(bytes.len())
                 }
             };
@@ -346,7 +348,7 @@ impl Disk for MemoryDisk {
         let existing = shared.namespace.current.get(path).cloned();
         let content = match (how, existing) {
             (Open::Create, _) | (Open::Ensure, None) => {
-                shared.admit("create", path, 0, &[])?;
+                shared.begin_call("create", path, 0, &[])?;
                 let content = Inode::default();
                 shared.namespace.current.insert(path.to_owned(), content.clone());
                 content
@@ -379,7 +381,7 @@ impl Disk for MemoryDisk {
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut shared = lock(&self.shared);
-        shared.admit("link", from, 0, to.as_os_str().as_encoded_bytes())?;
+        shared.begin_call("link", from, 0, to.as_os_str().as_encoded_bytes())?;
         let content = shared
             .namespace
             .current
@@ -395,7 +397,7 @@ impl Disk for MemoryDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut shared = lock(&self.shared);
-        shared.admit("rename", from, 0, to.as_os_str().as_encoded_bytes())?;
+        shared.begin_call("rename", from, 0, to.as_os_str().as_encoded_bytes())?;
         if let Some(content) = shared.namespace.current.remove(from) {
             shared.namespace.current.insert(to.to_owned(), content);
             return Ok(());
@@ -411,7 +413,7 @@ impl Disk for MemoryDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut shared = lock(&self.shared);
-        shared.admit("remove", path, 0, &[])?;
+        shared.begin_call("remove", path, 0, &[])?;
         shared
             .namespace
             .current
@@ -422,7 +424,7 @@ impl Disk for MemoryDisk {
 
     fn remove_all(&self, path: &Path) -> io::Result<()> {
         let mut shared = lock(&self.shared);
-        shared.admit("remove_all", path, 0, &[])?;
+        shared.begin_call("remove_all", path, 0, &[])?;
         match shared.namespace.remove_all(path) {
             true => Ok(()),
             false => Err(missing(path)),
@@ -431,7 +433,7 @@ impl Disk for MemoryDisk {
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let mut shared = lock(&self.shared);
-        shared.admit("sync_dir", path, 0, &[])?;
+        shared.begin_call("sync_dir", path, 0, &[])?;
         shared.namespace.sync(path);
         Ok(())
     }
@@ -496,14 +498,14 @@ impl DiskFile for MemoryFile {
         assert!(self.writable, "write through a read-only handle");
         let mut shared = lock(&self.shared);
         self.check_valid(&shared)?;
-        shared.admit("write", &self.path, offset, bytes)?;
+        shared.begin_call("write", &self.path, offset, bytes)?;
         self.put(&shared, bytes.to_vec(), offset as usize)
     }
 
     fn preallocate(&self, size: u64) -> io::Result<()> {
         let mut shared = lock(&self.shared);
         self.check_valid(&shared)?;
-        shared.admit("preallocate", &self.path, size, &[])?;
+        shared.begin_call("preallocate", &self.path, size, &[])?;
         let now = lock(&self.content).cached.len();
         self.put(&shared, vec![0; (size as usize).saturating_sub(now)], now)
     }
@@ -511,11 +513,11 @@ impl DiskFile for MemoryFile {
     fn sync_data(&self) -> io::Result<()> {
         let mut shared = lock(&self.shared);
         self.check_valid(&shared)?;
-        let admitted = shared.admit("sync", &self.path, 0, &[]);
+        let begun = shared.begin_call("sync", &self.path, 0, &[]);
         let mut content = lock(&self.content);
         // Take the writes before checking for failure: a failed fsync discards them.
         let unsynced = std::mem::take(&mut content.unsynced);
-        admitted?;
+        begun?;
         if shared.faults.fail_syncs {
             return Err(io::Error::other(format!(
                 "injected fault in sync of {}",
@@ -574,7 +576,7 @@ mod tests {
     fn directory_rename_is_crash_atomic() {
         let (from, to) = (Path::new("/d/new"), Path::new("/kept/whole"));
         let files = ["a", "b", "part/c"];
-        let mut places = BTreeSet::new();
+        let mut outcomes = BTreeSet::new();
         for seed in 0..60 {
             let disk = MemoryDisk::new(seed);
             for dir in [&from.join("part"), Path::new("/kept")] {
@@ -597,9 +599,9 @@ mod tests {
             let at = |place: &Path| files.map(|name| disk.bytes(&place.join(name)).is_some());
             assert!([at(from), at(to)].contains(&[true; 3]) && [at(from), at(to)].contains(&[false; 3]));
             assert!(!is_synced || at(to)[0]);
-            places.insert(at(to)[0]);
+            outcomes.insert(at(to)[0]);
         }
-        assert_eq!(places.len(), 2, "the seeds must cover both outcomes");
+        assert_eq!(outcomes.len(), 2, "the seeds must cover both outcomes");
     }
 
     #[test]

@@ -260,11 +260,11 @@ mod tests {
     fn allocated_space_reads_as_zeros_and_overwrites_keep_the_size() {
         let dir = tempfile::tempdir().unwrap();
         let size = 3 * ZERO_CHUNK_BYTES as u64 / 2;
-        let ways = [
+        let allocators = [
             DiskFile::preallocate as fn(&RealFile, u64) -> io::Result<()>,
             DiskFile::reserve,
         ];
-        for make in ways {
+        for allocate in allocators {
             let file = RealFile(
                 File::options()
                     .read(true)
@@ -274,7 +274,7 @@ mod tests {
                     .open(dir.path().join("f"))
                     .unwrap(),
             );
-            make(&file, size).unwrap();
+            allocate(&file, size).unwrap();
             file.write_at(b"abc", 10).unwrap();
             assert_eq!(file.size().unwrap(), size);
             let mut bytes = [7; 6];

@@ -81,9 +81,9 @@ impl EventLog {
         let entries = group_by_entry(gap, events)?;
         let extent = {
             let extents = self.extents();
-            let ends = extents.iter().find(|slot| slot.base == gap.upto);
+            let successor = extents.iter().find(|slot| slot.base == gap.upto);
             let at = extents.partition_point(|slot| slot.base < gap.upto);
-            match (ends, at.checked_sub(1)) {
+            match (successor, at.checked_sub(1)) {
                 (Some(_), Some(before)) => extents[before].extent.clone(),
                 // Retention has deleted the extent.
                 _ => return Ok(()),

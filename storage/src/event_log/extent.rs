@@ -190,11 +190,11 @@ impl Extent {
         Ok(())
     }
 
-    /// Deletes the oldest sealed segments that exceed `retention`. `others` is the size of all later extents in bytes.
-    pub(super) fn retain(&self, retention: Retention, others: u64) -> Result<(), WriteError> {
+    /// Deletes the oldest sealed segments that exceed `retention`. `later_bytes` is the size of all later extents.
+    pub(super) fn retain(&self, retention: Retention, later_bytes: u64) -> Result<(), WriteError> {
         let mut core = lock(&self.core);
         let active = core.active();
-        let mut bytes = core.journal.disk_bytes() + others;
+        let mut bytes = core.journal.disk_bytes() + later_bytes;
         let mut keep_from = active;
         for summary in core.journal.segments() {
             // Event records store their timestamp in the `term` field.
@@ -216,11 +216,11 @@ impl Extent {
         lock(&self.core).journal.uncompacted_bytes()
     }
 
-    /// Deletes a segment's telemetry, after `announce` has persisted the new telemetry floor.
+    /// Deletes a segment's telemetry, after `persist_floor` has persisted the new telemetry floor.
     pub(super) fn drop_telemetry(
         &self,
         compaction: &Compaction,
-        announce: impl FnOnce(Cursor) -> io::Result<()>,
+        persist_floor: impl FnOnce(Cursor) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut floor = Cursor::default();
         let compacted = compaction.copy(|record| {
@@ -231,7 +231,7 @@ impl Extent {
             }
             !is_telemetry
         })?;
-        announce(floor)?;
+        persist_floor(floor)?;
         compaction.commit()?;
         let _offsets = self.offsets.write().unwrap_or_else(PoisonError::into_inner);
         let (mut core, segment) = (lock(&self.core), compaction.summary.segment);
@@ -327,12 +327,12 @@ impl Core {
         let before = self.journal.segments().rev().nth(1);
         if let Some(summary) = before {
             let reader = self.journal.reader();
-            let note = |_: Position, record: RecordRef<'_>| {
+            let track_last = |_: Position, record: RecordRef<'_>| {
                 self.last = record::last_cursor(record);
                 self.last_stamp = record.term;
                 true
             };
-            let end = reader.scan(summary.segment, 0, summary.end, note);
+            let end = reader.scan(summary.segment, 0, summary.end, track_last);
             end.map_err(|source| OpenError::End {
                 dir: dir.to_owned(),
                 source,

@@ -26,15 +26,15 @@ pub(super) fn has_events(kind: u8) -> bool {
 
 /// Whether a record holds telemetry and nothing else.
 pub(super) fn is_telemetry(record: RecordRef<'_>) -> bool {
-    let mut all = true;
+    let mut only_telemetry = true;
     let check = |frame: &[u8]| {
         let tag = frame::peek_kind(frame)
             .ok()
             .map(|kind| kind.wrapping_sub(frame::kind::EVENT));
         let mut known = Event::TABLE.iter();
-        all &= known.any(|(known, _, topic)| *topic == Topic::Telemetry && Some(*known) == tag);
+        only_telemetry &= known.any(|(known, _, topic)| *topic == Topic::Telemetry && Some(*known) == tag);
     };
-    has_events(record.kind) && frames(record, check).is_ok() && all
+    has_events(record.kind) && frames(record, check).is_ok() && only_telemetry
 }
 
 /// An error decoding a record's events.

@@ -67,9 +67,10 @@ impl EventLog {
         let Some((extent, compaction)) = candidates.find_map(|extent| Some((extent, extent.next_compaction()?))) else {
             return Ok(false);
         };
-        // The newest quarter keeps its telemetry, or a log that is full of other events would have none at all.
-        let is_crowded = self.disk_bytes() > log_bytes_max - log_bytes_max / 10 && bytes > log_bytes_max / 4;
-        let is_due = is_crowded || bytes > retention.bytes_max || compaction.summary.last_term < retention.since.0;
+        // Compact early above 90 % of the limit. The newest quarter keeps its telemetry, or a log that is full of other
+        // events would have none at all.
+        let is_nearly_full = self.disk_bytes() > log_bytes_max - log_bytes_max / 10 && bytes > log_bytes_max / 4;
+        let is_due = is_nearly_full || bytes > retention.bytes_max || compaction.summary.last_term < retention.since.0;
         if is_due {
             let dropped = extent.drop_telemetry(&compaction, |floor| self.raise_telemetry_floor(floor));
             dropped.inspect_err(|_| compaction.abandon())?;

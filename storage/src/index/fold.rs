@@ -238,7 +238,7 @@ impl Fold {
         Ok(live.lease.as_mut())
     }
 
-    /// Returns an ended lease, which the next batch writes again.
+    /// Returns an ended lease's summary so that a late charge can update it. The next batch writes it again.
     fn reopen(&mut self, db: &sled::Db, lease: LeaseId) -> sled::Result<Option<&mut EndedLease>> {
         if !self.ended.iter().any(|ended| ended.lease == lease) {
             self.ended.extend(ended_lease(db, lease)?);
@@ -281,8 +281,8 @@ impl Fold {
             let mut cursors = positions.chunks_exact(CURSOR_BYTES).filter_map(cursor_at_end);
             cursors.any(|cursor| kept_ends.binary_search(&cursor).is_ok())
         };
-        let younger = lease_key(EVENTS, LeaseId::from_index(expired.index + 1));
-        let mut entries = db.range(vec![EVENTS]..younger).peekable();
+        let first_unexpired_key = lease_key(EVENTS, LeaseId::from_index(expired.index + 1));
+        let mut entries = db.range(vec![EVENTS]..first_unexpired_key).peekable();
         while let Some(first) = entries.next().transpose()? {
             let lease = first.0[..first.0.len() - CURSOR_BYTES].to_vec();
             let mut keys = vec![first];
@@ -311,33 +311,35 @@ impl Fold {
         if self.buffered == 0 {
             return Ok(());
         }
-        let mut all = SizedBatch {
+        let mut updates = SizedBatch {
             batch: sled::Batch::default(),
             bytes: 0,
         };
         for (lease, positions) in &self.events {
             let key = with_cursor(lease_key(EVENTS, *lease), positions[0]);
-            all.insert(key, positions.iter().copied().flat_map(cursor_bytes).collect());
+            updates.insert(key, positions.iter().copied().flat_map(cursor_bytes).collect());
         }
         for (lease, live) in &self.live {
             match &live.lease {
-                Some(live) => all.insert(lease_key(LIVE, *lease), frame::encode(FRAME, live).to_vec()),
-                None => all.batch.remove(lease_key(LIVE, *lease)),
+                Some(live) => updates.insert(lease_key(LIVE, *lease), frame::encode(FRAME, live).to_vec()),
+                None => updates.batch.remove(lease_key(LIVE, *lease)),
             }
         }
         for ended in &self.ended {
-            all.insert(with_cursor(tenant_key(&ended.tenant), ended.end), Vec::new());
-            all.insert(
+            updates.insert(with_cursor(tenant_key(&ended.tenant), ended.end), Vec::new());
+            updates.insert(
                 with_cursor(vec![ENDED], ended.end),
                 frame::encode(FRAME, ended).to_vec(),
             );
         }
         let position = Position {
-            live_bytes: self.position.live_bytes + all.bytes,
+            live_bytes: self.position.live_bytes + updates.bytes,
             ..self.position
         };
-        all.batch.insert(&[POSITION], frame::encode(FRAME, &position).to_vec());
-        db.apply_batch(all.batch)?;
+        updates
+            .batch
+            .insert(&[POSITION], frame::encode(FRAME, &position).to_vec());
+        db.apply_batch(updates.batch)?;
         *self = Self::new(position);
         Ok(())
     }

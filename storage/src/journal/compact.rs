@@ -31,9 +31,9 @@ pub(crate) struct CompactedSegment {
 impl Journal {
     /// Prepares a compaction of the oldest uncompacted sealed segment.
     pub(crate) fn next_compaction(&self) -> Option<Compaction> {
-        let mut closed = self.sealed.values();
+        let mut segments = self.sealed.values();
         Some(Compaction {
-            summary: *closed.find(|summary| !self.compacted.contains(&summary.segment))?,
+            summary: *segments.find(|summary| !self.compacted.contains(&summary.segment))?,
             disk: self.disk.clone(),
             reader: self.reader(),
             purpose: self.options.purpose,
@@ -65,20 +65,20 @@ impl Journal {
 impl Compaction {
     /// Copies the records that `keep` accepts, and the last one, which the seal describes.
     pub(crate) fn copy(&self, mut keep: impl FnMut(RecordRef<'_>) -> bool) -> io::Result<CompactedSegment> {
-        let file = self.disk.open(&self.unfinished(), Open::Create)?;
+        let file = self.disk.open(&self.temp_path(), Open::Create)?;
         let Summary { segment, end, .. } = self.summary;
-        let (mut piece, mut offset, mut records, mut written) = (Vec::new(), HEADER_BYTES, 0, Ok(()));
+        let (mut chunk, mut offset, mut records, mut written) = (Vec::new(), HEADER_BYTES, 0, Ok(()));
         let scanned = self.reader.scan(segment, 0, end, |position, record| {
             let is_last = position.offset + position.size == end;
             if is_last || keep(record) {
-                record::encode(record, segment, offset, &mut piece);
+                record::encode(record, segment, offset, &mut chunk);
                 records += 1;
             }
-            if is_last || piece.len() >= CHUNK_BYTES {
+            if is_last || chunk.len() >= CHUNK_BYTES {
                 // Sync in chunks: one large fsync would delay the Raft log's.
-                written = file.write_at(&piece, offset.into()).and_then(|()| file.sync_data());
-                offset += piece.len() as u32;
-                piece.clear();
+                written = file.write_at(&chunk, offset.into()).and_then(|()| file.sync_data());
+                offset += chunk.len() as u32;
+                chunk.clear();
             }
             written.is_ok()
         });
@@ -99,7 +99,7 @@ impl Compaction {
 
     /// Gives the copy the segment's name. Readers keep the old file until [`Journal::adopt`].
     pub(crate) fn commit(&self) -> io::Result<()> {
-        self.disk.rename(&self.unfinished(), &self.path())?;
+        self.disk.rename(&self.temp_path(), &self.path())?;
         self.disk.sync_dir(&self.reader.dir)
     }
 
@@ -107,12 +107,12 @@ impl Compaction {
         segment::path(&self.reader.dir, self.summary.segment)
     }
 
-    fn unfinished(&self) -> PathBuf {
+    fn temp_path(&self) -> PathBuf {
         self.path().with_extension("new")
     }
 
     /// Deletes the copy after a failed compaction. If deletion fails too, the next startup removes the file.
     pub(crate) fn abandon(&self) {
-        let _ = self.disk.remove(&self.unfinished());
+        let _ = self.disk.remove(&self.temp_path());
     }
 }

@@ -94,6 +94,8 @@ pub(super) fn encoded_bytes(payload: usize) -> usize {
 }
 
 /// Appends the record's bytes to `out`.
+///
+/// Byte offsets in the header: payload length 0, CRC32C 4, kind 8, durable offset 12, term 16, node 24, index 32.
 pub(super) fn encode(record: RecordRef<'_>, segment: u32, durable: u32, out: &mut Vec<u8>) {
     assert!(
         (1..=KIND_MAX).contains(&record.kind),

@@ -139,8 +139,8 @@ pub(super) fn recover(
     let tail = opened.pop().expect("the tail is one of the segments");
 
     let mut sealed = BTreeMap::new();
-    for closed in &opened {
-        sealed.insert(closed.segment, visit_sealed(closed, scan, &mut visit)?);
+    for sealed_file in &opened {
+        sealed.insert(sealed_file.segment, visit_sealed(sealed_file, scan, &mut visit)?);
     }
     let mut last = None;
     let (summary, defect) = visit_records(&tail, tail.records_end(), &mut |position, record| {
@@ -153,8 +153,8 @@ pub(super) fn recover(
     }
     let repair = repair_tail(&tail, &summary, defect, last)?;
     // The tail is empty, so the fsync that sealed the previous segment may have failed.
-    if let Some(closed) = opened.last().filter(|_| last.is_none()) {
-        reseal(closed)?;
+    if let Some(sealed_file) = opened.last().filter(|_| last.is_none()) {
+        reseal(sealed_file)?;
     }
     remove_surplus(&*disk, dir, &mut spares)?;
 
@@ -341,12 +341,17 @@ fn find_tail(opened: &[SegmentFile]) -> Result<usize, OpenError> {
     Ok(at)
 }
 
-fn is_complete(closed: &SegmentFile) -> Result<bool, OpenError> {
-    let seal = closed.seal.expect("the segment is sealed");
-    let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, closed.records_end());
+fn is_complete(sealed_file: &SegmentFile) -> Result<bool, OpenError> {
+    let seal = sealed_file.seal.expect("the segment is sealed");
+    let mut scanner = Scanner::new(
+        &*sealed_file.file,
+        sealed_file.segment,
+        HEADER_BYTES,
+        sealed_file.records_end(),
+    );
     let mut records = 0;
     while scanner.offset() < seal.end {
-        match scanner.step().map_err(|source| closed.read_error(source))? {
+        match scanner.step().map_err(|source| sealed_file.read_error(source))? {
             Step::Record(..) => records += 1,
             _ => return Ok(false),
         }
@@ -386,29 +391,29 @@ fn visit_records(
 }
 
 fn visit_sealed(
-    closed: &SegmentFile,
+    sealed_file: &SegmentFile,
     scan: Scan,
     visit: &mut impl FnMut(Position, RecordRef<'_>) -> Result<(), ReplayError>,
 ) -> Result<Summary, OpenError> {
-    let seal = closed.seal.expect("segments before the tail are sealed");
+    let seal = sealed_file.seal.expect("segments before the tail are sealed");
     if scan == Scan::All {
-        let (summary, defect) = visit_records(closed, seal.end, visit)?;
+        let (summary, defect) = visit_records(sealed_file, seal.end, visit)?;
         if summary.end != seal.end || summary.records != seal.records {
-            return Err(closed.corrupt(summary.end, defect.unwrap_or("records are missing")));
+            return Err(sealed_file.corrupt(summary.end, defect.unwrap_or("records are missing")));
         }
         return Ok(summary);
     }
-    let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, seal.end);
-    match scanner.step().map_err(|source| closed.read_error(source))? {
+    let mut scanner = Scanner::new(&*sealed_file.file, sealed_file.segment, HEADER_BYTES, seal.end);
+    match scanner.step().map_err(|source| sealed_file.read_error(source))? {
         Step::Record(position, record) => {
-            visit(position, record).map_err(|error| closed.replay_error(position.offset, error))?;
+            visit(position, record).map_err(|error| sealed_file.replay_error(position.offset, error))?;
             Ok(Summary {
                 first_index: record.index,
                 ..seal
             })
         }
-        Step::End => Err(closed.corrupt(HEADER_BYTES, "records are missing")),
-        Step::Bad(what) => Err(closed.corrupt(HEADER_BYTES, what)),
+        Step::End => Err(sealed_file.corrupt(HEADER_BYTES, "records are missing")),
+        Step::Bad(what) => Err(sealed_file.corrupt(HEADER_BYTES, what)),
     }
 }
 
@@ -442,22 +447,22 @@ fn rewrite_unsynced(opened: &SegmentFile, last: u32, end: u32) -> Result<(), Ope
 }
 
 /// Rewrites and syncs a sealed segment's last records and its seal.
-fn reseal(closed: &SegmentFile) -> Result<(), OpenError> {
-    let seal = closed.seal.expect("the segment is sealed");
-    let mut scanner = Scanner::new(&*closed.file, closed.segment, HEADER_BYTES, seal.end);
+fn reseal(sealed_file: &SegmentFile) -> Result<(), OpenError> {
+    let seal = sealed_file.seal.expect("the segment is sealed");
+    let mut scanner = Scanner::new(&*sealed_file.file, sealed_file.segment, HEADER_BYTES, seal.end);
     let mut last = None;
-    while let Step::Record(position, _) = scanner.step().map_err(|source| closed.read_error(source))? {
+    while let Step::Record(position, _) = scanner.step().map_err(|source| sealed_file.read_error(source))? {
         last = Some(position.offset);
     }
     if let Some(last) = last {
-        rewrite_unsynced(closed, last, seal.end)?;
+        rewrite_unsynced(sealed_file, last, seal.end)?;
     }
-    let written = closed
+    let written = sealed_file
         .file
-        .write_at(&segment::encode_seal(&seal), u64::from(closed.records_end()));
+        .write_at(&segment::encode_seal(&seal), u64::from(sealed_file.records_end()));
     written
-        .and_then(|()| closed.file.sync_data())
-        .map_err(|source| closed.write_error(source))
+        .and_then(|()| sealed_file.file.sync_data())
+        .map_err(|source| sealed_file.write_error(source))
 }
 
 /// Zeroes any torn write and syncs the remaining records. Fails if previously durable data is corrupt.
@@ -472,7 +477,7 @@ fn repair_tail(
     if let Some(last) = last_written(tail, end)? {
         let what = defect.unwrap_or("record is zeroed");
         let bytes = last + 1 - end;
-        if let Some(witness) = durable_witness(tail, end, bytes)? {
+        if let Some(witness) = find_durability_proof(tail, end, bytes)? {
             let what = format!("{what}, and the record at byte {witness} shows that it had been durable");
             return Err(tail.corrupt(end, what));
         }
@@ -546,7 +551,7 @@ fn last_written(opened: &SegmentFile, from: u32) -> Result<Option<u32>, OpenErro
 }
 
 /// Looks in the bytes after `from` for a valid record that was written when `from` was already durable.
-fn durable_witness(tail: &SegmentFile, from: u32, bytes: u32) -> Result<Option<u32>, OpenError> {
+fn find_durability_proof(tail: &SegmentFile, from: u32, bytes: u32) -> Result<Option<u32>, OpenError> {
     let mut rest = vec![0; bytes as usize];
     let got = tail
         .file

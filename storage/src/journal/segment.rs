@@ -60,15 +60,15 @@ pub(super) fn is_unfinished(name: &str) -> bool {
 
 /// Creates an empty segment atomically and durably.
 pub(super) fn prepare(disk: &dyn Disk, dir: &Path, segment: u32, layout: Options) -> io::Result<Arc<dyn DiskFile>> {
-    let unfinished = dir.join(format!("{segment:010}.new"));
-    let created = fill(disk, &unfinished, segment, layout).and_then(|file| {
-        disk.rename(&unfinished, &path(dir, segment))?;
+    let temp_path = dir.join(format!("{segment:010}.new"));
+    let created = fill(disk, &temp_path, segment, layout).and_then(|file| {
+        disk.rename(&temp_path, &path(dir, segment))?;
         disk.sync_dir(dir)?;
         Ok(file)
     });
     if created.is_err() {
         // Free the space. If this fails too, recovery removes the file.
-        let _ = disk.remove(&unfinished);
+        let _ = disk.remove(&temp_path);
     }
     created
 }
@@ -90,6 +90,7 @@ pub(super) fn write_header(file: &dyn DiskFile, segment: u32, bytes: u32, purpos
     file.write_at(&encode_header(segment, bytes, purpose), 0)
 }
 
+/// Byte offsets: magic 0, version 7, segment number 8, length 12, purpose 16, compacted flag 32, CRC32C 60.
 fn encode_header(segment: u32, bytes: u32, purpose: &str) -> Vec<u8> {
     assert!(purpose.len() <= 16, "a purpose is at most 16 bytes");
     let mut out = Vec::with_capacity(HEADER_BYTES as usize);
@@ -136,13 +137,16 @@ pub(super) fn decode_header(header: &[u8], segment: u32, purpose: &str) -> Resul
     if u32_at(header, 8) != segment {
         return invalid("segment number does not match the header");
     }
-    let named = &header[16..32];
-    if &named[..purpose.len()] != purpose.as_bytes() || named[purpose.len()..].iter().any(|byte| *byte != 0) {
+    let stored_purpose = &header[16..32];
+    if &stored_purpose[..purpose.len()] != purpose.as_bytes()
+        || stored_purpose[purpose.len()..].iter().any(|byte| *byte != 0)
+    {
         return invalid("the segment belongs to another journal");
     }
     Ok(u32_at(header, 12))
 }
 
+/// Byte offsets: magic 0, end of the records 8, CRC32C 12, record count 16, last index 24, last term 32.
 pub(super) fn encode_seal(summary: &Summary) -> Vec<u8> {
     let mut out = Vec::with_capacity(SEAL_BYTES as usize);
     out.extend_from_slice(&SEAL_MAGIC.to_le_bytes());

@@ -1,7 +1,7 @@
 //! The records of arrays and their tasks, which outlive their leases.
 //!
-//! An array's ID is that of the lease that first requested it. Each run (the original or a rerun) has its own gated
-//! parent lease, and all runs share one record.
+//! An array's ID is that of the lease that first requested it. Each run (the original or a rerun) has its own parent
+//! lease, which waits at a scheduling gate while its tasks run. All runs share one record.
 #![doc(hidden)]
 
 use std::sync::Arc;
@@ -105,8 +105,8 @@ impl Array {
     /// Returns the number of tasks that have no lease yet in the latest run.
     #[must_use]
     pub fn unstarted(&self) -> u32 {
-        let known = self.succeeded + self.failed + self.cancelled + self.live.len() as u32;
-        self.spec().count().saturating_sub(known)
+        let accounted_for = self.succeeded + self.failed + self.cancelled + self.live.len() as u32;
+        self.spec().count().saturating_sub(accounted_for)
     }
 
     fn retention(&self) -> Span {
@@ -120,7 +120,8 @@ impl Array {
     }
 }
 
-/// Whether a lease gets the next quota that a task frees. Workspaces and instances do, because they cannot wait at a gate.
+/// Whether a lease gets the next quota that a task frees. Workspaces and service instances do, because they cannot wait
+/// at a scheduling gate.
 pub(super) fn precedes_tasks(kind: LeaseKind, fields: &Fields) -> bool {
     kind == LeaseKind::Service
         || fields
@@ -174,7 +175,7 @@ impl State {
             .filter(|task| task.has_succeeded() || task.lease >= array.run())
     }
 
-    /// Returns the last ended lease of each task that has one, in index order. These have the array's outputs.
+    /// Returns the last ended lease of each task that has one, in index order. These leases hold the array's outputs.
     #[must_use]
     pub fn ended_tasks(&self, array: &Array) -> Vec<&Task> {
         let mut latest: Vec<&Task> = Vec::new();
@@ -264,7 +265,7 @@ impl State {
         runs.rfind(|run| **run <= lease).copied().unwrap_or(lease)
     }
 
-    /// Whether a storage meter has nothing more to count.
+    /// Whether a storage meter (a `Store`) has no files left to meter.
     pub(super) fn is_store_finished(&self, id: LeaseId) -> bool {
         let is_used = |array: &Array| {
             (array.run() == id && array.ended.is_none())
@@ -282,30 +283,30 @@ impl State {
             .fold(0, u32::saturating_add)
     }
 
-    /// Whether a workspace or an instance was promised quota that tasks still use. No task is added meanwhile.
+    /// Whether a workspace or service instance waits for quota that tasks still use. No task is added meanwhile.
     #[must_use]
     pub fn awaits_tasks(&self, lease: &Lease) -> bool {
         let (id, tenant) = (lease.id(), &lease.requested.tenant);
         let reserved = || self.unclaimed(tenant, self.claim_of(id), self.applied.stamp);
-        let waits = |one: &Lease| {
-            one.placement.is_none()
-                && one.devices > 0
-                && precedes_tasks(one.requested.kind, self.lease_fields(one.id()))
+        let is_queued_ahead_of_tasks = |candidate: &Lease| {
+            candidate.placement.is_none()
+                && candidate.devices > 0
+                && precedes_tasks(candidate.requested.kind, self.lease_fields(candidate.id()))
         };
-        let later = || {
-            let own = self
-                .waiting()
-                .filter(|other| other.id() > id && other.requested.tenant == *tenant && waits(other));
-            own.map(|other| other.devices).fold(0, u32::saturating_add)
+        let later_devices = || {
+            let later_leases = self.waiting().filter(|other| {
+                other.id() > id && other.requested.tenant == *tenant && is_queued_ahead_of_tasks(other)
+            });
+            later_leases.map(|other| other.devices).fold(0, u32::saturating_add)
         };
-        waits(lease)
+        is_queued_ahead_of_tasks(lease)
             && self.task_devices(tenant) > 0
-            && self
-                .tenants
-                .get(tenant)
-                .is_some_and(|own| own.held.saturating_sub(later()).saturating_add(reserved()) > own.quota.devices_max)
+            && self.tenants.get(tenant).is_some_and(|usage| {
+                usage.held.saturating_sub(later_devices()).saturating_add(reserved()) > usage.quota.devices_max
+            })
     }
 
+    /// Like `reader_of`, but ignores readers of the enclosing array.
     pub(super) fn direct_reader(&self, source: LeaseId) -> Option<LeaseId> {
         let ((read, reader), ()) = self.books.gates.readers.iter_from(&(source, FIRST)).next()?;
         (*read == source).then_some(*reader)

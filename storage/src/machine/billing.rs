@@ -97,7 +97,7 @@ pub struct Books {
     pub(super) policies: Map<u32, Arc<Policy>>,
     pub(super) spot: Map<ModelName, Spot>,
     pub(super) accounts: Map<TenantId, Arc<Account>>,
-    /// The last alert about each limit, unless it was `Ok`.
+    /// The last alert level of each credit limit or budget, unless it was `Ok`.
     pub(super) levels: Map<(TenantId, Scope), Level>,
     /// By account and currency, debits positive.
     pub(super) balances: Map<(Book, String), i128>,
@@ -337,10 +337,10 @@ impl Books {
         currency: &str,
         months: RangeInclusive<Month>,
     ) -> impl Iterator<Item = (Month, u64)> {
-        let chosen = self
+        let matching = self
             .statements()
             .filter(move |(month, of, used, _)| months.contains(month) && *of == tenant && *used == currency);
-        chosen.map(move |(month, .., totals)| {
+        matching.map(move |(month, .., totals)| {
             let charged = totals
                 .lines_micros
                 .max(totals.rounded_micros)
@@ -379,12 +379,12 @@ impl Books {
     /// Adds a record to the journal, and an entry's amount to every total.
     pub(super) fn post(&mut self, record: Record) {
         if let Record::Entry(entry) = &record {
-            self.total(entry);
+            self.add_to_totals(entry);
         }
         self.append(record);
     }
 
-    fn total(&mut self, entry: &Entry) {
+    fn add_to_totals(&mut self, entry: &Entry) {
         let (Item { tenant, currency, .. }, amount) = (&entry.item, entry.amount_micros);
         for (book, micros) in entry.postings() {
             update(&mut self.balances, (book, currency.clone()), |sum| *sum += micros);

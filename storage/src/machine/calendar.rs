@@ -102,8 +102,8 @@ impl Lease {
         let ends = self.expires.unwrap_or(now.plus(self.duration)).plus(grace);
         let soon = now.plus(Span(LEAVE_MS)).plus(grace) >= from;
         // Once a non-spot lease starts, its expiry is already capped to fit.
-        let bound = self.expires.is_some() && self.requested.terms.plan != Plan::Spot;
-        !bound && ends > from && (soon || self.requested.terms.plan != Plan::Spot)
+        let is_expiry_capped = self.expires.is_some() && self.requested.terms.plan != Plan::Spot;
+        !is_expiry_capped && ends > from && (soon || self.requested.terms.plan != Plan::Spot)
     }
 }
 
@@ -147,7 +147,7 @@ impl State {
         let from = self.index.reserved_on.iter_from(&(node, ReservationId(0)));
         let own = from.map(|(key, ())| *key).take_while(move |key| key.0 == node);
         own.filter_map(move |(_, id)| self.reservations.get(&id))
-            .filter(move |one| one.made.window.overlap(&within).is_some())
+            .filter(move |record| record.made.window.overlap(&within).is_some())
     }
 
     /// Returns the earliest start of a current or future reservation on any of these GPUs. It may be before `now`.
@@ -157,14 +157,14 @@ impl State {
         allocations: impl IntoIterator<Item = &'a Allocation>,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let ahead = Window {
+        let future = Window {
             from: now,
             until: Timestamp(u64::MAX),
         };
         let first = |part: &Allocation| {
-            let reserved = self.reserved_on(part.node, ahead);
-            let same = reserved.filter(|one| one.has_any(part.node, &part.devices));
-            same.map(|one| one.made.window.from).min()
+            let reserved = self.reserved_on(part.node, future);
+            let same = reserved.filter(|record| record.has_any(part.node, &part.devices));
+            same.map(|record| record.made.window.from).min()
         };
         allocations.into_iter().filter_map(first).min()
     }
@@ -199,7 +199,9 @@ impl State {
     #[must_use]
     pub fn left_within(&self, node: &Node, except: Option<LeaseId>, within: Window, now: Timestamp) -> FreeResources {
         let reserved = self.reserved_on(node.spec.node, within);
-        let begins = reserved.map(|one| one.made.window.from).filter(|at| *at > within.from);
+        let begins = reserved
+            .map(|record| record.made.window.from)
+            .filter(|at| *at > within.from);
         let first = self.free_resources_at(node, except, within.from, now);
         // Existing leases only release resources, so capacity can only drop when a reservation starts.
         begins.fold(first, |least, at| {
@@ -219,12 +221,12 @@ impl State {
             let Some(lease) = self.leases.get(lease) else { continue };
             let claim = self.claim_of(lease.id());
             // A lease inside a reservation is counted as part of that reservation.
-            let inside = reserved.iter().any(|one| Some(one.made.reservation) == claim);
+            let inside = reserved.iter().any(|record| Some(record.made.reservation) == claim);
             if !inside && (at <= now || lease.lasts_until(now) > at) {
                 left.subtract(lease.resources_on(id));
             }
         }
-        for part in reserved.iter().filter_map(|one| one.on(id)) {
+        for part in reserved.iter().filter_map(|record| record.on(id)) {
             left.subtract((part.cpu_milli, part.memory_mib));
         }
         left
@@ -248,7 +250,9 @@ impl State {
 
     /// Returns the reservations of a tenant.
     pub fn reservations_of(&self, tenant: &TenantId) -> impl Iterator<Item = &Arc<ReservationRecord>> {
-        self.reservations.values().filter(move |one| one.made.tenant == *tenant)
+        self.reservations
+            .values()
+            .filter(move |record| record.made.tenant == *tenant)
     }
 
     /// Counts a tenant's currently reserved GPUs that no lease has claimed, ignoring the reservation `except`.
@@ -256,10 +260,10 @@ impl State {
     pub fn unclaimed(&self, tenant: &TenantId, except: Option<ReservationId>, now: Timestamp) -> u32 {
         let open = self
             .reservations_of(tenant)
-            .filter(|one| one.made.window.has(now) && Some(one.made.reservation) != except);
-        open.fold(0, |sum: u32, one| {
-            let devices: usize = one.made.allocations.iter().map(|part| part.devices.len()).sum();
-            let claimed = self.claimants(one.made.reservation).map(|lease| lease.devices);
+            .filter(|record| record.made.window.has(now) && Some(record.made.reservation) != except);
+        open.fold(0, |sum: u32, record| {
+            let devices: usize = record.made.allocations.iter().map(|part| part.devices.len()).sum();
+            let claimed = self.claimants(record.made.reservation).map(|lease| lease.devices);
             let claimed = claimed.fold(0_u32, u32::saturating_add);
             let devices = u32::try_from(devices).unwrap_or(u32::MAX);
             sum.saturating_add(devices.saturating_sub(claimed))
@@ -286,6 +290,7 @@ mod tests {
             from: Timestamp(from),
             until: Timestamp(until),
         };
+        // (window, amount); the cases below are (queried window, expected peak).
         let all = [(window(0, 10), 4), (window(10, 20), 5), (window(15, 30), 2)];
         for (within, expected) in [
             (window(0, 100), 7),

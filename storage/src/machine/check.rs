@@ -1,6 +1,7 @@
 //! Derives a GPU's health from the results of active checks.
 //!
-//! A failed check puts a hold on the GPU: an otherwise healthy GPU is graded suspect, with the hold as the reason.
+//! A failed check puts a hold on the GPU: if it is otherwise healthy, its health status (`grade`) becomes suspect, with
+//! the hold as the reason.
 
 use holdfast_proto::check::{CheckOutcome, CheckResult};
 use holdfast_proto::device::Grade;

@@ -10,13 +10,13 @@ use super::State;
 use super::state::Lease;
 
 impl State {
-    /// Returns a lease's checkpoints, also after the lease itself is forgotten.
+    /// Returns a lease's checkpoints, even after the lease itself is pruned from the state.
     #[must_use]
     pub fn checkpoints_of(&self, lease: LeaseId) -> Option<&CheckpointSet> {
         self.fields_of(&Entity::Checkpoints(lease)).checkpoints.as_deref()
     }
 
-    /// Returns which attempts saved a lease's outputs, as of the last attempt that began. Recorded from cluster version 19.
+    /// Returns which attempts saved a lease's outputs, as of its latest attempt. Recorded from cluster version 19.
     #[must_use]
     pub fn output_history(&self, lease: LeaseId) -> Option<OutputHistory> {
         let mut history = *self.fields_of(&Entity::Checkpoints(lease)).output_history.clone()?;
@@ -54,10 +54,13 @@ impl State {
         if let Some(found) = set.list.iter().rfind(|checkpoint| checkpoint.is_held(ready)) {
             return Ok(Some(found));
         }
-        let Some(away) = set.list.iter().rfind(|checkpoint| checkpoint.is_held(present)) else {
+        let Some(unreachable) = set.list.iter().rfind(|checkpoint| checkpoint.is_held(present)) else {
             return Ok(None);
         };
-        let holders = away.shards.iter().flat_map(|shard| shard.holders.iter().copied());
+        let holders = unreachable
+            .shards
+            .iter()
+            .flat_map(|shard| shard.holders.iter().copied());
         let mut awaited: Vec<_> = holders.filter(|node| present(*node) && !ready(*node)).collect();
         awaited.sort_unstable();
         awaited.dedup();
@@ -99,7 +102,8 @@ impl Lease {
 }
 
 impl State {
-    /// Returns the attempt whose outputs a node may save. Outputs are not restored, so a rank that will restart in place still may.
+    /// Returns the attempt whose outputs a node may save. Outputs are not restored, so a rank that will restart in
+    /// place may still save them.
     #[doc(hidden)]
     #[must_use]
     pub fn output_fence(&self, lease: LeaseId, node: NodeId) -> Option<Fence> {

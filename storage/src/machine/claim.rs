@@ -30,20 +30,21 @@ impl State {
     ) -> Option<ReservationId> {
         let earliest_end = now.plus(grace);
         let end = earliest_end.plus(duration);
-        let current = |one: &&ReservationRecord| one.made.window.has(now) && one.made.window.until > earliest_end;
-        let own = self.reservations_of(tenant).map(|one| &**one).filter(current);
-        let best = own
-            .filter(|one| fits_reservation(self, one, request, conditions))
-            .min_by_key(|one| {
-                let until = one.made.window.until;
-                let is_degraded = self.available_to(one).len() < one.made.request.devices_min as usize;
+        let current =
+            |record: &&ReservationRecord| record.made.window.has(now) && record.made.window.until > earliest_end;
+        let candidates = self.reservations_of(tenant).map(|record| &**record).filter(current);
+        let best = candidates
+            .filter(|record| fits_reservation(self, record, request, conditions))
+            .min_by_key(|record| {
+                let until = record.made.window.until;
+                let is_degraded = self.available_to(record).len() < record.made.request.devices_min as usize;
                 (is_degraded, until < end, until.0.abs_diff(end.0))
             });
-        best.map(|one| one.made.reservation)
+        best.map(|record| record.made.reservation)
     }
 
-    /// Returns a copy of the state in which no lease claims a reservation. If all reservations are full, a gated lease
-    /// chooses one from this copy and waits for it.
+    /// Returns a copy of the state in which no lease claims a reservation. If all reservations are full, a lease behind
+    /// a scheduling gate chooses one from this copy and waits for it.
     #[doc(hidden)]
     #[must_use]
     pub fn without_claims(&self) -> Self {
@@ -83,7 +84,8 @@ fn fits_reservation(
         .filter_map(|device| state.devices.get(device));
     let slots = slots.filter(|slot| !slot.grade.ends_work());
     let suitable = slots.filter(|slot| request.models.is_empty() || request.models.contains(&slot.device.model));
-    let has = [
+    // GPU thousandths, millicores and MiB, as in `needs` below.
+    let capacity = [
         suitable.count() as u64 * u64::from(DEVICE_MILLI),
         allocations.iter().map(|part| u64::from(part.cpu_milli)).sum(),
         allocations.iter().map(|part| u64::from(part.memory_mib)).sum(),
@@ -99,15 +101,15 @@ fn fits_reservation(
     });
     let mut needs = [0_u64; 3];
     for (request, devices, milli) in staying.chain([(request, request.devices_min, milli(conditions))]) {
-        let each = [
+        let per_gpu = [
             milli.into(),
             request.cpu_milli_per_device,
             request.memory_mib_per_device,
         ];
-        for (sum, amount) in needs.iter_mut().zip(each) {
+        for (sum, amount) in needs.iter_mut().zip(per_gpu) {
             *sum = sum.saturating_add(u64::from(amount) * u64::from(devices));
         }
     }
-    needs.iter().zip(has).all(|(needs, has)| *needs <= has)
+    needs.iter().zip(capacity).all(|(needs, capacity)| *needs <= capacity)
         && state.most_on(&nodes, request, conditions) >= request.devices_min
 }

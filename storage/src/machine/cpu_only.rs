@@ -20,7 +20,7 @@ use super::view::FreeResources;
 
 /// The pool is `1 / POOL_PARTS` of a node. That much memory fits into the node's default system reserve.
 const POOL_PARTS: u32 = 8;
-/// A small node's pool still holds two leases of the default size, but is never more than half of the node.
+/// Minimum pool in millicores and MiB: two leases of the default size. It is capped at half of a small node.
 const POOL_MIN: (u32, u32) = (2_000, 4_096);
 /// Minimum CPU (millicores) and memory (MiB) for a container to start. A limit of zero would mean unlimited.
 const REQUEST_MIN: (u32, u32) = (100, 64);
@@ -37,7 +37,7 @@ fn size(cpu_milli: u32, memory_mib: u32) -> String {
     format!("{cpu_milli}m CPU and {memory_mib} MiB")
 }
 
-/// Returns an option that has no meaning without GPUs.
+/// Returns the name of the first GPU-only option that a request sets.
 fn gpu_option(request: &ResourceRequest, conditions: &[Condition], fields: &Fields) -> Option<&'static str> {
     let prefers_models = condition::preferred(conditions).is_some_and(|prefer| !prefer.models.is_empty());
     let options = [
@@ -74,7 +74,7 @@ impl State {
 
     /// Returns an idle node's total capacity for CPU-only leases; `None` if it runs none for this tenant.
     fn cpu_pool(&self, node: &Node, tenant: &TenantId) -> Option<FreeResources> {
-        let (id, whole) = (node.spec.node, FreeResources::capacity_of(node));
+        let (id, capacity) = (node.spec.node, FreeResources::capacity_of(node));
         let mut unenforced = self.host_of(id).into_iter().flat_map(|host| &host.unenforced_limits);
         // Operators run control-plane nodes without GPUs to keep untrusted tenants away from the cluster's keys.
         let needs_trust =
@@ -83,12 +83,12 @@ impl State {
             return None;
         }
         if node.devices.is_empty() && !self.cluster.voters.contains(&id) {
-            return Some(whole);
+            return Some(capacity);
         }
         let part = |all: u32, least: u32| (all / POOL_PARTS).max(least.min(all / 2));
         Some(FreeResources {
-            cpu_milli: part(whole.cpu_milli, POOL_MIN.0),
-            memory_mib: part(whole.memory_mib, POOL_MIN.1),
+            cpu_milli: part(capacity.cpu_milli, POOL_MIN.0),
+            memory_mib: part(capacity.memory_mib, POOL_MIN.1),
         })
     }
 
@@ -120,7 +120,7 @@ impl State {
             let (cpu_milli, memory_mib) = (0, 0);
             return FreeResources { cpu_milli, memory_mib };
         };
-        let (id, whole, mut left) = (node.spec.node, FreeResources::capacity_of(node), pool);
+        let (id, capacity, mut left) = (node.spec.node, FreeResources::capacity_of(node), pool);
         // A lease inside a reservation is counted as part of that reservation.
         let others = self.leases_on(id).into_iter();
         let others = others.filter(|other| *other != lease && self.claim_of(*other).is_none());
@@ -138,8 +138,8 @@ impl State {
                 held.saturating_sub(u32::try_from(share).unwrap_or(u32::MAX))
             };
             left.subtract((
-                excess(part.cpu_milli, whole.cpu_milli - pool.cpu_milli),
-                excess(part.memory_mib, whole.memory_mib - pool.memory_mib),
+                excess(part.cpu_milli, capacity.cpu_milli - pool.cpu_milli),
+                excess(part.memory_mib, capacity.memory_mib - pool.memory_mib),
             ));
         }
         let mut allowed = self.cpu_allowance(pool, tenant);
@@ -205,23 +205,27 @@ impl State {
     /// Checks that a tenant may hold one more lease without GPUs.
     pub(super) fn check_cpu_quota(&self, tenant: &TenantId, is_gated: bool) -> Result<(), Rejection> {
         // A quota of zero is how an operator keeps a tenant off the nodes.
-        if self.tenants.get(tenant).is_some_and(|own| own.quota.devices_max == 0) {
+        if self
+            .tenants
+            .get(tenant)
+            .is_some_and(|tenant_state| tenant_state.quota.devices_max == 0)
+        {
             let allowed = "at least 1, also for a lease without GPUs; ask an operator";
             return Err(out_of_range("the tenant's GPU quota", "0", allowed));
         }
-        let most = self.current_policy().cpu.leases_max.unwrap_or(LEASES_DEFAULT);
+        let leases_max = self.current_policy().cpu.leases_max.unwrap_or(LEASES_DEFAULT);
         let held = self
             .live_leases()
             .filter(|lease| lease.requested.request.is_cpu_only() && lease.requested.tenant == *tenant)
             .filter(|lease| !is_gated && self.gate(lease).is_none())
             .count();
-        if held < most as usize {
+        if held < leases_max as usize {
             return Ok(());
         }
         Err(out_of_range(
             "the number of leases without GPUs",
             &(held + 1).to_string(),
-            &format!("at most {most} per tenant; release one, or stop a workspace"),
+            &format!("at most {leases_max} per tenant; release one, or stop a workspace"),
         ))
     }
 }

@@ -37,7 +37,7 @@ impl State {
         people.filter_map(|(person, fields)| Some((person, fields.application.as_deref()?)))
     }
 
-    /// Returns where a person gets email.
+    /// Returns a person's email contact.
     #[must_use]
     pub fn contact_of(&self, person: &str) -> Option<&Contact> {
         self.fields_of(&Entity::Person(person.to_owned())).contact.as_deref()
@@ -50,7 +50,7 @@ impl State {
         self.contact_of(user).filter(|_| is_active)
     }
 
-    /// Returns who gets email about a tenant's account.
+    /// Returns the recipients of account email: the tenant's active administrators and its own contact.
     #[must_use]
     pub fn administrators_of<'a>(&'a self, tenant: &'a TenantId) -> Vec<&'a Contact> {
         let users = self.members_of(tenant).filter(|(_, member)| member.is_admin);
@@ -58,7 +58,7 @@ impl State {
         contacts.chain(self.tenant_fields(tenant).contact.as_deref()).collect()
     }
 
-    /// Returns a user of a tenant, also a removed one.
+    /// Returns a user's membership of a tenant, even if the user was removed.
     #[must_use]
     pub fn membership(&self, tenant: &TenantId, user: &str) -> Option<&Membership> {
         self.fields_of(&Entity::Member(tenant.clone(), user.to_owned()))
@@ -101,13 +101,13 @@ impl State {
             && self.books.account(tenant).credit_limit_micros == Some(0)
     }
 
-    /// Returns the GPUs in a user's leases, including those that wait. It looks at every live lease.
+    /// Counts the GPUs in a user's leases, including queued ones. Scans every live lease.
     #[must_use]
     pub fn devices_of_user(&self, tenant: &TenantId, user: &str) -> u32 {
-        let own = self
+        let leases = self
             .live_leases()
             .filter(|lease| lease.requested.tenant == *tenant && self.owner_of(lease.id().index) == Some(user));
-        own.map(|lease| lease.devices).fold(0, u32::saturating_add)
+        leases.map(|lease| lease.devices).fold(0, u32::saturating_add)
     }
 
     /// Returns how many more GPUs a user's limit allows; `None` without one.
@@ -117,7 +117,7 @@ impl State {
         Some(most.saturating_sub(self.devices_of_user(tenant, user?)))
     }
 
-    /// Returns the size to which its owner's limit lets a lease grow.
+    /// Returns the maximum GPU count of a lease under its owner's limit.
     #[must_use]
     pub fn owner_quota(&self, id: LeaseId) -> Option<u32> {
         let lease = self.leases.get(&id)?;

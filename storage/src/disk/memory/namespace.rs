@@ -81,12 +81,12 @@ impl Namespace {
         let touches = |(from, to): &(PathBuf, PathBuf)| {
             from.parent() == Some(path) || to.parent() == Some(path) || path.starts_with(to)
         };
-        let settled = self
+        let committed = self
             .pending_renames
             .iter()
             .rposition(touches)
             .map_or(0, |last| last + 1);
-        for (from, to) in self.pending_renames.drain(..settled) {
+        for (from, to) in self.pending_renames.drain(..committed) {
             move_files(&mut self.durable, &from, &to);
         }
         let inside = |(name, _): &(&PathBuf, &Inode)| name.parent() == Some(path);
@@ -111,10 +111,10 @@ impl Namespace {
 
     /// Simulates a power loss. Keeps a random prefix of the directory renames, then randomly keeps or reverts each
     /// unsynced entry.
-    pub(super) fn crash(&mut self, mut draw: impl FnMut(u64) -> u64) {
+    pub(super) fn crash(&mut self, mut random_below: impl FnMut(u64) -> u64) {
         let moved = std::mem::take(&mut self.pending_renames);
         if !moved.is_empty() {
-            let kept = usize::try_from(draw(moved.len() as u64 + 1)).unwrap_or(0);
+            let kept = usize::try_from(random_below(moved.len() as u64 + 1)).unwrap_or(0);
             for (from, to) in &moved[..kept] {
                 move_files(&mut self.durable, from, to);
             }
@@ -132,7 +132,7 @@ impl Namespace {
                 (Some(new), Some(old)) => Arc::ptr_eq(new, old),
                 _ => false,
             };
-            let chosen = if same || draw(2) == 0 { new } else { old };
+            let chosen = if same || random_below(2) == 0 { new } else { old };
             if let Some(content) = chosen {
                 self.dirs.extend(path.ancestors().skip(1).map(Path::to_owned));
                 survivors.insert(path, content);

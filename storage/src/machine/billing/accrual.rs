@@ -19,7 +19,8 @@ use super::{Accrued, Booking, Store};
 use crate::machine::meter;
 use crate::machine::state::{Lease, State};
 
-/// Returns the entry for the part of a line not billed in earlier months. The lease's earlier lines total `charged_micros`.
+/// Returns the entry for the part of a charge line not billed in earlier months. The lease's earlier lines total
+/// `charged_micros`.
 pub(super) fn line_entry(item: Item, month: Month, line: &ChargeLine, charged_micros: u64, accrued: Accrued) -> Entry {
     let kind = match line.meter.as_str() {
         GRACE_TIME => Kind::Grace,
@@ -38,15 +39,15 @@ pub(super) fn line_entry(item: Item, month: Month, line: &ChargeLine, charged_mi
 }
 
 impl Booking {
-    /// Returns the entry for reservation time not billed in earlier months. `had` is the total time for which the
-    /// reservation has held its GPUs.
-    fn entry(&self, made: &Reservation, month: Month, had: Span, at: Timestamp) -> Option<Entry> {
-        let total = signed(amount_micros(had, made.micros_per_hour).unwrap_or(u64::MAX));
-        let (prior, until) = (signed(self.accrued.micros), at.min(made.window.until));
-        (had > self.accrued.span).then(|| Entry {
-            from: made.window.from.max(self.accrued.until).min(until),
-            quantity: had.0 - self.accrued.span.0,
-            unit_micros: made.micros_per_hour,
+    /// Returns the entry for reservation time not billed in earlier months. `served_time` is the total time for which
+    /// the reservation has held its GPUs.
+    fn entry(&self, reservation: &Reservation, month: Month, served_time: Span, at: Timestamp) -> Option<Entry> {
+        let total = signed(amount_micros(served_time, reservation.micros_per_hour).unwrap_or(u64::MAX));
+        let (prior, until) = (signed(self.accrued.micros), at.min(reservation.window.until));
+        (served_time > self.accrued.span).then(|| Entry {
+            from: reservation.window.from.max(self.accrued.until).min(until),
+            quantity: served_time.0 - self.accrued.span.0,
+            unit_micros: reservation.micros_per_hour,
             ..Entry::new(self.item.clone(), month, Kind::Reservation, until, prior, total - prior)
         })
     }
@@ -54,16 +55,16 @@ impl Booking {
     /// Returns the entries of a reservation's final charge.
     pub(in crate::machine) fn close(
         &self,
-        made: &Reservation,
+        reservation: &Reservation,
         charge: &ReservationCharge,
         month: Month,
         at: Timestamp,
     ) -> impl Iterator<Item = Entry> + use<> {
         // `charge.had` is the time the GPUs were held. Any charge beyond its price is the cancellation fee.
-        let used = signed(made.price_micros(charge.had).unwrap_or(u64::MAX));
+        let used = signed(reservation.price_micros(charge.had).unwrap_or(u64::MAX));
         let fee = signed(charge.amount_micros) - used;
         let fee = (fee > 0).then(|| Entry::new(self.item.clone(), month, Kind::Cancellation, at, used, fee));
-        self.entry(made, month, charge.had, at).into_iter().chain(fee)
+        self.entry(reservation, month, charge.had, at).into_iter().chain(fee)
     }
 }
 
@@ -134,17 +135,17 @@ impl State {
         )
     }
 
-    pub(in crate::machine) fn booking_of(&self, made: &Reservation) -> Booking {
-        let (models, _) = self.gpus(made.allocations.iter(), &made.request.models);
+    pub(in crate::machine) fn booking_of(&self, reservation: &Reservation) -> Booking {
+        let (models, _) = self.gpus(reservation.allocations.iter(), &reservation.request.models);
         let item = Item {
-            tenant: made.tenant.clone(),
-            project: made.project.clone(),
-            subject: Subject::Reservation(made.reservation),
-            label: made.label.clone(),
+            tenant: reservation.tenant.clone(),
+            project: reservation.project.clone(),
+            subject: Subject::Reservation(reservation.reservation),
+            label: reservation.label.clone(),
             plan: Some(Plan::Reserved),
             models,
-            gpu_milli: made.request.devices_min.saturating_mul(DEVICE_MILLI.into()),
-            discount_ppm: self.current_policy().discount_of(&made.tenant),
+            gpu_milli: reservation.request.devices_min.saturating_mul(DEVICE_MILLI.into()),
+            discount_ppm: self.current_policy().discount_of(&reservation.tenant),
             currency: self.currency(self.cluster.tariff).to_owned(),
         };
         let accrued = Accrued::default();
@@ -166,6 +167,7 @@ impl State {
     ///
     /// The split is moved forward past any accrual, pause or outage that the meter has already counted.
     pub(in crate::machine) fn cut(&self, lease: &Lease, at: Timestamp) -> (Timestamp, Option<ChargeLine>) {
+        // The tab is the lease's running billing state.
         let (tab, opened) = (self.books.tab(lease.id()), lease.meter.open.map(|open| open.from));
         let at = [lease.since, tab.accrued.until, tab.up_since]
             .into_iter()
@@ -193,6 +195,7 @@ impl State {
         ids.into_iter().filter_map(|id| self.leases.get(&id))
     }
 
+    /// Returns a storage meter's unposted storage and transfer charges up to `at`.
     pub(in crate::machine) fn store_entries(
         &self,
         store: &Store,
@@ -232,8 +235,8 @@ impl State {
 
     /// Returns the chosen tenants' unposted usage up to `at`: running leases, reservations and storage.
     #[must_use]
-    pub fn accruals(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> Vec<Entry> {
-        self.accruals_at(at, at, of)
+    pub fn accruals(&self, at: Timestamp, includes_tenant: &dyn Fn(&TenantId) -> bool) -> Vec<Entry> {
+        self.accruals_at(at, at, includes_tenant)
     }
 
     /// Like [`Self::accruals`], with the leases' meters read at `metered`.
@@ -241,12 +244,14 @@ impl State {
         &self,
         at: Timestamp,
         metered: Timestamp,
-        of: &dyn Fn(&TenantId) -> bool,
+        includes_tenant: &dyn Fn(&TenantId) -> bool,
     ) -> Vec<Entry> {
         let Some(month) = self.books.month() else {
             return Vec::new();
         };
-        let leases = self.placed_leases().filter(|lease| of(&lease.requested.tenant));
+        let leases = self
+            .placed_leases()
+            .filter(|lease| includes_tenant(&lease.requested.tenant));
         let leases = leases.filter_map(|lease| {
             let mut entry = self.lease_entry(
                 lease,
@@ -260,12 +265,16 @@ impl State {
             .books
             .bookings
             .iter()
-            .filter(|(_, booking)| of(&booking.item.tenant));
+            .filter(|(_, booking)| includes_tenant(&booking.item.tenant));
         let reservations = bookings.filter_map(|(id, booking)| {
             let reserved = self.reservations.get(id)?;
             booking.entry(&reserved.made, month, self.served(reserved, at), at)
         });
-        let stores = self.books.stores.values().filter(|store| of(&store.item.tenant));
+        let stores = self
+            .books
+            .stores
+            .values()
+            .filter(|store| includes_tenant(&store.item.tenant));
         let stores = stores.flat_map(|store| self.store_entries(store, month, at));
         leases.chain(reservations).chain(stores).collect()
     }

@@ -61,6 +61,7 @@ impl Gauge {
             Scope::Funds if lasts_at_most(stop_notice) => Level::Critical,
             Scope::Funds if lasts_at_most(LOW_RUNWAY) => Level::Low,
             Scope::Funds => Level::Ok,
+            // A budget alerts by the percentage that remains.
             _ if within(20) => Level::Critical,
             _ if within(50) => Level::Low,
             _ => Level::Ok,
@@ -102,13 +103,16 @@ fn saturating_i64(micros: i128) -> i64 {
 impl State {
     /// Returns the funds of the chosen tenants.
     #[must_use]
-    pub fn funds(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<TenantId, Funds> {
-        let tenants: Vec<_> = self.tenants.keys().filter(|tenant| of(tenant)).collect();
+    pub fn funds(&self, at: Timestamp, includes_tenant: &dyn Fn(&TenantId) -> bool) -> BTreeMap<TenantId, Funds> {
+        let tenants: Vec<_> = self.tenants.keys().filter(|tenant| includes_tenant(tenant)).collect();
         if tenants.is_empty() {
             return BTreeMap::new();
         }
-        let accruals = self.accruals(at, of);
-        let (flows, drafts) = (self.flows(at, &accruals, of), self.books.drafts(&accruals, of));
+        let accruals = self.accruals(at, includes_tenant);
+        let (flows, drafts) = (
+            self.flows(at, &accruals, includes_tenant),
+            self.books.drafts(&accruals, includes_tenant),
+        );
         let currency = self.currency(self.cluster.tariff);
         let funds = |tenant: &TenantId| {
             let draft = drafts.get(&(tenant.clone(), currency.to_owned()));
@@ -132,8 +136,8 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn spent_by_user(&self, tenant: &TenantId, at: Timestamp) -> BTreeMap<String, i64> {
-        let (own, currency) = (|other: &TenantId| other == tenant, self.currency(self.cluster.tariff));
-        let flows = self.flows(at, &self.accruals(at, &own), &own);
+        let (is_tenant, currency) = (|other: &TenantId| other == tenant, self.currency(self.cluster.tariff));
+        let flows = self.flows(at, &self.accruals(at, &is_tenant), &is_tenant);
         let spent = self.members_of(tenant).map(|(user, _)| {
             let posted = self
                 .books
@@ -152,7 +156,7 @@ impl State {
         (lease.requested.project.as_ref(), self.owner_of(lease.id().index))
     }
 
-    fn flows(&self, at: Timestamp, accruals: &[Entry], of: &dyn Fn(&TenantId) -> bool) -> Flows {
+    fn flows(&self, at: Timestamp, accruals: &[Entry], includes_tenant: &dyn Fn(&TenantId) -> bool) -> Flows {
         let (mut flows, currency) = (Flows::new(), self.currency(self.cluster.tariff));
         let mut add =
             |tenant: &TenantId, project: &Option<ProjectId>, index: Option<u64>, change: &dyn Fn(&mut Flow)| {
@@ -176,25 +180,25 @@ impl State {
         }
         for lease in self.placed_leases().chain(self.requeued_leases()) {
             let requested = &lease.requested;
-            if of(&requested.tenant) && self.currency(requested.tariff) == currency {
+            if includes_tenant(&requested.tenant) && self.currency(requested.tariff) == currency {
                 let rate = lease
                     .placement
                     .as_ref()
                     .map_or(0, |placement| placement.micros_per_hour);
-                let held = self.holdback(lease, at);
+                let holdback_micros = self.holdback(lease, at);
                 let tax = self.books.tax_at(&requested.tenant, lease.id().index);
                 let rate = if lease.meter.runs() { i128::from(rate) } else { 0 };
                 add(&requested.tenant, &requested.project, Some(lease.id().index), &|flow| {
-                    flow.reserved += i128::from(held);
+                    flow.reserved += i128::from(holdback_micros);
                     flow.rate += rate;
-                    flow.gross_reserved += tax.gross(held.into());
+                    flow.gross_reserved += tax.gross(holdback_micros.into());
                     flow.gross_rate += tax.gross(rate);
                 });
             }
         }
         for reserved in self.reservations.values() {
             let (made, rate) = (&reserved.made, self.served_rate(reserved, at));
-            if of(&made.tenant) && self.reservation_currency(made.reservation) == currency {
+            if includes_tenant(&made.tenant) && self.reservation_currency(made.reservation) == currency {
                 let tax = self.books.tax_at(&made.tenant, made.reservation.0);
                 add(&made.tenant, &made.project, Some(made.reservation.0), &|flow| {
                     flow.rate += i128::from(rate);
@@ -259,7 +263,7 @@ impl State {
             let key = (tenant.clone(), user.clone(), currency.to_owned());
             (Scope::Member(user.clone()), books.user_spend.get(&key), *micros, true)
         });
-        let parts = projects.chain(users).map(|(scope, posted, micros, stops)| {
+        let scoped_budgets = projects.chain(users).map(|(scope, posted, micros, stops)| {
             let flow = flow_of(scope.clone());
             let used = i128::from(posted.copied().unwrap_or(0)) + flow.accrued + flow.reserved;
             gauge(scope, micros, used, flow.rate, stops)
@@ -268,7 +272,7 @@ impl State {
             balance_micros: saturating_i64(settled - invoiced),
             spent_micros: saturating_i64(spent),
             micros_per_hour: saturating_i64(flow.rate).unsigned_abs(),
-            gauges: funds.into_iter().chain(budget).chain(parts).collect(),
+            gauges: funds.into_iter().chain(budget).chain(scoped_budgets).collect(),
         }
     }
 }

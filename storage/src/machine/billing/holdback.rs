@@ -70,7 +70,8 @@ impl State {
             .filter(|lease| !lease.meter.lines.is_empty() && !lease.holds_gpus())
     }
 
-    /// Returns how much of a reservation its tenant's funds must cover: all of it on a prepaid account, and otherwise a month.
+    /// Returns how much of a reservation its tenant's funds must cover: all of it on a prepaid account (credit limit
+    /// 0), and otherwise a month.
     pub(in crate::machine) fn funded_term(&self, tenant: &TenantId, id: ReservationId) -> Span {
         // Reservations made before the upgrade to cluster version 19 need only a month's funds.
         let is_new = self
@@ -85,16 +86,21 @@ impl State {
     }
 
     /// Returns the amount still set aside for a reservation, with tax.
-    pub(in crate::machine) fn earmark(&self, made: &Reservation, at: Timestamp) -> i128 {
-        let term = made
+    pub(in crate::machine) fn earmark(&self, reservation: &Reservation, at: Timestamp) -> i128 {
+        let term = reservation
             .window
             .length()
-            .min(self.funded_term(&made.tenant, made.reservation));
-        let left = made.window.from.plus(term).since(at.max(made.window.from));
-        let tax = self.books.tax_at(&made.tenant, made.reservation.0);
-        let rounding = self.tax_rounding(tax, at.max(made.window.from), left);
+            .min(self.funded_term(&reservation.tenant, reservation.reservation));
+        let left = reservation
+            .window
+            .from
+            .plus(term)
+            .since(at.max(reservation.window.from));
+        let tax = self.books.tax_at(&reservation.tenant, reservation.reservation.0);
+        let rounding = self.tax_rounding(tax, at.max(reservation.window.from), left);
         tax.gross(
-            made.price_micros(left)
+            reservation
+                .price_micros(left)
                 .unwrap_or(u64::MAX)
                 .saturating_add(rounding)
                 .into(),
@@ -109,9 +115,9 @@ impl State {
             .month_of(from.plus(span))
             .0
             .saturating_sub(self.books.month_of(from).0);
-        let half = minor_unit(self.currency(self.cluster.tariff)).unsigned_abs() / 2;
+        let half_minor_unit = minor_unit(self.currency(self.cluster.tariff)).unsigned_abs() / 2;
         if tax.added_ppm() > 0 && self.cluster.level < RESILIENCE {
-            u64::from(months) * half
+            u64::from(months) * half_minor_unit
         } else {
             0
         }
@@ -120,13 +126,13 @@ impl State {
     /// Whether an idle tenant's credit limit covers its draft invoice plus a charge of `micros`. The rounded invoice
     /// total can be less than the exact sum.
     pub(in crate::machine) fn covers_as_invoiced(&self, tenant: &TenantId, micros: u64, at: Timestamp) -> bool {
-        let (own, currency) = (|other: &TenantId| other == tenant, self.currency(self.cluster.tariff));
+        let (is_tenant, currency) = (|other: &TenantId| other == tenant, self.currency(self.cluster.tariff));
         let is_idle = self.reservations_of(tenant).next().is_none()
-            && !self.live_leases().any(|lease| own(&lease.requested.tenant));
+            && !self.live_leases().any(|lease| is_tenant(&lease.requested.tenant));
         let Some(limit) = self.books.account(tenant).credit_limit_micros.filter(|_| is_idle) else {
             return false;
         };
-        let mut drafts = self.books.drafts(&self.accruals(at, &own), &own);
+        let mut drafts = self.books.drafts(&self.accruals(at, &is_tenant), &is_tenant);
         let draft = drafts.entry((tenant.clone(), currency.to_owned())).or_default();
         let item = Item::account(tenant.clone(), currency.to_owned());
         let line = Entry::new(item, self.books.month_of(at), Kind::Reservation, at, 0, signed(micros));
@@ -143,15 +149,16 @@ impl State {
     /// Returns the total holdback for a tenant's leases, with tax; 0 without a credit limit.
     pub(in crate::machine) fn held_back(&self, tenant: &TenantId, at: Timestamp) -> i128 {
         let applies = self.cluster.level >= ACCOUNTING && self.books.account(tenant).credit_limit_micros.is_some();
-        let own = self
+        let leases = self
             .live_leases()
             .filter(|lease| applies && lease.requested.tenant == *tenant);
-        own.map(|lease| {
-            self.books
-                .tax_at(tenant, lease.id().index)
-                .gross(self.holdback(lease, at).into())
-        })
-        .sum()
+        leases
+            .map(|lease| {
+                self.books
+                    .tax_at(tenant, lease.id().index)
+                    .gross(self.holdback(lease, at).into())
+            })
+            .sum()
     }
 
     /// Returns the funds available to leases, excluding those set aside when a reservation was admitted.
@@ -200,10 +207,10 @@ impl State {
         let span_of = |gauge: Gauge| {
             // Only leases in a budget's scope spend it.
             let spends = |other: &Lease| self.cluster.level < SELF_SERVICE || gauge.binds(self.spender(other));
-            let own = self
+            let leases = self
                 .placed_leases()
                 .filter(|other| other.requested.tenant == *tenant && spends(other));
-            let rates = own
+            let rates = leases
                 .flat_map(|other| &other.placement)
                 .map(|placement| placement.micros_per_hour);
             let funds = Funds {
@@ -213,8 +220,8 @@ impl State {
             affordable(self.headroom(lease, &funds, 0)?.0, rates.fold(0, u64::saturating_add))
         };
         let span = self.funds_of(tenant, at).gauges.into_iter().filter_map(span_of).min()?;
-        let held = self.billed_grace(lease).max(self.minimum_shortfall(lease, at));
-        Some(Span(span.0.saturating_add(held.0)))
+        let held_back_time = self.billed_grace(lease).max(self.minimum_shortfall(lease, at));
+        Some(Span(span.0.saturating_add(held_back_time.0)))
     }
 
     /// Returns a lease's effective grace period. Until an attempt has been billed for [`FREE_GRACE`], the period is
@@ -233,14 +240,14 @@ impl State {
             .filter(|paid| *paid < FREE_GRACE);
         // A supervisor uses the grace period from launch when the lease expires, so limit it by funds only if a stop is
         // imminent. An involuntary stop keeps its grace period for a final checkpoint.
-        let stops = lease.end_reason() == Some(EndReason::Released) || lease.duration < FREE_GRACE;
-        let tab = self
+        let is_stop_imminent = lease.end_reason() == Some(EndReason::Released) || lease.duration < FREE_GRACE;
+        let attempt = self
             .books
             .attempts
             .get(&(lease.id(), lease.epoch))
-            .filter(|tab| stops && !tab.faulted);
-        let funded = tab
-            .map(|tab| tab.billed_by(lease, lease.epoch, self.applied.stamp))
+            .filter(|attempt| is_stop_imminent && !attempt.faulted);
+        let funded = attempt
+            .map(|attempt| attempt.billed_by(lease, lease.epoch, self.applied.stamp))
             .filter(|billed| *billed < FREE_GRACE)
             .and_then(|billed| Some(Span(self.funded_span(lease)?.0.saturating_add(billed.0))));
         capped.into_iter().chain(funded).fold(terms.grace, Span::min)
@@ -280,12 +287,17 @@ impl State {
         let mut funds = self.funds_of(tenant, at);
         funds.gauges.retain(|gauge| gauge.scope == Scope::Funds);
         // Forgive at most `SILENCE_MS_MIN` of spending. A larger debt has another cause, such as a lowered limit.
-        let most = amount_micros(Span(SILENCE_MS_MIN), funds.micros_per_hour.saturating_add(rate)).unwrap_or(0);
+        let forgivable_micros =
+            amount_micros(Span(SILENCE_MS_MIN), funds.micros_per_hour.saturating_add(rate)).unwrap_or(0);
         let left = self
-            .headroom(lease, &funds, most)
+            .headroom(lease, &funds, forgivable_micros)
             .map(|(left, _)| left)
             .filter(|left| *left > 0);
-        let over_ms = scale(most.saturating_sub(left.unwrap_or(most)), 3_600_000, rate);
+        let over_ms = scale(
+            forgivable_micros.saturating_sub(left.unwrap_or(forgivable_micros)),
+            3_600_000,
+            rate,
+        );
         let unposted_ms = meter::charged(&line)
             .0
             .saturating_sub(self.books.tab(lease.id()).accrued.span.0);

@@ -1,7 +1,7 @@
 //! Rebuilds the charges from before the ledger was opened.
 //!
-//! Leases that were still in the state are copied at the opening. The leader reads all others, and ended reservations, from the
-//! events that it retains, and proposes them in batches.
+//! Leases that were still in the state are copied when the ledger opens. The leader reads all other leases, and ended
+//! reservations, from its event log, and proposes them in batches.
 
 use std::collections::BTreeMap;
 
@@ -25,17 +25,17 @@ const BATCH_LINES: usize = 256;
 /// Maximum number of charge lines in one imported record.
 const RECORD_LINES: usize = 64;
 
-/// Returns the entry of a past line, in the month in which the line ended.
-pub(in crate::machine) fn past_entry(item: Item, line: &ChargeLine, charged_micros: u64, open: Month) -> Entry {
-    let month = Month::of(Timestamp(line.until.0.saturating_sub(1))).min(open);
+/// Returns the ledger entry of a past charge line, in the month in which the line ended.
+pub(in crate::machine) fn past_entry(item: Item, line: &ChargeLine, charged_micros: u64, open_month: Month) -> Entry {
+    let month = Month::of(Timestamp(line.until.0.saturating_sub(1))).min(open_month);
     line_entry(item, month, line, charged_micros, Accrued::default())
 }
 
 /// Returns the record of a lease that ended before availability was measured.
-pub(in crate::machine) fn past_end(item: Item, bill: FinalBill, open: Month) -> Record {
+pub(in crate::machine) fn past_end(item: Item, bill: FinalBill, open_month: Month) -> Record {
     Record::Lease(LeaseMonth {
         item,
-        month: Month::of(bill.at).min(open),
+        month: Month::of(bill.at).min(open_month),
         uptime: Uptime::default(),
         bill: Some(bill),
     })
@@ -57,7 +57,7 @@ pub struct Importer {
     leases: BTreeMap<LeaseId, PastLease>,
     reservations: BTreeMap<ReservationId, (Reservation, Booking)>,
     records: Vec<Record>,
-    weight: usize,
+    batch_lines: usize,
     /// Where the last batch ended.
     after: Option<ImportPosition>,
 }
@@ -70,35 +70,35 @@ impl Importer {
         let Some(head) = state.books.head.as_ref().filter(|head| record.cursor < head.opened) else {
             return Vec::from_iter(self.finish(state));
         };
-        let (cursor, done) = (record.cursor, *self.after.get_or_insert(head.imported));
+        let (cursor, imported) = (record.cursor, *self.after.get_or_insert(head.imported));
         let rebuilt = self.fold(state, record, head.month);
         if matches!(record.event, Event::LeaseEnded { .. }) && cursor >= head.forgotten_before {
             return Vec::new();
         }
         let mut batches = Vec::new();
         let positions = (1..).map(|records| ImportPosition { cursor, records });
-        for (position, record) in positions.zip(rebuilt).filter(|(position, _)| *position > done) {
-            self.weight += match &record {
+        for (position, record) in positions.zip(rebuilt).filter(|(position, _)| *position > imported) {
+            self.batch_lines += match &record {
                 Record::Lease(LeaseMonth { bill: Some(bill), .. }) => 4 + bill.lines.len(),
                 _ => 4,
             };
             self.records.push(record);
-            if self.weight >= BATCH_LINES {
+            if self.batch_lines >= BATCH_LINES {
                 batches.push(self.flush_batch(position));
             }
         }
         batches
     }
 
-    /// Returns the last batch, for when no more events from before the opening can be read; `None` if it was returned already.
+    /// Returns the last batch, once no events from before the ledger opened remain; `None` if it was already returned.
     pub fn finish(&mut self, state: &State) -> Option<Import> {
         let head = state.books.head.as_ref()?;
-        let (cursor, done) = (head.opened, *self.after.get_or_insert(head.imported));
-        (done.cursor < cursor).then(|| self.flush_batch(ImportPosition { cursor, records: 0 }))
+        let (cursor, imported) = (head.opened, *self.after.get_or_insert(head.imported));
+        (imported.cursor < cursor).then(|| self.flush_batch(ImportPosition { cursor, records: 0 }))
     }
 
     fn flush_batch(&mut self, through: ImportPosition) -> Import {
-        self.weight = 0;
+        self.batch_lines = 0;
         Import {
             after: self.after.replace(through).unwrap_or_default(),
             through,
@@ -106,7 +106,7 @@ impl Importer {
         }
     }
 
-    fn fold(&mut self, state: &State, record: &EventRecord, open: Month) -> Vec<Record> {
+    fn fold(&mut self, state: &State, record: &EventRecord, open_month: Month) -> Vec<Record> {
         match &record.event {
             Event::TariffSet(tariff) => drop(self.currencies.insert(tariff.version, tariff.currency.clone())),
             Event::LeaseRequested(requested) => {
@@ -131,7 +131,7 @@ impl Importer {
             Event::ReservationCharged(charge)
                 if let Some((made, booking)) = self.reservations.remove(&charge.reservation) =>
             {
-                let entries = booking.close(&made, charge, Month::of(record.at).min(open), record.at);
+                let entries = booking.close(&made, charge, Month::of(record.at).min(open_month), record.at);
                 let posted_at = Some(record.cursor);
                 return entries
                     .map(|entry| Record::Entry(Entry { posted_at, ..entry }))
@@ -148,11 +148,11 @@ impl Importer {
                     tariff: past.requested.tariff,
                     lines: lines.to_vec(),
                 });
-                let ends = bills.map(|bill| past_end(past.item.clone(), bill, open));
+                let ends = bills.map(|bill| past_end(past.item.clone(), bill, open_month));
                 return past.entries.into_iter().map(Record::Entry).chain(ends).collect();
             }
             event if let Some(past) = event.lease().and_then(|lease| self.leases.get_mut(&lease)) => {
-                past.fold(state, record, open)
+                past.fold(state, record, open_month)
             }
             _ => {}
         }
@@ -161,7 +161,7 @@ impl Importer {
 }
 
 impl PastLease {
-    fn fold(&mut self, state: &State, record: &EventRecord, open: Month) {
+    fn fold(&mut self, state: &State, record: &EventRecord, open_month: Month) {
         match &record.event {
             Event::LeaseConditioned { conditions, .. } => self.milli = condition::milli(conditions),
             Event::PlacementCommitted { allocations, .. } => {
@@ -176,7 +176,7 @@ impl PastLease {
                     .fold(0, u64::saturating_add);
                 self.entries.push(Entry {
                     posted_at: Some(record.cursor),
-                    ..past_entry(self.item.clone(), line, charged, open)
+                    ..past_entry(self.item.clone(), line, charged, open_month)
                 });
                 self.lines.push(line.clone());
             }

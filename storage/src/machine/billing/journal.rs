@@ -1,7 +1,7 @@
-//! The journal's records: appended in memory, then sealed into compressed segments.
+//! The billing journal's records: appended in memory, then sealed into compressed segments.
 //!
-//! No rule reads a segment. Its bytes stay in memory only until the next snapshot, and are then read from that file, so that
-//! years of records cost disk space but hardly any memory.
+//! No command handler reads a segment. Its bytes stay in memory only until the next snapshot, and are then read from
+//! that file, so that years of records cost disk space but hardly any memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -97,15 +97,15 @@ impl Books {
         }
         for (month, records) in months {
             let number = next_key(&self.segments);
-            let plain = rkyv::to_bytes::<rkyv::rancor::Error>(&records).expect("plain values always serialise");
+            let uncompressed = rkyv::to_bytes::<rkyv::rancor::Error>(&records).expect("plain values always serialise");
             let mut deflate = DeflateEncoder::new(number.to_le_bytes().to_vec(), Compression::fast());
-            let payload = deflate.write_all(&plain).and_then(|()| deflate.finish());
+            let payload = deflate.write_all(&uncompressed).and_then(|()| deflate.finish());
             let frame = frame::encode_payload(SEGMENT_KIND, &payload.expect("writing to memory cannot fail"));
             let leases = || records.iter().filter_map(Record::lease);
             let segment = Segment {
                 month,
                 leases: leases().min().zip(leases().max()),
-                digest: Digest(*blake3::hash(&plain).as_bytes()),
+                digest: Digest(*blake3::hash(&uncompressed).as_bytes()),
             };
             self.segments.insert(number, segment);
             self.blobs.insert(number, Blob::new(frame));
@@ -155,7 +155,8 @@ impl Books {
         Ok(())
     }
 
-    /// Frees the segments' memory once the state is stored in a file that ends at `end`. `reader` gets an offset and a length.
+    /// Frees the segments' memory once the state is stored in a file that ends at `end`. `reader` gets an offset and a
+    /// length.
     pub(crate) fn read_segments_from(&self, end: u64, reader: impl Fn(u64, usize) -> ReadFrame) {
         // The segments are the last frames before the empty one that ends a state.
         let total: usize = self.blobs.values().map(|blob| blob.bytes).sum();
@@ -194,7 +195,7 @@ impl Books {
         let spans = |segment: &Segment| {
             segment
                 .leases
-                .is_some_and(|(least, most)| (least..=most).contains(&lease))
+                .is_some_and(|(lowest, highest)| (lowest..=highest).contains(&lease))
         };
         self.scan(
             spans,
@@ -227,12 +228,12 @@ impl Books {
         let deflated = frame
             .get(frame::HEADER_BYTES + size_of::<u64>()..)
             .ok_or_else(corrupt)?;
-        let mut plain = Vec::new();
-        DeflateDecoder::new(deflated).read_to_end(&mut plain)?;
-        if *blake3::hash(&plain).as_bytes() != segment.digest.0 {
+        let mut uncompressed = Vec::new();
+        DeflateDecoder::new(deflated).read_to_end(&mut uncompressed)?;
+        if *blake3::hash(&uncompressed).as_bytes() != segment.digest.0 {
             return Err(corrupt());
         }
-        let mut records: Vec<Record> = frame::decode_payload(&plain).map_err(io::Error::other)?;
+        let mut records: Vec<Record> = frame::decode_payload(&uncompressed).map_err(io::Error::other)?;
         // Drop the availability records of months that a clock rewind undid: that time never passed.
         records
             .retain(|record| !matches!(record, Record::Lease(row) if row.month != segment.month && row.bill.is_none()));

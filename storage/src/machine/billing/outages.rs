@@ -12,7 +12,8 @@ use holdfast_proto::version::RESILIENCE;
 use crate::machine::state::State;
 
 impl State {
-    /// Starts an outage, or moves the start of the current one back.
+    /// Starts an outage, or moves the start of the current one back. Downtime is counted in the lease's tab (its
+    /// running billing state).
     pub(in crate::machine) fn begin_outage(&mut self, id: LeaseId, fault: Timestamp, cause: OutageCause) {
         let tab = self.books.tab(id);
         let lease = self.leases.get(&id).filter(|lease| lease.end_reason().is_none());

@@ -40,11 +40,11 @@ impl State {
     /// Returns the currency of a tariff version, or else the current one.
     #[must_use]
     pub fn currency(&self, tariff: u32) -> &str {
-        let known = self
+        let found = self
             .tariffs
             .get(&tariff)
             .or_else(|| self.tariffs.get(&self.cluster.tariff));
-        known.map_or("", |tariff| &tariff.currency)
+        found.map_or("", |tariff| &tariff.currency)
     }
 
     /// Returns the spot price, capped at the on-demand price. A floating price follows the announced changes.
@@ -110,8 +110,8 @@ impl State {
             }
             Some(months) => {
                 let parts = self.billed_reserved(allocations).into_iter().map(|(model, milli)| {
-                    let one = self.commitment_price(&model, months);
-                    Ok::<_, Rejection>((one.ok_or(Rejection::PriceUnknown { model })?, milli))
+                    let gpu_price = self.commitment_price(&model, months);
+                    Ok::<_, Rejection>((gpu_price.ok_or(Rejection::PriceUnknown { model })?, milli))
                 });
                 total(parts.collect::<Result<Vec<_>, _>>()?)
             }
@@ -129,13 +129,13 @@ impl State {
     /// term.
     #[must_use]
     pub fn cancellation_micros(&self, reserved: &ReservationRecord, now: Timestamp) -> u64 {
-        let made = &reserved.made;
-        let is_commitment = self.commitment_months(made.reservation).is_some();
-        if self.cluster.level < ACCOUNTING && (!is_commitment || made.allocations.is_empty()) {
-            return made.cancelled_micros().unwrap_or(0);
+        let reservation = &reserved.made;
+        let is_commitment = self.commitment_months(reservation.reservation).is_some();
+        if self.cluster.level < ACCOUNTING && (!is_commitment || reservation.allocations.is_empty()) {
+            return reservation.cancelled_micros().unwrap_or(0);
         }
-        let remaining = made.window.until.since(now.max(made.window.from));
-        let total = made.price_micros(Span(self.served(reserved, now).0 + remaining.0));
+        let remaining = reservation.window.until.since(now.max(reservation.window.from));
+        let total = reservation.price_micros(Span(self.served(reserved, now).0 + remaining.0));
         total.unwrap_or(u64::MAX) / if is_commitment { 1 } else { CANCELLATION_DIVISOR }
     }
 
@@ -185,17 +185,18 @@ impl State {
     ) -> Option<Cause> {
         let account = self.books.accounts.get(tenant)?;
         let exhausted = |scope| self.books.level(tenant, &scope) == Level::Exhausted;
-        let hard_project = project.filter(|project| account.projects.get(project).is_some_and(|budget| budget.stop));
+        let project_with_hard_budget =
+            project.filter(|project| account.projects.get(project).is_some_and(|budget| budget.stop));
         match account.status {
             Status::Suspended => Some(Cause::Suspended),
             Status::Closed => Some(Cause::Closed),
             Status::Active if free => None,
             Status::Active if exhausted(Scope::Funds) => Some(Cause::Funds),
             Status::Active => {
-                let spent = (account.budget.is_some_and(|budget| budget.stop) && exhausted(Scope::Budget))
-                    || hard_project.is_some_and(|project| exhausted(Scope::Project(project.clone())))
+                let over_budget = (account.budget.is_some_and(|budget| budget.stop) && exhausted(Scope::Budget))
+                    || project_with_hard_budget.is_some_and(|project| exhausted(Scope::Project(project.clone())))
                     || user.is_some_and(|user| exhausted(Scope::Member(user.to_owned())));
-                spent.then_some(Cause::Budget)
+                over_budget.then_some(Cause::Budget)
             }
         }
     }
@@ -224,7 +225,7 @@ impl State {
         })
     }
 
-    /// Returns why the leader holds a tenant's new leases back.
+    /// Returns the holds that the leader has placed on a tenant's new leases.
     #[must_use]
     pub fn holds_of(&self, tenant: &TenantId) -> &[Cause] {
         self.tenant_fields(tenant).holds.as_deref().unwrap_or_default()

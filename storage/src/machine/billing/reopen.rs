@@ -1,4 +1,5 @@
-//! Repairs the ledger after a rewind of cluster time: the real month reopens, and takes over the records of all later ones.
+//! Repairs the ledger after a rewind of cluster time: the correct month reopens, and absorbs the records of all later
+//! months.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -90,7 +91,7 @@ fn truncate<V: Clone>(map: &mut Map<Month, V>, from: Month) {
     }
 }
 
-/// Returns the part of an entry that pays for time after `to`. Leases are left out: they pay only for time that they ran.
+/// Returns the part of an entry that bills time after `to`. Leases are excluded: they pay only for time that they ran.
 fn billed_after(entry: &Entry, to: Timestamp) -> u64 {
     let billed_ms = match entry.kind {
         Kind::Reservation => entry.quantity,

@@ -15,7 +15,8 @@ use crate::machine::calendar::LEAVE_MS;
 use crate::machine::state::{Lease, State};
 use crate::machine::volume::VolumeRef;
 
-/// A warning is repeated when its estimate moves by more than this, and withdrawn this long after a reclaim that did not come.
+/// A stop warning is repeated when its stop time moves by more than this. A preemption warning is withdrawn this long
+/// after its stop time if the lease was not preempted.
 const NOTICE_SLACK_MS: u64 = 30_000;
 
 /// An action that a review found to be due.
@@ -68,7 +69,7 @@ impl State {
                 .any(|spot| spot.next.as_ref().is_some_and(|next| next.from <= now))
     }
 
-    /// Returns the leases whose stored files are gone and not fully billed.
+    /// Returns the leases whose files are deleted, but whose final storage charges are not posted yet.
     pub(in crate::machine) fn finished_stores(&self) -> impl Iterator<Item = LeaseId> {
         let leases = self.books.stores.keys().copied();
         leases.filter(|lease| self.is_store_finished(*lease))
@@ -122,7 +123,7 @@ impl State {
         steps
     }
 
-    /// Stops a workspace that waits for a node when its account is blocked. Otherwise a payment would start it.
+    /// Stops a queued workspace whose account is blocked. Otherwise a later payment would start it.
     fn review_waiting(&self, volume: VolumeRef<'_>, now: Timestamp) -> Option<Step> {
         let lease = self
             .writer_of(volume)
@@ -137,10 +138,10 @@ impl State {
         if let Some((at, cause)) = stop.filter(|(at, _)| *at <= now) {
             return Some(Step::Stop(lease.id(), cause, at));
         }
-        let given = self.notice_of(lease);
+        let previous = self.notice_of(lease);
         let is_reclaim = |notice: &Notice| notice.cause == Some(Cause::Reclaimed);
         if !lease.keeps_placement()
-            || given.is_some_and(|given| is_reclaim(&given) && now.since(given.stop).0 < NOTICE_SLACK_MS)
+            || previous.is_some_and(|previous| is_reclaim(&previous) && now.since(previous.stop).0 < NOTICE_SLACK_MS)
         {
             return None;
         }
@@ -150,10 +151,10 @@ impl State {
             cause: stop.map(|(_, cause)| cause),
             stop: stop.map_or(now, |(at, _)| at),
         };
-        let stands = given.map_or(stop.is_none(), |given| {
-            given.cause == notice.cause && given.stop.0.abs_diff(notice.stop.0) <= NOTICE_SLACK_MS
+        let is_unchanged = previous.map_or(stop.is_none(), |previous| {
+            previous.cause == notice.cause && previous.stop.0.abs_diff(notice.stop.0) <= NOTICE_SLACK_MS
         });
-        (!stands).then_some(Step::Warn(lease.id(), notice))
+        (!is_unchanged).then_some(Step::Warn(lease.id(), notice))
     }
 
     /// Returns when the tenant's account stops a lease, if that is within the notice period and before the lease
@@ -175,15 +176,15 @@ impl State {
             }
         };
         // Until it reaches the minimum charge, running costs no more than stopping.
-        let paid = Span(
+        let prepaid = Span(
             self.minimum_shortfall(lease, now)
                 .0
                 .saturating_sub(self.billed_grace(lease).0),
         );
-        let paid_until = (paid > Span(0) && lease.expires.is_some()).then(|| now.plus(paid));
+        let paid_until = (prepaid > Span(0) && lease.expires.is_some()).then(|| now.plus(prepaid));
         let stops = gauges.filter_map(|gauge| {
             let at = exhausted_at(gauge, now)?;
-            Some((paid_until.map_or(at, |paid| paid.max(at)), cause(gauge)))
+            Some((paid_until.map_or(at, |until| until.max(at)), cause(gauge)))
         });
         let horizon = now.plus(self.current_policy().stop_notice);
         let in_time = |at: Timestamp| at <= horizon && lease.expires.is_none_or(|expires| at < expires);
@@ -195,7 +196,7 @@ impl State {
         let tariff = lease.requested.tariff;
         let ceiling = self.lease_fields(lease.id()).spot_ceiling_micros;
         let ceiling = ceiling.filter(|_| lease.keeps_placement() && self.policy(tariff).spot_floating)?;
-        let passes = self.lease_item(lease).models.into_iter().filter_map(|model| {
+        let stop_times = self.lease_item(lease).models.into_iter().filter_map(|model| {
             if self.exceeds_ceiling(lease, &model) {
                 return Some(now);
             }
@@ -203,7 +204,7 @@ impl State {
             let list = self.price(tariff, &model, Plan::OnDemand)?;
             (next.micros.min(list) > ceiling).then_some(next.from.max(now.plus(Span(1))))
         });
-        passes.min().map(|at| (at, Cause::PriceCeiling))
+        stop_times.min().map(|at| (at, Cause::PriceCeiling))
     }
 
     /// Returns when a reservation preempts a spot lease, if that is within the reclaim notice period.
@@ -218,7 +219,7 @@ impl State {
             .filter(|_| terms.plan == Plan::Spot && notice > Span(0))?;
         let from = self.reserved_from(placement.members.iter().map(|member| &member.allocation), now)?;
         let stop = Timestamp(from.0.saturating_sub(terms.grace.0 + LEAVE_MS));
-        let outstays = lease.expires.is_none_or(|expires| expires.plus(terms.grace) > from);
-        (outstays && now < stop && stop <= now.plus(notice)).then_some((stop, Cause::Reclaimed))
+        let overruns = lease.expires.is_none_or(|expires| expires.plus(terms.grace) > from);
+        (overruns && now < stop && stop <= now.plus(notice)).then_some((stop, Cause::Reclaimed))
     }
 }

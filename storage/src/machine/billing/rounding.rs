@@ -14,8 +14,8 @@ use crate::machine::state::State;
 /// round down by under two, and the exposure adds a margin of about one.
 const TOLERANCE_UNITS: i128 = 5;
 
-/// Returns the most that a run of the latest invoices has rounded up in total, given each one's error, oldest first.
-/// What earlier invoices rounded down offsets nothing, because the tenant was free to spend it.
+/// Returns the largest suffix sum of the invoices' rounding errors, given oldest first. Rounding down on an earlier
+/// invoice offsets nothing, because the tenant was free to spend the difference.
 fn carried(errors: impl Iterator<Item = i128>) -> i128 {
     errors.fold(0, |sum, error| (sum + error).max(0))
 }

@@ -1,7 +1,7 @@
-//! Dominant-share pricing: a lease pays for the largest share that it takes of a node, whether of its GPUs, CPU or memory.
+//! Dominant-share pricing: a lease pays for its largest share of a node's GPUs, CPU or memory.
 //!
-//! A node costs what its GPUs cost together. The result is counted in thousandths of the price of each leased GPU, so it holds
-//! under every plan.
+//! A node's price is the sum of its GPUs' prices. The share is expressed in thousandths of each leased GPU's price, so
+//! it applies under every plan.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -19,9 +19,9 @@ use holdfast_proto::version;
 use crate::machine::state::{Lease, Shape, State};
 use crate::machine::view::host_device_limit;
 
-/// The CPU and memory that are reserved for each GPU of a request that names none.
+/// The default CPU (millicores) and memory (MiB) per GPU.
 const BASE: (u32, u32) = (1_000, 1_024);
-/// Amounts up to [`BASE`] count as a tenth of a GPU at most, so that a default request has the list price on the smallest host.
+/// Amounts up to [`BASE`] count as at most 0.1 GPU, so that a default request has the list price on the smallest host.
 const BASE_MILLI_MAX: u32 = 100;
 
 /// Whether this CPU and memory count as at most `milli` thousandths of a GPU on every host.
@@ -40,17 +40,17 @@ pub(in crate::machine) fn total(parts: impl IntoIterator<Item = (u64, u64)>) -> 
 
 impl State {
     /// Returns the billed share, in thousandths of the GPU's price, for `milli` thousandths of one GPU with the CPU and
-    /// memory in `each`, on a node of this shape.
-    fn billed_milli(&self, tariff: u32, shape: &Shape, model: &ModelName, each: (u32, u32), milli: u16) -> u32 {
+    /// memory in `per_gpu`, on a node of this shape.
+    fn billed_milli(&self, tariff: u32, shape: &Shape, model: &ModelName, per_gpu: (u32, u32), milli: u16) -> u32 {
         let price = |model| self.price(tariff, model, Plan::OnDemand).filter(|price| *price > 0);
-        let own = price(model).unwrap_or(1);
+        let gpu_price = price(model).unwrap_or(1);
         let prices = shape.devices.iter();
-        let node: u128 = prices
-            .map(|(model, count)| u128::from(price(model).unwrap_or(own)) * u128::from(*count))
+        let node_price: u128 = prices
+            .map(|(model, count)| u128::from(price(model).unwrap_or(gpu_price)) * u128::from(*count))
             .sum();
         let share = |requested: u32, capacity: u32, base: u32| {
-            let exact = (node * u128::from(requested) * u128::from(DEVICE_MILLI))
-                .checked_div(u128::from(own) * u128::from(capacity));
+            let exact = (node_price * u128::from(requested) * u128::from(DEVICE_MILLI))
+                .checked_div(u128::from(gpu_price) * u128::from(capacity));
             let share = u32::try_from(exact.unwrap_or(0)).unwrap_or(u32::MAX);
             if requested <= base {
                 share.min(BASE_MILLI_MAX)
@@ -58,7 +58,7 @@ impl State {
                 share
             }
         };
-        let largest = share(each.0, shape.cpu_milli, BASE.0).max(share(each.1, shape.memory_mib, BASE.1));
+        let largest = share(per_gpu.0, shape.cpu_milli, BASE.0).max(share(per_gpu.1, shape.memory_mib, BASE.1));
         largest.max(milli.into())
     }
 
@@ -73,11 +73,11 @@ impl State {
         model: Option<&ModelName>,
     ) -> RangeInclusive<u32> {
         let milli = condition::milli(conditions);
-        let each = (request.cpu_milli_per_device, request.memory_mib_per_device);
+        let per_gpu = (request.cpu_milli_per_device, request.memory_mib_per_device);
         let mut billed = Vec::new();
         if self.cluster.level >= version::TENANCY
             && !request.is_cpu_only()
-            && !is_included(each, milli)
+            && !is_included(per_gpu, milli)
             && condition::claimed(conditions).is_none()
         {
             let fits = |shape: &&Shape| {
@@ -88,11 +88,12 @@ impl State {
                 let accepted = models
                     .filter(|present| request.models.is_empty() || request.models.contains(present))
                     .filter(|present| model.is_none_or(|model| model == *present));
-                billed.extend(accepted.map(|model| self.billed_milli(self.cluster.tariff, shape, model, each, milli)));
+                billed
+                    .extend(accepted.map(|model| self.billed_milli(self.cluster.tariff, shape, model, per_gpu, milli)));
             }
         }
-        let or_own = |found: Option<&u32>| found.copied().unwrap_or(milli.into());
-        or_own(billed.iter().min())..=or_own(billed.iter().max())
+        let or_requested = |found: Option<&u32>| found.copied().unwrap_or(milli.into());
+        or_requested(billed.iter().min())..=or_requested(billed.iter().max())
     }
 
     /// Returns a lease's maximum billed share per GPU, in thousandths. It is fixed at the quoted value when the lease
@@ -104,27 +105,27 @@ impl State {
     }
 
     /// Returns the total billed share per model, in thousandths of a GPU. Each GPU counts for between `milli` and
-    /// `most`.
+    /// `milli_max`.
     pub(in crate::machine) fn billed_models(
         &self,
         tariff: u32,
         allocations: &[Allocation],
         milli: u16,
-        most: u32,
+        milli_max: u32,
     ) -> BTreeMap<ModelName, u64> {
         let mut models: BTreeMap<ModelName, u64> = BTreeMap::new();
         for allocation in allocations {
-            let node = self.nodes.get(&allocation.node).filter(|_| most > milli.into());
+            let node = self.nodes.get(&allocation.node).filter(|_| milli_max > milli.into());
             let shape = node.and_then(|node| self.shape(node));
             let count = u32::try_from(allocation.devices.len()).unwrap_or(u32::MAX).max(1);
-            let each = (allocation.cpu_milli / count, allocation.memory_mib / count);
+            let per_gpu = (allocation.cpu_milli / count, allocation.memory_mib / count);
             for slot in allocation.devices.iter().filter_map(|device| self.devices.get(device)) {
                 let model = &slot.device.model;
                 let billed = shape
                     .as_ref()
-                    .map(|shape| self.billed_milli(tariff, shape, model, each, milli));
+                    .map(|shape| self.billed_milli(tariff, shape, model, per_gpu, milli));
                 *models.entry(model.clone()).or_default() +=
-                    u64::from(billed.map_or(milli.into(), |billed| billed.min(most)));
+                    u64::from(billed.map_or(milli.into(), |billed| billed.min(milli_max)));
             }
         }
         models
@@ -133,14 +134,14 @@ impl State {
     /// As [`Self::billed_models`], for a new reservation.
     pub(in crate::machine) fn billed_reserved(&self, allocations: &[Allocation]) -> BTreeMap<ModelName, u64> {
         let by_share = self.cluster.level >= version::TENANCY;
-        let most = if by_share { u32::MAX } else { DEVICE_MILLI.into() };
-        self.billed_models(self.cluster.tariff, allocations, DEVICE_MILLI, most)
+        let milli_max = if by_share { u32::MAX } else { DEVICE_MILLI.into() };
+        self.billed_models(self.cluster.tariff, allocations, DEVICE_MILLI, milli_max)
     }
 
     /// Returns a lease's hourly rate for these allocations. A model without a price is free.
     pub(in crate::machine) fn lease_rate(&self, lease: &Lease, allocations: &[Allocation]) -> u64 {
-        let (requested, most) = (&lease.requested, self.billed_milli_max(lease));
-        let billed = self.billed_models(requested.tariff, allocations, self.milli_of(lease.id()), most);
+        let (requested, milli_max) = (&lease.requested, self.billed_milli_max(lease));
+        let billed = self.billed_models(requested.tariff, allocations, self.milli_of(lease.id()), milli_max);
         let price = |model| self.price(requested.tariff, model, requested.terms.plan).unwrap_or(0);
         let listed = match requested.request.is_cpu_only() {
             true => self.cpu_price(requested.tariff, &requested.request).unwrap_or(0),

@@ -1,7 +1,7 @@
-//! Computes invoice totals. The balance, the draft and the closing of a month all take their figures from here.
+//! Computes invoice totals, for the balance, the draft invoice and the month's close.
 //!
-//! From cluster version 19, a charge is taxed at the rate in force when its lease or reservation was requested, and a refund at
-//! the rate of what it refunds. An invoice therefore has one band of lines per rate.
+//! From cluster version 19, a charge is taxed at the rate in force when its lease or reservation was requested, and a
+//! refund at the rate of the refunded charge. An invoice's subtotals (its tally) therefore have one band per tax rate.
 
 use std::collections::BTreeMap;
 
@@ -134,6 +134,7 @@ impl Tally {
     /// a whole minor unit below the total, so one invoice's rounding cannot overdraw funds of whole minor units.
     pub(super) fn exposure(&self, currency: &str) -> i128 {
         let unit = i128::from(minor_unit(currency));
+        // Allow 0.9 minor units plus tax for each band's line rounding, and 0.5 for rounding its added tax.
         let mut error = 0_i128;
         for band in self.0.iter().filter(|band| band.exact_micros != 0) {
             error += band.rate.gross(unit * 9 / 10) + if band.rate.added_ppm() > 0 { unit / 2 } else { 0 };
@@ -178,6 +179,7 @@ impl Books {
     pub fn tax_on(&self, entry: &Entry) -> TaxRate {
         let (tenant, posted) = (&entry.item.tenant, entry.posted_at.map_or(u64::MAX, |at| at.index));
         match entry.item.subject {
+            // A refund stores its tax rate in `unit_micros`, and whether prices include the tax in `quantity`.
             _ if entry.kind == Kind::Refund && self.tariff_at(posted).is_some() => TaxRate {
                 ppm: u32::try_from(entry.unit_micros).unwrap_or(0),
                 included: entry.quantity > 0,
@@ -222,7 +224,7 @@ impl Books {
         refunded_micros: u64,
     ) {
         let has_lines = [totals.lines_micros, totals.rounded_micros, totals.refunds_micros] != [0; 3];
-        let whole = has_lines.then(|| Band {
+        let single_band = has_lines.then(|| Band {
             rate: self.tax_at(&from.1, 0),
             exact_micros: totals.lines_micros,
             rounded_micros: totals.rounded_micros,
@@ -232,7 +234,7 @@ impl Books {
         for band in self
             .tallies
             .remove(from)
-            .map_or_else(|| Vec::from_iter(whole), |tally| tally.0)
+            .map_or_else(|| Vec::from_iter(single_band), |tally| tally.0)
         {
             super::update(&mut self.tallies, into.clone(), |tally| {
                 let sum = tally.band(band.rate);
@@ -269,17 +271,21 @@ impl Books {
         let upgraded = self.policy_starts.first().map_or(u32::MAX, |(_, tariff)| *tariff);
         let earlier = self.policies.iter().take_while(|(first, _)| **first <= upgraded);
         let rates = earlier.map(|(_, policy)| policy.tax_rate(tenant));
-        let fitting = rates.filter(|rate| rate.tax(totals.rounded_micros, currency) == totals.tax_micros);
-        fitting.last().unwrap_or_default()
+        let matching = rates.filter(|rate| rate.tax(totals.rounded_micros, currency) == totals.tax_micros);
+        matching.last().unwrap_or_default()
     }
 
     /// Returns the open month's invoices of the chosen tenants by currency, with their `accruals`.
     #[must_use]
-    pub fn drafts(&self, accruals: &[Entry], of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<(TenantId, String), Tally> {
+    pub fn drafts(
+        &self,
+        accruals: &[Entry],
+        includes_tenant: &dyn Fn(&TenantId) -> bool,
+    ) -> BTreeMap<(TenantId, String), Tally> {
         let posted = self
             .tallies
             .iter()
-            .filter(|((month, tenant, _), _)| Some(*month) == self.month() && of(tenant));
+            .filter(|((month, tenant, _), _)| Some(*month) == self.month() && includes_tenant(tenant));
         let mut drafts: BTreeMap<_, _> = posted
             .map(|((_, tenant, currency), tally)| ((tenant.clone(), currency.clone()), tally.clone()))
             .collect();
@@ -298,18 +304,19 @@ impl Books {
 }
 
 impl State {
-    /// Returns the closing balance of a tenant's draft invoice in any currency; below cluster version 19, its posted balance.
+    /// Returns the closing balance of a tenant's draft invoice in any currency; below cluster version 19, its posted
+    /// balance.
     #[must_use]
     pub fn balance_in(&self, tenant: &TenantId, currency: &str, at: Timestamp) -> i128 {
-        let (books, own) = (&self.books, |other: &TenantId| other == tenant);
-        let drafts = books.drafts(&self.accruals(at, &own), &own);
+        let (books, is_tenant) = (&self.books, |other: &TenantId| other == tenant);
+        let drafts = books.drafts(&self.accruals(at, &is_tenant), &is_tenant);
         match drafts.get(&(tenant.clone(), currency.to_owned())) {
             Some(draft) => books.settled(tenant, currency) - i128::from(draft.sums(currency).gross_micros()),
             None => -books.owed(tenant, currency),
         }
     }
 
-    /// Returns the policy whose settings a month's invoices follow; `None` unless the month [is tallied](Books::is_tallied).
+    /// Returns the policy for a month's invoices; `None` unless the month [is tallied](Books::is_tallied).
     #[must_use]
     pub fn invoice_policy(&self, month: Month) -> Option<&Policy> {
         let tariff = self.books.closings.get(&month).unwrap_or(&self.cluster.tariff);

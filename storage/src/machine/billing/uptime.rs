@@ -1,4 +1,4 @@
-//! A lease's availability, and the credit that it earns.
+//! A lease's availability and SLA credit. Downtime is read from the lease's tab (its running billing state).
 
 use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, Kind, LeaseMonth, Uptime};
 use holdfast_proto::billing::money::{part, scale, signed};
@@ -61,16 +61,16 @@ impl State {
 
     /// Returns the part of its reservation's hourly rate that a lease uses.
     pub(in crate::machine) fn claimed_rate(&self, lease: &Lease) -> Option<u64> {
-        let made = &self.reservations.get(&self.claim_of(lease.id())?)?.made;
+        let reservation = &self.reservations.get(&self.claim_of(lease.id())?)?.made;
         let gpus = self.lease_item(lease).gpu_milli.into();
         Some(scale(
-            made.micros_per_hour,
+            reservation.micros_per_hour,
             gpus,
-            u64::from(made.request.devices_min) * 1_000,
+            u64::from(reservation.request.devices_min) * 1_000,
         ))
     }
 
-    /// Returns the credit that a lease has earned in the open month, whose running time must be posted up to `at`.
+    /// Returns a lease's SLA credit for the open month. Its running time must already be posted up to `at`.
     pub(in crate::machine) fn sla_credit(&self, lease: &Lease, at: Timestamp) -> Option<Entry> {
         if !self.policy(lease.requested.tariff).sla_credits || lease.requested.terms.plan == Plan::Spot {
             return None;
@@ -82,9 +82,17 @@ impl State {
                 let rate = self.claimed_rate(lease)?;
                 // The reservation is not billed during an outage. Its leases have no charges, so `before_month_micros`
                 // holds only credits for lost progress.
-                let up = cost(Span(uptime.covered.0 - uptime.down.0), rate).saturating_sub(tab.before_month_micros);
+                let uptime_cost =
+                    cost(Span(uptime.covered.0 - uptime.down.0), rate).saturating_sub(tab.before_month_micros);
                 let fee = cost(uptime.covered, rate);
-                (fee, if self.cluster.level >= ACCOUNTING { up } else { fee })
+                (
+                    fee,
+                    if self.cluster.level >= ACCOUNTING {
+                        uptime_cost
+                    } else {
+                        fee
+                    },
+                )
             }
             None => {
                 let placed = lease.placement.as_ref().map(|placement| placement.micros_per_hour);
@@ -107,8 +115,8 @@ impl State {
             .min(paid),
         );
         // A full credit uses the same rounding as the charges, so that they cancel out.
-        let is_whole = credit == signed(paid) && self.cluster.level >= ACCOUNTING;
-        let prior = signed(lease.meter.charged_micros.saturating_add(tab.accrued.micros)) * i64::from(is_whole);
+        let is_full_credit = credit == signed(paid) && self.cluster.level >= ACCOUNTING;
+        let prior = signed(lease.meter.charged_micros.saturating_add(tab.accrued.micros)) * i64::from(is_full_credit);
         let (from, month) = (self.covered_from(lease)?, self.books.month()?);
         (credit > 0).then(|| Entry {
             from,

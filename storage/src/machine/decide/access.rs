@@ -65,8 +65,8 @@ fn check_principal(draft: &Draft, envelope: &Envelope) -> Result<(), Rejection> 
     if let Some(expired) = access.token.expires.filter(|expires| *expires <= draft.at()) {
         return Err(Rejection::TokenExpired { token, expired });
     }
-    let bound = access.token.project.is_none() || access.token.project == envelope.project;
-    if access.token.role != *role || access.token.tenant != *tenant || !bound {
+    let is_project_allowed = access.token.project.is_none() || access.token.project == envelope.project;
+    if access.token.role != *role || access.token.tenant != *tenant || !is_project_allowed {
         return Err(not_allowed(envelope));
     }
     Ok(())

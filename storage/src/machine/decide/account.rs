@@ -24,11 +24,11 @@ use super::{checkpoint, fees, refund, settle, validate};
 /// Maximum balance after a payment or correction: 100 times the largest single amount, far from overflow.
 const BALANCE_MICROS_MAX: i128 = 100 * CAP_MICROS_MAX as i128;
 
-/// Writes micro-units as an amount, for a rejection.
+/// Formats micro-units for a rejection, with two to six decimals.
 pub(super) fn format_amount(micros: i128, currency: &str) -> String {
     let exact = format!("{}.{:06}", micros.abs() / 1_000_000, micros.abs() % 1_000_000);
-    let kept = exact.trim_end_matches('0').len().max(exact.len() - 4);
-    format!("{}{} {currency}", if micros < 0 { "-" } else { "" }, &exact[..kept])
+    let length = exact.trim_end_matches('0').len().max(exact.len() - 4);
+    format!("{}{} {currency}", if micros < 0 { "-" } else { "" }, &exact[..length])
 }
 
 /// Checks a postal address, which may have several lines.
@@ -117,10 +117,10 @@ fn check_idle(draft: &Draft, tenant: &TenantId) -> Result<(), Rejection> {
 fn close(draft: &mut Draft, tenant: &TenantId) {
     let state = draft.state();
     // An operator's token may name a default tenant, and is not that tenant's.
-    let own = state.access_tokens.values().filter(|access| {
+    let tenant_tokens = state.access_tokens.values().filter(|access| {
         !access.revoked && access.token.tenant.as_ref() == Some(tenant) && access.token.role != Role::Operator
     });
-    let tokens: Vec<_> = own.map(|access| access.token.token).collect();
+    let tokens: Vec<_> = tenant_tokens.map(|access| access.token.token).collect();
     let files: Vec<_> = state
         .checkpoint_sets()
         .filter(|(_, set)| set.tenant == *tenant)
@@ -169,9 +169,9 @@ pub(super) fn transact(draft: &mut Draft, transaction: &Transaction, tax_ppm: Op
     };
     let paid = state.deposits_of(tenant, currency).filter(|_| kind == Kind::Payout);
     let paid = paid.map(|micros| (micros.into(), "which is what the tenant has paid"));
-    let (most, what) = paid.into_iter().fold(max_amount(draft, transaction, tax_ppm), Ord::min);
+    let (most, limit_reason) = paid.into_iter().fold(max_amount(draft, transaction, tax_ppm), Ord::min);
     if i128::from(transaction.micros) > most {
-        let allowed = format!("at most {}, {what}", format_amount(most.max(0), currency));
+        let allowed = format!("at most {}, {limit_reason}", format_amount(most.max(0), currency));
         return Err(validate::out_of_range(
             "amount",
             format_amount(transaction.micros.into(), currency),
@@ -230,20 +230,21 @@ fn max_amount(draft: &Draft, transaction: &Transaction, tax_ppm: Option<u32>) ->
                 booked(draft, tenant, 0),
             );
             let held = state.held_back(tenant, draft.at());
-            let what = if held > 0 {
+            let limit_reason = if held > 0 {
                 "the balance less what its leases and reservations will cost"
             } else if booked > 0 {
                 "the balance less the cost of its reservations"
             } else {
                 "the balance"
             };
-            let (kept, unit) = (booked + held, i128::from(minor_unit(currency)));
-            let kept = if draft.level() >= ACCOUNTING {
-                (kept + unit - 1) / unit * unit
+            let (set_aside, unit) = (booked + held, i128::from(minor_unit(currency)));
+            // Round up to a whole minor unit.
+            let set_aside = if draft.level() >= ACCOUNTING {
+                (set_aside + unit - 1) / unit * unit
             } else {
-                kept
+                set_aside
             };
-            (i128::from(balance) - kept, what)
+            (i128::from(balance) - set_aside, limit_reason)
         }
         Movement::RefundLease {
             lease,
@@ -260,7 +261,7 @@ fn max_amount(draft: &Draft, transaction: &Transaction, tax_ppm: Option<u32>) ->
     }
 }
 
-/// Carries out a review of all tenants, or of the one whose account has changed.
+/// Emits the spending alerts, warnings and stops that are due for all tenants, or for the one whose account changed.
 pub(super) fn review(draft: &mut Draft, changed: Option<&TenantId>) {
     for step in draft.state().review(draft.at(), changed) {
         match step {
@@ -310,6 +311,14 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     {
         draft.emit(Event::LeaseCharged(line));
     }
-    let spent = matches!(cause, Cause::Funds | Cause::Budget);
-    settle::end(draft, id, if spent { EndReason::Capped } else { EndReason::Released });
+    let exhausted = matches!(cause, Cause::Funds | Cause::Budget);
+    settle::end(
+        draft,
+        id,
+        if exhausted {
+            EndReason::Capped
+        } else {
+            EndReason::Released
+        },
+    );
 }

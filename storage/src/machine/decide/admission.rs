@@ -45,14 +45,14 @@ pub(super) fn admit_lease(
             .filter(accepts)
             .filter_map(|model| state.price(tariff, &model, terms.plan))
             .max();
-        let whole = match create.request.is_cpu_only() {
+        let list_rate = match create.request.is_cpu_only() {
             true => state.cpu_price(tariff, &create.request).unwrap_or(0),
             false => highest_price
                 .unwrap_or(0)
                 .saturating_mul(create.request.devices_max.into()),
         };
         let billed = state.billed_range(&create.request, conditions, None);
-        let rate = state.billed_rate(tariff, &create.tenant, whole, *billed.end());
+        let rate = state.billed_rate(tariff, &create.tenant, list_rate, *billed.end());
         grace_micros = amount_micros(billed_grace(terms.grace), rate).unwrap_or(u64::MAX);
         minimum_micros = amount_micros(minimum, rate)
             .unwrap_or(u64::MAX)
@@ -78,8 +78,8 @@ pub(super) fn admit(
     micros: Option<u64>,
 ) -> Result<(), Rejection> {
     let (state, spender) = (draft.state(), (project, draft.owner.as_deref()));
-    let short = |micros: u64| {
-        // The alerts are current within a second, which spares most requests a pass over the running leases.
+    let shortfall_cause = |micros: u64| {
+        // Alert levels are at most a second old, so most requests rely on them and skip scanning the running leases.
         let limited = state
             .books
             .accounts
@@ -100,7 +100,10 @@ pub(super) fn admit(
             _ => (gauge.left_micros <= signed(micros)).then_some(Cause::Budget),
         })
     };
-    match state.blocked(tenant, spender, true).or_else(|| short(micros?)) {
+    match state
+        .blocked(tenant, spender, true)
+        .or_else(|| shortfall_cause(micros?))
+    {
         Some(cause) => Err(Rejection::AccountBlocked {
             tenant: tenant.clone(),
             cause,
@@ -113,11 +116,11 @@ pub(super) fn admit(
 pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128 {
     let state = draft.state();
     let costs = draft.state().reservations_of(tenant).map(|reserved| {
-        let made = &reserved.made;
-        let left = made.window.until.since(draft.at().max(made.window.from));
+        let reservation = &reserved.made;
+        let left = reservation.window.until.since(draft.at().max(reservation.window.from));
         amount_micros(
-            left.min(draft.state().funded_term(tenant, made.reservation)),
-            made.micros_per_hour,
+            left.min(draft.state().funded_term(tenant, reservation.reservation)),
+            reservation.micros_per_hour,
         )
         .unwrap_or(u64::MAX)
     });
@@ -165,11 +168,11 @@ pub(super) fn admit_reservation(
 fn cover_reservations(draft: &Draft, tenant: &TenantId, micros: u64) -> Result<(), Rejection> {
     let gauges = draft.state().funds_of(tenant, draft.at()).gauges;
     // `left_micros` already excludes the funds earmarked for existing reservations, so add them back.
-    let own = draft
+    let reservations = draft
         .state()
         .reservations_of(tenant)
         .filter(|_| draft.level() >= ACCOUNTING);
-    let earmarked: i128 = own
+    let earmarked: i128 = reservations
         .map(|reserved| draft.state().earmark(&reserved.made, draft.at()))
         .sum();
     match gauges.iter().find(|gauge| gauge.scope == Scope::Funds) {

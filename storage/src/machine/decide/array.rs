@@ -20,8 +20,8 @@ use super::{checkpoint, fields, gate, settle, validate};
 const RUNS_MAX: usize = 100;
 
 pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
-    let require = |holds: bool, given: &str, allowed: &str| {
-        holds
+    let require = |valid: bool, given: &str, allowed: &str| {
+        valid
             .then_some(())
             .ok_or_else(|| validate::out_of_range("an array", given, allowed))
     };
@@ -80,9 +80,9 @@ pub(super) fn spawn(draft: &mut Draft, run: &Lease, cap_micros: Option<u64>) {
     requested.label = requested
         .label
         .and_then(|label| format!("{label}_{index}").parse().ok());
-    let (own, environment) = (variables(array.spec(), task), &mut requested.workload.environment);
-    environment.retain(|(name, _)| own.iter().all(|(set, _)| set != name));
-    environment.extend(own);
+    let (task_variables, environment) = (variables(array.spec(), task), &mut requested.workload.environment);
+    environment.retain(|(name, _)| task_variables.iter().all(|(set, _)| set != name));
+    environment.extend(task_variables);
     let mut conditions = state.conditions_of(run.id()).to_vec();
     conditions.retain(|condition| !matches!(condition, Condition::StartBy(_)));
     let fields = task_fields(state.lease_fields(run.id()).clone(), task);
@@ -107,14 +107,14 @@ pub(super) fn spawn(draft: &mut Draft, run: &Lease, cap_micros: Option<u64>) {
 }
 
 fn variables(spec: &ArraySpec, task: TaskId) -> Vec<(String, String)> {
-    let own = [
+    let builtin = [
         ("HOLDFAST_ARRAY", task.array.to_string()),
         ("HOLDFAST_ARRAY_INDEX", task.index.to_string()),
         ("HOLDFAST_ARRAY_COUNT", spec.count().to_string()),
     ];
     [
         spec.variables(task.index),
-        own.map(|(name, value)| (name.to_owned(), value)).to_vec(),
+        builtin.map(|(name, value)| (name.to_owned(), value)).to_vec(),
     ]
     .concat()
 }
@@ -137,16 +137,16 @@ fn task_fields(mut fields: Fields, task: TaskId) -> Fields {
     fields
 }
 
-fn own<'a>(draft: &'a Draft, who: &Principal, id: LeaseId) -> Result<&'a Array, Rejection> {
+fn owned_array<'a>(draft: &'a Draft, principal: &Principal, id: LeaseId) -> Result<&'a Array, Rejection> {
     let array = draft
         .state()
         .array(id)
-        .filter(|array| owns(who, &array.template.requested.tenant));
+        .filter(|array| owns(principal, &array.template.requested.tenant));
     array.ok_or(Rejection::LeaseUnknown { lease: id })
 }
 
-pub(super) fn release_task(draft: &mut Draft, who: &Principal, id: TaskId) -> Result<(), Rejection> {
-    let (state, array) = (draft.state(), own(draft, who, id.array)?);
+pub(super) fn release_task(draft: &mut Draft, principal: &Principal, id: TaskId) -> Result<(), Rejection> {
+    let (state, array) = (draft.state(), owned_array(draft, principal, id.array)?);
     let is_active = |lease| {
         state
             .leases
@@ -164,9 +164,9 @@ pub(super) fn release_task(draft: &mut Draft, who: &Principal, id: TaskId) -> Re
     Ok(())
 }
 
-/// Lets the files of all tasks expire at once. The leader deletes them in batches, and then the record.
-pub(super) fn purge(draft: &mut Draft, who: &Principal, id: LeaseId) -> Result<(), Rejection> {
-    let array = own(draft, who, id)?;
+/// Expires the files of all tasks immediately. The leader deletes them in batches, and then the record.
+pub(super) fn purge(draft: &mut Draft, principal: &Principal, id: LeaseId) -> Result<(), Rejection> {
+    let array = owned_array(draft, principal, id)?;
     array.ended.ok_or(GateProblem::StillRuns(id))?;
     let (first, run) = (array.id, array.run());
     checkpoint::check_unread(draft, id)?;

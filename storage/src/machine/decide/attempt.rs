@@ -77,6 +77,7 @@ pub(super) fn decide_batch(
     Ok(())
 }
 
+/// Handles a rank's report of its run time, for billing.
 fn running(
     draft: &mut Draft,
     id: LeaseId,
@@ -139,7 +140,7 @@ fn prepared(
     draft: &mut Draft,
     id: LeaseId,
     epoch: Epoch,
-    follows: Attempt,
+    previous_attempt: Attempt,
     node: NodeId,
     incarnation: Incarnation,
 ) -> Result<(), Rejection> {
@@ -149,7 +150,7 @@ fn prepared(
         .member(node)
         .ok_or(Rejection::NotAMember { lease: id, node })?;
     check_incarnation(&*draft.node(node)?, incarnation)?;
-    check_attempt(&lease, placement, follows)?;
+    check_attempt(&lease, placement, previous_attempt)?;
     if lease.status != LeaseStatus::Placed || member.may_run() {
         return Err(wrong_state(
             &lease,
@@ -164,7 +165,7 @@ fn prepared(
     draft.emit(Event::AllocationPrepared {
         lease: id,
         epoch,
-        follows,
+        follows: previous_attempt,
         node,
         incarnation,
     });
@@ -260,6 +261,7 @@ fn exited(
     if epoch > lease.epoch {
         return Err(stale(&lease, epoch));
     }
+    // An unsettled rank is one whose exit is not reported yet, so its billing is still open.
     let mut unsettled = Unsettled::find(draft, id, epoch, node);
     if let Some(late) = unsettled.take_if(|_| !lease.holds_gpus_on(epoch, node)) {
         late.exits(draft, attempt, exit, time);
@@ -314,8 +316,8 @@ fn printable(exit: &Exit) -> Exit {
     let Exit::LaunchFailed(reason) = exit else {
         return exit.clone();
     };
-    let plain = |c: char| if c.is_control() { ' ' } else { c };
-    let mut text: String = reason.chars().map(plain).take(TEXT_BYTES_MAX).collect();
+    let replace_control = |c: char| if c.is_control() { ' ' } else { c };
+    let mut text: String = reason.chars().map(replace_control).take(TEXT_BYTES_MAX).collect();
     while text.len() > TEXT_BYTES_MAX {
         text.pop();
     }
@@ -327,11 +329,14 @@ fn quarantine(draft: &mut Draft, node: NodeId, exit: &Exit) {
     let Exit::LaunchFailed(reason) = printable(exit) else {
         return;
     };
-    let Some(known) = draft.state().nodes.get(&node) else {
+    let Some(node_state) = draft.state().nodes.get(&node) else {
         return;
     };
-    if known.launch_failures >= NODE_LAUNCH_FAILURES_MAX && known.cordoned.is_none() {
-        let mut reason = format!("{} launches failed in a row; the last: {reason}", known.launch_failures);
+    if node_state.launch_failures >= NODE_LAUNCH_FAILURES_MAX && node_state.cordoned.is_none() {
+        let mut reason = format!(
+            "{} launches failed in a row; the last: {reason}",
+            node_state.launch_failures
+        );
         while reason.len() > TEXT_BYTES_MAX {
             reason.pop();
         }
@@ -363,8 +368,8 @@ fn handle_rank_exit(
         return settle(draft, id);
     }
     if exit.is_success() {
-        let clean = |run: &Run| matches!(run, Run::Exited(exit) if exit.is_success());
-        if placement.members.iter().all(|member| clean(&member.run)) {
+        let succeeded = |run: &Run| matches!(run, Run::Exited(exit) if exit.is_success());
+        if placement.members.iter().all(|member| succeeded(&member.run)) {
             end(draft, id, EndReason::Completed);
         } else {
             activate(draft, id);

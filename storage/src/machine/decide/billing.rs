@@ -37,7 +37,7 @@ pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -
 }
 
 fn tick(draft: &mut Draft) {
-    // First, so that a tariff which applies from a month's first moment does not change the invoices of the month before.
+    // Close months first, so that a tariff effective at the start of a month does not change the previous invoices.
     close_months(draft);
     tariff::apply_due(draft);
     let (state, month) = (draft.state(), draft.state().books.month().unwrap_or_default());
@@ -81,7 +81,7 @@ fn close_months(draft: &mut Draft) {
     }
 }
 
-/// Writes off any overdraft from rounding, for the tenants that this decision has charged for compute.
+/// Writes off any overdraft from rounding, for the tenants that this log entry has charged for compute.
 pub(super) fn write_off_rounding(draft: &mut Draft) {
     let state = draft.state();
     let Some(month) = state.books.month().filter(|_| draft.level() >= RESILIENCE) else {

@@ -1,4 +1,5 @@
-//! Decides the results of active checks: which failures count, and how they change grades.
+//! Handles the results of active GPU health checks: which failures count, and how they change a GPU's health status
+//! (its `grade`).
 
 use holdfast_proto::check::{CheckOutcome, CheckResult, DETAIL_BYTES_MAX, RESULTS_MAX};
 use holdfast_proto::device::Grade;
@@ -34,7 +35,7 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
             && !is_excused(draft.state(), node, &result)
             && !matches!(result.outcome, CheckOutcome::Passed | CheckOutcome::Failed);
         result.passed = match old {
-            // A command's failure may be intermittent, so it stands until an operator clears the GPU or changes the command.
+            // A failure may be intermittent, so it persists until an operator clears the GPU or changes the command.
             Some(old) if had_failed && !old.retest && !is_changed(&old) => {
                 results.push(old);
                 continue;
@@ -60,7 +61,7 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
     Ok(())
 }
 
-/// Whether a GPU has failed a command, and not passed it since.
+/// Whether a GPU has failed a check command, and not passed it since.
 fn awaits_pass(result: &CheckResult) -> bool {
     result.retest || (result.outcome == CheckOutcome::Failed && !result.is_kernel())
 }
@@ -89,8 +90,8 @@ fn is_widespread_failure(state: &State, node: NodeId, result: &CheckResult) -> b
 /// check is repeated on all GPUs that failed it.
 pub(super) fn clear(draft: &mut Draft, slot: &Slot, reason: &str) {
     let (state, device) = (draft.state(), slot.device.id);
-    let is_working = slot.grade == Grade::Healthy && state.is_held(slot);
-    if is_working || state.checks_of(device).next().is_none() {
+    let is_in_use = slot.grade == Grade::Healthy && state.is_held(slot);
+    if is_in_use || state.checks_of(device).next().is_none() {
         return;
     }
     let mut results = state.checks_on(slot.node).to_vec();
@@ -116,6 +117,7 @@ fn store(draft: &mut Draft, node: NodeId, results: Vec<CheckResult>) {
     fields::set(draft, Entity::Node(node), changed);
 }
 
+/// Returns a node's GPUs that are healthy apart from holds by active checks.
 pub(super) fn passively_healthy(state: &State, node: NodeId) -> Vec<DeviceId> {
     let healthy = state
         .devices_of(node)

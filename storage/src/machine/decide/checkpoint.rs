@@ -23,17 +23,18 @@ use super::{fees, validate};
 const HOLDERS_MAX: usize = 8;
 /// Maximum number of evictions of one lease from full disks. A workload that fills every disk must eventually fail.
 const DISK_EVICTIONS_MAX: u32 = 3;
+// Eviction reasons, which `evict` completes with the node's name.
 const DISK_FULL: &str = "stored data has filled the disk of";
-const NO_FETCH: &str = "a checkpoint file could not be fetched on";
+const FETCH_FAILED: &str = "a checkpoint file could not be fetched on";
 
 pub(super) fn decide(
     draft: &mut Draft,
-    who: &Principal,
+    principal: &Principal,
     lease: LeaseId,
     change: &CheckpointChange,
 ) -> Result<(), Rejection> {
     validate::cluster_version(draft.state().cluster.level, version::SHARDS, "sharded checkpoints")?;
-    match (change, who) {
+    match (change, principal) {
         (
             CheckpointChange::Commit {
                 fence,
@@ -74,17 +75,21 @@ pub(super) fn decide(
         }
         (CheckpointChange::Evict { fence }, Principal::Node(node)) => evict(draft, lease, *fence, *node, DISK_FULL),
         (CheckpointChange::FetchFailed { fence }, Principal::Node(node)) => {
-            evict(draft, lease, *fence, *node, NO_FETCH)
+            evict(draft, lease, *fence, *node, FETCH_FAILED)
         }
-        (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
-        (CheckpointChange::Purge, _) if draft.state().array(lease).is_some() => super::array::purge(draft, who, lease),
+        (CheckpointChange::Delete { id }, _) if owns(principal, &set_of(draft, lease)?.tenant) => {
+            delete(draft, lease, *id)
+        }
+        (CheckpointChange::Purge, _) if draft.state().array(lease).is_some() => {
+            super::array::purge(draft, principal, lease)
+        }
         // Accept even without stored files: the lease's nodes may still have its scratch directory.
         (CheckpointChange::Purge, _) if draft.state().checkpoints_of(lease).is_none() => {
             validate::cluster_version(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
-            let is_ended = draft.own_lease(lease, who)?.status.is_ended();
+            let is_ended = draft.own_lease(lease, principal)?.status.is_ended();
             is_ended.then_some(()).ok_or(Rejection::CheckpointsInUse { lease })
         }
-        (CheckpointChange::Purge, _) if owns(who, &set_of(draft, lease)?.tenant) => purge(draft, lease),
+        (CheckpointChange::Purge, _) if owns(principal, &set_of(draft, lease)?.tenant) => purge(draft, lease),
         (CheckpointChange::Expire, _) => expire(draft, lease),
         _ => Err(Rejection::CheckpointUnknown { lease }),
     }
@@ -100,6 +105,7 @@ fn purge(draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
     Ok(())
 }
 
+/// Rejects deleting files that a live lease uses as input.
 pub(super) fn check_unread(draft: &Draft, lease: LeaseId) -> Result<(), Rejection> {
     let reader = draft.state().reader_of(lease);
     reader.map_or(Ok(()), |reader| Err(GateProblem::InUse { lease, reader }.into()))
@@ -364,7 +370,7 @@ fn change_holders(
     Ok(())
 }
 
-/// Frees a replica. The log orders releases, so two holders cannot each count on the other.
+/// Frees a replica. The log serializes releases, so two holders cannot each rely on the other's copy.
 fn release(
     draft: &mut Draft,
     lease: LeaseId,
@@ -450,7 +456,7 @@ fn delete(draft: &mut Draft, lease: LeaseId, id: Option<u64>) -> Result<(), Reje
     Ok(())
 }
 
-/// Forgets the checkpoints after the one that a new placement restores: their steps will be written again.
+/// Discards the checkpoints after the one that a new placement restores: their steps will be written again.
 pub(super) fn roll_back(draft: &mut Draft, lease: LeaseId) {
     let Ok(mut set) = set_of(draft, lease) else { return };
     let restored = draft
@@ -489,12 +495,12 @@ pub(super) fn inherit(draft: &mut Draft, lease: LeaseId, source: LeaseId) -> Opt
 /// Moves a task's checkpoints to the lease that reruns it, so that they are billed once. `earlier` keeps its reference
 /// if another lease reads it.
 pub(super) fn take_over(draft: &mut Draft, lease: LeaseId, earlier: LeaseId) -> Option<()> {
-    let mut left = set_of(draft, earlier).ok()?;
-    let newest = inheritance(draft, &left.tenant, earlier).ok()?;
-    let list = std::mem::take(&mut left.list);
+    let mut earlier_set = set_of(draft, earlier).ok()?;
+    let newest = inheritance(draft, &earlier_set.tenant, earlier).ok()?;
+    let list = std::mem::take(&mut earlier_set.list);
     store(draft, lease, CheckpointSet { list, ..newest });
     if draft.state().direct_reader(earlier).is_none() {
-        store(draft, earlier, left);
+        store(draft, earlier, earlier_set);
     }
     Some(())
 }

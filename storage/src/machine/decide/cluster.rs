@@ -15,6 +15,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
         Command::InitCluster(init) => init_cluster(draft, init),
         Command::RecordVoters { voters } => record_voters(draft, voters),
         Command::RecordStateHash { at, hash } => record_state_hash(draft, *at, *hash),
+        // The machine level is the cluster version, which rises one step at a time.
         Command::RaiseMachineLevel { level } => {
             let present = draft.state().cluster.level;
             if *level != present.saturating_add(1) {

@@ -1,4 +1,4 @@
-//! Routes self-service commands, and decides those that set one value.
+//! Routes self-service commands, and handles the simple ones itself.
 
 use holdfast_proto::billing::account::AccountChange;
 use holdfast_proto::customer::mail::Contact;
@@ -11,12 +11,13 @@ use holdfast_proto::version::SELF_SERVICE;
 use super::super::draft::Draft;
 use super::{account, fields, mail, member, owner, payment, sign_up, token, validate};
 
-pub(super) fn decide(draft: &mut Draft, who: &Principal, action: &CustomerAction) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, principal: &Principal, action: &CustomerAction) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), SELF_SERVICE, "self-service")?;
     match action {
         CustomerAction::SetStorefront(settings) => sign_up::set_storefront(draft, settings)?,
         CustomerAction::SignUp(person, application, contact) => sign_up::apply(draft, person, application, contact)?,
         CustomerAction::Review(person, is_approved) => sign_up::review(draft, person, *is_approved)?,
+        // A member's sign-in.
         CustomerAction::Enter {
             token,
             person,
@@ -25,8 +26,8 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, action: &CustomerAction
             subject,
         } => member::enter(draft, token, person, *is_mapped, contact, subject.as_ref())?,
         CustomerAction::SetMember(tenant, user, change) => member::set(draft, tenant, user, change)?,
-        CustomerAction::MemberToken(user, token) => member::issue_token(draft, who, user, token)?,
-        CustomerAction::RemoveMember(tenant, user) => member::remove(draft, who, tenant, user)?,
+        CustomerAction::MemberToken(user, token) => member::issue_token(draft, principal, user, token)?,
+        CustomerAction::RemoveMember(tenant, user) => member::remove(draft, principal, tenant, user)?,
         CustomerAction::Share(tenant, resource, is_shared) => owner::share(draft, tenant, resource, *is_shared)?,
         CustomerAction::SetAddress(tenant, address) => {
             account::set(draft, tenant, &AccountChange::Address(address.clone()))?
@@ -39,7 +40,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, action: &CustomerAction
         CustomerAction::SetLanguage(language) => {
             let person = draft
                 .state()
-                .person_of(token::caller_token(draft, who)?.token)
+                .person_of(token::caller_token(draft, principal)?.token)
                 .ok_or(CustomerProblem::NoEmail)?;
             let email = draft
                 .state()

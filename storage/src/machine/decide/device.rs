@@ -85,18 +85,18 @@ fn inventory_reported(
     incarnation: Incarnation,
     inventory: &Inventory,
 ) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
-    check_incarnation(&known, incarnation)?;
-    check_inventory(draft, &known, inventory)?;
-    let same = known.inventory.as_ref() == Some(inventory) && known.inventory_known();
+    let node_state = draft.node(node)?;
+    check_incarnation(&node_state, incarnation)?;
+    check_inventory(draft, &node_state, inventory)?;
+    let same = node_state.inventory.as_ref() == Some(inventory) && node_state.inventory_known();
     if !same {
         draft.emit(Event::InventoryReported {
             node,
             inventory: inventory.clone(),
         });
     }
-    let known: Vec<Arc<Slot>> = draft.state().devices_of(node).cloned().collect();
-    for slot in known {
+    let slots: Vec<Arc<Slot>> = draft.state().devices_of(node).cloned().collect();
+    for slot in slots {
         let id = slot.device.id;
         let reported = inventory.devices.binary_search_by_key(&id, |device| device.id).is_ok();
         let (new_grade, reason) = match (reported, slot.grade) {
@@ -132,10 +132,11 @@ fn check_inventory(draft: &Draft, node: &Node, inventory: &Inventory) -> Result<
     if node.spec.role == NodeRole::Witness && !devices.is_empty() {
         return Err(validate::out_of_range("devices of a witness", devices.len(), "none"));
     }
-    let had = node.inventory.as_ref().map_or(0, |inventory| inventory.devices.len());
-    if devices.is_empty() && had > 0 {
+    let previous_count = node.inventory.as_ref().map_or(0, |inventory| inventory.devices.len());
+    if devices.is_empty() && previous_count > 0 {
         // A driver can return an empty list while it starts. Accepting that would migrate every lease.
-        let allowed = format!("a measured list: the node had {had}, and an empty one says that it cannot tell");
+        let allowed =
+            format!("a measured list: the node had {previous_count}, and an empty one says that it cannot tell");
         return Err(validate::out_of_range("devices", 0, &allowed));
     }
     if let Some(pair) = devices.windows(2).find(|pair| pair[0].id >= pair[1].id) {
@@ -158,6 +159,7 @@ fn check_device(draft: &Draft, node: NodeId, device: &Device) -> Result<(), Reje
     }
 }
 
+/// Applies a node's reported health transitions (`edges`).
 fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), Rejection> {
     draft.node(node)?;
     validate::within("number of changes", edges.len(), 1..=NODE_DEVICES_MAX)?;
@@ -169,6 +171,7 @@ fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), R
         let slot = slot(draft, node, edge.device)?;
         // A quarantine lasts until an operator clears it, even if a restarted daemon reports the GPU healthy.
         let stays_quarantined = slot.grade == Grade::Quarantined && edge.grade != Grade::Missing;
+        // A later Xid can show that an uncorrectable memory error was contained, which lifts the quarantine.
         let is_contained = draft.level() >= version::ACCOUNTING
             && (slot.xid, edge.xid) == (Some(XID_UNCORRECTABLE), Some(XID_CONTAINED));
         if stays_quarantined && is_contained && !edge.grade.ends_work() {
@@ -194,9 +197,9 @@ fn grade(draft: &mut Draft, node: NodeId, edge: HealthEdge) {
     let edge = check::with_hold(draft.state(), edge);
     let holders = draft.state().holders(edge.device);
     let reason = format!("device {} is {}: {}", edge.device, grade_name(edge.grade), edge.reason);
-    let ends_work = edge.grade.ends_work();
+    let is_unusable = edge.grade.ends_work();
     draft.emit(Event::DeviceGraded { node, edge });
-    for holder in holders.into_iter().filter(|_| ends_work) {
+    for holder in holders.into_iter().filter(|_| is_unusable) {
         let lease = draft.state().leases.get(&holder.lease);
         if lease.is_some_and(|lease| lease.epoch == holder.epoch) {
             migrate(draft, holder.lease, &reason);

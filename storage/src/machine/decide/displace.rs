@@ -41,9 +41,9 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let reserved = draft.state().reservations.get(&reservation);
             let reserved = reserved.ok_or(Rejection::ReservationUnknown { reservation })?;
             let members = lease.placement.iter().flat_map(|placement| &placement.members);
-            let has = |part: &Allocation| reserved.has_any(part.node, &part.devices);
+            let is_reserved = |part: &Allocation| reserved.has_any(part.node, &part.devices);
             let claims = draft.state().claim_of(id) == Some(reservation);
-            let conflicts = !claims && members.map(|member| &member.allocation).any(has);
+            let conflicts = !claims && members.map(|member| &member.allocation).any(is_reserved);
             // A service instance may drain first, unless the reservation requires immediate preemption.
             let has_time = !lease.outstays(reserved.made.window.from, draft.at());
             eviction = has_time.then_some(Eviction::Reserved(reservation));
@@ -98,7 +98,7 @@ fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, evictio
     if eviction.is_some_and(|eviction| drain_first(draft, lease, eviction)) {
         return;
     }
-    let leave = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_)) {
+    let stop_placement = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_)) {
         preempt
     } else {
         migrate
@@ -109,7 +109,7 @@ fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, evictio
         epoch,
         cause,
     });
-    leave(draft, id, reason);
+    stop_placement(draft, id, reason);
     if reclaims {
         // Credit a spot placement that is reclaimed in its first hour, if the billing policy offers that.
         fees::first_hour(draft, id);

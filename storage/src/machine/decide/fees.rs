@@ -54,8 +54,8 @@ pub(super) fn grace(draft: &mut Draft, id: LeaseId, epoch: Epoch) {
 pub(super) fn finish(draft: &mut Draft, lease: &Lease) {
     let minimum = draft.state().policy(lease.requested.tariff).minimum;
     let charged: u64 = lease.meter.lines.iter().map(|line| meter::charged(line).0).sum();
-    let (short, opened_at) = (Span(minimum.0.saturating_sub(charged)), draft.state().cluster.cursor);
-    if let Some(line) = meter::extra(lease, MINIMUM_TIME, Timestamp(0), short, opened_at) {
+    let (shortfall, opened_at) = (Span(minimum.0.saturating_sub(charged)), draft.state().cluster.cursor);
+    if let Some(line) = meter::extra(lease, MINIMUM_TIME, Timestamp(0), shortfall, opened_at) {
         draft.emit(Event::LeaseCharged(line));
     }
     let state = draft.state();
@@ -126,7 +126,7 @@ pub(super) fn first_hour(draft: &mut Draft, id: LeaseId) {
     }
 }
 
-/// Meters a new checkpoint: each shard's size, once for every further zone that holds it.
+/// Meters a new checkpoint's cross-zone transfer: each shard's size, once for every additional zone that holds it.
 pub(super) fn transfer<'a>(draft: &mut Draft, lease: &Lease, shards: impl Iterator<Item = &'a Shard>) {
     let state = draft.state();
     let copied = |shard: &Shard| {

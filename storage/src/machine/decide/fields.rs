@@ -22,10 +22,10 @@ use super::super::state::Lease;
 use super::volume::mount;
 use super::{checkpoint, job, validate};
 
-/// More than a cgroup has controllers.
+/// Exceeds the number of cgroup controllers.
 const UNENFORCED_LIMITS_MAX: usize = 16;
 
-/// More than any host has RDMA adapters.
+/// Exceeds the number of RDMA ports on any host.
 const RDMA_PORTS_MAX: usize = 256;
 
 /// Most entries in a node's allow-list for volumes.
@@ -85,7 +85,7 @@ fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'stati
     }
 }
 
-/// Checks a command's fields, before its rule emits anything.
+/// Checks a command's fields, before its handler emits anything.
 pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     let Command::Extended(extended) = command else {
         return Ok(());
@@ -254,13 +254,13 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
 /// Records the features that a node stops offering. That is a fault, unlike the lack of a feature that it never had.
 fn record_lapsed_features(draft: &mut Draft, node: &Entity, host: &HostReport) {
     let stored = draft.state().fields_of(node);
-    let mut known = stored.lapsed_features.clone().unwrap_or_default();
+    let mut recorded = stored.lapsed_features.clone().unwrap_or_default();
     let mut lapsed = stored.host.as_deref().map(HostReport::features).unwrap_or_default();
     lapsed.retain(|feature| !host.features().contains(feature));
     if draft.level() >= version::ACCOUNTING && !lapsed.is_empty() {
         let mut fields = Fields::default();
-        known.extend(lapsed.into_iter().map(|feature| (feature, draft.index())));
-        fields.lapsed_features = Some(known);
+        recorded.extend(lapsed.into_iter().map(|feature| (feature, draft.index())));
+        fields.lapsed_features = Some(recorded);
         set(draft, node.clone(), fields);
     }
 }
@@ -294,22 +294,22 @@ pub(super) fn set(draft: &mut Draft, entity: Entity, fields: Fields) {
 }
 
 /// Moves a newly placed lease to a free rendezvous port if another lease on its rank 0 node has the same one.
-pub(super) fn assign_master_port(draft: &mut Draft, lease: LeaseId, leader: NodeId) {
+pub(super) fn assign_master_port(draft: &mut Draft, lease: LeaseId, rank0_node: NodeId) {
     let state = draft.state();
     if state.cluster.level < version::FIELDS {
         return;
     }
-    let others = state.leases_on(leader).into_iter().filter(|other| *other != lease);
-    let taken: BTreeSet<u16> = others.map(|other| state.master_port(other, leader)).collect();
-    if taken.contains(&state.master_port(lease, leader)) {
-        let mut candidates = (0..=u16::MAX).map(|collisions| master_port(lease, leader, collisions));
+    let others = state.leases_on(rank0_node).into_iter().filter(|other| *other != lease);
+    let taken: BTreeSet<u16> = others.map(|other| state.master_port(other, rank0_node)).collect();
+    if taken.contains(&state.master_port(lease, rank0_node)) {
+        let mut candidates = (0..=u16::MAX).map(|collisions| master_port(lease, rank0_node, collisions));
         let mut fields = Fields::default();
         fields.master_port = candidates.find(|port| !taken.contains(port));
         set(draft, Entity::Lease(lease), fields);
     }
 }
 
-/// Gives a sandboxed gang a private network. The log decides it, so that all ranks agree while the cluster is upgraded.
+/// Gives a sandboxed gang a private network. The choice is replicated, so that all ranks agree during an upgrade.
 pub(super) fn assign_network(draft: &mut Draft, lease: &Lease, members: usize) {
     let state = draft.state();
     let stored = state.lease_fields(lease.id());

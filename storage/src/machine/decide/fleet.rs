@@ -1,4 +1,4 @@
-//! Decides nodes' health reports, the warnings that they raise, and what the policy does about them.
+//! Handles nodes' reports of at-risk GPUs and idle leases, raises warnings and applies the health policy.
 
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields};
@@ -23,7 +23,7 @@ pub(super) fn decide(draft: &mut Draft, action: &FleetAction) -> Result<(), Reje
     match action {
         FleetAction::Policy(policy) => set_policy(draft, *policy),
         FleetAction::Report(node, health) => report(draft, *node, health),
-        FleetAction::ReportQuiet(node, quiet) => stall::report(draft, *node, quiet),
+        FleetAction::ReportQuiet(node, stalled_ranks) => stall::report(draft, *node, stalled_ranks),
         FleetAction::Evacuate(id, epoch) => {
             let lease = draft.lease(*id)?;
             check_epoch(&lease, *epoch)?;
@@ -74,7 +74,7 @@ fn store(draft: &mut Draft, node: NodeId, health: NodeHealth) {
     fields::set(draft, Entity::Node(node), changed);
 }
 
-/// Forgets the risk of a GPU that an operator has returned to service.
+/// Clears the failure risk of a GPU that an operator has returned to service.
 pub(super) fn clear(draft: &mut Draft, node: NodeId, device: DeviceId) {
     if let Some(mut health) = draft.state().health_of(node).cloned() {
         health.risks.retain(|risk| risk.device != device);
@@ -148,6 +148,7 @@ fn report(draft: &mut Draft, node: NodeId, health: &NodeHealth) -> Result<(), Re
                 );
                 changed.idle_warned = Some(draft.at());
             }
+            // A zero timestamp clears the warning.
             (false, Some(_)) => changed.idle_warned = Some(Timestamp(0)),
             _ => continue,
         }

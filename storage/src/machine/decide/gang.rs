@@ -82,9 +82,10 @@ impl GangValidator<'_> {
                 part.node
             )));
         }
-        let together = condition::only(self.conditions).is_some_and(|only| only.same_island);
-        let apart = |pair: &[Arc<Slot>]| pair[0].node == pair[1].node && pair[0].device.island != pair[1].device.island;
-        match together && slots.windows(2).any(apart) {
+        let needs_one_island = condition::only(self.conditions).is_some_and(|only| only.same_island);
+        let spans_islands =
+            |pair: &[Arc<Slot>]| pair[0].node == pair[1].node && pair[0].device.island != pair[1].device.island;
+        match needs_one_island && slots.windows(2).any(spans_islands) {
             true => Err((self.reject)(
                 "the devices of each node must be of one island".to_owned(),
             )),
@@ -142,7 +143,7 @@ impl GangValidator<'_> {
         let request = self.request;
         let devices = allocation.devices.len() as u64;
         let left = (self.available)(node);
-        for (what, granted, each, left) in [
+        for (what, granted, per_device, left) in [
             (
                 "cpu",
                 allocation.cpu_milli,
@@ -156,7 +157,7 @@ impl GangValidator<'_> {
                 left.memory_mib,
             ),
         ] {
-            if u64::from(granted) < devices * u64::from(each) {
+            if u64::from(granted) < devices * u64::from(per_device) {
                 let problem = format!("{granted} of {what} are too little for {devices} devices");
                 return Err((self.reject)(problem));
             }

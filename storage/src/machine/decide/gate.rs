@@ -1,4 +1,6 @@
-//! Decides requests with dependencies and inputs from other leases, and the steps of gated leases.
+//! Scheduling gates: validates a lease's dependencies and inputs from other leases, and advances gated leases.
+//!
+//! As in Kubernetes, a gated lease is not considered for placement until its gate opens.
 
 use holdfast_proto::command::CreateLease;
 use holdfast_proto::event::Event;
@@ -18,7 +20,7 @@ use super::super::state::Lease;
 use super::volume::mount;
 use super::{array, checkpoint, fields, job, owner, settle, validate};
 
-/// The memory that a tenant's gates and arrays may take before new ones are rejected: about 13 arrays of the largest size.
+/// Memory limit for a tenant's gates and arrays, above which new ones are rejected: about 13 maximum-size arrays.
 const TENANT_BYTES_MAX: u64 = 128 << 20;
 
 /// Validates a new lease's dependencies, inputs and other reasons to wait.
@@ -35,7 +37,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
         fields.dependencies().count(),
         0..=DEPENDENCIES_MAX,
     )?;
-    let forgotten = fields
+    let pruned = fields
         .after
         .iter()
         .flatten()
@@ -44,7 +46,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
     let foreign = fields
         .dependencies()
         .filter(|id| owner::tenant_of(state, *id) != Some(tenant));
-    if let Some(lease) = foreign.chain(forgotten).next() {
+    if let Some(lease) = foreign.chain(pruned).next() {
         return Err(Rejection::LeaseUnknown { lease });
     }
     if let Some(array) = fields.late_resume().filter(|id| state.array(*id).is_some()) {
@@ -106,8 +108,8 @@ fn check_input(
     let array = state.enclosing_array(*lease);
     let job = array.map_or(state.job_of(*lease), |array| array.template.fields.job.as_deref());
     let overlaps = |output: &str| {
-        let [read, kept] = [path, output].map(|path| relative_parts(path).unwrap_or_default());
-        read.starts_with(&kept) || kept.starts_with(&read)
+        let [input_parts, output_parts] = [path, output].map(|path| relative_parts(path).unwrap_or_default());
+        input_parts.starts_with(&output_parts) || output_parts.starts_with(&input_parts)
     };
     let mut outputs = job.into_iter().flat_map(|job| &job.outputs);
     let is_declared = outputs.any(|output| output.url.is_none() && overlaps(&output.path));
@@ -130,11 +132,11 @@ fn check_input(
     })
 }
 
-pub(super) fn decide(draft: &mut Draft, who: &Principal, action: GateAction) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, principal: &Principal, action: GateAction) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), version::ARRAYS, "arrays and dependencies")?;
     match action {
         GateAction::Advance(id) => advance(draft, &*draft.lease(id)?),
-        GateAction::ReleaseTask(task) => array::release_task(draft, who, task)?,
+        GateAction::ReleaseTask(task) => array::release_task(draft, principal, task)?,
         GateAction::Forget(id) => {
             let array = draft.state().array(id).ok_or(GateProblem::NoArray(id))?;
             if draft.state().is_forgettable(array, draft.at()) {
@@ -145,6 +147,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, action: GateAction) -> 
     Ok(())
 }
 
+/// Emits the event that records a change to a lease's gate.
 pub(super) fn announce(draft: &mut Draft, lease: LeaseId, change: GateChange) {
     let (entity, mut fields) = (Entity::Lease(lease), Fields::default());
     fields.gate = Some(change);
@@ -157,7 +160,7 @@ fn advance(draft: &mut Draft, lease: &Lease) {
     let mut step = state.gate_step(lease, &Room::of(state, &lease.requested.tenant), 0);
     if is_first
         && matches!(step, Some(Step::Admit | Step::Spawn(_)))
-        && let Err(failure) = bind(draft, lease)
+        && let Err(failure) = pin_inputs(draft, lease)
     {
         step = Some(Step::End(EndReason::NotStarted, Some(failure)));
     }
@@ -178,7 +181,7 @@ fn advance(draft: &mut Draft, lease: &Lease) {
 }
 
 /// Pins the checkpoint and the snapshots that a lease reads, now that its dependencies have written them.
-fn bind(draft: &mut Draft, lease: &Lease) -> Result<(), GateFailure> {
+fn pin_inputs(draft: &mut Draft, lease: &Lease) -> Result<(), GateFailure> {
     if let Some(source) = draft.state().lease_fields(lease.id()).late_resume() {
         checkpoint::inherit(draft, lease.id(), source).ok_or(GateFailure::NoCheckpoint(source))?;
     }

@@ -103,7 +103,7 @@ pub(super) fn check_secrets(draft: &Draft, create: &CreateLease, job: &Job) -> R
     })
 }
 
-/// Checks the options that need an image to run as Docker would.
+/// Checks the Docker-style options: `image_args`, `entrypoint` and outputs in `/workspace`.
 pub(super) fn check_entrypoint(create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
     let has_image = fields.job.as_ref().is_some_and(|job| job.image.is_some());
     let image_args = fields.image_args == Some(true);
@@ -118,12 +118,17 @@ pub(super) fn check_entrypoint(create: &CreateLease, fields: &Fields) -> Result<
     validate::within("number of workspace_outputs", named.len(), 0..=outputs.len())?;
     for path in named {
         // Outputs are saved under their relative paths, so one path cannot be in both directories.
-        let (all, own) = (
+        let (in_outputs, in_workspace) = (
             outputs.iter().filter(|output| output.path == *path),
             named.iter().filter(|other| *other == path),
         );
         let allowed = "an output, and not also one in the working directory";
-        require(all.count() == own.count(), "an output in /workspace", path, allowed)?;
+        require(
+            in_outputs.count() == in_workspace.count(),
+            "an output in /workspace",
+            path,
+            allowed,
+        )?;
     }
     let Some(program) = &fields.entrypoint else {
         return Ok(());
@@ -139,7 +144,7 @@ pub(super) fn check_entrypoint(create: &CreateLease, fields: &Fields) -> Result<
     )
 }
 
-pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Result<(), Rejection> {
+pub(super) fn set(draft: &mut Draft, principal: &Principal, setting: &Setting) -> Result<(), Rejection> {
     validate::cluster_version(draft.state().cluster.level, version::JOBS, "this setting")?;
     let mut changed = Fields::default();
     let entity = match setting {
@@ -154,7 +159,7 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             Entity::Image(name.clone())
         }
         Setting::Progress { lease, epoch, text } => {
-            check_progress(draft, who, *lease, *epoch)?;
+            check_progress(draft, principal, *lease, *epoch)?;
             validate::text("progress", text)?;
             changed.progress = Some(text.clone());
             Entity::Lease(*lease)
@@ -183,12 +188,14 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             Entity::Node(*node)
         }
         Setting::Template(name, template) => return super::link::set_template(draft, name, template.as_deref()),
-        Setting::SshKey(tenant, name, line) => return super::ssh::set_key(draft, who, tenant, name, line.as_deref()),
+        Setting::SshKey(tenant, name, line) => {
+            return super::ssh::set_key(draft, principal, tenant, name, line.as_deref());
+        }
         Setting::Standby(lease, epoch, nodes) => return super::failover::set_standby(draft, *lease, *epoch, nodes),
         Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
-        Setting::OwnToken(requested) => return token::create_own(draft, who, requested, None),
-        Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
+        Setting::OwnToken(requested) => return token::create_own(draft, principal, requested, None),
+        Setting::RevokeOwn(id) => return token::revoke_own(draft, principal, *id),
         Setting::Fleet(_)
         | Setting::Volume(..)
         | Setting::Customer(_)
@@ -234,11 +241,11 @@ fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Se
         users().flatten().count(),
         0..=ALL_MEMBER_SECRETS_MAX,
     )?;
-    let most = user.map_or(SECRETS_MAX, |_| MEMBER_SECRETS_MAX);
+    let secrets_max = user.map_or(SECRETS_MAX, |_| MEMBER_SECRETS_MAX);
     validate::within(
         "number of secrets",
         users().filter(|other| *other == user).count(),
-        0..=most,
+        0..=secrets_max,
     )
 }
 
@@ -259,10 +266,10 @@ fn check_image(state: &State, name: &Name, variants: &[Variant]) -> Result<(), R
     validate::within("number of images", others + 1, 0..=CATALOG_MAX)
 }
 
-fn check_progress(draft: &Draft, who: &Principal, id: LeaseId, epoch: Epoch) -> Result<(), Rejection> {
+fn check_progress(draft: &Draft, principal: &Principal, id: LeaseId, epoch: Epoch) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     check_epoch(&lease, epoch)?;
-    match who {
+    match principal {
         Principal::Node(node) if lease.nodes().all(|member| member != *node) => {
             Err(Rejection::NotAMember { lease: id, node: *node })
         }

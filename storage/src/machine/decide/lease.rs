@@ -31,24 +31,24 @@ use super::{account, admission, mail, owner, validate};
 /// Maximum number of nodes that a checkpoint may list as holders.
 const HOLDERS_MAX: usize = 64;
 
-pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, principal: &Principal, command: &Command) -> Result<(), Rejection> {
     match command {
         Command::ReleaseLease { lease } => {
             let latest = draft.state().array(*lease).map_or(*lease, Array::run);
             let found = draft
-                .own_lease(latest, who)
+                .own_lease(latest, principal)
                 .map_err(|_| Rejection::LeaseUnknown { lease: *lease })?;
             check_not_ending(&found)?;
             end(draft, latest, EndReason::Released);
             Ok(())
         }
-        Command::RenewLease { lease, more } => renew(draft, who, *lease, *more),
+        Command::RenewLease { lease, more } => renew(draft, principal, *lease, *more),
         Command::EndLease { lease, reason, renewal } => end_when_due(draft, *lease, *reason, *renewal),
         Command::CommitCheckpoint {
             lease,
             fence,
             checkpoint,
-        } => commit_checkpoint(draft, who, *lease, *fence, checkpoint),
+        } => commit_checkpoint(draft, principal, *lease, *fence, checkpoint),
         Command::PassOverCheckpoint {
             lease,
             fence,
@@ -56,7 +56,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> R
             reason,
         } => {
             validate::cluster_version(draft.state().cluster.level, LEVEL, "checkpoints that are passed over")?;
-            check_reporting_rank(draft, who, *lease, *fence)?;
+            check_reporting_rank(draft, principal, *lease, *fence)?;
             validate::text("reason", reason)?;
             draft.emit(Event::CheckpointPassedOver {
                 lease: *lease,
@@ -232,15 +232,17 @@ fn check_claim(draft: &Draft, create: &CreateLease, reservation: ReservationId) 
     if draft.level() >= version::TENANCY {
         fits_reserved(&create.request, reservation, &reserved.made.allocations)?;
     }
-    let (accepted, has) = (&create.request.models, draft.state().models_reserved(reserved));
-    let suits = accepted.is_empty() || has.is_empty() || accepted.iter().any(|model| has.contains(model));
-    if suits || draft.state().cluster.level < CLAIM_LEVEL {
+    let (accepted, reserved_models) = (&create.request.models, draft.state().models_reserved(reserved));
+    let is_model_accepted = accepted.is_empty()
+        || reserved_models.is_empty()
+        || accepted.iter().any(|model| reserved_models.contains(model));
+    if is_model_accepted || draft.state().cluster.level < CLAIM_LEVEL {
         return Ok(());
     }
-    let has: Vec<&str> = has.iter().map(ModelName::as_str).collect();
+    let reserved_models: Vec<&str> = reserved_models.iter().map(ModelName::as_str).collect();
     let problem = format!(
         "{reservation} has {} only: accept a model of it, or lease without the reservation",
-        has.join(" and ")
+        reserved_models.join(" and ")
     );
     Err(Rejection::ReservationConflict { problem })
 }
@@ -270,19 +272,19 @@ fn fits_reserved(request: &ResourceRequest, reservation: ReservationId, parts: &
 /// Checks the requested priority against the tenant's maximum.
 fn check_priority(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     let tenant = &create.tenant;
-    let most = draft.state().limits_of(tenant).iter().find_map(|limit| match limit {
+    let priority_max = draft.state().limits_of(tenant).iter().find_map(|limit| match limit {
         Limit::Priority(limit) => limit.priority_max,
         Limit::Model(_) | Limit::Spend(_) => None,
     });
-    let most = most.unwrap_or(u8::MAX);
+    let priority_max = priority_max.unwrap_or(u8::MAX);
     validate::within(
         &format!("priority for tenant {tenant}"),
         create.terms.priority,
-        0..=most,
+        0..=priority_max,
     )
 }
 
-/// Checks the tenant's device quota. A gated lease only has to fit the quota on its own.
+/// Checks the tenant's device quota. A lease that waits at a scheduling gate only has to fit the quota on its own.
 fn check_quota(
     draft: &Draft,
     create: &CreateLease,
@@ -315,19 +317,23 @@ fn check_quota(
 fn check_models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
     let state = draft.state();
     let present = state.models();
-    let asked = &create.request.models;
-    let accepted: Vec<_> = match asked.is_empty() {
+    let requested_models = &create.request.models;
+    let accepted: Vec<_> = match requested_models.is_empty() {
         true => present.clone(),
-        false => asked.iter().filter(|model| present.contains(model)).cloned().collect(),
+        false => requested_models
+            .iter()
+            .filter(|model| present.contains(model))
+            .cloned()
+            .collect(),
     };
-    if accepted.is_empty() && !asked.is_empty() {
-        let asked = asked.clone();
+    if accepted.is_empty() && !requested_models.is_empty() {
+        let asked = requested_models.clone();
         return Err(Rejection::ModelUnknown { asked, present });
     }
     let plan = create.terms.plan;
     let priced = |model: &ModelName| state.price(state.cluster.tariff, model, plan).is_some();
     // One unpriced GPU must not block every request for any model; the scheduler skips it.
-    if asked.is_empty() && state.cluster.level >= version::FIELDS && accepted.iter().any(priced) {
+    if requested_models.is_empty() && state.cluster.level >= version::FIELDS && accepted.iter().any(priced) {
         return Ok(());
     }
     match accepted.iter().find(|model| !priced(model)) {
@@ -361,8 +367,8 @@ fn check_limits(draft: &Draft, create: &CreateLease, billed_milli: u32, is_gated
             left: most,
         });
     }
-    let whole = state.least_rate(request, create.terms.plan, state.cluster.tariff, DEVICE_MILLI);
-    let asked_micros = state.billed_rate(state.cluster.tariff, tenant, whole, billed_milli);
+    let list_rate = state.least_rate(request, create.terms.plan, state.cluster.tariff, DEVICE_MILLI);
+    let asked_micros = state.billed_rate(state.cluster.tariff, tenant, list_rate, billed_milli);
     match left.micros_per_hour.filter(|left| asked_micros > *left) {
         Some(left_micros) => Err(Rejection::SpendQuotaExceeded {
             tenant: tenant.clone(),
@@ -382,8 +388,8 @@ fn check_capacity(draft: &Draft, create: &CreateLease, conditions: &[Condition])
     }
 }
 
-fn renew(draft: &mut Draft, who: &Principal, id: LeaseId, more: Span) -> Result<(), Rejection> {
-    let lease = draft.own_lease(id, who)?;
+fn renew(draft: &mut Draft, principal: &Principal, id: LeaseId, more: Span) -> Result<(), Rejection> {
+    let lease = draft.own_lease(id, principal)?;
     let is_capped_task = draft
         .state()
         .task_id(id)
@@ -472,10 +478,15 @@ fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64)
 
 /// Returns the lease if the calling node may report its checkpoints. Ranks that are lost, released or part of an
 /// earlier placement are fenced off.
-fn check_reporting_rank(draft: &Draft, who: &Principal, id: LeaseId, fence: Fence) -> Result<Arc<Lease>, Rejection> {
+fn check_reporting_rank(
+    draft: &Draft,
+    principal: &Principal,
+    id: LeaseId,
+    fence: Fence,
+) -> Result<Arc<Lease>, Rejection> {
     let lease = draft.lease(id)?;
     check_fence(draft, &lease, fence)?;
-    let Principal::Node(node) = *who else {
+    let Principal::Node(node) = *principal else {
         return Err(Rejection::LeaseUnknown { lease: id });
     };
     let member = lease.placement.as_ref().and_then(|placement| placement.member(node));
@@ -488,12 +499,12 @@ fn check_reporting_rank(draft: &Draft, who: &Principal, id: LeaseId, fence: Fenc
 /// Commits a checkpoint from the attempt that holds the lease's fencing token.
 fn commit_checkpoint(
     draft: &mut Draft,
-    who: &Principal,
+    principal: &Principal,
     id: LeaseId,
     fence: Fence,
     checkpoint: &Checkpoint,
 ) -> Result<(), Rejection> {
-    let lease = check_reporting_rank(draft, who, id, fence)?;
+    let lease = check_reporting_rank(draft, principal, id, fence)?;
     validate::within("holders", checkpoint.holders.len(), 1..=HOLDERS_MAX)?;
     for holder in &checkpoint.holders {
         draft.node(*holder)?;

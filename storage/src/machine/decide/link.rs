@@ -1,4 +1,4 @@
-//! Decides operators' templates, and checks a lease's ports.
+//! Validates and stores operators' templates for web apps on a lease's ports, and validates the ports themselves.
 
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::Name;
@@ -19,7 +19,7 @@ pub(super) fn set_template(draft: &mut Draft, name: &Name, template: Option<&Tem
     let (entity, mut changed) = (Entity::Template(name.clone()), Fields::default());
     let exists = draft.state().fields_of(&entity).template.is_some();
     match template {
-        // Commands take a template's name or a port in the same place.
+        // The CLI accepts a template name or a port number in the same argument.
         Some(_) if name.as_str() == "none" || name.as_str().bytes().all(|byte| byte.is_ascii_digit()) => {
             return Err(validate::out_of_range("template", name, "neither a number nor `none`"));
         }

@@ -34,11 +34,11 @@ pub(super) fn set_contact(draft: &mut Draft, entity: Entity, contact: Contact) {
     fields::change(draft, entity, |fields| fields.contact = Some(Box::new(contact)));
 }
 
-fn is_on(state: &State) -> bool {
+fn is_email_enabled(state: &State) -> bool {
     state.storefront().is_some_and(|settings| settings.email)
 }
 
-/// The owner of a lease, or the tenant's address for a lease without one.
+/// Returns the contact of a lease's owner, or the tenant's contact if the lease has no owner.
 fn requester<'a>(state: &'a State, tenant: &TenantId, owner: Option<&str>) -> Option<&'a Contact> {
     let contact = match owner {
         Some(user) => state.address_of(tenant, user),
@@ -48,33 +48,35 @@ fn requester<'a>(state: &'a State, tenant: &TenantId, owner: Option<&str>) -> Op
 }
 
 pub(super) fn check_reachable(draft: &Draft, tenant: &TenantId) -> Result<(), Rejection> {
-    let contact = requester(draft.state(), tenant, draft.owner.as_deref()).filter(|_| is_on(draft.state()));
+    let contact = requester(draft.state(), tenant, draft.owner.as_deref()).filter(|_| is_email_enabled(draft.state()));
     contact.map(drop).ok_or(CustomerProblem::NoEmail.into())
 }
 
 pub(super) fn to_administrators(draft: &mut Draft, tenant: &TenantId, topic: &MailTopic) {
-    if is_on(draft.state()) {
+    if is_email_enabled(draft.state()) {
         let mut batch = Batch::default();
         batch.add(tenant, draft.state().administrators_of(tenant), topic);
         batch.emit(draft);
     }
 }
 
-/// Queues the messages that follow from a decision's events.
+/// Queues the messages that this log entry's events trigger.
 pub(super) fn queue(draft: &mut Draft) {
-    if is_on(draft.state()) {
+    if is_email_enabled(draft.state()) {
         let mut batch = Batch::default();
-        draft.events().for_each(|event| batch.follow(draft.state(), event));
+        draft
+            .events()
+            .for_each(|event| batch.add_for_event(draft.state(), event));
         batch.emit(draft);
     }
 }
 
-/// One decision's messages, by tenant and address.
+/// One log entry's messages, by tenant and address.
 #[derive(Default)]
 struct Batch(BTreeMap<(TenantId, String), (Language, Vec<MailTopic>)>);
 
 impl Batch {
-    fn follow<'a>(&mut self, state: &'a State, event: &'a Event) {
+    fn add_for_event<'a>(&mut self, state: &'a State, event: &'a Event) {
         let with_owner = |tenant: &'a TenantId, owner: Option<&str>| {
             state
                 .administrators_of(tenant)

@@ -95,7 +95,7 @@ pub(super) fn advance(draft: &mut Draft) -> Result<(), Rejection> {
         .maintenance_due(draft.at())
         .zip(draft.state().maintenance().cloned())
     {
-        Some(((at, change), run)) => enter(draft, run, at, change),
+        Some(((at, change), run)) => set_phase(draft, run, at, change),
         None => Ok(()),
     }
 }
@@ -108,15 +108,21 @@ pub(super) fn finish(draft: &mut Draft, node: NodeId, number: u64, problem: Opti
         .iter()
         .position(|step| step.node == node && step.phase == StepPhase::Running && run.run == number);
     let at = at.ok_or_else(|| validate::out_of_range("node", node, "running its maintenance command"))?;
-    enter(draft, run, at, problem.map_or(Ok(StepPhase::Done), Err))
+    set_phase(draft, run, at, problem.map_or(Ok(StepPhase::Done), Err))
 }
 
-fn enter(draft: &mut Draft, mut run: Maintenance, at: usize, change: Result<StepPhase, &str>) -> Result<(), Rejection> {
+/// Moves step `at` to a new phase, or fails it and stops the run if `change` is an error.
+fn set_phase(
+    draft: &mut Draft,
+    mut run: Maintenance,
+    at: usize,
+    change: Result<StepPhase, &str>,
+) -> Result<(), Rejection> {
     let step = &mut run.steps[at];
-    let (node, known) = (step.node, draft.node(step.node));
-    match (change, known) {
-        (Ok(StepPhase::Draining), Ok(known)) => {
-            step.cordoned = known.cordoned.clone().filter(|reason| reason != CORDON_REASON);
+    let (node, node_state) = (step.node, draft.node(step.node));
+    match (change, node_state) {
+        (Ok(StepPhase::Draining), Ok(node_state)) => {
+            step.cordoned = node_state.cordoned.clone().filter(|reason| reason != CORDON_REASON);
             drain::begin(draft, node, Span(run.terms.deadline_ms), CORDON_REASON)?;
         }
         (Ok(StepPhase::Waiting | StepPhase::Done), Ok(_)) => {
@@ -134,8 +140,8 @@ fn enter(draft: &mut Draft, mut run: Maintenance, at: usize, change: Result<Step
                 });
             }
         }
-        (Err(why), Ok(known)) => {
-            let text = format!("maintenance of {} failed: {why}", known.spec.label);
+        (Err(why), Ok(node_state)) => {
+            let text = format!("maintenance of {} failed: {why}", node_state.spec.label);
             run.stopped.get_or_insert_with(|| text.clone());
             let kind = WarningKind::MaintenanceFailed;
             draft.emit(Event::HealthWarned(Box::new(HealthWarning {

@@ -44,6 +44,8 @@ pub(super) fn store(draft: &mut Draft, tenant: &TenantId, user: &str, member: Me
     });
 }
 
+/// Signs a person in to a tenant. `is_mapped` means that the role comes from the identity provider's mapping rather
+/// than from an invitation.
 pub(super) fn enter(
     draft: &mut Draft,
     token: &AccessToken,
@@ -57,15 +59,15 @@ pub(super) fn enter(
         .as_ref()
         .filter(|_| matches!(token.role, Role::Tenant | Role::Member));
     let (state, tenant) = (draft.state(), tenant.ok_or(CustomerProblem::MemberUnknown)?);
-    let (known, is_admin) = (state.membership(tenant, person), token.role == Role::Tenant);
-    let mut member = known.cloned().unwrap_or_default();
+    let (existing, is_admin) = (state.membership(tenant, person), token.role == Role::Tenant);
+    let mut member = existing.cloned().unwrap_or_default();
     // After a change of identity provider, only the name can be matched.
-    let is_other = member
+    let is_other_identity = member
         .subject
         .as_ref()
         .zip(subject)
         .is_some_and(|(old, new)| old.0 == new.0 && old.1 != new.1);
-    let is_invited = known.is_some() && !is_other && !member.is_mapped && member.is_admin == is_admin;
+    let is_invited = existing.is_some() && !is_other_identity && !member.is_mapped && member.is_admin == is_admin;
     if member.status == MembershipStatus::Removed || !(is_mapped || is_invited) {
         return Err(CustomerProblem::MemberUnknown.into());
     }
@@ -89,24 +91,25 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
     draft.tenant(tenant)?;
     account::check_open(draft, tenant)?;
     token::check_person(user)?;
-    let (state, known) = (draft.state(), find(draft.state(), tenant, user));
-    let (counted, most) = match state.is_on_trial(tenant) {
+    let (state, existing) = (draft.state(), find(draft.state(), tenant, user));
+    let (field_name, members_max) = match state.is_on_trial(tenant) {
         true => ("number of members before the first payment", TRIAL_MEMBERS_MAX),
         false => ("number of members", MEMBERS_MAX),
     };
-    if known.is_none() {
-        validate::within(counted, state.members_of(tenant).count() + 1, 1..=most)?;
+    if existing.is_none() {
+        validate::within(field_name, state.members_of(tenant).count() + 1, 1..=members_max)?;
     }
     let (mut member, mut account) = (
-        known.unwrap_or_default(),
+        existing.unwrap_or_default(),
         Box::new((*state.books.account(tenant)).clone()),
     );
     // An administrator lifts a removed user's limits in order to start their workspaces.
-    let only_lifts = matches!(
+    let only_lifts_limits = matches!(
         (change.is_admin, change.devices_max, change.budget_micros),
         (None, Some(u32::MAX), None | Some(u64::MAX)) | (None, None, Some(u64::MAX))
     );
-    if member.status == MembershipStatus::Removed && !only_lifts {
+    if member.status == MembershipStatus::Removed && !only_lifts_limits {
+        // Re-invite the user: reset the membership, but keep its GPU limit.
         member.devices_max = std::mem::take(&mut member).devices_max;
     }
     if let Some(is_admin) = change.is_admin.filter(|is_admin| *is_admin != member.is_admin) {
@@ -114,7 +117,7 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
             return Err(CustomerProblem::RoleMapped.into());
         }
         if !is_admin {
-            check_administered(state, tenant, user)?;
+            check_other_admin_remains(state, tenant, user)?;
         }
         member.is_admin = is_admin;
     }
@@ -144,7 +147,7 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
 
 /// Checks that a self-service tenant keeps an active administrator, because it has no operator-issued token to fall
 /// back on.
-fn check_administered(state: &State, tenant: &TenantId, without: &str) -> Result<(), Rejection> {
+fn check_other_admin_remains(state: &State, tenant: &TenantId, without: &str) -> Result<(), Rejection> {
     let mut others = state.members_of(tenant).filter(|(user, _)| *user != without);
     match state.tenant_fields(tenant).founder.is_none()
         || others.any(|(_, member)| member.is_admin && member.status == MembershipStatus::Active)
@@ -156,7 +159,7 @@ fn check_administered(state: &State, tenant: &TenantId, without: &str) -> Result
 
 pub(super) fn issue_token(
     draft: &mut Draft,
-    who: &Principal,
+    principal: &Principal,
     user: &str,
     token: &AccessToken,
 ) -> Result<(), Rejection> {
@@ -173,8 +176,8 @@ pub(super) fn issue_token(
         ));
     }
     account::check_open(draft, tenant)?;
-    if token::caller_token(draft, who)?.role != Role::Operator {
-        return token::create_own(draft, who, token, Some(user));
+    if token::caller_token(draft, principal)?.role != Role::Operator {
+        return token::create_own(draft, principal, token, Some(user));
     }
     token::create_access_token(draft, token)?;
     fields::change(draft, Entity::Token(token.token), |fields| {
@@ -184,19 +187,19 @@ pub(super) fn issue_token(
 }
 
 /// Ends a user's access. Their workloads and files stay, under their limits, for an administrator to deal with.
-pub(super) fn remove(draft: &mut Draft, who: &Principal, tenant: &TenantId, user: &str) -> Result<(), Rejection> {
+pub(super) fn remove(draft: &mut Draft, principal: &Principal, tenant: &TenantId, user: &str) -> Result<(), Rejection> {
     let state = draft.state().clone();
-    let known = find(&state, tenant, user).filter(|member| member.status != MembershipStatus::Removed);
-    let mut member = known.ok_or(CustomerProblem::MemberUnknown)?;
+    let existing = find(&state, tenant, user).filter(|member| member.status != MembershipStatus::Removed);
+    let mut member = existing.ok_or(CustomerProblem::MemberUnknown)?;
     // An operator can replace a tenant's creator who has lost their account at the identity provider.
     if !matches!(
-        who,
+        principal,
         Principal::Bearer {
             role: Role::Operator,
             ..
         }
     ) {
-        check_administered(&state, tenant, user)?;
+        check_other_admin_remains(&state, tenant, user)?;
     }
     member.status = MembershipStatus::Removed;
     store(draft, tenant, user, member);

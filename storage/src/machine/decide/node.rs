@@ -45,7 +45,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             node,
             incarnation,
             span,
-        } => quiet(draft, *node, *incarnation, *span),
+        } => announce_downtime(draft, *node, *incarnation, *span),
         Command::ReportClockSuspect { node, offset_ms } => {
             draft.node(*node)?;
             draft.emit(Event::ClockSuspected {
@@ -71,12 +71,12 @@ pub(super) fn check_incarnation(node: &Node, given: Incarnation) -> Result<(), R
 }
 
 /// Validates a node spec. The ID must be a prefix of the key's digest, so that no node can claim another's ID.
-pub(super) fn check_spec(level: u32, spec: &NodeSpec) -> Result<(), Rejection> {
-    validate::name(level, "label", &spec.label)?;
-    validate::name(level, "zone", &spec.zone)?;
+pub(super) fn check_spec(cluster_version: u32, spec: &NodeSpec) -> Result<(), Rejection> {
+    validate::name(cluster_version, "label", &spec.label)?;
+    validate::name(cluster_version, "zone", &spec.zone)?;
     validate::address(&spec.address)?;
-    let of_key = spec.key.0.first_chunk().map(|head| u64::from_be_bytes(*head));
-    match of_key == Some(spec.node.0) {
+    let id_from_key = spec.key.0.first_chunk().map(|head| u64::from_be_bytes(*head));
+    match id_from_key == Some(spec.node.0) {
         true => Ok(()),
         false => Err(Rejection::NodeKeyMismatch { node: spec.node }),
     }
@@ -105,12 +105,12 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
     }
     let token_uses = draft.state().fleet_token(token);
     // Joining is idempotent, because a node retries if the response is lost.
-    let repeats = match draft.level() {
+    let is_retry = match draft.level() {
         ..FLEETS => join.used_by == Some(spec.node),
         _ => is_admitted(draft, spec) && (join.used_by == Some(spec.node) || join.token.expires > draft.at()),
     };
     match (join.used_by, token_uses) {
-        _ if repeats => return Ok(()),
+        _ if is_retry => return Ok(()),
         (Some(by), None) => return Err(Rejection::TokenUsed { token, by }),
         (_, Some((used, uses))) if used >= uses => {
             let allowed = format!("at most {uses}; create another token with `holdfast token create`");
@@ -184,16 +184,16 @@ fn register(
     boot: BootProof,
     address: &NodeAddress,
 ) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
+    let node_state = draft.node(node)?;
     validate::address(address)?;
-    if known.incarnation == Some(incarnation) {
+    if node_state.incarnation == Some(incarnation) {
         return Ok(());
     }
-    if known.incarnation != replaces {
+    if node_state.incarnation != replaces {
         return Err(Rejection::IncarnationStale {
             node,
             given: incarnation,
-            present: known.incarnation,
+            present: node_state.incarnation,
         });
     }
     draft.emit(Event::NodeRegistered {
@@ -202,7 +202,7 @@ fn register(
         boot,
         address: address.clone(),
     });
-    keep_announced_downtime(draft, &known);
+    keep_announced_downtime(draft, &node_state);
     Ok(())
 }
 
@@ -242,21 +242,24 @@ fn mark_unreachable(
     draft: &mut Draft,
     node: NodeId,
     generation: Generation,
-    last_heard: Option<Timestamp>,
+    last_contact: Option<Timestamp>,
 ) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
-    check_generation(&known, generation)?;
-    match known.status {
+    let node_state = draft.node(node)?;
+    check_generation(&node_state, generation)?;
+    match node_state.status {
         NodeStatus::Ready => {}
         NodeStatus::Unreachable | NodeStatus::Lost => return Ok(()),
         NodeStatus::Joined | NodeStatus::Removed => {
-            return Err(wrong_state(&known, "only a ready node can fall silent"));
+            return Err(wrong_state(&node_state, "only a ready node can fall silent"));
         }
     }
-    if known.quiet_until.is_some_and(|until| until > draft.at()) {
-        return Err(wrong_state(&known, "its silence is planned and does not count yet"));
+    if node_state.quiet_until.is_some_and(|until| until > draft.at()) {
+        return Err(wrong_state(
+            &node_state,
+            "its silence is planned and does not count yet",
+        ));
     }
-    let credits = last_heard
+    let credits = last_contact
         .filter(|_| draft.level() >= ACCOUNTING)
         .map(|last_contact| draft.state().posted_after(node, last_contact, draft.at()));
     draft.emit(Event::NodeUnreachable { node, generation });
@@ -276,15 +279,15 @@ fn mark_unreachable(
 /// Marks a node lost. Its node lease has expired, so its workloads are stopped or frozen and can safely resume
 /// elsewhere.
 fn mark_lost(draft: &mut Draft, node: NodeId, generation: Generation) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
-    check_generation(&known, generation)?;
-    match known.status {
+    let node_state = draft.node(node)?;
+    check_generation(&node_state, generation)?;
+    match node_state.status {
         NodeStatus::Unreachable => {}
         NodeStatus::Lost => return Ok(()),
-        _ => return Err(wrong_state(&known, "only an unreachable node can be lost")),
+        _ => return Err(wrong_state(&node_state, "only an unreachable node can be lost")),
     }
     draft.emit(Event::NodeLost { node, generation });
-    let reason = format!("node {} is lost", known.spec.label);
+    let reason = format!("node {} is lost", node_state.spec.label);
     for lease in draft.state().leases_on(node) {
         match draft.state().leases.get(&lease).is_some_and(|lease| lease.awaits(node)) {
             true => migrate(draft, lease, &reason),
@@ -300,15 +303,15 @@ fn mark_returned(
     node: NodeId,
     incarnation: Incarnation,
     generation: Generation,
-    work: &[NodeWork],
+    workloads: &[NodeWork],
 ) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
-    check_incarnation(&known, incarnation)?;
-    check_generation(&known, generation)?;
-    if !matches!(known.status, NodeStatus::Unreachable | NodeStatus::Lost) {
-        return Err(wrong_state(&known, "only an unreachable or lost node can return"));
+    let node_state = draft.node(node)?;
+    check_incarnation(&node_state, incarnation)?;
+    check_generation(&node_state, generation)?;
+    if !matches!(node_state.status, NodeStatus::Unreachable | NodeStatus::Lost) {
+        return Err(wrong_state(&node_state, "only an unreachable or lost node can return"));
     }
-    let mut resumed: Vec<NodeWork> = work
+    let mut resumed: Vec<NodeWork> = workloads
         .iter()
         .filter(|reported| is_current(draft, node, reported))
         .copied()
@@ -320,7 +323,7 @@ fn mark_returned(
         generation: generation.next(),
         work: resumed,
     });
-    keep_announced_downtime(draft, &known);
+    keep_announced_downtime(draft, &node_state);
     for lease in draft.state().leases_on(node) {
         if draft
             .state()
@@ -375,9 +378,10 @@ fn cordon(draft: &mut Draft, node: NodeId, cordoned: bool, reason: &str) -> Resu
     Ok(())
 }
 
-fn quiet(draft: &mut Draft, node: NodeId, incarnation: Incarnation, span: Span) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
-    check_incarnation(&known, incarnation)?;
+/// Records planned downtime, such as a restart. The node cannot be marked unreachable until `quiet_until`.
+fn announce_downtime(draft: &mut Draft, node: NodeId, incarnation: Incarnation, span: Span) -> Result<(), Rejection> {
+    let node_state = draft.node(node)?;
+    check_incarnation(&node_state, incarnation)?;
     if span.0 > NODE_QUIET_MS_MAX {
         let allowed = format!("at most {}", Span(NODE_QUIET_MS_MAX));
         return Err(validate::out_of_range("quiet time", span, &allowed));

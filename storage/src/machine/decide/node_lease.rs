@@ -1,4 +1,4 @@
-//! Decides the length of node leases, and the end of their extension for an announced restart.
+//! Decides the length of node leases, and ends their extension for announced downtime (a node's `quiet` period).
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::node_lease::NodeLeaseAction;
@@ -28,17 +28,17 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
             fields::change(draft, Entity::Node(node), |fields| fields.stopping = Some(incarnation));
         }
         NodeLeaseAction::Reconnect(node, incarnation, until) | NodeLeaseAction::EndQuiet(node, incarnation, until) => {
-            let known = draft.node(node)?;
-            check_incarnation(&known, incarnation)?;
+            let node_state = draft.node(node)?;
+            check_incarnation(&node_state, incarnation)?;
             // A delayed command must not end a later announced downtime.
             if draft.state().quiet_of(node) != Some(until) {
                 return Ok(());
             }
-            let (index, ends) = (draft.index(), matches!(action, NodeLeaseAction::EndQuiet(..)));
+            let (index, ends_extension) = (draft.index(), matches!(action, NodeLeaseAction::EndQuiet(..)));
             fields::change(draft, Entity::Node(node), |fields| {
                 // This daemon stayed up while the voters restarted. Billing resumes as after its own restart.
-                fields.reconnected = known.quiet_until.and(Some(index));
-                fields.extended_until = Some(if ends { Timestamp(0) } else { until });
+                fields.reconnected = node_state.quiet_until.and(Some(index));
+                fields.extended_until = Some(if ends_extension { Timestamp(0) } else { until });
             });
         }
     }

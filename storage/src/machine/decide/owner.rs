@@ -19,7 +19,7 @@ use super::super::draft::Draft;
 use super::super::owner::entity_of;
 use super::{fields, validate};
 
-/// Finds the owner of what a command creates, and checks a member's right to issue it.
+/// Determines the owner of any resource that a command creates, and checks that a member may issue the command.
 pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejection> {
     if draft.level() < SELF_SERVICE {
         return Ok(());
@@ -46,8 +46,8 @@ pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Re
     Ok(())
 }
 
-fn user_of<'a>(state: &'a State, who: &Principal) -> Option<&'a str> {
-    match who {
+fn user_of<'a>(state: &'a State, principal: &Principal) -> Option<&'a str> {
+    match principal {
         Principal::Bearer { token, .. } => state.user_of(*token),
         Principal::Node(_) => None,
     }
@@ -57,6 +57,7 @@ fn service_entity(service: &ServiceName) -> Entity {
     Entity::Service(service.tenant.clone(), service.name.clone())
 }
 
+/// Returns the existing service, array or workspace whose owner a command's leases inherit.
 fn parent(state: &State, command: &Command, fields: &Fields) -> Option<Entity> {
     let tenant = match command {
         Command::Service { service, .. } => {
@@ -229,13 +230,13 @@ impl Member<'_> {
         }
     }
 
-    /// A colleague's private resource is reported like one that does not exist.
+    /// Another member's private resource is reported as not found.
     fn may_use(&self, entity: &Entity) -> Result<(), Rejection> {
         self.state
             .ownership(entity)
             .admits(self.user)
             .then_some(())
-            .ok_or_else(|| unknown(entity))
+            .ok_or_else(|| not_found(entity))
     }
 
     fn owns(&self, entity: &Entity) -> Result<(), Rejection> {
@@ -246,7 +247,7 @@ impl Member<'_> {
     }
 }
 
-fn unknown(entity: &Entity) -> Rejection {
+fn not_found(entity: &Entity) -> Rejection {
     match entity.clone() {
         Entity::Lease(lease) => Rejection::LeaseUnknown { lease },
         Entity::Volume(volume) => Rejection::VolumeUnknown {
@@ -277,7 +278,7 @@ pub(super) fn share(
         Resource::Volume(..) | Resource::Secret(_) => state.fields.contains_key(&entity),
     };
     if !exists {
-        return Err(unknown(&entity));
+        return Err(not_found(&entity));
     }
     if let Resource::Lease(id) = resource
         && state.parent_resource(*id).is_some()
@@ -313,7 +314,7 @@ pub(super) fn record(draft: &mut Draft, entity: Entity) {
 
 /// Records the owner of the resource that an accepted command created. The lease handler does this itself, because
 /// services also call it.
-pub(super) fn store(draft: &mut Draft, who: &Principal, command: &Command) {
+pub(super) fn store(draft: &mut Draft, principal: &Principal, command: &Command) {
     let entity = match command {
         _ if draft.level() < SELF_SERVICE => return,
         Command::ReserveDevices(_) | Command::ReserveDevicesWith(_) => {
@@ -321,7 +322,7 @@ pub(super) fn store(draft: &mut Draft, who: &Principal, command: &Command) {
         }
         Command::Service { service, action } => match **action {
             ServiceAction::Create { .. } => service_entity(service),
-            ServiceAction::CreateKey { key, .. } if let Some(user) = user_of(draft.state(), who) => {
+            ServiceAction::CreateKey { key, .. } if let Some(user) = user_of(draft.state(), principal) => {
                 let (entity, stored) = (service_entity(service), draft.state().services.get(service));
                 let mut owners = draft.state().fields_of(&entity).key_owners.clone().unwrap_or_default();
                 owners.retain(|(id, _)| *id != key && stored.is_some_and(|stored| stored.keys.contains_key(id)));

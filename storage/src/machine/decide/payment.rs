@@ -88,8 +88,8 @@ fn receive(draft: &mut Draft, reference: &str, mut payment: OnlinePayment, recei
 
 /// Scales a reversal to the amount credited, because an operator may credit a rejected payment with another amount or
 /// currency.
-fn convert(draft: &Draft, of: &str, receipt: &Receipt, reversal: &mut Reversal) {
-    let rejected = draft.state().rejected_payment(of);
+fn convert(draft: &Draft, payment_reference: &str, receipt: &Receipt, reversal: &mut Reversal) {
+    let rejected = draft.state().rejected_payment(payment_reference);
     if let Some(received) = rejected.filter(|received| received.currency == reversal.currency) {
         let share = scale(receipt.micros, reversal.micros.min(received.micros), received.micros);
         // Rounded down, so that the parts do not exceed the whole.
@@ -99,14 +99,19 @@ fn convert(draft: &Draft, of: &str, receipt: &Receipt, reversal: &mut Reversal) 
     }
 }
 
-pub(super) fn reverse(draft: &mut Draft, of: &str, reference: &str, reversal: &Reversal) -> Result<(), Rejection> {
-    let mut payment = load(draft, of)?;
+pub(super) fn reverse(
+    draft: &mut Draft,
+    payment_reference: &str,
+    reference: &str,
+    reversal: &Reversal,
+) -> Result<(), Rejection> {
+    let mut payment = load(draft, payment_reference)?;
     check_reference(reference)?;
     validate::within("amount in micro-units", reversal.micros, 1..=CAP_MICROS_MAX)?;
     validate::within("bytes of the currency", reversal.currency.len(), 3..=3)?;
     let mut reversal = reversal.clone();
     if let Some(receipt) = &payment.receipt {
-        convert(draft, of, receipt, &mut reversal);
+        convert(draft, payment_reference, receipt, &mut reversal);
         if receipt.currency != reversal.currency {
             return Err(validate::out_of_range(
                 "currency",
@@ -121,12 +126,12 @@ pub(super) fn reverse(draft: &mut Draft, of: &str, reference: &str, reversal: &R
         .or_insert_with(|| reversal.clone());
     known.is_returned |= reversal.is_returned;
     validate::within("number of refunds", payment.reversals.len(), 1..=REVERSALS_MAX)?;
-    settle(draft, of, payment);
+    settle(draft, payment_reference, payment);
     Ok(())
 }
 
 /// Posts the reversals that the ledger lacks. The money has left already, so they may overdraw the account.
-fn settle(draft: &mut Draft, of: &str, payment: OnlinePayment) {
+fn settle(draft: &mut Draft, payment_reference: &str, payment: OnlinePayment) {
     if let Some(receipt) = &payment.receipt {
         let (books, mut entries) = (&draft.state().books, Vec::new());
         let mut add = |kind, micros, reference: String, note: &str| {
@@ -135,31 +140,31 @@ fn settle(draft: &mut Draft, of: &str, payment: OnlinePayment) {
                 let entry = Entry::new(item, books.month().unwrap_or_default(), kind, draft.at(), 0, micros);
                 entries.push(Entry {
                     reference,
-                    note: format!("{note} {of}"),
+                    note: format!("{note} {payment_reference}"),
                     ..entry
                 });
             }
         };
         for (reference, reversal) in &payment.reversals {
-            let [taken, returned] = if reversal.is_dispute {
+            let [payout_note, return_note] = if reversal.is_dispute {
                 ["Dispute of", "Closed dispute of"]
             } else {
                 ["Refund of", "Failed refund of"]
             };
-            add(Kind::Payout, signed(reversal.micros), reference.clone(), taken);
+            add(Kind::Payout, signed(reversal.micros), reference.clone(), payout_note);
             if reversal.is_returned {
                 add(
                     Kind::Payment,
                     -signed(reversal.micros),
                     format!("{reference}/returned"),
-                    returned,
+                    return_note,
                 );
             }
         }
         fees::post(draft, entries);
         account::review(draft, Some(&receipt.tenant));
     }
-    fields::change(draft, Entity::Payment(of.to_owned()), |fields| {
+    fields::change(draft, Entity::Payment(payment_reference.to_owned()), |fields| {
         fields.payment = Some(Box::new(payment))
     });
 }

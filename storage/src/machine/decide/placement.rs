@@ -118,10 +118,10 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
     };
     let slots = gang.check(allocations)?;
     let needs = draft.state().needs_of(lease);
-    let stays_on_one = allocations.len() > 1 && draft.state().keeps_to_one_node(needs);
+    let violates_single_node = allocations.len() > 1 && draft.state().keeps_to_one_node(needs);
     if let Some(member) = allocations
         .iter()
-        .find(|member| stays_on_one || draft.state().unfit(member.node, needs).is_some())
+        .find(|member| violates_single_node || draft.state().unfit(member.node, needs).is_some())
     {
         return Err(conflict(
             lease,
@@ -149,8 +149,8 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
 /// Checks that all nodes of an RDMA lease are on one fabric.
 fn check_fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
     let state = draft.state();
-    let together = |nodes: &Vec<NodeId>| allocations.iter().all(|member| nodes.contains(&member.node));
-    match state.lease_fields(lease.id()).rdma != Some(true) || state.fabrics().iter().any(together) {
+    let contains_all_ranks = |nodes: &Vec<NodeId>| allocations.iter().all(|member| nodes.contains(&member.node));
+    match state.lease_fields(lease.id()).rdma != Some(true) || state.fabrics().iter().any(contains_all_ranks) {
         true => Ok(()),
         false => Err(conflict(lease, "its nodes are not on one RDMA fabric")),
     }
@@ -208,8 +208,8 @@ fn check_claim(draft: &Draft, lease: &Lease, id: ReservationId, allocations: &[A
         ));
     }
     for part in allocations {
-        let own = reserved.on(part.node).map_or(&[][..], |own| &own.devices);
-        if let Some(device) = part.devices.iter().find(|device| !own.contains(device)) {
+        let reserved_devices = reserved.on(part.node).map_or(&[][..], |allocation| &allocation.devices);
+        if let Some(device) = part.devices.iter().find(|device| !reserved_devices.contains(device)) {
             return Err(conflict(lease, format!("device {device} is no part of {id}")));
         }
     }
@@ -317,8 +317,9 @@ fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rej
         return Ok(found.map(ShardedCheckpoint::summary));
     }
     let status = |node: &NodeId| draft.state().status_of(*node);
-    let held = |checkpoint: &&Checkpoint| checkpoint.holders.iter().any(|node| status(node) == NodeStatus::Ready);
-    if let Some(found) = lease.checkpoints.iter().rev().find(held) {
+    let has_ready_holder =
+        |checkpoint: &&Checkpoint| checkpoint.holders.iter().any(|node| status(node) == NodeStatus::Ready);
+    if let Some(found) = lease.checkpoints.iter().rev().find(has_ready_holder) {
         return Ok(Some(found.clone()));
     }
     let may_return = |checkpoint: &Checkpoint| {

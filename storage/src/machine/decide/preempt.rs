@@ -43,7 +43,7 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
     if draft
         .state()
         .notice_of(&lease)
-        .is_some_and(|given| draft.at() < given.stop)
+        .is_some_and(|warning| draft.at() < warning.stop)
         || drain_first(draft, &lease, Eviction::Spot(by))
     {
         return Ok(());

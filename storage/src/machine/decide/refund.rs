@@ -12,7 +12,7 @@ use super::super::draft::Draft;
 /// Returns the charges that a transaction can refund, oldest first.
 pub(super) fn sources(books: &Books, refund: &Transaction, tax_ppm: Option<u32>) -> Vec<(Month, TaxRate, u64)> {
     let (tenant, currency) = (&refund.tenant, refund.currency.as_str());
-    let (months, own) = match refund.movement {
+    let (months, lease_tax_rate) = match refund.movement {
         Movement::RefundMonth(month) => (month..=month, None),
         Movement::RefundLease { lease, months, .. } => (months.0..=months.1, Some(books.tax_at(tenant, lease.index))),
         _ => return Vec::new(),
@@ -26,27 +26,33 @@ pub(super) fn sources(books: &Books, refund: &Transaction, tax_ppm: Option<u32>)
     });
     bands
         .filter(|(_, rate, _)| tax_ppm.is_none_or(|ppm| ppm == rate.ppm))
-        .filter(|(month, rate, _)| !books.is_tallied(*month) || own.is_none_or(|own| own == *rate))
+        .filter(|(month, rate, _)| {
+            !books.is_tallied(*month) || lease_tax_rate.is_none_or(|lease_rate| lease_rate == *rate)
+        })
         .collect()
 }
 
 /// Returns one part of the `whole` entry for each source that it draws on.
 pub(super) fn split(draft: &Draft, refund: &Transaction, tax_ppm: Option<u32>, whole: &Entry) -> Vec<Entry> {
-    let (books, mut done, mut parts) = (&draft.state().books, 0, Vec::new());
+    let (books, mut refunded_micros, mut parts) = (&draft.state().books, 0, Vec::new());
     let rounded = |micros| round(signed(micros), &refund.currency);
     for (month, rate, left) in sources(books, refund, tax_ppm) {
-        let micros = left.min(refund.micros - done);
+        let micros = left.min(refund.micros - refunded_micros);
         parts.extend((micros > 0).then(|| Entry {
             from: books.month_start(month),
             until: books.month_end(month).min(draft.at()),
+            // A refund stores its tax rate in these two fields.
             quantity: rate.included.into(),
             unit_micros: rate.ppm.into(),
             amount_micros: -signed(micros),
-            rounded_micros: rounded(done) - rounded(done + micros),
+            rounded_micros: rounded(refunded_micros) - rounded(refunded_micros + micros),
             ..whole.clone()
         }));
-        done += micros;
+        refunded_micros += micros;
     }
-    debug_assert_eq!(done, refund.micros, "a refund is checked against its sources");
+    debug_assert_eq!(
+        refunded_micros, refund.micros,
+        "a refund is checked against its sources"
+    );
     parts
 }

@@ -17,15 +17,15 @@ use super::{fields, validate};
 const REMOVAL_TIMEOUT: Span = Span(60_000);
 
 /// Cordons a voter that is otherwise removable, and marks it for the leader to demote.
-pub(super) fn demote(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
+pub(super) fn demote(draft: &mut Draft, node: NodeId, accept_data_loss: bool) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), RESILIENCE, "removing a voter")?;
-    let known = draft.node(node)?;
+    let node_state = draft.node(node)?;
     if draft.state().successors().all(|other| other == node) {
         let next = "no other node can take its vote, so join, start or uncordon one that is not a worker";
         return Err(in_use(node, "votes", next));
     }
-    check_unused(draft, node, accepts_loss)?;
-    if known.cordoned.is_none() {
+    check_unused(draft, node, accept_data_loss)?;
+    if node_state.cordoned.is_none() {
         draft.emit(Event::NodeCordoned {
             node,
             cordoned: true,
@@ -38,21 +38,21 @@ pub(super) fn demote(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Res
 }
 
 /// Removes a node permanently. Leases that were waiting for it to return migrate.
-pub(super) fn remove(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
-    let known = draft.node(node)?;
+pub(super) fn remove(draft: &mut Draft, node: NodeId, accept_data_loss: bool) -> Result<(), Rejection> {
+    let node_state = draft.node(node)?;
     if draft.state().cluster.voters.contains(&node) {
         return Err(in_use(node, "votes", "let another node vote in its place first"));
     }
-    check_unused(draft, node, accepts_loss)?;
+    check_unused(draft, node, accept_data_loss)?;
     let leases = draft.state().leases_on(node);
     draft.emit(Event::NodeRemoved { node });
     for lease in leases {
-        migrate(draft, lease, &format!("node {} was removed", known.spec.label));
+        migrate(draft, lease, &format!("node {} was removed", node_state.spec.label));
     }
     Ok(())
 }
 
-fn check_unused(draft: &Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
+fn check_unused(draft: &Draft, node: NodeId, accept_data_loss: bool) -> Result<(), Rejection> {
     let state = draft.state();
     let leases = state.leases_on(node);
     if !leases.is_empty() && state.status_of(node) != NodeStatus::Lost {
@@ -60,7 +60,7 @@ fn check_unused(draft: &Draft, node: NodeId, accepts_loss: bool) -> Result<(), R
         let holds = format!("runs {}", named.join(", "));
         return Err(in_use(node, &holds, "release its leases or let them end first"));
     }
-    if draft.level() >= ACCOUNTING && !accepts_loss {
+    if draft.level() >= ACCOUNTING && !accept_data_loss {
         state.check_replicas(node)?;
     }
     if state.may_inherit_vote(node) {
@@ -70,6 +70,7 @@ fn check_unused(draft: &Draft, node: NodeId, accepts_loss: bool) -> Result<(), R
     Ok(())
 }
 
+/// Builds a rejection. `holds` says what the node is doing, and `next` is the advice for the operator.
 fn in_use(node: NodeId, holds: &str, next: &str) -> Rejection {
     let (holds, next) = (holds.to_owned(), next.to_owned());
     Rejection::NodeInUse { node, holds, next }

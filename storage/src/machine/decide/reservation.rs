@@ -32,7 +32,7 @@ use super::{account, admission, fields, settle, validate};
 
 pub(super) fn decide(
     draft: &mut Draft,
-    who: &Principal,
+    principal: &Principal,
     project: Option<&ProjectId>,
     command: &Command,
     fields: &Fields,
@@ -42,7 +42,7 @@ pub(super) fn decide(
     match command {
         Command::ReserveDevices(args) => reserve(draft, project, args, &[], months),
         Command::ReserveDevicesWith(args) => reserve_with(draft, project, args, months),
-        Command::CancelReservation { reservation } => cancel(draft, who, *reservation, fields),
+        Command::CancelReservation { reservation } => cancel(draft, principal, *reservation, fields),
         Command::MoveReservation(args) => relocate(draft, args),
         Command::EndReservation { reservation } => end(draft, *reservation),
         _ => unreachable!("decide.rs routes reservation commands only"),
@@ -105,14 +105,14 @@ fn reserve(
         name.map_or(Ok(()), |name| validate::name(draft.level(), field, name))?;
     }
     let window = window(draft, args, months)?;
-    let own: Vec<Arc<ReservationRecord>> = draft.state().reservations_of(tenant).cloned().collect();
-    if own.len() >= RESERVATIONS_MAX {
+    let existing: Vec<Arc<ReservationRecord>> = draft.state().reservations_of(tenant).cloned().collect();
+    if existing.len() >= RESERVATIONS_MAX {
         let problem = format!("tenant {tenant} has {RESERVATIONS_MAX} reservations, and no more are kept; cancel one");
         return Err(conflict(problem));
     }
     let slots = check_devices(draft, (request, conditions), &args.allocations, window)?;
     let micros_per_hour = draft.state().reservation_rate(tenant, &args.allocations, months)?;
-    check_limits(draft, args, window, &own, &slots, micros_per_hour)?;
+    check_limits(draft, args, window, &existing, &slots, micros_per_hour)?;
     admission::admit_reservation(draft, tenant, project, window, micros_per_hour)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
@@ -187,19 +187,22 @@ fn check_limits(
     draft: &Draft,
     args: &ReserveDevices,
     window: Window,
-    own: &[Arc<ReservationRecord>],
+    existing: &[Arc<ReservationRecord>],
     slots: &[Arc<Slot>],
     micros_per_hour: u64,
 ) -> Result<(), Rejection> {
     let (state, tenant) = (draft.state(), &args.tenant);
-    let booked = |amount: &dyn Fn(&ReservationRecord) -> u64| {
-        let all: Vec<_> = own.iter().map(|one| (one.made.window, amount(one))).collect();
+    let peak_booked = |amount: &dyn Fn(&ReservationRecord) -> u64| {
+        let all: Vec<_> = existing
+            .iter()
+            .map(|record| (record.made.window, amount(record)))
+            .collect();
         peak(&all, window)
     };
     let count = |devices: usize| u32::try_from(devices).unwrap_or(u32::MAX);
     let less = |most: u32, booked: u64| most.saturating_sub(u32::try_from(booked).unwrap_or(u32::MAX));
     let quota = state.tenants.get(tenant).map_or(0, |known| known.quota.devices_max);
-    let left = less(quota, booked(&|one| one.made.request.devices_min.into()));
+    let left = less(quota, peak_booked(&|record| record.made.request.devices_min.into()));
     if count(slots.len()) > left {
         return Err(Rejection::QuotaExceeded {
             tenant: tenant.clone(),
@@ -212,7 +215,10 @@ fn check_limits(
             Limit::Model(limit) => {
                 let of_model = |slot: &&Arc<Slot>| slot.device.model == limit.model;
                 let asked = count(slots.iter().filter(of_model).count());
-                let left = less(limit.devices_max, booked(&|one| state.reserved_of(one, &limit.model)));
+                let left = less(
+                    limit.devices_max,
+                    peak_booked(&|record| state.reserved_of(record, &limit.model)),
+                );
                 if asked > left {
                     return Err(Rejection::ModelQuotaExceeded {
                         tenant: tenant.clone(),
@@ -224,7 +230,7 @@ fn check_limits(
             }
             Limit::Spend(limit) => {
                 let most = limit.micros_per_hour_max.unwrap_or(u64::MAX);
-                let left_micros = most.saturating_sub(booked(&|one| one.made.micros_per_hour));
+                let left_micros = most.saturating_sub(peak_booked(&|record| record.made.micros_per_hour));
                 if micros_per_hour > left_micros {
                     return Err(Rejection::SpendQuotaExceeded {
                         tenant: tenant.clone(),
@@ -240,9 +246,9 @@ fn check_limits(
 }
 
 /// Cancels a reservation. Leases that claim it must be released first, or they would be left without devices.
-fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId, fields: &Fields) -> Result<(), Rejection> {
+fn cancel(draft: &mut Draft, principal: &Principal, id: ReservationId, fields: &Fields) -> Result<(), Rejection> {
     let reserved = find(draft, id)?;
-    if !owns(who, &reserved.made.tenant) {
+    if !owns(principal, &reserved.made.tenant) {
         return Err(Rejection::ReservationUnknown { reservation: id });
     }
     let claimant = draft.state().claimants(id).next().map(|lease| lease.id());
@@ -250,21 +256,21 @@ fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId, fields: &Fields
         return Err(conflict(format!("{lease} claims {id}; release it first")));
     }
     let is_operator = matches!(
-        who,
+        principal,
         Principal::Bearer {
             role: Role::Operator,
             ..
         }
     );
-    let least = match fields.waive_fee {
+    let minimum_micros = match fields.waive_fee {
         Some(true) => 0,
         _ => draft.state().cancellation_micros(&reserved, draft.at()),
     };
     if draft.level() >= ACCOUNTING && !is_operator {
-        cover_fee(draft, &reserved, least)?;
+        check_fee_covered(draft, &reserved, minimum_micros)?;
     }
     fields::set(draft, Entity::Reservation(id), fields.clone());
-    close(draft, &reserved, Some(least));
+    close(draft, &reserved, Some(minimum_micros));
     if draft.level() >= ACCOUNTING {
         account::review(draft, Some(&reserved.made.tenant));
     }
@@ -272,7 +278,7 @@ fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId, fields: &Fields
 }
 
 /// Checks that a tenant's funds cover the remaining term of a commitment, which comes to `total_micros` in all.
-fn cover_fee(draft: &Draft, reserved: &ReservationRecord, total_micros: u64) -> Result<(), Rejection> {
+fn check_fee_covered(draft: &Draft, reserved: &ReservationRecord, total_micros: u64) -> Result<(), Rejection> {
     let (state, made) = (draft.state(), &reserved.made);
     let used = made
         .price_micros(state.served(reserved, draft.at()))
@@ -283,8 +289,8 @@ fn cover_fee(draft: &Draft, reserved: &ReservationRecord, total_micros: u64) -> 
         .gross(total_micros.saturating_sub(used).into());
     let mut gauges = state.funds_of(&made.tenant, draft.at()).gauges.into_iter();
     // One micro-unit allows for the rounding of the two amounts. A shortfall within the allowance is written off.
-    let own = state.earmark(made, draft.at()) + state.rounding_allowance(&made.tenant).max(1);
-    let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && i128::from(gauge.left_micros) + own < fee);
+    let set_aside = state.earmark(made, draft.at()) + state.rounding_allowance(&made.tenant).max(1);
+    let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && i128::from(gauge.left_micros) + set_aside < fee);
     match is_short && state.commitment_months(made.reservation).is_some() {
         true => Err(conflict(format!(
             "the tenant's funds do not cover the remaining term of {}; add credit, or ask an operator to cancel it",
@@ -299,8 +305,8 @@ fn relocate(draft: &mut Draft, args: &MoveReservation) -> Result<(), Rejection> 
     let id = args.reservation;
     let reserved = find(draft, id)?;
     validate::text("reason", &args.reason)?;
-    let stays = draft.state().claimants(id).find(|lease| lease.keeps_placement());
-    if let Some(lease) = stays.map(|lease| lease.id()) {
+    let running = draft.state().claimants(id).find(|lease| lease.keeps_placement());
+    if let Some(lease) = running.map(|lease| lease.id()) {
         return Err(conflict(format!("{lease} runs on the devices of {id}")));
     }
     let window = Window {
@@ -366,15 +372,16 @@ fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
 /// Charges and ends a reservation. One that is cancelled costs at least `cancelled_micros`.
 fn close(draft: &mut Draft, reserved: &ReservationRecord, cancelled_micros: Option<u64>) {
     let made = &reserved.made;
+    // The billable time for which the reservation had its GPUs.
     let had = draft.state().served(reserved, draft.at());
-    let (cancelled, least) = (cancelled_micros.is_some(), cancelled_micros.unwrap_or(0));
+    let (cancelled, minimum_micros) = (cancelled_micros.is_some(), cancelled_micros.unwrap_or(0));
     draft.emit(Event::ReservationCharged(Box::new(ReservationCharge {
         reservation: made.reservation,
         tenant: made.tenant.clone(),
         had,
         micros_per_hour: made.micros_per_hour,
         // The limits on prices, device counts and windows rule out an overflow.
-        amount_micros: made.price_micros(had).unwrap_or(u64::MAX).max(least),
+        amount_micros: made.price_micros(had).unwrap_or(u64::MAX).max(minimum_micros),
     })));
     draft.emit(Event::ReservationEnded {
         reservation: made.reservation,

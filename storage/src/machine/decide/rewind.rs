@@ -55,13 +55,13 @@ pub(super) fn decide(draft: &mut Draft, to: Timestamp, overbilled: &[(Item, u64)
     entries.extend(early_closings(state, to).map(|(item, kind, micros)| reversal(item, kind, 0, micros)));
     entries.retain(|entry| entry.amount_micros != 0);
     let books = &state.books;
-    for (void, tenant, currency, _) in books
+    for (voided_month, tenant, currency, _) in books
         .statements()
-        .filter(|(void, ..)| (books.month_of(to)..month).contains(void))
+        .filter(|(voided_month, ..)| (books.month_of(to)..month).contains(voided_month))
     {
         let number = books
-            .invoice_number(void, tenant, currency)
-            .map_or(void.to_string(), str::to_owned);
+            .invoice_number(voided_month, tenant, currency)
+            .map_or(voided_month.to_string(), str::to_owned);
         entries.push(Entry {
             note: format!("{NOTE}: invoice {number} is void"),
             ..reversal(

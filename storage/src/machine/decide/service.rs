@@ -219,8 +219,8 @@ impl Subject<'_> {
         };
         let mut number = status.revision;
         if let Some(template) = template {
-            let own: Vec<LeaseId> = service.instances.keys().copied().collect();
-            check::template(draft, service.project.as_ref(), self.name, template, &own)?;
+            let instance_leases: Vec<LeaseId> = service.instances.keys().copied().collect();
+            check::template(draft, service.project.as_ref(), self.name, template, &instance_leases)?;
             let running: BTreeSet<u32> = service.instances.values().map(|instance| instance.revision).collect();
             validate::within(
                 "number of revisions that still run",
@@ -336,7 +336,7 @@ impl Subject<'_> {
         })));
     }
 
-    /// Ignore reports about an earlier attempt.
+    /// Handles a node's report about an instance. Reports about an earlier attempt are ignored.
     fn report(
         &self,
         draft: &mut Draft,
@@ -364,13 +364,13 @@ impl Subject<'_> {
                 return Ok(());
             }
         };
-        let continues = before
+        let unchanged = before
             .as_ref()
             .filter(|before| before.problem.is_some() == problem.is_some());
         let health = InstanceHealth {
             fence: start.1,
             has_passed: problem.is_none() || before.as_ref().is_some_and(|before| before.has_passed),
-            since: continues.map_or(draft.at(), |before| before.since),
+            since: unchanged.map_or(draft.at(), |before| before.since),
             problem,
         };
         let reason = match &health.problem {

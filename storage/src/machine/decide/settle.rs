@@ -28,6 +28,7 @@ pub(super) fn settle(draft: &mut Draft, id: LeaseId) {
     }
     for placement in lease.placements() {
         // The current placement keeps its devices between attempts, and while a lost node may still return.
+        // `given_up` means that the placement was abandoned.
         if ending || placement.given_up || placement.epoch < lease.epoch {
             release(draft, id, placement);
         }
@@ -218,7 +219,7 @@ pub(super) fn leave_faulty_gpu(draft: &mut Draft, lease: &Lease) -> bool {
     true
 }
 
-/// Stops a running attempt and places its lease again. Unlike a restart in place, this keeps what the ranks save on SIGTERM.
+/// Stops a running attempt and requeues its lease. Unlike a restart in place, this keeps checkpoints saved on SIGTERM.
 pub(super) fn abandon(draft: &mut Draft, lease: &Lease, reason: &str) {
     draft.emit(Event::PlacementAbandoned {
         lease: lease.id(),

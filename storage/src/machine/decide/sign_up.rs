@@ -116,7 +116,7 @@ fn store(draft: &mut Draft, person: &str, application: Application) {
     });
 }
 
-fn approve(draft: &mut Draft, person: &str, application: &mut Application, may_try: bool) {
+fn approve(draft: &mut Draft, person: &str, application: &mut Application, is_trial_eligible: bool) {
     let (state, policy) = (draft.state(), draft.state().current_policy());
     let had_trial = state.applications().any(|(_, other)| {
         other.status == ApplicationStatus::Approved
@@ -128,7 +128,7 @@ fn approve(draft: &mut Draft, person: &str, application: &mut Application, may_t
     let (tenant, uid) = (unused_name(state, &application.tenant), job::next_uid(state));
     let trial = policy
         .trial_credit_micros
-        .filter(|micros| *micros > 0 && may_try && !had_trial)
+        .filter(|micros| *micros > 0 && is_trial_eligible && !had_trial)
         .map(|micros| {
             let item = Item::account(tenant.clone(), state.currency(state.cluster.tariff).to_owned());
             Entry::new(

@@ -13,7 +13,7 @@ use super::{account, fields, token, validate};
 /// Adding a key again binds it to the caller's token, so that tokens can be rotated.
 pub(super) fn set_key(
     draft: &mut Draft,
-    who: &Principal,
+    principal: &Principal,
     tenant: &TenantId,
     name: &Name,
     line: Option<&str>,
@@ -28,7 +28,7 @@ pub(super) fn set_key(
         if line.chars().any(char::is_control) {
             return Err(validate::out_of_range("SSH key", name, "free of control characters"));
         }
-        let token = token::caller_token(draft, who)?.token;
+        let token = token::caller_token(draft, principal)?.token;
         (key.line, key.created) = (line.to_owned(), existing.map_or(draft.at(), |old| old.created));
         (key.token, key.person) = (Some(token), state.person_of(token).map(str::to_owned));
         check_unique(draft, tenant, name, &key)?;

@@ -17,12 +17,13 @@ use super::node::check_incarnation;
 use super::settle::{abandon, end, end_attempt, leave_faulty_gpu, settle};
 use super::{fields, validate};
 
-pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Result<(), Rejection> {
+/// Handles a node's report of its ranks that make no progress (`QuietRanks`).
+pub(super) fn report(draft: &mut Draft, node: NodeId, stalled: &QuietRanks) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), version::ACCOUNTING, "stall detection")?;
-    check_incarnation(&*draft.node(node)?, quiet.incarnation)?;
-    let (leases, mut kept, mut changed) = (draft.state().leases_on(node), quiet.clone(), Fields::default());
-    kept.since.retain(|lease, _| leases.contains(lease));
-    changed.quiet_ranks = Some(Box::new(kept));
+    check_incarnation(&*draft.node(node)?, stalled.incarnation)?;
+    let (leases, mut current, mut changed) = (draft.state().leases_on(node), stalled.clone(), Fields::default());
+    current.since.retain(|lease, _| leases.contains(lease));
+    changed.quiet_ranks = Some(Box::new(current));
     fields::set(draft, Entity::Node(node), changed);
     for id in leases {
         let lease = draft.lease(id)?;
@@ -31,8 +32,10 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Res
             continue;
         }
         match draft.state().stalled_since(&lease) {
-            Some(_) if !quiet.since.contains_key(&id) => store(draft, &lease, None),
-            None if let Some(since) = all_quiet_since(draft.state(), &lease) => declare(draft, &lease, node, since),
+            Some(_) if !stalled.since.contains_key(&id) => store(draft, &lease, None),
+            None if let Some(since) = all_stalled_since(draft.state(), &lease) => {
+                handle_stall(draft, &lease, node, since)
+            }
             _ => {}
         }
     }
@@ -40,14 +43,15 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Res
 }
 
 /// Returns the time of a job's last progress, if every running rank is reported as making none.
-fn all_quiet_since(state: &State, lease: &Lease) -> Option<Timestamp> {
+fn all_stalled_since(state: &State, lease: &Lease) -> Option<Timestamp> {
     let of_rank = |id| {
-        let (node, quiet) = (state.nodes.get(&id)?, state.quiet_ranks(id)?);
+        let (node, stalled) = (state.nodes.get(&id)?, state.quiet_ranks(id)?);
         // A daemon that is down cannot withdraw its report.
-        let is_watching =
-            node.status == NodeStatus::Ready && !state.is_restarting(id) && node.incarnation == Some(quiet.incarnation);
+        let is_watching = node.status == NodeStatus::Ready
+            && !state.is_restarting(id)
+            && node.incarnation == Some(stalled.incarnation);
         // An earlier time belongs to another attempt, or includes a freeze.
-        let since = *quiet.since.get(&lease.id())?;
+        let since = *stalled.since.get(&lease.id())?;
         (is_watching && since >= lease.since).then_some(since)
     };
     let mut ranks = lease.nodes().filter(|node| lease.awaits(*node));
@@ -55,13 +59,16 @@ fn all_quiet_since(state: &State, lease: &Lease) -> Option<Timestamp> {
     since.filter(|_| lease.status == LeaseStatus::Active && lease.keeps_placement())
 }
 
-fn declare(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {
+fn handle_stall(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {
     let id = lease.id();
     let (options, timeout) = (draft.state().lease_fields(id), draft.state().stall_timeout(id));
-    let stops = options.stall_ms.is_some();
+    let should_stop = options.stall_ms.is_some();
     let suspect = draft.state().suspect_gpus(lease).next().map(|slot| slot.device.id);
     let cause = suspect.map(|gpu| format!("; {gpu} is suspect")).unwrap_or_default();
-    let outcome = match (stops, options.retries_used.unwrap_or(0) < options.retries.unwrap_or(0)) {
+    let outcome = match (
+        should_stop,
+        options.retries_used.unwrap_or(0) < options.retries.unwrap_or(0),
+    ) {
         (false, _) => "it keeps running and is still billed",
         (true, _) if suspect.is_some() => "it will be moved, and the stall is credited",
         (true, true) => "it will be restarted",
@@ -77,7 +84,7 @@ fn declare(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {
             "the job has stalled: no output, no checkpoint and flat, low GPU power for {timeout}{cause}; {outcome}"
         ),
     })));
-    if !stops || leave_faulty_gpu(draft, lease) {
+    if !should_stop || leave_faulty_gpu(draft, lease) {
         return;
     }
     if !fields::take_retry(draft, id) {

@@ -141,11 +141,11 @@ fn check_credits(policy: &Policy) -> Result<(), Rejection> {
     validate::within("SLA objective in parts per million", objective, 0..=WHOLE_PPM)?;
     validate::within("number of SLA tiers", policy.sla_tiers.len(), 0..=SLA_TIERS_MAX)?;
     // Better availability never earns a larger credit.
-    let (mut lowest, mut most) = (1, WHOLE_PPM);
+    let (mut lowest, mut credit_max) = (1, WHOLE_PPM);
     for tier in &policy.sla_tiers {
         validate::within("SLA tier in parts per million", tier.below_ppm, lowest..=objective)?;
-        validate::within("SLA credit in parts per million", tier.credit_ppm, 0..=most)?;
-        (lowest, most) = (tier.below_ppm + 1, tier.credit_ppm);
+        validate::within("SLA credit in parts per million", tier.credit_ppm, 0..=credit_max)?;
+        (lowest, credit_max) = (tier.below_ppm + 1, tier.credit_ppm);
     }
     Ok(())
 }

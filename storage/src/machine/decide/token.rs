@@ -26,7 +26,7 @@ const TRIAL_TOKENS_MAX: usize = 50;
 /// Maximum number of stored sessions per person, so that a script cannot grow the state by signing in.
 const SESSIONS_KEPT_MAX: usize = 2_000;
 
-fn is_new(draft: &Draft, token: TokenId) -> Result<(), Rejection> {
+fn check_unused(draft: &Draft, token: TokenId) -> Result<(), Rejection> {
     let state = draft.state();
     match state.access_tokens.contains_key(&token) || state.join_tokens.contains_key(&token) {
         true => Err(Rejection::TokenExists { token }),
@@ -42,7 +42,7 @@ pub(super) fn create_join_token(
     life: Span,
     uses: Option<u32>,
 ) -> Result<(), Rejection> {
-    is_new(draft, token)?;
+    check_unused(draft, token)?;
     if let Some(uses) = uses {
         validate::within("uses", uses, 1..=JOIN_TOKEN_USES_MAX)?;
         validate::within("life", life, Span(1)..=Span(REUSABLE_JOIN_TOKEN_MS_MAX))?;
@@ -59,7 +59,7 @@ pub(super) fn create_join_token(
 }
 
 pub(super) fn create_access_token(draft: &mut Draft, token: &AccessToken) -> Result<(), Rejection> {
-    is_new(draft, token.token)?;
+    check_unused(draft, token.token)?;
     validate::text("note", &token.note)?;
     if let Some(project) = &token.project {
         validate::name(draft.level(), "project", project)?;
@@ -146,12 +146,12 @@ pub(super) fn sign_in(draft: &mut Draft, token: &AccessToken, person: &str) -> R
 /// Creates a token for the caller or, if the caller is an administrator, for `member`.
 pub(super) fn create_own(
     draft: &mut Draft,
-    who: &Principal,
+    principal: &Principal,
     token: &AccessToken,
     member: Option<&str>,
 ) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), SIGN_IN, "a tenant's own tokens")?;
-    let (state, creator) = (draft.state(), caller_token(draft, who)?);
+    let (state, creator) = (draft.state(), caller_token(draft, principal)?);
     let mut fields = Fields::default();
     (fields.parent, fields.person) = (Some(creator.token), state.person_of(creator.token).map(str::to_owned));
     let is_role_within = match (creator.role, member) {
@@ -160,11 +160,11 @@ pub(super) fn create_own(
         (Role::Tenant, Some(_)) | (Role::Member, None) => token.role == Role::Member,
         _ => false,
     };
-    let is_within = is_role_within
+    let is_within_scope = is_role_within
         && state.parent_of(creator.token).is_none()
         && token.tenant == creator.tenant
         && (creator.project.is_none() || token.project == creator.project);
-    if !is_within {
+    if !is_within_scope {
         let (who, command) = (creator.token.to_string(), "create-access-token".to_owned());
         return Err(Rejection::OriginNotAllowed { who, command });
     }
@@ -175,16 +175,17 @@ pub(super) fn create_own(
         .or_else(|| state.fields_of(&Entity::Token(creator.token)).owner.clone());
     fields.person.take_if(|_| member.is_some());
     let kept = state.kept_tokens(draft.at());
-    let own = kept.filter(|other| other.token.tenant == token.tenant && state.parent_of(other.token.token).is_some());
-    let own: Vec<_> = own.collect();
+    let derived_tokens =
+        kept.filter(|other| other.token.tenant == token.tenant && state.parent_of(other.token.token).is_some());
+    let derived_tokens: Vec<_> = derived_tokens.collect();
     if token.tenant.as_ref().is_some_and(|tenant| state.is_on_trial(tenant)) {
         validate::within(
             "number of tokens before the first payment",
-            own.len() + 1,
+            derived_tokens.len() + 1,
             1..=TRIAL_TOKENS_MAX,
         )?;
     }
-    let valid = own
+    let valid = derived_tokens
         .iter()
         .filter(|other| !other.revoked && other.token.expires.is_none_or(|at| at > draft.at()));
     validate::within(
@@ -194,7 +195,7 @@ pub(super) fn create_own(
     )?;
     validate::within(
         "number of the tenant's recent tokens",
-        own.len() + 1,
+        derived_tokens.len() + 1,
         1..=OWN_TOKENS_KEPT_MAX,
     )?;
     create_access_token(draft, token)?;
@@ -202,12 +203,12 @@ pub(super) fn create_own(
     Ok(())
 }
 
-pub(super) fn revoke_own(draft: &mut Draft, who: &Principal, token: TokenId) -> Result<(), Rejection> {
+pub(super) fn revoke_own(draft: &mut Draft, principal: &Principal, token: TokenId) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), SIGN_IN, "a tenant's own tokens")?;
-    let own = caller_token(draft, who)?.token;
-    match draft.state().manages_token(own, token) {
+    let caller = caller_token(draft, principal)?.token;
+    match draft.state().manages_token(caller, token) {
         // A person who signs out keeps their SSH keys for the next session.
-        true if own == token => {
+        true if caller == token => {
             draft.emit(Event::TokenRevoked { token });
             Ok(())
         }
@@ -216,8 +217,8 @@ pub(super) fn revoke_own(draft: &mut Draft, who: &Principal, token: TokenId) -> 
     }
 }
 
-pub(super) fn caller_token(draft: &Draft, who: &Principal) -> Result<AccessToken, Rejection> {
-    let Principal::Bearer { token, .. } = who else {
+pub(super) fn caller_token(draft: &Draft, principal: &Principal) -> Result<AccessToken, Rejection> {
+    let Principal::Bearer { token, .. } = principal else {
         unreachable!("authorization admits only token holders");
     };
     let access = draft.state().access_tokens.get(token);

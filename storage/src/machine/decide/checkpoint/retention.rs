@@ -16,8 +16,8 @@ pub(super) fn push(
     set.list
         .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
     set.list.push(checkpoint);
-    let has_two = |shard: &Shard| shard.holders.iter().filter(|node| is_member(**node)).count() > 1;
-    let last_replicated = set.list.iter().rposition(|kept| kept.shards.iter().all(has_two));
+    let is_replicated = |shard: &Shard| shard.holders.iter().filter(|node| is_member(**node)).count() > 1;
+    let last_replicated = set.list.iter().rposition(|kept| kept.shards.iter().all(is_replicated));
     if cluster_version >= version::RESILIENCE && set.list.len() > KEPT && last_replicated == Some(0) {
         let second_oldest = set.list.get(1).map(|kept| kept.id);
         set.remove_checkpoints(|kept| Some(kept.id) == second_oldest);
@@ -37,7 +37,7 @@ mod tests {
 
     /// Commits each (step, node) on that node and node 1, with IDs from 1.
     /// Each changes 10 bytes of 100. Node 9 has been removed.
-    fn after(level: u32, commits: &[(u64, u64)]) -> CheckpointSet {
+    fn set_after(cluster_version: u32, commits: &[(u64, u64)]) -> CheckpointSet {
         let mut set = CheckpointSet::new("blue".parse().unwrap());
         for (id, &(step, second)) in (1..).zip(commits) {
             let (digest, mut contents) = (Digest([0; 32]), Contents::default());
@@ -58,13 +58,17 @@ mod tests {
                 shards: vec![shard],
                 contents: Some(Box::new(contents)),
             };
-            push(&mut set, checkpoint, level, |node| node != NodeId(9));
+            push(&mut set, checkpoint, cluster_version, |node| node != NodeId(9));
         }
         set
     }
 
-    fn ids(level: u32, commits: &[(u64, u64)]) -> Vec<u64> {
-        after(level, commits).list.iter().map(|kept| kept.id).collect()
+    fn ids(cluster_version: u32, commits: &[(u64, u64)]) -> Vec<u64> {
+        set_after(cluster_version, commits)
+            .list
+            .iter()
+            .map(|kept| kept.id)
+            .collect()
     }
 
     #[test]
@@ -85,6 +89,6 @@ mod tests {
     fn an_amended_step_is_kept_and_billed_once() {
         let commits = [(1, 2), (2, 2), (2, 1), (2, 1), (2, 2)];
         assert_eq!(ids(version::RESILIENCE, &commits[..4]), [1, 4]);
-        assert_eq!(after(version::RESILIENCE, &commits).checkpoint_bytes(|_| true), 110);
+        assert_eq!(set_after(version::RESILIENCE, &commits).checkpoint_bytes(|_| true), 110);
     }
 }

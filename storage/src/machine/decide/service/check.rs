@@ -19,9 +19,9 @@ use super::super::{fields, lease, validate};
 const MINUTES_PER_DAY: u16 = 24 * 60;
 
 pub(super) fn settings(state: &State, name: &ServiceName, settings: &ServiceSettings) -> Result<(), Rejection> {
-    let most = settings.instances_max;
-    validate::within("most instances", most, 0..=INSTANCES_MAX)?;
-    validate::within("fewest instances", settings.instances_min, 0..=most)?;
+    let instances_max = settings.instances_max;
+    validate::within("most instances", instances_max, 0..=INSTANCES_MAX)?;
+    validate::within("fewest instances", settings.instances_min, 0..=instances_max)?;
     validate::within(
         "most concurrent requests",
         settings.concurrency_max,
@@ -39,6 +39,7 @@ pub(super) fn settings(state: &State, name: &ServiceName, settings: &ServiceSett
     )?;
     validate::within("number of schedules", settings.schedules.len(), 0..=SCHEDULES_MAX)?;
     for schedule in &settings.schedules {
+        // A bit mask of weekdays.
         validate::within("days of a schedule", schedule.days, 1..=0x7f)?;
         validate::within("start of a schedule", schedule.from_minute, 0..=MINUTES_PER_DAY - 1)?;
         validate::within("end of a schedule", schedule.until_minute, 0..=MINUTES_PER_DAY)?;
@@ -155,21 +156,21 @@ pub(super) fn template(
     require(!is_cpu_only, "devices", "0", "at least 1 for a service")?;
     // Dry-run the lease request on a copy of the state.
     let mut state = draft.state().clone();
-    let mut trial = Draft::new(&mut state, draft.index(), draft.at(), None, Vec::new());
-    trial.owner.clone_from(&draft.owner);
+    let mut dry_run = Draft::new(&mut state, draft.index(), draft.at(), None, Vec::new());
+    dry_run.owner.clone_from(&draft.owner);
     for lease in replaced
         .iter()
         .copied()
         .filter(|lease| draft.lease(*lease).is_ok_and(|lease| !lease.status.is_ended()))
     {
         let (reason, exit_code) = (EndReason::Released, None);
-        trial.emit(holdfast_proto::event::Event::LeaseEnded {
+        dry_run.emit(holdfast_proto::event::Event::LeaseEnded {
             lease,
             reason,
             exit_code,
         });
     }
-    request(&mut trial, project, &template.clone().command())
+    request(&mut dry_run, project, &template.clone().command())
 }
 
 /// Decides the request for an instance's lease.

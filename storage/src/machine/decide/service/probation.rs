@@ -1,5 +1,6 @@
-//! Decides a revision's probation, which it passes by serving real requests. Until then, repeated failures roll it
-//! back.
+//! Decides a revision's probation (its bake time), which it passes by serving real requests. Until then, repeated
+//! failures roll it back. Revisions up to `proven` are not on probation, and `served` lists those that were rolled out
+//! and not rolled back.
 
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::service::{Finding, Probation, Service, ServiceStatus};

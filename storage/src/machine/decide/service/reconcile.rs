@@ -1,4 +1,4 @@
-//! Takes the step that is due for a service.
+//! Reconciles a service, one step per command: launches, drains, renews and removes instances, and advances rollouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -40,7 +40,7 @@ impl Subject<'_> {
         };
         let now = draft.at();
         match step {
-            Step::Forget(id) => self.forget(draft, id),
+            Step::Forget(id) => self.remove_ended_instance(draft, id),
             Step::Fail(id) => self.fail(draft, id),
             Step::Drain(id, reason) => self.change(draft, id, format!("draining: {reason}"), |instance| {
                 instance.draining = Some(now)
@@ -141,12 +141,12 @@ impl Subject<'_> {
         }
     }
 
-    fn forget(&self, draft: &mut Draft, id: LeaseId) {
+    fn remove_ended_instance(&self, draft: &mut Draft, id: LeaseId) {
         let (instance, lease) = (&self.service.instances[&id], draft.lease(id).ok());
         // The stable revision has started before, so a failure to start is blamed on a node, registry or model hub.
-        let is_excused = self.service.status.stable == Some(instance.revision)
+        let is_infrastructure_failure = self.service.status.stable == Some(instance.revision)
             && lease.as_ref().is_some_and(|lease| lease.expires.is_none());
-        let cause = if is_excused {
+        let cause = if is_infrastructure_failure {
             BackoffCause::NotStarted
         } else {
             BackoffCause::Failed
@@ -195,11 +195,12 @@ impl Subject<'_> {
             BACKOFF_MAX
         });
         (status.blocked, status.retry_at) = (blocked, draft.at().plus(delay));
-        let counts = cause == BackoffCause::Failed && draft.level() >= UNATTENDED && self.service.fallback().is_some();
-        if counts {
+        let counts_in_probation =
+            cause == BackoffCause::Failed && draft.level() >= UNATTENDED && self.service.fallback().is_some();
+        if counts_in_probation {
             probation::count_failure(&mut status.probation, draft.at());
         }
-        if counts || !status.halted || (blocked && draft.level() >= UNATTENDED) {
+        if counts_in_probation || !status.halted || (blocked && draft.level() >= UNATTENDED) {
             status.problem = Some(problem.clone());
         }
         set_status(draft, self.name, status, format!("{problem}; next launch in {delay}"));
