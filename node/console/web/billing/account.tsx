@@ -80,7 +80,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
           ]),
           [t("Month before tax"), money(account.billed_micros ?? account.spent_micros, currency)],
           [t("Hourly rate"), rate(account.micros_per_hour, currency)],
-          [t("Money lasts"), blocked ? t("Nothing left") : runway(account)],
+          [t("Time remaining"), blocked ? t("Nothing left") : runway(account)],
         ]}
       />
     </>

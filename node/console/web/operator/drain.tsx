@@ -84,7 +84,7 @@ export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
           columns={[
             { title: t("Lease"), cell: (row) => <LeaseLinks ids={[row.lease]} /> },
             { title: t("Tenant"), minor: true, cell: (row) => row.tenant },
-            { title: t("Leaves"), cell: (row) => word(EVICTION_TIMES[row.leaves] ?? row.leaves) },
+            { title: t("Eviction"), cell: (row) => word(EVICTION_TIMES[row.leaves] ?? row.leaves) },
             { title: t("Checkpoint number"), numeric: true, cell: (row) => row.checkpoint_step ?? "–" },
           ]}
         />

@@ -25,7 +25,7 @@ export function Goodput({ goodput }: { goodput: Schemas["Goodput"] }): JSX.Eleme
         rowKey={([key]) => key}
         empty=""
         columns={[
-          { title: t("Held time"), cell: ([, text]) => t(text) },
+          { title: t("Allocated time"), cell: ([, text]) => t(text) },
           { title: t("GPU hours"), cell: ([key]) => hours(goodput[key]), numeric: true },
           { title: t("Share"), cell: ([key]) => share(goodput[key], goodput.held_gpu_ms), numeric: true },
         ]}

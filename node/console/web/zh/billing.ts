@@ -63,7 +63,7 @@ export const billing = {
   "Balance in {currency}": "{currency} 余额",
   "Month before tax": "本月消费（税前）",
   "Hourly rate": "每小时费用",
-  "Money lasts": "预计可用",
+  "Time remaining": "预计可用",
   "Nothing left": "已用尽",
   "Credit limit": "信用额度",
   Prepaid: "预付费",

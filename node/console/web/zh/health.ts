@@ -24,7 +24,7 @@ export const health = {
   Allocated: "已分配",
   "GPU utilization": "GPU 利用率",
   Goodput: "有效时间占比",
-  "Held time": "占用时间",
+  "Allocated time": "占用时间",
   Productive: "有效运行",
   Recomputation: "重复计算",
   Stall: "停滞",

@@ -132,7 +132,7 @@ export const operator = {
     "已于 {time} 排空。部分日志可能仅存于此节点，关机前请先保存日志或再次排空。",
   "Leases left: {count}. The drain began at {since}; its deadline is {until}.":
     "剩余 {count} 个租约。排空开始于 {since}，截止时间为 {until}。",
-  Leaves: "迁出时机",
+  Eviction: "迁出时机",
   "Checkpoint number": "检查点编号",
   "Stopping now": "正在停止",
   "Once it fits elsewhere": "其他节点有空位时",
