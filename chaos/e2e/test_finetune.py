@@ -57,7 +57,7 @@ def test_a_model_is_tuned_through_a_node_kill_and_then_served(cluster):
         csv.writer(file, delimiter=";").writerows([("Prompt", "Completion"), *rows])
     flags = ["--name", "tune", "--epochs", 3, "--batch-size", 4, "--lr", 0.001, "-e", "SAVE_SECONDS=4", *OFFLINE]
     tuning = cluster.spawn("finetune", MODEL, "tickets.csv", "-y", *flags)
-    tuning.expect("before training: held-back loss", TRAINING_TIMEOUT_S)
+    tuning.expect("before training: validation loss", TRAINING_TIMEOUT_S)
     wait(lambda: cluster.checkpoints("tune"), "a checkpoint", TRAINING_TIMEOUT_S)
     cluster.node_of("tune").power_off()
     assert tuning.process.wait(TRAINING_TIMEOUT_S) == 0, tuning.output()

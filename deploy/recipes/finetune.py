@@ -109,7 +109,7 @@ class Progress(transformers.TrainerCallback):  # type: ignore[misc]  # transform
             raise SystemExit(128 + signal.SIGTERM)
 
     def on_log(self, _: Any, state: Any, *__: Any, logs: dict[str, Any], **___: Any) -> None:
-        for key, name in [("loss", "training loss"), ("eval_loss", "held-back loss")]:
+        for key, name in [("loss", "training loss"), ("eval_loss", "validation loss")]:
             if key in logs:
                 step = f"step {state.global_step}/{state.max_steps}" if state.global_step else "before training"
                 log(f"{step}: {name} {float(logs[key]):.4f}")
@@ -123,7 +123,7 @@ def main() -> None:
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     train, eval_examples = load_examples(tokenizer)
-    log(f"{len(train)} examples to train on, {len(eval_examples)} held back")
+    log(f"{len(train)} examples to train on, {len(eval_examples)} for validation")
     model = load_model(torch.bfloat16 if bf16 else torch.float16 if gpu else torch.float32)
     # `holdfast fit` sizes GPU memory for one sequence of CONTEXT tokens, so a micro-batch has at most that many.
     batch = max(1, int(os.environ["BATCH"]) // int(os.environ.get("WORLD_SIZE", 1)))
@@ -174,7 +174,7 @@ def main() -> None:
         tokenizer.save_pretrained(ADAPTER)
         result = {"held_back_loss_before": before, "held_back_loss": after, "steps": trainer.state.global_step}
         (ADAPTER / "result.json").write_text(json.dumps(result))
-    log(f"held-back loss {before:.4f} -> {after:.4f}")
+    log(f"validation loss {before:.4f} -> {after:.4f}")
     trainer.accelerator.end_training()
 
 
