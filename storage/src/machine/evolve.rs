@@ -50,6 +50,7 @@ impl State {
         runtime::fold(self, record);
         volume::fold(self, record);
         coverage::fold(self, record);
+        runtime::drop_settled(self, record);
     }
 
     /// Dispatches an event to the submodule for its entity.

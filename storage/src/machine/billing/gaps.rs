@@ -2,6 +2,7 @@
 //! unreachable, or the cluster has no quorum. The reservation pays for all other time by itself, so a run time report
 //! settles only these gaps, however late it arrives.
 
+use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::RESILIENCE;
@@ -60,9 +61,10 @@ impl Gaps {
 }
 
 impl AttemptTab {
-    /// Starts or backdates a gap on the nodes that are down.
+    /// Starts or backdates a gap on the nodes that are down. A rank that has exited has none: its GPUs are idle.
     pub(in crate::machine) fn open_gaps(&mut self, is_down: impl Fn(NodeId) -> bool, at: Timestamp) {
-        for (_, rank) in self.ranks.iter_mut().filter(|(node, _)| is_down(**node)) {
+        let running = self.ranks.iter_mut().filter(|(_, rank)| !rank.exited);
+        for (_, rank) in running.filter(|(node, _)| is_down(**node)) {
             rank.own.gaps.open(at);
             self.gaps.open(at);
         }
@@ -76,6 +78,28 @@ impl AttemptTab {
         }
         if down.is_empty() {
             self.gaps.close(at);
+        }
+    }
+
+    /// Whether the attempt is a gang's, and has a billable gap that no complete set of reports has covered.
+    pub(in crate::machine) fn has_unreported_gang_gap(&self, at: Timestamp) -> bool {
+        let mut ranks = self.ranks.values();
+        let is_unreported = ranks.any(|rank| rank.asked || rank.own.gaps.total(at) > rank.own.gaps.settled);
+        self.ranks.len() > 1 && !self.faulted && is_unreported
+    }
+
+    /// Removes the time after a rank's exit from its gaps, if the exit is reported late.
+    pub(in crate::machine) fn trim_gaps(&mut self, report: &RankReport, at: Timestamp) {
+        if let Some(time) = report.time
+            && let Some(ago) = time.exited_ago
+            && let Some(rank) = self.ranks.get_mut(&report.node)
+        {
+            // Cluster time may have stood still for a part of `ago`.
+            let earliest = self.started.unwrap_or(self.accepted).plus(time.alive);
+            let exited = Timestamp(at.0.saturating_sub(ago.0)).max(earliest);
+            let gaps = &mut rank.own.gaps;
+            let unsettled = gaps.closed.0.saturating_sub(gaps.settled.0);
+            gaps.closed.0 -= gaps.ended.since(exited).0.min(unsettled);
         }
     }
 

@@ -247,7 +247,7 @@ fn reported_time(state: &State, id: ReservationId, line: &ChargeLine) -> Vec<(u6
         let billed_since = billed.and_then(|billed| billed.unchanged_since(node));
         let most = match tab.and_then(|tab| tab.ranks.get(&node)) {
             Some(rank) => rank.own.unfrozen,
-            // The last exit has removed the attempt's record.
+            // The last exit has removed the attempt's record: its gaps were all reported, or it was abandoned.
             None if billed_since.is_some_and(|since| since <= line.from) => Span(0),
             None => ran,
         };

@@ -291,7 +291,21 @@ fn exited(state: &mut State, key: Key, node: NodeId, exit: &Exit, at: Timestamp)
     track_gap(state, key, at);
     // A gang that keeps running while partitioned is billed up to the fault, which needs every rank's report.
     let continues = state.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
-    remove_if(state, key, |tab| (vanished && !continues) || tab.is_over());
+    // The report that follows this event divides a reserved gang's gaps among its nodes, which needs the record.
+    let is_reserved = state.settles_gaps(key.0);
+    remove_if(state, key, |tab| {
+        (vanished && !continues) || (tab.is_over() && !(is_reserved && tab.has_unreported_gang_gap(at)))
+    });
+}
+
+/// Removes the record that a gang's last exit left for its line of reported time. Must run after the coverage fold has
+/// read it.
+pub(super) fn drop_settled(state: &mut State, record: &EventRecord) {
+    if let Event::LeaseCharged(line) = &record.event
+        && line.meter.as_str() == REPORTED_TIME
+    {
+        remove_if(state, (line.lease, line.epoch), AttemptTab::is_over);
+    }
 }
 
 fn awaits_restart(state: &State, key: Key) -> bool {
@@ -337,7 +351,9 @@ fn backdate(state: &mut State, key: Key, node: NodeId, fault: Timestamp) {
 
 fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventRecord) {
     let key = (id, report.epoch);
+    let follows_last_exit = state.books.attempts.get(&key).is_some_and(|tab| tab.is_over());
     change(state, key, |tab| {
+        tab.trim_gaps(report, record.at);
         if tab.record_report(report) {
             tab.settle_ranks(record.at);
         }
@@ -351,7 +367,11 @@ fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventR
             }
         });
     }
-    remove_if(state, key, |tab| report.time.is_none() || tab.is_over());
+    remove_if(state, key, |tab| {
+        // A reserved lease's rate is zero, so no limit can withhold the line for the time that it ran.
+        let awaits_line = follows_last_exit && tab.ran_in_gaps(record.at) > Span(0);
+        report.time.is_none() || (tab.is_over() && !awaits_line)
+    });
 }
 
 /// Stops waiting for a rank on a lost node. Only a rank that keeps running while partitioned has further run time to
