@@ -130,11 +130,7 @@ pub async fn logs(
     }
     if let Some(stream) = query.stream {
         let logs = api.logs().of_stream(stream).filter(|_| split);
-        let merged = || {
-            Failure::bad_request(format!(
-                "{id} has one merged stream; `holdfast run` records stdout and stderr separately"
-            ))
-        };
+        let merged = || Failure::bad_request(format!("{id} has one merged stream; `holdfast run` records two"));
         api.log_stream = Some((stream, logs.ok_or_else(merged)?));
     }
     let mut options = query.options(api.parts().clock.wall_ms())?;

@@ -92,10 +92,12 @@ pub async fn create(
 /// Adds a reservation's cost to a rejection for insufficient funds or budget.
 fn with_cost(failure: Failure, state: &Machine, micros_per_hour: Option<u64>, window: Window) -> Failure {
     let total = micros_per_hour.and_then(|rate| amount_micros(window.length(), rate));
-    match (&failure.problem().rejection, total) {
-        (Some(Rejection::AccountBlocked { cause, .. }), Some(total))
-            if matches!(cause, Cause::Funds | Cause::Budget) =>
-        {
+    let cause = match &failure.problem().rejection {
+        Some(Rejection::AccountBlocked { cause, .. }) => Some(*cause),
+        _ => None,
+    };
+    match (cause, total) {
+        (Some(Cause::Funds | Cause::Budget), Some(total)) => {
             let total = display::amount(total, state.currency(state.cluster.tariff));
             failure.append_detail(&format!(
                 "; the reservation costs {total} in total, before any added tax"

@@ -245,7 +245,7 @@ impl RunRequirements {
             &cache,
             &Dir::open(&cache, owner)?,
         )?;
-        let workload_cache_path = if self.is_containerized {
+        let cache_path = if self.is_containerized {
             oci::CACHE.to_owned()
         } else {
             cache.display().to_string()
@@ -261,13 +261,9 @@ impl RunRequirements {
         // Hugging Face, PyTorch and pip cache downloads under XDG_CACHE_HOME. A workspace keeps them with its own
         // files.
         if self.root_mount().is_none() || has_models {
-            setup
-                .defaults
-                .insert("XDG_CACHE_HOME".to_owned(), workload_cache_path.clone());
+            setup.defaults.insert("XDG_CACHE_HOME".to_owned(), cache_path.clone());
         }
-        setup
-            .overrides
-            .insert("HOLDFAST_CACHE_DIR".to_owned(), workload_cache_path);
+        setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), cache_path);
         self.write_secrets(secrets).map(|()| setup)
     }
 

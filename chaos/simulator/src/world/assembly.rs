@@ -11,7 +11,6 @@ use holdfast_consensus::config::{Profile, config};
 use holdfast_consensus::network::files::StoredSnapshots;
 use holdfast_consensus::replica::Replica;
 use holdfast_consensus::start as consensus;
-use holdfast_consensus::start::RunningReplica;
 use holdfast_control::view::membership;
 use holdfast_net::Class;
 use holdfast_net::router::Router;
@@ -188,11 +187,8 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
             data_loss_judge.record_data_loss(id, &format!("detected by {by} in {process}"));
         }),
     };
-    let RunningReplica {
-        replica,
-        questions: control_service,
-        ..
-    } = consensus::start(parts).await.map_err(|error| error_chain(&error))?;
+    let running = consensus::start(parts).await.map_err(|error| error_chain(&error))?;
+    let (replica, control_service) = (running.replica, running.questions);
     super::demote::watch_departures(&replica, source.clone(), mutant);
     if mutant == Some(Mutant::WrongClockTrusted) {
         replica.clock().anchor(u64::MAX);

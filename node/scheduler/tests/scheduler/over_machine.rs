@@ -5,7 +5,7 @@ use holdfast_proto::condition::{Condition, Share};
 use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{
-    BootId, ClusterId, DeviceId, Digest, Epoch, Era, Incarnation, LeaseId, Name, NodeId, TokenId,
+    Attempt, BootId, ClusterId, DeviceId, Digest, Epoch, Era, Incarnation, LeaseId, Name, NodeId, TokenId,
 };
 use holdfast_proto::lease::{EndReason, Isolation, LeaseKind, LeaseStatus, Plan, ResourceRequest, Spread, Terms};
 use holdfast_proto::node::{BootProof, Inventory, IsolationLevel, NodeAddress, NodeRole, NodeSpec};
