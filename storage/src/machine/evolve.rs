@@ -169,7 +169,7 @@ impl State {
             || set.fields.ssh_key.as_ref().is_some_and(|key| key.line.is_empty())
             || set.fields.template.as_ref().is_some_and(|app| app.command.is_empty())
             || set.fields.volume.as_ref().is_some_and(|volume| volume.deleted);
-        if removed || checkpoints.is_some_and(|kept| kept.is_empty() && kept.expires.is_some()) {
+        if removed || checkpoints.is_some_and(|list| list.is_empty() && list.expires.is_some()) {
             self.fields.remove(&set.entity);
         } else if self.has_entity(&set.entity) || set.fields.snapshots_of.is_some() {
             let mut fields = self.fields_of(&set.entity).clone();

@@ -84,14 +84,14 @@ impl Downtime {
 
 impl Coverage {
     pub(in crate::machine) fn new(reserved: &ReservationRecord, at: Timestamp) -> Self {
-        let (gpus, had) = (reserved.made.request.devices_min.max(1), reserved.served_time(at));
+        let (gpus, served) = (reserved.made.request.devices_min.max(1), reserved.served_time(at));
         Self {
             window: reserved.made.window,
             gpus,
             up: gpus,
             counted: at,
             before: (at, gpus),
-            served: had.0.saturating_mul(gpus.into()),
+            served: served.0.saturating_mul(gpus.into()),
             lost: 0,
             posted: at,
             months: [Downtime::new(at); 2],
@@ -103,6 +103,7 @@ impl Coverage {
         self.counted.max(at).min(self.window.until)
     }
 
+    /// Returns the milliseconds of an interval that lie within the reservation's window.
     fn within(&self, from: Timestamp, until: Timestamp) -> u64 {
         self.window
             .overlap(&Window { from, until })
@@ -135,6 +136,7 @@ impl Coverage {
         self.months[1].add_downtime(late);
     }
 
+    /// Returns a copy with the totals accumulated up to `at`.
     fn advanced(mut self, at: Timestamp) -> Self {
         let elapsed = self.within(self.counted, at);
         self.served += elapsed * u64::from(self.up);
@@ -143,7 +145,7 @@ impl Coverage {
         self
     }
 
-    /// Notes that `up` GPUs are available from `at` on.
+    /// Records that `up` GPUs are available from `at` on.
     pub(in crate::machine) fn set(&mut self, up: u32, at: Timestamp) {
         let (up, before) = (up.min(self.gpus), (self.counted, self.up));
         if up == self.up {
@@ -262,7 +264,7 @@ impl State {
     pub fn available_to(&self, reserved: &ReservationRecord) -> BTreeSet<DeviceId> {
         let made = &reserved.made;
         let unable = self.unable_to_start(made.reservation);
-        let open = made.allocations.iter().filter(|part| {
+        let schedulable = made.allocations.iter().filter(|part| {
             let node = self
                 .nodes
                 .get(&part.node)
@@ -277,7 +279,7 @@ impl State {
                 .get(device)
                 .is_some_and(|slot| slot.grade == Grade::Healthy)
         };
-        let mut available: BTreeSet<_> = open
+        let mut available: BTreeSet<_> = schedulable
             .flat_map(|part| &part.devices)
             .copied()
             .filter(is_healthy)
@@ -289,8 +291,8 @@ impl State {
                 let node = member.allocation.node;
                 member.may_run() && self.status_of(node) == NodeStatus::Ready && !self.is_restarting(node)
             });
-            let works = |device: &&DeviceId| self.devices.get(*device).is_some_and(|slot| !slot.grade.ends_work());
-            available.extend(running.flat_map(|member| &member.allocation.devices).filter(works));
+            let is_usable = |device: &&DeviceId| self.devices.get(*device).is_some_and(|slot| !slot.grade.ends_work());
+            available.extend(running.flat_map(|member| &member.allocation.devices).filter(is_usable));
         }
         available
     }

@@ -31,7 +31,7 @@ pub(in crate::machine) struct RankGaps {
     gaps: Gaps,
     /// The rank's frozen time as of the last complete set of reports.
     frozen: Span,
-    /// The gap time that this set covered and in which the rank was not frozen.
+    /// The gap time that those reports covered, less the rank's frozen time.
     pub unfrozen: Span,
 }
 
@@ -70,7 +70,7 @@ impl AttemptTab {
         }
     }
 
-    /// Notes that exactly these nodes are down from `at` on.
+    /// Records that exactly these nodes are down from `at` on.
     pub(in crate::machine) fn set_down(&mut self, down: &[NodeId], at: Timestamp) {
         self.open_gaps(|node| down.contains(&node), at);
         for (_, rank) in self.ranks.iter_mut().filter(|(node, _)| !down.contains(node)) {
@@ -136,8 +136,12 @@ impl AttemptTab {
             gaps.open.map_or(gaps.ended, |_| at),
         );
         let between = last_end.since(started).0.saturating_sub(after_start);
-        let lived = in_gaps.min(alive.saturating_sub(between));
-        Span(lived.saturating_sub(self.frozen.0).saturating_sub(gaps.settled.0))
+        let alive_in_gaps = in_gaps.min(alive.saturating_sub(between));
+        Span(
+            alive_in_gaps
+                .saturating_sub(self.frozen.0)
+                .saturating_sub(gaps.settled.0),
+        )
     }
 
     /// Returns the time for which a reservation has billed all GPUs of the attempt, up to its stop request.
@@ -162,15 +166,14 @@ impl State {
                 .is_some_and(|id| self.reservations.contains_key(&id))
     }
 
-    /// Keeps a reservation's latest outage open for a report that is still due, since a report can shorten no earlier
-    /// one.
+    /// Extends a reservation's latest outage while a report is pending, because a report can shorten only that outage.
     pub(in crate::machine) fn continue_unreported_outage(&mut self, id: ReservationId, at: Timestamp) {
-        let is_due = self
+        let is_pending = self
             .books
             .attempts
             .iter()
             .any(|((lease, _), tab)| tab.awaits_report() && self.claim_of(*lease) == Some(id));
-        if is_due
+        if is_pending
             && self.cluster.level >= RESILIENCE
             && let Some(coverage) = self.books.coverage.get_mut(&id)
         {

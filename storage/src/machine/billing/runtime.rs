@@ -19,12 +19,13 @@ use crate::machine::state::{Lease, Placement, State};
 /// Unbilled running time below this is attributed to report latency and is not charged.
 const LATENCY_MS: u64 = 1_000;
 
-/// The billing state of one attempt of a lease, kept until all ranks have reported their exit. Its layout is frozen
-/// once released.
+/// The billing record (`tab`) of one attempt of a lease, kept until all ranks have reported their exit. Its layout is
+/// frozen once released.
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct AttemptTab {
     pub attempt: Attempt,
     pub micros_per_hour: u64,
+    /// When the start was accepted, before any rank was launched.
     pub accepted: Timestamp,
     /// When the first rank's start report was committed, or a stalled gang was activated.
     pub started: Option<Timestamp>,
@@ -46,14 +47,17 @@ pub(in crate::machine) struct AttemptTab {
     pub ranks: BTreeMap<NodeId, Rank>,
 }
 
+/// The billing state of one rank.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct Rank {
+    /// Its lifetime as last reported, including frozen time.
     alive: Span,
     pub frozen: Span,
+    /// The gaps on this rank's node.
     pub own: RankGaps,
     /// The part of `frozen` that the attempt has counted, plus the waits since the last complete set of reports.
     counted: Span,
-    /// The rank has not reported since the last metering gap.
+    /// A report is pending: the rank has sent none since the last metering gap.
     pub asked: bool,
     pub exited: bool,
     /// The rank was killed by a node fault.
@@ -129,10 +133,10 @@ impl AttemptTab {
         let Some(rank) = self.ranks.get_mut(&report.node) else {
             return false;
         };
-        let (time, was_due) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
+        let (time, was_pending) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
         (rank.alive, rank.frozen) = (time.alive, rank.frozen.max(time.frozen));
         rank.exited |= report.exited;
-        let completes = self.is_over() || (was_due && !self.awaits_report());
+        let completes = self.is_over() || (was_pending && !self.awaits_report());
         if completes {
             // The freezes of one gap overlap, and the other ranks wait for the longest.
             let new = self.ranks.values_mut().map(|rank| {
@@ -247,12 +251,12 @@ impl State {
     /// released.
     #[doc(hidden)]
     pub fn requested_run_times(&self, node: NodeId) -> impl Iterator<Item = (LeaseId, Epoch, Attempt, bool)> {
-        let due = self
+        let pending = self
             .books
             .attempts
             .iter()
             .filter(move |(_, tab)| tab.ranks.get(&node).is_some_and(|rank| rank.asked));
-        due.filter_map(move |((lease, epoch), tab)| {
+        pending.filter_map(move |((lease, epoch), tab)| {
             let is_released = !self.leases.get(lease)?.holds_gpus_on(*epoch, node);
             Some((*lease, *epoch, tab.attempt, is_released))
         })

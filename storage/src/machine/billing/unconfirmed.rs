@@ -60,7 +60,7 @@ impl Unconfirmed {
         Some(open.find(|interval| interval.node == node)?.from)
     }
 
-    /// Follows a clock rewind, which settles posted time itself.
+    /// Shifts the intervals back after a clock rewind. The rewind itself credits posted time.
     pub(in crate::machine) fn rewind(&mut self, by: Span) {
         self.posted = None;
         for interval in &mut self.intervals {
@@ -86,7 +86,7 @@ impl Unconfirmed {
 }
 
 impl State {
-    /// Notes which GPUs a reservation pays for from `at` on, and drops intervals that are too old to be affected.
+    /// Records which GPUs a reservation pays for from `at` on, and drops intervals that are too old to be affected.
     pub(in crate::machine) fn note_billed(&mut self, id: ReservationId, billed: &BTreeSet<DeviceId>, at: Timestamp) {
         let mut counts = BTreeMap::<NodeId, u64>::new();
         for slot in billed.iter().filter_map(|device| self.devices.get(device)) {
@@ -123,6 +123,7 @@ impl State {
         }
     }
 
+    /// Whether an interval ended so long ago that any failure during it would have been detected.
     fn is_confirmed(&self, interval: &Interval, at: Timestamp) -> bool {
         // After a clock rewind, `until` may lie far ahead.
         let age = interval
@@ -152,7 +153,7 @@ impl State {
         }
     }
 
-    /// Notes that a reservation's meter was read at `at` and posted, at a month's end or with its final `charge`.
+    /// Records that a reservation's meter was read at `at` and posted, at a month's end or with its final `charge`.
     pub(in crate::machine) fn note_posted(
         &mut self,
         id: ReservationId,
@@ -253,6 +254,7 @@ impl State {
         self.credit_from(posted, tab.started?.plus(tab.alive()))
     }
 
+    /// Returns the SLA credit for the part of `posted` after `failed`.
     fn credit_from(&self, posted: Posted, failed: Timestamp) -> Option<Entry> {
         let (from, month) = (posted.from.max(failed), self.books.month()?);
         let micros = amount_micros(posted.until.since(from), posted.micros_per_hour).filter(|micros| *micros > 0)?;

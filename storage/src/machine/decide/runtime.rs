@@ -140,12 +140,14 @@ impl Unsettled {
         let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap) else {
             return false;
         };
-        let least = state.billed_grace(lease).0 + FUNDED_MIN.0;
+        let required_ms = state.billed_grace(lease).0 + FUNDED_MIN.0;
         // The tenant's other leases, and the other ranks, have yet to report the same gap.
         let unreported = at.since(gap).0;
         let capped = State::cap_left(lease, at).and_then(|left| affordable(left, self.tab.micros_per_hour));
-        let is_short = capped.is_some_and(|left| left.0 < least + unreported * u64::from(!self.tab.is_over()))
-            || state.funded_span(lease).is_some_and(|left| left.0 < least + unreported);
+        let is_short = capped.is_some_and(|left| left.0 < required_ms + unreported * u64::from(!self.tab.is_over()))
+            || state
+                .funded_span(lease)
+                .is_some_and(|left| left.0 < required_ms + unreported);
         let has_time = lease.expires > Some(at.plus(Span(SILENCE_MS_MIN)));
         is_short && has_time && self.tab.stopped.is_none() && lease.epoch == self.epoch && lease.end_reason().is_none()
     }
@@ -266,11 +268,11 @@ impl Unsettled {
             return;
         };
         let mut span = span;
-        if let Some(most) = self
+        if let Some(limit) = self
             .budget(state, lease, draft.at())
             .and_then(|micros| affordable(micros, rate))
         {
-            span = span.min(most);
+            span = span.min(limit);
         }
         // Only a workload that runs beside its replacement can hold GPUs for longer than was quoted. A reservation
         // is bounded by its own term.
@@ -302,14 +304,14 @@ impl Unsettled {
         let tenant = &lease.requested.tenant;
         // A workload that is still running needs the funds held back for its stop.
         let has_stopped = self.tab.is_over() && lease.holds_gpus_on(self.epoch, self.node);
-        let own = if has_stopped { state.holdback(lease, at) } else { 0 };
+        let holdback = if has_stopped { state.holdback(lease, at) } else { 0 };
         let funds = state
             .books
             .account(tenant)
             .is_limited()
             .then(|| state.funds_of(tenant, at));
         let funds = funds
-            .and_then(|funds| state.headroom(lease, &funds, own))
+            .and_then(|funds| state.headroom(lease, &funds, holdback))
             .map(|(left, _)| left);
         let service = state.service_of(lease).and_then(|name| {
             let service = state.services.get(&name)?;
@@ -378,7 +380,7 @@ impl Unsettled {
             is_ending && !self.tab.faulted && self.tab.gap.is_none_or(|gap| self.tab.stopped <= Some(gap));
         // A workload that may run twice has no state to lose.
         let has_state = !lease.runs_when_isolated() && !state.is_instance(lease);
-        let earns = has_state && !was_finished && lease.requested.terms.plan != Plan::Spot;
+        let is_eligible = has_state && !was_finished && lease.requested.terms.plan != Plan::Spot;
         let mut billed = self.tab.billed_by(lease, self.epoch, draft.at());
         if self.launch_failed(state) && self.tab.gap.is_some() && state.settles_gaps(self.lease) {
             // A slow start counts as a metering gap, but the reservation has paid for it.
@@ -387,7 +389,7 @@ impl Unsettled {
         let unsaved = Span(billed.0.saturating_sub(self.tab.saved.0));
         let lost = match self.launch_failed(state) {
             true => unsaved,
-            false => unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default()),
+            false => unsaved.min(policy.lost_work_max.filter(|_| is_eligible).unwrap_or_default()),
         };
         // A checkpoint on SIGTERM preserves progress, but the stalled time is still lost.
         let stalled = self.stalled_by_fault(state).unwrap_or_default().min(billed);

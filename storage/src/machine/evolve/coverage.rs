@@ -245,13 +245,13 @@ fn reported_time(state: &State, id: ReservationId, line: &ChargeLine) -> Vec<(u6
     let parts = gang.members.iter().map(|member| {
         let node = member.allocation.node;
         let billed_since = billed.and_then(|billed| billed.unchanged_since(node));
-        let most = match tab.and_then(|tab| tab.ranks.get(&node)) {
+        let limit = match tab.and_then(|tab| tab.ranks.get(&node)) {
             Some(rank) => rank.own.unfrozen,
             // The last exit has removed the attempt's record: its gaps were all reported, or it was abandoned.
             None if billed_since.is_some_and(|since| since <= line.from) => Span(0),
             None => ran,
         };
-        (member.allocation.devices.len() as u64, ran.min(most))
+        (member.allocation.devices.len() as u64, ran.min(limit))
     });
     parts.collect()
 }
@@ -263,6 +263,7 @@ impl State {
     }
 }
 
+/// Updates which of a reservation's GPUs are available, and therefore billed, from `at` on.
 fn count(state: &mut State, id: ReservationId, at: Timestamp) {
     state.continue_unreported_outage(id, at);
     if let Some(reserved) = state

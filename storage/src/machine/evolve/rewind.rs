@@ -18,6 +18,7 @@ use super::super::state::{Meter, State};
 /// How far behind a client's clock may be in the first moments after a rewind.
 const CLIENT_SKEW_MS: u64 = 300_000;
 
+/// A step of cluster time from `at` back to `to`. `by` is the difference.
 #[derive(Clone, Copy)]
 struct Rewind {
     at: Timestamp,
@@ -282,6 +283,7 @@ fn fit([from, until]: [&mut Timestamp; 2], unpaid: &mut Span, end: Timestamp) ->
     moved
 }
 
+/// Moves timestamps earlier by `by`.
 fn back<'a>(moments: impl IntoIterator<Item = &'a mut Timestamp>, by: Span) {
     moments
         .into_iter()

@@ -308,12 +308,13 @@ pub(super) fn drop_settled(state: &mut State, record: &EventRecord) {
     }
 }
 
+/// Whether a rank that has not exited is on a node whose daemon is restarting.
 fn awaits_restart(state: &State, key: Key) -> bool {
     let mut ranks = state.books.attempts.get(&key).into_iter().flat_map(|tab| &tab.ranks);
     ranks.any(|(node, rank)| !rank.exited && state.is_restarting(*node))
 }
 
-/// Notes which ranks' nodes are restarting or unreachable.
+/// Records which ranks' nodes are restarting or unreachable.
 fn track_gap(state: &mut State, key: Key, at: Timestamp) {
     let ranks = state.books.attempts.get(&key).into_iter().flat_map(|tab| &tab.ranks);
     let running = ranks.filter(|(_, rank)| !rank.exited).map(|(node, _)| *node);
@@ -323,7 +324,7 @@ fn track_gap(state: &mut State, key: Key, at: Timestamp) {
     change(state, key, |tab| tab.set_down(&down, at));
 }
 
-/// Pauses the meter while a rank's daemon is away: its machine may be rebooting.
+/// Pauses the meter while a rank's daemon is restarting: its machine may be rebooting.
 fn pause_for_restarts(state: &mut State, lease: LeaseId, at: Timestamp) {
     if awaits_restart(state, current(state, lease)) {
         state.change_lease(lease, |lease| meter::suspend(lease, at));
