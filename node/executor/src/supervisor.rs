@@ -451,6 +451,8 @@ impl Supervisor {
                     let action = self.lifecycle.freeze_failed(clock::boot_ms());
                     self.perform(action);
                 } else {
+                    // Otherwise the guard would freeze again, and might stop the process that scans the files.
+                    self.sync_guard_deadlines();
                     self.record_open_files();
                 }
             }

@@ -14,7 +14,8 @@ use super::record::{self, CHECKPOINTS_DIR};
 
 const FILE: &str = "open-files.json";
 /// A workload with very many descriptors or mappings must not delay its supervisor for longer. It gets no record.
-const SCAN_MS_MAX: u16 = 400;
+/// Together with a freeze, this must fit in the daemon's response timeout.
+const SCAN_MS_MAX: u16 = 250;
 /// A file that was written later may have been opened during the scan, or belong to a save that was still in progress.
 const IDLE_MIN: Duration = Duration::from_secs(1);
 

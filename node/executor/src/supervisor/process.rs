@@ -105,7 +105,9 @@ pub(super) fn output_of_child(timeout_ms: u16, step: impl FnOnce(&File) -> io::R
     let (mut reader, writer) = pipe(OFlag::empty())?;
     let ForkSide::Parent(child) = fork_self()? else {
         drop(reader);
-        std::process::exit(i32::from(step(&writer).is_err()));
+        // The fork shares the supervisor's pipes, so it would hide the supervisor's death from the guard.
+        let failed = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).is_err() || step(&writer).is_err();
+        std::process::exit(failed.into());
     };
     drop(writer);
     let mut output = Vec::new();
