@@ -77,6 +77,13 @@ macro_rules! released_names {
             LeaseClient as Asker, LeaseClientConfig as AskerSetup, LocalView as Applied, NodeRegistration as Standing,
         };
         impl LeaseClient {
+            /// Released name of [`Self::has_valid_lease`].
+            #[doc(hidden)]
+            #[must_use]
+            pub fn in_force(&self, now_ms: u64) -> bool {
+                self.has_valid_lease(now_ms)
+            }
+
             /// Released name of [`Self::observe_generation`].
             #[doc(hidden)]
             pub fn learnt(&mut self, generation: Generation) {
@@ -101,6 +108,12 @@ macro_rules! released_names {
             HostAction as Duty, LeaseDriver as Keeper, LeaseDriverConfig as KeeperSetup, LeaseHost as Surroundings,
         };
         impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
+            /// Released name of [`Self::has_valid_lease`].
+            #[doc(hidden)]
+            pub fn in_force(&self) -> bool {
+                self.has_valid_lease()
+            }
+
             /// Released name of [`Self::wake`].
             #[doc(hidden)]
             pub fn look(&self) {

@@ -121,7 +121,7 @@ async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: W
         let (now_ms, leadership) = (shared.clock.boot_ms(), shared.replica.leadership());
         let (is_renewed, deadline_ms) = driver
             .upgrade()
-            .map(|driver| (driver.in_force(), driver.deadline_ms()))?;
+            .map(|driver| (driver.has_valid_lease(), driver.deadline_ms()))?;
         let is_leader_reachable = shared
             .replica
             .last_contact_ms_ago()

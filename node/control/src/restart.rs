@@ -89,7 +89,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
             let state = (self.state)();
             let nodes = state.nodes.keys().copied();
             let others = nodes.filter(|node| *node != self.me && has_workloads(&state, *node));
-            let quiet_ends = Vec::from_iter(others.map(|node| state.quiet_of(node)));
+            let quiet_ends = Vec::from_iter(others.map(|node| state.restart_grace_end(node)));
             let min_end = Some(state.applied.stamp.plus(Span(FRESH_MS)));
             if state.is_stopping(self.me) {
                 if !state.is_quorum_stopping() || last_ends.as_ref() == Some(&quiet_ends) {
@@ -122,9 +122,9 @@ impl<S: LeaseHost, RT: AsyncRuntime> Restarts<S, RT> {
             }
             None
         } else {
-            let end = state.quiet_of(self.me);
+            let end = state.restart_grace_end(self.me);
             if end.is_some() || !progress.has_shortened {
-                progress.has_shortened = driver.end_quiet().is_some_and(shorten);
+                progress.has_shortened = driver.end_restart_grace().is_some_and(shorten);
             }
             let is_restarting = state.nodes.get(&self.me).is_some_and(|node| node.quiet_until.is_some());
             Some(match end {

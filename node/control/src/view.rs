@@ -46,7 +46,7 @@ impl ClusterView for LeaseView {
     }
 
     fn has_ended_quiet(&self, node: NodeId) -> bool {
-        self.0.quiet_of(node).is_none() && self.0.fields_of(&Entity::Node(node)).extended_until.is_some()
+        self.0.restart_grace_end(node).is_none() && self.0.fields_of(&Entity::Node(node)).extended_until.is_some()
     }
 
     fn for_each_limit(&self, node: NodeId, visit: &mut dyn FnMut(LeaseId, Timestamp)) {
@@ -70,7 +70,7 @@ fn node_view(state: &State, node: &Node) -> NodeView {
         generation: node.generation,
         status: node.status,
         quiet: state
-            .quiet_of(node.spec.node)
+            .restart_grace_end(node.spec.node)
             .map(quiet)
             .filter(|quiet| quiet.left_ms > 0),
     }

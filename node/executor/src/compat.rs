@@ -40,8 +40,14 @@ macro_rules! released_names {
     };
     (core) => {
         #[doc(hidden)]
-        pub use self::{PrepareRequest as PrepareOrder, RunPermit as Authority};
+        pub use self::{PrepareRequest as PrepareOrder, ReconcileOutput as Turn, RunPermit as Authority};
         impl<P: Processes> Core<P> {
+            /// Released name of [`Self::reconcile`].
+            #[doc(hidden)]
+            pub fn turn(&mut self, inputs: Inputs<'_>) -> Result<ReconcileOutput, JournalError> {
+                self.reconcile(inputs)
+            }
+
             /// Released name of [`Self::cap_deadlines`].
             #[doc(hidden)]
             pub fn bind(&mut self, until_boot_ms: u64) -> Result<(), JournalError> {
@@ -130,6 +136,13 @@ macro_rules! released_names {
         pub use self::{
             BusyDevices as AtWork, PrepareCallback as Prepared, Reconciler as Cycle, WorkerContext as Surroundings,
         };
+        impl<P: Processes, S: WorkerContext> Reconciler<P, S> {
+            /// Released name of [`Self::reconcile`].
+            #[doc(hidden)]
+            pub fn turn(&mut self, now_ms: u64) -> Result<bool, JournalError> {
+                self.reconcile(now_ms)
+            }
+        }
         impl Worker {
             /// Released name of [`Self::live_runs`].
             #[doc(hidden)]

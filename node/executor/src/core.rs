@@ -1,8 +1,8 @@
 //! The executor's reconciliation logic, free of threads and clocks so that it can be simulated.
 //!
-//! Each [`Core::turn`] is one reconciliation pass: it compares desired and actual state, journals its intent, acts, and
-//! forwards node lease renewals to the supervisors. Turns are idempotent, because every step is derived from the
-//! remaining difference.
+//! Each [`Core::reconcile`] is one pass: it compares desired and actual state, journals its intent, acts, and forwards
+//! node lease renewals to the supervisors. Turns are idempotent, because every step is derived from the remaining
+//! difference.
 
 mod launches;
 mod queued;
@@ -36,9 +36,9 @@ const EXPIRY_SLACK_MS: u64 = 1_000;
 const ORPHAN_SCAN_MS: u64 = 10_000;
 /// The interval on an idle node, which cannot produce new orphans. A scan reads all of `/proc`.
 const IDLE_ORPHAN_SCAN_MS: u64 = 300_000;
-/// A step can enable another (kill an orphan, spawn, report the start), so a turn repeats the diff. The limit fits such
-/// a chain and keeps the turn from delaying the next renewal. Remaining steps wait for the next turn.
-const ROUNDS_PER_TURN_MAX: usize = 4;
+/// A step can enable another (kill an orphan, spawn, report the start), so a pass repeats the diff. The limit fits such
+/// a chain and keeps the pass from delaying the next renewal. Remaining steps wait for the next pass.
+const ROUNDS_PER_PASS_MAX: usize = 4;
 
 /// The time limits granted by the latest node lease renewal, on the boot clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -77,9 +77,9 @@ pub struct PrepareRequest {
     pub folder: PathBuf,
 }
 
-/// The output of one turn, for the caller to act on.
+/// The output of one pass, for the caller to act on.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Turn {
+pub struct ReconcileOutput {
     /// Commands to propose. Their results show up in the applied state, so no response is needed.
     pub commands: Vec<Command>,
     /// Runs to prepare. The results go into `Inputs::prepared`.
@@ -88,7 +88,7 @@ pub struct Turn {
     pub notes: Vec<String>,
 }
 
-/// The input of one turn.
+/// The input of one pass.
 #[derive(Debug)]
 pub struct Inputs<'a> {
     /// The boot clock.
@@ -220,8 +220,8 @@ impl<P: Processes> Core<P> {
 
     /// Runs one reconciliation pass. An error means a disk fault: the daemon must stop, while the supervisors keep
     /// running.
-    pub fn turn(&mut self, inputs: Inputs<'_>) -> Result<Turn, JournalError> {
-        let mut turn = Turn::default();
+    pub fn reconcile(&mut self, inputs: Inputs<'_>) -> Result<ReconcileOutput, JournalError> {
+        let mut pass = ReconcileOutput::default();
         let permitted = inputs
             .authority
             .permit_until_ms
@@ -239,12 +239,12 @@ impl<P: Processes> Core<P> {
         self.ready.retain(|run| is_next_attempt(inputs.duties, *run));
         let exhausted = inputs.authority.exhausted(inputs.now_ms);
         let mut slots = self.launch_slots(inputs.now_ms);
-        for _ in 0..ROUNDS_PER_TURN_MAX {
+        for _ in 0..ROUNDS_PER_PASS_MAX {
             let steps = self.steps(inputs.duties, permitted, &exhausted);
             self.reported.retain(|step, _| steps.contains(step));
             let mut acted = false;
             for step in &steps {
-                acted |= self.act(step, inputs.authority, inputs.duties, inputs.now_ms, &mut turn)?;
+                acted |= self.act(step, inputs.authority, inputs.duties, inputs.now_ms, &mut pass)?;
             }
             let launched = self.spawn(&steps, slots, inputs.authority, inputs.duties, inputs.now_ms)?;
             slots -= launched;
@@ -253,7 +253,7 @@ impl<P: Processes> Core<P> {
                 break;
             }
         }
-        Ok(turn)
+        Ok(pass)
     }
 
     /// The live runs and the time each has spent frozen, which a lost node reports when it returns.
@@ -401,7 +401,7 @@ impl<P: Processes> Core<P> {
         permit: &RunPermit,
         assignments: &Assignments,
         now_ms: u64,
-        turn: &mut Turn,
+        pass: &mut ReconcileOutput,
     ) -> Result<bool, JournalError> {
         match step {
             Step::Prepare(run) => {
@@ -411,7 +411,7 @@ impl<P: Processes> Core<P> {
                 self.preparing.insert(*run);
                 let fence = assignment.fence(run.epoch, run.attempt);
                 let folder = self.run_dir(*run);
-                turn.prepare.push(PrepareRequest {
+                pass.prepare.push(PrepareRequest {
                     run: *run,
                     fence,
                     work: Arc::clone(&assignment.work),
@@ -422,7 +422,7 @@ impl<P: Processes> Core<P> {
             Step::ReportStarted(run) if self.processes.is_starting(*run) => Ok(false),
             Step::ReportPrepared(_) | Step::ReportStarted(_) | Step::ReportExited(..) => {
                 if self.is_report_due(step, now_ms) {
-                    turn.commands.extend(self.command(step));
+                    pass.commands.extend(self.command(step));
                 }
                 Ok(false)
             }
@@ -456,7 +456,7 @@ impl<P: Processes> Core<P> {
             Step::EndUnknown(name) => {
                 let gone = self.processes.end_unknown(name);
                 let outcome = if gone { "was killed" } else { "could not be killed" };
-                turn.notes.push(format!("orphaned workload {name} {outcome}"));
+                pass.notes.push(format!("orphaned workload {name} {outcome}"));
                 if gone {
                     self.orphans.retain(|other| other != name);
                 }

@@ -62,9 +62,10 @@ impl Runways {
             };
             self.until_ms = state.leases_on(node).into_iter().filter_map(estimate).collect();
         }
-        // A daemon restart is announced as downtime (`quiet_of`) and extends the node's deadlines. They stay extended
-        // briefly after billing resumes.
-        let is_extended = |lease: &Lease| lease.status == LeaseStatus::Active && state.quiet_of(node).is_some();
+        // A daemon restart is announced as downtime (`restart_grace_end`) and extends the node's deadlines. They stay
+        // extended briefly after billing resumes.
+        let is_extended =
+            |lease: &Lease| lease.status == LeaseStatus::Active && state.restart_grace_end(node).is_some();
         for (id, until_ms) in &self.until_ms {
             let lease = state.leases.get(id);
             let lease = lease.filter(|lease| may_run_unobserved(lease) || is_extended(lease));

@@ -128,7 +128,7 @@ impl SupervisedProcesses {
     pub fn wait(&self, wake: BorrowedFd<'_>, timeout_ms: u16) {
         let fds = self.links.values().map(SupervisorLink::pidfd).chain([wake]);
         let mut fds: Vec<PollFd<'_>> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-        // The result does not matter, because the next turn checks everything.
+        // The result does not matter, because the next pass checks everything.
         let _ = poll(&mut fds, PollTimeout::from(timeout_ms));
     }
 
@@ -274,7 +274,7 @@ impl SupervisedProcesses {
         let now_ms = clock::boot_ms();
         let is_busy = self.launching.contains_key(&run) || !self.has_file(run, SOCKET_FILE);
         if !is_busy && matches!(request, RunRequest::Stop { grace_ms: 1.. }) {
-            // The core repeats the stop on every turn.
+            // The core repeats the stop on every pass.
             return;
         }
         let first_ms = if is_busy { now_ms + FORCE_AFTER_MS } else { now_ms };

@@ -1,7 +1,6 @@
 //! The executor's thread, which runs a [`Reconciler`] in a loop.
 //!
-//! One reconciliation pass is called a turn. The loop is not an async task, because it blocks on fsync and on
-//! supervisors.
+//! The loop is not an async task, because it blocks on fsync and on supervisors.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -20,18 +19,18 @@ use holdfast_proto::id::{DeviceId, NodeId};
 use holdfast_storage::machine::State;
 
 use crate::assignment::{Assignments, RunKey};
-use crate::core::{Core, Inputs, PrepareRequest, RunPermit, Turn};
+use crate::core::{Core, Inputs, PrepareRequest, ReconcileOutput, RunPermit};
 use crate::journal::JournalError;
 use crate::processes::Processes;
 use crate::run_time::{Reporter, measured};
 use crate::runway::Runways;
 use crate::supervised::SupervisedProcesses;
 
-/// Maximum time between turns, which drive permit expiry, orphan scans and report retries.
-const TURN_EVERY_MS: u16 = 200;
-/// The maximum on a node without runs or assignments, where turns only scan for orphans.
-const IDLE_TURN_EVERY_MS: u16 = 1_000;
-/// Pause between turns while many launches are in progress, so that their results share a turn and its syncs.
+/// Maximum time between passes, which drive permit expiry, orphan scans and report retries.
+const PASS_EVERY_MS: u16 = 200;
+/// The maximum on a node without runs or assignments, where passes only scan for orphans.
+const IDLE_PASS_EVERY_MS: u16 = 1_000;
+/// Pause between passes while many launches are in progress, so that their results share a pass and its syncs.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// How long a stopping daemon waits for its launches. One that has no supervisor by then is retried as a new attempt.
 const DRAIN_MS: u64 = 2_000;
@@ -49,7 +48,7 @@ pub trait WorkerContext: Send + 'static {
         None
     }
 
-    /// Tracks planned daemon restarts, which extend fencing deadlines. Called after each turn under a valid node lease.
+    /// Tracks planned daemon restarts, which extend fencing deadlines. Called after each pass under a valid node lease.
     /// `shorten` caps all workloads' deadlines at a boot-clock time, and returns whether every supervisor confirmed it.
     #[doc(hidden)]
     fn follow_restarts(&mut self, _shorten: &mut dyn FnMut(u64) -> bool) {}
@@ -81,7 +80,7 @@ impl PrepareCallback {
     }
 }
 
-/// Triggers an immediate turn, as after a renewal or a change in the applied state.
+/// Triggers an immediate pass, as after a renewal or a change in the applied state.
 #[derive(Clone)]
 pub struct Waker(Arc<dyn Fn() + Send + Sync>);
 
@@ -97,7 +96,7 @@ impl Waker {
     }
 }
 
-/// Connects the core to the node: gathers each turn's inputs and dispatches its outputs. It has no thread or clock, so
+/// Connects the core to the node: gathers each pass's inputs and dispatches its outputs. It has no thread or clock, so
 /// the simulator can drive it too.
 pub struct Reconciler<P, S> {
     core: Core<P>,
@@ -111,7 +110,7 @@ pub struct Reconciler<P, S> {
 }
 
 impl<P: Processes, S: WorkerContext> Reconciler<P, S> {
-    /// Creates a reconciler. `waker` must make the caller run another turn.
+    /// Creates a reconciler. `waker` must make the caller run another pass.
     pub fn new(core: Core<P>, context: S, waker: Waker) -> Self {
         let (results, prepared) = channel();
         Self {
@@ -131,11 +130,11 @@ impl<P: Processes, S: WorkerContext> Reconciler<P, S> {
         &mut self.core
     }
 
-    /// Runs one turn. Returns whether the node has any assignments or runs.
+    /// Runs one pass. Returns whether the node has any assignments or runs.
     ///
     /// # Errors
     /// A disk fault, after which the daemon must stop.
-    pub fn turn(&mut self, now_ms: u64) -> Result<bool, JournalError> {
+    pub fn reconcile(&mut self, now_ms: u64) -> Result<bool, JournalError> {
         // Read the permit first, so that the assignments include the commit index that its renewal carries.
         let mut permit = self.context.authority(now_ms);
         let runs: Vec<RunKey> = self.core.actual().keys().copied().collect();
@@ -151,11 +150,11 @@ impl<P: Processes, S: WorkerContext> Reconciler<P, S> {
             duties: &assignments,
             prepared,
         };
-        let Turn {
+        let ReconcileOutput {
             mut commands,
             prepare,
             notes: warnings,
-        } = self.core.turn(inputs)?;
+        } = self.core.reconcile(inputs)?;
         let context = &self.context;
         let computed_ms = |device| context.computed_ms(device);
         let kill_warnings = self
@@ -268,7 +267,7 @@ impl Worker {
         self.live_runs.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The devices that had a running workload in the last turn.
+    /// The devices that had a running workload in the last pass.
     pub fn busy_devices(&self) -> BusyDevices {
         self.busy_devices.clone()
     }
@@ -315,24 +314,24 @@ struct WorkerLoop<S> {
 impl<S: WorkerContext> WorkerLoop<S> {
     fn run(&mut self) -> Result<(), JournalError> {
         while !self.stopping.load(Ordering::Relaxed) {
-            let wait_ms = self.turn()?;
+            let wait_ms = self.reconcile()?;
             self.wait(wait_ms);
         }
         let until_ms = self.clock.boot_ms() + DRAIN_MS;
         while self.reconciler.core().drain_launches() && self.clock.boot_ms() < until_ms {
-            self.wait(TURN_EVERY_MS);
-            self.turn()?;
+            self.wait(PASS_EVERY_MS);
+            self.reconcile()?;
         }
         Ok(())
     }
 
-    /// Returns how long the next turn can wait.
-    fn turn(&mut self) -> Result<u16, JournalError> {
-        let result = self.reconciler.turn(self.clock.boot_ms());
+    /// Returns how long the next pass can wait.
+    fn reconcile(&mut self) -> Result<u16, JournalError> {
+        let result = self.reconciler.reconcile(self.clock.boot_ms());
         *self.live_runs.lock().unwrap_or_else(PoisonError::into_inner) = self.reconciler.core().live_runs();
         let has_work =
             result.inspect_err(|error| tracing::error!(%error, "executor stopping: cannot write its journal"))?;
-        Ok(if has_work { TURN_EVERY_MS } else { IDLE_TURN_EVERY_MS })
+        Ok(if has_work { PASS_EVERY_MS } else { IDLE_PASS_EVERY_MS })
     }
 
     fn wait(&mut self, timeout_ms: u16) {

@@ -105,7 +105,7 @@ impl Pass {
         let hold_owner = state.leases.get(&held.hold.lease);
         let is_preemptible =
             hold_owner.is_some_and(|hold_owner| state.yields_after(lease, hold_owner.precedence()).is_some());
-        if state.had_place(lease) && lease.requested.terms.plan != Plan::Spot && !is_preemptible {
+        if state.was_placed_before(lease) && lease.requested.terms.plan != Plan::Spot && !is_preemptible {
             return place(state, &mut self.cache.capacity, &mut self.limits, lease, stamp);
         }
         let outside = place(state, &mut held.outside, &mut self.limits, lease, stamp);

@@ -11,14 +11,14 @@ use holdfast_storage::machine::state::{Lease, queue_class};
 
 use crate::REPROPOSE_MS;
 
-/// Whether the replacement of an ended instance will be queued ahead of a waiting lease. `had_place` means that a
-/// lease has been placed before, which ranks it ahead of new ones.
+/// Whether the replacement of an ended instance will be queued ahead of a waiting lease. `was_placed_before` means that
+/// a lease has been placed before, which ranks it ahead of new ones.
 pub(crate) fn is_queued_ahead(state: &State, ended: &Lease, waiting: &Lease) -> bool {
     let class = |lease: &Lease| {
         queue_class(
             lease.precedence().plan,
             lease.precedence().priority,
-            state.had_place(lease),
+            state.was_placed_before(lease),
         )
     };
     class(ended) < class(waiting)

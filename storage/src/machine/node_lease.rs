@@ -52,7 +52,7 @@ impl State {
     /// Returns the end of a node's announced downtime, during which its workloads may run without a renewal. The time
     /// may be in the past; `None` once the node has ended the downtime.
     #[must_use]
-    pub fn quiet_of(&self, node: NodeId) -> Option<Timestamp> {
+    pub fn restart_grace_end(&self, node: NodeId) -> Option<Timestamp> {
         let extended = self.fields_of(&Entity::Node(node)).extended_until;
         let announced = self.nodes.get(&node)?.quiet_until;
         announced.max(extended.filter(|until| until.0 > 0))

@@ -190,7 +190,7 @@ impl State {
     fn push_aged(&self, class: u16, now: Timestamp, order: &mut Order) -> (LeaseId, bool) {
         let first = LeaseId { cell: 0, index: 0 };
         for ((other, id), ()) in self.index.waiting.iter_from(&(class, first)) {
-            let aged = |lease: &Arc<Lease>| self.had_place(lease) || now.since(lease.requested_at).0 >= AGED_MS;
+            let aged = |lease: &Arc<Lease>| self.was_placed_before(lease) || now.since(lease.requested_at).0 >= AGED_MS;
             if *other != class || !self.leases.get(id).is_some_and(aged) {
                 return (if *other == class { *id } else { NEXT }, true);
             }

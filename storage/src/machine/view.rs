@@ -162,8 +162,8 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn restarting_with_workloads(&self, time: Timestamp) -> Option<&Arc<Node>> {
-        // `quiet_of` is the end of the restart grace period, including any extension (`extended_until`).
-        // Every replica calls this after each state change, so avoid `quiet_of`'s two lookups per node.
+        // `restart_grace_end` is the end of the restart grace period, including any extension (`extended_until`).
+        // Every replica calls this after each state change, so avoid `restart_grace_end`'s two lookups per node.
         let is_any_extended = self
             .fields
             .iter_from(&Entity::Node(NodeId(0)))
@@ -171,7 +171,9 @@ impl State {
             .any(|(_, fields)| fields.extended_until > Some(time));
         self.present_nodes()
             .filter(|node| is_any_extended || node.quiet_until > Some(time))
-            .find(|node| self.quiet_of(node.spec.node) > Some(time) && !self.leases_on(node.spec.node).is_empty())
+            .find(|node| {
+                self.restart_grace_end(node.spec.node) > Some(time) && !self.leases_on(node.spec.node).is_empty()
+            })
     }
 
     /// Returns a node's devices in order, including unhealthy and missing ones.

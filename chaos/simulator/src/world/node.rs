@@ -245,7 +245,7 @@ impl Executor {
         let supervisors = machine.supervisors.clone();
         let mut assignment_changes = self.live.source.arranged();
         loop {
-            let has_work = reconciler.turn(machine.clock.boot_ms());
+            let has_work = reconciler.reconcile(machine.clock.boot_ms());
             *lock(&self.workloads) = reconciler.core().live_runs();
             let wait = match has_work {
                 Ok(true) => RECONCILE_INTERVAL,

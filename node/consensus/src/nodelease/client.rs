@@ -290,7 +290,7 @@ impl LeaseClient {
         self.responsive = Some(from);
         match reply {
             Reply::Renewed(renewed) => {
-                let was_expired = !self.in_force(now_ms);
+                let was_expired = !self.has_valid_lease(now_ms);
                 if !self.on_renewal(now_ms, renewed) {
                     return Vec::new();
                 }
@@ -395,7 +395,7 @@ impl LeaseClient {
 
     /// Whether any renewal, of any generation, is unexpired.
     #[must_use]
-    pub fn in_force(&self, now_ms: u64) -> bool {
+    pub fn has_valid_lease(&self, now_ms: u64) -> bool {
         self.renewals.iter().any(|renewal| now_ms < renewal.until_ms)
     }
 
@@ -438,7 +438,7 @@ impl LeaseClient {
 
     /// Cancels the quiet time and returns the deadline based on renewals alone.
     #[doc(hidden)]
-    pub fn end_quiet(&mut self) -> Option<u64> {
+    pub fn end_restart_grace(&mut self) -> Option<u64> {
         self.restart_deadline_ms = None;
         self.deadline_ms
     }

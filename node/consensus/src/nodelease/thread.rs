@@ -257,8 +257,8 @@ impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
     }
 
     /// Whether any renewal is unexpired.
-    pub fn in_force(&self) -> bool {
-        self.lock().client.in_force(self.clock.boot_ms())
+    pub fn has_valid_lease(&self) -> bool {
+        self.lock().client.has_valid_lease(self.clock.boot_ms())
     }
 
     /// Returns when each workload lease must end regardless of its isolation policy, on the boot clock.
@@ -291,8 +291,8 @@ impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
 
     /// Cancels the quiet time and returns the deadline based on renewals alone.
     #[doc(hidden)]
-    pub fn end_quiet(&self) -> Option<u64> {
-        self.lock().client.end_quiet()
+    pub fn end_restart_grace(&self) -> Option<u64> {
+        self.lock().client.end_restart_grace()
     }
 
     /// Returns the cluster time of `node`'s last renewal request to this replica or, if later, the time at which
@@ -590,7 +590,7 @@ async fn run<S: LeaseHost, RT: AsyncRuntime>(
         }
         let wake = driver.run_timers(tick_due, inbox.is_empty());
         // A learner runs no failure detector, so while its lease is valid it wakes only to renew.
-        let is_idle = !leadership.leads && !leadership.voters.contains(&driver.node) && driver.in_force();
+        let is_idle = !leadership.leads && !leadership.voters.contains(&driver.node) && driver.has_valid_lease();
         let latest_ms = tick_ms + u64::from(is_idle) * driver.timing.renew_every_ms;
         wait = Duration::from_millis(wake.min(latest_ms).saturating_sub(driver.clock.boot_ms()));
     }

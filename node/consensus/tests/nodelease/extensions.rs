@@ -93,7 +93,7 @@ fn a_lagging_replica_does_not_lengthen_its_lease() {
 fn deadlines_are_shortened_before_a_quiet_period_ends() {
     let scenario = |world: &mut World| {
         restart(world);
-        world.end_quiet(0);
+        world.end_restart_grace(0);
         assert!(partition_until_lost(world) < 6_000, "it fails over in the usual time");
     };
     assert_no_violations(scenario);
@@ -116,7 +116,7 @@ fn a_node_that_fails_in_its_quiet_period_is_unreachable_at_once_and_lost_later()
 fn a_delayed_command_does_not_end_a_later_quiet_period() {
     let scenario = |world: &mut World| {
         world.start_quiet(0);
-        world.end_quiet(0);
+        world.end_restart_grace(0);
         world.advance(1_000);
         world.start_quiet(0);
         world.release(|packet| matches!(packet, Packet::Proposal { .. }));

@@ -291,6 +291,6 @@ fn assert_survives_five_leader_changes(mut run: Run) {
         run.advance(3_000);
     }
     assert_eq!(run.marked_down, []);
-    assert!(run.clients.iter().all(|client| client.in_force(run.now_ms)));
+    assert!(run.clients.iter().all(|client| client.has_valid_lease(run.now_ms)));
     assert!(run.min_remaining_ms > 0, "a node lease expired");
 }

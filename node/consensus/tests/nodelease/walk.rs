@@ -82,7 +82,7 @@ fn random_lease_extension(world: &mut World, random: &mut Random) {
     match random.below(40) {
         0 | 1 => world.wan ^= true,
         2..6 => world.start_quiet(node),
-        6..26 => world.end_quiet(node),
+        6..26 => world.end_restart_grace(node),
         _ => {}
     }
 }

@@ -289,8 +289,8 @@ impl Cluster {
         );
     }
 
-    /// Runs one turn on a node and applies its proposals. Returns whether it made any.
-    fn turn(&mut self, node: NodeId) -> bool {
+    /// Runs one pass on a node and applies its proposals. Returns whether it made any.
+    fn reconcile(&mut self, node: NodeId) -> bool {
         let state = self.machine.state().clone();
         let host = self.nodes.get_mut(&node).unwrap();
         let record = state.nodes.get(&node).unwrap();
@@ -309,25 +309,25 @@ impl Cluster {
             duties: &assigned,
             prepared: Vec::new(),
         };
-        let mut turn = host.core.turn(inputs).unwrap();
-        if !turn.prepare.is_empty() {
-            let prepared = turn.prepare.iter().map(|request| (request.run, Ok(()))).collect();
+        let mut pass = host.core.reconcile(inputs).unwrap();
+        if !pass.prepare.is_empty() {
+            let prepared = pass.prepare.iter().map(|request| (request.run, Ok(()))).collect();
             let inputs = Inputs {
                 now_ms: self.now_ms,
                 authority: &permit,
                 duties: &assigned,
                 prepared,
             };
-            turn.commands.extend(host.core.turn(inputs).unwrap().commands);
+            pass.commands.extend(host.core.reconcile(inputs).unwrap().commands);
         }
-        let busy = !turn.commands.is_empty();
-        for command in turn.commands {
+        let busy = !pass.commands.is_empty();
+        for command in pass.commands {
             self.apply_as_node(node, command);
         }
         busy
     }
 
-    /// Runs turns on all nodes until none proposes anything.
+    /// Runs passes on all nodes until none proposes anything.
     fn settle(&mut self) {
         self.events.clear();
         while self
@@ -336,7 +336,7 @@ impl Cluster {
             .copied()
             .collect::<Vec<_>>()
             .into_iter()
-            .fold(false, |busy, n| self.turn(n) | busy)
+            .fold(false, |busy, n| self.reconcile(n) | busy)
         {}
     }
 
@@ -510,10 +510,10 @@ fn daemon_crash_between_accept_and_spawn_starts_a_new_attempt() {
     let mut cluster = Cluster::new();
     let lease = cluster.lease(2);
     cluster.place(lease, 1, &[2, 3]);
-    cluster.turn(NodeId(2));
+    cluster.reconcile(NodeId(2));
     // Node 3 prepares, so the attempt is accepted. Node 3 spawns it, but node 2 crashes first.
-    cluster.turn(NodeId(3));
-    cluster.turn(NodeId(3));
+    cluster.reconcile(NodeId(3));
+    cluster.reconcile(NodeId(3));
     assert_eq!(cluster.status(lease), LeaseStatus::Starting);
     assert_eq!(cluster.processes(3).runs[&run(lease, 1, 1)], RUNNING);
     cluster.restart(NodeId(2), Incarnation(21));

@@ -4,7 +4,7 @@
 use holdfast_proto::id::{DeviceId, Epoch, FencingToken, NodeId};
 use holdfast_storage::disk::memory::{Faults, MemoryDisk};
 
-use super::launches::{LAUNCHES_MAX, LAUNCHES_PER_TURN, SLOW_LAUNCH_MS};
+use super::launches::{LAUNCHES_MAX, LAUNCHES_PER_PASS, SLOW_LAUNCH_MS};
 use super::*;
 use crate::assignment::{GpuFraction, RankStatus};
 use crate::diff::tests::rank_spec;
@@ -165,13 +165,13 @@ impl Fixture {
         self.assignments.members.get_mut(&(LEASE, Epoch(3))).unwrap()
     }
 
-    fn turn(&mut self) -> Turn {
-        self.turn_with(Vec::new())
+    fn reconcile(&mut self) -> ReconcileOutput {
+        self.reconcile_with(Vec::new())
     }
 
-    fn turn_with(&mut self, prepared: Vec<(RunKey, Result<(), String>)>) -> Turn {
+    fn reconcile_with(&mut self, prepared: Vec<(RunKey, Result<(), String>)>) -> ReconcileOutput {
         self.core
-            .turn(Inputs {
+            .reconcile(Inputs {
                 now_ms: self.now_ms,
                 authority: &self.permit,
                 duties: &self.assignments,
@@ -229,14 +229,14 @@ fn started() -> Command {
 fn lease_runs_from_placement_to_garbage_collection() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle);
-    let turn = fixture.turn();
+    let pass = fixture.reconcile();
     assert_eq!(
-        (turn.prepare.len(), turn.prepare[0].run, turn.commands),
+        (pass.prepare.len(), pass.prepare[0].run, pass.commands),
         (1, run(3, 1), Vec::new())
     );
-    assert_eq!(fixture.turn(), Turn::default(), "it is prepared once");
+    assert_eq!(fixture.reconcile(), ReconcileOutput::default(), "it is prepared once");
 
-    let turn = fixture.turn_with(vec![(run(3, 1), Ok(()))]);
+    let pass = fixture.reconcile_with(vec![(run(3, 1), Ok(()))]);
     let prepared = Command::ReportPrepared {
         lease: LEASE,
         epoch: Epoch(3),
@@ -244,42 +244,42 @@ fn lease_runs_from_placement_to_garbage_collection() {
         node: NodeId(1),
         incarnation: ME,
     };
-    assert_eq!(turn.commands, [prepared]);
+    assert_eq!(pass.commands, [prepared]);
     fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle).prepared = Some(ME);
-    assert_eq!(fixture.turn(), Turn::default());
+    assert_eq!(fixture.reconcile(), ReconcileOutput::default());
 
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.reconcile().commands, [started()]);
     assert_eq!(fixture.calls(), ["launch 0-42-e3-a1 until 4000"]);
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
-    assert_eq!(fixture.turn(), Turn::default());
+    assert_eq!(fixture.reconcile(), ReconcileOutput::default());
 
     fixture.permit.deadline_ms = Some(4_500);
-    fixture.turn();
+    fixture.reconcile();
     assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4500"]);
 
     fixture.assign(PlacementStatus::Ending, 1, RankStatus::Started);
-    fixture.turn();
+    fixture.reconcile();
     assert_eq!(fixture.calls(), ["stop 0-42-e3-a1 30000"]);
     assert_eq!(
-        (fixture.turn(), fixture.calls()),
-        (Turn::default(), Vec::new()),
+        (fixture.reconcile(), fixture.calls()),
+        (ReconcileOutput::default(), Vec::new()),
         "the stop is sent once"
     );
     fixture
         .core
         .processes()
         .set(run(3, 1), ObservedState::Ended(Exit::Stopped));
-    assert_eq!(fixture.turn().commands, [exited(Exit::Stopped)]);
+    assert_eq!(fixture.reconcile().commands, [exited(Exit::Stopped)]);
 
     fixture.assignments.members.clear();
     assert_eq!(
-        (fixture.turn(), fixture.calls()),
-        (Turn::default(), Vec::new()),
+        (fixture.reconcile(), fixture.calls()),
+        (ReconcileOutput::default(), Vec::new()),
         "its output may still be read"
     );
     fixture.assignments.remembered.clear();
-    fixture.turn();
+    fixture.reconcile();
     assert_eq!(fixture.calls(), ["discard 0-42-e3-a1"]);
     assert!(fixture.core.actual().is_empty());
 }
@@ -299,32 +299,32 @@ fn immediate_exit_is_reported_after_its_start() {
         } else {
             exited(Exit::Code(code))
         };
-        assert_eq!(fixture.turn().commands, std::slice::from_ref(&first));
+        assert_eq!(fixture.reconcile().commands, std::slice::from_ref(&first));
         fixture.now_ms += 100;
         assert_eq!(
-            fixture.turn(),
-            Turn::default(),
+            fixture.reconcile(),
+            ReconcileOutput::default(),
             "the exit waits until the start is applied"
         );
 
         fixture.restart(Incarnation(8));
-        assert_eq!(fixture.turn().commands, [first], "also after a restart");
+        assert_eq!(fixture.reconcile().commands, [first], "also after a restart");
         if reports_start {
             fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
-            assert_eq!(fixture.turn().commands, [exited(Exit::Code(code))]);
+            assert_eq!(fixture.reconcile().commands, [exited(Exit::Code(code))]);
         }
     }
     // A run that was observed running has started, even if it exits with 127.
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.reconcile().commands, [started()]);
     fixture
         .core
         .processes()
         .set(run(3, 1), ObservedState::Ended(Exit::Code(127)));
-    assert_eq!(fixture.turn(), Turn::default());
+    assert_eq!(fixture.reconcile(), ReconcileOutput::default());
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
-    assert_eq!(fixture.turn().commands, [exited(Exit::Code(127))]);
+    assert_eq!(fixture.reconcile().commands, [exited(Exit::Code(127))]);
 }
 
 #[test]
@@ -345,9 +345,12 @@ fn expired_lease_is_neither_launched_nor_reported_as_failed() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
     fixture.permit.run_until_ms.insert(LEASE, fixture.now_ms);
-    assert_eq!((fixture.turn(), fixture.calls()), (Turn::default(), Vec::new()));
+    assert_eq!(
+        (fixture.reconcile(), fixture.calls()),
+        (ReconcileOutput::default(), Vec::new())
+    );
     fixture.permit.run_until_ms.insert(LEASE, fixture.now_ms + 1);
-    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.reconcile().commands, [started()]);
 }
 
 #[test]
@@ -356,7 +359,7 @@ fn unapplied_report_is_retried_with_exponential_backoff() {
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
     let mut sent_ms = Vec::new();
     for _ in 0..3_000 {
-        if !fixture.turn().commands.is_empty() {
+        if !fixture.reconcile().commands.is_empty() {
             sent_ms.push(fixture.now_ms - 1_000);
         }
         fixture.now_ms += 20;
@@ -369,25 +372,25 @@ fn unapplied_report_is_retried_with_exponential_backoff() {
 fn failed_preparation_is_reported_and_consumes_its_attempt() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle);
-    fixture.turn();
-    let turn = fixture.turn_with(vec![(run(3, 1), Err("driver 470 is too old".into()))]);
+    fixture.reconcile();
+    let pass = fixture.reconcile_with(vec![(run(3, 1), Err("driver 470 is too old".into()))]);
     assert_eq!(
-        turn.commands,
+        pass.commands,
         [exited(Exit::LaunchFailed("driver 470 is too old".into()))]
     );
     fixture.assign(PlacementStatus::Waiting, 1, RankStatus::Exited);
-    assert_eq!(fixture.turn().prepare[0].run, run(3, 2));
+    assert_eq!(fixture.reconcile().prepare[0].run, run(3, 2));
 }
 
 #[test]
 fn stale_preparation_result_is_dropped() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Waiting, 0, RankStatus::Idle);
-    fixture.turn();
+    fixture.reconcile();
     fixture.assign(PlacementStatus::Ending, 0, RankStatus::Idle);
     assert_eq!(
-        fixture.turn_with(vec![(run(3, 1), Err("late".into()))]),
-        Turn::default()
+        fixture.reconcile_with(vec![(run(3, 1), Err("late".into()))]),
+        ReconcileOutput::default()
     );
     assert!(fixture.core.actual().is_empty());
 }
@@ -396,26 +399,30 @@ fn stale_preparation_result_is_dropped() {
 fn restarted_daemon_adopts_runs_but_never_respawns_them() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-    fixture.turn();
+    fixture.reconcile();
     fixture.restart(Incarnation(8));
     fixture.permit.permit_until_ms = None;
     fixture.permit.deadline_ms = None;
-    assert_eq!(fixture.turn(), Turn::default(), "without a renewal nothing is adopted");
+    assert_eq!(
+        fixture.reconcile(),
+        ReconcileOutput::default(),
+        "without a renewal nothing is adopted"
+    );
     fixture.permit = RunPermit {
         permit_until_ms: Some(4_000),
         deadline_ms: Some(4_000),
         ..Default::default()
     };
-    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.reconcile().commands, [started()]);
     assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4000"]);
 
     // After a crash between journaling and launching, the run is reported as vanished.
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-    fixture.turn();
+    fixture.reconcile();
     fixture.core.processes().runs.clear();
     fixture.restart(Incarnation(8));
-    assert_eq!(fixture.turn().commands, [exited(Exit::Vanished)]);
+    assert_eq!(fixture.reconcile().commands, [exited(Exit::Vanished)]);
     assert!(fixture.calls().is_empty());
 }
 
@@ -427,14 +434,14 @@ fn journaled_exit_is_reported_unchanged_after_every_restart() {
         .core
         .processes()
         .set(run(3, 1), ObservedState::Ended(Exit::Code(5)));
-    assert_eq!(fixture.turn().commands, [exited(Exit::Code(5))]);
+    assert_eq!(fixture.reconcile().commands, [exited(Exit::Code(5))]);
     for incarnation in 8..11 {
         // The run's directory is lost, but the journal survives.
         fixture.core.processes().runs.clear();
         fixture.restart(Incarnation(incarnation));
         fixture.permit.permit_until_ms = None;
         assert_eq!(
-            fixture.turn().commands,
+            fixture.reconcile().commands,
             [exited(Exit::Code(5))],
             "the exit is reported even without a node lease"
         );
@@ -463,8 +470,8 @@ fn no_exit_report_is_dropped_during_an_outage() {
             .processes()
             .set(run_of(index), ObservedState::Ended(Exit::Code(0)));
     }
-    let reported = |turn: Turn| {
-        let leases = turn.commands.iter().filter_map(|command| match command {
+    let reported = |pass: ReconcileOutput| {
+        let leases = pass.commands.iter().filter_map(|command| match command {
             Command::ReportExited { lease, .. } => Some(lease.index),
             _ => None,
         });
@@ -473,28 +480,28 @@ fn no_exit_report_is_dropped_during_an_outage() {
     let all: BTreeSet<u64> = (1..=LEASES).collect();
     // With no leader, these proposals are lost. The daemon also crashes in between.
     fixture.permit.permit_until_ms = None;
-    assert_eq!(reported(fixture.turn()), all);
+    assert_eq!(reported(fixture.reconcile()), all);
     fixture.restart(Incarnation(8));
     fixture.permit.permit_until_ms = None;
-    assert_eq!(reported(fixture.turn()), all);
+    assert_eq!(reported(fixture.reconcile()), all);
     // All reports but one have been applied.
     fixture.assignments.members.retain(|(lease, _), _| lease.index == 7);
     fixture.now_ms += REPORT_BACKOFF_MS_MAX;
-    assert_eq!(reported(fixture.turn()), BTreeSet::from([7]));
+    assert_eq!(reported(fixture.reconcile()), BTreeSet::from([7]));
 }
 
 #[test]
 fn renewal_thaws_a_frozen_run_and_frozen_time_is_tracked() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-    fixture.turn();
+    fixture.reconcile();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
     fixture.calls();
     fixture.core.processes().set(run(3, 1), FROZEN);
     fixture.now_ms = 4_000;
     assert_eq!(
-        (fixture.turn(), fixture.calls()),
-        (Turn::default(), Vec::new()),
+        (fixture.reconcile(), fixture.calls()),
+        (ReconcileOutput::default(), Vec::new()),
         "the permit has expired"
     );
     assert_eq!(fixture.core.live_runs()[0].frozen, Span(70));
@@ -503,7 +510,7 @@ fn renewal_thaws_a_frozen_run_and_frozen_time_is_tracked() {
         deadline_ms: Some(8_000),
         ..Default::default()
     };
-    fixture.turn();
+    fixture.reconcile();
     assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 8000", "thaw 0-42-e3-a1 8000"]);
 }
 
@@ -512,10 +519,10 @@ fn orphan_is_killed_logged_and_reported_as_vanished() {
     let mut fixture = Fixture::new();
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
     fixture.core.processes().orphans = vec![run(3, 1).to_string()];
-    let turn = fixture.turn();
-    assert_eq!(turn.notes, ["orphaned workload 0-42-e3-a1 was killed"]);
+    let pass = fixture.reconcile();
+    assert_eq!(pass.notes, ["orphaned workload 0-42-e3-a1 was killed"]);
     assert_eq!(
-        (turn.commands, fixture.calls()),
+        (pass.commands, fixture.calls()),
         (vec![exited(Exit::Vanished)], vec!["end 0-42-e3-a1".to_owned()])
     );
 }
@@ -532,7 +539,7 @@ fn nothing_is_spawned_when_the_journal_cannot_be_written() {
     assert!(
         fixture
             .core
-            .turn(Inputs {
+            .reconcile(Inputs {
                 now_ms: 1_000,
                 authority: permit,
                 duties: assignments,
@@ -555,10 +562,10 @@ fn many_launches_are_spread_over_turns_so_that_renewals_get_through() {
             .members
             .insert((LeaseId { cell: 0, index }, Epoch(1)), assignment.clone());
     }
-    fixture.turn();
-    assert_eq!(fixture.calls().len(), LAUNCHES_PER_TURN);
-    fixture.turn();
-    fixture.turn();
+    fixture.reconcile();
+    assert_eq!(fixture.calls().len(), LAUNCHES_PER_PASS);
+    fixture.reconcile();
+    fixture.reconcile();
     assert_eq!(fixture.core.actual().len(), 21);
 }
 
@@ -567,21 +574,25 @@ fn a_launch_in_progress_is_renewed_and_then_stopped_with_its_grace() {
     let mut fixture = Fixture::new();
     fixture.core.processes().is_slow = true;
     fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-    assert_eq!(fixture.turn(), Turn::default());
+    assert_eq!(fixture.reconcile(), ReconcileOutput::default());
     fixture.permit.deadline_ms = Some(4_500);
-    fixture.turn();
+    fixture.reconcile();
     assert_eq!(
         fixture.calls(),
         ["launch 0-42-e3-a1 until 4000", "deadline 0-42-e3-a1 4500"]
     );
 
     fixture.assign(PlacementStatus::Ending, 1, RankStatus::Accepted(ME));
-    assert_eq!(fixture.turn(), Turn::default(), "it may execute, so it keeps its GPUs");
+    assert_eq!(
+        fixture.reconcile(),
+        ReconcileOutput::default(),
+        "it may execute, so it keeps its GPUs"
+    );
     assert_eq!(fixture.calls(), ["stop 0-42-e3-a1 30000"]);
 
     // The program had started, so neither request reached it.
     fixture.core.processes().set(run(3, 1), RUNNING);
-    assert_eq!(fixture.turn().commands, [started()]);
+    assert_eq!(fixture.reconcile().commands, [started()]);
     assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4500", "stop 0-42-e3-a1 30000"]);
 }
 
@@ -592,13 +603,13 @@ fn a_slow_container_is_renewed_but_not_reported_as_started() {
         let mut fixture = Fixture::new();
         fixture.core.processes().is_starting = true;
         fixture.assign(PlacementStatus::Current, 1, RankStatus::Accepted(ME));
-        assert_eq!(fixture.turn(), Turn::default());
+        assert_eq!(fixture.reconcile(), ReconcileOutput::default());
         fixture.permit.deadline_ms = Some(4_500);
-        assert_eq!(fixture.turn(), Turn::default());
+        assert_eq!(fixture.reconcile(), ReconcileOutput::default());
         assert_eq!(fixture.calls()[1], "deadline 0-42-e3-a1 4500");
         fixture.core.processes().is_starting = false;
         fixture.core.processes().set(run(3, 1), result);
-        assert_eq!(fixture.turn().commands, [report]);
+        assert_eq!(fixture.reconcile().commands, [report]);
     }
 }
 
@@ -617,13 +628,13 @@ fn slow_launches_release_their_slots() {
     }
     for _ in 0..2 {
         for _ in 0..5 {
-            fixture.turn();
+            fixture.reconcile();
         }
         assert_eq!(fixture.calls().len(), LAUNCHES_MAX);
         fixture.now_ms += SLOW_LAUNCH_MS;
     }
     assert!(fixture.core.drain_launches());
-    fixture.turn();
+    fixture.reconcile();
     assert!(fixture.calls().is_empty());
 }
 
@@ -637,7 +648,7 @@ fn exits_spanning_several_journal_records_survive_a_restart() {
             .processes()
             .set(run(3, attempt), ObservedState::Ended(Exit::Code(0)));
     }
-    fixture.turn();
+    fixture.reconcile();
     fixture.core.processes().runs.clear();
     fixture.restart(Incarnation(8));
     assert_eq!(fixture.core.actual().len(), 2_000);
@@ -698,7 +709,7 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
                 fixture.restart(Incarnation(incarnation));
             }
             let before = fixture.core.processes().runs.clone();
-            fixture.turn();
+            fixture.reconcile();
             for call in fixture.calls().iter().filter(|call| call.starts_with("launch")) {
                 assert!(permitted, "seed {seed}: {call} without a permit");
                 assert_eq!(
@@ -739,7 +750,7 @@ fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
         (work.allocation.devices, work.part) = (vec![gpu], fraction);
         fixture.core.processes().set(run(3, 1), FROZEN);
         fixture.permit.permit_until_ms = None;
-        fixture.turn();
+        fixture.reconcile();
         fixture.calls();
         let mut kills_at = |now_ms, computed_ms| {
             let ended = fixture
@@ -750,7 +761,7 @@ fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
         assert_eq!(
             kills_at(0, Some(3_000)),
             0,
-            "a stalled turn's timestamp is not used as the freeze time"
+            "a stalled pass's timestamp is not used as the freeze time"
         );
         assert_eq!(
             kills_at(1_000, Some(900)),
@@ -774,7 +785,7 @@ fn spinning_kernels_are_spared_for_the_failover_wait() {
     Arc::make_mut(&mut assignment.work).allocation.devices = vec![holdfast_proto::id::DeviceId([1; 16])];
     fixture.core.processes().set(run(3, 1), FROZEN);
     fixture.permit.permit_until_ms = None;
-    fixture.turn();
+    fixture.reconcile();
     // The freeze counts from 1 s, followed by the 14 s failover wait, 5 s to reconnect and a 1 s sample period.
     for (now_ms, killed) in [(0, 0), (1_000, 0), (20_999, 0), (21_000, 1)] {
         let core = &mut fixture.core;

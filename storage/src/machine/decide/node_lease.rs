@@ -31,7 +31,7 @@ pub(super) fn decide(draft: &mut Draft, action: NodeLeaseAction) -> Result<(), R
             let node_state = draft.node(node)?;
             check_incarnation(&node_state, incarnation)?;
             // A delayed command must not end a later announced downtime.
-            if draft.state().quiet_of(node) != Some(until) {
+            if draft.state().restart_grace_end(node) != Some(until) {
                 return Ok(());
             }
             let (index, ends_extension) = (draft.index(), matches!(action, NodeLeaseAction::EndQuiet(..)));

@@ -70,7 +70,7 @@ impl State {
     /// Whether a lease, or the instance that it replaces, has been placed before. Such leases are scheduled ahead of
     /// those awaiting their first placement.
     #[must_use]
-    pub fn had_place(&self, lease: &Lease) -> bool {
+    pub fn was_placed_before(&self, lease: &Lease) -> bool {
         lease.epoch > Epoch(0) || self.lease_fields(lease.id()).replaces.is_some()
     }
 
@@ -143,7 +143,7 @@ impl State {
                 let previous = &lease.requested.request;
                 let is_same_kind =
                     (&request.models, template.lease.terms.plan) == (&previous.models, lease.requested.terms.plan);
-                self.had_place(lease)
+                self.was_placed_before(lease)
                     && is_same_kind
                     && request.devices_max <= previous.devices_max
                     && milli <= self.milli_of(*id)

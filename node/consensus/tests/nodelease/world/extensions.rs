@@ -37,14 +37,14 @@ impl World {
     }
 
     /// Ends the quiet period in the node's replica, if its lease is valid. A duplicate of the command is held back.
-    pub(crate) fn end_quiet(&mut self, node: usize) {
+    pub(crate) fn end_restart_grace(&mut self, node: usize) {
         let now_ms = self.node_ms(node);
         let state = &mut self.nodes[node];
         let renewed = state.client.as_mut().filter(|client| client.permit(now_ms).is_some());
         let Some((client, until)) = renewed.zip(state.machine.nodes[node].quiet) else {
             return;
         };
-        let deadline_ms = client.end_quiet().unwrap();
+        let deadline_ms = client.end_restart_grace().unwrap();
         if self.model.shorten_first {
             state.deadline_ms = state.deadline_ms.min(deadline_ms);
         }
