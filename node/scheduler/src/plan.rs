@@ -239,6 +239,7 @@ fn best_first<'a>(demand: &Demand<'a>, prefer: &Prefer) -> Demand<'a> {
     let mut demand = demand.clone();
     if !prefer.models.is_empty() {
         demand.models.sort_by_key(|model| Reverse(prefer.of_model(model)));
+        // No models tie for first place (`alike`), so bin packing cannot override the preference.
         demand.alike = 1;
     }
     demand
@@ -280,6 +281,7 @@ fn is_first_tier(id: NodeId, node: &NodeView, demand: &Demand<'_>, weight_min: u
 }
 
 pub(crate) fn is_eligible(node: &NodeView, demand: &Demand<'_>) -> bool {
+    // `Availability::Work` means schedulable.
     node.takes == Availability::Work && is_accepted(node, demand)
 }
 

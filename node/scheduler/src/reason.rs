@@ -528,8 +528,10 @@ fn busy(view: &ClusterView, demand: &Demand<'_>, free: u32) -> Reason {
                 reserved = reserved.saturating_add(held(Hold::By(RESERVATION_HOLDER)));
                 continue;
             }
+            // Unreachable or lost.
             Availability::Unheard => 0,
             Availability::Cordoned => 1,
+            // Starting: no inventory reported yet.
             Availability::Untold => 2,
         };
         if matching_count > 0 {

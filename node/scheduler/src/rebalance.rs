@@ -49,6 +49,7 @@ impl Rebalancer {
         state: &State,
         holds: impl Iterator<Item = &'a BackfillHold>,
     ) -> Option<Command> {
+        // Rebalancing requires cluster version (`level`) `UNATTENDED`. `now_ms` paces it; `stamp` is cluster time.
         if state.cluster.level < UNATTENDED || now_ms < self.next_ms {
             return None;
         }

@@ -41,6 +41,7 @@ impl Reservations {
             if commands.len() >= COMMANDS_MAX {
                 break;
             }
+            // `made` is the reservation itself, with its current allocations.
             if record.made.window.until <= stamp {
                 commands.push(Command::EndReservation { reservation: *id });
                 continue;
@@ -110,7 +111,7 @@ fn relocation(state: &State, record: &ReservationRecord, now: Timestamp) -> Opti
     let request = (&reservation.request, state.reserved_with(reservation.reservation));
     let allocations = book(&without_it, request, window, now).unwrap_or_default();
     // Without a replacement, keep the GPUs: the healthy ones stay usable, and the rest are still reserved when they
-    // recover.
+    // recover. This applies from cluster version (`level`) `ACCOUNTING` on.
     if allocations.is_empty() && state.cluster.level >= ACCOUNTING {
         return None;
     }

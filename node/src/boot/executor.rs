@@ -137,6 +137,7 @@ impl WorkerContext for ExecutorContext {
         let (engine, jobs, preparer) = (self.engine.clone(), self.jobs.clone(), self.transfers.preparer());
         self.runtime.spawn(async move {
             super::shutdown::hold_launch().await;
+            // `request.work` is the rank's spec: its workload and resources.
             if let Err(reason) = checks.vacated(&request.work.allocation.devices).await {
                 return done.done(Err(reason));
             }

@@ -188,6 +188,7 @@ pub(super) async fn startup_summary(
                 .ca_fingerprint()
                 .map_err(|error| DaemonError::failed(&error))?;
             let token = JoinToken::generate(NodeRole::Replica, ca_fingerprint, &*shared.entropy);
+            // `life` is the token's time to live.
             let command = Command::CreateJoinToken {
                 token: token.id,
                 secret: token.digest(),

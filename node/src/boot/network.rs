@@ -132,8 +132,10 @@ impl Network {
             applied_stamp: Arc::new(move || applied().applied.stamp),
             // Whether the cluster version allows frames without their trailing zeros.
             trims: Arc::new(move || for_version().trims_frames()),
+            // The cluster's members according to the applied state.
             picture: Arc::new(move || view::membership(&members())),
             may_vote: may_vote(storage.state.clone()),
+            // The cluster CA's private key.
             authority_key: Arc::new(move || std::fs::read_to_string(&key_file).ok().map(Secret::new)),
             hashes: Arc::new(AppliedHashes(storage.source.clone())),
             on_diverged: {

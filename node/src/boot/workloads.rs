@@ -164,6 +164,7 @@ pub(super) fn start_lease_actions(
         boot: boot_proof(&*shared.clock),
         address: setup.sockets.address.clone(),
         propose: shared.propose.clone(),
+        // Lists the local workloads, and how long each was frozen.
         work: Arc::new(move || worker.upgrade().map(|worker| worker.live_runs()).unwrap_or_default()),
         superseded: Arc::new(move || {
             stopper.stop("another instance of this node has taken over; two daemons must not share one identity");

@@ -88,6 +88,7 @@ impl RunningTotal<'_> {
 }
 
 fn line_description(line: &BillLine) -> String {
+    // `meter` names the kind of usage.
     match line.meter.as_str() {
         DEVICE_TIME => format!("run time (epoch {})", line.epoch),
         GRACE_TIME => format!("grace period (epoch {})", line.epoch),

@@ -206,6 +206,7 @@ impl LeaseArgs {
             let at = start.ms(console.clock.wall_ms(), &console.zone);
             at.ok_or_else(|| CliError::Usage("--start-by is out of range".to_owned()))
         });
+        // `order` builds the lease request from the resource flags.
         let mut request = self.shape.order(self.length.0, self.command)?;
         request.label = self.name;
         request.plan = self.plan.into();
@@ -265,6 +266,7 @@ pub(super) const MAY_EXIST: &str =
 pub(super) struct Run {
     /// The files to upload.
     pub(super) project: Option<Upload>,
+    /// Whether to print no status lines.
     pub(super) quiet: bool,
 }
 

@@ -194,6 +194,7 @@ async fn rotate(args: RotateArgs, client: &Client, console: &mut Console<'_>) ->
         path += &format!("{}overlap_ms={}", if path.contains('?') { '&' } else { '?' }, overlap.0);
     }
     let rotated: WebhookRotated = client.command(Method::POST, &path, &serde_json::json!({})).await?.body;
+    // `made` holds the webhook and its new secret.
     console.show(&rotated, |_, rotated| rotated.made.secret.clone())?;
     let old = match rotated.overlap_ms {
         0 => "no longer signs".to_owned(),
@@ -225,6 +226,7 @@ async fn test(target: &WebhookRef, client: &Client, console: &mut Console<'_>) -
                 // An attempt is in flight.
                 ("retrying", Some(waiting)) if waiting.next_ms.is_none() => {}
                 ("retrying", Some(waiting)) => {
+                    // `NotTaken` reports a failure that is not an API error.
                     return Err(CliError::NotTaken(format!(
                         "event {} was not delivered: {}",
                         waiting.event, waiting.reason

@@ -165,6 +165,7 @@ async fn restore(
         target, mirror, flags, ..
     } = args;
     mirror.prepare(&target, KIND, client, console).await?;
+    // `words` returns the command-line arguments that identify the workspace.
     let text = format!(
         "workspace {} created; start it with `holdfast workspace start {}`",
         target.name,
@@ -225,6 +226,7 @@ async fn confirm(
         ));
     }
     let request = serde_json::from_value::<LeaseRequest>(start.lease_request());
+    // `order` is the lease request without its options.
     let mut order = request
         .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))?
         .order;

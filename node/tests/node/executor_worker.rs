@@ -238,6 +238,7 @@ impl Node {
         };
         let mut state = self.state.lock().unwrap();
         state.assignments.members.insert((lease, Epoch(1)), assignment);
+        // The lease is still in the state (`remembered`), so its scratch files must be kept.
         state.assignments.remembered.insert(lease);
         drop(state);
         self.wake();
@@ -395,6 +396,7 @@ fn a_workload_without_records_is_killed_and_reported_as_vanished() {
     std::fs::remove_dir_all(node.dir.path().join(format!("lease-{}", first_run()))).unwrap();
     std::fs::remove_file(node.dir.path().join("journal")).unwrap();
     node.start(8);
+    // `Vanished`: the run's processes disappeared.
     assert_eq!(node.wait_exit(), (first_run(), Exit::Vanished));
     assert_eq!(node.orphan_count(), 0);
 }

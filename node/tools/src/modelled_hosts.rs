@@ -193,6 +193,7 @@ impl ModelledHost {
         let (token, secret) = (TokenId(self.spec.node.0), self.spec.key);
         match state.join_tokens.get(&token) {
             None => {
+                // `life` is the token's time to live.
                 let create = Command::CreateJoinToken {
                     token,
                     secret,
@@ -218,6 +219,7 @@ impl ModelledHost {
             incarnation: record.incarnation?,
             generation: record.generation,
             nonce,
+            // Claim an unexpired renewal, which tells the leader that its responses arrive.
             in_force: true,
         })
     }

@@ -68,6 +68,7 @@ impl<RT: Threads> RunTransfers<RT> {
         self.watchers
             .retain(|_, handle| !handle.ended.is_closed() || !*handle.ended.borrow());
         for run in runs {
+            // `own` is this node's ID.
             match (self.watchers.get(run), RunPhase::of(state, self.replica.own(), *run)) {
                 (None, RunPhase::Running(lease, placement, member)) => {
                     let config = watch_config(lease, placement, member, directory_of(*run));

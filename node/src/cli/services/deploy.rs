@@ -229,6 +229,7 @@ impl DeployArgs {
             name: self.served_model_name.as_deref().unwrap_or(self.service.as_str()),
             flags: &self.engine,
             has_gpus: self.instance.given.contains("devices"),
+            // On an update, the settings that carry over from the service.
             kept: current.as_deref(),
         };
         let engine = model::prepare(wanted, &mut self.instance.lease, client, console).await?;

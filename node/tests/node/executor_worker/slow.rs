@@ -111,6 +111,7 @@ fn a_launch_outlasts_its_first_deadline_only_if_renewals_had_no_gap() {
 #[test]
 fn a_stop_during_the_launch_keeps_the_program_from_starting() {
     let (node, writer) = Node::blocked("cancel", DEFAULTS_FILE, TTL_MS);
+    // `standing` is the placement's status.
     node.change(|assignment| assignment.standing = PlacementStatus::Ending);
     node.wait_for_reconcile();
     node.renew();
@@ -142,6 +143,7 @@ fn a_launch_that_a_restarted_daemon_gave_up_never_starts_its_program() {
     let (mut node, writer) = Node::blocked("orphan", DEFAULTS_FILE, TTL_MS);
     node.stop();
     node.start(8);
+    // `Vanished`: the run's processes disappeared.
     assert_eq!(node.wait_exit().1, Exit::Vanished);
     drop(writer);
     wait_until("nothing left", || (node.orphan_count() == 0).then_some(()));
@@ -163,6 +165,7 @@ fn a_restarted_daemon_bounds_the_deadline_of_an_unresponsive_supervisor() {
     assert_eq!(restarted.recover()[&first_run()], ObservedState::Silent);
 
     let until_boot_ms = OsClock.boot_ms() + TTL_MS / 2;
+    // `Bound` caps the fencing deadline.
     let bound = RunRequest::Bound { until_boot_ms };
     let long = RunRequest::Deadline {
         until_boot_ms: until_boot_ms + TTL_MS,

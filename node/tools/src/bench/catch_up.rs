@@ -73,6 +73,7 @@ pub(super) async fn measure(program: &Path, events: u64, json: bool) -> Result<V
 
 /// Commits `events` annotations and returns the cursor of the last.
 pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, BenchError> {
+    // A lane is a QUIC connection to the cluster. `Void` is a failure that invalidates the measurement.
     let quic_client = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
     let (writer, permits) = (
         Writer::Lane(quic_client.clone()),

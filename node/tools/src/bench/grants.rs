@@ -3,6 +3,8 @@
 //! Three real nodes run with fsync enabled and schedule onto modelled hosts ([`crate::modelled_hosts`]). Workloads exit
 //! immediately, so the pool never fills. The clients are tasks in this process that share one QUIC client, each with
 //! one lease in flight.
+//!
+//! That client is the `Lane`. `BenchError::Void` is a failure that invalidates the measurement.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;

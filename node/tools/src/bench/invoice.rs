@@ -83,6 +83,7 @@ impl Log {
             HostPrincipal::Leader,
             Command::InitCluster(Box::new(init_cluster(&log.tenant)?)),
         )?;
+        // Raise the cluster version (`level`) to the latest.
         for level in log.machine.state().cluster.level + 1..=LEVEL_MAX {
             log.apply(HostPrincipal::Leader, Command::RaiseMachineLevel { level })?;
         }
@@ -222,6 +223,7 @@ pub(super) fn measure(flags: &InvoiceFlags, json: bool) -> Result<Value, BenchEr
     };
     let (text, took_us, used_us) = render(Format::Json)?;
     let invoice: Invoice = serde_json::from_str(&text).map_err(invalid_run)?;
+    // Check the invoice against the ledger (`books`).
     let posted = state.books.statement(MONTH, &log.tenant, &invoice.currency);
     let lease_lines = invoice.lines.iter().filter(|line| line.lease.is_some()).count();
     if !invoice.is_final || lease_lines != leases || invoice.total_micros != posted.lines_micros {

@@ -2,6 +2,8 @@
 //!
 //! Separate client processes write 256-byte annotations over QUIC or HTTPS. Each write takes the full path:
 //! authentication, deduplication, validation, events and the state hash.
+//!
+//! A `Lane` is the QUIC client. `BenchError::Void` is a failure that invalidates the measurement.
 
 use std::path::Path;
 use std::process::Stdio;

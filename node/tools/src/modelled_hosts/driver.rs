@@ -170,6 +170,7 @@ impl ModelledHostDriver {
         let state = (self.state)();
         let send = |host: &ModelledHost| {
             let renew = host.renewal_request(&state, Nonce(self.entropy.random_u64()))?;
+            // A `Question` is a node's renewal request to a voter.
             let response = lease_driver.clone().call(renew.node, encode(&Message::Question(renew)));
             Some(async move { response.await.ok().and_then(|response| decode(&response).ok()) })
         };

@@ -42,6 +42,7 @@ fn place(world: &World, devices: u32, program: &str) -> LeaseId {
     (request.cpu_milli_per_device, request.memory_mib_per_device) = (1_000, 1_000);
     world.operate(holdfast_api::order::command(request, name("blue")));
     let state = world.state();
+    // Run one scheduling pass at the cluster time of the last applied entry (`stamp`).
     for command in Scheduler::new().step(0, state.applied.stamp, &state) {
         world.apply_as_node(command);
     }

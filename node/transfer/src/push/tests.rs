@@ -315,6 +315,7 @@ fn a_piece_at_the_wrong_offset_returns_the_expected_offset() {
         at_zero,
         "a piece beyond the end is not written"
     );
+    // `Took` acknowledges that the piece was written.
     assert_eq!(
         pair.send(&piece(0, 400), &mut |_, _| {}).unwrap(),
         Reply::Took { file: 0, offset: 400 }

@@ -54,6 +54,7 @@ fn node(id: u64, zone: &str) -> Node {
         inventory: None,
         inventory_by: None,
         cordoned: None,
+        // No announced downtime.
         quiet_until: None,
         launch_failures: 0,
         clock_offset_ms: None,
@@ -144,6 +145,7 @@ fn placement() -> Placement {
         members: vec![member],
         attempt: Attempt(1),
         activated: true,
+        // The attempt has not ended, and the placement is not abandoned.
         over: false,
         given_up: false,
     }

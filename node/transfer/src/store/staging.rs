@@ -93,7 +93,8 @@ impl Store {
         Ok(missing_files)
     }
 
-    /// Appends a piece if `offset` equals the file's length, and returns the length either way.
+    /// Appends a piece if `offset` equals the file's length, and returns the length either way: in `Took` if the piece
+    /// was written, and in `At` if not.
     ///
     /// # Errors
     /// When the token is stale, no offer is open, the file would exceed its size or the disk fails.

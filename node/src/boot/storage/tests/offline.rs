@@ -89,6 +89,7 @@ impl OfflineNode {
             propose: self.clone(),
             linearize: self.clone(),
             committed,
+            // Raft leadership and cluster time.
             standing: self.clone(),
             footprint: self.clone(),
             logs: Arc::new(LocalLogs::new(&self.data, identity.node, self.read_state())),
@@ -147,6 +148,7 @@ impl Clock for OfflineNode {
     }
 
     fn wall_ms(&self) -> u64 {
+        // Frozen at the timestamp of the last applied entry.
         self.state.applied.stamp.0
     }
 }

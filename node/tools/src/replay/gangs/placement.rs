@@ -165,6 +165,7 @@ fn node_view(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodeView 
             .expect("a letter and digits form a valid name"),
         labels: std::sync::Arc::default(),
         votes: false,
+        // Schedulable.
         takes: Availability::Work,
         cpu_milli: 0,
         memory_mib: 0,
@@ -192,6 +193,7 @@ impl GangPlacer for Planner {
             lease: GANG_LEASE,
             request: &request,
             models: vec![self.model.clone()],
+            // No models tie on price.
             alike: 1,
             devices_max: devices,
             milli: WHOLE,
