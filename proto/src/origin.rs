@@ -79,6 +79,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::RemoveSubscription { key }
         | Command::TestWebhook { key }
         | Command::RetryDeliveries { key } => Allowed::SubscriberOf(key.tenant.as_ref()),
+        // A node's reports on itself. `QuietNode` announces planned downtime.
         Command::RegisterNode { node, .. }
         | Command::ReportInventory { node, .. }
         | Command::ReturnNode { node, .. }
@@ -91,6 +92,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::ReportRollup { node, .. } => Allowed::Node(*node),
         Command::ChangeCheckpoints { change, .. } if **change == CheckpointChange::Expire => Allowed::Voter,
         Command::ChangeCheckpoints { .. } => Allowed::LeaseOwner,
+        // `PassOverCheckpoint` reports that an invalid checkpoint was skipped.
         // The state machine checks that the node belongs to the lease's placement.
         Command::CommitCheckpoint { .. } | Command::PassOverCheckpoint { .. } => Allowed::LeaseOwner,
         Command::AdmitNode { .. }
@@ -145,6 +147,7 @@ fn allowed_for_node_lease(action: NodeLeaseAction) -> Allowed<'static> {
     use NodeLeaseAction as Action;
     match action {
         Action::ReportWan(node, ..) | Action::Stopping(node, _) => Allowed::Node(node),
+        // `EndQuiet` reports that no workload still relies on the node's announced downtime.
         Action::Reconnect(node, ..) | Action::EndQuiet(node, ..) => Allowed::Node(node),
         Action::LeaveTiming(_) => Allowed::Voter,
     }

@@ -120,6 +120,7 @@ fn nodes() -> Vec<Command> {
             incarnation,
             generation,
             nonce: Nonce(0x46),
+            // The node's workloads.
             work: vec![node_work()],
         },
         Command::CordonNode {
@@ -128,6 +129,7 @@ fn nodes() -> Vec<Command> {
             reason: "fan".to_owned(),
         },
         Command::RemoveNode { node },
+        // Announces planned downtime.
         Command::QuietNode {
             node,
             incarnation,
@@ -154,6 +156,7 @@ fn tenants() -> Vec<Command> {
             token: TOKEN,
             secret: digest(0x47),
             role: NodeRole::Witness,
+            // Time to live.
             life: Span(900_000),
         },
         Command::CreateAccessToken(access_token()),
@@ -245,6 +248,7 @@ fn reservations() -> Vec<Command> {
             lease: LEASE,
             devices: 4,
         },
+        // Reports that an invalid checkpoint was skipped.
         Command::PassOverCheckpoint {
             lease: LEASE,
             fence: fence(),

@@ -87,6 +87,7 @@ fn cluster() -> Vec<Event> {
             hash: digest(0x53),
         },
         Event::MachineLevelRaised { level: 2 },
+        // A quorum outage ended.
         Event::SilenceEnded {
             since: Timestamp(1_700_000_001_000),
         },
@@ -136,6 +137,7 @@ fn nodes() -> Vec<Event> {
         Event::NodeReturned {
             node,
             generation,
+            // The node's workloads.
             work: vec![node_work()],
         },
         Event::NodeCordoned {
@@ -144,6 +146,7 @@ fn nodes() -> Vec<Event> {
             reason: "fan".to_owned(),
         },
         Event::NodeRemoved { node },
+        // The node announced planned downtime.
         Event::NodeQuieted {
             node,
             until: Timestamp(1_700_000_060_000),
@@ -304,6 +307,7 @@ fn reservations() -> Vec<Event> {
         Event::ReservationCharged(Box::new(ReservationCharge {
             reservation: id,
             tenant: tenant.clone(),
+            // How long it held its devices.
             had: Span(1_800_000),
             micros_per_hour: 19_200_000,
             amount_micros: 9_600_000,
@@ -322,6 +326,7 @@ fn reservations() -> Vec<Event> {
             lease: LEASE,
             devices: 4,
         },
+        // An invalid checkpoint was skipped.
         Event::CheckpointPassedOver {
             lease: LEASE,
             fence: fence(),
