@@ -135,6 +135,7 @@ pub(super) fn precedes_tasks(kind: LeaseKind, fields: &Fields) -> bool {
 impl State {
     /// Returns all arrays on record, oldest first.
     pub fn arrays(&self) -> impl Iterator<Item = &Array> {
+        // Arrays are stored with the scheduling gates, in the billing state (`books`).
         self.books.gates.arrays.values().map(|array| &**array)
     }
 

@@ -92,6 +92,7 @@ impl Lease {
     #[must_use]
     pub fn checkpoint_fence(&self) -> Option<Fence> {
         let placement = self.placement.as_ref().filter(|_| !self.status.is_ended())?;
+        // `given_up`: the placement was abandoned, such as after a device failure or a preemption.
         let stopping = placement.given_up || self.end_reason().is_some();
         (placement.attempt_runs() || stopping).then_some(Fence {
             token: placement.token,
@@ -109,6 +110,7 @@ impl State {
     pub fn output_fence(&self, lease: LeaseId, node: NodeId) -> Option<Fence> {
         let lease = self.leases.get(&lease)?;
         let placement = lease.placement.as_ref()?;
+        // From cluster version (`level`) `ACCOUNTING` on, a rank that may still run gets a fence too.
         let is_stopping = self.cluster.level >= holdfast_proto::version::ACCOUNTING
             && placement.member(node).is_some_and(|member| member.may_run());
         lease.checkpoint_fence().or(is_stopping.then_some(Fence {

@@ -30,6 +30,7 @@ impl State {
     ) -> Option<ReservationId> {
         let earliest_end = now.plus(grace);
         let end = earliest_end.plus(duration);
+        // A record's `made` is the reservation itself.
         let current =
             |record: &&ReservationRecord| record.made.window.has(now) && record.made.window.until > earliest_end;
         let candidates = self.reservations_of(tenant).map(|record| &**record).filter(current);
@@ -82,6 +83,7 @@ fn fits_reservation(
     let slots = parts
         .flat_map(|part| &part.devices)
         .filter_map(|device| state.devices.get(device));
+    // Skip devices whose health (`grade`) forces workloads to migrate.
     let slots = slots.filter(|slot| !slot.grade.ends_work());
     let suitable = slots.filter(|slot| request.models.is_empty() || request.models.contains(&slot.device.model));
     // GPU thousandths, millicores and MiB, as in `needs` below.

@@ -2,6 +2,8 @@
 //!
 //! A handler either emits events or rejects the command. Success without events means that the command was a no-op.
 //! Handlers read only the state, never a clock or a random source, so all replicas decide identically.
+//!
+//! `QuietNode` announces a node's planned downtime, and `PassOverCheckpoint` reports a skipped, invalid checkpoint.
 
 mod access;
 mod account;

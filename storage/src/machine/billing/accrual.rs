@@ -1,4 +1,6 @@
 //! Turns metered time and bytes into ledger entries.
+//!
+//! `books` is the billing state, including the ledger. A reservation record's `made` is the reservation itself.
 
 use std::sync::Arc;
 

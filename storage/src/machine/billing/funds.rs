@@ -1,4 +1,6 @@
 //! A tenant's remaining funds and budgets, and their burn rates.
+//!
+//! `books` is the billing state, including the ledger. A reservation record's `made` is the reservation itself.
 
 use std::collections::BTreeMap;
 

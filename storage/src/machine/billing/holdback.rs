@@ -1,5 +1,8 @@
 //! Holdbacks: funds set aside on an account with spending limits, to cover the unavoidable costs of its leases and
 //! reservations.
+//!
+//! `books` is the billing state, and a tab is one lease's running part of it. A reservation record's `made` is the
+//! reservation itself, and `cluster.level` is the cluster version.
 
 use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};

@@ -59,6 +59,7 @@ impl State {
     }
 
     fn change_outages(&mut self, id: LeaseId, change: impl FnOnce(&mut Vec<Outage>)) {
+        // Individual outages are recorded only from cluster version (`level`) `RESILIENCE` on.
         if self.cluster.level >= RESILIENCE && self.leases.contains_key(&id) {
             let mut fields = self.lease_fields(id).clone();
             let outages = fields.outages.get_or_insert_default();

@@ -1,4 +1,7 @@
 //! The rates that follow from a tariff and its policy. Quotes and charges both come from here.
+//!
+//! `books` is the billing state, and `cluster.level` is the cluster version. A reservation record's `made` is the
+//! reservation itself.
 
 use std::sync::LazyLock;
 
@@ -184,6 +187,7 @@ impl State {
         free: bool,
     ) -> Option<Cause> {
         let account = self.books.accounts.get(tenant)?;
+        // `books.level` is the level of the last alert about a limit.
         let exhausted = |scope| self.books.level(tenant, &scope) == Level::Exhausted;
         let project_with_hard_budget =
             project.filter(|project| account.projects.get(project).is_some_and(|budget| budget.stop));

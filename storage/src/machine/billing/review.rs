@@ -87,6 +87,7 @@ impl State {
             .iter()
             .flat_map(|(tenant, funds)| funds.gauges.iter().map(move |gauge| (tenant, gauge)))
         {
+            // The limit's current alert level, and that of the last alert recorded in the billing state (`books`).
             let (level, last) = (
                 gauge.level(self.current_policy().stop_notice),
                 books.level(tenant, &gauge.scope),

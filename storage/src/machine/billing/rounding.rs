@@ -3,6 +3,8 @@
 //! Funds are spent and held in exact amounts, but each month's invoice rounds its lines and its tax. A charge that was
 //! funded when it was admitted can therefore be invoiced for slightly more than the funds. Holding back the worst case
 //! instead would reject a reservation that is funded exactly as quoted.
+//!
+//! `books` is the billing state, including the ledger, and `cluster.level` is the cluster version.
 
 use holdfast_proto::billing::money::minor_unit;
 use holdfast_proto::id::TenantId;

@@ -1,4 +1,6 @@
 //! A lease's availability and SLA credit. Downtime is read from the lease's tab (its running billing state).
+//!
+//! `books` is the cluster's billing state, and `cluster.level` is the cluster version.
 
 use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, Kind, LeaseMonth, Uptime};
 use holdfast_proto::billing::money::{part, scale, signed};
@@ -61,6 +63,7 @@ impl State {
 
     /// Returns the part of its reservation's hourly rate that a lease uses.
     pub(in crate::machine) fn claimed_rate(&self, lease: &Lease) -> Option<u64> {
+        // The record's `made` is the reservation itself.
         let reservation = &self.reservations.get(&self.claim_of(lease.id())?)?.made;
         let gpus = self.lease_item(lease).gpu_milli.into();
         Some(scale(

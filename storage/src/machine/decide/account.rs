@@ -1,4 +1,6 @@
 //! Decides accounts: their settings, payments and corrections, and the handling of exhausted funds.
+//!
+//! `books` is the billing state, including the ledger, and `draft.level()` is the cluster version.
 
 use holdfast_proto::billing::account::{
     AccountChange, BUDGETS_MAX, Cause, Movement, REFERENCE_BYTES_MAX, Status, Transaction,

@@ -1,4 +1,7 @@
 //! Decides whether a tenant's account can pay for a new lease or reservation.
+//!
+//! `books` is the billing state, and `draft.level()` is the cluster version. A reservation record's `made` is the
+//! reservation itself.
 
 use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::money::signed;

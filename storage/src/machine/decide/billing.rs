@@ -40,6 +40,7 @@ fn tick(draft: &mut Draft) {
     // Close months first, so that a tariff effective at the start of a month does not change the previous invoices.
     close_months(draft);
     tariff::apply_due(draft);
+    // `books` is the billing state, including the ledger.
     let (state, month) = (draft.state(), draft.state().books.month().unwrap_or_default());
     let finished = state
         .finished_stores()
