@@ -140,6 +140,7 @@ impl<'a> Draft<'a> {
 
     /// Returns a node that belongs to the cluster.
     pub(super) fn node(&self, node: NodeId) -> Result<Arc<Node>, Rejection> {
+        // The billing state (`books`) also lists removed nodes whose records were garbage-collected.
         if self.state.books.tombstones.contains_key(&node) {
             return Err(Rejection::NodeRemoved { node });
         }

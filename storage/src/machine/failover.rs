@@ -2,6 +2,8 @@
 //!
 //! A lease that has lost a node keeps its placement until the scheduler commits another, and resumes if the node returns first.
 //! The wait only delays that commit, so fencing does not depend on it.
+//!
+//! `cluster.level` is the cluster version, and `books` is the billing state.
 
 use holdfast_proto::failover::WAIT_DEFAULT;
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
@@ -37,6 +39,7 @@ impl State {
     pub fn failover_wait(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, NodeId)> {
         // An attempt that is still starting has no progress to lose.
         let placement = lease.placement.as_ref().filter(|placement| placement.activated)?;
+        // An abandoned (`given_up`) placement never resumes.
         let can_resume = lease.status == LeaseStatus::Migrating && placement.attempt_runs() && !placement.given_up;
         if !can_resume || lease.nodes().any(|node| self.drains.contains_key(&node)) {
             return None;

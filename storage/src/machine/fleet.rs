@@ -1,5 +1,7 @@
 //! Queries over fleet health and the actions that are due. The scheduler and the state machine share them, so that they
 //! agree.
+//!
+//! A device's `grade` is its health, a `given_up` placement is abandoned, and `cluster.level` is the cluster version.
 
 use holdfast_proto::device::Grade;
 use holdfast_proto::fields::Entity;

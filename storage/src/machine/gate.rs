@@ -1,6 +1,8 @@
 //! Gated leases, which are held out of the scheduling queue until their preconditions are met, and their next step.
 //!
 //! The leader proposes the steps that are due. The state machine recomputes each step before it applies it.
+//!
+//! Gates are stored with the billing state, in `books.gates`. `Room` is the headroom under a tenant's quota and limits.
 #![doc(hidden)]
 
 mod room;
@@ -163,6 +165,7 @@ impl State {
             return Some(step);
         }
         let reserved = self.claim_of(lease.id()).and_then(|id| self.reservations.get(&id));
+        // Wait until cluster time (`applied.stamp`) reaches the start of the reservation (`made`).
         if reserved.is_some_and(|reserved| self.applied.stamp < reserved.made.window.from) {
             return Some(Step::Wait(Wait::Reservation));
         }

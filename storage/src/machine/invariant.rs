@@ -2,6 +2,9 @@
 //!
 //! Tests run them after every log entry. A violation is always a bug in the state machine, never bad input. The number
 //! in a check's comment is the [`Violation::invariant`] that it reports.
+//!
+//! `applied.stamp` is the cluster time, `meter.open` is a lease's open billing interval, a `given_up` placement is
+//! abandoned, and a reservation record's `made` is the reservation itself.
 
 mod gate;
 mod volume;

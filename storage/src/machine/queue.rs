@@ -64,6 +64,7 @@ impl Usage {
     #[must_use]
     pub fn decayed(&self, now: Timestamp) -> u128 {
         let factor = decay_factor(now.since(self.at).0);
+        // `had` is the decayed usage as of `at`.
         let before = u128::from(self.had) * factor / ONE;
         before + u128::from(self.devices) * MEAN_LIFE_MS * (ONE - factor) / ONE
     }
@@ -110,6 +111,7 @@ impl State {
     /// [`Lease::is_placeable`].
     #[must_use]
     pub fn queue(&self, now: Timestamp, most: usize) -> Vec<&Arc<Lease>> {
+        // Older cluster versions do not use fair share.
         if self.cluster.level < LEVEL {
             return self.waiting().take(most).collect();
         }

@@ -95,6 +95,7 @@ impl State {
     /// Returns the usage of a tenant's active reservations, claimed or not.
     #[must_use]
     pub fn reserved_by(&self, tenant: &TenantId) -> LimitUsage {
+        // `applied.stamp` is the cluster time, and `made` is the reservation itself.
         let now = self.applied.stamp;
         let open = self
             .reservations_of(tenant)

@@ -4,6 +4,9 @@
 //! devices, placements, voters and join tokens are dropped, so every node must join again.
 //!
 //! The era is incremented, which fences anything still running in the old cluster. Live leases are requeued.
+//!
+//! `books` is the billing state, `applied.stamp` is the cluster time of the backup's last entry, and a reservation
+//! record's `made` is the reservation itself.
 
 use std::sync::Arc;
 

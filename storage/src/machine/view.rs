@@ -448,8 +448,10 @@ impl State {
     /// Returns a node's shape, counting only matching devices. With `same_island`, only the largest island counts.
     fn shape_of(&self, node: &Node, request: &ResourceRequest, only: &Only) -> Shape {
         let mut islands: BTreeMap<u16, BTreeMap<ModelName, u32>> = BTreeMap::new();
+        // Skip devices whose health (`grade`) is quarantined or missing.
         let usable = self.devices_of(node.spec.node).filter(|slot| !slot.grade.ends_work());
         for device in usable.map(|slot| &slot.device) {
+            // Count the device if its model is accepted and it matches (`takes`) the conditions.
             if accepts(request, &device.model) && only.takes(device.id, device.traits()) {
                 let island = if only.same_island { device.island } else { 0 };
                 *islands
@@ -521,6 +523,7 @@ pub(super) fn host_device_limit(shape: &Shape, request: &ResourceRequest) -> Opt
 fn desired_action(lease: &Lease, placement: &Placement, member: &Member) -> DesiredAction {
     let current = placement.epoch == lease.epoch;
     let reason = lease.end_reason();
+    // `over` means that the attempt has ended, and `given_up` that the placement was abandoned.
     let must_stop = reason.is_some() || !current || placement.over || placement.given_up;
     match &member.run {
         Run::Accepted(_) | Run::Started(_) if must_stop => DesiredAction::Stop { reason },

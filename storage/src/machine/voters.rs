@@ -1,4 +1,7 @@
 //! Which voters must be demoted because they are drained or removed, and which nodes can replace them.
+//!
+//! `applied.stamp` is the cluster time, `cluster.level` is the cluster version, and a node's `quiet_until` is the end
+//! of its announced downtime.
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::NodeId;

@@ -324,6 +324,7 @@ fn warn(draft: &mut Draft, lease: LeaseId, fence: Fence, step: u64, text: &str) 
         return;
     }
     if !text.is_empty() {
+        // Tell the tenant that an invalid checkpoint was skipped.
         let reason = text.to_owned();
         draft.emit(Event::CheckpointPassedOver {
             lease,

@@ -45,6 +45,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let claims = draft.state().claim_of(id) == Some(reservation);
             let conflicts = !claims && members.map(|member| &member.allocation).any(is_reserved);
             // A service instance may drain first, unless the reservation requires immediate preemption.
+            // `made` is the reservation itself.
             let has_time = !lease.outstays(reserved.made.window.from, draft.at());
             eviction = has_time.then_some(Eviction::Reserved(reservation));
             if !conflicts || !draft.state().must_leave(&lease, reserved.made.window.from, draft.at()) {
@@ -75,6 +76,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
         Cause::Resized(size) => {
             check_size(&lease, size.devices)?;
             let granted = lease.placement.as_ref().map(|placement| placement.granted);
+            // `asked` is when the resize was requested.
             let resized_at = draft.state().sizes.get(&id).map(|size| size.asked);
             // A resize that the tenant requested since this placement is exempt from the thrashing check.
             if resized_at < granted {

@@ -32,12 +32,14 @@ pub(super) fn post(draft: &mut Draft, entries: impl IntoIterator<Item = Entry>) 
 /// Nothing is charged if a node failed meanwhile, because there is no proof that the workload ran.
 pub(super) fn grace(draft: &mut Draft, id: LeaseId, epoch: Epoch) {
     let state = draft.state();
+    // The lease's billing state (its `tab`) records when the stop was requested.
     let (Some(stop), Some(lease)) = (state.books.tab(id).stopping, state.leases.get(&id)) else {
         return;
     };
     let exit_confirmed = |member: &Member| {
         let node = state.nodes.get(&member.allocation.node);
         let reachable = node.is_some_and(|node| node.status == NodeStatus::Ready && node.since <= stop);
+        // `Vanished` means that the machine rebooted or the processes disappeared.
         reachable && matches!(&member.run, Run::Exited(exit) if *exit != Exit::Vanished)
     };
     let placement = lease.placements().find(|placement| placement.epoch == epoch);

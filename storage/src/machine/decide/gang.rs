@@ -126,6 +126,7 @@ impl GangValidator<'_> {
             return Err((self.reject)(format!("device {device} is out: {}", slot.reason)));
         }
         (self.free)(slot).map_err(self.reject)?;
+        // The device must match (`takes`) the request's conditions.
         if condition::only(self.conditions).is_some_and(|only| !only.takes(device, slot.device.traits())) {
             return Err((self.reject)(format!(
                 "device {device} is none of those that were asked for"

@@ -57,6 +57,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, fields: &Fields) -> Res
         ));
     }
     inputs.iter().try_for_each(|input| check_input(state, input))?;
+    // A lease with inputs cannot set its own working directory (`folder`).
     if let Some(folder) = create.workload.folder.as_ref().filter(|_| !inputs.is_empty()) {
         return Err(validate::out_of_range(
             "folder",

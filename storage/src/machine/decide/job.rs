@@ -77,6 +77,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
             "pinned or uploaded",
         )?;
     }
+    // `folder` is the workload's working directory.
     if let Some(folder) = create
         .workload
         .folder
@@ -168,6 +169,7 @@ pub(super) fn set(draft: &mut Draft, principal: &Principal, setting: &Setting) -
             validate::cluster_version(draft.level(), version::TENANCY, "this setting")?;
             draft.tenant(tenant)?;
             validate::within("number of causes", causes.len(), 0..=2)?;
+            // `holds` lists the reasons why the tenant's new leases wait.
             changed.holds = Some(causes.clone());
             Entity::Tenant(tenant.clone())
         }

@@ -1,4 +1,6 @@
 //! Decides lease requests, releases, renewals, expiry and checkpoints.
+//!
+//! `draft.level()` is the cluster version, and a reservation record's `made` is the reservation itself.
 
 use std::sync::Arc;
 
@@ -49,6 +51,7 @@ pub(super) fn decide(draft: &mut Draft, principal: &Principal, command: &Command
             fence,
             checkpoint,
         } => commit_checkpoint(draft, principal, *lease, *fence, checkpoint),
+        // A rank reports that it skipped an invalid checkpoint.
         Command::PassOverCheckpoint {
             lease,
             fence,

@@ -1,4 +1,6 @@
 //! Queues email in the log entry that causes it.
+//!
+//! `books` is the billing state, and `applied.stamp` is the cluster time of the last applied entry.
 
 use std::collections::BTreeMap;
 

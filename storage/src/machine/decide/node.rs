@@ -1,4 +1,6 @@
 //! Decides the node lifecycle (join, register, unreachable, lost, return) and its effect on leases.
+//!
+//! `draft.level()` is the cluster version. A returning node's `work` lists its workloads and how long each was frozen.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, NodeWork};
@@ -28,6 +30,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             address,
         } => register(draft, *node, *incarnation, *replaces, *boot, address),
         Command::MarkNodeUnreachable { node, generation } => {
+            // `last_heard` is when the node last responded.
             mark_unreachable(draft, *node, *generation, fields.last_heard)
         }
         Command::MarkNodeLost { node, generation } => mark_lost(draft, *node, *generation),
@@ -41,6 +44,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
         } => mark_returned(draft, *node, *incarnation, *generation, work),
         Command::CordonNode { node, cordoned, reason } => cordon(draft, *node, *cordoned, reason),
         Command::RemoveNode { node } => removal::remove(draft, *node, fields.accept_data_loss == Some(true)),
+        // The node announces planned downtime.
         Command::QuietNode {
             node,
             incarnation,
@@ -353,6 +357,7 @@ fn is_current(draft: &Draft, node: NodeId, reported: &NodeWork) -> bool {
 /// Whether a frozen or migrating lease can resume in place, because every node that it waits for is ready.
 fn can_thaw(draft: &Draft, lease: &Lease) -> bool {
     let waits = matches!(lease.status, LeaseStatus::Frozen | LeaseStatus::Migrating);
+    // An abandoned (`given_up`) placement never resumes.
     let Some(placement) = lease
         .placement
         .as_ref()

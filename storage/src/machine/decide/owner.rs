@@ -1,4 +1,6 @@
 //! Authorizes members' commands, and records the owners of new resources.
+//!
+//! `draft.level()` is the cluster version, and `books` is the billing state.
 
 use holdfast_proto::command::{Command, CreateLease, Envelope};
 use holdfast_proto::customer::member::{Resource, split_secret};

@@ -1,4 +1,6 @@
 //! Decides online payments. Provider reports are idempotent and may arrive in any order.
+//!
+//! `books` is the billing state, and `draft.level()` is the cluster version.
 
 use holdfast_proto::billing::account::{Movement, REFERENCE_BYTES_MAX, Transaction};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};

@@ -3,6 +3,8 @@
 //!
 //! A gang is placed atomically. A lease's new epoch may take over devices that the previous epoch still holds, but does
 //! not start until that epoch is confirmed stopped.
+//!
+//! `books` is the billing state, and a reservation record's `made` is the reservation itself.
 
 use std::sync::Arc;
 

@@ -2,6 +2,8 @@
 //!
 //! The proposer picks the devices, and every constraint is checked again when the entry is applied. Reservations of a
 //! device never overlap, and begin only after its current leases end.
+//!
+//! A reservation record's `made` is the reservation itself, and `books` is the billing state.
 
 use std::sync::Arc;
 
@@ -342,6 +344,7 @@ fn relocate(draft: &mut Draft, args: &MoveReservation) -> Result<(), Rejection> 
 
 /// Keeps a moved reservation's leases from resuming on a lost node, whose GPUs nobody pays for any more.
 fn abandon_placements(draft: &mut Draft, id: ReservationId) {
+    // Skip placements that are already abandoned (`given_up`).
     let waiting = draft.state().claimants(id).filter(|lease| {
         lease.status == LeaseStatus::Migrating && lease.placement.as_ref().is_some_and(|placement| !placement.given_up)
     });

@@ -1,4 +1,7 @@
 //! Decides a rewind of cluster time. No ledger entry is removed: what was posted too early is reversed by new ones.
+//!
+//! `books` is the billing state. Its `bookings` track reservations' charges, and a reservation record's `made` is the
+//! reservation itself.
 
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::signed;

@@ -162,6 +162,7 @@ pub(super) fn end_attempt(draft: &mut Draft, id: LeaseId) -> bool {
     });
     let failed = draft.state().leases.get(&id).map_or(0, |lease| lease.failed_attempts);
     // Only restarts in place are bounded: a lease that moves backs off instead.
+    // A `given_up` placement is abandoned, and `draft.level()` is the cluster version.
     let moves = placement.given_up || placement.attempt.0 < LEASE_ATTEMPTS_MAX;
     if failed < LEASE_ATTEMPTS_MAX || (moves && draft.level() >= ACCOUNTING) {
         return true;

@@ -1,4 +1,6 @@
 //! Decides tariffs with their policy and effective date, and floating spot prices.
+//!
+//! `books` is the billing state, and `draft.level()` is the cluster version.
 
 use holdfast_proto::billing::money::{WHOLE_PPM, part};
 use holdfast_proto::billing::policy::{
@@ -276,6 +278,7 @@ pub(super) fn apply_due(draft: &mut Draft) {
 /// account review stops it.
 fn reprice(draft: &mut Draft, lease: &Lease, from: Timestamp) {
     let state = draft.state();
+    // Skip a lease that is ending or whose placement was abandoned (`given_up`).
     let Some(placement) = lease
         .placement
         .as_ref()

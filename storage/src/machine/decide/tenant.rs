@@ -1,4 +1,6 @@
 //! Decides tenants, their limits, and prices.
+//!
+//! `books` is the billing state, and `draft.level()` is the cluster version.
 
 use holdfast_proto::billing::account::AccountChange;
 use holdfast_proto::command::Command;

@@ -1,4 +1,6 @@
 //! Decides join tokens and access tokens, including those of sessions and those that tenants create themselves.
+//!
+//! A join token's `life` is its time to live, and `draft.level()` is the cluster version.
 
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields};

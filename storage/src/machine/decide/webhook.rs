@@ -136,6 +136,7 @@ fn report(draft: &mut Draft, key: &SubscriptionKey, delivery: &Delivery) -> Resu
                 reason,
             });
         }
+        // Delivery was abandoned, so the event becomes a dead letter.
         Delivery::GivenUp(undelivered) if undelivered.event > acknowledged || is_dead_letter(undelivered.event) => {
             let (event, attempts, reason) = check_failure(draft, undelivered)?;
             if hook.letters.len() >= DEAD_LETTERS_MAX && !is_dead_letter(event) {

@@ -140,6 +140,7 @@ fn open(state: &mut State, record: &EventRecord) {
         }
     }
     for (id, reserved) in &state.reservations {
+        // `made` is the reservation itself.
         let booking = state.booking_of(&reserved.made);
         state.books.bookings.insert(*id, Arc::new(booking));
     }

@@ -2,6 +2,8 @@
 //!
 //! A gate holds a lease out of the queue until its preconditions are met. A run is one submission of an array: the
 //! first, or a rerun.
+//!
+//! Gates and arrays are stored with the billing state, in `books.gates`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -25,6 +25,7 @@ impl State {
             }
         }
         for reserved in self.reservations.values() {
+            // `made` is the reservation itself.
             index.reserve(&reserved.made);
         }
         for node in self.nodes.values() {
@@ -42,6 +43,7 @@ impl State {
         let mut devices: BTreeMap<ModelName, u32> = BTreeMap::new();
         let mut non_gpu_models = BTreeSet::new();
         for slot in node.devices.iter().filter_map(|device| self.devices.get(device)) {
+            // Skip devices whose health (`grade`) is quarantined or missing.
             if !slot.grade.ends_work() {
                 *devices.entry(slot.device.model.clone()).or_default() += 1;
                 if slot.device.kind != DeviceKind::Gpu {

@@ -1,4 +1,6 @@
 //! Folds lease events: requests, status changes, charges and checkpoints.
+//!
+//! A lease's `meter` holds its charges and its open billing interval. `books.gates` holds scheduling gates and arrays.
 
 use std::sync::Arc;
 

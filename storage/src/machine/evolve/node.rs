@@ -218,6 +218,7 @@ fn returned(state: &mut State, node: NodeId, generation: Generation, work: &[Nod
     }
     for reported in work {
         state.change_lease(reported.lease, |lease| {
+            // Record the reported frozen time in the open billing interval.
             if let Some(open) = lease.meter.open.as_mut().filter(|open| open.epoch == reported.epoch) {
                 open.frozen = Some(reported.frozen);
             }
@@ -225,7 +226,7 @@ fn returned(state: &mut State, node: NodeId, generation: Generation, work: &[Nod
     }
 }
 
-/// Removes a node and its devices. Placements on it can never resume, so they are abandoned.
+/// Removes a node and its devices. Placements on it can never resume, so they are abandoned (`given_up`).
 fn removed(state: &mut State, node: NodeId, at: Timestamp) {
     state.drop_shape(node);
     set_status(state, node, NodeStatus::Removed, at);

@@ -2,7 +2,7 @@
 //!
 //! An outage starts when the platform fails a lease that has run, and ends when the lease runs again or starts to end.
 //! Preemption, resizing, a requested migration and the workload's own failures are not outages. A lease's downtime is
-//! kept in its `Tab`, its running billing state.
+//! kept in its `Tab`, its entry in the billing state (`books`). `cluster.level` is the cluster version.
 
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
@@ -51,6 +51,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
         }
         Event::PlacementAbandoned { lease, avoid, .. } => abandoned(state, *lease, avoid, at),
         Event::LeaseMigrating { lease, .. } => state.begin_outage(*lease, at, OutageCause::Rescheduled),
+        // The node stopped a rank, or the rank was lost to a reboot or disappeared (`Vanished`).
         Event::AllocationExited {
             lease,
             epoch,

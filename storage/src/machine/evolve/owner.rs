@@ -1,5 +1,7 @@
 //! Records which user owns each lease, volume and reservation. The record outlives a lease's fields, as its checkpoints
 //! and charges do.
+//!
+//! Owners are stored in the billing state (`books`).
 
 use std::sync::Arc;
 
@@ -34,6 +36,7 @@ fn subject<'a>(state: &'a State, entity: &'a Entity) -> Option<(u64, &'a TenantI
         Entity::Lease(id) if let Some(array) = state.array(*id) => (id.index, &array.template.requested.tenant),
         Entity::Lease(id) => (id.index, &state.checkpoints_of(*id)?.tenant),
         Entity::Volume(name) => (state.volume(name).ok()?.id().index, &name.tenant),
+        // `made` is the reservation itself.
         Entity::Reservation(id) => (id.0, &state.reservations.get(id)?.made.tenant),
         _ => return None,
     })

@@ -1,4 +1,7 @@
 //! Folds placement events: commits, rank starts and exits, and device ownership.
+//!
+//! A placement is `over` once its attempt has ended, and `given_up` once it is abandoned and can never start again.
+//! `meter.open` is a lease's open billing interval.
 
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Attempt, DeviceId, Epoch, FencingToken, LeaseId, NodeId};

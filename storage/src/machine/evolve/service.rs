@@ -30,6 +30,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
     let lease = record.event.lease().and_then(|lease| state.leases.get(&lease));
     let charged = lease.map_or(0, |lease| lease.meter.charged_micros);
+    // `cluster.level` is the cluster version.
     let was_placed = state.cluster.level >= UNATTENDED && lease.is_some_and(|lease| state.was_placed_before(lease));
     let Some(service) = state.services.get_mut(name).map(Arc::make_mut) else {
         return;

@@ -1,5 +1,7 @@
 //! Updates volumes' storage meters and deletion deadlines. Runs after the event has been applied to the rest of the
 //! state.
+//!
+//! The storage meters are the `stores` of the billing state (`books`).
 
 use std::sync::Arc;
 
@@ -24,6 +26,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::TariffSet(_) | Event::PolicySet(_) | Event::NodeJoined { .. } | Event::NodeRemoved { .. } => {
             state.volumes().map(VolumeRef::id).collect()
         }
+        // A quorum outage ended. Postpone deletions by its length.
         Event::SilenceEnded { since } => return postpone_deletions(state, record.at.since(*since)),
         _ => return,
     };

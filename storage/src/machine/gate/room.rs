@@ -40,6 +40,7 @@ impl<'a> Room<'a> {
     }
 
     fn with_leases(state: &'a State, tenant: &'a TenantId, is_counted: impl Fn(&Lease) -> bool) -> Self {
+        // The reservations (`made`) that are active at the current cluster time (`applied.stamp`).
         let open = state
             .reservations_of(tenant)
             .filter(|reserved| reserved.made.window.has(state.applied.stamp));

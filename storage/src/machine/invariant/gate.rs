@@ -1,4 +1,6 @@
 //! The invariants of arrays and of gated leases, which are held out of the queue until their preconditions are met.
+//!
+//! Gates and arrays are stored with the billing state, in `books.gates`.
 
 use super::Violations;
 use crate::machine::State;

@@ -96,6 +96,7 @@ fn placement(epoch: u32, run: Run) -> Placement {
         members: vec![member],
         attempt: Attempt(1),
         activated: false,
+        // The attempt has not ended, and the placement is not abandoned.
         over: false,
         given_up: false,
     }

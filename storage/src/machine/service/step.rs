@@ -2,6 +2,8 @@
 //!
 //! The leader proposes `Reconcile` while a step is due, and the state machine recomputes the step when it applies the
 //! entry. So a stale or repeated proposal never launches or stops an extra instance.
+//!
+//! `cluster.level` is the cluster version, and `books` is the billing state.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,6 @@
 //! Parses the billing commands of golden scripts. Also has a ledger audit, and a test cluster for long histories.
+//!
+//! `Words` is a parsed script line, and `books` is the billing state.
 
 use std::collections::BTreeMap;
 

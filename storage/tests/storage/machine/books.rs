@@ -1,4 +1,4 @@
-//! The ledger over long histories: upgrades, snapshots, backups, retention and month ends.
+//! The ledger and billing state (`books`) over long histories: upgrades, snapshots, backups, retention and month ends.
 
 use holdfast_proto::billing::ledger::{Kind, Record, Uptime};
 use holdfast_proto::billing::month::Month;

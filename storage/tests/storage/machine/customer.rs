@@ -1,5 +1,7 @@
 //! Parses the golden scripts' self-service commands. Tests payment webhooks, fair share among members, owners, member
 //! budgets and low-balance emails.
+//!
+//! `Words` is a parsed script line, and `applied.stamp` is the cluster time.
 
 use holdfast_proto::billing::ledger::Record;
 use holdfast_proto::command::Command;

@@ -1,4 +1,6 @@
 //! Rounding and tax against a prepaid balance.
+//!
+//! `applied.stamp` is the cluster time, and a reservation record's `made` is the reservation itself.
 
 use holdfast_proto::billing::ledger::Kind;
 use holdfast_proto::billing::money;

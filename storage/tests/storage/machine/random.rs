@@ -1,4 +1,7 @@
 //! Generates random script lines: mostly plausible commands for the current state, with some stale or invalid ones.
+//!
+//! `books` is the billing state, `cluster.level` is the cluster version, and a reservation record's `made` is the
+//! reservation itself.
 
 #![allow(unreachable_pub)]
 

@@ -1,4 +1,6 @@
 //! Tests storage billing of volumes, and parses the golden scripts' `workspace` command.
+//!
+//! `Words` is a parsed script line, and `books` is the billing state.
 
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::command::Command;

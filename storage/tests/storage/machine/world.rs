@@ -1,4 +1,6 @@
 //! The state machine under test. Translates script lines into commands, and script names into ids.
+//!
+//! `Words` is a parsed script line.
 
 #![allow(unreachable_pub)]
 
@@ -340,6 +342,7 @@ impl World {
                 }
             }
             "keep-time" => Command::KeepTime,
+            // Raises the cluster version.
             "raise-machine-level" => Command::RaiseMachineLevel {
                 level: words.number("level")? as u32,
             },
@@ -432,6 +435,7 @@ impl World {
                 node,
             },
             "finish-drain" => Command::FinishDrain { node },
+            // Announces planned downtime.
             "quiet-node" => Command::QuietNode {
                 node,
                 incarnation,
@@ -598,6 +602,7 @@ impl World {
                     attempt: Attempt(words.number_or("attempt", 1)? as u32),
                 };
                 let step = words.number("step")?;
+                // Reports that an invalid checkpoint was skipped.
                 if verb == "pass-over-checkpoint" {
                     let reason = words.get("reason")?.to_owned();
                     return Ok(Command::PassOverCheckpoint {
@@ -693,7 +698,8 @@ impl World {
         })
     }
 
-    /// Reads `reservation=R1`, `by=L2`, `outranked=L2` or `devices=4` as the cause.
+    /// Reads the cause: `reservation=R1`, `by=L2` (defragmentation, `Room`), `outranked=L2` (priority preemption) or
+    /// `devices=4`.
     fn displacement_command(&mut self, words: &Words) -> ParseResult<Command> {
         let lease = self.lease(words)?;
         let devices = words.opt("devices").map(|_| words.number("devices")).transpose()?;
@@ -957,6 +963,7 @@ fn webhook_command(words: &Words, machine: &Machine) -> ParseResult<Command> {
             delivery: if words.opt("failed").is_some() {
                 Delivery::Failed(undelivered("failed")?)
             } else if words.opt("given-up").is_some() {
+                // The event becomes a dead letter.
                 Delivery::GivenUp(undelivered("given-up")?)
             } else if words.opt("recovered").is_some() {
                 Delivery::Recovered(position("recovered")?)

@@ -44,6 +44,7 @@ impl Subject<'_> {
             let cause = match self.service.instances[&lease].eviction.clone()? {
                 Eviction::Spot(by) => return Some(Event::LeasePreempted { lease, epoch, by }),
                 Eviction::Reserved(reservation) => Cause::Reserved(ReservedCause { reservation }.into()),
+                // Preempted by a higher-priority lease.
                 Eviction::Outranked(cause) => Cause::Outranked(cause.into()),
                 _ => return None,
             };
