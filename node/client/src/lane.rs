@@ -104,6 +104,7 @@ impl Lane {
         entropy: Arc<dyn Entropy>,
     ) -> Result<Self, OpenError> {
         let bearer = credentials.bearer.as_ref().ok_or(OpenError::NoToken)?;
+        // Verify the server against the cluster's CA certificate (`authority`).
         let tls = lane_client(&credentials.authority, credentials.cluster)?;
         let socket = ClientSocket::open(tls).map_err(OpenError::Socket)?;
         Ok(Self::over(
