@@ -93,6 +93,7 @@ impl<RT: AsyncRuntime> ClockSampler<RT> {
             return Some(0);
         }
         let sent = (self.clock.boot_ms(), self.clock.wall_ms());
+        // `Wall` requests the voter's wall clock time, in milliseconds since the Unix epoch.
         let request = frame::encode(kind::CONTROL_REQUEST, &ControlRequest::Wall);
         let response = RT::timeout(REQUEST_TIMEOUT, self.transport.call(voter, Class::Control, request))
             .await

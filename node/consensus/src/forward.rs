@@ -105,6 +105,7 @@ where
         check_sender(from, &envelope, &self.may_vote)?;
         self.replica.admits(&envelope).map_err(Refusal)?;
         Ok(match self.replica.submit(envelope, bytes.len()).await {
+            // Committed, and then applied or rejected by the state machine.
             SubmitResult::Decided(reply) => to_response(outcome(reply, true)),
             SubmitResult::TooLarge(bytes) => to_response(oversize(bytes)),
             SubmitResult::NotLeader(leader) => ControlResponse::NotLeader {

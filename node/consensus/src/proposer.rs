@@ -191,7 +191,7 @@ enum Slot {
 }
 
 /// Encodes each proposal once, for both the disk and replication. The batch shares one allocation, since its entries
-/// are freed together.
+/// are freed together. `trims` says whether every replica can read frames whose trailing zeros are trimmed.
 fn encode<RT: AsyncRuntime>(
     batch: Vec<PendingGroup<RT>>,
     mut stamp: Timestamp,

@@ -90,7 +90,8 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    /// Wraps a running openraft instance and spawns its proposer and clock tasks.
+    /// Wraps a running openraft instance and spawns its proposer and clock tasks. `trims` returns whether every replica
+    /// can read frames whose trailing zeros are trimmed.
     pub fn start(
         raft: Raft<Types<RT>, SM>,
         me: NodeId,
@@ -240,6 +241,7 @@ where
         let to_outcome = |(at, admitted): (usize, Result<(), Outcome>)| match admitted {
             Err(rejected) => rejected,
             Ok(()) => match returned.next() {
+                // Committed, and then applied or rejected by the state machine.
                 Some((SubmitResult::Decided(reply), _)) => outcome(reply, events),
                 Some((SubmitResult::TooLarge(bytes), _)) => oversize(bytes),
                 Some((result, Some(envelope))) => {

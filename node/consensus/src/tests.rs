@@ -119,6 +119,7 @@ struct Cluster {
 impl Cluster {
     /// Starts `nodes` nodes. The first bootstraps the cluster.
     async fn of(nodes: u64, adjust: impl FnOnce(&mut Config)) -> Self {
+        // `Metro` has the election timeouts for voters in one metro area.
         let mut options = (*config(ClusterId([1; 16]), Profile::Metro).unwrap()).clone();
         adjust(&mut options);
         let mut cluster = Self {
@@ -161,6 +162,7 @@ impl Cluster {
         self.view.lock().unwrap().nodes.push(member);
     }
 
+    /// Returns the check for whether frames may have their trailing zeros trimmed.
     fn trims(&self) -> Trims {
         let trims = self.trims.clone();
         Arc::new(move || trims.load(Ordering::SeqCst))
@@ -196,10 +198,12 @@ impl Cluster {
             config: Arc::new(self.config.clone()),
             machine: recorder.clone(),
             events,
+            // Log size and snapshot coverage, for compaction.
             kept: Arc::new(compaction::RaftStorage {
                 snapshots: store.clone(),
                 log: log.clone(),
             }),
+            // Persists the log index that each replica has acknowledged.
             promises: PromiseFile::in_data(disk, Path::new("/")),
             log: log.clone(),
             files: Arc::new(StoredSnapshots::new(store)),
@@ -208,6 +212,7 @@ impl Cluster {
             clock: clock.clone(),
             applied_stamp: Arc::new(move || stamps.stamp()),
             trims: self.trims(),
+            // The cluster's membership view.
             picture: Arc::new(move || view.lock().unwrap().clone()),
             // Node 99 stands for a worker.
             may_vote: Arc::new(|node| node != NodeId(99)),
@@ -224,6 +229,7 @@ impl Cluster {
             },
         };
         let started = start(parts).await.unwrap();
+        // `questions` serves control requests.
         let control = KindRouter::default().with(super::wire::kind::CONTROL_REQUEST, started.questions.clone());
         assert!(router.register(Class::Control, Arc::new(control)));
         self.network.add(NodeId(node), router);

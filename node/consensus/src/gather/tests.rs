@@ -43,6 +43,7 @@ fn set_status(state: &mut State, node: NodeId, status: NodeStatus) {
 /// A gang on three nodes, whose start has been accepted.
 fn starting_gang() -> State {
     let mut state = State::default();
+    // `level` is the cluster version.
     (state.cluster.level, state.cluster.voters) = (RESILIENCE, vec![NODES[0]]);
     let lease = json!({
         "tenant": "blue", "kind": "job", "tariff": 1,

@@ -218,7 +218,8 @@ impl LeaseServer {
         let is_current = known
             .is_some_and(|node| node.generation == renew.generation && node.incarnation == Some(renew.incarnation));
         let tracker = self.trackers.entry(renew.node).or_default();
-        // A node that can send but not receive must still become unreachable, so only a valid lease counts as contact.
+        // A node that can send but not receive must still become unreachable, so only a valid lease (`in_force`) counts
+        // as contact.
         if (renew.in_force || !self.rules.deaf_is_silent) && (is_current || !self.rules.generation) {
             tracker.missed_ticks = 0;
             tracker.contact_ms = now.boot_ms;

@@ -494,6 +494,7 @@ impl<S: LeaseHost, RT: AsyncRuntime> LeaseDriver<S, RT> {
         }
     }
 
+    /// Sends a renewal request (a `Question`).
     fn send(self: &Arc<Self>, to: NodeId, renew: Renew) {
         let frame = encode(&Message::Question(renew));
         let inbox = self.inbox.clone();

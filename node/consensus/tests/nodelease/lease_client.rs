@@ -235,6 +235,7 @@ fn registration_and_return_are_retried_until_applied() {
         standing: Some(registration),
     });
     let request = request_of(&client.tick(1_000));
+    // The leader has revoked this generation (`GivenUp`).
     let rejection = Refusal::GivenUp {
         generation: Generation(1),
         challenge: Nonce(77),

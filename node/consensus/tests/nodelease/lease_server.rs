@@ -1,4 +1,7 @@
 //! Tests the lease server in isolation.
+//!
+//! A node's `quiet` is the grace period of a planned restart. A request is `in_force` if its sender holds a valid
+//! lease. `BeginRound` starts a quorum round, which confirms leadership.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
 //! Runs the node lease on its production thread, with three nodes and an in-process transport.
+//!
+//! A `Question` is a renewal request, which is `in_force` if its sender holds a valid lease. A node's `quiet` is the
+//! grace period of a planned restart.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -556,6 +556,7 @@ impl World {
     fn server_outputs(&mut self, index: usize, outputs: Vec<server::Output>) {
         for output in outputs {
             match output {
+                // Start a quorum round, which confirms leadership.
                 server::Output::BeginRound(number) => {
                     let barrier = self.voters[index].commit as u64;
                     self.voters[index].rounds.push((number, barrier));

@@ -18,7 +18,8 @@ const SHORTEN_MS: u64 = Timing {
 .lost_wait_ms();
 
 impl World {
-    /// Starts a quiet period, and extends the supervisor's deadline if that commits immediately.
+    /// Starts a quiet period (the grace period of a planned restart), and extends the supervisor's deadline if that
+    /// commits immediately.
     pub(crate) fn start_quiet(&mut self, node: usize) {
         let (incarnation, until) = (self.nodes[node].incarnation, self.now_ms + RESTART_GRACE_MS);
         if self.nodes[node].client.is_none() || self.nodes[node].requested_quiet == until {
