@@ -196,6 +196,7 @@ impl Checks {
                 (is_new(gpu) || snapshot.listed.contains(&gpu.id)) && schedule.is_unverified(&state, gpu.id)
             };
             let is_settled = !inventory.iter().any(awaits_check);
+            // Results are reported only if the cluster version (`level`) supports them.
             if (state.cluster.level < version::ACCOUNTING || self.report(&mut schedule).await) && is_settled {
                 // A new cluster can record check results only after its first inventory, so leave out the new GPUs
                 // whose check is pending or has failed.

@@ -66,6 +66,7 @@ pub fn start(shared: &Shared, driver: &Arc<NodeLeaseDriver>, worker: &Arc<Worker
 
 /// Announces a non-voter's orderly stop, so that the voters do not log it as a loss. A voter announces its own anyway.
 pub async fn announce_stop(shared: &Shared) {
+    // The announcement needs a recent enough cluster version (`level`).
     let should_announce =
         |state: &State| state.cluster.level >= RESILIENCE && !state.cluster.voters.contains(&shared.me);
     if should_announce(&(shared.state)()) {

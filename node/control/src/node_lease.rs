@@ -133,7 +133,8 @@ pub async fn watch_leadership<S: LeaseHost, RT: AsyncRuntime>(driver: Weak<Lease
     }
 }
 
-/// Returns the `last_heard` of [`HostActionTask::run_with`]. It yields nothing until the cluster version has that field.
+/// Returns the `last_heard` of [`HostActionTask::run_with`]: the time of the last contact with a node. It yields
+/// nothing until the cluster version (`level`) has that field.
 pub fn last_heard<S: LeaseHost, RT: AsyncRuntime>(
     driver: Weak<LeaseDriver<S, RT>>,
     state: ReadState,

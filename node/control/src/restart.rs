@@ -3,6 +3,9 @@
 //! A node first commits a quiet period (announced downtime) to the Raft log, and only then extends its supervisors'
 //! deadlines. Afterwards it shortens the deadlines, and only then ends the quiet period. A leader therefore always
 //! waits at least as long as a workload may run.
+//!
+//! `QuietNode` starts a quiet period, and `EndQuiet` ends it. `cluster.level` is the cluster version, and
+//! `applied.stamp` is the cluster time of the last applied entry.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;

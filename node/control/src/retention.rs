@@ -32,6 +32,7 @@ pub async fn run_with_telemetry(
             since: Timestamp(now.0.saturating_sub(u64::from(days) * 24 * 3_600_000)),
         };
         let all = limit(days, mib);
+        // `level` is the cluster version.
         if state().cluster.level >= RESILIENCE {
             // By age first, so that nothing is rewritten only to be deleted.
             expire(events.clone(), limit(days, u64::MAX)).await;

@@ -144,6 +144,7 @@ impl LeaderLoop {
             if !commands.is_empty() {
                 self.propose::<RT>(commands, failed_tx.clone());
             }
+            // `books` is the billing state.
             if state.books.is_importing() {
                 self.import::<RT>(began_ms, &mut import);
             }
@@ -233,6 +234,7 @@ fn defer_first_placement(command: &mut Command, state: &State, term_start_index:
 
 /// Whether the log needs a heartbeat entry, so that the gap is not mistaken for a quorum outage.
 fn needs_heartbeat(state: &State, now: Timestamp) -> bool {
+    // Heartbeats need a recent enough cluster version (`level`).
     state.cluster.level >= silence::LEVEL && now.since(state.applied.stamp) >= Span(KEEP_TIME_MS)
 }
 

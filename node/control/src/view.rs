@@ -42,6 +42,7 @@ impl ClusterView for LeaseView {
     }
 
     fn is_back(&self, node: NodeId) -> bool {
+        // `quiet_until` is the end of the node's announced downtime.
         self.0.nodes.get(&node).is_some_and(|node| node.quiet_until.is_none())
     }
 

@@ -1,4 +1,6 @@
 //! Decides which checks are due, what to report, and when GPUs may be scheduled. It does no I/O.
+//!
+//! `cluster.level` is the cluster version, and `applied.stamp` is the cluster time of the last applied entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
