@@ -84,6 +84,7 @@ fn a_hung_gpu_is_suspect_after_three_periods() {
     gpu.act(Action::Hang);
     assert!(gpu.advance(2).is_empty());
     assert_eq!(grades(&gpu.advance(50)), [Grade::Suspect]);
+    // `Mend` clears all injected faults.
     gpu.act(Action::Mend);
     assert_eq!(grades(&gpu.advance(70)), [Grade::Healthy]);
 }
