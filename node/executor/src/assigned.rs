@@ -120,6 +120,7 @@ fn placement_status(assigned: &view::Assignment<'_>, run: RankStatus) -> Placeme
     if placement.epoch != lease.epoch {
         return PlacementStatus::Replaced;
     }
+    // An abandoned (`given_up`) placement never starts again.
     if lease.end_reason().is_some() || placement.given_up {
         return PlacementStatus::Ending;
     }

@@ -195,6 +195,7 @@ impl<P: Processes> Core<P> {
         let live = |(run, actual): (&RunKey, &ActualState)| (!matches!(actual, ActualState::Ended(_))).then_some(*run);
         let runs: Vec<RunKey> = self.actual.iter().filter_map(live).collect();
         for run in runs {
+            // Send (`order`) the run's supervisor a request to cap its deadline (`Bound`).
             let observed = self.processes.order(run, RunRequest::Bound { until_boot_ms });
             self.observe(run, &observed)?;
         }
@@ -453,6 +454,7 @@ impl<P: Processes> Core<P> {
                 self.observe(*run, &observed)?;
                 Ok(matches!(observed, ObservedState::Ended(_)))
             }
+            // Kill an orphan.
             Step::EndUnknown(name) => {
                 let gone = self.processes.end_unknown(name);
                 let outcome = if gone { "was killed" } else { "could not be killed" };
@@ -551,6 +553,7 @@ fn actual_of(observed: &ObservedState, adopted: bool) -> ActualState {
             adopted,
             ending: *ending,
         },
+        // The supervisor is unresponsive or still launching.
         ObservedState::Silent => ActualState::Silent,
         ObservedState::Ended(exit) => ActualState::Ended(exit.clone()),
     }

@@ -3,6 +3,8 @@
 //! This replica's state may be stale, so preparing, spawning, adopting, thawing and stopping all require a permit: a
 //! valid node lease renewal whose commit index this replica has applied (see `RunPermit`). Without one, the node only
 //! reports starts and exits that it has observed.
+//!
+//! An assignment's `standing` is its placement's status, and its `work` is the workload with its resources.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -346,6 +348,7 @@ fn reconcile_unassigned(input: &DiffInput<'_>, run: RunKey, actual: &ActualState
         return;
     }
     kill(run, actual, steps);
+    // `remembered` holds the leases that have a directory here and are still in the state.
     if matches!(actual, ActualState::Ended(_)) && !input.duties.remembered.contains(&run.lease) {
         steps.push(Step::Collect(run));
     }

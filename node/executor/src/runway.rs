@@ -46,7 +46,7 @@ impl Runways {
             self.next_ms = now_ms + ESTIMATE_MS;
             let estimate = |id| {
                 let lease = state.leases.get(&id)?;
-                // A suspended meter has no rate.
+                // `meter.open` is the lease's open billing interval, which has no rate while suspended.
                 let until_ms = match lease.meter.open?.suspended {
                     None => (now_ms + MARGIN_MS).saturating_add(runway(state, lease)?.0),
                     Some(since) => {

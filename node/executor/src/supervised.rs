@@ -3,6 +3,9 @@
 //! It runs on the executor's thread. A request blocks only until one supervisor responds or times out; launches, forced
 //! stops and cleanup after a dead supervisor run in the background. The state of an unresponsive supervisor is read
 //! from its records.
+//!
+//! A run is `Silent` while its supervisor is unresponsive or still launching. It has `Vanished` if it started but is
+//! gone without a record.
 
 mod background;
 
@@ -353,6 +356,7 @@ impl Processes for SupervisedProcesses {
         None
     }
 
+    /// Sends a control request to a run's supervisor and returns the resulting state.
     fn order(&mut self, run: RunKey, request: RunRequest) -> ObservedState {
         let request = self.with_remaining_grace(run, request);
         let is_launching = self.launching.contains_key(&run);

@@ -305,6 +305,7 @@ impl Cluster {
         let assigned = assignments(&state, node, &runs);
         let inputs = Inputs {
             now_ms: self.now_ms,
+            // The time limits that the node lease grants.
             authority: &permit,
             duties: &assigned,
             prepared: Vec::new(),

@@ -66,6 +66,7 @@ impl<P: Processes> Core<P> {
         }
         let mut warnings = Vec::new();
         for (run, since_ms) in self.frozen_since.clone() {
+            // Skip ranks with a fractional GPU (`work.part`).
             let Some(assignment) = assignment_of(assignments, run).filter(|assignment| assignment.work.part.is_none())
             else {
                 continue;
@@ -82,6 +83,7 @@ impl<P: Processes> Core<P> {
                 warnings.push(format!(
                     "{device} is still running kernels of frozen workload {run}; killing the workload"
                 ));
+                // `order` sends a request to the run's supervisor.
                 let observed = self.processes.order(run, RunRequest::Kill);
                 self.observe(run, &observed)?;
             }

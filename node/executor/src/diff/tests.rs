@@ -1,6 +1,9 @@
 //! Table tests of the reconciler: an assignment, the actual state and the expected steps.
 //!
 //! `run(3, 2)` is epoch 3, attempt 2 of the test's one lease.
+//!
+//! A `Silent` run's supervisor is unresponsive or still launching. A `Vanished` run was reported as started, but is
+//! gone without a record. `EndUnknown` kills an orphan.
 
 use std::sync::Arc;
 
@@ -154,6 +157,7 @@ impl Case {
         };
         let mut case = Self::empty();
         case.assignments.members.insert((LEASE, Epoch(3)), assignment);
+        // The lease has a directory here and is still in the state.
         case.assignments.remembered.insert(LEASE);
         case
     }
