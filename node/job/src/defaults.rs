@@ -20,6 +20,7 @@ pub(crate) fn write(state: &State, request: &PrepareRequest) -> io::Result<()> {
     let Some(lease) = state.leases.get(&request.run.lease) else {
         return Ok(());
     };
+    // `request.work` is the rank's spec, and `request.folder` is the run's directory.
     let (spec, fields) = (&request.work, state.lease_fields(lease.id()));
     let is_set = |name: &str| spec.requested.workload.environment.iter().any(|(set, _)| set == name);
     let mut defaults = BTreeMap::new();

@@ -209,6 +209,7 @@ fn prune(parts: &Parts) {
     let mut report = BTreeMap::new();
     for (_, copy) in ranked {
         let Record { key, shard } = &copy.record;
+        // Look up the tenant's account in the billing state (`books`).
         let is_closed = state.books.account(&key.tenant).status == AccountStatus::Closed;
         if is_closed || report.len() == CACHED_MAX || copy.used_ms() + UNUSED_MS_MAX < parts.clock.wall_ms() {
             copy.delete();
@@ -217,6 +218,7 @@ fn prune(parts: &Parts) {
         }
     }
     let reported = state.fields_of(&Entity::Node(parts.node)).downloads.iter().flatten();
+    // Report changes, if the cluster version (`level`) supports that.
     if state.cluster.level >= version::ACCOUNTING && reported.ne(&report) && (parts.permitted)() {
         parts.set(Setting::Downloads(parts.node, report));
     }

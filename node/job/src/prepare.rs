@@ -1,4 +1,6 @@
 //! Fills a run's directory before its launch, and writes its [`Setup`]. The lease is not billed meanwhile.
+//!
+//! `request.folder` is that directory, and `request.work` is the rank's spec: its workload and resources.
 
 mod container;
 mod mounts;

@@ -182,6 +182,7 @@ impl Jobs {
         let (parts, launch_failed) = (self.parts.clone(), self.launch_failed.clone());
         Box::pin(async move {
             if let Command::ReportExited { exit, .. } = &mut report {
+                // After a failure or a run that left no exit record (`Vanished`), check whether the node is at fault.
                 if matches!(exit, Exit::Code(1..) | Exit::Vanished | Exit::LaunchFailed(_))
                     && let Some(fault) = parts.blocking(move |parts| trial::node_fault(parts, run)).await
                 {

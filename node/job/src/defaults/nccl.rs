@@ -22,6 +22,7 @@ const DIRECTORIES_MAX: usize = 256;
 
 /// Whether NCCL's built-in verbs transport is the only way for a prepared run to use RDMA.
 pub(super) fn relies_on_verbs(state: &State, request: &PrepareRequest) -> io::Result<bool> {
+    // `request.work` is the rank's spec, and `request.folder` is the run's directory.
     let fabric = state.fabric_of(request.work.allocation.node);
     let mut ports = fabric.iter().flat_map(|fabric| &fabric.ports);
     // That transport skips other link layers, such as EFA's.

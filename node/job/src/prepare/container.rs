@@ -1,4 +1,7 @@
 //! Chooses a run's container: its user, command, mounts, devices, network and variables.
+//!
+//! `request.work` is the rank's spec, `request.folder` is the run's directory, and `workload.folder` is the requested
+//! working directory.
 
 use std::io;
 use std::net::Ipv4Addr;

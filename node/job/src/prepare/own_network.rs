@@ -1,4 +1,6 @@
 //! Gives an instance with a fixed port a network namespace, or else checks that the port is free on the host.
+//!
+//! `request.work` is the rank's spec, and `request.folder` is the run's directory.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Mutex;

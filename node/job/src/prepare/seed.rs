@@ -44,6 +44,7 @@ impl RunRequirements {
 
     pub(super) fn seed_checkpoints(&self, preparation: &Preparation<'_>, plan: Option<&Plan>) -> io::Result<()> {
         self.warn_of_moved_checkpoint(preparation);
+        // `request.folder` is the run's directory, and `workload.folder` is the requested working directory.
         let (parts, run, lease) = (preparation.parts, &self.request.folder, self.request.run.lease);
         let cwd = plan.map_or(&self.request.work.requested.workload.folder, |plan| &plan.cwd);
         let work = Dir::open(&run.join(WORK_DIR), plan.and_then(Plan::owner))?;

@@ -2,7 +2,7 @@
 //!
 //! They need no password, because users reach them through the gateway, which authenticates each request. On the host's
 //! network, every user of the node could reach a TCP port, and two leases would conflict. So there they listen on Unix
-//! sockets in the run's directory.
+//! sockets in the run's directory (`request.folder`).
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -2,6 +2,8 @@
 //!
 //! The leader polls the node before it finishes the drain. Copies are stored logs, so they expire and are evicted like any other.
 //! The state does not record them. A worker holds none, because it is not trusted with another node's logs.
+//!
+//! `cluster.level` is the cluster version, and `applied.stamp` is the cluster time of the last applied entry.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
