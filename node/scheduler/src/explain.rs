@@ -74,6 +74,7 @@ pub fn new_lease_with_fields(
     precedence: Precedence,
     length: Span,
 ) -> Explanation {
+    // `applied.stamp` is the cluster time of the last applied entry.
     let before = state.queue_before(state.applied.stamp, tenant, precedence.plan, precedence.priority);
     let plan = precedence.plan;
     let quota = state
@@ -193,6 +194,7 @@ fn explain(
 ) -> Explanation {
     let (now, until) = (state.applied.stamp, position.until);
     let reserved = claim.and_then(|claim| state.reservations.get(&claim));
+    // A record's `made` is the reservation itself.
     let reservation_start = reserved
         .map(|record| record.made.window.from)
         .filter(|from| *from > now);
@@ -329,6 +331,7 @@ fn filter_counts(state: &State, view: &ClusterView, demand: &Demand<'_>) -> Vec<
     };
     let per_node_total = |each: u32| each.saturating_mul(devices_per_node);
     type Filter<'a> = (&'static str, &'a dyn Fn(&NodeView) -> bool);
+    // `takes` says whether a node is schedulable, or why not.
     let node_filters: [Filter<'_>; 6] = [
         ("are unreachable", &|node| node.takes != Availability::Unheard),
         ("are cordoned", &|node| node.takes != Availability::Cordoned),

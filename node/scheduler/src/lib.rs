@@ -429,6 +429,7 @@ impl Scheduler {
         lease: &'a Lease,
         stamp: Timestamp,
     ) -> Outcome<'a> {
+        // `made` is the reservation itself.
         let from = reserved.made.window.from;
         if stamp < from {
             return Outcome::Waits(Reason::Reserved {

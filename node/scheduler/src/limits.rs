@@ -119,6 +119,7 @@ fn narrow(
     let mut counts = (devices_min..=demand.devices_max).rev();
     let most = counts.find(|devices| models.iter().all(|model| allows(model, *devices)));
     demand.devices_max = most.unwrap_or(demand.devices_max);
+    // The first `alike` models tie on price. Count those that remain allowed.
     let tied = demand.models.iter().take(demand.alike);
     demand.alike = tied.filter(|model| models.contains(model)).count().max(1);
     demand.models = models;

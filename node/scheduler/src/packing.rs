@@ -277,6 +277,7 @@ mod tests {
                 lease: LeaseId::from_index(7),
                 request,
                 models: model.to_vec(),
+                // No models tie on price.
                 alike: 1,
                 devices_max: request.devices_max,
                 milli,
