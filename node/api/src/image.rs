@@ -147,6 +147,7 @@ pub(crate) async fn admit_in(
         .check(&order.job)
         .map_err(|detail| mismatch("image-mismatch", format!("{built_for}, but {detail}")))?;
     let require_cuda = pinned.require_cuda.clone();
+    // Placement constraints depend on the cluster version (`level`).
     if state.cluster.level >= version::TENANCY {
         fields.merge(&constrain_placement(api, tenant, request, order, pinned).await?);
     }

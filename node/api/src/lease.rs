@@ -89,7 +89,7 @@ pub(crate) async fn create_with_options(
     let mut fields = crate::image::admit(&api, &tenant, user, &mut spec, volume::copied_root(&options)).await?;
     volume::sync_mounts(&api, &caller, request, &tenant, &fields).await?;
     crate::upload::measure(&api, &tenant, &mut spec.job).await?;
-    // From version 19, the state machine chooses the reservation.
+    // From cluster version (`level`) 19, the state machine chooses the reservation.
     if spec.plan == Plan::Reserved && (BILLING..ACCOUNTING).contains(&api.parts().committed.state().cluster.level) {
         // A stale replica would miss a new reservation and bill overage. A retry may choose differently here, but it is
         // deduplicated by its request ID.
@@ -360,6 +360,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         lease_inputs: fields.lease_inputs.clone().unwrap_or_default(),
         ended_because: fields.gate_failure.as_ref().map(ToString::to_string),
         end_cause: notice::ended_by(state, lease),
+        // Placed and not ending, but no time is being charged.
         unmetered: placement.is_some() && lease.end_reason().is_none() && !lease.meter.runs(),
         id: lease.id(),
         tenant: requested.tenant.clone(),

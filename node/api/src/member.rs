@@ -88,6 +88,7 @@ pub(crate) async fn list(
 
 fn views(caller: &Caller, reading: &Reading, tenant: &TenantId) -> Vec<TenantMember> {
     let (state, now) = (&*reading.state, reading.now);
+    // `books` is the billing state.
     let (spent, account) = (state.spent_by_user(tenant, now), state.books.account(tenant));
     let mut devices = BTreeMap::<_, u32>::new();
     for lease in state.live_leases().filter(|lease| lease.requested.tenant == *tenant) {

@@ -100,6 +100,7 @@ pub(crate) async fn text(api: &Api) -> String {
     let metric = "holdfast_connections_without_token";
     out.gauge(metric, "Open unauthenticated connections.", api.unauthenticated.taken());
 
+    // `standing` reports Raft leadership and cluster time.
     let leadership = parts.standing.leadership();
     out.gauge(
         "holdfast_raft_term",

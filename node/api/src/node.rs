@@ -25,6 +25,7 @@ use crate::read::Reading;
     responses((status = 200, description = "Nodes", body = NodeList)))]
 pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
+    // `standing` is this node's view of Raft.
     let leadership = api.parts().standing.leadership();
     // Raft remembers the last leader indefinitely, so report it only after recent contact.
     let is_reachable = leadership.heard_ms_ago.is_some_and(|age_ms| age_ms <= LEADER_SILENT_MS);
@@ -88,7 +89,7 @@ pub async fn remove(
     let node = find(&state, &name)?;
     let is_idle = state.leases_on(node).is_empty() || state.status_of(node) == NodeStatus::Lost;
     let is_removable = is_idle && !state.cluster.voters.contains(&node) && state.status_of(node) != NodeStatus::Removed;
-    // Waiting cannot help a lost node, and the clients of older cluster versions cannot accept the loss.
+    // Waiting cannot help a lost node, and the clients of older cluster versions (`level`) cannot accept the loss.
     let is_exempt = state.cluster.level < version::ACCOUNTING && state.status_of(node) == NodeStatus::Lost;
     // The state machine decides, but not in older cluster versions. This also keeps a waiting client's retries out of the log.
     if is_removable

@@ -247,6 +247,7 @@ async fn call(api: &Api, node: NodeId, request: Request) -> Option<Reply> {
 /// The cluster's time. Unlike that of a stale read, it keeps running without a leader.
 pub(crate) fn cluster_ms(api: &Api) -> u64 {
     let parts = api.parts();
+    // The consensus layer's (`standing`) time, but never before the last applied entry's timestamp.
     parts.standing.time().max(parts.committed.state().applied.stamp).0
 }
 

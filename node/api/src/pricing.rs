@@ -28,6 +28,7 @@ use crate::read::{Reading, fresh};
 
 /// Rejects a request that needs the billing rules while some node lacks them.
 pub(crate) fn require_billing(state: &Machine) -> Result<(), Failure> {
+    // The billing state (`books`) has an open month only once the cluster version supports billing.
     state.books.month().map(drop).ok_or_else(|| {
         let cluster_version = state.cluster.level;
         let detail = format!(

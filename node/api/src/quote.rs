@@ -226,6 +226,7 @@ fn constraints_of(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Co
 /// minimal set of conflicting constraints.
 fn constraint_hint(state: &Machine, request: &ResourceRequest, conditions: &[Condition], most: u32) -> String {
     if let Some(reserved) = claimed(conditions).and_then(|claimed| state.reservations.get(&claimed)) {
+        // `made` is the reservation itself, with its current allocations.
         let made = &reserved.made;
         let devices: usize = made.allocations.iter().map(|part| part.devices.len()).sum();
         return format!("; {} has {devices} GPUs", made.reservation);
@@ -370,6 +371,7 @@ fn cost_overflow() -> Rejection {
 
 /// Validates the request fields that affect the price.
 fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
+    // Whether a request may have no GPUs depends on the cluster version (`level`).
     if order.devices > 0 || state.cluster.level < WORKSPACES {
         within("devices", order.devices, 1..=LEASE_DEVICES_MAX)?;
     }
@@ -386,6 +388,7 @@ fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
     if let Some(ceiling) = order.spot_ceiling_micros.filter(|_| order.plan != Plan::Spot) {
         return Err(out_of_range("price ceiling", ceiling, "absent unless the plan is spot"));
     }
+    // The billing state (`books`) has an open month only once the cluster version supports billing.
     match state.books.month() {
         Some(_) => within(
             "grace",

@@ -75,6 +75,7 @@ pub async fn read(api: &Api, consistency: Option<&str>) -> Result<Reading, Failu
 /// Returns this replica's state without contacting the leader.
 pub fn stale(api: &Api) -> Reading {
     let parts = api.parts();
+    // `standing` reports Raft leadership and cluster time.
     let age_ms = parts.standing.leadership().heard_ms_ago.unwrap_or(u64::MAX);
     let state = parts.committed.state();
     // Without a leader, other nodes' workloads may have stopped, so time stays at the last entry. A leader that has

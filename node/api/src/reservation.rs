@@ -238,6 +238,7 @@ fn conflict(order: &ReservationOrder, window: Window, instead: Alternatives) -> 
     responses((status = 200, description = "Reservations", body = ReservationList)))]
 pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
+    // A record's `made` is the reservation itself, with its current allocations.
     let visible = state
         .reservations
         .values()
@@ -259,7 +260,7 @@ fn view(state: &Machine, reserved: &ReservationRecord, now: Timestamp) -> Reserv
     );
     let (available, mut parts) = (state.available_to(reserved), made.allocations.clone());
     parts.retain_mut(|part| {
-        // Keep listing the GPUs of a node that is restarting or briefly unreachable.
+        // Keep listing the GPUs of a node that is in announced downtime (`quiet_until`) or briefly unreachable.
         let node = state
             .nodes
             .get(&part.node)

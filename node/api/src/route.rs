@@ -366,6 +366,7 @@ pub fn router(api: &Api) -> Router {
     for route in table() {
         let (parameters, list) = (Arc::new(Parameters::of(&route)), route.list());
         let allows_members = members::is_open(&route);
+        // A list without a sort `order` filters and pages by itself.
         let serve = match list.filter(|list| !list.order.is_empty()) {
             Some(list) => route.serve.route_layer(from_fn_with_state(list, list::layer::page)),
             None => route.serve,

@@ -54,6 +54,7 @@ pub(crate) async fn set_with_options(
         // An omitted quota is unchanged.
         None => existing.map_or(initial, |existing| existing.quota.devices_max),
     };
+    // Sandbox support depends on the cluster version (`level`).
     let has_sandboxes = state.cluster.level >= version::JOBS;
     let sandbox_by_default = has_sandboxes && existing.is_none() && tenant.as_str() != "default";
     let mut fields = options.fields();
@@ -102,6 +103,7 @@ pub async fn limit(
     responses((status = 200, description = "Tenants", body = TenantList)))]
 pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let with_status = |tenant: TenantView| TenantWithStatus {
+        // The account's status in the billing state (`books`).
         status: reading.state.books.account(&tenant.tenant).status,
         tenant,
     };

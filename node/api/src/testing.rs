@@ -312,6 +312,7 @@ impl World {
             propose: self.clone(),
             linearize: self.clone(),
             committed: self.clone(),
+            // Raft leadership and cluster time.
             standing: self.clone(),
             footprint: self.clone(),
             logs: self.clone(),

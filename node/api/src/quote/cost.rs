@@ -23,6 +23,7 @@ pub(crate) fn fees(state: &Machine, tenant: &TenantId, duration: Span, grace: Sp
     } else {
         FREE_GRACE
     };
+    // No fees apply until the cluster version (`level`) supports billing and the ledger (`books`) has an open month.
     state.books.month().map(|_| Fees {
         discount_ppm: policy.discount_of(tenant),
         minimum_ms: policy.minimum.0,

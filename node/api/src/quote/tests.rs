@@ -135,7 +135,7 @@ impl Fixture {
         self.world.apply_as_node(Command::ChangeCheckpoints { lease, change });
     }
 
-    /// Closes the month, and returns the ledger's sum of each kind of entry.
+    /// Closes the month, and returns the sum of each kind of entry in the ledger (`books`).
     fn ledger(&self) -> BTreeMap<Kind, u64> {
         self.world.jump(Duration::from_secs(32 * 86_400));
         self.world.apply_as_node(Action::Tick.into());
@@ -162,6 +162,7 @@ impl Fixture {
     }
 }
 
+/// Builds the JSON body of a lease request.
 fn order(devices: u32, more: Value) -> Value {
     let mut order = json!({ "devices": devices, "duration_ms": 60_000, "command": ["true"] });
     order.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());

@@ -50,7 +50,7 @@ fn month_from(start_ms: u64) -> Month {
 }
 
 impl Source {
-    /// Reads the invoice's data from the ledger. Blocks on the disk.
+    /// Reads the invoice's data from the ledger and the billing state (`books`). Blocks on the disk.
     pub(super) fn read(ledger: &Ledger<'_>, request: &InvoiceRequest) -> Result<Self, Failure> {
         let (tenant, month, books) = (
             &request.tenant,

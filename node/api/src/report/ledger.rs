@@ -53,6 +53,7 @@ pub(super) struct Ledger<'a> {
 
 impl<'a> Ledger<'a> {
     pub(super) fn open(state: &'a State, now: Timestamp) -> Result<Self, Failure> {
+        // The billing state (`books`) has an open month only once the cluster version (`level`) supports billing.
         let month = state.books.month().ok_or_else(|| {
             let (needed, present) = (version::BILLING, state.cluster.level);
             let detail = format!(

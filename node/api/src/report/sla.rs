@@ -136,6 +136,7 @@ pub(super) fn of_month(ledger: &Ledger<'_>, scope: &Scope, month: Month) -> Resu
         if let Record::Entry(entry) = &record
             && (entry.kind, entry.amount_micros) == (Kind::Adjustment, 0)
         {
+            // The billing state (`books`) defines the month's boundaries.
             let rest = ledger.state.books.month_end(month).since(entry.until);
             rows.reservations.retain(|row| row.down_ms < rest.0);
             rows.rewound = rows.reservations.len();

@@ -59,7 +59,7 @@ impl Rental {
         self.upgrade_with(Vec::new());
     }
 
-    /// Raises the cluster version to the newest, which opens the ledger, and imports these records.
+    /// Raises the cluster version (`level`) to the newest, which opens the ledger (`books`), and imports these records.
     fn upgrade_with(&self, records: Vec<Record>) {
         for level in self.0.state().cluster.level + 1..=LEVEL_MAX {
             self.0.apply_as_node(Command::RaiseMachineLevel { level });

@@ -1,4 +1,4 @@
-//! The list of invoices, from the totals that the state keeps in memory.
+//! The list of invoices, from the totals that the billing state (`books`) keeps in memory.
 
 use std::collections::BTreeMap;
 

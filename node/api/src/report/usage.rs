@@ -75,6 +75,7 @@ fn usage_of(entry: &Entry) -> UsageRow {
 /// Visits a month's invoice lines net of included tax. Then visits a rounding entry for each invoice whose lines do not
 /// add up to its subtotal.
 fn net_lines(ledger: &Ledger<'_>, month: Month, scope: &Scope, mut visit: impl FnMut(Entry)) -> Result<(), Failure> {
+    // `books` is the state machine's billing state.
     let (books, mut invoices) = (&ledger.state.books, BTreeMap::<_, (Tally, i64)>::new());
     ledger.visit(month, scope, |record| match record {
         Record::Entry(mut entry) if entry.kind.is_line() && books.is_tallied(month) => {

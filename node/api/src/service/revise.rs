@@ -130,6 +130,7 @@ async fn readmit(
     }
     let mut fields = before.fields.clone();
     let job = fields.job.take().unwrap_or_default();
+    // Keep the pinned volumes if the request (`order`) names the same ones and no working directory (`folder`).
     if (&order.job.volumes, &order.folder) == (&earlier.job.volumes, &None) {
         order.job.volumes = job.volumes;
     } else {

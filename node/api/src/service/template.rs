@@ -95,6 +95,7 @@ pub(super) fn to_order(template: &InstanceTemplate) -> LeaseOrder {
         grace_ms: terms.grace.0,
         command: workload.command,
         environment: workload.environment.into_iter().collect(),
+        // The working directory on the node.
         folder: workload.folder,
         checkpoints: workload.checkpoints,
         checkpoint_dir: fields.checkpoint_dir,

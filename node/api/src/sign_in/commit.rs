@@ -114,6 +114,7 @@ async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), F
             setting: setting.into(),
         },
     );
+    // A command's `level` is the cluster version that it requires.
     require_version(&reading.state, command.level())?;
     let (mut state, mut dry_run) = (State::clone(&reading.state), by_node(parts.node, command.clone()));
     // Use the current time: the sign-up rate limit depends on it, and an idle cluster's last log entry is old.

@@ -253,6 +253,7 @@ fn passed_check(world: &World) -> Command {
 /// Resources named `gone` are the targets of DELETE requests, and those named `kept` of all others.
 pub(super) async fn populated_world() -> (Arc<World>, LeaseId, LeaseId) {
     let world = World::start().await;
+    // Upgrade to the newest cluster version (`level`).
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }

@@ -22,6 +22,7 @@ const DAY_MS: u64 = 86_400_000;
 /// Starts a test cluster with the tenants red and blue, and returns a token for each.
 async fn world() -> (Arc<World>, BearerToken, BearerToken) {
     let world = World::start().await;
+    // Upgrade to the newest cluster version (`level`).
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }

@@ -99,6 +99,7 @@ impl Launch {
         let (mut fields, _) = image::admit_in(api, state, &tenant, user, &mut order, Some(root)).await?;
         check_rack_power(state, &resources(order.clone()), &conditions(&order))?;
         fields.merge(&link::admit(state, &tenant, &order, &options)?);
+        // `order` is the lease request, and `level` the cluster version.
         fields.merge(&order::fields(&order));
         fields.merge(&shares(&order, state.cluster.level));
         fields.merge(&options.fields());
@@ -114,8 +115,10 @@ impl Launch {
     /// If only an upcoming reservation blocks the lease, returns the longest duration in milliseconds that lets it
     /// start now.
     fn until_reservation(&self, api: &Api, state: &Machine) -> Option<u64> {
+        // Cluster time: the later of the last applied entry's timestamp and the consensus layer's (`standing`) time.
         let (order, now) = (&self.order, state.applied.stamp.max(api.parts().standing.time()));
         let margin = order.grace_ms.saturating_add(START_MS + MINUTE_MS);
+        // The time until each reservation (a record's `made`) starts.
         let gaps = state
             .reservations
             .values()

@@ -49,6 +49,7 @@ pub(in crate::report) struct Style {
 }
 
 impl Style {
+    /// Returns the style of `month`, whose boundaries come from the billing state (`books`).
     pub(in crate::report) fn of(state: &State, month: Month) -> Self {
         Self {
             policy: state.invoice_policy(month).cloned().unwrap_or_default(),

@@ -172,6 +172,7 @@ async fn invoices_are_numbered_fall_due_and_are_corrected_by_credit_notes() {
 #[tokio::test]
 async fn a_month_that_closed_before_the_upgrade_never_changes() {
     let rental = Rental::before_billing().await;
+    // Raises the cluster version (`level`) one step at a time.
     let raise = |to| {
         for level in rental.0.state().cluster.level + 1..=to {
             rental.0.apply_as_node(Command::RaiseMachineLevel { level });
