@@ -233,7 +233,7 @@ impl Capture {
     }
 
     fn metadata(&self) -> Option<Metadata> {
-        // The coordinator may have applied the upgrade first.
+        // The coordinator may have applied the cluster version (`level`) upgrade first.
         let is_whole_tree = self.context.state().cluster.level >= metadata::VERSION
             || self.entries.iter().any(|entry| entry.stat.kind != Kind::File);
         is_whole_tree.then(|| Metadata::of(&*self.context.platform, &self.directory, &self.entries))
@@ -532,6 +532,7 @@ impl Capture {
             .map_err(invalid)?;
             if read.manifest.step != step {
                 return Err(invalid(ManifestError::OtherStep {
+                    // The step in the directory's name.
                     folder: step,
                     manifest: read.manifest.step,
                 }));

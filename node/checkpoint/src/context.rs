@@ -84,6 +84,7 @@ pub(crate) struct Context {
     /// The stores of cached downloads.
     pub(crate) caches: Mutex<Vec<(TenantId, Weak<Store>)>>,
     pub(crate) pacer: Arc<Pacer>,
+    /// Protects chunks that the log does not reference yet from garbage collection.
     pub(crate) holds: Holds,
     pub(crate) fills: Fills,
     /// The lowest round-trip time observed to each node, in milliseconds.

@@ -189,12 +189,14 @@ impl Coordinator {
         let (began_ms, wall_ms) = (context.clock.boot_ms(), context.clock.wall_ms());
         self.scan(round).await?;
         let scan_ms = wall_ms..context.clock.wall_ms();
+        // Take no checkpoint if a rank's node ended it or rebooted (`Vanished`): unsynced data may be gone.
         if self.listings.iter().any(|listing| listing.end == Some(End::Vanished)) {
             return Ok(());
         }
         self.confirm_order().await;
         let (mut planner, listings) = (self.planner.take().unwrap_or_default(), self.listings.clone());
         let older = self.older();
+        // Applies only if the cluster version (`level`) supports checkpoint metadata.
         planner.older = Some(older).filter(|_| context.state().cluster.level >= metadata::VERSION);
         planner.incomplete = self
             .newest()

@@ -133,7 +133,7 @@ impl Engine {
         self.context.runs.join(format!("lease-{run}"))
     }
 
-    /// Watches the runs on this node. Until every node is upgraded, delegates to the `legacy` engine.
+    /// Watches the runs on this node. Until the cluster version (`level`) has shards, delegates to the `legacy` engine.
     pub fn follow<RT: Threads>(&self, state: &State, runs: &[RunKey], legacy: &mut RunTransfers<RT>) {
         let upgraded = state.cluster.level >= version::SHARDS;
         legacy.follow(state, if upgraded { &[] } else { runs }, |run| {
@@ -199,6 +199,7 @@ impl Engine {
     /// # Errors
     /// The reason, for the tenant.
     pub async fn prepare<RT: Threads>(&self, request: &PrepareRequest, legacy: &RunPreparer<RT>) -> Result<(), String> {
+        // Both engines restore into the run's directory, `request.folder`.
         let prepared = match self.restore(request) {
             Some(restore) => restore.await.map_err(|error| chain(&error)),
             None => legacy

@@ -30,6 +30,7 @@ fn peer_timeout_ms(timing: LeaseTiming) -> u64 {
 pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     let may_be_disk = matches!(exit, Exit::Code(_) | Exit::Signal(_));
     let is_disk_failure = !exit.is_success() && (is_evicted || (may_be_disk && failed_on_full_disk(&member).await));
+    // Record a disk failure as an eviction, if the cluster version (`level`) supports it.
     if is_disk_failure && member.context.state().cluster.level >= version::ACCOUNTING {
         let fence = member.fence;
         member
@@ -149,6 +150,7 @@ mod tests {
 
     #[test]
     fn the_wait_for_peers_outlasts_an_election_and_a_node_lease() {
+        // `Metro` timing uses short node leases.
         assert_eq!(peer_timeout_ms(LeaseTiming::Metro), 10_000);
         assert!(peer_timeout_ms(LeaseTiming::Wan) >= 2 * LeaseTiming::Wan.ttl_ms());
     }

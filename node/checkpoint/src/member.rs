@@ -125,7 +125,7 @@ impl Member {
         }
     }
 
-    /// Whether the lease is ending or its placement has been abandoned, so that all ranks must stop.
+    /// Whether the lease is ending or its placement has been abandoned (`given_up`), so that all ranks must stop.
     pub(crate) fn is_stopping(&self, state: &State) -> bool {
         let lease = state.leases.get(&self.lease);
         lease.is_none_or(|lease| {
@@ -193,12 +193,14 @@ impl Member {
     fn scan(self: &Arc<Self>, known: Option<Digest>) -> Result<Reply> {
         let (context, directory) = (&self.context, self.run.join(CHECKPOINTS_DIR));
         self.take_end_from(&context.state());
+        // Scan the whole tree once the cluster version (`level`) supports checkpoint metadata.
         self.with_scanner(|scanner| scanner.whole_tree = context.state().cluster.level >= metadata::VERSION);
         if context.platform.is_native() && placeholder::has_lost_steps(&self.run) {
             self.with_scanner(|scanner| scanner.record.lacks_older = true);
         }
         self.with_scanner(|scanner| scanner.stopping = self.is_stopping(&context.state()));
         let listing = self.with_scanner(|scanner| match self.end().map(|(end, _)| end) {
+            // The node ended the workload or rebooted, so unsynced data may be gone: list nothing.
             end @ Some(End::Vanished) => Ok(Listing {
                 entries: Vec::new(),
                 end,

@@ -17,7 +17,7 @@ use crate::names;
 use crate::platform::{Access, End, Kind, Platform, Stat, as_placeholder};
 use crate::record::{Origin, Record};
 
-/// Far longer than a tick of file timestamps, so that any later write changes the stamp.
+/// Far longer than a tick of file timestamps, so that any later write changes the `stamp` (a metadata fingerprint).
 const STABLE_MS: u64 = 100;
 /// How long a plain file must stay closed and unchanged to count as settled.
 pub(crate) const SETTLED_MS: u64 = 3_000;
@@ -208,6 +208,7 @@ impl TrackedFile {
             End::Clean => false,
             _ if has_died => true,
             End::Interrupted => entry.age <= Age::Open || (changed && (!scanned_recently || entry.stat.bytes == 0)),
+            // Ended by a signal, or by the node or its reboot (`Vanished`).
             End::Killed | End::Vanished => entry.age <= Age::Open || changed,
         };
         if may_be_truncated && empty_weights {

@@ -44,6 +44,7 @@ async fn only_changed_chunks_are_sent_even_when_a_header_grows() {
     tensors[3 * MIB] ^= 1;
     let second = rig.shard("m.safetensors", &file("{   }", &tensors)).await;
     assert_eq!(rig.replicate(&second).await.quic_bytes >> 18, 1);
+    // `holds` checks that the receiver would still have the shard after a power loss.
     assert!(rig.holds(&first) && rig.holds(&second));
 }
 
@@ -111,6 +112,7 @@ async fn a_placeholder_is_never_captured_as_zeros_and_keeps_its_stamp_when_fille
         checkpoint: 1,
         root: shard.root,
         rank: 0,
+        // This rank's file, not a copy of another rank's.
         own: true,
     };
     let file = fs::File::create(rig.path("work/w")).unwrap();

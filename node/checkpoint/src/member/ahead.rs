@@ -69,6 +69,7 @@ impl Member {
     /// Makes a capture send its packs to the node that replication will try first.
     fn stage(&self, ahead: &mut Ahead, capture: &mut Capture) {
         let (context, state) = (&self.context, self.context.state());
+        // Staging requires a cluster version (`level`) that supports checkpoint metadata.
         if ahead.stage.is_none()
             && state.cluster.level >= metadata::VERSION
             && let Some(target) = replicate::targets(&state, self.lease, self.rank, &[context.node]).first()
