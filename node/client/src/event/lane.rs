@@ -47,6 +47,7 @@ impl EventLane {
     /// # Errors
     /// When TLS cannot be set up.
     pub fn new(credentials: &Credentials, bearer: &BearerToken) -> Result<Self, TlsError> {
+        // Verify the server against the cluster's CA certificate (`authority`).
         let tls = lane_client(&credentials.authority, credentials.cluster)?;
         // A command that reads no events opens no socket.
         let socket: Arc<OnceLock<Option<ClientSocket>>> = Arc::default();
