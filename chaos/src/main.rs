@@ -212,6 +212,7 @@ impl World {
         Options {
             replicas,
             span_ms,
+            // Unless a plan is given, add any lossy crash or leader change without which the run would be void.
             make_up: plan.is_none(),
             plan,
             mutant,

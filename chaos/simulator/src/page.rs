@@ -68,11 +68,13 @@ impl Timeline {
                 let down = Interval { from_ns, to_ns: at_ns };
                 timeline.replicas.entry(host).or_default().down.push(down);
             }
+            // `words` is the event's payload, whose meaning depends on its kind.
             match event.kind {
                 Kind::Kill if replica => {
                     down_since.insert(host, at_ns);
                     timeline.end_leadership(leader.take_if(|(leader_host, _)| *leader_host == host), at_ns);
                 }
+                // The host became leader.
                 Kind::Lead => timeline.end_leadership(leader.replace((host, at_ns)), at_ns),
                 Kind::Apply if replica => {
                     let lane = timeline.replicas.entry(host).or_default();

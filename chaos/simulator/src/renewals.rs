@@ -128,6 +128,7 @@ impl LeaseHost for Voter {
         self.inner.leadership()
     }
 
+    /// Returns the current cluster time.
     fn stamp(&self) -> Timestamp {
         self.inner.stamp()
     }
@@ -136,6 +137,7 @@ impl LeaseHost for Voter {
         self.inner.confirm()
     }
 
+    /// Handles an action of the lease driver. Only node status proposals (`Verdict`) matter here.
     fn duty(&self, action: HostAction) {
         if let HostAction::Verdict(verdict) = action {
             self.shared.accept(&verdict);
@@ -151,6 +153,7 @@ fn start_lease_server(shared: &Arc<Shared>, cluster: &Cluster, index: usize, liv
     let (inner, _) = NodeLeaseHost::of(node, &live.replica, Arc::new(move || source.state()));
     let rng = runtime::stream("voter", &[node.0, restart_count.into()]);
     let (driver, task): (Arc<LeaseDriver<Voter, Simulated>>, _) = LeaseDriver::new(LeaseDriverConfig {
+        // The timing profile for voters in one metro area.
         timing: Timing::METRO,
         asker: LeaseClientConfig {
             node,
@@ -230,6 +233,7 @@ async fn run_scenario(shared: Arc<Shared>, judge: Judge, nodes: u64, changes: u6
             incarnation: Some(incarnation(node)),
             generation: Generation(1),
             status: NodeStatus::Ready,
+            // No announced restart.
             quiet: None,
         };
         Arc::make_mut(&mut *lock(&shared.nodes)).insert(node, view);
@@ -333,7 +337,7 @@ fn send(shared: &Shared, cluster: &Cluster, node: NodeId, outputs: Vec<client::O
     }
 }
 
-/// Sends one renewal request to a voter and forwards the reply.
+/// Sends one renewal request (a `Question`) to a voter and forwards the reply.
 async fn request_renewal(cluster: Cluster, node: NodeId, to: NodeId, renew: Renew, replies: Replies) {
     let transport = cluster.network.transport(Host(node.0));
     let call = transport.call(to, Class::Lease, wire::encode(&Message::Question(renew)));

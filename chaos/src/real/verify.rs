@@ -131,7 +131,7 @@ async fn log_of(endpoint: &Endpoint, after: Cursor, through: Cursor) -> Result<V
         .map_err(|error| error.to_string())
 }
 
-/// Groups ordered events into one observation per log entry.
+/// Groups ordered events into one `Decided` observation per committed log entry.
 fn decisions(records: &[EventRecord]) -> Vec<Observation> {
     let same_entry = |one: &EventRecord, other: &EventRecord| one.cursor.index == other.cursor.index;
     let decided = |entry: &[EventRecord]| Observation::Decided {
@@ -171,6 +171,7 @@ pub async fn compare_states(endpoints: &[Endpoint], checkers: &mut Checkers) {
         checkers.observe(&Observation::Applied {
             by: ReplicaProcess {
                 replica: endpoint.node,
+                // The restart count.
                 life: 0,
             },
             place,
@@ -236,7 +237,7 @@ mod tests {
             event(1, 0, Some(1), level(1)),
             event(1, 1, Some(1), level(2)),
             event(4, 0, None, level(3)),
-            // An unrelated event earlier in the entry must not be taken for the request's outcome.
+            // An unrelated earlier event, here the end of a quorum outage, must not be taken for the request's outcome.
             event(5, 0, None, Event::SilenceEnded { since: Timestamp(4) }),
             event(5, 1, Some(5), Event::RequestRefused { rejection }),
         ]

@@ -314,10 +314,12 @@ impl Cluster {
         } = start(Parts {
             me,
             config: raft_config()?,
+            // Reports log size and snapshot coverage, for compaction.
             kept: Arc::new(RaftStorage {
                 snapshots: snapshots.clone(),
                 log: log.clone(),
             }),
+            // Persists the log index that each replica has acknowledged.
             promises: PromiseFile::in_data(Arc::new(RealDisk), dir),
             log,
             machine,
@@ -327,9 +329,11 @@ impl Cluster {
             router: router.clone(),
             clock: Arc::new(OsClock),
             applied_stamp: Arc::new(move || stamp_source.state().applied.stamp),
+            // Allow trimming a frame's trailing zeros.
             trims: Arc::new(|| true),
             picture: Arc::new(move || membership(&membership_source.state())),
             may_vote: Arc::new(|_| true),
+            // These nodes have no CA key.
             authority_key: Arc::new(|| None),
             hashes: Arc::new(AppliedHashes(source.clone())),
             on_diverged: Arc::new(|reason| panic!("{reason}")),
@@ -401,11 +405,13 @@ fn build_api(
         propose: replica.clone(),
         linearize: replica.clone(),
         committed: IndexedSource::start(source, index),
+        // Reports Raft leadership and cluster time.
         standing: replica.clone(),
         footprint: stub.clone(),
         logs: stub.clone(),
         admit: stub.clone(),
         signing: stub.clone(),
+        // Sends webhook requests.
         outlet: stub,
         metrics: Vec::new(),
         kill: None,

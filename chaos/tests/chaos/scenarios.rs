@@ -38,6 +38,7 @@ fn run_seed(seed: u64, span_ms: u64, steps: &[(u64, Fault)], complete_trace: boo
     };
     let options = Options {
         plan: Some(plan),
+        // Inject no faults beyond the plan.
         make_up: false,
         complete_trace,
         ..Options::default()
@@ -186,6 +187,7 @@ fn node_that_returns_during_migration_causes_no_double_run() {
 
 #[test]
 fn late_renewal_is_not_timed_from_its_arrival() {
+    // Hold inbound traffic back, and deliver it late.
     let clog = Fault::Clog {
         target: Target::Replica(2),
         way: Direction::Inward,
@@ -382,6 +384,7 @@ fn suspended_node_cannot_commit_stale_checkpoints() {
 #[test]
 fn workload_migrates_off_a_failed_gpu_but_stays_on_a_hot_one() {
     let inject = |error| {
+        // Fail every GPU (`slot`) of every node (`place`), and collect the resulting health grades.
         let faults = (0..3).flat_map(|place| (0..8).map(move |slot| Fault::Card { place, slot, error }));
         let steps: Vec<_> = faults.map(|fault| (2_500, fault)).collect();
         let report = run(20_000, &steps, true);

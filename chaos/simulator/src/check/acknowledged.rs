@@ -1,8 +1,8 @@
 //! Checks that acknowledged commands are never lost, rejected commands never take effect, and no command takes effect
 //! twice.
 //!
-//! Compares the outcomes that clients saw with the committed log. A request with an unknown outcome may take effect at
-//! most once.
+//! Compares the outcomes that clients saw (`Answered`) with the committed log entries (`Decided`). A request with an
+//! unknown outcome may take effect at most once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

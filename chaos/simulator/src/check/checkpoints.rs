@@ -149,6 +149,7 @@ impl Checker for CheckpointDurability {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
+            // A log entry was committed.
             Observation::Decided { events, .. } => {
                 // Replay every event, even after a violation.
                 let results: Vec<_> = events.iter().map(|record| self.replay(record)).collect();

@@ -136,6 +136,7 @@ impl Commitments {
                     .values_mut()
                     .for_each(|commitment| commitment.holder = commitment.holder.filter(|holder| holder != lease));
             }
+            // A charge's `meter` is the kind of time billed: here, run time that a node reported.
             Event::LeaseCharged(line) if line.meter.as_str() == REPORTED_TIME => {
                 let claimed = self
                     .commitments
@@ -200,6 +201,7 @@ impl Checker for Commitments {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
+            // Replay each committed log entry.
             Observation::Decided { events, .. } => events.iter().try_for_each(|record| self.replay(record)),
             _ => Ok(()),
         }

@@ -143,6 +143,7 @@ impl Checker for MutualExclusion {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
+            // `keeps` means that the lease has the `keep` isolation policy.
             Observation::Executes {
                 node,
                 run,
@@ -162,6 +163,7 @@ impl Checker for MutualExclusion {
             }
             // A fencing gate accepted a write from this attempt.
             Observation::Took { run } => self.check_fencing(*run),
+            // A log entry was committed.
             Observation::Decided { events, .. } => events.iter().try_for_each(|record| self.replay(record)),
             _ => Ok(()),
         }

@@ -106,6 +106,7 @@ impl Account {
         // The money checker compares what nodes report with what ran.
         let is_priced = u128::from(line.amount_micros) == price(paid_ms, line.micros_per_hour.into());
         let is_reported = reports && is_priced && line.until.0 <= at_ms;
+        // `meter` is the kind of time that the line bills.
         match line.meter.as_str() {
             "reported-time" if is_reported => {}
             "grace-time" if is_reported && line.from.0 >= self.paid_until_ms && paid_ms <= self.grace_ms => {}
@@ -354,6 +355,7 @@ impl Ledger {
                 account.resume(at_ms, has_ledger);
                 Ok(())
             }),
+            // `work` lists the node's workloads and how long each was frozen.
             Event::NodeReturned { work, .. } => work.iter().try_for_each(|done| {
                 with(&done.lease, &mut |account| {
                     if let Some(interval) = account.interval.as_mut().filter(|_| account.epoch == done.epoch) {
@@ -463,6 +465,7 @@ impl Ledger {
                     account.billed_max = set.fields.billed_milli_max.map_or(account.billed_max, Into::into);
                 }
             }
+            // `edge` is a change in one GPU's health grade.
             Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out_of_service.insert(edge.device)),
             Event::DeviceGraded { edge, .. } => drop(self.out_of_service.remove(&edge.device)),
             Event::InventoryReported { node, inventory, .. } => {
@@ -509,6 +512,7 @@ impl Checker for Ledger {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
+            // A log entry was committed.
             Observation::Decided { events, .. } => {
                 let is_out_of_funds = |notice: Notice| matches!(notice.cause, Some(Cause::Funds | Cause::Budget));
                 self.is_backdated = events.iter().any(|record| match &record.event {

@@ -47,7 +47,9 @@ impl Checker for LeaseLiveness {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
+            // A log entry was committed.
             Observation::Decided { events, .. } => events.iter().for_each(|record| self.replay(record)),
+            // The run is over: all faults are healed and all leases released.
             Observation::GivenBack => self.all_released = true,
             _ => {}
         }

@@ -83,6 +83,7 @@ impl Run {
                 .reconnected_ms
                 .is_some_and(|end_ms| at_ms <= end_ms + ATTRIBUTION_MS);
         let crashed = self.stopped_ms.is_none() && !exit.is_success();
+        // `Vanished` means that the machine rebooted or the processes disappeared.
         self.faulted |= matches!(exit, Exit::Vanished | Exit::LaunchFailed(_))
             || (crashed && interrupted && waits_for_node.unwrap_or(self.ranks.len() > 1));
     }
@@ -193,6 +194,7 @@ impl Money {
     /// Accrues the time that a reservation covers while its lease's billing is paused for a run time report.
     fn replay_pause(&mut self, record: &EventRecord) {
         let until = match record.event {
+            // A quorum outage lasted from `since` until this event, and does not count.
             Event::SilenceEnded { since } => since,
             _ => record.at,
         };
@@ -359,6 +361,7 @@ impl Money {
                 }
             }
             Event::NodeRemoved { node } => drop(self.unreliable.insert(*node)),
+            // A GPU's health change (`edge`) stops its workloads or carries an Xid error.
             Event::DeviceGraded { node, edge } if edge.grade.ends_work() || edge.xid.is_some() => {
                 self.mark_faulted(*node, |_| true)
             }
@@ -451,6 +454,7 @@ impl Checker for Money {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
+            // A log entry was committed.
             Observation::Decided { events, .. } => return events.iter().try_for_each(|record| self.replay(record)),
             Observation::Executes {
                 node,

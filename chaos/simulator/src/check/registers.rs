@@ -202,6 +202,7 @@ impl Checker for Registers {
                 };
                 self.calls.insert(*call, began);
             }
+            // A log entry was committed.
             Observation::Decided { events, .. } => {
                 let auto_cordon = |record: &EventRecord| match &record.event {
                     Event::NodeCordoned {

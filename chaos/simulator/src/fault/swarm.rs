@@ -10,7 +10,8 @@ use crate::workload::setup;
 
 const DIRECTIONS: [Direction; 3] = [Direction::Both, Direction::Inward, Direction::Outward];
 
-/// Every plan enables at least one of these.
+/// Every plan enables at least one of these. `Cut` is a partition, `Clog` holds a replica's traffic back without loss,
+/// and `Storm` degrades all links.
 const COMMON_KINDS: [FaultKind; 9] = [
     FaultKind::Kill,
     FaultKind::Restart,
@@ -23,6 +24,7 @@ const COMMON_KINDS: [FaultKind; 9] = [
     FaultKind::Disk,
 ];
 /// Kinds injected at most once, because they dominate the rest of the run, with their frequency per 1,000 plans.
+/// `Rot` corrupts a snapshot, `Burn` destroys a host, and `Card` fails a GPU.
 const RARE_KINDS: [(FaultKind, u64); 5] = [
     (FaultKind::BrokenDisk, 100),
     (FaultKind::Rot, 100),

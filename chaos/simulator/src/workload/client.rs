@@ -178,6 +178,7 @@ impl Client {
         self.serial += 1;
         let random = (self.number << 32) | self.serial;
         Envelope {
+            // The leader sets the timestamp when it proposes the entry.
             stamp: Timestamp(0),
             principal: self.principal(),
             project: None,

@@ -161,6 +161,7 @@ pub fn operator() -> Principal {
 /// Wraps a command sent by the operator, without a request ID.
 pub fn of_operator(origin: NodeId, command: Command) -> Envelope {
     Envelope {
+        // The leader sets the timestamp when it proposes the entry.
         stamp: Timestamp(0),
         principal: operator(),
         project: None,
@@ -231,6 +232,7 @@ pub fn admission(member: NodeId, node: NodeId) -> [Envelope; 2] {
         token,
         secret,
         role: NodeRole::Replica,
+        // The token's lifetime.
         life: Span::seconds(900),
     };
     let admit = Command::AdmitNode {

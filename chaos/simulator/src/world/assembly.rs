@@ -145,6 +145,7 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
         mutant,
     } = parts;
     let (id, host) = (process.replica, Host(process.replica.0));
+    // `life` is the number of restarts before this process.
     let stream = |name| runtime::stream(name, &[id.0, u64::from(process.life)]);
 
     let log = open_log(host, disk.clone(), stream("sync"))?;
@@ -162,10 +163,12 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
     let parts = consensus::Parts {
         me: id,
         config: raft_config(mutant)?,
+        // Reports log size and snapshot coverage, for compaction.
         kept: Arc::new(RaftStorage {
             snapshots: snapshots.clone(),
             log,
         }),
+        // Persists the log index that each replica has acknowledged.
         promises: PromiseFile::in_data(disk, Path::new("/")),
         log: ObservedLog::new(mutant_log, process, Arc::new(judge.clone())),
         machine: ObservedMachine::new(machine, process, Arc::new(judge), stream("batches")),
@@ -175,9 +178,11 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
         router: router.clone(),
         clock: Arc::new(clock),
         applied_stamp: Arc::new(move || stamp_source.state().applied.stamp),
+        // Whether the cluster version allows trimming a frame's trailing zeros.
         trims: Arc::new(move || version_source.state().trims_frames()),
         picture: Arc::new(move || membership(&membership_source.state())),
         may_vote: Arc::new(|_| true),
+        // Simulated nodes have no CA key.
         authority_key: Arc::new(|| None),
         hashes: Arc::new(holdfast_consensus::agreement::AppliedHashes(source.clone())),
         on_diverged: Arc::new(move |reason| {
@@ -230,7 +235,8 @@ fn open_log(host: Host, disk: SimulatedDisk, mut rng: Stream) -> Result<RaftLog<
     Ok(log)
 }
 
-/// Returns the production Raft config, with snapshots frequent enough that lagging followers need one in a short run.
+/// Returns the production Raft config for one metro area, with snapshots frequent enough that lagging followers need
+/// one in a short run.
 fn raft_config(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
     let production = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| error_chain(&error))?;
     let config = Config {

@@ -85,6 +85,7 @@ impl Platform for Files {
             kind: Kind::File,
             bytes,
             modified_ns: 0,
+            // The value that is compared to detect a change.
             stamp: bytes,
         })
     }
@@ -112,6 +113,7 @@ impl Platform for Files {
         }
     }
 
+    /// Classifies how a run ended. `Vanished` means that unsynced data may be gone.
     fn end(&self, run: &Path, exit: &Exit) -> End {
         match exit {
             _ if !self.1.ran_since_boot(run) => End::Vanished,

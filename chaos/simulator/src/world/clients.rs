@@ -217,6 +217,7 @@ async fn request(cluster: &Cluster, client: &mut Client, number: u64, replica: &
     calls.last
 }
 
+/// Reports a request's final outcome to the trace and, through the test oracle (`judge`), to the checkers.
 fn record_outcome(cluster: &Cluster, host: Host, envelope: &Envelope, result: RequestOutcome) {
     let request = Client::key(envelope);
     let (outcome, index) = match result {

@@ -463,6 +463,7 @@ impl Cluster {
             machine.disk.disarm();
             machine.disk.clear_faults();
             machine.clock.synchronize();
+            // `Mend` clears a GPU's injected faults.
             for slot in 0..setup::devices_per_node() {
                 machine.cards.act(machine.clock.boot_ms(), slot.into(), Action::Mend);
             }

@@ -37,6 +37,7 @@ const MICROS: u64 = 100_000;
 pub(super) async fn run(cluster: Cluster) {
     let mut rng = runtime::stream("customer", &[]);
     while !cluster.is_closed() {
+        // Wait for a leader whose cluster version (`level`) supports self-service.
         let leader = heal::leader(&cluster).map(|(node, live)| (node, live.state()));
         if let Some((node, state)) = leader.filter(|(_, state)| state.cluster.level >= SELF_SERVICE) {
             if let Err(problem) = check(&state) {
@@ -51,7 +52,8 @@ pub(super) async fn run(cluster: Cluster) {
     }
 }
 
-/// Checks that the ledger records each reported amount exactly once, and that no member exceeds their GPU limit.
+/// Checks that the ledger (`books`) records each reported amount exactly once, and that no member exceeds their GPU
+/// limit.
 fn check(state: &State) -> Result<(), String> {
     let tenant = setup::name(TENANT);
     let unreversed = state.payments().filter(|(_, payment)| {
@@ -142,6 +144,7 @@ fn as_member(state: &State, node: NodeId, user: String, rng: &mut Stream) -> Opt
             note: String::new(),
             expires: Some(state.applied.stamp.plus(Span::seconds(3_600))),
         };
+        // Sign in. The session token expires an hour after the last applied entry's timestamp (`stamp`).
         let action = CustomerAction::Enter {
             token,
             contact: contact(&user),

@@ -33,7 +33,8 @@ impl StoreInspector {
         self.disks.insert(node, disk);
     }
 
-    /// Reports whether each holder has an intact, durable copy of the checkpoints that `events` refer to.
+    /// Reports whether each holder has an intact, durable copy of the checkpoints that `events` refer to, as one
+    /// `Shelved` observation per copy.
     pub fn inspect(&self, events: &[EventRecord]) -> Vec<Observation> {
         let mut sets = self.sets.lock().unwrap_or_else(PoisonError::into_inner);
         for record in events {

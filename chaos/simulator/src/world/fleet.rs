@@ -41,6 +41,7 @@ fn quiet_ranks(state: &State, node: NodeId) -> Option<QuietRanks> {
         .leases_on(node)
         .into_iter()
         .filter(|lease| (lease.index + period).is_multiple_of(3));
+    // `level` is the cluster version, and `applied.stamp` is the cluster time of the last applied entry.
     let is_due = state.cluster.level >= version::ACCOUNTING && state.applied.index % 8 == 3;
     let incarnation = state.nodes.get(&node)?.incarnation.filter(|_| is_due)?;
     Some(QuietRanks::new(

@@ -167,6 +167,7 @@ pub(super) async fn check_recovery(cluster: &Cluster) {
     if eventually(cluster, "does not run a lease over all its devices", done).await
         && release_late_leases(cluster, &cleanup_done).await
     {
+        // Notify the checkers that the run is over and all leases are released.
         cluster.judge.observe(&Observation::GivenBack);
     }
 }
@@ -331,6 +332,7 @@ fn repair_commands(state: &State) -> impl Iterator<Item = Command> {
         let needs_clearing = |result: &CheckResult| !result.is_kernel() && result.outcome == CheckOutcome::Failed;
         state.passive_grade(slot) != Grade::Healthy || state.checks_of(slot.device.id).any(needs_clearing)
     });
+    // Reset each GPU's health grade.
     unhealthy.map(|slot| Command::GradeDevice {
         node: slot.node,
         edge: HealthEdge {
@@ -346,7 +348,8 @@ fn is_unhealthy(slot: &Slot) -> bool {
     slot.grade != Grade::Healthy
 }
 
-/// Checks that all replicas reach the same applied index and have every event, then audits their ledgers.
+/// Checks that all replicas reach the same applied index and have every event, then audits their ledgers
+/// (`books`).
 pub(super) async fn converge(cluster: &Cluster) {
     cluster.quiesce();
     let caught_up = || {

@@ -79,6 +79,7 @@ fn inject(cluster: &Cluster, fault: Fault) {
                 span_ms,
             );
         }
+        // Hold traffic back, and deliver it without loss when the fault ends.
         Fault::Clog { target, way, span_ms } => {
             let until_ns = runtime::true_now_ns() + span_ms * 1_000_000;
             for (from, to) in links(cluster, resolve(cluster, target), way) {
@@ -89,6 +90,7 @@ fn inject(cluster: &Cluster, fault: Fault) {
             let host = |index: u8| cluster.machines[usize::from(index)].host;
             partition(cluster, vec![(host(from), host(to))], span_ms);
         }
+        // Degrade all links to the conditions in `weather`.
         Fault::Storm { weather, span_ms } => {
             cluster.network.set_conditions(weather);
             let network = cluster.network.clone();
@@ -107,6 +109,7 @@ fn inject(cluster: &Cluster, fault: Fault) {
         Fault::RottenSnapshot { target, down_ms } => corrupt_snapshot(cluster, resolve(cluster, target), down_ms),
         Fault::Burn { target } => replace::destroy(cluster, resolve(cluster, target)),
         Fault::Suspend { target, span_ms } => suspend(cluster, resolve(cluster, target), span_ms),
+        // Fail GPU `slot` of the machine with index `place`.
         Fault::Card { place, slot, error } => break_gpu(&cluster.machines[usize::from(place)], slot, error),
     }
 }

@@ -265,6 +265,7 @@ impl Inner {
             .map(|(_, events)| *events)
     }
 
+    /// Reports an entry as committed (`Decided`) when the first replica applies it.
     fn record_first_apply(&mut self, reader: &dyn ReplicaReader, entry: &ObservedEntry) {
         let index = entry.place.index;
         let after = Cursor {
@@ -366,6 +367,7 @@ impl Probe for Judge {
         let mut inner = self.inner();
         inner.counts.snapshots_installed += 1;
         drop(inner);
+        // `life` is the number of restarts before this process.
         runtime::note(Host(by.replica.0), Kind::Note, [1, u64::from(by.life), 0]);
     }
 }

@@ -61,6 +61,7 @@ impl LeaseHost for MutantEnvironment {
         self.inner.leadership()
     }
 
+    /// Returns the current cluster time.
     fn stamp(&self) -> Timestamp {
         self.inner.stamp()
     }
@@ -75,6 +76,7 @@ impl LeaseHost for MutantEnvironment {
         })
     }
 
+    /// Submits an action that the lease driver requests.
     fn duty(&self, action: HostAction) {
         self.inner.duty(action);
     }
@@ -150,6 +152,7 @@ pub fn start(
     let last_boot = state().nodes.get(&node).and_then(|node| node.boot);
     let rng = |name| runtime::stream(name, &[node.0, restart_count.into()]);
     let config = LeaseDriverConfig {
+        // The timing profile for voters in one metro area.
         timing: Timing::METRO,
         asker: LeaseClientConfig {
             node,

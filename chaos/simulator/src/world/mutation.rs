@@ -273,6 +273,7 @@ pub fn mutate_event(record: &EventRecord, mutant: Option<Mutant>) -> Option<Even
         (Some(Mutant::PrepaidOverdrawn), Event::LedgerPosted(entry)) if entry.kind == Kind::Payment => {
             entry.amount_micros /= 2
         }
+        // `had` is the time for which the reservation held its GPUs.
         (Some(Mutant::CommitmentFreeAfterOutage), Event::ReservationCharged(charge)) => charge.had.0 /= 10,
         (Some(Mutant::CommitmentBilledWhileDown), Event::ReservationCharged(charge)) => charge.had.0 += OUTAGE_MS,
         (Some(Mutant::TermVoided), Event::ReservationCharged(charge)) => {
@@ -325,6 +326,7 @@ pub(super) fn report(mut command: Command, state: &State, mutant: Option<Mutant>
 
 /// Returns a tenant's balance, with the error that a rounding or tax mutant adds.
 pub(super) fn balance(state: &State, tenant: &TenantId, mutant: Option<Mutant>) -> i64 {
+    // `books` holds the ledger, and `applied.stamp` is the cluster time of the last applied entry.
     let invoices = state.books.statements().filter(|(_, of, ..)| *of == tenant);
     let errors = invoices.filter_map(|(month, _, currency, totals)| {
         let sums = state.books.tally(month, tenant, currency)?.sums(currency);

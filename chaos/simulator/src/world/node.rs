@@ -243,6 +243,7 @@ impl Executor {
     async fn run(self, mut reconciler: Reconciler<Supervisors, SimulatedEnvironment>) {
         let machine = &self.cluster.machines[self.index];
         let supervisors = machine.supervisors.clone();
+        // Wakes only for log entries that may affect workloads.
         let mut assignment_changes = self.live.source.arranged();
         loop {
             let has_work = reconciler.reconcile(machine.clock.boot_ms());
@@ -283,6 +284,7 @@ impl Executor {
         };
         let journal = Journal::open(disk, directory)?;
         let mut core = Core::new(launch_config, self.incarnation, directory, supervisors.clone(), journal)?;
+        // `level` is the cluster version.
         if self.live.state().cluster.level < RESILIENCE {
             core.cap_deadlines(machine.clock.boot_ms() + NODE_TTL_MS)?;
         }
@@ -359,6 +361,7 @@ impl SimulatedEnvironment {
 }
 
 impl WorkerContext for SimulatedEnvironment {
+    /// Returns the permit to run workloads, which the node lease grants.
     fn authority(&mut self, _: u64) -> RunPermit {
         let mut permit = view::authority(&self.lease_driver);
         if self.cluster.mutant == Some(Mutant::TermIgnored) {
@@ -367,6 +370,7 @@ impl WorkerContext for SimulatedEnvironment {
         permit
     }
 
+    /// Returns this node's assignments, and passes the same state to the components that track runs.
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Assignments> {
         let state: Arc<State> = self.live.state();
         let mut assignments = assigned::assignments(&state, self.node, runs);

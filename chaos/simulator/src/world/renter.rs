@@ -39,6 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Opens both accounts and makes the commitment, before other tenants take the GPUs.
 pub(super) async fn open(cluster: &Cluster) {
     for _ in 0..100 {
+        // Wait for a cluster version (`level`) with accounting, and for all nodes to be schedulable.
         let ready =
             |state: &State| state.cluster.level >= ACCOUNTING && state.nodes.values().all(|node| node.is_schedulable());
         if let Some(state) = heal::leader(cluster)
@@ -128,6 +129,7 @@ fn accounts() -> Vec<Command> {
 }
 
 fn commitment(state: &State) -> Option<Command> {
+    // It starts at the cluster time of the last applied entry.
     let (request, from) = (lease(state, RENTER, "committed").request, state.applied.stamp);
     let allocations = vec![Allocation {
         node: NODE,
@@ -177,7 +179,8 @@ fn overage(state: &State, mutant: Option<Mutant>) -> Command {
     }
 }
 
-/// Sets the time 70 days ahead, and rewinds it once the months have closed. A replica is down meanwhile.
+/// Sets the time 70 days ahead, and rewinds it once the ledger (`books`) has closed the months. A replica is down
+/// meanwhile.
 pub(super) async fn jump_and_rewind_clock(cluster: &Cluster) {
     let Some((leader, live)) = heal::leader(cluster) else {
         return;

@@ -59,7 +59,7 @@ fn replace_with_spare(cluster: &Cluster, index: usize) -> bool {
         while !leader_state_matches(&cluster, |state| state.nodes.contains_key(&new)) {
             for number in 0..2 {
                 let mut fields = Fields::default();
-                // Every other spare joins with a token for several nodes, once the cluster version allows it.
+                // Every other spare joins with a token for several nodes, once the cluster version (`level`) allows it.
                 let reusable =
                     new.0.is_multiple_of(2) && leader_state_matches(&cluster, |state| state.cluster.level >= FLEETS);
                 fields.uses = (reusable && number == 0).then_some(2);

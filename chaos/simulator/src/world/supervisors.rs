@@ -278,7 +278,7 @@ impl Supervisors {
         self.inner().runs.get(&key).is_some_and(|run| run.exit.is_none())
     }
 
-    /// Simulates a power loss: all runs stop, and existing exit records survive.
+    /// Simulates a power loss: all runs stop and are reported as `Vanished`, and existing exit records survive.
     pub fn lose_power(&self) {
         let mut inner = self.inner();
         for (key, run) in &mut inner.runs {
@@ -351,6 +351,7 @@ impl Supervisors {
         if !self.0.fenced_store.accepts(key.lease, run.program.fence) {
             return;
         }
+        // Report to the checkers that the fencing gate accepted this write.
         self.0.judge.observe(&Observation::Took { run: key });
         if run.program.checkpoints {
             // The workload survives a disk error and retries at its next checkpoint.

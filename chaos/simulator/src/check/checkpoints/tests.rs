@@ -9,6 +9,7 @@ use super::*;
 
 const LEASE: LeaseId = LeaseId { cell: 0, index: 1 };
 
+/// A committed log entry with one event.
 fn decided(event: Event) -> Observation {
     let record = EventRecord {
         cursor: Cursor { index: 1, sub: 0 },
@@ -83,6 +84,7 @@ fn began(epoch: u32, attempt: u32, step: Option<u64>) -> Observation {
     }
 }
 
+/// The result of inspecting a node's disk for its replica of step 10, which is intact if `is_whole`.
 fn on_disk(node: u64, is_whole: bool) -> Observation {
     Observation::Shelved {
         node: NodeId(node),

@@ -88,6 +88,7 @@ impl Account {
                     self.resume(at_ms, true);
                 }
             }
+            // The node may have failed at any time since its last contact (`last_heard`).
             (Event::FieldsSet(set), Some(interval)) if let Some(contact) = set.fields.last_heard => {
                 let is_own = set.node().is_some_and(|node| ranks.running.contains(&node));
                 interval.unnoticed_ms +=

@@ -109,6 +109,7 @@ const THAWED: Event = Event::LeaseThawed {
     node: NodeId(1),
 };
 
+/// Node 1 reconnects and reports that the lease's workload was frozen for `frozen_ms`.
 fn returned(frozen_ms: u64) -> Event {
     let work = NodeWork {
         lease: LEASE,
@@ -123,7 +124,7 @@ fn returned(frozen_ms: u64) -> Event {
     }
 }
 
-/// Places a lease, then checks the given `(time in ms, event)` pairs.
+/// Places a lease, then checks the given `(time in ms, event)` pairs as one committed (`Decided`) log entry.
 fn outcome(cap: Option<u64>, nodes: &[u64], events: Vec<(u64, Event)>) -> Result<(), String> {
     let inventory = |node| Event::InventoryReported {
         node: NodeId(node),
@@ -222,6 +223,7 @@ fn unreachable_time_is_billed_only_if_a_single_node_lease_reports_it() {
 #[test]
 fn time_without_a_leader_is_not_billed() {
     let outage = |line| {
+        // A quorum outage from 2 s to 9 s.
         let ended = Event::SilenceEnded {
             since: Timestamp(2_000),
         };
