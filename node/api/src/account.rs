@@ -177,7 +177,7 @@ impl Target {
     }
 }
 
-/// Returns the open month, or why there are no accounts yet.
+/// Returns the open month of the ledger (`books`), or why there are no accounts yet.
 fn open_month(state: &Machine) -> Result<Month, Failure> {
     state.books.month().ok_or_else(|| {
         let detail = format!(
@@ -264,6 +264,7 @@ fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Res
             .user_of(caller.token)
             .and_then(|user| spent.get(user).copied())
             .unwrap_or(0);
+        // Sum the rates of the member's open billing intervals (`meter.open`).
         let running = state.live_leases().filter(|lease| {
             lease.requested.tenant == account.tenant && lease.meter.runs() && is_own(state.owner_of(lease.id().index))
         });
@@ -297,6 +298,7 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
         micros_per_hour: gauge.micros_per_hour,
         lasts_ms: gauge.runway().map(|runway| runway.0),
         stop: gauge.stops,
+        // The alert level.
         level: if is_exhausted {
             Level::Exhausted
         } else {

@@ -203,6 +203,7 @@ fn missing() -> Failure {
 /// The time by which tokens expire: the wall clock, unless it has jumped far ahead of cluster time.
 pub(crate) fn token_time(api: &Api) -> Timestamp {
     let wall_time = Timestamp(api.parts().clock.wall_ms());
+    // `standing` is the consensus status. It has no time until a leader has set it since the daemon started.
     let cluster_time = api.parts().standing.live_time();
     cluster_time
         .filter(|cluster_time| wall_time.since(*cluster_time).0 > JUMP_MS_MAX)

@@ -1,7 +1,7 @@
 //! `/v1/leases/{lease}/bill`: a lease's itemized bill.
 //!
-//! Lines come from the state, or from the ledger once the lease is archived. Until the ledger is complete, archived
-//! bills are rebuilt from events.
+//! Lines come from the lease's charges in the state (`meter`), or from the ledger (`books`) once the lease is archived.
+//! Until the ledger is complete, archived bills are rebuilt from events.
 
 use std::collections::BTreeMap;
 

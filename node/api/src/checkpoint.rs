@@ -62,6 +62,7 @@ fn view(state: &Machine, checkpoint: &ShardedCheckpoint) -> CheckpointView {
 
 /// When the running workload started. A spot price change opens a new billing interval but takes no checkpoint.
 fn running_since(lease: &Lease) -> Option<Timestamp> {
+    // `meter` holds the open billing interval and the lines already charged.
     let open = lease.meter.open?;
     let lines = lease.meter.lines.iter().filter(|line| line.epoch == open.epoch);
     Some(lines.rfold(
@@ -87,6 +88,7 @@ fn restart_warning(state: &Machine, lease: &Lease, saved: Option<Timestamp>, now
     lease.placement.as_ref()?.members.iter().find_map(|member| {
         let node = state.nodes.get(&member.allocation.node)?;
         let label = &node.spec.label;
+        // `quiet_until` is the end of the node's announced downtime.
         is_stalled(node.quiet_until?, saved, now)
             .then(|| format!("new checkpoints are not protected: {label} is waiting for a daemon restart"))
     })

@@ -92,6 +92,7 @@ fn note(text: String) -> Command {
 /// Builds the command that rewinds cluster time to `wall`, plus the time spent here finding what was billed after it.
 async fn rewind(api: &Api, state: Arc<Machine>, wall: Timestamp) -> Result<Command, Failure> {
     let started_ms = api.parts().clock.boot_ms();
+    // Search the ledger (`books`).
     let overbilled = tokio::task::spawn_blocking(move || state.books.overbilled(wall)).await;
     let overbilled = overbilled
         .unwrap_or_else(|error| Err(error.into()))

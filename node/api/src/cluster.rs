@@ -201,6 +201,7 @@ fn running_voters(state: &Machine) -> Vec<&str> {
 
 /// Returns the cluster's API representation. Leadership and disk usage are not in the log, so they are always current.
 pub async fn view(api: &Api, state: &Machine) -> ClusterView {
+    // `standing` is this node's consensus status.
     let leadership = api.parts().standing.leadership();
     let footprint = api.parts().footprint.clone();
     let disk = tokio::task::spawn_blocking(move || footprint.measure())
@@ -216,6 +217,7 @@ pub async fn view(api: &Api, state: &Machine) -> ClusterView {
     ClusterView {
         id: state.cluster.id,
         era: state.cluster.era.0,
+        // The cluster version.
         machine_level: state.cluster.level,
         leader: leadership.leader,
         term: leadership.term,

@@ -96,6 +96,7 @@ pub fn dry_run(api: &Api, caller: &Caller, state: &State, command: Command) -> R
 /// Applies a command to a copy of the state.
 pub(crate) fn simulate(api: &Api, caller: &Caller, state: &State, command: Command) -> Result<Machine, Failure> {
     let mut envelope = envelope(api, caller, None, command)?;
+    // Use the timestamp of the last applied entry.
     envelope.stamp = state.applied.stamp;
     let mut machine = Machine::new(state.clone());
     let rejected = machine
@@ -210,6 +211,7 @@ const TIMEOUT_REASON: &str = "timed out waiting for it to be applied";
 /// Builds a command's envelope after checking permissions, queue limits and the cluster version.
 fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Command) -> Result<Envelope, Failure> {
     let envelope = Envelope {
+        // The leader sets the timestamp when it proposes the entry.
         stamp: Timestamp(0),
         principal: caller.principal(),
         project: caller.project.clone(),
@@ -224,7 +226,7 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
         let principal = caller.token.0;
         api.admit_lease(&caller.party(), &RequestName { id, principal }, &envelope.command)?;
     }
-    // An older replica would halt at a command that it does not know.
+    // Compare cluster versions (`level`): an older replica would halt at a command that it does not know.
     let (needed, present) = (envelope.command.level(), api.parts().committed.state().cluster.level);
     if needed > present {
         let detail =

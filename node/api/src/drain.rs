@@ -60,6 +60,7 @@ pub(crate) async fn progress(
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
     let mut view = view(&reading, &name)?;
+    // `level` is the cluster version.
     if reading.state.cluster.level >= RESILIENCE {
         view.logs_copied = Some(api.jobs().is_ok_and(|jobs| jobs.logs_copied(view.node)));
     }

@@ -169,6 +169,7 @@ pub(crate) async fn start(
     IdempotencyKey(request): IdempotencyKey,
     JsonBody(order): JsonBody<MaintenanceOrder>,
 ) -> Result<Response, Failure> {
+    // `standing` is this node's consensus status.
     let (state, leader) = (fresh(&api).await?.state, api.parts().standing.leadership().leader);
     let mut nodes = order
         .nodes

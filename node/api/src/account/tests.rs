@@ -19,6 +19,7 @@ const TRANSACTIONS: &str = "POST /v1/tenants/blue/transactions";
 
 async fn world() -> Arc<World> {
     let world = World::start().await;
+    // Raise the cluster version (`level`) to the one that has billing.
     for level in world.state().cluster.level + 1..=BILLING {
         world.apply_as_node(Command::RaiseMachineLevel { level });
     }

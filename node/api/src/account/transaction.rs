@@ -29,6 +29,7 @@ pub(crate) async fn post(
     target: Target,
     JsonBody(request): JsonBody<WithOptions<TransactionOrder, TransactionOptions>>,
 ) -> Result<Response, Failure> {
+    // `order` is the request body without its options.
     let (order, fields) = (request.order, request.options.fields());
     if fields.tax_ppm.is_some() && order.month.is_none() {
         let detail = "a refund needs either `lease` or `month`, and `tax_ppm` needs `month`";
@@ -71,6 +72,7 @@ async fn refund_of(
     tenant: &TenantId,
     currency: &str,
 ) -> Result<Movement, Failure> {
+    // Read the lease's records from the ledger (`books`).
     let reader = state.clone();
     let read = tokio::task::spawn_blocking(move || reader.books.records_of(lease)).await;
     let records = read.unwrap_or_else(|error| Err(error.into())).map_err(|error| {

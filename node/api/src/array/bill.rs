@@ -13,6 +13,7 @@ use holdfast_storage::machine::array::Array;
 use super::view::{accrued_micros, live_tasks};
 
 pub(crate) fn total(state: &State, array: &Array, now: Timestamp) -> Bill {
+    // The open billing intervals of the live tasks.
     let open = || live_tasks(state, array).filter_map(|task| task.meter.open);
     let so_far_micros = accrued_micros(state, array, now);
     Bill {
@@ -53,7 +54,7 @@ pub(crate) fn entries(
             sums.entry(key).and_modify(|sum| merge(sum, &entry)).or_insert(entry);
         }
     };
-    // The open month lags behind the calendar until it is closed.
+    // The open month of the ledger (`books`) lags behind the calendar until it is closed.
     let first = since
         .map(|at| state.books.month_of(at))
         .or(state.books.first_month())

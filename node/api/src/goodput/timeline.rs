@@ -124,6 +124,7 @@ impl Timeline {
             }
             Event::LeaseActivated { .. } => (self.has_run, self.attempt.is_running) = (true, true),
             Event::LeaseFrozen { .. } | Event::LeaseMigrating { .. } => self.attempt.has_fault = true,
+            // The machine rebooted or the processes disappeared.
             Event::AllocationExited {
                 epoch,
                 exit: Exit::Vanished,
@@ -138,6 +139,7 @@ impl Timeline {
                 }
             }
             Event::LeaseEnded { .. } => self.held = Arc::default(),
+            // A line's `meter` is the kind of time that it bills.
             Event::LeaseCharged(line) if self.attempt.has_fault && line.meter.as_str() == DEVICE_TIME => {
                 self.backdate(line, at_ms)
             }

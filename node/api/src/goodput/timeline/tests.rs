@@ -89,6 +89,7 @@ fn a_power_loss_is_failover_and_only_a_job_recomputes() {
             epoch,
             attempt,
             node,
+            // The machine rebooted.
             exit: Exit::Vanished,
         },
         Event::LeaseCharged(line),
