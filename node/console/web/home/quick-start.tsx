@@ -21,10 +21,10 @@ async function defaultImage(): Promise<{ image?: string }> {
 }
 
 export function QuickStart({ done }: { done: () => void }): JSX.Element {
-  const [query, chosen, action] = [useOffers(""), useQuery(null, defaultImage), useAction()];
+  const [query, imageQuery, action] = [useOffers(""), useQuery(null, defaultImage), useAction()];
   const start = async (model: string): Promise<void> => {
-    const { image } = chosen.data ?? (await defaultImage());
-    // A member cannot see which names colleagues have taken.
+    const { image } = imageQuery.data ?? (await defaultImage());
+    // A user with the `member` role cannot see other users' private workspaces, so a random suffix avoids name clashes.
     const name = isMember() ? `notebook-${requestId().slice(-4)}` : "notebook";
     const job = image ? { image: parseImage(image) } : undefined;
     await api.POST("/v1/workspaces", { body: { name, devices: 1, models: [model], templates: [TEMPLATE], job } });
@@ -34,7 +34,7 @@ export function QuickStart({ done }: { done: () => void }): JSX.Element {
     <Card title={t("Start with a Jupyter notebook")}>
       <p class="muted">
         {t("A workspace with one GPU, billed by the second until you stop it. Its files stay when it stops.")}{" "}
-        {chosen.data?.image && t("It uses the {image} image.", { image: chosen.data.image })}
+        {imageQuery.data?.image && t("It uses the {image} image.", { image: imageQuery.data.image })}
       </p>
       <Loaded query={query}>
         {({ offers, currency }) => {

@@ -11,6 +11,7 @@ import { Table } from "../ui/table";
 import { type Drain, isCordoned, type NodeView } from "./inventory";
 import { LeaseLinks, ReasonField, Warnings } from "./parts";
 
+/** Labels for a lease's `leaves` field, which says when the drain evicts it. */
 const EVICTION_TIMES: Record<string, Text> = {
   stops: "Stopping now",
   "when-placed": "Once it fits elsewhere",
@@ -72,6 +73,7 @@ export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
           : t("Leases left: {count}. The drain began at {since}; its deadline is {until}.", times)}
       </p>
       <Warnings cluster={cluster && { ...cluster, warnings }} />
+      {/* A drained node that is still a Raft voter counts as a failed voter while it is powered off. */}
       {drain.drained_ms && !warnings?.length && cluster?.voters.includes(drain.node) && (
         <p>{t("It keeps its vote. While it is off, the cluster tolerates one failure fewer.")}</p>
       )}
