@@ -18,17 +18,19 @@ use crate::plan::find_safest;
 /// Where the other instances of a lease's service are, including placements in flight.
 pub(crate) struct Peers<'a> {
     /// Per zone, the counts of current instances and of instances being replaced. The second count only breaks ties.
-    /// Empty if the tenant chooses the zones.
+    /// Empty, which disables zone balancing, if the service prefers certain zones or the request has `Spread::Zones`.
     zones: BTreeMap<&'a ZoneId, (usize, usize)>,
     nodes: BTreeSet<NodeId>,
 }
 
 impl<'a> Peers<'a> {
     pub(crate) fn of(view: &'a ClusterView, demand: &Demand<'_>) -> Option<Self> {
+        // Only a service's leases have peers. The context's second field is the lease.
         let LeaseContext(state, lease) = demand
             .context
-            .filter(|own| own.1.requested.kind == LeaseKind::Service)?;
+            .filter(|context| context.1.requested.kind == LeaseKind::Service)?;
         let (service, own) = state.as_instance(lease)?;
+        // Skip stopping and draining instances: `Phase` orders those two before all others.
         let others = state
             .instances(service)
             .filter(|member| member.id != own.id && member.phase() > Phase::Draining);
@@ -36,6 +38,8 @@ impl<'a> Peers<'a> {
             .map(|member| (member.id, state.is_current_instance(service, &member)))
             .collect();
         let (mut zones, mut nodes) = (BTreeMap::<_, (usize, usize)>::new(), BTreeSet::new());
+        // Skip unreachable and lost nodes (`Unheard`; `takes` is a node's availability). `grants` is keyed by the GPU
+        // leases on the node.
         for (id, node) in view.each().filter(|(_, node)| node.takes != Availability::Unheard) {
             let (current, old) = zones.entry(&node.zone).or_default();
             for is_current in node.grants.keys().filter_map(|lease| others.remove(lease)) {
@@ -61,8 +65,8 @@ impl<'a> Peers<'a> {
     }
 }
 
-/// Returns the least crowded placement that has at least as many GPUs as `plan`, and uses at-risk GPUs only if `plan`
-/// does.
+/// Returns the least crowded placement that has at least as many GPUs as `plan`. It uses GPUs that the lease should
+/// avoid (`is_risky`: a health warning, or a node with failing launches or a full disk) only if `plan` does.
 pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: Vec<Allocation>) -> Vec<Allocation> {
     let Some(peers) = Peers::of(view, demand) else {
         return plan;
@@ -86,6 +90,7 @@ pub(crate) fn improve(view: &ClusterView, demand: &Demand<'_>, plan: Vec<Allocat
         let devices = || node.devices.iter().filter(|device| first.devices.contains(&device.id));
         same.models
             .retain(|model| devices().any(|device| device.model == *model));
+        // `alike` counts the leading models that tie on price. 1 means no tie.
         same.alike = 1;
         find_among(&same, &|id, other| id != first.node && other.zone == node.zone)
     };
