@@ -5,20 +5,21 @@ use std::collections::BinaryHeap;
 
 use super::Topology;
 
-/// How many of the least loaded GPUs a busy one may swap experts with.
+/// The width of the local search. In `plan`, the busiest GPU tries swaps with at most this many of the least loaded.
+/// Each step of `adapt` tries this many overloaded GPUs, each with four times as many swap partners.
 const PARTNERS: usize = 12;
-/// Swaps after a fresh packing. More gain little.
-const POLISH_STEPS: usize = 4;
+/// Maximum local search swaps after the greedy packing in `plan`. More gain little.
+const INITIAL_SWAPS_MAX: usize = 4;
 
-/// Non-negative floats order like their bits.
-fn ordered(load: f64) -> u64 {
+/// Returns a load as an integer sort key: non-negative floats order like their bits. `f64::from_bits` reverses it.
+fn sort_key(load: f64) -> u64 {
     load.max(0.0).to_bits()
 }
 
 /// Packs items into bins of equal capacity: the heaviest first, each into the lightest bin with room. Returns the bins, one after another.
 fn pack(mut items: Vec<(f64, u32)>, bins: usize) -> Vec<u32> {
     let capacity = items.len() / bins;
-    items.sort_unstable_by_key(|(weight, item)| (Reverse(ordered(*weight)), *item));
+    items.sort_unstable_by_key(|(weight, item)| (Reverse(sort_key(*weight)), *item));
     let (mut packed, mut open) = (
         vec![0; items.len()],
         BinaryHeap::from_iter((0..bins).map(|bin| Reverse((0, 0, bin)))),
@@ -27,7 +28,7 @@ fn pack(mut items: Vec<(f64, u32)>, bins: usize) -> Vec<u32> {
         let Reverse((load, used, bin)) = open.pop().expect("the bins have room for all items");
         packed[bin * capacity + used] = item;
         if used + 1 < capacity {
-            open.push(Reverse((ordered(f64::from_bits(load) + weight), used + 1, bin)));
+            open.push(Reverse((sort_key(f64::from_bits(load) + weight), used + 1, bin)));
         }
     }
     packed
@@ -62,6 +63,12 @@ impl<'a> Layer<'a> {
         layer
     }
 
+    /// Plans a layer from scratch:
+    ///
+    /// 1. Packs the expert groups into pools.
+    /// 2. In each pool, gives each redundant slot to the expert with the highest load per copy.
+    /// 3. Packs the pool's copies onto its GPUs.
+    /// 4. Swaps slots to lower the load of the busiest GPU.
     pub(super) fn plan(loads: &'a [f64], topology: Topology) -> Self {
         let (pools, group_size) = (topology.pools(), loads.len() / topology.groups);
         let groups = loads
@@ -74,13 +81,13 @@ impl<'a> Layer<'a> {
                 .iter()
                 .flat_map(|group| *group as usize * group_size..(*group as usize + 1) * group_size);
             let mut busiest: BinaryHeap<_> = experts
-                .map(|expert| (ordered(loads[expert]), Reverse(1_u32), expert))
+                .map(|expert| (sort_key(loads[expert]), Reverse(1_u32), expert))
                 .collect();
             for _ in 0..topology.redundant / pools {
                 let mut top = busiest.peek_mut().expect("a pool has experts");
                 let (_, Reverse(copies), expert) = *top;
                 *top = (
-                    ordered(loads[expert] / f64::from(copies + 1)),
+                    sort_key(loads[expert] / f64::from(copies + 1)),
                     Reverse(copies + 1),
                     expert,
                 );
@@ -91,7 +98,7 @@ impl<'a> Layer<'a> {
             slots.extend(pack(copies.collect(), topology.gpus / pools));
         }
         let mut layer = Self::new(loads, topology, slots);
-        for _ in 0..POLISH_STEPS {
+        for _ in 0..INITIAL_SWAPS_MAX {
             let Some((_, from, to)) = layer.best_swap(layer.busiest(), &layer.partners(layer.busiest()), 0.0) else {
                 break;
             };
@@ -115,7 +122,7 @@ impl<'a> Layer<'a> {
             if copies == 0 {
                 u64::MAX
             } else {
-                ordered(loads[expert] / f64::from(copies))
+                sort_key(loads[expert] / f64::from(copies))
             }
         };
         while copies.contains(&0) || slots.contains(&None) {
@@ -131,10 +138,12 @@ impl<'a> Layer<'a> {
             copies[wanted] += 1;
         }
         let mut layer = Self::new(loads, topology, slots.into_iter().flatten().collect());
+        // The highest GPU load at which the balance still reaches `goal`.
         let limit = loads.iter().sum::<f64>() / topology.gpus as f64 / goal;
+        // Every step lowers the cost. The cap of two steps per slot only bounds the running time.
         for _ in 0..layer.slots.len() * 2 {
             let mut busy: Vec<usize> = (0..topology.gpus).filter(|gpu| layer.gpu_loads[*gpu] > limit).collect();
-            busy.sort_by_key(|gpu| Reverse(ordered(layer.gpu_loads[*gpu])));
+            busy.sort_by_key(|gpu| Reverse(sort_key(layer.gpu_loads[*gpu])));
             if !busy.into_iter().take(PARTNERS).any(|gpu| layer.offload(gpu, limit)) {
                 break;
             }
@@ -160,7 +169,7 @@ impl<'a> Layer<'a> {
 
     fn busiest(&self) -> usize {
         (0..self.gpu_loads.len())
-            .max_by_key(|gpu| ordered(self.gpu_loads[*gpu]))
+            .max_by_key(|gpu| sort_key(self.gpu_loads[*gpu]))
             .unwrap_or(0)
     }
 
@@ -168,7 +177,7 @@ impl<'a> Layer<'a> {
     fn pool(&self, gpu: usize) -> Vec<usize> {
         let first = gpu - gpu % self.pool_gpus;
         let mut others: Vec<usize> = (first..first + self.pool_gpus).filter(|other| *other != gpu).collect();
-        others.sort_unstable_by_key(|other| (ordered(self.gpu_loads[*other]), *other));
+        others.sort_unstable_by_key(|other| (sort_key(self.gpu_loads[*other]), *other));
         others
     }
 
@@ -190,6 +199,7 @@ impl<'a> Layer<'a> {
                 for to in self.slots_of(*other) {
                     let shift = self.slot_load(from) - self.slot_load(to);
                     let gain = before - cost(ours - shift, limit) - cost(theirs + shift, limit);
+                    // A relative gain below 1e-9 may be only floating-point rounding.
                     if gain > best.map_or(before * 1e-9, |(best, ..)| best) {
                         best = Some((gain, from, to));
                     }
@@ -234,6 +244,7 @@ impl<'a> Layer<'a> {
                     cost(load, limit) - cost(load + changes.iter().map(|(_, change)| change).sum::<f64>(), limit)
                 };
                 let gain: f64 = changes.chunk_by(|one, other| one.0 == other.0).map(of_gpu).sum();
+                // As in `best_swap`, ignore gains that may be only rounding.
                 if gain > best.map_or(cost(self.gpu_loads[gpu], limit) * 1e-9, |(best, ..)| best) {
                     best = Some((gain, slot, expert));
                 }
@@ -265,6 +276,7 @@ impl<'a> Layer<'a> {
             .count()
     }
 
+    /// Returns the mean GPU load divided by the maximum. 1 is perfectly balanced.
     pub(super) fn balance(&self) -> f64 {
         match self.gpu_loads[self.busiest()] {
             0.0 => 1.0,
