@@ -1,4 +1,5 @@
-//! Prepares a node's removal: demotes it if it is a voter, and forwards the request if it is this node.
+//! Removes a node, first demoting it if it is a Raft voter. A node that is asked to remove itself forwards the request,
+//! unless it is still a voter or the leader.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ use crate::{Api, node, voter, worker};
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Serves both routes that remove a node.
+/// Serves both routes that remove a node. `ACCEPTS_LOSS` selects `abandon`, which removes the node even if it has the
+/// last replica of some data.
 pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
     State(api): State<Api>,
     caller: Caller,
@@ -53,7 +55,8 @@ pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
         let demoted = demote(&api, &caller, id, node, ACCEPTS_LOSS).await;
         demoted.map_err(|failure| node::with_remedy(&state, failure))?;
     }
-    // The leader disconnects a removed node before it can respond to that node's proposal.
+    // The leader disconnects a removed node before it can respond to that node's proposal, so let another node propose.
+    // `standing` is this node's Raft status.
     if node == parts.node && !voter::is_voter(&api) && parts.standing.leadership().leader != Some(node) {
         return worker::relay(&api, request).await;
     }
@@ -64,7 +67,7 @@ pub(crate) async fn remove<const ACCEPTS_LOSS: bool>(
     }
 }
 
-/// Returns once the node has no vote. Nothing is recorded under the request's ID, which the removal itself needs.
+/// Returns once the node is not a voter. Nothing is recorded under the request's ID, which the removal itself needs.
 async fn demote(
     api: &Api,
     caller: &Caller,
@@ -75,6 +78,8 @@ async fn demote(
     let state = || api.parts().committed.state();
     let is_voter = || state().cluster.voters.contains(&node);
     let steps = async {
+        // The node may be replacing a departing voter, and already be a voter without the log recording it. Wait until
+        // that is settled, because the quorum may depend on it.
         while state().may_inherit_vote(node) {
             sleep(POLL_INTERVAL).await;
         }
@@ -91,6 +96,8 @@ async fn demote(
         Ok(())
     };
     timeout(DEMOTION_TIMEOUT, steps).await.unwrap_or_else(|_| {
+        // The message reads "node N still {holds}; {next}": the reason, then the advice. `Demote` cordons the node, so
+        // an operator who gives up must uncordon it.
         let holds = "is needed for the quorum".to_owned();
         let next =
             "check in `holdfast node list` that the others are ready, then try again, or cancel with `holdfast node uncordon NODE`"
