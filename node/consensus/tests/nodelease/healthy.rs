@@ -33,10 +33,12 @@ impl ClusterView for Healthy {
             incarnation: Some(Incarnation(1)),
             generation: Generation(1),
             status: NodeStatus::Ready,
+            // No grace period for a planned restart.
             quiet: None,
         };
         (100..100 + NODES).contains(&node.0).then_some(view)
     }
+    /// Visits the end times of a node's workload leases. These nodes have none.
     fn for_each_limit(&self, _: NodeId, _: &mut dyn FnMut(LeaseId, Timestamp)) {}
 }
 
@@ -52,14 +54,12 @@ enum Event {
         from: NodeId,
         to: NodeId,
     },
-    RoundOver {
-        voter: usize,
-        number: u64,
-        term: u64,
-    },
+    /// A quorum has confirmed the leader, which completes the round that `BeginRound` started.
+    QuorumRoundDone { voter: usize, number: u64, term: u64 },
 }
 
-/// Drops one in 30 requests and replies, and delays the rest by 1 to 8 ms.
+/// Loses one in 30 transmissions of a request or reply, and delays every delivery by 1 to 8 ms. A lost message is
+/// dropped, or with `retransmits` arrives late.
 struct LossyNetwork {
     events: BTreeMap<(u64, u64), Event>,
     count: u64,
@@ -76,7 +76,8 @@ impl LossyNetwork {
 
     fn send(&mut self, now_ms: u64, event: Event) {
         let mut delay_ms = 0;
-        while !matches!(event, Event::RoundOver { .. }) && self.random(30) == 0 {
+        // A round's result is local to the leader, not a message, so it is never lost. Raft traffic is not simulated.
+        while !matches!(event, Event::QuorumRoundDone { .. }) && self.random(30) == 0 {
             if !self.retransmits {
                 return;
             }
@@ -116,6 +117,7 @@ impl Run {
             };
             client.applied(LocalView {
                 index: 1,
+                // The node's registration in its applied state.
                 standing: Some(registration),
             });
             client
@@ -151,7 +153,7 @@ impl Run {
         if let Some(dead) = self.leader.take() {
             self.servers.iter_mut().for_each(|server| server.follow(None));
             self.network.events.retain(|_, event| match event {
-                Event::Request { voter, .. } | Event::RoundOver { voter, .. } => *voter != dead,
+                Event::Request { voter, .. } | Event::QuorumRoundDone { voter, .. } => *voter != dead,
                 Event::Reply { from, .. } => from.0 != dead as u64,
             });
         }
@@ -162,7 +164,7 @@ impl Run {
             match output {
                 server::Output::BeginRound(number) => self.network.send(
                     self.now_ms,
-                    Event::RoundOver {
+                    Event::QuorumRoundDone {
                         voter,
                         number,
                         term: self.term,
@@ -187,6 +189,7 @@ impl Run {
         }
     }
 
+    /// Sends a node's lease renewal requests (`Message::Question`).
     fn send_requests(&mut self, outputs: Vec<client::Output>, from: NodeId) {
         for output in outputs {
             let client::Output::Send { to, renew } = output else {
@@ -223,8 +226,9 @@ impl Run {
                 let outputs = self.clients[(to.0 - 100) as usize].reply(self.now_ms, from, &reply);
                 self.send_requests(outputs, to);
             }
-            Event::RoundOver { voter, number, term } => {
+            Event::QuorumRoundDone { voter, number, term } => {
                 if (self.leader, self.term) == (Some(voter), term) {
+                    // The commit index is 1, which every client has applied.
                     let outputs = self.servers[voter].round_finished(now, number, 1, &Healthy);
                     self.outputs(voter, outputs);
                 }
@@ -251,6 +255,7 @@ impl Run {
                 };
                 let mut outputs = self.servers[leader].poll(self.now_ms).into_iter().collect::<Vec<_>>();
                 if self.now_ms.is_multiple_of(Timing::METRO.tick_ms) {
+                    // `true`: the request queue has been emptied since the last tick.
                     outputs.extend(self.servers[leader].tick(now, true, &Healthy));
                 }
                 self.outputs(leader, outputs);
@@ -272,7 +277,8 @@ fn a_thousand_healthy_nodes_survive_five_leader_changes() {
     assert_survives_five_leader_changes(Run::new(20_261_130));
 }
 
-/// Paced retries are too rare to make up for lost messages, so they rely on the transport for that.
+/// `set_nodes` turns on pacing: the minimum interval between a client's retries grows with the cluster size. Retries
+/// are then too rare to make up for lost messages, so the transport must retransmit.
 #[test]
 fn a_thousand_nodes_with_paced_retries_survive_five_leader_changes() {
     let mut run = Run::new(20_261_130);
