@@ -1,4 +1,7 @@
-//! Checkpoint files for copies that leave the cluster: their list, and a tar archive that is not staged on disk.
+//! Exports a checkpoint for downloads and mirrors: lists its files, and streams them as a tar archive without staging
+//! it on disk. Also finds the files of a run that are unchanged since their restore.
+//!
+//! A `Row` is the metadata of one file, directory or symlink, such as its mode and link target.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -85,6 +88,8 @@ impl Engine {
     #[must_use]
     pub fn restored_copies(&self, run: &Path) -> BTreeMap<u64, Option<u32>> {
         let (platform, directory) = (&self.context.platform, run.join(CHECKPOINTS_DIR));
+        // A `stamp` is a file's fingerprint, which changes whenever its content may have. `access` returns an entry's
+        // mode and owner, and its inode number.
         let unchanged = |(path, (stamp, origin)): (String, (u64, Origin))| {
             let (_, inode) = platform.access(&directory, &path)?;
             let shard = if let Origin::Shared(rank) = origin {
@@ -103,7 +108,7 @@ impl Engine {
 }
 
 impl Contents {
-    /// Leaves out the steps that a framework saved before its newest.
+    /// Leaves out the files of training steps that a later saved step supersedes.
     pub fn omit_older_steps(&mut self) {
         self.layout.omit_superseded(|_, _| false);
     }
@@ -187,6 +192,7 @@ fn header(file: &File, row: Option<&Row>) -> io::Result<Bytes> {
     } else {
         if file.path.ends_with('/') {
             header.set_entry_type(tar::EntryType::Directory);
+            // Give the owner full access. The default mode, 0o644, would make a directory impossible to enter.
             header.set_mode(mode | 0o700);
         }
         builder.append_data(&mut header, &file.path, io::empty())?;
@@ -219,6 +225,7 @@ async fn send(fetcher: &Fetcher, layout: Layout, batches: Vec<Batch>, sender: &S
         let row = layout.rows.get(&file.path).map(|(_, row)| row);
         put(header(&file, row).map_err(Error::at(file.path.as_ref()))?).await?;
         for chunk in &file.chunks {
+            // Batches hold whole chunks in this same order, so `data` either starts with this chunk or is empty.
             if data.len() < chunk.bytes as usize {
                 (_, data) = reads.try_next().await?.ok_or(Error::Missing(chunk.digest))?;
             }
