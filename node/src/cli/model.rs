@@ -47,13 +47,14 @@ pub(super) struct Model {
     pub(super) adapter: Option<(PathBuf, u32)>,
     config: Value,
     /// Why the config alone gives no exact size.
-    problem: Option<String>,
+    sizing_error: Option<String>,
 }
 
 /// A local file and its path in an upload.
 pub(super) type Files = Vec<(PathBuf, PathBuf)>;
 
-/// Parses `8192`, `128k`, `1M` or `1,000,000`. As in vLLM, `k` and `m` are decimal and `K` and `M` binary.
+/// Parses a token count, such as a context length: `8192`, `128k`, `1M` or `1,000,000`. As in vLLM, `k` and `m` are
+/// decimal and `K` and `M` binary.
 pub(super) fn tokens(text: &str) -> Result<u32, String> {
     let text = text.trim().replace([',', '_'], "");
     let units = [('k', 1e3), ('K', 1_024.0), ('m', 1e6), ('M', 1_048_576.0)];
@@ -68,8 +69,9 @@ pub(super) fn tokens(text: &str) -> Result<u32, String> {
         .ok_or_else(|| "expected 1 to 16M tokens, such as 8192 or 128K".to_owned())
 }
 
-/// In commands that size a model, rewrites `--context NUMBER` to `--context-length`, so that it is not parsed as the
-/// global flag that selects a cluster.
+/// In commands that size a model, renames `--context` to `--context-length` if its value starts with a digit or `-`, so
+/// that it is not parsed as the global flag that selects a cluster. Only arguments after the subcommand and before `--`
+/// are changed.
 pub(super) fn rewrite_context_flag(arguments: &mut [OsString]) {
     let words: Vec<String> = arguments
         .iter()
@@ -93,7 +95,7 @@ pub(super) fn rewrite_context_flag(arguments: &mut [OsString]) {
     }
 }
 
-/// Reads a file that is at most `limit` bytes long.
+/// Reads a whole file, and fails if it is longer than `limit` bytes.
 pub(super) fn read(path: &Path, limit: u64) -> Result<Vec<u8>, CliError> {
     let (file, mut bytes) = (std::fs::File::open(path).map_err(CliError::at(path))?, Vec::new());
     let stated = file.metadata().map_err(CliError::at(path))?.len();
@@ -126,13 +128,16 @@ impl Model {
     /// Finds a model, and fails unless its architecture can be sized exactly.
     pub(super) async fn find(name: &str, console: &Console<'_>) -> Result<Self, CliError> {
         let mut found = Self::find_any(name, "main", Scope::default(), console).await?;
-        found.problem.take().map_or(Ok(found), |why| Err(CliError::Usage(why)))
+        found
+            .sizing_error
+            .take()
+            .map_or(Ok(found), |why| Err(CliError::Usage(why)))
     }
 
     /// Fails if the model's size is unknown, unless the user has specified the GPUs.
     pub(super) fn require_size(&self, has_gpus: bool, console: &mut Console<'_>) -> Result<(), CliError> {
         match self
-            .problem
+            .sizing_error
             .as_ref()
             .filter(|_| self.architecture.basis == Basis::Unknown)
         {
@@ -170,7 +175,7 @@ impl Model {
         let revision = &revision.replace('/', "%2F");
         let (config, weights) = read_config(&base, revision, scope, console).await?;
         let parsed = Architecture::parse(&config);
-        let problem = parsed.as_ref().err().map(|error| format!("{base}: {error}"));
+        let sizing_error = parsed.as_ref().err().map(|error| format!("{base}: {error}"));
         let architecture = match parsed.ok().or_else(|| Architecture::from_similar(&config)) {
             Some(architecture) => architecture,
             None => weights
@@ -183,7 +188,7 @@ impl Model {
             weights,
             adapter,
             config,
-            problem,
+            sizing_error,
         })
     }
 
@@ -282,7 +287,7 @@ async fn read_config(
         _ => {
             let name = hub_name(model).ok_or_else(|| {
                 CliError::Usage(format!(
-                    "`{model}` is no file or directory, and no Hugging Face name such as Qwen/Qwen3-32B; for a model in a volume, write VOLUME:PATH"
+                    "`{model}` is not a file, a directory or a Hugging Face model ID such as Qwen/Qwen3-32B; for a model in a volume, write VOLUME:PATH"
                 ))
             })?;
             let files = format!("{name}/resolve/{revision}");
@@ -323,7 +328,7 @@ pub(super) async fn pin(
         let found = hub::json(name, &path, console).await.unwrap_or_default();
         let commit = found["sha"].as_str().unwrap_or_else(|| {
             console.note(&format!(
-                "warning: the hub names no commit of {name}, so each start follows `{revision}`"
+                "warning: could not resolve {name} to a commit, so each start follows `{revision}`"
             ));
             revision
         });
