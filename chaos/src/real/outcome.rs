@@ -8,10 +8,11 @@ use super::profile::Profile;
 use crate::check::{Checkers, Violation};
 use crate::report::Verdict;
 
-/// Minimum acknowledged commands per fault. A run with fewer is void.
+/// Minimum acknowledged commands per fault. A run with fewer tested too little to pass (`Verdict::Void`). `ZoneLoss` is
+/// exempt, because it measures workload failover and counts no client commands.
 pub const ACKNOWLEDGED_MIN: u64 = 5;
 
-/// Latency percentiles, in seconds.
+/// A summary of a latency distribution: median, 99th percentile and maximum, in seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct Seconds {
     /// Median.
@@ -51,21 +52,21 @@ pub struct Outcome {
     pub profile: Profile,
     /// The random seed, if the profile uses one.
     pub seed: Option<u64>,
-    /// Number of faults injected.
+    /// Number of faults injected: each is one trial within this run.
     pub runs: u64,
-    /// Number of faults that hit the leader.
+    /// Number of faults that hit the Raft leader, which is the sample count of `every_client_s`.
     pub leaders: usize,
-    /// As `failover_s`, until every client had such a write.
+    /// Time from a fault on the leader until every client had a write acknowledged that it sent after the fault.
     pub every_client_s: Seconds,
     /// Number of workload starts observed.
     pub starts: usize,
     /// Client totals.
     #[serde(flatten)]
     pub counts: Counts,
-    /// The violations.
+    /// The invariant violations that `violations` counts.
     #[serde(skip)]
     pub broken: Vec<Violation>,
-    /// Descriptions of the inconclusive checks.
+    /// Descriptions of the inconclusive checks that `undecided` counts.
     #[serde(skip)]
     pub open: Vec<String>,
 }
@@ -91,7 +92,8 @@ impl Outcome {
         }
     }
 
-    /// The verdict. A violation takes precedence over an undecided or void run.
+    /// The verdict. A violation takes precedence over an inconclusive check, and that over `Void`: a run with no faults
+    /// or too little traffic.
     pub fn verdict(&self) -> Verdict {
         if self.violations > 0 {
             Verdict::Violation
