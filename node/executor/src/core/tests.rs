@@ -14,6 +14,7 @@ const ME: Incarnation = Incarnation(7);
 const LEASE: LeaseId = LeaseId { cell: 0, index: 42 };
 const DIR: &str = "/executor";
 
+/// Returns the key of a run: one attempt of `LEASE` in a placement epoch. It prints as `0-42-e3-a1`.
 fn run(epoch: u32, attempt: u32) -> RunKey {
     RunKey {
         lease: LEASE,
@@ -74,11 +75,13 @@ impl Processes for FakeProcesses {
 
     fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<ObservedState> {
         if self.is_slow {
+            // `Silent`: the supervisor is unresponsive or, as here, still launching.
             self.runs.insert(run, ObservedState::Silent);
         }
         Some(self.launch(run, spec)).filter(|_| !self.is_slow)
     }
 
+    /// Sends a control request to a run's supervisor. `Bound` caps the fencing deadline.
     fn order(&mut self, run: RunKey, request: RunRequest) -> ObservedState {
         self.calls.push(match request {
             RunRequest::Deadline { until_boot_ms, .. } => format!("deadline {run} {until_boot_ms}"),
@@ -108,10 +111,12 @@ impl Processes for FakeProcesses {
         self.is_starting
     }
 
+    /// Lists orphans: live runs that the core does not know.
     fn unknown(&mut self, _: &BTreeSet<RunKey>) -> Vec<String> {
         self.orphans.clone()
     }
 
+    /// Kills an orphan.
     fn end_unknown(&mut self, name: &str) -> bool {
         self.calls.push(format!("end {name}"));
         self.orphans.retain(|other| other != name);
@@ -150,6 +155,8 @@ impl Fixture {
         }
     }
 
+    /// Assigns `LEASE` to this node in epoch 3. `standing` is the placement's status, `run` the rank's status in the
+    /// log, and `work` the workload's spec.
     fn assign(&mut self, status: PlacementStatus, attempt: u32, rank_status: RankStatus) -> &mut Assignment {
         let assignment = Assignment {
             token: FencingToken::default(),
@@ -160,6 +167,7 @@ impl Fixture {
             lost: false,
             work: rank_spec(),
         };
+        // `members` holds the assignments, and `remembered` the leases whose files must be kept.
         self.assignments.remembered.insert(LEASE);
         self.assignments.members.insert((LEASE, Epoch(3)), assignment);
         self.assignments.members.get_mut(&(LEASE, Epoch(3))).unwrap()
@@ -169,6 +177,7 @@ impl Fixture {
         self.reconcile_with(Vec::new())
     }
 
+    /// Runs one pass with these preparation results. `authority` is the run permit, and `duties` the assignments.
     fn reconcile_with(&mut self, prepared: Vec<(RunKey, Result<(), String>)>) -> ReconcileOutput {
         self.core
             .reconcile(Inputs {
@@ -240,6 +249,7 @@ fn lease_runs_from_placement_to_garbage_collection() {
     let prepared = Command::ReportPrepared {
         lease: LEASE,
         epoch: Epoch(3),
+        // The previous attempt: 0 before the first.
         follows: Attempt(0),
         node: NodeId(1),
         incarnation: ME,
@@ -286,6 +296,7 @@ fn lease_runs_from_placement_to_garbage_collection() {
 
 #[test]
 fn immediate_exit_is_reported_after_its_start() {
+    // A failed exec exits with 126 (not executable) or 127 (not found), so those codes do not prove a start.
     for (code, reports_start) in [(0, true), (7, true), (127, false), (126, false)] {
         let mut fixture = Fixture::new();
         fixture
@@ -590,7 +601,7 @@ fn a_launch_in_progress_is_renewed_and_then_stopped_with_its_grace() {
     );
     assert_eq!(fixture.calls(), ["stop 0-42-e3-a1 30000"]);
 
-    // The program had started, so neither request reached it.
+    // The launch completes. The renewal and the stop sent during it were never acknowledged, so both are sent again.
     fixture.core.processes().set(run(3, 1), RUNNING);
     assert_eq!(fixture.reconcile().commands, [started()]);
     assert_eq!(fixture.calls(), ["deadline 0-42-e3-a1 4500", "stop 0-42-e3-a1 30000"]);
@@ -663,7 +674,7 @@ fn random(rng: &mut u64, below: u64) -> u64 {
 }
 
 #[test]
-fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
+fn random_walk_launches_each_attempt_at_most_once_with_a_permit_and_no_other_live_run() {
     for seed in 0..800 {
         let mut fixture = Fixture::new();
         fixture.core.processes().is_slow = seed >= 400;
@@ -671,6 +682,7 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
         let (mut rng, mut incarnation, mut attempt) = (seed, 7, 1);
         for _ in 0..120 {
             fixture.now_ms += random(&mut rng, 900);
+            // Two steps in three have a permit, and one in eight begins a new attempt.
             let permitted = random(&mut rng, 3) > 0;
             fixture.permit.permit_until_ms = permitted.then_some(fixture.now_ms + 1);
             fixture.permit.deadline_ms = Some(fixture.now_ms + random(&mut rng, 4_000));
@@ -681,10 +693,11 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
                 PlacementStatus::Ending,
                 PlacementStatus::Replaced,
             ];
+            // Favor the states that allow a launch: `Current` has probability 5/8, and `Accepted` below has 1/2.
             let status = status[usize::try_from(random(&mut rng, 8)).unwrap().saturating_sub(4)];
-            let by = Incarnation(incarnation - random(&mut rng, 2));
+            let accepted_by = Incarnation(incarnation - random(&mut rng, 2));
             let rank_status = [
-                RankStatus::Accepted(by),
+                RankStatus::Accepted(accepted_by),
                 RankStatus::Idle,
                 RankStatus::Started,
                 RankStatus::Exited,
@@ -731,7 +744,7 @@ fn random_walk_never_launches_twice_without_a_permit_or_concurrently() {
 fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
     let gpu = DeviceId([7; 16]);
     // The freeze counts from 1,000 ms. After a second to drain and a sample period, a kernel seen at 3,000 ms kills.
-    for (fraction, computed_ms, killed) in [
+    for (fraction, kernel_seen_ms, killed) in [
         (None, None, false),
         (None, Some(2_900), false),
         (None, Some(3_000), true),
@@ -746,16 +759,17 @@ fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
     ] {
         let mut fixture = Fixture::new();
         let assignment = fixture.assign(PlacementStatus::Current, 1, RankStatus::Started);
-        let work = Arc::make_mut(&mut assignment.work);
-        (work.allocation.devices, work.part) = (vec![gpu], fraction);
+        // `part` is the rank's fractional GPU.
+        let spec = Arc::make_mut(&mut assignment.work);
+        (spec.allocation.devices, spec.part) = (vec![gpu], fraction);
         fixture.core.processes().set(run(3, 1), FROZEN);
         fixture.permit.permit_until_ms = None;
         fixture.reconcile();
         fixture.calls();
-        let mut kills_at = |now_ms, computed_ms| {
+        let mut kills_at = |now_ms, kernel_seen_ms| {
             let ended = fixture
                 .core
-                .kill_undrained(now_ms, &fixture.assignments, |_| computed_ms);
+                .kill_undrained(now_ms, &fixture.assignments, |_| kernel_seen_ms);
             ended.unwrap().len()
         };
         assert_eq!(
@@ -769,11 +783,11 @@ fn undrained_kernels_kill_a_frozen_run_unless_its_gpu_is_shared() {
             "samples from before the freeze are ignored"
         );
         assert_eq!(
-            kills_at(3_100, computed_ms),
+            kills_at(3_100, kernel_seen_ms),
             usize::from(killed),
-            "{fraction:?} {computed_ms:?}"
+            "{fraction:?} {kernel_seen_ms:?}"
         );
-        assert_eq!(kills_at(3_200, computed_ms), 0, "the kill is sent once");
+        assert_eq!(kills_at(3_200, kernel_seen_ms), 0, "the kill is sent once");
         assert_eq!(fixture.calls().len(), usize::from(killed));
     }
 }
