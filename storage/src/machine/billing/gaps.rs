@@ -10,6 +10,9 @@ use holdfast_proto::version::RESILIENCE;
 use super::runtime::AttemptTab;
 use crate::machine::state::State;
 
+/// How many intervals between gaps are stored. Forgetting an older one can only lower a bill.
+const INTERVALS_MAX: usize = 3;
+
 /// The gaps of an attempt or of one of its ranks. Its layout is frozen once released.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct Gaps {
@@ -19,6 +22,8 @@ pub(in crate::machine) struct Gaps {
     ended: Timestamp,
     /// Total length of the gaps that have ended.
     closed: Span,
+    /// Start and end of the latest intervals between gaps that have ended, oldest first.
+    between: [(Timestamp, Timestamp); INTERVALS_MAX],
     /// Gap time before the first start report.
     pub before_start: Span,
     /// Gap time that reports have shown to be run time.
@@ -29,6 +34,8 @@ pub(in crate::machine) struct Gaps {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(in crate::machine) struct RankGaps {
     gaps: Gaps,
+    /// When the rank exited, if it reported that late.
+    exited_at: Option<Timestamp>,
     /// The rank's frozen time as of the last complete set of reports.
     frozen: Span,
     /// The gap time that those reports covered, less the rank's frozen time.
@@ -42,7 +49,11 @@ impl Gaps {
     }
 
     fn close(&mut self, at: Timestamp) {
-        if self.open.is_some() {
+        if let Some(open) = self.open {
+            if self.ended < open {
+                self.between.rotate_left(1);
+                self.between[INTERVALS_MAX - 1] = (self.ended, open);
+            }
             (self.closed, self.ended, self.open) = (self.total(at), at, None);
         }
     }
@@ -51,12 +62,23 @@ impl Gaps {
         Span(self.closed.0 + self.open.map_or(0, |open| at.since(open).0))
     }
 
+    /// Returns a lower bound on the time outside gaps, from `since` to the start of the latest gap.
+    fn time_between(&self, since: Timestamp) -> Span {
+        // The result must not change when the current gap closes, so skip the interval that this would drop.
+        let latest = self.open.filter(|open| self.ended < *open);
+        let stored = self.between.into_iter().skip(usize::from(latest.is_some()));
+        let intervals = stored.chain(latest.map(|open| (self.ended, open)));
+        Span(intervals.map(|(from, until)| until.since(from.max(since)).0).sum())
+    }
+
     /// Removes a clock jump that was counted as a gap. Settled and `frozen` time cannot have been part of it.
     fn rewind(&mut self, to: Timestamp, by: Span, frozen: Span) {
         self.closed.0 -=
             by.0.min(self.closed.0.saturating_sub(self.settled.0).saturating_sub(frozen.0));
         self.before_start = self.before_start.min(self.closed);
         (self.open, self.ended) = (self.open.map(|open| open.min(to)), self.ended.min(to));
+        // Intervals from before the rewind cannot be compared with the time of an exit.
+        (self.between, self.ended) = (Default::default(), self.open.unwrap_or(self.ended));
     }
 }
 
@@ -88,8 +110,8 @@ impl AttemptTab {
         self.ranks.len() > 1 && !self.faulted && is_unreported
     }
 
-    /// Removes the time after a rank's exit from its gaps, if the exit is reported late.
-    pub(in crate::machine) fn trim_gaps(&mut self, report: &RankReport, at: Timestamp) {
+    /// Records a rank's exit that is reported late, and removes the time after it from the rank's gaps.
+    pub(super) fn trim_gaps(&mut self, report: &RankReport, at: Timestamp) {
         if let Some(time) = report.time
             && let Some(ago) = time.exited_ago
             && let Some(rank) = self.ranks.get_mut(&report.node)
@@ -97,9 +119,11 @@ impl AttemptTab {
             // Cluster time may have stood still for a part of `ago`.
             let earliest = self.started.unwrap_or(self.accepted).plus(time.alive);
             let exited = Timestamp(at.0.saturating_sub(ago.0)).max(earliest);
+            rank.own.exited_at = report.exited.then_some(exited);
             let gaps = &mut rank.own.gaps;
+            let after_exit = gaps.ended.since(exited).0.saturating_sub(gaps.time_between(exited).0);
             let unsettled = gaps.closed.0.saturating_sub(gaps.settled.0);
-            gaps.closed.0 -= gaps.ended.since(exited).0.min(unsettled);
+            gaps.closed.0 -= after_exit.min(unsettled);
         }
     }
 
@@ -115,13 +139,21 @@ impl AttemptTab {
 
     pub(in crate::machine) fn rewind_gaps(&mut self, to: Timestamp, by: Span) {
         self.gaps.rewind(to, by, self.frozen);
-        self.ranks
-            .values_mut()
-            .for_each(|rank| rank.own.gaps.rewind(to, by, Span(0)));
+        for rank in self.ranks.values_mut() {
+            rank.own.gaps.rewind(to, by, Span(0));
+            rank.own.exited_at = None;
+        }
     }
 
-    /// Returns the unsettled gap time in which the attempt ran, according to a complete set of reports.
-    pub(in crate::machine) fn ran_in_gaps(&self, at: Timestamp) -> Span {
+    /// Returns when the last rank exited, if every rank reported its exit late.
+    fn exited_at(&self) -> Option<Timestamp> {
+        let mut exits = self.ranks.values().map(|rank| rank.own.exited_at);
+        exits.try_fold(Timestamp(0), |last, exited| Some(last.max(exited?)))
+    }
+
+    /// Returns the unsettled gap time in which the attempt ran, according to a complete set of reports. `billed` is
+    /// the time on its charge lines.
+    pub(in crate::machine) fn ran_in_gaps(&self, billed: Span, at: Timestamp) -> Span {
         if self.faulted {
             return Span(0);
         }
@@ -136,12 +168,18 @@ impl AttemptTab {
             gaps.open.map_or(gaps.ended, |_| at),
         );
         let between = last_end.since(started).0.saturating_sub(after_start);
-        let alive_in_gaps = in_gaps.min(alive.saturating_sub(between));
-        Span(
+        let unsettled = |between: u64| {
+            let alive_in_gaps = in_gaps.min(alive.saturating_sub(between));
             alive_in_gaps
                 .saturating_sub(self.frozen.0)
-                .saturating_sub(gaps.settled.0),
-        )
+                .saturating_sub(gaps.settled.0)
+        };
+        // Time between gaps that followed the exit is no part of the lifetime. The lease's meter may have counted it,
+        // though, so this correction must not take the charge lines beyond the run time.
+        let after_exit = self.exited_at().map_or(0, |exited| gaps.time_between(exited).0);
+        let unbilled = alive.saturating_sub(self.frozen.0).saturating_sub(billed.0);
+        let corrected = unsettled(between.saturating_sub(after_exit)).min(unbilled);
+        Span(unsettled(between).max(corrected))
     }
 
     /// Returns the time for which a reservation has billed all GPUs of the attempt, up to its stop request.

@@ -129,7 +129,8 @@ impl AttemptTab {
     }
 
     /// Records a report. Returns whether it completes a set: the last one requested, or the last exit.
-    pub(in crate::machine) fn record_report(&mut self, report: &RankReport) -> bool {
+    pub(in crate::machine) fn record_report(&mut self, report: &RankReport, at: Timestamp) -> bool {
+        self.trim_gaps(report, at);
         let Some(rank) = self.ranks.get_mut(&report.node) else {
             return false;
         };

@@ -200,7 +200,7 @@ impl Unsettled {
 
     fn report(&mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
         let report = RankReport::new(self.node, self.epoch, time, exited);
-        let completes = self.tab.record_report(&report);
+        let completes = self.tab.record_report(&report, draft.at());
         if draft.state().takes_run_time(self.lease, self.epoch) {
             let (entity, mut fields) = (Entity::Lease(self.lease), Fields::default());
             fields.rank_report = Some(Box::new(report));
@@ -224,7 +224,7 @@ impl Unsettled {
             stopping_from,
         } = match draft.state().settles_gaps(self.lease) {
             true => Unbilled {
-                running: self.tab.ran_in_gaps(draft.at()),
+                running: self.tab.ran_in_gaps(billed, draft.at()),
                 ..Unbilled::default()
             },
             false => self.tab.unbilled(&lease, billed, draft.at()),

@@ -354,8 +354,7 @@ fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventR
     let key = (id, report.epoch);
     let follows_last_exit = state.books.attempts.get(&key).is_some_and(|tab| tab.is_over());
     change(state, key, |tab| {
-        tab.trim_gaps(report, record.at);
-        if tab.record_report(report) {
+        if tab.record_report(report, record.at) {
             tab.settle_ranks(record.at);
         }
     });
@@ -368,9 +367,11 @@ fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventR
             }
         });
     }
+    let found = state.leases.get(&id).zip(state.books.attempts.get(&key));
+    let billed = found.map_or(Span(0), |(lease, tab)| tab.billed_by(lease, report.epoch, record.at));
     remove_if(state, key, |tab| {
         // A reserved lease's rate is zero, so no limit can withhold the line for the time that it ran.
-        let awaits_line = follows_last_exit && tab.ran_in_gaps(record.at) > Span(0);
+        let awaits_line = follows_last_exit && tab.ran_in_gaps(billed, record.at) > Span(0);
         report.time.is_none() || (tab.is_over() && !awaits_line)
     });
 }
