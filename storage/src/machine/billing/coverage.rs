@@ -98,6 +98,15 @@ impl Coverage {
         }
     }
 
+    /// Restarts the measurement after a clock rewind from `at` to `to`, which `reserved` already reflects. The latest
+    /// outage is kept for pending reports, up to the unbilled time that has really passed.
+    pub(in crate::machine) fn rewound(self, reserved: &ReservationRecord, at: Timestamp, to: Timestamp) -> Self {
+        let new = Self::new(reserved, to);
+        let elapsed = new.within(new.window.from, to) * u64::from(new.gpus);
+        let lost = self.advanced(at).lost.min(elapsed.saturating_sub(new.served));
+        Self { lost, ..new }
+    }
+
     /// Returns the end of the time that [`Self::served`] includes. It is later than `at` if a change followed `at`.
     pub(super) fn served_until(&self, at: Timestamp) -> Timestamp {
         self.counted.max(at).min(self.window.until)

@@ -73,8 +73,10 @@ impl Gaps {
 
     /// Removes a clock jump that was counted as a gap. Settled and `frozen` time cannot have been part of it.
     fn rewind(&mut self, to: Timestamp, by: Span, frozen: Span) {
-        self.closed.0 -=
-            by.0.min(self.closed.0.saturating_sub(self.settled.0).saturating_sub(frozen.0));
+        // The current gap loses its part after `to`, so only the rest of the jump comes off the earlier ones.
+        let rest = self.open.map_or(by, |open| open.since(to).min(by));
+        let unsettled = self.closed.0.saturating_sub(self.settled.0).saturating_sub(frozen.0);
+        self.closed.0 -= rest.0.min(unsettled);
         self.before_start = self.before_start.min(self.closed);
         (self.open, self.ended) = (self.open.map(|open| open.min(to)), self.ended.min(to));
         // Intervals from before the rewind cannot be compared with the time of an exit.

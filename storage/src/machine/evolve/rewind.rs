@@ -11,6 +11,7 @@ use holdfast_proto::id::{LeaseId, ReservationId};
 use holdfast_proto::limits::REQUEST_MEMORY_MS;
 use holdfast_proto::service::Service;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RESILIENCE;
 
 use super::super::map::Map;
 use super::super::state::{Meter, State};
@@ -162,7 +163,12 @@ impl Rewind {
             self.clamp([&mut booking.accrued.until]);
         }
         // Coverage is recomputed from the time served.
+        let coverage = state.books.coverage.get(&id).copied();
         state.books.coverage.remove(&id);
+        if let Some(coverage) = coverage.filter(|_| state.cluster.level >= RESILIENCE) {
+            let rewound = coverage.rewound(&reserved, self.at, self.to);
+            state.books.coverage.insert(id, rewound);
+        }
         if let Some(unconfirmed) = state.books.unconfirmed.get_mut(&id) {
             Arc::make_mut(unconfirmed).rewind(self.by);
         }
