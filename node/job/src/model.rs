@@ -158,7 +158,7 @@ fn obtain(preparation: &Preparation<'_>, hub: &Hub<'_>, model: &str, cache: &Dir
         }
     };
     if !is_hash(&commit, SHA1_DIGITS) {
-        return Err(io::Error::other("the hub names no commit"));
+        return Err(io::Error::other("the hub returned no commit ID"));
     }
     let directory = &cache.create(repository(name).as_ref())?;
     let snapshot = Snapshot {

@@ -8,7 +8,7 @@ use super::{
 };
 
 /// Maximum launches per reconciliation pass. They share one fsync of the journal.
-pub(super) const LAUNCHES_PER_TURN: usize = 8;
+pub(super) const LAUNCHES_PER_PASS: usize = 8;
 /// Maximum concurrent launches, which compete for the CPU with each other and with the daemon.
 pub(super) const LAUNCHES_MAX: usize = 16;
 /// A slower launch is not CPU-bound, and no longer counts toward `LAUNCHES_MAX`.
@@ -31,7 +31,7 @@ impl<P: Processes> Core<P> {
 
     /// Whether enough launches are in progress to keep the node busy for a moment.
     pub(crate) fn is_busy(&self, now_ms: u64) -> bool {
-        self.recent_launches(now_ms) >= LAUNCHES_PER_TURN
+        self.recent_launches(now_ms) >= LAUNCHES_PER_PASS
     }
 
     /// How many launches this reconciliation pass may begin.
@@ -40,7 +40,7 @@ impl<P: Processes> Core<P> {
         if self.is_draining {
             0
         } else {
-            free.min(LAUNCHES_PER_TURN)
+            free.min(LAUNCHES_PER_PASS)
         }
     }
 
