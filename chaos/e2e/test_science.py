@@ -47,6 +47,7 @@ def test_lammps_resumes_from_its_restart_file_and_syncs_with_a_bucket(tenant, tm
 def fpga():
     with Cluster() as cluster:
         calls = cluster.root / "calls"
+        # `! cat` makes the reset fail if the file `stuck` exists, with that file's text as the error.
         (cluster.root / "holdfast.toml").write_text(f"""
             [devices]
             declared = [{{ model = "u250", kind = "fpga" }}]
@@ -73,6 +74,7 @@ def test_an_fpga_is_programmed_before_a_lease_and_reset_after_it(fpga):
     wait(lambda: fpga.calls() == ["program 0", "reset"], "the reset")
     (fpga.project / "other.bit").write_text("bad")
     code, error = fpga.fails("run", "-f", "fpga.toml", "-y", "--bitstream", "other.bit")
+    # Exit code 126: the workload could not be executed. 64: a usage error.
     assert code == 126 and "cannot load bitstream other.bit" in error
     assert fpga.fails("run", "-f", "fpga.toml", "-y", "--bitstream", "absent.bit")[0] == 64
     wait(lambda: fpga.calls()[2:] == ["reset"], "the reset after a failure")
@@ -93,6 +95,7 @@ def test_a_failed_reset_quarantines_the_device_until_one_succeeds(fpga):
 
     (cluster.root / "stuck").write_text("no response from the card")
     fpga.run("true", gpus="1xu250")
+    # `grade` is the device's health state.
     wait(lambda: device()["grade"] == "quarantined", "the quarantine")
     assert device()["reason"] == "reset failed: no response from the card"
     (cluster.root / "stuck").unlink()
