@@ -1,7 +1,8 @@
 //! The machines of a simulated cluster, and starting, crashing and restarting their daemons.
 //!
-//! Disks and clocks survive a restart; process memory does not. A machine that is down is restarted only by the fault
-//! that stopped it, or by [`Cluster::heal`].
+//! Disks and clocks survive a restart; process memory does not. Whatever stops a daemon also schedules its restart: an
+//! injected fault (`crash`), the daemon's own exit (`end`) or a graceful `restart`. [`Cluster::heal`] starts any member
+//! that is still down.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -49,7 +50,7 @@ pub struct Machine {
     pub clock: SimulatedClock,
     /// Its workload supervisors.
     pub supervisors: Supervisors,
-    /// Its GPUs.
+    /// Its simulated GPUs.
     pub cards: SimDevices,
     state: Mutex<MachineState>,
 }
@@ -121,9 +122,9 @@ pub struct Cluster {
     pub machines: Arc<Vec<Machine>>,
     /// The network between them.
     pub network: Network,
-    /// Collects observations for the checkers.
+    /// The run's invariant checkers and counters, which receive observations and record violations.
     pub judge: Judge,
-    /// The fencing check of an external store that workloads upload to.
+    /// A simulated external store that workloads upload to, which checks their fencing tokens.
     pub gates: FencedStore,
     /// The bug injected into every replica, if any.
     pub mutant: Option<Mutant>,
@@ -239,7 +240,7 @@ impl Cluster {
         self.closed.load(SeqCst)
     }
 
-    /// Whether [`Self::quiesce`] was called.
+    /// Whether [`Self::quiesce`] has stopped the nodes' proposals.
     pub fn is_quiet(&self) -> bool {
         self.quiesced.load(SeqCst)
     }
@@ -257,7 +258,7 @@ impl Cluster {
     /// Tries to take the single permit to damage a replica's log. It is held until that replica recovers or is
     /// replaced, because Raft cannot survive data loss on a quorum.
     pub fn try_acquire_damage_permit(&self) -> bool {
-        // Drains may have left a single voter, or be about to.
+        // Drains may have left a single voter, or be about to: `must_yield_vote` marks a voter due for demotion.
         let tolerates_loss = |live: LiveReplica| {
             let state = live.state();
             let staying = state
@@ -267,8 +268,9 @@ impl Cluster {
                 .filter(|node| !state.must_yield_vote(**node));
             staying.count() >= 3
         };
-        let views = self.members().filter_map(Machine::live).map(tolerates_loss);
-        (!super::demote::is_enabled(self.mutant) || views.min() == Some(true))
+        let tolerated_by_replica = self.members().filter_map(Machine::live).map(tolerates_loss);
+        // The minimum is `Some(true)` only if at least one replica is running and all of them agree.
+        (!super::demote::is_enabled(self.mutant) || tolerated_by_replica.min() == Some(true))
             && !self.damage_permit_taken.swap(true, SeqCst)
     }
 
@@ -328,6 +330,7 @@ impl Cluster {
     /// Runs a daemon process until it is killed.
     async fn run_daemon(self, index: usize, incarnation: u32) {
         let machine = &self.machines[index];
+        // Identifies this process to the checkers (`seen`), by node and incarnation number (`life`).
         let process = ReplicaProcess {
             replica: machine.id,
             life: incarnation,
@@ -457,6 +460,7 @@ impl Cluster {
     /// Clears all faults and starts every member that is down.
     pub fn heal(&self) {
         self.network.heal_all();
+        // `FAIR` is a healthy network.
         self.network.set_conditions(LinkConditions::FAIR);
         for (index, machine) in self.machines.iter().enumerate() {
             machine.disk.set_sync_us_max(None);
@@ -467,6 +471,7 @@ impl Cluster {
             for slot in 0..setup::devices_per_node() {
                 machine.cards.act(machine.clock.boot_ms(), slot.into(), Action::Mend);
             }
+            // Remove clock drift.
             runtime::set_rate(machine.host, TRUE_RATE_PPM);
             self.start(index);
         }
