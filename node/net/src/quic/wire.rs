@@ -1,8 +1,8 @@
 //! Framing on QUIC streams.
 //!
 //! A stream starts with a kind byte: call or channel. Each frame is a 4-byte big-endian length followed by the payload.
-//! A response frame is preceded by a status byte. A length above the class's limit ends the stream before anything is
-//! allocated.
+//! A response frame is preceded by a status byte. Each traffic class (`Class`) has a maximum frame size. A length above
+//! it ends the stream before anything is allocated.
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
@@ -102,6 +102,7 @@ async fn read_body(
             return Ok(chunk.bytes);
         }
         if body.capacity() < body.len() + chunk.bytes.len() {
+            // Grow to four times the bytes received: few copies, yet memory stays proportional to what the peer sent.
             body.reserve((length - body.len()).min(initial_bytes.max(3 * body.len())));
         }
         body.extend_from_slice(&chunk.bytes);
