@@ -113,6 +113,7 @@ impl CreateArgs {
         if self.tenant.is_some() || self.project.is_some() {
             return Err(CliError::Usage("a join token cannot belong to a tenant".to_owned()));
         }
+        // Join tokens store no note. "Short-lived" describes the default: with `--uses`, one may last 90 days.
         if !self.note.is_empty() {
             return Err(CliError::Usage(
                 "a join token is short-lived and cannot have a note; name the node with `holdfast join \
@@ -200,7 +201,8 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                 .await;
             match revoked {
                 Ok(done) => console.show(&done.body, |_, _| format!("token {token} revoked")),
-                // Revocation is idempotent.
+                // Revocation is idempotent. A log index shows that the state machine rejected the command. Without one,
+                // the same rejection is an authentication failure: the caller's own token is revoked.
                 Err(ClientError::Refused { problem })
                     if problem.rejection == Some(Rejection::TokenRevoked { token }) && problem.index.is_some() =>
                 {
