@@ -1,8 +1,10 @@
 //! Measures the throughput of one reader catching up on events from a node's disk.
 //!
 //! The serving node restarts after the events are committed, so only the page cache is warm. A separate process then
-//! reads them all, alternating between rkyv over QUIC and JSON lines over HTTPS. A missed, repeated or reordered event
-//! marks the result incomplete.
+//! reads them all, alternating between rkyv over QUIC and JSON lines over HTTPS. The result is marked incomplete if a
+//! pass sees a repeated or reordered event, fewer events than were written, or a different count from another pass.
+//!
+//! A lane is a QUIC connection to the cluster. `BenchError::Void` is a failure that invalidates the measurement.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -73,7 +75,7 @@ pub(super) async fn measure(program: &Path, events: u64, json: bool) -> Result<V
 
 /// Commits `events` annotations and returns the cursor of the last.
 pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, BenchError> {
-    // A lane is a QUIC connection to the cluster. `Void` is a failure that invalidates the measurement.
+    // `lane_at` builds a QUIC client from the credentials file at this path.
     let quic_client = lane_at(&cluster.credentials(), cluster.addresses()).map_err(BenchError::Void)?;
     let (writer, permits) = (
         Writer::Lane(quic_client.clone()),
@@ -104,6 +106,7 @@ pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, 
         .issue(last)
         .await
         .map_err(|error| BenchError::Void(error.to_string()))?;
+    // `sub` is the event's offset within its log entry.
     Ok(Cursor {
         index: applied.index,
         sub: 0,
@@ -114,7 +117,7 @@ pub(super) async fn fill(cluster: &LocalCluster, events: u64) -> Result<Cursor, 
 #[derive(Debug, Clone, Copy, Deserialize)]
 struct ReadStats {
     events: u64,
-    /// Duplicate or out-of-order events.
+    /// The number of duplicate or out-of-order events.
     wrong: u64,
     took_us: u64,
     /// The reader's CPU time.
@@ -189,6 +192,7 @@ async fn read_frames(through: Cursor) -> Result<(u64, u64), BenchError> {
             last = event.id;
         }
     }
+    // `on_lane` is false if the stream fell back to HTTPS, which would measure the wrong transport.
     match stream.on_lane() {
         true => Ok((events, out_of_order)),
         false => Err(BenchError::Void("the QUIC endpoint is unreachable".to_owned())),
