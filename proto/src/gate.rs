@@ -1,6 +1,6 @@
-//! Scheduling gates: a gated lease is pending outside the queue and the quota, until its dependencies and the quota admit it.
-//!
-//! An array's parent lease is never admitted; only its tasks are.
+//! Scheduling gates: a gated lease is pending outside the queue and the quota, until its dependencies and the quota
+//! admit it. An array's parent lease is never admitted; only its tasks are. To release a lease or task is to cancel it,
+//! and a cap is a limit on total cost.
 
 use std::fmt;
 
@@ -65,11 +65,11 @@ impl LeaseInput {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GateAction {
-    /// The leader advances a gated lease, if a step is due.
+    /// The leader admits a gated lease, starts an array's next task, or ends either. Does nothing if it must wait.
     Advance(LeaseId),
-    /// The leader removes the record of an ended array, if that is due.
+    /// The leader removes the record of an ended array, once it is purged or past retention, and no longer in use.
     Forget(LeaseId),
-    /// The owner releases a task, whether or not it has a lease yet.
+    /// The owner cancels a task, whether or not it has a lease yet.
     ReleaseTask(TaskId),
 }
 
@@ -109,7 +109,6 @@ pub enum GateFailure {
     /// The currency has changed, or whether prices include tax.
     TariffChanged,
 }
-
 archive_as_json!(GateFailure, json_archive::exact);
 
 impl fmt::Display for GateFailure {
@@ -122,6 +121,7 @@ impl fmt::Display for GateFailure {
                     EndReason::Preempted => "was preempted",
                     EndReason::Capped => "reached its cost cap",
                     EndReason::NotStarted => "never started",
+                    // `Completed` is only here for exhaustiveness: a dependency that completed is never a failure.
                     EndReason::Completed | EndReason::Failed => "failed",
                 };
                 match label {

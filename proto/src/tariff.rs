@@ -1,12 +1,12 @@
 //! Prices and charges: integers only, micro-units of one currency, one rounding per invoice line.
+//! A line's `epoch` numbers the lease's placement that is billed; its `unpaid` is time that is not charged, not a debt.
 
 use crate::device::ModelName;
 use crate::id::{Cursor, Epoch, LeaseId, Name};
 use crate::lease::Plan;
 use crate::time::{Span, Timestamp};
 
-/// The name of a metered resource. The set is open, so a new meter needs no new wire format. [`crate::billing::ledger`]
-/// lists them.
+/// A metered resource, listed in [`crate::billing::ledger`]. The set is open, so a new meter needs no new wire format.
 pub type Meter = Name;
 
 /// List price of one device model under one plan.
@@ -71,7 +71,7 @@ pub fn amount_micros(charged: Span, micros_per_hour: u64) -> Option<u64> {
     u64::try_from((exact + HOUR_MS / 2) / HOUR_MS).ok()
 }
 
-/// Returns the longest time that costs at most `cap_micros` at `micros_per_hour`; `None` when time is free.
+/// Returns the longest time whose cost before rounding is at most `cap_micros`; `None` if `micros_per_hour` is zero.
 #[must_use]
 pub fn affordable(cap_micros: u64, micros_per_hour: u64) -> Option<Span> {
     const HOUR_MS: u128 = 3_600_000;
