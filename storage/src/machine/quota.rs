@@ -37,14 +37,14 @@ impl LimitUsage {
         self.micros_per_hour = self.micros_per_hour.saturating_add(more.micros_per_hour);
     }
 
-    /// Subtracts `less`, saturating at zero.
-    pub fn take(&mut self, less: &Self) {
-        for (model, count) in &less.models {
+    /// Subtracts `other`, saturating at zero.
+    pub fn take(&mut self, other: &Self) {
+        for (model, count) in &other.models {
             if let Some(sum) = self.models.get_mut(model) {
                 *sum = sum.saturating_sub(*count);
             }
         }
-        self.micros_per_hour = self.micros_per_hour.saturating_sub(less.micros_per_hour);
+        self.micros_per_hour = self.micros_per_hour.saturating_sub(other.micros_per_hour);
     }
 
     fn of(&self, model: &ModelName) -> u32 {
@@ -68,10 +68,11 @@ impl Headroom {
         self.models.get(model).copied().unwrap_or(u32::MAX)
     }
 
-    /// Whether an hourly rate fits the spend limit.
+    /// Whether an hourly rate fits within the remaining spend limit.
     #[must_use]
     pub fn pays(&self, micros_per_hour: u64) -> bool {
-        self.micros_per_hour.is_none_or(|left| micros_per_hour <= left)
+        self.micros_per_hour
+            .is_none_or(|remaining| micros_per_hour <= remaining)
     }
 }
 
@@ -95,7 +96,7 @@ impl State {
     /// Returns the usage of a tenant's active reservations, claimed or not.
     #[must_use]
     pub fn reserved_by(&self, tenant: &TenantId) -> LimitUsage {
-        // `applied.stamp` is the cluster time, and `made` is the reservation itself.
+        // `applied.stamp` is the cluster time, `made` is the reservation itself, and `has` means "contains".
         let now = self.applied.stamp;
         let open = self
             .reservations_of(tenant)
@@ -116,10 +117,13 @@ impl State {
     /// [`Rejection::PriceUnknown`] when a model has neither.
     pub fn reserved_rate(&self, allocations: &[Allocation]) -> Result<u64, Rejection> {
         let price = |model: &ModelName, plan| self.price(self.cluster.tariff, model, plan);
-        let parts = self.billed_reserved(allocations).into_iter().map(|(model, milli)| {
-            let unit_price = price(&model, Plan::Reserved).or_else(|| price(&model, Plan::OnDemand));
-            Ok((unit_price.ok_or(Rejection::PriceUnknown { model })?, milli))
-        });
+        let parts = self
+            .billed_reserved(allocations)
+            .into_iter()
+            .map(|(model, thousandths)| {
+                let unit_price = price(&model, Plan::Reserved).or_else(|| price(&model, Plan::OnDemand));
+                Ok((unit_price.ok_or(Rejection::PriceUnknown { model })?, thousandths))
+            });
         parts.collect::<Result<Vec<_>, _>>().map(total)
     }
 
@@ -147,15 +151,17 @@ impl State {
         let requested = &lease.requested;
         let Some(placement) = &lease.placement else {
             let request = &requested.request;
-            let only = match request.models.as_slice() {
+            // If several models are acceptable, none is counted until placement chooses one and checks its limit.
+            let single_model = match request.models.as_slice() {
                 [model] => Some((model.clone(), request.devices_min)),
                 _ => None,
             };
-            let milli = self.milli_of(lease.id());
-            let listed = self.least_rate(request, requested.terms.plan, requested.tariff, milli);
+            let device_thousandths = self.milli_of(lease.id());
+            let list_rate = self.least_rate(request, requested.terms.plan, requested.tariff, device_thousandths);
+            // `less` applies the tenant's discount to the list rate.
             return LimitUsage {
-                models: only.into_iter().collect(),
-                micros_per_hour: less(listed, self.policy(requested.tariff).discount_of(&requested.tenant)),
+                models: single_model.into_iter().collect(),
+                micros_per_hour: less(list_rate, self.policy(requested.tariff).discount_of(&requested.tenant)),
             };
         };
         let granted = placement.members.iter().map(|member| &member.allocation);
@@ -184,8 +190,10 @@ impl State {
     }
 
     /// Returns a request's lowest possible hourly rate: the minimum device count, on the cheapest accepted model.
+    /// `device_thousandths` is the requested share of each device. The rate is zero if no accepted model has a price,
+    /// because billing treats such a model as free.
     #[must_use]
-    pub fn least_rate(&self, request: &ResourceRequest, plan: Plan, tariff: u32, milli: u16) -> u64 {
+    pub fn least_rate(&self, request: &ResourceRequest, plan: Plan, tariff: u32, device_thousandths: u16) -> u64 {
         if request.is_cpu_only() {
             return self.cpu_price(tariff, request).unwrap_or(0);
         }
@@ -196,10 +204,10 @@ impl State {
             .filter(accepts)
             .filter_map(|model| self.price(tariff, model, plan));
         let whole = prices.min().unwrap_or(0).saturating_mul(request.devices_min.into());
-        share_of(whole, milli)
+        share_of(whole, device_thousandths)
     }
 
-    /// Returns the headroom for `lease`, or for a new lease, given the tenant's total usage `used`.
+    /// Returns the headroom left for `lease`, or for a new lease, given the tenant's total usage `used`.
     #[must_use]
     pub fn left(&self, tenant: &TenantId, used: &LimitUsage, lease: Option<&Lease>) -> Headroom {
         let own = lease.map(|lease| self.used(lease)).unwrap_or_default();
@@ -210,7 +218,7 @@ impl State {
             true => own,
             false => LimitUsage::default(),
         };
-        let mut left = Headroom {
+        let mut headroom = Headroom {
             models: BTreeMap::new(),
             micros_per_hour: None,
         };
@@ -218,7 +226,8 @@ impl State {
             match limit {
                 Limit::Model(limit) => {
                     let free = limit.devices_max.saturating_sub(others.of(&limit.model));
-                    left.models
+                    headroom
+                        .models
                         .insert(limit.model.clone(), free.max(guaranteed.of(&limit.model)));
                 }
                 Limit::Spend(limit) => {
@@ -227,13 +236,13 @@ impl State {
                             .saturating_sub(others.micros_per_hour)
                             .max(guaranteed.micros_per_hour)
                     };
-                    left.micros_per_hour = limit.micros_per_hour_max.map(free);
+                    headroom.micros_per_hour = limit.micros_per_hour_max.map(free);
                 }
                 // Checked per lease, when it is requested.
                 Limit::Priority(_) => {}
             }
         }
-        left
+        headroom
     }
 }
 

@@ -1,4 +1,6 @@
 //! Ownership of access tokens, and which tokens a caller may manage.
+//!
+//! A person is a signed-in user. A session token is the one issued at sign-in: it has a person and no parent token.
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::TokenId;
@@ -27,8 +29,8 @@ impl State {
     }
 
     /// Whether a non-operator token may list and revoke `other`. Any token manages those that it created. A session
-    /// token also manages itself and the same user's other tokens for the tenant, and an administrator manages its
-    /// members' tokens.
+    /// token also manages itself and the same person's other tokens for the tenant. A tenant's administrator (a
+    /// `Role::Tenant` token with no parent) manages that tenant's `Role::Member` tokens.
     #[must_use]
     pub fn manages_token(&self, caller: TokenId, other: TokenId) -> bool {
         let (Some(own), Some(theirs)) = (self.access_tokens.get(&caller), self.access_tokens.get(&other)) else {
@@ -38,19 +40,20 @@ impl State {
         let is_in_scope = (own.token.role == Role::Tenant || [own.token.role, theirs.token.role] == [Role::Member; 2])
             && theirs.token.role != Role::Operator
             && own.token.tenant == theirs.token.tenant;
-        let administers =
+        let is_admin_of_member =
             [own.token.role, theirs.token.role] == [Role::Tenant, Role::Member] && self.parent_of(caller).is_none();
         self.parent_of(other) == Some(caller)
-            || (administers && is_in_scope)
+            || (is_admin_of_member && is_in_scope)
             || (person.is_some() && person == self.person_of(other) && (caller == other || is_in_scope))
     }
 
-    /// Whether a session token or tenant-created token ended long enough ago to be garbage-collected.
+    /// Whether a person's token or a tenant-created token can be garbage-collected: it expired more than
+    /// `PERSONAL_TOKEN_LIFE_MAX` ago or, if it has no person, it is revoked and was created more than that long ago.
     fn is_obsolete(&self, access: &Access, now: Timestamp) -> bool {
-        let (id, long_ago) = (access.token.token, |at| now.since(at) > PERSONAL_TOKEN_LIFE_MAX);
-        let expired = access.token.expires.is_some_and(long_ago);
+        let (id, is_past_retention) = (access.token.token, |at| now.since(at) > PERSONAL_TOKEN_LIFE_MAX);
+        let expired = access.token.expires.is_some_and(is_past_retention);
         // The time of a revocation is not stored. A person's token expires soon anyway.
-        let revoked = access.revoked && long_ago(access.created);
+        let revoked = access.revoked && is_past_retention(access.created);
         match self.person_of(id) {
             Some(_) => expired,
             None => (expired || revoked) && self.parent_of(id).is_some(),

@@ -1,4 +1,8 @@
 //! Billing and availability when a restart or an election overlaps a gang's start or a month end.
+//!
+//! `quiet-node` announces a node's planned downtime, `return-node` marks it reachable again, and `keep-time` is a no-op
+//! heartbeat entry. `sim.wait` commits heartbeats as time passes. Advancing `now_ms` directly leaves a gap in the log,
+//! which simulates an election if it is short and lost quorum if it is long.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +19,20 @@ const ANNOUNCE_RESTART: &str = "quiet-node node=n2 span=120";
 const STOP_VOTER: &str = "set value={'node-lease':{'stopping':['n-1','i-0000000000000001']}} as=n1";
 const REGISTER: &str = "register-node node=n2 incarnation=2 replaces=1";
 
-/// Starts 100 s before February. One GPU costs a cent a second.
+/// Starts 100 s before February, at the latest cluster version (`LEVEL_MAX`). One GPU costs a cent a second.
 fn cluster() -> TestCluster {
     TestCluster::new(JANUARY.end().0 - 100_000, "8xh100", "h100:36", LEVEL_MAX)
 }
 
+/// Returns a cluster with a one-month reservation of two GPUs, one on n2 and one on n3.
 fn reserved() -> TestCluster {
     let mut sim = cluster();
     sim.apply("reserve-devices devices=2 on=n2:0/n3:0 for=2628000 fields={'months':1}");
     sim
 }
 
-/// Returns the reservation's measured time (ms), downtime (ms) and outage count in each month.
+/// Returns the reservation's measured time (`covered`, ms), downtime (ms) and outage count in each month. Downtime is
+/// weighted by the fraction of GPUs that are down: 10 s without n2 counts as 5 s.
 fn monthly_uptime(sim: &TestCluster) -> Vec<(u64, u64, u32)> {
     assert_eq!(audit(sim.state()), Ok(()));
     let posted = records(sim.state()).into_iter().filter_map(|record| match record {
@@ -68,7 +74,7 @@ fn a_starting_gang_does_not_pay_while_a_node_restarts() {
 }
 
 #[test]
-fn an_election_that_delays_the_close_moves_no_downtime_between_months() {
+fn an_election_that_delays_month_end_billing_moves_no_downtime_between_months() {
     let mut sim = reserved();
     sim.wait(90);
     sim.apply("mark-node-unreachable node=n2");
@@ -96,7 +102,7 @@ fn an_announced_loss_of_quorum_is_not_an_outage_in_either_month() {
 }
 
 #[test]
-fn a_restart_of_the_cluster_hides_no_outage_in_any_order_of_return() {
+fn outages_still_count_after_a_cluster_restart_in_any_node_registration_order() {
     let orders = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
     // Only nodes with workloads announce downtime.
     let announcers: [&[u32]; 4] = [&[], &[2], &[3], &[2, 3]];
