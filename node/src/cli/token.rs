@@ -201,8 +201,8 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                 .await;
             match revoked {
                 Ok(done) => console.show(&done.body, |_, _| format!("token {token} revoked")),
-                // Revocation is idempotent. A log index shows that the state machine rejected the command. Without one,
-                // the same rejection is an authentication failure: the caller's own token is revoked.
+                // Revocation is idempotent. `index` is the log index at which the command was rejected; the `Applied`
+                // result needs one.
                 Err(ClientError::Refused { problem })
                     if problem.rejection == Some(Rejection::TokenRevoked { token }) && problem.index.is_some() =>
                 {
