@@ -113,10 +113,9 @@ impl CreateArgs {
         if self.tenant.is_some() || self.project.is_some() {
             return Err(CliError::Usage("a join token cannot belong to a tenant".to_owned()));
         }
-        // Join tokens store no note. "Short-lived" describes the default: with `--uses`, one may last 90 days.
         if !self.note.is_empty() {
             return Err(CliError::Usage(
-                "a join token is short-lived and cannot have a note; name the node with `holdfast join \
+                "a join token cannot have a note; name the node with `holdfast join \
                  --name`, or use `holdfast event create`"
                     .to_owned(),
             ));
