@@ -28,6 +28,14 @@ pub(super) fn usage(words: &[&str], mut error: clap::Error) -> String {
             "error: unexpected argument '{flag}' found\n\n  tip: name the workload's port, as in `--port 8888`, then \
              run `holdfast open LEASE`"
         ),
+        (["run", ..] | ["lease", "create", ..], Some(flag @ "--rm")) => {
+            format!("error: unexpected argument '{flag}' found\n\n  tip: omit it; a lease ends when its command exits")
+        }
+        (["reservation" | "reservations", "delete", ..], _) if error.kind() == ErrorKind::ValueValidation => {
+            let cause = error.to_string();
+            let cause = cause.lines().next().unwrap_or_default();
+            format!("{cause}\n\n  tip: `holdfast reservation list` shows each reservation's ID")
+        }
         (["run", ..] | ["lease", "create", ..], Some(word))
             if error.kind() == ErrorKind::UnknownArgument && !word.starts_with('-') =>
         {
@@ -83,6 +91,7 @@ fn for_words(words: &[&str]) -> Option<String> {
             1,
             "list clusters with `holdfast context list`, and select one with `holdfast context use NAME`",
         ),
+        ["version", ..] => (1, "use `holdfast --version`"),
         ["whoami", ..] => (
             1,
             "`holdfast context list` shows the current cluster and your token's ID",
