@@ -477,7 +477,8 @@ fn ending(reason: EndReason) -> &'static str {
         EndReason::Failed => "workload failed",
         EndReason::Released => "released; stopping the workload",
         EndReason::Expired => {
-            "expired; stopping the workload (`holdfast lease renew LEASE --for 1h` extends a lease while it runs)"
+            "expired; stopping the workload (`holdfast run --resume-from LEASE` continues from a checkpoint; \
+             `holdfast lease renew` extends a lease before it expires)"
         }
         EndReason::Preempted => "preempted by another lease; stopping the workload",
         EndReason::Capped => "cost cap reached; stopping the workload",

@@ -92,7 +92,7 @@ fn line_description(line: &BillLine) -> String {
     match line.meter.as_str() {
         DEVICE_TIME => format!("run time (epoch {})", line.epoch),
         GRACE_TIME => format!("grace period (epoch {})", line.epoch),
-        REPORTED_TIME => format!("reported by its nodes (epoch {})", line.epoch),
+        REPORTED_TIME => format!("reported run time (epoch {})", line.epoch),
         MINIMUM_TIME => "top-up to the minimum charge".to_owned(),
         meter => format!("{meter} (epoch {})", line.epoch),
     }
@@ -178,7 +178,7 @@ fn format_bill(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     let open_unmetered_ms = bill.open.as_ref().map_or(0, |open| open.unpaid_ms);
     if open_unmetered_ms > 0 || bill.lines.iter().any(|line| line.unpaid_ms > 0) {
         text.push_str(
-            "unmetered time (an outage or a daemon restart) is free, unless a reported-time line shows that the workload ran\n",
+            "unmetered time (an outage or a daemon restart) is free, unless it is listed as reported run time\n",
         );
     }
     text.push_str(&match bill.is_final {

@@ -207,9 +207,7 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
             .map_err(&failed)?;
     }
     if !args.all {
-        console.note(
-            "if the training framework saved several steps, only the newest was downloaded; --all includes the rest",
-        );
+        console.note("older steps that a known training framework saved are downloaded only with --all");
     }
     let mut done =
         json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });

@@ -20,7 +20,9 @@ pub(super) fn view(outage: &Outage, records: &[Arc<EventRecord>], label: NodeLab
     };
     let cause = match outage.cause {
         OutageCause::Unreachable(node) => format!("{} was unreachable", named(node)),
-        OutageCause::NoQuorum => "no quorum; voters were down, cut off or stalled by slow disks".to_owned(),
+        OutageCause::NoQuorum => {
+            "no quorum; the control plane was down, partitioned or stalled by slow disks".to_owned()
+        }
         // The restart may have been a voter's, while this node stayed up.
         OutageCause::RestartOverdue(node) => {
             format!(
