@@ -135,7 +135,7 @@ def test_quorum_loss_and_an_unresponsive_node_freeze_and_thaw_a_lease():
         # Without renewals in between, the two outages would be one.
         time.sleep(2)
         with paused(worker):
-            assert_logged_once(voter, f"{lease} is frozen", f"{kept} is cut off")
+            assert_logged_once(voter, f"{lease} is frozen", f"{kept} is unreachable")
         assert_logged_once(voter, f"{lease} is thawed")
         assert [cause.split(";")[0] for cause in outage_causes(cluster, lease)] == ["no quorum", "n1 was unreachable"]
         assert "frozen" not in cluster.ok("why", kept)
