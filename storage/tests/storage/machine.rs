@@ -3,6 +3,7 @@
 mod billing;
 mod books;
 mod checkpoint;
+mod clock_jumps;
 mod customer;
 mod examples;
 mod forged;

@@ -4,6 +4,7 @@
 
 use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId};
+use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::RESILIENCE;
 
@@ -71,16 +72,29 @@ impl Gaps {
         Span(intervals.map(|(from, until)| until.since(from.max(since)).0).sum())
     }
 
-    /// Removes a clock jump that was counted as a gap. Settled and `frozen` time cannot have been part of it.
-    fn rewind(&mut self, to: Timestamp, by: Span, frozen: Span) {
-        // The current gap loses its part after `to`, so only the rest of the jump comes off the earlier ones.
-        let rest = self.open.map_or(by, |open| open.since(to).min(by));
-        let unsettled = self.closed.0.saturating_sub(self.settled.0).saturating_sub(frozen.0);
-        self.closed.0 -= rest.0.min(unsettled);
+    /// Returns the end of the latest gap, or `at` during a gap.
+    fn last_end(&self, at: Timestamp) -> Timestamp {
+        self.open.map_or(self.ended, |_| at)
+    }
+
+    fn unsettled(&self, at: Timestamp) -> Span {
+        Span(self.total(at).0.saturating_sub(self.settled.0))
+    }
+
+    /// Removes a clock jump that was counted as a gap. Settled time cannot have been part of it.
+    fn remove(&mut self, jump: Span, at: Timestamp) {
+        if self.open.is_some() {
+            // Split the current gap, which may contain the jump.
+            self.close(at);
+            self.open(at);
+        }
+        self.closed.0 -= jump.min(self.unsettled(at)).0;
         self.before_start = self.before_start.min(self.closed);
-        (self.open, self.ended) = (self.open.map(|open| open.min(to)), self.ended.min(to));
-        // Intervals from before the rewind cannot be compared with the time of an exit.
-        (self.between, self.ended) = (Default::default(), self.open.unwrap_or(self.ended));
+    }
+
+    fn timestamps(&mut self) -> impl Iterator<Item = &mut Timestamp> {
+        let intervals = self.between.iter_mut().flat_map(|(from, until)| [from, until]);
+        intervals.chain(&mut self.open).chain([&mut self.ended])
     }
 }
 
@@ -139,11 +153,56 @@ impl AttemptTab {
         }
     }
 
-    pub(in crate::machine) fn rewind_gaps(&mut self, to: Timestamp, by: Span) {
-        self.gaps.rewind(to, by, self.frozen);
+    /// Whether the attempt has no price of its own, as in a reservation. Only then do its gaps affect a bill.
+    pub(in crate::machine) fn is_unpriced(&self) -> bool {
+        self.micros_per_hour == 0
+    }
+
+    /// Removes a clock jump from the gaps. The start moves forward with it, so the time outside gaps is unchanged.
+    fn remove_jump(&mut self, jump: Span, at: Timestamp) {
+        self.log_gaps.0 -= jump.0;
+        self.gaps.remove(jump, at);
         for rank in self.ranks.values_mut() {
-            rank.own.gaps.rewind(to, by, Span(0));
+            rank.own.gaps.remove(jump, at);
             rank.own.exited_at = None;
+        }
+        self.accepted = self.accepted.plus(jump);
+        self.started = self.started.map(|started| started.plus(jump));
+    }
+
+    /// Removes the cluster time that, according to a report, never passed on the rank's node. The log records a forward
+    /// clock jump as a gap, and later reports would fill that gap with run time that is already billed.
+    pub(super) fn remove_reported_jump(&mut self, report: &RankReport, at: Timestamp) {
+        let survived = self.ranks.get(&report.node).is_some_and(|rank| !rank.vanished);
+        let time = report.time.filter(|time| survived && time.alive > Span(0));
+        let Some((time, started)) = time.zip(self.started).filter(|_| self.is_unpriced()) else {
+            return;
+        };
+        let measured = started.plus(time.alive).plus(time.exited_ago.unwrap_or_default());
+        let jump = at.since(measured).min(self.log_gaps);
+        // A slow report also lacks time, but it was measured after the last gap. A shorter jump is not logged as a gap.
+        if measured >= self.gaps.last_end(at) || jump < Span(SILENCE_MS_MIN) {
+            return;
+        }
+        if !report.exited {
+            self.remove_jump(jump, at);
+        } else if let Some(rank) = self.ranks.get_mut(&report.node) {
+            // An exit may be measured long before its report, so the time may have passed for the other ranks.
+            rank.own.gaps.remove(jump, at);
+        }
+    }
+
+    /// Applies a rewind of cluster time from `at`, keeping the time inside and outside gaps.
+    pub(in crate::machine) fn rewind_gaps(&mut self, at: Timestamp, by: Span) {
+        // If the log's gaps are too short for the jump, it preceded the attempt or a report has removed it.
+        if self.log_gaps >= by {
+            self.remove_jump(by, at);
+        }
+        let ranks = self.ranks.values_mut().map(|rank| &mut rank.own);
+        let of_ranks = ranks.flat_map(|own| own.gaps.timestamps().chain(&mut own.exited_at));
+        let start = self.started.iter_mut().chain([&mut self.accepted]);
+        for timestamp in of_ranks.chain(self.gaps.timestamps()).chain(start) {
+            timestamp.0 = timestamp.0.saturating_sub(by.0);
         }
     }
 
@@ -165,11 +224,8 @@ impl AttemptTab {
         let launch = at.since(self.accepted).0.saturating_sub(alive);
         let in_gaps = gaps.before_start.0.saturating_sub(launch) + after_start;
         // If the attempt exited during a gap, only its lifetime beyond the time between the gaps is left.
-        let (started, last_end) = (
-            self.started.unwrap_or(self.accepted),
-            gaps.open.map_or(gaps.ended, |_| at),
-        );
-        let between = last_end.since(started).0.saturating_sub(after_start);
+        let started = self.started.unwrap_or(self.accepted);
+        let between = gaps.last_end(at).since(started).0.saturating_sub(after_start);
         let unsettled = |between: u64| {
             let alive_in_gaps = in_gaps.min(alive.saturating_sub(between));
             alive_in_gaps
@@ -186,14 +242,8 @@ impl AttemptTab {
 
     /// Returns the time for which a reservation has billed all GPUs of the attempt, up to its stop request.
     pub(in crate::machine) fn reserved_time(&self, at: Timestamp) -> Span {
-        let unbilled = self.gaps.total(at).0.saturating_sub(self.gaps.settled.0);
-        Span(
-            self.stopped
-                .unwrap_or(at)
-                .since(self.accepted)
-                .0
-                .saturating_sub(unbilled),
-        )
+        let held = self.stopped.unwrap_or(at).since(self.accepted);
+        Span(held.0.saturating_sub(self.gaps.unsettled(at).0))
     }
 }
 

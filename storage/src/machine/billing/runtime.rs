@@ -34,6 +34,8 @@ pub(in crate::machine) struct AttemptTab {
     /// Start of the latest metering gap.
     pub gap: Option<Timestamp>,
     pub gaps: Gaps,
+    /// Time without log entries since the last complete set of reports. It was a quorum loss or a forward clock jump.
+    pub log_gaps: Span,
     /// Time billed on its charge lines. `saved` is the billed time that the newest checkpoint covers.
     pub billed: Span,
     pub saved: Span,
@@ -130,6 +132,7 @@ impl AttemptTab {
 
     /// Records a report. Returns whether it completes a set: the last one requested, or the last exit.
     pub(in crate::machine) fn record_report(&mut self, report: &RankReport, at: Timestamp) -> bool {
+        self.remove_reported_jump(report, at);
         self.trim_gaps(report, at);
         let Some(rank) = self.ranks.get_mut(&report.node) else {
             return false;
@@ -145,6 +148,7 @@ impl AttemptTab {
                     .0
                     .saturating_sub(std::mem::replace(&mut rank.counted, rank.frozen).0)
             });
+            self.log_gaps = Span(0);
             self.last_frozen = Span(new.max().unwrap_or(0));
             self.frozen.0 = self.frozen.0.saturating_add(self.last_frozen.0);
         }

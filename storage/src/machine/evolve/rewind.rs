@@ -107,9 +107,12 @@ impl Rewind {
         }
         for epoch in Vec::from_iter(state.attempts_of(id).map(|(epoch, _)| epoch)) {
             if let Some(tab) = state.books.attempts.get_mut(&(id, epoch)).map(Arc::make_mut) {
-                back(tab.started.iter_mut().chain([&mut tab.accepted]), open);
+                if tab.is_unpriced() {
+                    tab.rewind_gaps(self.at, self.by);
+                } else {
+                    back(tab.started.iter_mut().chain([&mut tab.accepted]), open);
+                }
                 back(&mut tab.stopped, self.by);
-                tab.rewind_gaps(self.to, self.by);
                 self.clamp(tab.started.iter_mut().chain(&mut tab.gap).chain([&mut tab.accepted]));
             }
         }

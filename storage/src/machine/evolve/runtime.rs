@@ -141,6 +141,7 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
             for key in state.books.attempts.clone().keys() {
                 change(state, *key, |tab| {
                     tab.gap = Some(*since);
+                    tab.log_gaps.0 += record.at.since(*since).0;
                     tab.open_gaps(|_| true, *since);
                     tab.request_reports();
                 });
@@ -273,7 +274,7 @@ fn activated(state: &mut State, key: Key, at: Timestamp) {
     change(state, key, |tab| {
         if std::mem::take(&mut tab.faulted) {
             // Its ranks waited for a node that was down.
-            (tab.accepted, tab.started, tab.gaps) = (at, Some(at), Gaps::default());
+            (tab.accepted, tab.started, tab.gaps, tab.log_gaps) = (at, Some(at), Gaps::default(), Span(0));
         }
     });
     track_gap(state, key, at);
