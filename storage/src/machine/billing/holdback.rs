@@ -275,25 +275,36 @@ impl State {
     pub(in crate::machine) fn within_funds(
         &self,
         lease: &Lease,
-        mut line: ChargeLine,
+        line: ChargeLine,
         at: Timestamp,
     ) -> Option<ChargeLine> {
-        let (tenant, rate) = (&lease.requested.tenant, line.micros_per_hour);
+        let tenant = &lease.requested.tenant;
         let has_limit = self
             .books
             .accounts
             .get(tenant)
             .is_some_and(|account| account.credit_limit_micros.is_some());
-        if !has_limit || rate == 0 || self.cluster.level < ACCOUNTING {
+        if !has_limit || line.micros_per_hour == 0 || self.cluster.level < ACCOUNTING {
             return Some(line);
         }
         let mut funds = self.funds_of(tenant, at);
         funds.gauges.retain(|gauge| gauge.scope == Scope::Funds);
+        self.within_limits(lease, line, &funds)
+    }
+
+    /// Removes from a closing charge line the time by which it exceeds the limits in `funds`.
+    pub(in crate::machine) fn within_limits(
+        &self,
+        lease: &Lease,
+        mut line: ChargeLine,
+        funds: &Funds,
+    ) -> Option<ChargeLine> {
+        let rate = line.micros_per_hour;
         // Forgive at most `SILENCE_MS_MIN` of spending. A larger debt has another cause, such as a lowered limit.
         let forgivable_micros =
             amount_micros(Span(SILENCE_MS_MIN), funds.micros_per_hour.saturating_add(rate)).unwrap_or(0);
         let left = self
-            .headroom(lease, &funds, forgivable_micros)
+            .headroom(lease, funds, forgivable_micros)
             .map(|(left, _)| left)
             .filter(|left| *left > 0);
         let over_ms = scale(

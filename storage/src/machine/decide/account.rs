@@ -15,7 +15,7 @@ use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::super::billing::RefundTarget;
 use super::super::billing::review::Step;
@@ -308,12 +308,16 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     let has_paused = |cut| {
         cause == Cause::Funds && draft.level() >= ACCOUNTING && (cut > at || at == draft.at() || !lease.meter.runs())
     };
-    if let (cut, Some(line)) = draft.state().cut(&lease, at)
-        && !has_paused(cut)
-    {
+    let (state, exhausted) = (draft.state(), matches!(cause, Cause::Funds | Cause::Budget));
+    let (cut, mut line) = state.cut(&lease, at);
+    if exhausted && draft.level() >= RESILIENCE {
+        // `at` is too late if the burn rate includes leases that spend nothing further, having prepaid a minimum charge.
+        let funds = state.funds_of(&lease.requested.tenant, cut);
+        line = line.and_then(|line| state.within_limits(&lease, line, &funds));
+    }
+    if let Some(line) = line.filter(|_| !has_paused(cut)) {
         draft.emit(Event::LeaseCharged(line));
     }
-    let exhausted = matches!(cause, Cause::Funds | Cause::Budget);
     settle::end(
         draft,
         id,
