@@ -54,14 +54,14 @@ pub struct InvoiceRequest {
 /// Returns an invoice's number and its text. Blocks on the disk.
 pub fn render_invoice(state: &State, now: Timestamp, request: &InvoiceRequest) -> Result<(String, String), Failure> {
     let source = invoice::Source::read(&Ledger::open(state, now)?, request)?;
-    let (invoice, style) = (source.invoice(request.explain), &source.style);
+    let (invoice, settings) = (source.invoice(request.explain), &source.settings);
     let text = match request.format {
         Format::Json => json(&invoice),
-        Format::Table => invoice::text::table(&invoice, style),
-        Format::Csv => sheet::with_bom(invoice::text::csv(&invoice, style), &style.policy),
-        Format::Html => invoice::html::page(&invoice, style),
-        Format::Focus => invoice::focus::csv(&invoice, style),
-        Format::Hledger => invoice::journal::journal(&invoice, style, &source.entries),
+        Format::Table => invoice::text::table(&invoice, settings),
+        Format::Csv => sheet::with_bom(invoice::text::csv(&invoice, settings), &settings.policy),
+        Format::Html => invoice::html::page(&invoice, settings),
+        Format::Focus => invoice::focus::csv(&invoice, settings),
+        Format::Hledger => invoice::journal::journal(&invoice, settings, &source.entries),
     };
     Ok((invoice.number, text))
 }

@@ -3,7 +3,7 @@
 pub(super) mod focus;
 pub(super) mod html;
 pub(super) mod journal;
-pub(super) mod style;
+pub(super) mod settings;
 pub(super) mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::billing::tally::{Band, Sums, Tally};
 
-use self::style::Style;
+use self::settings::InvoiceSettings;
 use super::InvoiceRequest;
 use super::ledger::{Ledger, Scope, sum};
 use crate::problem::Failure;
@@ -37,7 +37,7 @@ pub(super) struct Source {
     is_open: bool,
     /// The month precedes the ledger, so its entries were rebuilt from retained events.
     is_rebuilt: bool,
-    pub(super) style: Style,
+    pub(super) settings: InvoiceSettings,
     /// The tax on each entry; empty for a month that is taxed as a whole.
     rates: Vec<TaxRate>,
     /// The consecutive numbers of this invoice and of the tenant's earlier ones in its currency.
@@ -89,7 +89,7 @@ impl Source {
         let number = |of| Some((of, books.invoice_number(of, tenant, &currency)?.to_owned()));
         let months = books.first_month().unwrap_or(month).0..=month.0;
         Ok(Self {
-            style: Style::of(ledger.state, month),
+            settings: InvoiceSettings::of(ledger.state, month),
             rates: taxed.map(|entry| books.tax_on(entry)).collect(),
             numbers: months.map(Month).filter_map(number).collect(),
             head,
@@ -105,7 +105,7 @@ impl Source {
 
     pub(super) fn invoice(&self, explain: bool) -> Invoice {
         let (head, currency) = (self.head.clone(), self.currency.clone());
-        let (tally, policy) = (self.tally(), &self.style.policy);
+        let (tally, policy) = (self.tally(), &self.settings.policy);
         let (bands, sums) = (tally.bands(), tally.sums(&currency));
         let mut lines = self.lines(bands.len() > 1, explain);
         lines.extend(self.closing_lines(sums));
@@ -131,7 +131,10 @@ impl Source {
             seller_tax_id: policy.seller_tax_id.clone().unwrap_or_default(),
             buyer_tax_id: policy.tenant_tax_ids.get(&head.tenant).cloned().unwrap_or_default(),
             is_credit_note: policy.credit_notes && gross_micros < 0,
-            due: self.style.due(gross_micros, debt).filter(|_| self.as_of_ms.is_none()),
+            due: self
+                .settings
+                .due(gross_micros, debt)
+                .filter(|_| self.as_of_ms.is_none()),
             tenant: head.tenant,
             month: head.month,
             currency,
@@ -175,7 +178,7 @@ impl Source {
     }
 
     fn lines(&self, has_several_rates: bool, explain: bool) -> Vec<InvoiceLine> {
-        let (policy, mut groups) = (&self.style.policy, BTreeMap::<_, Vec<&Entry>>::new());
+        let (policy, mut groups) = (&self.settings.policy, BTreeMap::<_, Vec<&Entry>>::new());
         for (index, entry) in self
             .entries
             .iter()
@@ -222,9 +225,9 @@ impl Source {
             .filter(|(_, micros)| *micros != 0)
             .map(|(kind, rounded_micros)| {
                 let item = Item::account(self.head.tenant.clone(), self.currency.clone());
-                let entry = Entry::new(item, self.head.month, kind, Timestamp(self.style.end_ms), 0, 0);
+                let entry = Entry::new(item, self.head.month, kind, Timestamp(self.settings.end_ms), 0, 0);
                 InvoiceLine {
-                    from_ms: self.style.start_ms,
+                    from_ms: self.settings.start_ms,
                     rounded_micros,
                     ..line(&[&entry], false)
                 }

@@ -7,12 +7,12 @@ use holdfast_proto::billing::money::{round, scale, signed, tax};
 use holdfast_proto::billing::month::Month;
 use holdfast_storage::machine::billing::Statement;
 
-use super::invoice::style::Style;
+use super::invoice::settings::InvoiceSettings;
 use super::ledger::{Ledger, Scope, sum};
 use super::sheet::Column::{self, Number, Text};
 use super::words::{amount, optional, status};
 
-/// The columns of a list without consecutive numbers or due dates.
+/// The columns of a list without invoice numbers or due dates.
 const PLAIN_COLUMNS: usize = 8;
 
 const COLUMNS: [Column<'static>; 12] = [
@@ -31,51 +31,58 @@ const COLUMNS: [Column<'static>; 12] = [
 ];
 
 /// Lists the invoices of one month or of all, oldest first.
+///
+/// A [`Statement`] has the running totals of one month, tenant and currency. A tally splits the same invoice lines by
+/// tax rate, and determines the subtotal and tax. Months from before tallies existed have only a statement.
 pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> InvoiceList {
     let (books, accruals) = (&ledger.state.books, ledger.accruals(scope));
-    let posted = books.statements().filter(|(_, tenant, ..)| scope.has_tenant(tenant));
-    let mut statements: BTreeMap<_, Statement> = posted
-        .map(|(month, tenant, currency, totals)| ((month, tenant, currency), totals))
+    let in_scope = books.statements().filter(|(_, tenant, ..)| scope.has_tenant(tenant));
+    let mut statements: BTreeMap<_, Statement> = in_scope
+        .map(|(month, tenant, currency, statement)| ((month, tenant, currency), statement))
         .collect();
+    // Count the usage that has accrued in the open month as if it were already posted.
     for entry in &accruals {
         let key = (entry.month, &entry.item.tenant, entry.item.currency.as_str());
-        let totals = statements.entry(key).or_default();
-        totals.lines_micros = totals.lines_micros.saturating_add(entry.amount_micros);
-        totals.posted_micros = totals.posted_micros.saturating_add(entry.amount_micros);
-        totals.rounded_micros = totals.rounded_micros.saturating_add(entry.rounded_micros);
+        let statement = statements.entry(key).or_default();
+        statement.lines_micros = statement.lines_micros.saturating_add(entry.amount_micros);
+        statement.posted_micros = statement.posted_micros.saturating_add(entry.amount_micros);
+        statement.rounded_micros = statement.rounded_micros.saturating_add(entry.rounded_micros);
     }
-    let drafts = books.drafts(&accruals, &|tenant| scope.has_tenant(tenant));
+    let open_tallies = books.drafts(&accruals, &|tenant| scope.has_tenant(tenant));
     let (mut balances, mut invoices) = (BTreeMap::<_, i64>::new(), Vec::new());
-    for ((month, tenant, currency), totals) in statements {
+    for ((month, tenant, currency), statement) in statements {
         let is_open = month == ledger.month;
         let tally = match is_open {
-            true => drafts.get(&(tenant.clone(), currency.to_owned())),
+            true => open_tallies.get(&(tenant.clone(), currency.to_owned())),
             false => books.tally(month, tenant, currency),
         };
-        let rounded = totals.rounded_micros;
+        // The sum of the invoice's lines, before and after each is rounded to the currency's minor unit.
+        let (exact_lines, rounded_lines) = (statement.lines_micros, statement.rounded_micros);
         let (subtotal, tax_micros) = match tally.map(|tally| tally.sums(currency)) {
-            Some(sums) => (sums.net_micros, sums.tax_micros),
+            Some(tallied) => (tallied.net_micros, tallied.tax_micros),
             None if is_open => (
-                rounded,
-                tax(rounded, ledger.state.current_policy().tax_of(tenant), currency),
+                rounded_lines,
+                tax(rounded_lines, ledger.state.current_policy().tax_of(tenant), currency),
             ),
-            None => (rounded, totals.tax_micros),
+            None => (rounded_lines, statement.tax_micros),
         };
-        let mut posted = totals.posted_micros;
+        // The month's charges less its payments.
+        let mut net_debit = statement.posted_micros;
         if is_open {
-            posted = sum([posted, subtotal.saturating_sub(totals.lines_micros), tax_micros]);
+            // Add what closing the month will post: the adjustment from the exact lines to the subtotal, and the tax.
+            net_debit = sum([net_debit, subtotal.saturating_sub(exact_lines), tax_micros]);
         }
         let balance = balances.entry((tenant, currency)).or_default();
-        *balance = balance.saturating_sub(posted);
+        *balance = balance.saturating_sub(net_debit);
         invoices.push(InvoiceTotals {
             month,
             tenant: tenant.clone(),
             currency: currency.to_owned(),
             is_final: books.is_closed(month),
-            total_micros: totals.lines_micros,
+            total_micros: exact_lines,
             subtotal_micros: subtotal,
             tax_micros,
-            paid_micros: totals.paid_micros,
+            paid_micros: statement.paid_micros,
             trial_micros: 0,
             closing_balance_micros: *balance,
             number: books.invoice_number(month, tenant, currency).map(str::to_owned),
@@ -116,21 +123,21 @@ fn separate_trials(ledger: &Ledger<'_>, invoices: &mut [InvoiceTotals]) {
 /// Sets the amounts due. Payments and credits settle the oldest invoice first, so the current debt is assigned to the
 /// newest invoices.
 fn mark_due(ledger: &Ledger<'_>, invoices: &mut [InvoiceTotals]) {
-    let (mut debts, mut styles) = (BTreeMap::new(), BTreeMap::new());
+    let (mut debts, mut settings_by_month) = (BTreeMap::new(), BTreeMap::new());
     for totals in invoices.iter_mut().rev() {
         let owed = round(totals.closing_balance_micros.saturating_neg(), &totals.currency);
         let debt = debts
             .entry((totals.tenant.clone(), totals.currency.clone()))
             .or_insert(owed);
-        let style = styles
+        let settings = settings_by_month
             .entry(totals.month)
-            .or_insert_with(|| Style::of(ledger.state, totals.month));
+            .or_insert_with(|| InvoiceSettings::of(ledger.state, totals.month));
         let gross = totals.subtotal_micros.saturating_add(totals.tax_micros);
-        totals.due = style.due(gross, *debt).filter(|_| totals.is_final);
+        totals.due = settings.due(gross, *debt).filter(|_| totals.is_final);
         totals.is_overdue = totals
             .due
             .as_ref()
-            .is_some_and(|due| due.amount_micros > 0 && due.date < style.day(ledger.now.0));
+            .is_some_and(|due| due.amount_micros > 0 && due.date < settings.day(ledger.now.0));
         *debt = debt.saturating_sub(gross.max(0));
     }
 }

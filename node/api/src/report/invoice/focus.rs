@@ -8,7 +8,7 @@ use holdfast_proto::billing::money::{WHOLE_PPM, scale};
 use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::lease::Plan;
 
-use super::style::Style;
+use super::settings::InvoiceSettings;
 use super::text;
 use crate::report::sheet;
 use crate::report::sheet::Column::{self, Number, Text};
@@ -142,7 +142,7 @@ impl MeteredLine {
     }
 }
 
-fn account(invoice: &Invoice, style: &Style) -> Vec<String> {
+fn account(invoice: &Invoice, settings: &InvoiceSettings) -> Vec<String> {
     let name = |address: &str| {
         address
             .lines()
@@ -155,8 +155,8 @@ fn account(invoice: &Invoice, style: &Style) -> Vec<String> {
         invoice.tenant.to_string(),
         name(&invoice.buyer).unwrap_or_else(|| invoice.tenant.to_string()),
         invoice.currency.clone(),
-        moment(style.start_ms),
-        moment(style.end_ms),
+        moment(settings.start_ms),
+        moment(settings.end_ms),
         optional(invoice.is_final.then_some(&invoice.number)),
         seller.clone(),
         seller.clone(),
@@ -184,13 +184,13 @@ fn resource(line: &InvoiceLine) -> [String; 5] {
     ]
 }
 
-pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
+pub(in crate::report) fn csv(invoice: &Invoice, settings: &InvoiceSettings) -> String {
     // Programs read this format, so it is always in English.
-    let style = &Style {
+    let settings = &InvoiceSettings {
         policy: Policy::default(),
-        ..*style
+        ..*settings
     };
-    let account = account(invoice, style);
+    let account = account(invoice, settings);
     let (mut rows, mut contracted, mut list) = (Vec::new(), 0_i128, 0_i128);
     for line in &invoice.lines {
         let (metered, billed) = (
@@ -203,9 +203,9 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
                 Kind::Cancellation | Kind::Adjustment | Kind::Rounding | Kind::IncludedTax => "Adjustment",
                 _ => "Credit",
             },
-            corrects: line.kind == Kind::Refund && line.from_ms < style.start_ms,
+            corrects: line.kind == Kind::Refund && line.from_ms < settings.start_ms,
             // Some readers take only ASCII.
-            description: text::description(line, invoice, style).replace(" × ", " x "),
+            description: text::description(line, invoice, settings).replace(" × ", " x "),
             period_ms: (line.from_ms, line.until_ms),
             billed_micros: line.rounded_micros,
             contracted: metered
@@ -223,7 +223,7 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
         let extra = ["", "", words::key(line.kind), words::plan(line.plan)].map(str::to_owned);
         rows.push([&account[..], &charge.cells(), &resource(line), &metered, &extra].concat());
     }
-    for (description, band) in text::taxes(invoice, style) {
+    for (description, band) in text::taxes(invoice, settings) {
         // FOCUS derives a tax row's contracted and list costs from those of the taxed charges. Those totals apply only
         // when there is one tax rate, added on top of prices.
         let tax = |cost: i128| match invoice.taxes.is_empty() {
@@ -234,7 +234,7 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
             category: "Tax",
             corrects: false,
             description,
-            period_ms: (style.start_ms, style.end_ms),
+            period_ms: (settings.start_ms, settings.end_ms),
             billed_micros: band.tax_micros,
             contracted: tax(contracted),
             list: tax(list),

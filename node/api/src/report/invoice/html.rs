@@ -3,7 +3,7 @@
 use holdfast_base::text::plain;
 use holdfast_client::wire::report::Invoice;
 
-use super::style::Style;
+use super::settings::InvoiceSettings;
 use super::text::{self, COLUMNS};
 use crate::report::sheet::Column;
 use crate::report::words::{amount, optional};
@@ -54,41 +54,41 @@ fn sums(rows: Vec<(String, i64)>, currency: &str) -> String {
     format!("<table class=\"sums\">\n{}</table>", rows.collect::<String>())
 }
 
-pub(in crate::report) fn page(invoice: &Invoice, style: &Style) -> String {
+pub(in crate::report) fn page(invoice: &Invoice, settings: &InvoiceSettings) -> String {
     let (heading, number, currency) = (
-        text::heading(invoice, style),
+        text::heading(invoice, settings),
         escape(&invoice.number),
         &invoice.currency,
     );
-    let [seller, buyer] = text::parties(invoice, style);
-    let fact = |name, value: &str| format!("\n{} {value}", style.translate(name));
-    let mut period = text::period(invoice, style) + &fact("Tenant", invoice.tenant.as_str());
-    period.extend(invoice.is_final.then(|| fact("Issued", &style.day(style.end_ms))));
+    let [seller, buyer] = text::parties(invoice, settings);
+    let fact = |name, value: &str| format!("\n{} {value}", settings.translate(name));
+    let mut period = text::period(invoice, settings) + &fact("Tenant", invoice.tenant.as_str());
+    period.extend(invoice.is_final.then(|| fact("Issued", &settings.day(settings.end_ms))));
     period.extend(invoice.due.as_ref().map(|due| fact("Due", &due.date)));
     let parties = [("From", seller), ("Bill to", buyer), ("Period", period)];
     let parties = parties
-        .map(|(role, lines)| party(style.translate(role), &lines))
+        .map(|(role, lines)| party(settings.translate(role), &lines))
         .concat();
-    let paid = optional(text::paid_mark(invoice, style).map(|mark| format!("<mark>{mark}</mark> ")));
+    let paid = optional(text::paid_mark(invoice, settings).map(|mark| format!("<mark>{mark}</mark> ")));
     let paid_style = if paid.is_empty() { "" } else { PAID_STYLE };
-    let (language, language_style) = if style.is_chinese() {
+    let (language, language_style) = if settings.is_chinese() {
         ("zh-CN", CHINESE_STYLE)
     } else {
         ("en", "")
     };
-    let account_title = style.translate("Account");
-    let head = row("th", COLUMNS.map(|column| style.translate(column.title())));
-    let lines = text::cells(invoice, style).map(|cells| row("td", cells));
+    let account_title = settings.translate("Account");
+    let head = row("th", COLUMNS.map(|column| settings.translate(column.title())));
+    let lines = text::cells(invoice, settings).map(|cells| row("td", cells));
     let mut lines: String = lines.collect();
-    if style.policy.gpu_hours || !invoice.taxes.is_empty() {
+    if settings.policy.gpu_hours || !invoice.taxes.is_empty() {
         // These descriptions are long enough to wrap.
         lines = lines.replace(" %", "&nbsp;%");
     }
     let (totals, account) = (
-        sums(text::totals(invoice, style), currency),
-        sums(text::account(invoice, style), currency),
+        sums(text::totals(invoice, settings), currency),
+        sums(text::account(invoice, settings), currency),
     );
-    let notes = text::notes(invoice, style).into_iter();
+    let notes = text::notes(invoice, settings).into_iter();
     let notes: String = notes.map(|note| format!("<p>{}</p>\n", escape(&note))).collect();
     format!(
         r#"<!DOCTYPE html>

@@ -8,7 +8,7 @@ use holdfast_base::text::plain;
 use holdfast_client::wire::report::Invoice;
 use holdfast_proto::billing::ledger::{Book, Entry, Kind, Subject};
 
-use super::style::Style;
+use super::settings::InvoiceSettings;
 use super::text::{heading, reversal};
 use crate::report::words::{self, annotated, decimal, title_for};
 
@@ -22,16 +22,16 @@ fn account(book: &Book) -> String {
     }
 }
 
-pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[Entry]) -> String {
+pub(in crate::report) fn journal(invoice: &Invoice, settings: &InvoiceSettings, entries: &[Entry]) -> String {
     let currency = &invoice.currency;
-    let mut text = format!("; {} {}\n", heading(invoice, style), invoice.number);
+    let mut text = format!("; {} {}\n", heading(invoice, settings), invoice.number);
     if !entries.is_empty() {
         text += &format!("\ncommodity 1000.000000 {currency}\n");
     }
     let books: BTreeSet<Book> = entries.iter().flat_map(Entry::postings).map(|(book, _)| book).collect();
     text.extend(books.iter().map(|book| format!("account {}\n", account(book))));
     // Entries posted at the month's end are dated on its last day.
-    let date = |entry: &Entry| entry.until.0.clamp(style.start_ms, style.end_ms - 1);
+    let date = |entry: &Entry| entry.until.0.clamp(settings.start_ms, settings.end_ms - 1);
     let mut entries: Vec<&Entry> = entries.iter().collect();
     entries.sort_by_key(|entry| date(entry));
     for entry in entries {
@@ -45,8 +45,8 @@ pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[En
         let title_for = stored.map_or(title_for(entry.kind, entry.item.gpu_milli), |volume| {
             words::storage_title(volume.kind)
         });
-        let description = reversal(&entry.reference, &entry.note, style)
-            .unwrap_or_else(|| annotated(style.translate(title_for), &entry.reference, &entry.note));
+        let description = reversal(&entry.reference, &entry.note, settings)
+            .unwrap_or_else(|| annotated(settings.translate(title_for), &entry.reference, &entry.note));
         // A semicolon would start a comment, in which text can become tags.
         let description = plain(&description).replace(';', ",");
         // In hledger, `*` marks a cleared transaction and `!` a pending one.
@@ -57,7 +57,7 @@ pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[En
         };
         text += &format!(
             "\n{} {mark} {} | {subject}{description}",
-            style.day(date(entry)),
+            settings.day(date(entry)),
             invoice.tenant
         );
         text.extend(entry.posted_at.map(|at| format!("  ; event:{at}")));

@@ -82,7 +82,7 @@ fn source() -> Source {
         as_of_ms: None,
         is_open: false,
         is_rebuilt: false,
-        style: Style { policy: Policy::default(), start_ms: MONTH.start().0, end_ms: MONTH.end().0 },
+        settings: InvoiceSettings { policy: Policy::default(), start_ms: MONTH.start().0, end_ms: MONTH.end().0 },
         rates: Vec::new(),
         numbers: BTreeMap::new(),
     }
@@ -91,7 +91,7 @@ fn source() -> Source {
 /// The same entries with every setting, prices that include tax, and a refund at an earlier rate.
 fn chinese() -> Source {
     let mut source = source();
-    let policy = &mut source.style.policy;
+    let policy = &mut source.settings.policy;
     (policy.language, policy.time_zone) = (Some(Language::Zh), Some("Asia/Shanghai".to_owned()));
     policy.utc_offsets = vec![UtcOffset {
         from: Timestamp(0),
@@ -100,8 +100,8 @@ fn chinese() -> Source {
     (policy.due_days, policy.credit_notes, policy.gpu_hours) = (Some(30), true, true);
     policy.seller_tax_id = Some("91110000000000000X".to_owned());
     policy.tenant_tax_ids.insert(name("研发部"), "<i>".to_owned());
-    source.style.start_ms -= 8 * HOUR;
-    source.style.end_ms -= 8 * HOUR;
+    source.settings.start_ms -= 8 * HOUR;
+    source.settings.end_ms -= 8 * HOUR;
     source.numbers = [
         (Month(MONTH.0 - 1), "HF-0007".to_owned()),
         (MONTH, "HF-0012".to_owned()),
@@ -146,16 +146,22 @@ fn lines_add_up_and_balance_matches_postings() {
 #[test]
 fn every_format_matches_its_sample() {
     let (source, chinese) = (source(), chinese());
-    let (invoice, style) = (source.invoice(false), &source.style);
+    let (invoice, settings) = (source.invoice(false), &source.settings);
     for (file, rendered) in [
-        ("invoice.txt", text::table(&source.invoice(true), style)),
-        ("invoice.html", html::page(&invoice, style)),
-        ("invoice.csv", text::csv(&invoice, style)),
-        ("focus.csv", focus::csv(&invoice, style)),
-        ("invoice.journal", journal::journal(&invoice, style, &source.entries)),
-        ("invoice-zh.txt", text::table(&chinese.invoice(false), &chinese.style)),
-        ("invoice-zh.html", html::page(&chinese.invoice(false), &chinese.style)),
-        ("focus-zh.csv", focus::csv(&chinese.invoice(false), &chinese.style)),
+        ("invoice.txt", text::table(&source.invoice(true), settings)),
+        ("invoice.html", html::page(&invoice, settings)),
+        ("invoice.csv", text::csv(&invoice, settings)),
+        ("focus.csv", focus::csv(&invoice, settings)),
+        ("invoice.journal", journal::journal(&invoice, settings, &source.entries)),
+        (
+            "invoice-zh.txt",
+            text::table(&chinese.invoice(false), &chinese.settings),
+        ),
+        (
+            "invoice-zh.html",
+            html::page(&chinese.invoice(false), &chinese.settings),
+        ),
+        ("focus-zh.csv", focus::csv(&chinese.invoice(false), &chinese.settings)),
     ] {
         let path = format!("{}/src/report/invoice/samples/{file}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_DOCS").is_some() {
@@ -174,7 +180,7 @@ fn html_page_escapes_markup() {
     let mut source = source();
     (source.head.seller, source.head.tax_name) = (MARKUP.to_owned(), MARKUP.to_owned());
     source.entries[0].note = MARKUP.to_owned();
-    let page = html::page(&source.invoice(false), &source.style);
+    let page = html::page(&source.invoice(false), &source.settings);
     assert_eq!(page.matches("&lt;script&gt;alert(\"&amp;\")").count(), 4);
     assert!(
         !["<script", "<b>", "\u{202e}"]

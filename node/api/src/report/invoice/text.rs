@@ -7,7 +7,7 @@ use holdfast_proto::billing::money::{WHOLE_PPM, scale};
 use unicode_width::UnicodeWidthStr;
 
 use super::month_from;
-use super::style::Style;
+use super::settings::InvoiceSettings;
 use crate::report::sheet;
 use crate::report::sheet::Column::{self, Number, Text};
 use crate::report::words::{self, amount, annotated, decimal, moment, optional, percent, title};
@@ -27,11 +27,13 @@ pub(super) fn subject(line: &InvoiceLine) -> String {
     optional(line.lease) + &optional(line.reservation) + &optional(line.volume)
 }
 
-pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) -> String {
+pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, settings: &InvoiceSettings) -> String {
     let text = match line.kind {
-        Kind::Storage if let Some(kind) = line.volume => style.translate(words::storage_title(kind)).to_owned(),
-        Kind::Refund if line.lease.is_none() => style.fill("Refund for {}", &[&month_from(line.from_ms).to_string()]),
-        kind => style.translate(words::title_for(kind, line.gpu_milli)).to_owned(),
+        Kind::Storage if let Some(kind) = line.volume => settings.translate(words::storage_title(kind)).to_owned(),
+        Kind::Refund if line.lease.is_none() => {
+            settings.fill("Refund for {}", &[&month_from(line.from_ms).to_string()])
+        }
+        kind => settings.translate(words::title_for(kind, line.gpu_milli)).to_owned(),
     };
     let mut parts = vec![annotated(&text, &line.reference, &line.note)];
     if matches!(line.kind, Kind::Gpu | Kind::Reservation) {
@@ -39,7 +41,7 @@ pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) 
         let (count, models) = (decimal(line.gpu_milli, 3, 0), models.as_deref().unwrap_or("GPU"));
         parts.extend((line.gpu_milli > 0).then(|| format!("{count} × {models}")));
         if line.kind == Kind::Gpu {
-            parts.push(style.translate(words::plan(line.plan)).to_owned());
+            parts.push(settings.translate(words::plan(line.plan)).to_owned());
         }
         if line.discount_ppm > 0 && line.unit_micros > 0 {
             let (discount, remaining_ppm) = (percent(line.discount_ppm), WHOLE_PPM - line.discount_ppm);
@@ -48,21 +50,25 @@ pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) 
                 .as_ref()
                 .map(|per_gpu| scale(per_gpu.unit_micros, WHOLE_PPM.into(), remaining_ppm.into()));
             parts.push(match list_price {
-                Some(list_price) => style.fill("{} off {}", &[&discount, &amount(list_price, &invoice.currency)]),
-                None => style.fill("{} discount", &[&discount]),
+                Some(list_price) => settings.fill("{} off {}", &[&discount, &amount(list_price, &invoice.currency)]),
+                None => settings.fill("{} discount", &[&discount]),
             });
         }
     }
-    parts.extend(line.corrects.iter().map(|number| style.fill("corrects {}", &[number])));
+    parts.extend(
+        line.corrects
+            .iter()
+            .map(|number| settings.fill("corrects {}", &[number])),
+    );
     if let Some(ppm) = line.tax_ppm {
-        let tax = format!("{} {}", style.translate(&invoice.tax_name), percent(ppm));
+        let tax = format!("{} {}", settings.translate(&invoice.tax_name), percent(ppm));
         parts.push(if line.tax_included {
-            style.fill("{} included", &[&tax])
+            settings.fill("{} included", &[&tax])
         } else {
             tax
         });
     }
-    parts.join(style.translate(", "))
+    parts.join(settings.translate(", "))
 }
 
 /// Returns a line's quantity, unit and rate, if it is metered.
@@ -79,11 +85,11 @@ fn measure(line: &InvoiceLine, currency: &str) -> Option<[String; 3]> {
 }
 
 /// Returns the cells of each printed line. Included tax is left to the totals.
-pub(super) fn cells(invoice: &Invoice, style: &Style) -> impl Iterator<Item = Vec<String>> {
+pub(super) fn cells(invoice: &Invoice, settings: &InvoiceSettings) -> impl Iterator<Item = Vec<String>> {
     let printed = invoice.lines.iter().filter(|line| line.kind != Kind::IncludedTax);
     printed.map(|line| {
         let metered = measure(line, &invoice.currency).map(|[quantity, unit, rate]| {
-            let unit = style.translate(&unit);
+            let unit = settings.translate(&unit);
             [format!("{quantity} {unit}"), format!("{rate}/{unit}")]
         });
         let [quantity, rate] = metered.unwrap_or_default();
@@ -91,7 +97,7 @@ pub(super) fn cells(invoice: &Invoice, style: &Style) -> impl Iterator<Item = Ve
         vec![
             subject(line) + &label,
             optional(line.project.as_ref()),
-            description(line, invoice, style),
+            description(line, invoice, settings),
             quantity,
             rate,
             amount(line.rounded_micros, &invoice.currency),
@@ -100,7 +106,7 @@ pub(super) fn cells(invoice: &Invoice, style: &Style) -> impl Iterator<Item = Ve
 }
 
 /// Returns the label and the amounts for each tax rate.
-pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax)> {
+pub(super) fn taxes(invoice: &Invoice, settings: &InvoiceSettings) -> Vec<(String, InvoiceTax)> {
     let only = (invoice.taxes.is_empty() && invoice.tax_ppm > 0).then_some(InvoiceTax {
         ppm: invoice.tax_ppm,
         included: false,
@@ -108,11 +114,11 @@ pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax
         tax_micros: invoice.tax_micros,
     });
     let titled = |tax: InvoiceTax| {
-        let title = format!("{} ({})", style.translate(&invoice.tax_name), percent(tax.ppm));
+        let title = format!("{} ({})", settings.translate(&invoice.tax_name), percent(tax.ppm));
         match invoice.taxes.len() {
             ..=1 => (title, tax),
             _ => (
-                style.fill("{} on {}", &[&title, &amount(tax.net_micros, &invoice.currency)]),
+                settings.fill("{} on {}", &[&title, &amount(tax.net_micros, &invoice.currency)]),
                 tax,
             ),
         }
@@ -121,10 +127,10 @@ pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax
 }
 
 /// Returns the subtotal and the taxes, if there are any, the total, and the amount due.
-pub(super) fn totals(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
+pub(super) fn totals(invoice: &Invoice, settings: &InvoiceSettings) -> Vec<(String, i64)> {
     let (row, taxes) = (
-        |name, micros| (style.translate(name).to_owned(), micros),
-        taxes(invoice, style),
+        |name, micros| (settings.translate(name).to_owned(), micros),
+        taxes(invoice, settings),
     );
     let subtotal = match taxes.iter().any(|(_, tax)| tax.included) {
         true => "Subtotal without tax",
@@ -142,15 +148,15 @@ pub(super) fn totals(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
 }
 
 /// Describes a refund or dispute of a Stripe payment. The ledger stores its note in English, with the payment's reference last.
-pub(super) fn reversal(reference: &str, note: &str, style: &Style) -> Option<String> {
+pub(super) fn reversal(reference: &str, note: &str, settings: &InvoiceSettings) -> Option<String> {
     let (phrase, payment) = note.rsplit_once(' ')?;
     let id = reference.strip_prefix("stripe:")?.trim_end_matches("/returned");
     let is_reversal = payment.starts_with("stripe:") && phrase.ends_with(" of");
-    is_reversal.then(|| annotated(&style.fill(&format!("{phrase} {{}}"), &[payment]), id, ""))
+    is_reversal.then(|| annotated(&settings.fill(&format!("{phrase} {{}}"), &[payment]), id, ""))
 }
 
 /// Returns the rows that lead from the opening to the closing balance.
-pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
+pub(super) fn account(invoice: &Invoice, settings: &InvoiceSettings) -> Vec<(String, i64)> {
     let payments = invoice.payments.iter().map(|payment| {
         let kind = if payment.amount_micros < 0 {
             Kind::Payout
@@ -160,12 +166,14 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
         let write_off = payment.posted_at.map(|cursor| format!("rounding:{cursor}"));
         let text = match payment.reference.as_str() {
             // Only trial credit has no reference.
-            "" => style.translate(title(Kind::TrialCredit)).to_owned(),
-            reference if write_off.as_deref() == Some(reference) => style.translate(title(Kind::Rounding)).to_owned(),
-            reference => reversal(reference, &payment.note, style)
-                .unwrap_or_else(|| annotated(style.translate(title(kind)), reference, &payment.note)),
+            "" => settings.translate(title(Kind::TrialCredit)).to_owned(),
+            reference if write_off.as_deref() == Some(reference) => {
+                settings.translate(title(Kind::Rounding)).to_owned()
+            }
+            reference => reversal(reference, &payment.note, settings)
+                .unwrap_or_else(|| annotated(settings.translate(title(kind)), reference, &payment.note)),
         };
-        (format!("{} {text}", style.day(payment.at_ms)), payment.amount_micros)
+        (format!("{} {text}", settings.day(payment.at_ms)), payment.amount_micros)
     });
     let closing = match invoice.closing_balance_micros {
         ..0 => "Closing balance (owed)",
@@ -177,18 +185,21 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
         "This invoice"
     };
     let mut rows = vec![(
-        style.translate("Opening balance").to_owned(),
+        settings.translate("Opening balance").to_owned(),
         invoice.opening_balance_micros,
     )];
     rows.extend(payments);
-    rows.push((style.translate(this).to_owned(), invoice.gross_micros.saturating_neg()));
-    rows.push((style.translate(closing).to_owned(), invoice.closing_balance_micros));
+    rows.push((
+        settings.translate(this).to_owned(),
+        invoice.gross_micros.saturating_neg(),
+    ));
+    rows.push((settings.translate(closing).to_owned(), invoice.closing_balance_micros));
     rows
 }
 
-pub(super) fn heading(invoice: &Invoice, style: &Style) -> &'static str {
-    let is_unnumbered = invoice.lines.is_empty() && style.policy.first_invoice_number.is_some();
-    style.translate(match (invoice.is_final, invoice.is_credit_note) {
+pub(super) fn heading(invoice: &Invoice, settings: &InvoiceSettings) -> &'static str {
+    let is_unnumbered = invoice.lines.is_empty() && settings.policy.first_invoice_number.is_some();
+    settings.translate(match (invoice.is_final, invoice.is_credit_note) {
         (true, _) if is_unnumbered => "Statement",
         (true, false) => "Invoice",
         (true, true) => "Credit note",
@@ -197,18 +208,22 @@ pub(super) fn heading(invoice: &Invoice, style: &Style) -> &'static str {
     })
 }
 
-pub(super) fn period(invoice: &Invoice, style: &Style) -> String {
+pub(super) fn period(invoice: &Invoice, settings: &InvoiceSettings) -> String {
     let zone = Some(&*invoice.time_zone)
         .filter(|zone| !zone.is_empty())
         .unwrap_or("UTC");
-    style.fill(
+    settings.fill(
         "{} to {} ({})",
-        &[&style.day(style.start_ms), &style.day(style.end_ms - 1), zone],
+        &[
+            &settings.day(settings.start_ms),
+            &settings.day(settings.end_ms - 1),
+            zone,
+        ],
     )
 }
 
 /// Returns the seller's and the buyer's address, each with any tax ID. The buyer defaults to the tenant's name.
-pub(super) fn parties(invoice: &Invoice, style: &Style) -> [String; 2] {
+pub(super) fn parties(invoice: &Invoice, settings: &InvoiceSettings) -> [String; 2] {
     let buyer = match invoice.buyer.as_str() {
         "" => invoice.tenant.as_str(),
         address => address,
@@ -219,30 +234,30 @@ pub(super) fn parties(invoice: &Invoice, style: &Style) -> [String; 2] {
     ]
     .map(|party| match party {
         (address, "") => address.to_owned(),
-        (address, id) => format!("{}\n{} {id}", address.trim_end(), style.translate("Tax ID"))
+        (address, id) => format!("{}\n{} {id}", address.trim_end(), settings.translate("Tax ID"))
             .trim_start()
             .to_owned(),
     })
 }
 
 /// Returns the "Paid" label if the tenant's balance covered the invoice when it was issued.
-pub(super) fn paid_mark(invoice: &Invoice, style: &Style) -> Option<&'static str> {
-    (invoice.due.as_ref()?.amount_micros == 0).then(|| style.translate("Paid"))
+pub(super) fn paid_mark(invoice: &Invoice, settings: &InvoiceSettings) -> Option<&'static str> {
+    (invoice.due.as_ref()?.amount_micros == 0).then(|| settings.translate("Paid"))
 }
 
 /// Returns the invoice's footnotes.
-pub(super) fn notes(invoice: &Invoice, style: &Style) -> Vec<String> {
-    let draft = |at| style.fill("This draft is as of {} and can still change.", &[&style.moment(at)]);
+pub(super) fn notes(invoice: &Invoice, settings: &InvoiceSettings) -> Vec<String> {
+    let draft = |at| settings.fill("This draft is as of {} and can still change.", &[&settings.moment(at)]);
     let mut notes = Vec::from_iter(invoice.as_of_ms.map(draft));
     if matches!(&invoice.taxes[..], [only] if only.included) {
-        notes.push(style.translate("Prices include tax.").to_owned());
+        notes.push(settings.translate("Prices include tax.").to_owned());
     }
     if invoice.is_rebuilt {
         notes.push("This month precedes the ledger: it is rebuilt from retained events and has no tax.".to_owned());
     }
     if !invoice.other_currencies.is_empty() {
         let others = invoice.other_currencies.join(", ");
-        notes.push(style.fill(
+        notes.push(settings.fill(
             "Other currencies have separate invoices for this month: {}.",
             &[&others],
         ));
@@ -251,52 +266,53 @@ pub(super) fn notes(invoice: &Invoice, style: &Style) -> Vec<String> {
 }
 
 /// Writes the heading, the dates and the parties.
-fn head(invoice: &Invoice, style: &Style) -> String {
-    let mut text = format!("{} {}\n", heading(invoice, style), invoice.number);
-    let ([seller, buyer], due) = (parties(invoice, style), invoice.due.as_ref());
-    let is_dated = invoice.is_final && (style.policy.due_days.is_some() || style.policy.first_invoice_number.is_some());
-    let width = if style.is_chinese() { 10 } else { 8 };
+fn head(invoice: &Invoice, settings: &InvoiceSettings) -> String {
+    let mut text = format!("{} {}\n", heading(invoice, settings), invoice.number);
+    let ([seller, buyer], due) = (parties(invoice, settings), invoice.due.as_ref());
+    let is_dated =
+        invoice.is_final && (settings.policy.due_days.is_some() || settings.policy.first_invoice_number.is_some());
+    let width = if settings.is_chinese() { 10 } else { 8 };
     for (name, value) in [
-        ("Period", period(invoice, style)),
-        ("Issued", optional(is_dated.then(|| style.day(style.end_ms)))),
+        ("Period", period(invoice, settings)),
+        ("Issued", optional(is_dated.then(|| settings.day(settings.end_ms)))),
         ("Due", optional(due.map(|due| &due.date))),
-        ("Status", optional(paid_mark(invoice, style))),
+        ("Status", optional(paid_mark(invoice, settings))),
         ("From", seller),
         ("To", buyer),
     ] {
         for (at, line) in value.lines().enumerate() {
-            let name = if at == 0 { style.translate(name) } else { "" };
+            let name = if at == 0 { settings.translate(name) } else { "" };
             text += &format!("{name}{}{}\n", " ".repeat(width - name.width()), plain(line));
         }
     }
     text
 }
 
-pub(in crate::report) fn table(invoice: &Invoice, style: &Style) -> String {
-    let (currency, mut text) = (invoice.currency.as_str(), head(invoice, style));
+pub(in crate::report) fn table(invoice: &Invoice, settings: &InvoiceSettings) -> String {
+    let (currency, mut text) = (invoice.currency.as_str(), head(invoice, settings));
     let total = |(name, micros): (String, i64)| {
         let mut row = vec![String::new(); COLUMNS.len()];
         (row[2], row[5]) = (name, amount(micros, currency));
         row
     };
-    let rows = cells(invoice, style).chain([vec![String::new(); COLUMNS.len()]]);
-    let in_currency = format!("{} {currency}", style.translate("Amount"));
+    let rows = cells(invoice, settings).chain([vec![String::new(); COLUMNS.len()]]);
+    let in_currency = format!("{} {currency}", settings.translate("Amount"));
     let mut columns = COLUMNS.map(|column| match column {
-        Text(title) => Text(style.translate(title)),
-        Number(title) => Number(style.translate(title)),
+        Text(title) => Text(settings.translate(title)),
+        Number(title) => Number(settings.translate(title)),
     });
     columns[5] = Number(in_currency.trim_end());
     text += "\n";
-    text += &sheet::table(&columns, rows.chain(totals(invoice, style).into_iter().map(total)));
-    let rows = account(invoice, style).into_iter();
+    text += &sheet::table(&columns, rows.chain(totals(invoice, settings).into_iter().map(total)));
+    let rows = account(invoice, settings).into_iter();
     let rows = rows.map(|(name, micros)| vec![name, amount(micros, currency)]);
     text += "\n";
-    text += &sheet::table(&[Text(style.translate("Account")), columns[5]], rows);
+    text += &sheet::table(&[Text(settings.translate("Account")), columns[5]], rows);
     if invoice.lines.iter().any(|line| !line.entries.is_empty()) {
         text += "\n";
         text += &explanation(invoice);
     }
-    let notes = notes(invoice, style);
+    let notes = notes(invoice, settings);
     if !notes.is_empty() {
         text += &format!("\n{}\n", notes.join("\n"));
     }
@@ -340,7 +356,7 @@ const CSV_COLUMNS: [Column<'static>; 20] = [
 ];
 
 /// One row per line and one per tax rate, so that `amount` adds up to the invoice's total.
-pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
+pub(in crate::report) fn csv(invoice: &Invoice, settings: &InvoiceSettings) -> String {
     let currency = invoice.currency.as_str();
     let start = |kind: Kind, description: String, rounded: i64, exact: i64| {
         vec![
@@ -358,7 +374,7 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
     let lines = invoice.lines.iter().map(|line| {
         let mut row = start(
             line.kind,
-            description(line, invoice, style),
+            description(line, invoice, settings),
             line.rounded_micros,
             line.amount_micros,
         );
@@ -369,13 +385,13 @@ pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
             words::plan(line.plan).to_owned(),
             words::models(&line.models),
             optional((line.gpu_milli > 0).then(|| decimal(line.gpu_milli, 3, 0))),
-            style.moment(line.from_ms),
-            style.moment(line.until_ms),
+            settings.moment(line.from_ms),
+            settings.moment(line.until_ms),
         ]);
         row.extend(measure(line, currency).unwrap_or_default());
         row
     });
-    let tax = taxes(invoice, style).into_iter().map(|(title, tax)| {
+    let tax = taxes(invoice, settings).into_iter().map(|(title, tax)| {
         let mut row = start(Kind::Tax, title, tax.tax_micros, tax.tax_micros);
         row.resize(CSV_COLUMNS.len(), String::new());
         row

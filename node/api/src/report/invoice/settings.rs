@@ -40,16 +40,16 @@ const CHINESE: &[(&str, &str)] = &[
     ("Other currencies have separate invoices for this month: {}.", "本月其他币种另有账单：{}。"),
 ];
 
-/// How one month's invoices are written.
-pub(in crate::report) struct Style {
+/// The settings of one month's invoices: language, time zone, payment terms and the month's boundaries.
+pub(in crate::report) struct InvoiceSettings {
     /// The policy in force when the month closed; the default for months that closed before these settings existed.
     pub(in crate::report) policy: Policy,
     pub(super) start_ms: u64,
     pub(super) end_ms: u64,
 }
 
-impl Style {
-    /// Returns the style of `month`, whose boundaries come from the billing state (`books`).
+impl InvoiceSettings {
+    /// Returns the settings of `month`, whose boundaries come from the billing state (`books`).
     pub(in crate::report) fn of(state: &State, month: Month) -> Self {
         Self {
             policy: state.invoice_policy(month).cloned().unwrap_or_default(),
