@@ -193,7 +193,7 @@ impl Devices {
         }
         let host = self.host.borrow().clone();
         let specs = Specs::load(&parts.config.cdi_directories);
-        let misconfigured = |error| io::Error::new(tool::NODE_MISCONFIGURED, error);
+        let misconfigured = |error| io::Error::new(tool::NODE_FAULT, error);
         let mut edits = self.edits(parts, &host, &specs, devices).map_err(misconfigured)?;
         if has_rdma {
             edits.add(&rdma::edits(&host, &specs).map_err(misconfigured)?);

@@ -364,7 +364,9 @@ impl<S: Source> Download<'_, S> {
         });
         match copied {
             Ok(()) => Ok(Some(entries)),
-            Err(error) if self.preparation.is_final.get() || self.preparation.is_disk_full.get() => Err(error),
+            Err(error) if self.preparation.is_error_permanent.get() || self.preparation.is_disk_full.get() => {
+                Err(error)
+            }
             Err(error) => {
                 tracing::warn!(%error, run = %self.preparation.run, "cannot copy a cached download");
                 self.preparation.check(0).map(|()| None)

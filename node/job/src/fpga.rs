@@ -111,7 +111,7 @@ pub(crate) fn claim(parts: &Parts, run: RunKey, devices: &[DeviceId]) -> io::Res
 }
 
 /// Loads a bitstream from a run's working directory into each of its devices. A node fault has the kind
-/// [`tool::NODE_MISCONFIGURED`], and a full disk `StorageFull`. Blocks.
+/// [`tool::NODE_FAULT`], and a full disk `StorageFull`. Blocks.
 pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &str) -> io::Result<()> {
     let work = Dir::open(&parts.directory(run).join(WORK_DIR), None)?;
     for id in devices {
@@ -143,7 +143,7 @@ pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &s
 fn load_error_kind(error: &io::Error) -> io::ErrorKind {
     match error.raw_os_error() {
         None | Some(nix::libc::ENOSPC) => error.kind(),
-        Some(_) => tool::NODE_MISCONFIGURED,
+        Some(_) => tool::NODE_FAULT,
     }
 }
 
@@ -185,9 +185,9 @@ mod tests {
     fn only_a_loader_that_ran_can_blame_the_tenant() {
         for (shell, script, expected) in [
             ("/bin/sh", "exit 1", io::ErrorKind::Other),
-            ("/bin/sh", "/absent/loader", tool::NODE_MISCONFIGURED),
-            ("/bin/sh", "/dev/null", tool::NODE_MISCONFIGURED),
-            ("/absent/sh", "true", tool::NODE_MISCONFIGURED),
+            ("/bin/sh", "/absent/loader", tool::NODE_FAULT),
+            ("/bin/sh", "/dev/null", tool::NODE_FAULT),
+            ("/absent/sh", "true", tool::NODE_FAULT),
         ] {
             let mut command = tool::command(Path::new(shell), Path::new("/"));
             let error = tool::run(command.args(["-c", script]), || Ok(())).unwrap_err();

@@ -43,13 +43,14 @@ pub(crate) struct UnpackedImage {
     pub(crate) config: Config,
 }
 
-/// Returns the image from the cache, pulling it first if necessary. With `shift`, its files have those ids. Blocks.
+/// Returns the image from the cache, pulling it first if necessary. With `uid_shift`, returns a copy whose file
+/// owners are shifted into that ID map. Blocks.
 pub(crate) fn ensure(
     preparation: &Preparation<'_>,
     tenant: &TenantId,
     image: &Image,
     secrets: &Values,
-    shift: Option<IdMap>,
+    uid_shift: Option<IdMap>,
 ) -> io::Result<UnpackedImage> {
     let parts = preparation.parts;
     let source = source_of(tenant, image);
@@ -59,10 +60,10 @@ pub(crate) fn ensure(
     }
     fs::create_dir_all(directory.join(TENANTS_DIR))?;
     fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
-    storage::check_image(parts, tenant, &directory).inspect_err(|_| preparation.is_final.set(true))?;
+    storage::check_image(parts, tenant, &directory).inspect_err(|_| preparation.is_error_permanent.set(true))?;
     Ok(UnpackedImage {
         config: Config::of(serde_json::from_slice(&fs::read(directory.join("config.json"))?)?),
-        root: match shift {
+        root: match uid_shift {
             Some(ids) => shifted::ensure(preparation, &directory, ids)?,
             None => directory.join(ROOT_DIR),
         },

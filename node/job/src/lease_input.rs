@@ -22,7 +22,7 @@ use self::sources::{Source, Sources, Writer};
 use crate::bucket::summary;
 use crate::context::size;
 use crate::preparation::Preparation;
-use crate::tool::NODE_MISCONFIGURED;
+use crate::tool::NODE_FAULT;
 use crate::tree::{Dir, top_name};
 use crate::{failed, scratch, upload};
 
@@ -89,14 +89,14 @@ fn name(input: &LeaseInput) -> String {
 /// Classifies an error: a node fault requeues the lease, and any other error ends it.
 fn classify_error(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -> io::Error {
     // Transient errors have already been retried.
-    preparation.is_final.set(true);
+    preparation.is_error_permanent.set(true);
     let state = (preparation.parts.state)();
     let lease = state.leases.get(&preparation.run.lease);
     // A lease gets its expiry time when it first starts.
     let has_run = lease.is_some_and(|lease| lease.expires.is_some());
     let described = failed(format!("cannot read {}", name(input)), error);
     match should_requeue(error.kind(), has_run) {
-        true => io::Error::new(NODE_MISCONFIGURED, described),
+        true => io::Error::new(NODE_FAULT, described),
         false => described,
     }
 }

@@ -11,7 +11,7 @@ use holdfast_proto::node::NodeAddress;
 
 use crate::context::Parts;
 use crate::failed;
-use crate::tool::{self, NODE_MISCONFIGURED};
+use crate::tool::{self, NODE_FAULT};
 
 /// The UDP port of the tunnels, on every node.
 const TUNNEL_PORT: u16 = 7_499;
@@ -46,7 +46,7 @@ pub(crate) enum Network {
 }
 
 fn misconfigured(error: impl ToString) -> io::Error {
-    io::Error::new(NODE_MISCONFIGURED, error.to_string())
+    io::Error::new(NODE_FAULT, error.to_string())
 }
 
 /// Looks a node's host up, with its API's port.
@@ -280,7 +280,7 @@ mod tests {
             chosen(&[&["10.0.0.1", "fd00::1"], &["fd00::2"]]).unwrap(),
             "[fd00::1, fd00::2]"
         );
-        assert_eq!(chosen(&[&["10.0.0.1"], &["fd00::2"]]), Err(NODE_MISCONFIGURED));
+        assert_eq!(chosen(&[&["10.0.0.1"], &["fd00::2"]]), Err(NODE_FAULT));
     }
 
     #[test]

@@ -399,7 +399,7 @@ impl OutputSaver {
             return Ok(());
         }
         let mut uploaded = lock(&self.uploaded);
-        let secrets = voter::reveal(&self.parts, self.run.lease).map_err(io::Error::other)?;
+        let secrets = voter::fetch_secrets(&self.parts, self.run.lease).map_err(io::Error::other)?;
         let variables = prepare::credentials(secrets, &self.requested.workload.environment);
         let mut result = Ok(());
         for (output, url) in self

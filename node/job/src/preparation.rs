@@ -30,7 +30,7 @@ pub(crate) struct Preparation<'a> {
     /// The last check failed because this node's disk is full.
     pub(crate) is_disk_full: Cell<bool>,
     /// The failure is permanent, so there is no retry.
-    pub(crate) is_final: Cell<bool>,
+    pub(crate) is_error_permanent: Cell<bool>,
     /// This is a failover prefetch for a run that is not placed yet. It has no directory, reports nothing and evicts
     /// nothing.
     pub(crate) is_standby: bool,
@@ -49,7 +49,7 @@ impl<'a> Preparation<'a> {
             warnings: RefCell::default(),
             shows_warnings: Cell::new(rank == 0),
             is_disk_full: Cell::new(false),
-            is_final: Cell::new(false),
+            is_error_permanent: Cell::new(false),
             is_standby: false,
         }
     }

@@ -1,6 +1,8 @@
-//! Fills a run's directory before its launch, and writes its [`Setup`]. The lease is not billed meanwhile.
+//! Prepares a run, which is one attempt of a lease on one node: populates its directory (`request.folder`) and writes
+//! its [`Setup`]. The lease is not billed meanwhile.
 //!
-//! `request.folder` is that directory, and `request.work` is the rank's spec: its workload and resources.
+//! `request.work` is this rank's spec. Its `requested` is the lease as the tenant submitted it, whose `workload` has
+//! the command and environment. [`Parts`] holds the node's shared dependencies.
 
 mod container;
 mod mounts;
@@ -33,7 +35,7 @@ use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
 use crate::scratch::{is_filled_by_others, quota, storage};
 use crate::secret::Values;
-use crate::tool::NODE_MISCONFIGURED;
+use crate::tool::NODE_FAULT;
 use crate::tree::Dir;
 use crate::{failed, fpga, image, lease_input, model, mpi, trial, upload, voter};
 
@@ -45,9 +47,10 @@ const RESTART_RETRY_MS: u64 = 10 * 60_000;
 /// A run's requirements, read once from the replicated state.
 pub(crate) struct RunRequirements {
     request: PrepareRequest,
+    /// The lease's image, upload, inputs, outputs and secrets.
     job: Job,
-    /// Set for a sandbox.
-    ids: Option<IdMap>,
+    /// The user namespace's ID map, if the tenant is sandboxed.
+    id_map: Option<IdMap>,
     is_containerized: bool,
     /// The lease has never run.
     is_first_start: bool,
@@ -62,10 +65,9 @@ impl RunRequirements {
             .leases
             .get(&request.run.lease)
             .ok_or_else(|| io::Error::other("the lease is unknown"))?;
-        let (fields, is_containerized) = (
-            state.lease_fields(lease.id()),
-            state.is_contained(state.needs_of(lease)),
-        );
+        let fields = state.lease_fields(lease.id());
+        let host_requirements = state.needs_of(lease);
+        let is_containerized = state.is_contained(host_requirements);
         let has_models = models(&lease.requested.workload).next().is_some();
         let is_needed = is_containerized
             || fields.ports.is_some()
@@ -78,7 +80,7 @@ impl RunRequirements {
         Ok(is_needed.then(|| Self {
             request: request.clone(),
             job: fields.job.as_deref().cloned().unwrap_or_default(),
-            ids: state.sandbox_uid(&lease.requested.tenant).map(oci::user::ids_of),
+            id_map: state.sandbox_uid(&lease.requested.tenant).map(oci::user::ids_of),
             is_containerized,
             // A lease gets its expiry time when it first starts.
             is_first_start: lease.expires.is_none(),
@@ -120,31 +122,36 @@ impl RunRequirements {
             self.request.run,
             self.request.work.allocation.rank,
         );
-        // A first start that fills the disk may be too large for any node. Move it only if the disk was already nearly
-        // full, other data has filled it, or its workspace or saved image has fit somewhere before.
-        let may_fit = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
+        // If the disk fills up, a restart is always rescheduled. A first start may be too large for any node, so it is
+        // rescheduled only if the lease has not failed on this node before, and one of these holds:
+        // - It has a workspace or saved image (a root mount), which has fit on a node before.
+        // - The disk was nearly full before this preparation began.
+        // - Other data has filled the disk.
+        let may_fit_elsewhere = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
         let run = self.request.run;
-        let may_reschedule =
-            || !self.is_first_start || (!self.has_failed_here(parts) && (may_fit || is_filled_by_others(parts, run)));
+        let may_reschedule = || {
+            !self.is_first_start
+                || (!self.has_failed_on_this_node(parts) && (may_fit_elsewhere || is_filled_by_others(parts, run)))
+        };
         let mut tries = 0;
-        let filled = loop {
+        let populated = loop {
             if let Some(error) = restore_error {
                 break Err(error);
             }
             tries += 1;
-            let filled = self.fill(&preparation);
+            let populated = self.populate(&preparation);
             let may_retry = if self.is_first_start {
                 tries < FIRST_TRIES
             } else {
                 parts.clock.boot_ms() < preparation.began_ms + RESTART_RETRY_MS
             };
-            let is_full = || preparation.is_disk_full.get() || parts.check_room(0).is_err();
-            match filled {
+            let is_full = || preparation.is_disk_full.get() || is_out_of_space(parts);
+            match populated {
                 // Another node may do better.
-                Err(error) if error.kind() == NODE_MISCONFIGURED || (is_full() && may_reschedule()) => {
+                Err(error) if error.kind() == NODE_FAULT || (is_full() && may_reschedule()) => {
                     return Err(error);
                 }
-                // Move a service instance rather than fail it: its replacement would be placed here again.
+                // Reschedule a service instance rather than fail it: its replacement would be placed here again.
                 Err(error)
                     if self.request.work.requested.kind == LeaseKind::Service
                         && is_full()
@@ -152,17 +159,18 @@ impl RunRequirements {
                 {
                     return Err(error);
                 }
-                Err(error) if may_retry && !preparation.is_final.get() && preparation.check(0).is_ok() => {
+                // `check(0)` fails if the run is no longer wanted, has timed out or is out of disk space.
+                Err(error) if may_retry && !preparation.is_error_permanent.get() && preparation.check(0).is_ok() => {
                     preparation.progress(|| format!("{RETRYING}{error}"))
                 }
-                filled => break filled,
+                populated => break populated,
             }
             // Exponential backoff, from 0.5 s to 16 s.
             std::thread::sleep(Duration::from_millis(250 << tries.min(6)));
         };
-        let programmed = match filled {
+        let programmed = match populated {
             Ok(setup) => self.load_bitstream(parts, may_reschedule)?.map_or(Ok(setup), Err),
-            unfilled => unfilled,
+            Err(error) => Err(error),
         };
         let mut setup = programmed.unwrap_or_else(|error| Setup {
             failure: Some(printable(&error.to_string())),
@@ -188,18 +196,21 @@ impl RunRequirements {
         let Err(error) = fpga::program(parts, self.request.run, &self.request.work.allocation.devices, path) else {
             return Ok(None);
         };
-        let is_full = error.kind() == io::ErrorKind::StorageFull || parts.check_room(0).is_err();
+        let is_full = error.kind() == io::ErrorKind::StorageFull || is_out_of_space(parts);
         let described = failed(format!("cannot load bitstream {path}"), &error);
-        match error.kind() == NODE_MISCONFIGURED || (is_full && may_reschedule()) {
+        match error.kind() == NODE_FAULT || (is_full && may_reschedule()) {
             true => Err(described),
             false => Ok(Some(described)),
         }
     }
 
-    fn fill(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {
+    /// Makes one try at populating the run's directory: image, mounts, inputs, models and secrets.
+    fn populate(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {
         let (parts, directory) = (preparation.parts, &self.request.folder);
         let mut setup = Setup::default();
-        let network = self.network(parts).inspect_err(|_| preparation.is_final.set(true))?;
+        let network = self
+            .network(parts)
+            .inspect_err(|_| preparation.is_error_permanent.set(true))?;
         self.set_process_network(&network, &mut setup)?;
         let has_models = models(&self.request.work.requested.workload).next().is_some();
         if !self.is_containerized
@@ -213,11 +224,12 @@ impl RunRequirements {
         }
         let secrets = match self.job == Job::default() {
             true => Values::new(),
-            false => voter::reveal(parts, self.request.run.lease).map_err(io::Error::other)?,
+            false => voter::fetch_secrets(parts, self.request.run.lease).map_err(io::Error::other)?,
         };
-        let shift = self.ids.filter(|_| !trial::has_idmapped_mounts(parts));
+        // If the node's feature probe found no idmapped mounts, a sandbox needs a copy of the image with shifted UIDs.
+        let uid_shift = self.id_map.filter(|_| !trial::has_idmapped_mounts(parts));
         let image = self.job.image.as_ref().map(|image| {
-            image::ensure(preparation, self.tenant(), image, &secrets, shift).map_err(|error| {
+            image::ensure(preparation, self.tenant(), image, &secrets, uid_shift).map_err(|error| {
                 io::Error::new(
                     error.kind(),
                     failed(format!("cannot pull image {}", image.name), &error),
@@ -225,20 +237,20 @@ impl RunRequirements {
             })
         });
         let image = image.transpose()?;
-        let plan = self
+        let container = self
             .is_containerized
-            .then(|| self.plan(parts, image.as_ref(), network))
+            .then(|| self.plan_container(parts, image.as_ref(), network))
             .transpose();
-        let mut plan = plan.inspect_err(|_| preparation.is_final.set(true))?;
-        let owner = plan.as_ref().and_then(Plan::owner);
+        let mut container = container.inspect_err(|_| preparation.is_error_permanent.set(true))?;
+        let owner = container.as_ref().and_then(Plan::owner);
         let volumes = self.mount(preparation, owner)?;
-        if let Some(plan) = &mut plan {
-            (plan.idmapped, plan.binds) = (shift.is_none(), volumes);
+        if let Some(container) = &mut container {
+            (container.idmapped, container.binds) = (uid_shift.is_none(), volumes);
         }
         if self.root_mount().is_none_or(|root| !root.writable) {
-            self.fill_workspace(preparation, &secrets, owner)?;
+            self.populate_workspace(preparation, &secrets, owner)?;
         }
-        self.seed_checkpoints(preparation, plan.as_ref())?;
+        self.seed_checkpoints(preparation, container.as_ref())?;
         let cache = storage::pin_cache(parts, directory, self.tenant(), &preparation.scope, owner)?;
         self.prefetch_models(
             preparation,
@@ -252,12 +264,12 @@ impl RunRequirements {
         } else {
             cache.display().to_string()
         };
-        let templates = self.template_wrapper(preparation, plan.as_mut())?;
-        if let Some(plan) = plan {
-            self.configure_container(parts, plan, image.as_ref(), cache, &mut setup)?;
+        let templates = self.template_launcher_argv(preparation, container.as_mut())?;
+        if let Some(container) = container {
+            self.configure_container(parts, container, image.as_ref(), cache, &mut setup)?;
             quota::limit_run(parts, directory)?;
         }
-        self.add_program(parts, &mut setup);
+        self.add_holdfast_binary(parts, &mut setup);
         setup.wrapper.splice(..0, templates);
         self.set_home(&mut setup)?;
         // Hugging Face, PyTorch and pip cache downloads under XDG_CACHE_HOME. A workspace keeps them with its own
@@ -273,7 +285,7 @@ impl RunRequirements {
     /// tries.
     fn reschedule_once(&self, parts: &Parts, error: io::Error) -> io::Error {
         match self.has_no_failed_nodes(parts) {
-            true => io::Error::new(NODE_MISCONFIGURED, error),
+            true => io::Error::new(NODE_FAULT, error),
             false => error,
         }
     }
@@ -323,7 +335,8 @@ impl RunRequirements {
                 Err(error) if error.kind() == model::LEFT_TO_WORKLOAD => {
                     preparation.warn_from_any_rank(format!("{what}, so a download by the workload is billed: {error}"));
                 }
-                // A mistyped mirror must not count against nodes.
+                // Another node may reach the hub. A first start that sets `HF_ENDPOINT` fails in the next arm instead,
+                // because a mistyped mirror must not count against nodes.
                 Err(error)
                     if error.kind() == model::UNREACHABLE
                         && !(self.is_first_start && variables.contains_key("HF_ENDPOINT")) =>
@@ -337,7 +350,7 @@ impl RunRequirements {
     }
 
     /// Puts `holdfast` on the workload's `PATH`, and wraps an MPI workload in `holdfast mpi-rank`.
-    fn add_program(&self, parts: &Parts, setup: &mut Setup) {
+    fn add_holdfast_binary(&self, parts: &Parts, setup: &mut Setup) {
         let program = match self.is_containerized {
             true => Path::new(oci::PROGRAMS).join("holdfast"),
             false => parts.program.clone(),
@@ -355,27 +368,32 @@ impl RunRequirements {
         }
     }
 
-    fn fill_workspace(&self, preparation: &Preparation<'_>, secrets: &Values, owner: Option<u32>) -> io::Result<()> {
+    fn populate_workspace(
+        &self,
+        preparation: &Preparation<'_>,
+        secrets: &Values,
+        owner: Option<u32>,
+    ) -> io::Result<()> {
         let (parts, directory) = (preparation.parts, &self.request.folder);
-        let run = Dir::open(directory, owner)?;
-        let work = run.create(WORK_DIR.as_ref())?;
-        let restored_for = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());
-        if owner.is_some_and(|uid| Some(uid) != restored_for) {
+        let run_dir = Dir::open(directory, owner)?;
+        let work_dir = run_dir.create(WORK_DIR.as_ref())?;
+        let checkpoint_owner = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());
+        if owner.is_some_and(|uid| Some(uid) != checkpoint_owner) {
             // The checkpoint was written as another user, or has no owners.
-            run.create(CHECKPOINTS_DIR.as_ref())?.chown_all()?;
+            run_dir.create(CHECKPOINTS_DIR.as_ref())?.chown_all()?;
         }
         let from_leases = self.fields.lease_inputs.as_deref().unwrap_or_default();
         if let Some(upload) = &self.job.upload {
-            upload::fetch_tree(preparation, self.tenant(), upload, &work)?;
-            lease_input::clear(preparation, from_leases, &work)?;
+            upload::fetch_tree(preparation, self.tenant(), upload, &work_dir)?;
+            lease_input::clear(preparation, from_leases, &work_dir)?;
         }
         let variables = credentials(secrets.clone(), &self.request.work.requested.workload.environment);
         for input in &self.job.inputs {
             let bucket = Bucket::open(parts, &input.url, &variables);
-            let downloaded = bucket.and_then(|bucket| bucket.download(preparation, &work, input));
+            let downloaded = bucket.and_then(|bucket| bucket.download(preparation, &work_dir, input));
             let admit = |bytes| preparation.check(bytes);
             downloaded
-                .and_then(|()| crate::manifest::apply(&work, &input.path, directory, &admit))
+                .and_then(|()| crate::manifest::apply(&work_dir, &input.path, directory, &admit))
                 .map_err(|error| failed(format!("cannot download {}", input.url), &error))?;
         }
         // Check the output buckets before billing starts, rather than when the results are due.
@@ -388,19 +406,25 @@ impl RunRequirements {
             let checked = Bucket::open(parts, url, &variables).and_then(|bucket| bucket.check());
             checked.map_err(|error| failed(format!("cannot use {url}"), &error))?;
         }
-        lease_input::fetch(preparation, from_leases, &work)?;
-        // runc would create the mount point's parents for root.
+        lease_input::fetch(preparation, from_leases, &work_dir)?;
+        // Otherwise runc would create the mount point's parents as root.
         if let Some(path) = self
             .fields
             .checkpoint_dir
             .as_deref()
             .filter(|path| self.is_containerized && relative_parts(path).is_some())
         {
-            work.create(path.as_ref())
+            work_dir
+                .create(path.as_ref())
                 .map_err(|error| failed(format!("cannot use {path} as --checkpoint-dir"), &error))?;
         }
         Ok(())
     }
+}
+
+/// Whether the disk is down to the space or inodes reserved for the Raft log.
+fn is_out_of_space(parts: &Parts) -> bool {
+    parts.check_room(0).is_err()
 }
 
 /// Merges the variables for a lease's buckets. The lease's environment overrides the tenant's secrets.

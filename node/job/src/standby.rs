@@ -49,6 +49,6 @@ fn pull(parts: &Parts, id: LeaseId) -> io::Result<()> {
     image::prefetch(
         &preparation,
         &image,
-        &voter::reveal(parts, id).map_err(io::Error::other)?,
+        &voter::fetch_secrets(parts, id).map_err(io::Error::other)?,
     )
 }

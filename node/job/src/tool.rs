@@ -22,8 +22,8 @@ const INHERITED_VARIABLES: [&str; 6] = [
 ];
 /// More than any manifest or image configuration.
 const OUTPUT_BYTES_MAX: u64 = 8 << 20;
-/// The kind of an error in this node's configuration.
-pub(crate) const NODE_MISCONFIGURED: io::ErrorKind = io::ErrorKind::Unsupported;
+/// The kind of an error that is blamed on this node, such as a missing tool, rather than on the tenant's request.
+pub(crate) const NODE_FAULT: io::ErrorKind = io::ErrorKind::Unsupported;
 /// A wrapper's exit code when it cannot start its program. A shell's is 126 or 127, and the dynamic loader's is 127.
 pub(crate) const EXIT_NOT_STARTED: i32 = 125;
 const POLL: Duration = Duration::from_millis(10);
@@ -34,7 +34,7 @@ pub(crate) fn find(name: &str) -> io::Result<PathBuf> {
     let found = directories
         .map(|directory| directory.join(name))
         .find(|file| file.is_absolute() && file.is_file());
-    found.ok_or_else(|| io::Error::new(NODE_MISCONFIGURED, format!("{name} is not installed")))
+    found.ok_or_else(|| io::Error::new(NODE_FAULT, format!("{name} is not installed")))
 }
 
 /// A file's inode and change time, which differ once it is replaced or edited.
@@ -107,7 +107,7 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
         false => {
             let did_not_start = matches!(status.code(), Some(EXIT_NOT_STARTED..=127));
             let kind = if did_not_start {
-                NODE_MISCONFIGURED
+                NODE_FAULT
             } else {
                 io::ErrorKind::Other
             };
@@ -174,6 +174,6 @@ mod tests {
     #[test]
     fn a_program_that_cannot_start_is_the_nodes_fault() {
         let kinds = ["exit 1", "exit 125", "exit 127"].map(|script| shell(script).unwrap_err().kind());
-        assert_eq!(kinds, [io::ErrorKind::Other, NODE_MISCONFIGURED, NODE_MISCONFIGURED]);
+        assert_eq!(kinds, [io::ErrorKind::Other, NODE_FAULT, NODE_FAULT]);
     }
 }

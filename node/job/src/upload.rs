@@ -193,7 +193,7 @@ fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io:
     // After a restore from backup, the recorded holders may not exist in this cluster.
     let exists = |node: &NodeId| state.status_of(*node) != NodeStatus::Removed;
     let Some(shard) = known.filter(|shard| shard.holders.iter().any(exists)) else {
-        preparation.is_final.set(true);
+        preparation.is_error_permanent.set(true);
         return Err(io::Error::other("every replica of the upload is lost; upload it again"));
     };
     drop(state);

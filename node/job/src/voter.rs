@@ -287,7 +287,7 @@ pub(crate) async fn call_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Re
     responses.into_iter().map(parse).collect()
 }
 
-/// Fetches the secrets that a lease on this node needs. Blocks.
-pub(crate) fn reveal(parts: &Parts, lease: LeaseId) -> Result<Values, JobError> {
+/// Fetches the decrypted secrets that a lease on this node needs. Blocks.
+pub(crate) fn fetch_secrets(parts: &Parts, lease: LeaseId) -> Result<Values, JobError> {
     call_any(parts, &Request::Reveal(lease))
 }

@@ -97,7 +97,7 @@ impl<'a> Staging<'a> {
         let parts = self.preparation.parts;
         let limit = Disk::of(parts).image_limit(parts);
         limit.checked_sub(used).ok_or_else(|| {
-            self.preparation.is_final.set(true);
+            self.preparation.is_error_permanent.set(true);
             let why = format!(
                 "its layers and files take more than {}, which is this node's limit for an image",
                 size(limit)

@@ -22,7 +22,7 @@ use crate::network::{self, Network};
 use crate::oci::{self, Bind, Plan};
 use crate::scratch;
 use crate::secret::Values;
-use crate::tool::NODE_MISCONFIGURED;
+use crate::tool::NODE_FAULT;
 use crate::tree::{Dir, normal};
 
 /// Variables that select a library's network interface. The default is the outbound one, whose address is the same on
@@ -47,17 +47,22 @@ impl RunRequirements {
 
     /// Plans the container except for its mounts, which need the run's files, and its devices, which are verified after
     /// the downloads.
-    pub(super) fn plan(&self, parts: &Parts, image: Option<&UnpackedImage>, network: Network) -> io::Result<Plan> {
+    pub(super) fn plan_container(
+        &self,
+        parts: &Parts,
+        image: Option<&UnpackedImage>,
+        network: Network,
+    ) -> io::Result<Plan> {
         let (state, work, docker) = ((parts.state)(), &self.request.work, self.as_docker(image));
         let cwd = work.requested.workload.folder.clone();
-        if cwd.is_some() && self.ids.is_some() {
+        if cwd.is_some() && self.id_map.is_some() {
             return Err(io::Error::other("a sandboxed tenant cannot use --folder"));
         }
         let mut user = docker
             .map(|image| image.config.user(&image.root))
             .transpose()?
             .unwrap_or_default();
-        let exists = |id: &u32| self.ids.is_none_or(|ids| ids.on_host(*id).is_some());
+        let exists = |id: &u32| self.id_map.is_none_or(|ids| ids.on_host(*id).is_some());
         user.groups.retain(exists);
         if !exists(&user.uid) || !exists(&user.gid) {
             let (uid, gid, last) = (user.uid, user.gid, IdMap::COUNT - 1);
@@ -67,13 +72,13 @@ impl RunRequirements {
         }
         // Run as non-root: the host's files are read-only anyway, and programs such as sshd expect root to have more
         // privileges.
-        if let Some(ids) = self.ids.filter(|ids| image.is_none() && ids.base.is_some()) {
+        if let Some(ids) = self.id_map.filter(|ids| image.is_none() && ids.base.is_some()) {
             (user.uid, user.gid) = (ids.root, ids.root);
             user.account = Some((self.tenant().to_string(), oci::WORKSPACE.to_owned()));
         }
         Ok(Plan {
             directory: self.request.folder.clone(),
-            ids: self.ids,
+            ids: self.id_map,
             user,
             image: image.map(|image| image.root.clone()),
             network,
@@ -90,7 +95,7 @@ impl RunRequirements {
     pub(super) fn default_network(&self, state: &State) -> io::Result<Network> {
         let (members, rank) = (&self.request.work.members, self.request.work.allocation.rank);
         let resolve = |node: &Node| network::resolve(&node.spec.address);
-        if self.ids.is_none() {
+        if self.id_map.is_none() {
             return Ok(Network::Host);
         }
         if self.fields.private_network == Some(true) {
@@ -183,12 +188,8 @@ impl RunRequirements {
         let containers = probed.as_ref();
         let binds = self.job.volumes.iter().map(|volume| {
             let shared = containers.and_then(|containers| containers.shares(self.tenant(), volume));
-            let shared = shared.ok_or_else(|| {
-                io::Error::new(
-                    NODE_MISCONFIGURED,
-                    format!("this node no longer shares {}", volume.source),
-                )
-            })?;
+            let shared = shared
+                .ok_or_else(|| io::Error::new(NODE_FAULT, format!("this node no longer shares {}", volume.source)))?;
             Ok(Bind::new(
                 &shared.path,
                 &volume.target,
@@ -237,7 +238,7 @@ impl RunRequirements {
                 "--checkpoint-dir {path} contains the working directory; name a subdirectory"
             )));
         }
-        if self.ids.is_some() && !is_mount_point(&target.to_string_lossy()) {
+        if self.id_map.is_some() && !is_mount_point(&target.to_string_lossy()) {
             return Err(io::Error::other(format!(
                 "--checkpoint-dir {path} must be outside /proc, /sys, /dev and /holdfast, without `..`"
             )));

@@ -16,7 +16,7 @@ use super::RunRequirements;
 use crate::context::{MOUNTS_DIR, Parts, TMP_DIR};
 use crate::oci::{Bind, Plan};
 use crate::preparation::Preparation;
-use crate::tool::NODE_MISCONFIGURED;
+use crate::tool::NODE_FAULT;
 use crate::tree::Dir;
 use crate::{failed, scratch, volume};
 
@@ -38,7 +38,7 @@ impl RunRequirements {
         };
         let (is_lost, state) = (matches!(error, Error::SnapshotLost(..)), (parts.state)());
         let error = self.classify_restore_error(parts, &volume::into_io(error));
-        if error.kind() == NODE_MISCONFIGURED && !is_lost {
+        if error.kind() == NODE_FAULT && !is_lost {
             return Err(error);
         }
         // Volumes are saved after a failed attempt too, so a stale directory left here would become the newest
@@ -55,7 +55,7 @@ impl RunRequirements {
         Ok(Some(error))
     }
 
-    pub(super) fn has_failed_here(&self, parts: &Parts) -> bool {
+    pub(super) fn has_failed_on_this_node(&self, parts: &Parts) -> bool {
         (parts.state)()
             .leases
             .get(&self.request.run.lease)
@@ -65,10 +65,10 @@ impl RunRequirements {
     /// Classifies a failed restore as a node fault, which reschedules the lease, unless this is a first start that has
     /// already failed on this node.
     fn classify_restore_error(&self, parts: &Parts, error: &io::Error) -> io::Error {
-        let kind = if self.is_first_start && self.has_failed_here(parts) {
+        let kind = if self.is_first_start && self.has_failed_on_this_node(parts) {
             io::ErrorKind::Other
         } else {
-            NODE_MISCONFIGURED
+            NODE_FAULT
         };
         io::Error::new(kind, failed("cannot restore its files", error))
     }

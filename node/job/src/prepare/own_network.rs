@@ -16,7 +16,7 @@ use crate::context::Parts;
 use crate::lock;
 use crate::network::Network;
 use crate::oci::Plan;
-use crate::tool::NODE_MISCONFIGURED;
+use crate::tool::NODE_FAULT;
 use crate::trial::{self, Trial};
 
 impl RunRequirements {
@@ -28,7 +28,7 @@ impl RunRequirements {
         }
         let port = self.variable(PORT_VARIABLE).and_then(|port| port.parse::<u16>().ok());
         self.trusted_network(parts, port).or_else(|reason| {
-            if reason.kind() == NODE_MISCONFIGURED {
+            if reason.kind() == NODE_FAULT {
                 return Err(reason);
             }
             let shares = format!("the instance shares the node's network because {reason}");
@@ -69,7 +69,7 @@ impl RunRequirements {
         tried.map_err(
             |error| match containers().is_some_and(|found| found.sandbox_problem.is_some()) {
                 true => io::Error::other(error),
-                false => io::Error::new(NODE_MISCONFIGURED, error),
+                false => io::Error::new(NODE_FAULT, error),
             },
         )
     }

@@ -34,7 +34,7 @@ impl RunRequirements {
     }
 
     /// Returns the arguments to prepend to the command, and mounts the socket directory in a container.
-    pub(super) fn template_wrapper(
+    pub(super) fn template_launcher_argv(
         &self,
         preparation: &Preparation<'_>,
         plan: Option<&mut Plan>,

@@ -251,7 +251,7 @@ impl Registry<'_> {
             .arg(format!("docker://{}/{}{version}", source.host, source.path));
         source.run(self.parts, &mut skopeo, check_deadline).map_err(|error| {
             let text = error.to_string();
-            if error.kind() == tool::NODE_MISCONFIGURED {
+            if error.kind() == tool::NODE_FAULT {
                 return JobError::Unavailable(text);
             }
             let advice = match ["unauthorized", "denied"].iter().any(|word| text.contains(word)) {
