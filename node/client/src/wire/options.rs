@@ -1,7 +1,8 @@
-//! Options that were added after the request types were frozen.
+//! Options that were added after the request types were released.
 //!
-//! Callers construct a request type by naming its fields, so it cannot gain one. New options are members of a non-exhaustive
-//! type instead, which [`WithOptions`] puts into the same JSON object as the request's own members.
+//! An `…Order` type is the body of a request, usually one that creates something. Callers build it with a struct
+//! literal, so a new field would break them. New options are fields of a non-exhaustive type instead, which
+//! [`WithOptions`] flattens into the same JSON object as the request.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -16,7 +17,10 @@ use super::lease::LeaseOrder;
 use super::pricing::ComparisonOrder;
 use super::token::TenantOrder;
 
-/// Declares a type of options. `name: Type => field;` is stored as that member of [`Fields`]; `name: Type;` is for the API to read.
+/// Declares a type of options.
+///
+/// `name: Type => field;` is copied to that field of [`Fields`], the extension fields of the Raft command.
+/// `name: Type;` is not copied: the API handler interprets it.
 macro_rules! options {
     ($(#[$doc:meta])* $visibility:vis struct $options:ident {
         $($(#[$meta:meta])* $name:ident: $kind:ty $(=> $field:ident)?;)*
@@ -28,7 +32,7 @@ macro_rules! options {
             $($(#[$meta])* #[serde(skip_serializing_if = "Option::is_none")] $visibility $name: Option<$kind>,)*
         }
 
-        #[allow(unused_mut, unused_variables, reason = "the type may have no members")]
+        #[allow(unused_mut, unused_variables, reason = "the type may have no fields")]
         impl Options for $options {
             fn fields(&self) -> Fields {
                 let mut fields = Fields::default();
@@ -51,29 +55,32 @@ macro_rules! options {
 }
 
 options! {
-    /// The options of a lease that [`LeaseOrder`] lacks. Start from the default, which sets none, and assign members.
+    /// The options of a lease that [`LeaseOrder`] lacks. Start from the default, which sets none, and assign fields.
     pub struct LeaseOptions {
-        /// Runs this program in place of the image's `ENTRYPOINT`, with `command` as its arguments; if it is empty, runs `command`.
-        /// Either runs as the image's `USER` in its `WORKDIR`.
+        /// Runs this program in place of the image's `ENTRYPOINT`, with `command` as its arguments; if it is empty,
+        /// runs `command`. Either runs as the image's `USER` in its `WORKDIR`.
         entrypoint: String => entrypoint;
         /// Passes `command` to the image's `ENTRYPOINT`, in place of its `CMD`.
         image_args: bool => image_args;
-        /// Those of the outputs whose paths are relative to `/workspace`, and not to the image's `WORKDIR`.
+        /// Lists the paths in the job's `outputs` that are relative to `/workspace` instead of the image's `WORKDIR`.
         workspace_outputs: Vec<String> => workspace_outputs;
-        /// Restarts a job that shows no progress for this long, or ends it as failed if it has no retries left.
+        /// Restarts a job that has had no output, no checkpoint and flat, low GPU power for this long, or ends it as
+        /// failed if it has no retries left.
         stall_ms: u64 => stall_ms;
-        /// Keeps the lease frozen until a node has been unreachable for this long, before it fails over. The default is 14,000 on
-        /// several nodes and 0 on one. At most 14,000 for spot, and 0 for a service or with isolation `stop`.
+        /// How long the lease waits, with its workload paused, for an unreachable node before it fails over. The
+        /// default is 14,000 ms for a multi-node lease and 0 for a single-node lease. The maximum is 5 minutes, but
+        /// 14,000 ms for spot, and 0 for a service or with isolation `stop`.
         failover_after_ms: u64 => failover_after_ms;
         /// Charges nothing for its GPU time. Only an operator may set this, and the lease cannot be spot or be renewed.
         unbilled: bool => unbilled;
         /// Runs in a private copy of this workspace's current files, in its image.
         from_workspace: holdfast_proto::id::Name;
-        /// Ports of rank 0 that get private links.
+        /// HTTP ports of rank 0 that each get a private link: a URL that requires sign-in.
         ports: Vec<u16>;
-        /// Ports of rank 0 that get links which need no sign-in.
+        /// HTTP ports of rank 0 that each get a public link: a URL that requires no sign-in.
         public_ports: Vec<u16>;
-        /// Templates to run beside the command, each with a link. If unset, a workspace gets the defaults of its catalog image.
+        /// Predefined programs, such as Jupyter or TensorBoard, to run beside the command, each with a link. If unset,
+        /// a workspace gets the defaults of its catalog image.
         templates: Vec<holdfast_proto::id::Name>;
         /// Sends its owner an email when it ends.
         notify: bool => notify;
@@ -81,11 +88,12 @@ options! {
         array: String;
         /// Makes it an array with a task for each combination of these variables.
         matrix: Vec<holdfast_proto::array::MatrixAxis>;
-        /// Waits until these leases or arrays have succeeded, and then for quota.
+        /// Waits until these leases or arrays have succeeded, and then until enough quota is free.
         after: Vec<holdfast_proto::id::LeaseId> => after;
-        /// Waits until these leases or arrays have ended, and then for quota.
+        /// Waits until these leases or arrays have ended, and then until enough quota is free.
         after_any: Vec<holdfast_proto::id::LeaseId> => after_any;
-        /// Saved outputs to read. Each source must succeed, unless it is in `after_any`.
+        /// Outputs of other leases or arrays to copy into the working directory before the start. Each source must
+        /// succeed, unless it is in `after_any`.
         lease_inputs: Vec<holdfast_proto::gate::LeaseInput> => lease_inputs;
         /// Waits while the quota is in use, instead of being rejected.
         wait_for_quota: bool => wait_for_quota;
@@ -95,7 +103,8 @@ options! {
 options! {
     /// The options of a tenant that [`TenantOrder`] lacks. What is left out stays as it is.
     pub struct TenantOptions {
-        /// Its storage quota in bytes; 9007199254740991 for none. By default a sandboxed tenant has 4 TiB, and a trusted one none.
+        /// Its storage quota in bytes; 9007199254740991 means unlimited. The default is 4 TiB for a sandboxed tenant,
+        /// and unlimited for a trusted one.
         storage_bytes_max: u64 => storage_bytes_max;
         /// It may lease fractional GPUs, which is the default.
         fractions: bool => fractions;
@@ -103,7 +112,7 @@ options! {
 }
 
 options! {
-    /// The options of a comparison that [`ComparisonOrder`] lacks.
+    /// The options of a price comparison across GPU models and plans that [`ComparisonOrder`] lacks.
     pub struct ComparisonOptions {
         /// CPU for each GPU, in thousandths of a core.
         cpu_milli_per_device: u32;
@@ -121,7 +130,7 @@ options! {
 }
 
 options! {
-    /// The options of a service that its order and its update lack. What is left out stays as it is.
+    /// The options of a service that its create and update requests lack. What is left out stays as it is.
     pub struct ServiceRequestOptions {
         /// The origins whose pages may call it, such as `https://app.example.com`. By default `*`, which stands for any.
         origins: Vec<String>;
@@ -129,13 +138,15 @@ options! {
         scale_on: holdfast_proto::service::ScalingSignal;
         /// The time to the first byte that scaling on latency aims for.
         latency_goal_ms: u64;
-        /// How long a new revision must serve requests before it is trusted: by default 10 minutes, and 0 for no probation.
+        /// A new revision that keeps failing is rolled back until it has served requests for this long without a
+        /// failure. The default is 10 minutes; 0 turns this probation off.
         probation_ms: u64;
         /// Who may call it; by default `private`.
         access: holdfast_proto::service::Access;
         /// Gives each instance a network of its own, so that several on one node can listen on the same `PORT`.
         own_network: bool;
-        /// The paths at which an update mounts the newest snapshot of a volume; `/` stands for a saved image.
+        /// In an update, the mount paths whose volumes move to their newest snapshot; other mounts keep their pinned
+        /// snapshot. `/` selects the saved image that is the root filesystem.
         refresh: Vec<String>;
     }
 }
@@ -146,20 +157,20 @@ pub type TenantRequest = WithOptions<TenantOrder, TenantOptions>;
 /// The body of `POST /v1/quotes/compare`.
 pub type ComparisonRequest = WithOptions<ComparisonOrder, ComparisonOptions>;
 
-/// The body of `POST /v1/leases`, `/v1/quotes` and `/v1/previews`.
+/// The body of `POST /v1/leases`, `/v1/quotes` (its price) and `/v1/previews` (a dry run of its placement).
 pub type LeaseRequest = WithOptions<LeaseOrder, LeaseOptions>;
 
 /// The interface that the API requires of an options type.
 #[doc(hidden)]
 pub trait Options: Default {
-    /// Returns the optional fields that the command carries.
+    /// Returns the options that are copied to the Raft command's extension fields.
     fn fields(&self) -> Fields;
 
     /// Reads the map's next value if `name` is an option, and returns whether it is.
     fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error>;
 }
 
-/// A frozen request and its options, as one JSON object.
+/// A request and its options, as one JSON object.
 ///
 /// Unset options are omitted. A node that does not know an option therefore rejects only the requests that set it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -180,7 +191,7 @@ impl<R, O> WithOptions<R, O> {
     }
 }
 
-// By hand, because `flatten` would accept unknown members and lose the position of an error.
+// By hand, because `flatten` would accept unknown JSON keys and lose the position of an error.
 impl<'de, R: Deserialize<'de>, O: Options> Deserialize<'de> for WithOptions<R, O> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(RequestVisitor(PhantomData))
@@ -203,7 +214,7 @@ impl<'de, R: Deserialize<'de>, O: Options> Visitor<'de> for RequestVisitor<R, O>
     }
 }
 
-/// A map that diverts the options, and yields the other members.
+/// A map that diverts the options, and yields the other JSON keys.
 struct WithoutOptions<'a, A, O>(A, &'a mut O);
 
 impl<'de, A: MapAccess<'de>, O: Options> MapAccess<'de> for WithoutOptions<'_, A, O> {
