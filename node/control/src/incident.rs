@@ -20,7 +20,7 @@ use holdfast_proto::version::RESILIENCE;
 use holdfast_storage::machine::State;
 use tokio::task::JoinSet;
 
-use self::contact::{Contact, Observation};
+use self::contact::{ConnectivityLog, Observation};
 use self::unrenewed::{AdoptedWorkloads, Stall};
 use crate::context::{NodeLeaseDriver, Shared};
 
@@ -116,11 +116,11 @@ async fn follow_events(shared: Shared) -> Option<()> {
 }
 
 async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: Weak<Worker>) -> Option<()> {
-    let mut contact = Contact::default();
+    let mut connectivity = ConnectivityLog::default();
     let (mut stall, mut adopted) = (Stall::default(), AdoptedWorkloads::new(worker.upgrade()?.live_runs()));
     loop {
         let (now_ms, leadership) = (shared.clock.boot_ms(), shared.replica.leadership());
-        let (is_renewed, deadline_ms) = driver
+        let (is_renewed, node_lease_expiry_ms) = driver
             .upgrade()
             .map(|driver| (driver.has_valid_lease(), driver.deadline_ms()))?;
         let is_leader_reachable = shared
@@ -138,14 +138,16 @@ async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: W
             now_ms,
             leader: leadership.leader.map(|leader| (leader, leadership.term)),
             has_quorum: is_renewed || (is_leader_reachable && stalled_ms.is_none()),
-            deadline_ms,
+            node_lease_expiry_ms,
             leases: workloads.iter().map(|workload| workload.lease).collect(),
         };
-        contact
+        connectivity
             .lines(&(shared.state)(), &observation)
             .iter()
             .for_each(Line::log);
-        let left_ms = deadline_ms.filter(|_| is_renewed).map(|ms| ms.saturating_sub(now_ms));
+        let left_ms = node_lease_expiry_ms
+            .filter(|_| is_renewed)
+            .map(|ms| ms.saturating_sub(now_ms));
         let pause = Duration::from_millis(left_ms.map_or(RECHECK_MS, |ms| ms.clamp(1, NODE_TTL_MS)));
         let _ = tokio::time::timeout(pause, shared.replica.changed(leadership)).await;
     }

@@ -1,4 +1,7 @@
 //! Log lines for changes of this node's leader, quorum and node lease.
+//!
+//! The node lease is the node's liveness lease, which it keeps renewing. A [`LeaseId`] is unrelated: it names a
+//! tenant's job.
 
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::Isolation;
@@ -16,15 +19,15 @@ pub(super) struct Observation {
     /// The last known leader and its term. Without a quorum it may be long gone.
     pub(super) leader: Option<(NodeId, u64)>,
     pub(super) has_quorum: bool,
-    /// The supervisors' deadline; `None` before the first renewal.
-    pub(super) deadline_ms: Option<u64>,
-    /// The leases with a workload on this node.
+    /// When the node lease expires; `None` before the first renewal.
+    pub(super) node_lease_expiry_ms: Option<u64>,
+    /// The tenants' leases with a workload on this node.
     pub(super) leases: Vec<LeaseId>,
 }
 
 /// The conditions that have already been logged.
 #[derive(Default)]
-pub(super) struct Contact {
+pub(super) struct ConnectivityLog {
     leader: Option<(NodeId, u64)>,
     no_quorum_since_ms: Option<u64>,
     /// Whether the missing quorum was logged as a fault; `None` if it was not logged.
@@ -32,7 +35,7 @@ pub(super) struct Contact {
     expired_ms: Option<u64>,
 }
 
-impl Contact {
+impl ConnectivityLog {
     pub(super) fn lines(&mut self, state: &State, observation: &Observation) -> Vec<Line> {
         let quorum = match observation.has_quorum {
             true => self.leader(state, observation),
@@ -43,7 +46,9 @@ impl Contact {
 
     fn leader(&mut self, state: &State, observation: &Observation) -> Option<Line> {
         // A node that is joining does not know the leader's label yet.
-        let (leader, term) = observation.leader.filter(|_| observation.deadline_ms.is_some())?;
+        let (leader, term) = observation
+            .leader
+            .filter(|_| observation.node_lease_expiry_ms.is_some())?;
         let (before, name) = (self.leader.replace((leader, term)), label(state, leader));
         self.no_quorum_since_ms = None;
         let text = match (before, self.no_quorum_is_fault.take()) {
@@ -59,7 +64,9 @@ impl Contact {
         let is_starting = self.leader.is_none();
         let is_expected = is_starting || self.no_quorum_is_fault.is_some() || state.is_quorum_stopping();
         let is_fault = !is_expected || waited_ms > NODE_QUIET_MS_MAX;
-        if (is_starting && waited_ms < START_MS) || self.no_quorum_is_fault >= Some(is_fault) {
+        // `None < Some(false) < Some(true)`, so an outage is logged again only when it escalates to a fault.
+        let is_already_logged = self.no_quorum_is_fault >= Some(is_fault);
+        if (is_starting && waited_ms < START_MS) || is_already_logged {
             return None;
         }
         self.no_quorum_is_fault = Some(is_fault);
@@ -73,13 +80,13 @@ impl Contact {
     }
 
     fn node_lease(&mut self, state: &State, observation: &Observation) -> Option<Line> {
-        let deadline_ms = observation.deadline_ms?;
-        let is_fault = deadline_ms <= observation.now_ms;
+        let node_lease_expiry_ms = observation.node_lease_expiry_ms?;
+        let is_fault = node_lease_expiry_ms <= observation.now_ms;
         let text = if !is_fault {
             let lapse = Span(observation.now_ms - self.expired_ms.take()?);
             format!("this node's lease was renewed after {lapse}; frozen workloads thaw unless they have moved")
         } else if self.expired_ms.is_none() && !observation.leases.is_empty() {
-            self.expired_ms = Some(deadline_ms);
+            self.expired_ms = Some(node_lease_expiry_ms);
             let effect = |id: &LeaseId| match state.leases.get(id).map(|lease| lease.requested.terms.isolation) {
                 Some(Isolation::Keep) => format!("{id} keeps running"),
                 Some(Isolation::Stop) => format!("{id} is stopped"),
@@ -105,16 +112,16 @@ mod tests {
     type Step = (u64, Option<u64>, Option<u64>, &'static [(bool, &'static str)]);
 
     fn check_steps(steps: &[Step]) {
-        let mut contact = Contact::default();
+        let mut connectivity = ConnectivityLog::default();
         for (second, term, deadline, expected) in steps {
             let observation = Observation {
                 now_ms: second * 1_000,
                 leader: Some((NodeId(1), term.unwrap_or(0))),
                 has_quorum: term.is_some(),
-                deadline_ms: deadline.map(|second| second * 1_000),
+                node_lease_expiry_ms: deadline.map(|second| second * 1_000),
                 leases: vec![LeaseId::from_index(7)],
             };
-            let lines = contact.lines(&State::default(), &observation);
+            let lines = connectivity.lines(&State::default(), &observation);
             assert_eq!(lines.len(), expected.len(), "at {second} s: {lines:?}");
             for (line, (is_fault, text)) in lines.iter().zip(*expected) {
                 assert!(line.is_fault == *is_fault && line.text.contains(text), "{line:?}");
