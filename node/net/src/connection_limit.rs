@@ -1,7 +1,7 @@
 //! Limits concurrent connections from untrusted clients.
 //!
 //! Each costs a file descriptor, a handshake and memory before it authenticates. One source may hold at most half of
-//! the permits, so it cannot lock others out.
+//! the permits, rounded up, so it cannot lock others out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -35,11 +35,12 @@ named! {
         pub is_admin: bool,
         /// They can sign in only while an operator's rule maps their group to the tenant.
         pub is_mapped: bool,
-        /// Maximum GPUs in their leases, including those that wait.
+        /// Maximum GPUs in their leases, including pending leases.
         pub devices_max: Option<u32>,
         /// Their latest sign-in.
         pub signed_in: Option<Timestamp>,
-        /// Hashes of the issuer and of the account that signed in, so that an address which passes to another person gives no access.
+        /// Hashes of the OIDC issuer and of the user's account at that identity provider, so that an email address
+        /// that is reassigned to another person gives no access.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub subject: Option<(String, String)>,
     }
@@ -77,7 +78,7 @@ pub fn personal_secret(name: &str, user: &str) -> String {
     format!("{name}/{user}")
 }
 
-/// Splits a secret's stored name into its variable and its member.
+/// Splits a secret's stored name into its environment variable's name and the member who owns it, if any.
 #[must_use]
 pub fn split_secret(stored: &str) -> (&str, Option<&str>) {
     stored

@@ -29,7 +29,7 @@ pub struct TenantMember {
     pub mapped: bool,
     /// Their latest single sign-on.
     pub signed_in_ms: Option<u64>,
-    /// GPUs in their leases, including those that wait.
+    /// GPUs in their leases, including pending leases.
     pub devices: u32,
     /// Their limit on `devices`.
     pub devices_max: Option<u32>,
@@ -62,7 +62,7 @@ pub struct MemberOrder {
     /// `member` for a new user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<MemberRole>,
-    /// The most GPUs in their leases, including those that wait.
+    /// The most GPUs in their leases, including pending leases.
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub devices_max: Option<Option<u32>>,

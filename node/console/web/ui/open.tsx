@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { useAction } from "../api/query";
 import { Failure } from "./states";
 
+/** `ticket` fetches a short-lived URL that signs the browser in. */
 export function OpenButton({ label, ticket }: { label: string; ticket: () => Promise<{ url: string }> }): JSX.Element {
   const action = useAction();
   const open = async (): Promise<void> => {

@@ -1,4 +1,4 @@
-//! Joining nodes with a reusable token, and the operator commands and metrics used afterwards.
+//! Tokens: joining nodes with one, using a tenant's, and rejecting a metrics token that tries to read events.
 
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -32,7 +32,7 @@ async fn token(cluster: &LocalCluster, flags: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn one_token_joins_its_number_of_machines_and_a_join_can_be_repeated() {
+async fn a_token_admits_nodes_up_to_its_use_limit_and_a_join_can_be_repeated() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
     let status = cluster.json(&["cluster", "status"]).await.unwrap();
