@@ -23,7 +23,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::{oneshot, watch};
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::tree::Kind;
 use crate::{failed, files, lock};
 
@@ -58,7 +58,7 @@ impl Commands {
 }
 
 pub(crate) async fn connect(
-    parts: &Arc<Parts>,
+    context: &Arc<JobContext>,
     commands: &Commands,
     lease: LeaseId,
     mut input: Receiver<Frame>,
@@ -68,8 +68,8 @@ pub(crate) async fn connect(
         .await
         .ok()
         .flatten();
-    let run = parts.blocking(move |parts| files::last_run(parts, lease)).await?;
-    let directory = parts.directory(run);
+    let run = context.blocking(move |context| files::last_run(context, lease)).await?;
+    let directory = context.directory(run);
     match first {
         Some(Frame::Control(Control::Stdin)) => match enter::stdin(&directory) {
             Ok(pipe) => {
@@ -82,12 +82,14 @@ pub(crate) async fn connect(
         },
         _ if !enter::is_running(&directory) => Err(io::Error::other(format!("the workload of {lease} has ended"))),
         Some(Frame::Control(Control::Exec { command, terminal })) if !command.is_empty() => {
-            start(parts, commands, run, command, terminal, input, &output).await
+            start(context, commands, run, command, terminal, input, &output).await
         }
-        Some(Frame::Control(Control::Ssh(request))) => ssh::serve(parts, commands, run, request, input, &output).await,
+        Some(Frame::Control(Control::Ssh(request))) => {
+            ssh::serve(context, commands, run, request, input, &output).await
+        }
         Some(Frame::Control(Control::Port(port))) => {
-            let connected = parts
-                .blocking(move |parts| match ssh::inspect(parts, run)? {
+            let connected = context
+                .blocking(move |context| match ssh::inspect(context, run)? {
                     // The host's own services share its loopback interface.
                     (_, false) if !enter::serves(&directory, port)? => {
                         Err(io::Error::other("the workload does not listen on it"))
@@ -102,8 +104,8 @@ pub(crate) async fn connect(
             )
             .await
         }
-        Some(Frame::Control(Control::Put(path))) => parts
-            .blocking(move |parts| put(parts, run, &path, input))
+        Some(Frame::Control(Control::Put(path))) => context
+            .blocking(move |context| put(context, run, &path, input))
             .await
             .map(|()| 0),
         _ => Err(io::Error::other(
@@ -114,7 +116,7 @@ pub(crate) async fn connect(
 
 /// Runs a command beside the workload.
 async fn start(
-    parts: &Arc<Parts>,
+    context: &Arc<JobContext>,
     commands: &Commands,
     run: RunKey,
     argv: Vec<String>,
@@ -123,8 +125,8 @@ async fn start(
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
     let (slot, (name, size)) = (commands.admit(run.lease)?, terminal.unzip());
-    let command = parts
-        .blocking(move |parts| enter::command(&parts.program, &parts.directory(run), name.as_deref(), &argv))
+    let command = context
+        .blocking(move |context| enter::command(&context.program, &context.directory(run), name.as_deref(), &argv))
         .await?;
     exec(command, size, slot, input, output).await
 }
@@ -276,22 +278,22 @@ async fn forward(socket: std::net::TcpStream, input: Receiver<Frame>, output: &S
 }
 
 /// Unpacks into `path` if that is a directory, and otherwise as `path`. Blocks.
-fn put(parts: &Parts, run: RunKey, path: &str, mut input: Receiver<Frame>) -> io::Result<()> {
-    let (root, rest) = files::locate(parts, run, path)?;
-    let data = stream::poll_fn(move |context| {
-        input.poll_recv(context).map(|frame| match frame {
+fn put(context: &JobContext, run: RunKey, path: &str, mut input: Receiver<Frame>) -> io::Result<()> {
+    let (root, rest) = files::locate(context, run, path)?;
+    let data = stream::poll_fn(move |cx| {
+        input.poll_recv(cx).map(|frame| match frame {
             Some(Frame::Stdin(data)) => (!data.is_empty()).then_some(Ok(data)),
             _ => Some(Err(io::Error::other("the upload was cut short"))),
         })
     });
-    let archive = SyncIoBridge::new_with_handle(StreamReader::new(data), parts.runtime.clone());
+    let archive = SyncIoBridge::new_with_handle(StreamReader::new(data), context.runtime.clone());
     let (into, top): (_, Option<&Path>) = match root.descend(&rest) {
         Ok(existing) => (existing, None),
         Err(_) if path.ends_with('/') => (root.create(&rest)?, None),
         Err(_) => (root, Some(&rest)),
     };
     // Outputs and volumes are saved when the workload ends, and would miss files that arrive later.
-    let check_running = || match enter::is_running(&parts.directory(run)) {
+    let check_running = || match enter::is_running(&context.directory(run)) {
         true => Ok(()),
         false => Err(io::Error::other(format!(
             "the workload of {} ended during the copy",
@@ -301,7 +303,7 @@ fn put(parts: &Parts, run: RunKey, path: &str, mut input: Receiver<Frame>) -> io
     into.unpack(archive, top, |entry| {
         check_running()?;
         if let Kind::File(bytes) = entry.kind {
-            parts.check_room(bytes)
+            context.check_room(bytes)
         } else {
             Ok(())
         }

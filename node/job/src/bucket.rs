@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 use self::connector::{Connector, Observations};
 pub(crate) use self::pool::in_parallel;
 pub(crate) use self::upload::{Dialect, PART_BYTES, Writer, key_name};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::lock;
 use crate::secret::Values;
 
@@ -119,8 +119,8 @@ impl Endpoint {
 
 impl Bucket {
     /// Opens a tenant's bucket.
-    pub(crate) fn open(parts: &Parts, url: &str, variables: &Values) -> io::Result<Self> {
-        Self::open_with(parts.runtime.clone(), parts.egress.clone(), url, variables)
+    pub(crate) fn open(context: &JobContext, url: &str, variables: &Values) -> io::Result<Self> {
+        Self::open_with(context.runtime.clone(), context.egress.clone(), url, variables)
     }
 
     /// Opens a bucket in the region and with the addressing style that its server requires.

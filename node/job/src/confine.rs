@@ -19,7 +19,7 @@ use rustix::process::{
 };
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
-use crate::context::{IMAGES_DIR, Parts};
+use crate::context::{IMAGES_DIR, JobContext};
 use crate::tool;
 
 /// The hidden command `holdfast confine ROLE DATA PROGRAM ARGUMENT…`, which works in its current directory.
@@ -77,23 +77,22 @@ impl Role {
 }
 
 /// A command that runs the program `name`, confined to `directory`.
-pub(crate) fn command(parts: &Parts, role: Role, name: &str, directory: &Path) -> io::Result<Command> {
+pub(crate) fn command(context: &JobContext, role: Role, name: &str, directory: &Path) -> io::Result<Command> {
     // The running binary, which a rollback may have replaced on disk with one that lacks the command.
     let mut command = tool::command("/proc/self/exe".as_ref(), directory);
     command.args([COMMAND, &role.name()]);
-    command.arg(&parts.data).arg(tool::find(name)?.canonicalize()?);
+    command.arg(&context.data).arg(tool::find(name)?.canonicalize()?);
     Ok(command)
 }
 
 /// Whether the program `name` starts under confinement on this node.
-pub(crate) fn trial(parts: &Parts, role: Role, name: &str) -> io::Result<()> {
+pub(crate) fn trial(context: &JobContext, role: Role, name: &str) -> io::Result<()> {
     let directory = tempfile::Builder::new()
         .prefix(".trial-")
-        .tempdir_in(parts.runs.join(IMAGES_DIR))?;
-    tool::run(
-        command(parts, role, name, directory.path())?.arg("--version"),
-        || Ok(()),
-    )
+        .tempdir_in(context.runs.join(IMAGES_DIR))?;
+    tool::run(command(context, role, name, directory.path())?.arg("--version"), || {
+        Ok(())
+    })
     .map(drop)
 }
 

@@ -59,8 +59,8 @@ impl Default for Config {
     }
 }
 
-/// The dependencies of [`crate::Jobs`].
-pub struct Parts {
+/// The node's shared dependencies for [`crate::Jobs`].
+pub struct JobContext {
     /// This node.
     pub node: NodeId,
     /// Identifies this run of the daemon.
@@ -97,7 +97,7 @@ pub struct Parts {
     pub runs: PathBuf,
 }
 
-/// The subset of [`Parts`] that starts a container, which `holdfast doctor` has too.
+/// The subset of [`JobContext`] that starts a container, which `holdfast doctor` has too.
 pub(crate) struct Host<'a> {
     pub(crate) config: &'a Config,
     pub(crate) clock: &'a dyn Clock,
@@ -136,7 +136,7 @@ pub(crate) const PUBLIC_DIR: &str = "public";
 /// Held while an image or a cache is pinned or evicted.
 pub(crate) static EVICTION: Mutex<()> = Mutex::new(());
 
-impl Parts {
+impl JobContext {
     pub(crate) fn host(&self) -> Host<'_> {
         Host {
             config: &self.config,
@@ -189,8 +189,8 @@ impl Parts {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
-        let parts = self.clone();
-        match self.runtime.spawn_blocking(move || work(&parts)).await {
+        let context = self.clone();
+        match self.runtime.spawn_blocking(move || work(&context)).await {
             Ok(done) => done,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // The runtime is shutting down and will drop this task.

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::cdi::generate::{TOOLKIT, generate};
 use crate::cdi::{Edits, Specs};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::{lock, tool};
 
 /// The node's own spec, in the data directory.
@@ -95,15 +95,15 @@ impl Devices {
     }
 
     /// The node's container support. Waits for the daemon's first probe; `None` if the daemon stops before that.
-    pub(crate) fn containers(&self, parts: &Parts) -> Option<Containers> {
+    pub(crate) fn containers(&self, context: &JobContext) -> Option<Containers> {
         let mut host = self.host.clone();
         let probed = host.wait_for(|report| report.containers.is_some());
-        let report = parts.runtime.block_on(probed).ok()?;
+        let report = context.runtime.block_on(probed).ok()?;
         report.containers.clone()
     }
 
     /// Verifies the node's own spec, after generating it if the layout has changed or it does not match.
-    pub(crate) fn refresh(&self, parts: &Parts, host: &HostReport) -> io::Result<GpuEdits> {
+    pub(crate) fn refresh(&self, context: &JobContext, host: &HostReport) -> io::Result<GpuEdits> {
         let toolkit = tool::find(TOOLKIT).unwrap_or_default();
         let layout = Layout {
             driver: host.driver_version.clone(),
@@ -113,17 +113,17 @@ impl Devices {
         if layout.gpus.is_empty() {
             return Ok(GpuEdits::new());
         }
-        let (mut last, directory) = (lock(&self.generation), parts.data.join(CDI_DIR));
+        let (mut last, directory) = (lock(&self.generation), context.data.join(CDI_DIR));
         let read = || verify(&Specs::load(std::slice::from_ref(&directory)), host);
         let problem = |found: &io::Result<_>| found.as_ref().err().map(ToString::to_string);
-        let (found, is_recent) = (read(), parts.clock.boot_ms() < last.ended_ms + REGENERATE_MS);
+        let (found, is_recent) = (read(), context.clock.boot_ms() < last.ended_ms + REGENERATE_MS);
         if last.layout == layout && (found.is_ok() || (is_recent && last.problem == problem(&found))) {
             return found;
         }
-        let failure = generate(&directory, &*parts.clock, GENERATE_TIMEOUT_MS)
+        let failure = generate(&directory, &*context.clock, GENERATE_TIMEOUT_MS)
             .err()
             .map(|error| error.to_string());
-        let (found, ended_ms) = (read(), parts.clock.boot_ms());
+        let (found, ended_ms) = (read(), context.clock.boot_ms());
         *last = Generation {
             layout,
             ended_ms,
@@ -141,15 +141,15 @@ impl Devices {
     }
 
     /// Returns the verified edits of some of this node's devices.
-    fn edits(&self, parts: &Parts, host: &HostReport, specs: &Specs, devices: &[DeviceId]) -> io::Result<Edits> {
+    fn edits(&self, context: &JobContext, host: &HostReport, specs: &Specs, devices: &[DeviceId]) -> io::Result<Edits> {
         let installed = verify(specs, host);
         self.log_ignored(specs.ignored(installed.as_ref().err()));
         let gpus = installed.or_else(|operator_error| {
-            let own = self.refresh(parts, host);
+            let own = self.refresh(context, host);
             own.map_err(|own| explain(operator_error, own, lock(&self.generation).failure.as_deref()))
         })?;
-        let (state, mut edits) = ((parts.state)(), Edits::default());
-        let inventory = state.nodes.get(&parts.node).and_then(|node| node.inventory.as_ref());
+        let (state, mut edits) = ((context.state)(), Edits::default());
+        let inventory = state.nodes.get(&context.node).and_then(|node| node.inventory.as_ref());
         for id in devices {
             if let Some(more) = gpus.get(id) {
                 edits.add(more);
@@ -174,27 +174,27 @@ impl Devices {
     }
 
     /// Returns the edits of all devices, and those of the RDMA adapters.
-    pub(crate) fn of_node(&self, parts: &Parts, host: &HostReport) -> (io::Result<Edits>, io::Result<Edits>) {
-        let (state, specs) = ((parts.state)(), Specs::load(&parts.config.cdi_directories));
-        let inventory = state.nodes.get(&parts.node).and_then(|node| node.inventory.as_ref());
+    pub(crate) fn of_node(&self, context: &JobContext, host: &HostReport) -> (io::Result<Edits>, io::Result<Edits>) {
+        let (state, specs) = ((context.state)(), Specs::load(&context.config.cdi_directories));
+        let inventory = state.nodes.get(&context.node).and_then(|node| node.inventory.as_ref());
         let known = inventory
             .iter()
             .flat_map(|known| &known.devices)
             .map(|device| device.id);
         let others = known.filter(|id| state.gpu_details(*id).is_none());
         let all: Vec<_> = listed(host).map(|gpu| gpu.id).chain(others).collect();
-        (self.edits(parts, host, &specs, &all), rdma::edits(host, &specs))
+        (self.edits(context, host, &specs, &all), rdma::edits(host, &specs))
     }
 
     /// Returns the container edits for a launch. An error counts against the node.
-    pub(crate) fn of_run(&self, parts: &Parts, devices: &[DeviceId], has_rdma: bool) -> io::Result<Edits> {
+    pub(crate) fn of_run(&self, context: &JobContext, devices: &[DeviceId], has_rdma: bool) -> io::Result<Edits> {
         if devices.is_empty() {
             return Ok(Edits::default());
         }
         let host = self.host.borrow().clone();
-        let specs = Specs::load(&parts.config.cdi_directories);
+        let specs = Specs::load(&context.config.cdi_directories);
         let misconfigured = |error| io::Error::new(tool::NODE_FAULT, error);
-        let mut edits = self.edits(parts, &host, &specs, devices).map_err(misconfigured)?;
+        let mut edits = self.edits(context, &host, &specs, devices).map_err(misconfigured)?;
         if has_rdma {
             edits.add(&rdma::edits(&host, &specs).map_err(misconfigured)?);
         }

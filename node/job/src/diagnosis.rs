@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cdi::generate::generate;
 use crate::cdi::{Edits, Specs};
-use crate::context::{Config, Host, Parts, TRIAL_TIMEOUT_MS, printable};
+use crate::context::{Config, Host, JobContext, TRIAL_TIMEOUT_MS, printable};
 use crate::devices::{self, CDI_DIR};
 use crate::trial::{self, Trial};
 use crate::{failed, tool};
@@ -38,19 +38,19 @@ impl Status {
     }
 }
 
-pub(crate) fn record(parts: &Parts, host: &HostReport, found: &Containers) {
-    let before = Status::read(&parts.data);
+pub(crate) fn record(context: &JobContext, host: &HostReport, found: &Containers) {
+    let before = Status::read(&context.data);
     let works = found.sandbox_problem.is_none() || found.image_problem.is_none();
     let has_gpus = devices::listed(host).next().is_some();
     let status = Status {
         has_worked: before.has_worked || (works && has_gpus),
         has_run_images: before.has_run_images || (found.image_problem.is_none() && has_gpus),
         problem: found.sandbox_problem.clone().or(found.image_problem.clone()),
-        cdi_directories: Some(parts.config.cdi_directories.clone()),
+        cdi_directories: Some(context.config.cdi_directories.clone()),
     };
     if status != before {
         // The next probe tries again.
-        let _ = record::write_atomic(&parts.data, STATUS_FILE, &status);
+        let _ = record::write_atomic(&context.data, STATUS_FILE, &status);
     }
 }
 

@@ -19,7 +19,7 @@ use holdfast_proto::version;
 use holdfast_storage::machine::download::source_id;
 use serde::de::DeserializeOwned;
 
-use crate::context::{Parts, size};
+use crate::context::{JobContext, size};
 use crate::download_cache::{self, Key, Status};
 use crate::preparation::Preparation;
 use crate::scratch::{self, Disk};
@@ -92,8 +92,8 @@ pub(crate) fn obtain<S: Source>(
     version: Option<&str>,
     source: &S,
 ) -> io::Result<()> {
-    let parts = preparation.parts;
-    let Some(version) = version.filter(|_| (parts.state)().cluster.level >= version::ACCOUNTING) else {
+    let context = preparation.context;
+    let Some(version) = version.filter(|_| (context.state)().cluster.level >= version::ACCOUNTING) else {
         return source.download(&|_| Ok(())).map(drop);
     };
     // A cached copy bypasses the origin's access check. For an image, the API has already checked with the owner's
@@ -110,7 +110,7 @@ pub(crate) fn obtain<S: Source>(
     };
     let mut download = Download {
         preparation,
-        parts,
+        context,
         name,
         key,
         source,
@@ -119,7 +119,7 @@ pub(crate) fn obtain<S: Source>(
     };
     let mut has_waited = false;
     let is_first = loop {
-        match download_cache::begin(parts, &download.key) {
+        match download_cache::begin(context, &download.key) {
             Some(progress) => {
                 download.progress = progress;
                 break !has_waited;
@@ -128,17 +128,17 @@ pub(crate) fn obtain<S: Source>(
         }
         has_waited = true;
     };
-    let cached = download_cache::find(parts, &download.key);
+    let cached = download_cache::find(context, &download.key);
     // Release the node's claim on this download. Runs that read the local copy, or have already waited once, proceed in
     // parallel.
     if cached.is_some() || !is_first {
         download.progress = Arc::default();
     }
     if let Some(copy) = cached {
-        let bundle = parts
+        let bundle = context
             .engine
             .read_cache(preparation.run.lease, &copy.chunks, copy.record.shard.clone());
-        if download.copy(parts.runtime.block_on(bundle))?.is_some() {
+        if download.copy(context.runtime.block_on(bundle))?.is_some() {
             return Ok(());
         }
         copy.delete();
@@ -153,7 +153,7 @@ pub(crate) fn obtain<S: Source>(
 
 struct Download<'a, S> {
     preparation: &'a Preparation<'a>,
-    parts: &'a Parts,
+    context: &'a JobContext,
     name: &'a str,
     key: Key,
     source: &'a S,
@@ -183,14 +183,14 @@ impl<S: Source> Download<'_, S> {
     /// A busy node can miss a few heartbeats, which is no reason for another download.
     fn is_alive(&self, node: NodeId) -> bool {
         matches!(
-            (self.parts.state)().status_of(node),
+            (self.context.state)().status_of(node),
             NodeStatus::Ready | NodeStatus::Unreachable
         )
     }
 
     /// Sends a request. Returns `None` if it fails, or as soon as the node is marked lost.
     async fn call<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Option<T> {
-        let mut call = std::pin::pin!(voter::call(self.parts, node, 0, &request));
+        let mut call = std::pin::pin!(voter::call(self.context, node, 0, &request));
         while self.is_alive(node) {
             if let Ok(response) = tokio::time::timeout(POLL, &mut call).await {
                 return serde_json::from_value(response.ok()?).ok();
@@ -202,7 +202,7 @@ impl<S: Source> Download<'_, S> {
     /// Whether to accept a node's copy, which cannot be verified against the origin. A worker is trusted only for
     /// tenants whose leases it runs, and could tamper with anyway.
     fn trusts(&self, node: NodeId) -> bool {
-        let state = (self.parts.state)();
+        let state = (self.context.state)();
         let own = state
             .leases
             .values()
@@ -220,7 +220,7 @@ impl<S: Source> Download<'_, S> {
 
     /// Returns the bundle with the other nodes that have it.
     fn holders(&self) -> Option<Shard> {
-        let (state, own) = ((self.parts.state)(), self.parts.node);
+        let (state, own) = ((self.context.state)(), self.context.node);
         let zone = |node| state.nodes.get(&node).map(|node| &node.spec.zone);
         let mut nodes: Vec<_> = state
             .download_holders(&self.key.source_id)
@@ -231,7 +231,7 @@ impl<S: Source> Download<'_, S> {
         nodes.sort_by_key(|node| (zone(*node) != zone(own), node.0 ^ own.0));
         nodes.chunks(HOLDERS_MAX).find_map(|nodes| {
             let responses = self
-                .parts
+                .context
                 .runtime
                 .block_on(join_all(nodes.iter().map(|node| self.status(*node))));
             let mut shards = responses.into_iter().filter_map(|status| match status {
@@ -250,11 +250,11 @@ impl<S: Source> Download<'_, S> {
 
     /// Has the first voter that responds elect a downloader. `None` if this node is to download.
     fn elect(&self, failed: &[NodeId]) -> Option<NodeId> {
-        let (voters, own) = ((self.parts.state)().cluster.voters.clone(), self.parts.node);
+        let (voters, own) = ((self.context.state)().cluster.voters.clone(), self.context.node);
         let elected = voters.into_iter().find_map(|voter| match voter == own {
             true => Some(download_cache::elect(self.key.clone(), own, failed)),
             false => self
-                .parts
+                .context
                 .runtime
                 .block_on(self.call(voter, Request::Elect(self.key.clone(), failed.to_vec()))),
         });
@@ -264,12 +264,12 @@ impl<S: Source> Download<'_, S> {
     fn wait_for(&self, node: NodeId, window_ms: u64) -> io::Result<Outcome> {
         let mut window = None;
         loop {
-            let bytes = match self.parts.runtime.block_on(self.status(node)) {
+            let bytes = match self.context.runtime.block_on(self.status(node)) {
                 Some(Status::Cached(shard)) => return Ok(Outcome::Cached(shard)),
                 Some(Status::Active(bytes)) => bytes,
                 _ => return Ok(window.map_or(Outcome::Outdated, |_| Outcome::Failed)),
             };
-            let now_ms = self.parts.clock.boot_ms();
+            let now_ms = self.context.clock.boot_ms();
             let (before, since_ms) = *window.get_or_insert((bytes, now_ms));
             if bytes.abs_diff(before) >= SLOWEST_BYTES_PER_MS * window_ms {
                 window = Some((bytes, now_ms));
@@ -286,7 +286,7 @@ impl<S: Source> Download<'_, S> {
         loop {
             let cached = self.holders();
             // Nobody should wait for a node that has no room for both the files and their copy.
-            let has_room = scratch::could_cache(self.parts, self.source.bytes().saturating_mul(2));
+            let has_room = scratch::could_cache(self.context, self.source.bytes().saturating_mul(2));
             if cached.is_some() || failures == FAILURES_MAX || !has_room {
                 return Ok(cached);
             }
@@ -305,13 +305,13 @@ impl<S: Source> Download<'_, S> {
 
     /// Gets the files from other nodes or the origin, and lists them if they may be cached.
     fn fetch(&self) -> io::Result<Option<Vec<Entry>>> {
-        let parts = self.parts;
+        let context = self.context;
         loop {
             if let Some(shard) = self.locate()? {
-                let bundle = parts
+                let bundle = context
                     .engine
                     .read_bundle(self.preparation.run.lease, &self.key.tenant, shard.clone());
-                match self.copy(parts.runtime.block_on(bundle))? {
+                match self.copy(context.runtime.block_on(bundle))? {
                     None => {
                         // Exclude only live holders: a lost node may return with an intact copy.
                         let present = shard.holders.into_iter().filter(|node| self.is_alive(*node));
@@ -322,14 +322,14 @@ impl<S: Source> Download<'_, S> {
                 continue;
             }
             let (next_ms, peer_has_finished) = (
-                Cell::new(parts.clock.boot_ms() + CHECK_PEERS_EVERY_MS),
+                Cell::new(context.clock.boot_ms() + CHECK_PEERS_EVERY_MS),
                 Cell::new(false),
             );
             let downloaded = self.source.download(&|bytes| {
                 self.progress.store(bytes, Relaxed);
-                if !peer_has_finished.get() && parts.clock.boot_ms() >= next_ms.get() {
+                if !peer_has_finished.get() && context.clock.boot_ms() >= next_ms.get() {
                     peer_has_finished.set(self.holders().is_some());
-                    next_ms.set(parts.clock.boot_ms() + CHECK_PEERS_EVERY_MS);
+                    next_ms.set(context.clock.boot_ms() + CHECK_PEERS_EVERY_MS);
                 }
                 match peer_has_finished.get() {
                     true => Err(io::Error::other("another node has finished first")),
@@ -357,8 +357,8 @@ impl<S: Source> Download<'_, S> {
                 .progress(|| format!("Copying {}: {} of {}", self.name, size(done.get()), size(total)));
             self.advance(bytes)
         };
-        let modified_s = self.parts.clock.wall_ms() / 1_000;
-        let copied = upload::read(self.parts, bundle, |entry, content| {
+        let modified_s = self.context.clock.wall_ms() / 1_000;
+        let copied = upload::read(self.context, bundle, |entry, content| {
             self.source
                 .write(Entry { modified_s, ..entry }, &mut metered(content, step))
         });
@@ -381,17 +381,19 @@ impl<S: Source> Download<'_, S> {
 
     /// Caches the files, before a workload can change them. They replace other versions of the source.
     fn add_to_cache(&self, entries: &[Entry]) -> io::Result<()> {
-        let (parts, key) = (self.parts, &self.key);
-        if download_cache::find(parts, key).is_some() {
+        let (context, key) = (self.context, &self.key);
+        if download_cache::find(context, key).is_some() {
             return Ok(());
         }
-        download_cache::delete(parts, |old| old.tenant == key.tenant && old.source_id == key.source_id);
-        scratch::admit_download(parts, entries.iter().map(bytes_of).sum())?;
-        let step = |bytes| match Disk::of(parts).can_cache(bytes) {
+        download_cache::delete(context, |old| {
+            old.tenant == key.tenant && old.source_id == key.source_id
+        });
+        scratch::admit_download(context, entries.iter().map(bytes_of).sum())?;
+        let step = |bytes| match Disk::of(context).can_cache(bytes) {
             true => self.advance(bytes),
             false => Err(io::ErrorKind::StorageFull.into()),
         };
-        download_cache::insert(parts, key, |mut writer| {
+        download_cache::insert(context, key, |mut writer| {
             let mut stored = Vec::new();
             for entry in entries {
                 let chunks = match entry.kind {

@@ -22,7 +22,7 @@ use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
 use serde::{Deserialize, Serialize};
 
-use crate::context::{DOWNLOADS_DIR, Parts};
+use crate::context::{DOWNLOADS_DIR, JobContext};
 use crate::lock;
 
 const RECORD_FILE: &str = "download.json";
@@ -85,61 +85,65 @@ impl CachedDownload {
     }
 }
 
-fn copies(parts: &Parts) -> Vec<Arc<CachedDownload>> {
+fn copies(context: &JobContext) -> Vec<Arc<CachedDownload>> {
     let mut all = lock(&COPIES);
     all.retain(|copy| copy.directory.join(RECORD_FILE).exists());
     all.iter()
-        .filter(|copy| copy.directory.starts_with(&parts.runs))
+        .filter(|copy| copy.directory.starts_with(&context.runs))
         .cloned()
         .collect()
 }
 
 /// The size of all copies.
-pub(crate) fn bytes(parts: &Parts) -> u64 {
-    copies(parts).iter().map(|copy| copy.record.shard.bytes).sum()
+pub(crate) fn bytes(context: &JobContext) -> u64 {
+    copies(context).iter().map(|copy| copy.record.shard.bytes).sum()
 }
 
-fn touch(parts: &Parts, directory: &Path) -> io::Result<()> {
-    File::open(directory)?.set_modified(UNIX_EPOCH + Duration::from_millis(parts.clock.wall_ms()))
+fn touch(context: &JobContext, directory: &Path) -> io::Result<()> {
+    File::open(directory)?.set_modified(UNIX_EPOCH + Duration::from_millis(context.clock.wall_ms()))
 }
 
 /// Returns a copy, and marks it as recently used.
-pub(crate) fn find(parts: &Parts, key: &Key) -> Option<Arc<CachedDownload>> {
-    copies(parts)
+pub(crate) fn find(context: &JobContext, key: &Key) -> Option<Arc<CachedDownload>> {
+    copies(context)
         .into_iter()
-        .find(|copy| copy.record.key == *key && touch(parts, &copy.directory).is_ok())
+        .find(|copy| copy.record.key == *key && touch(context, &copy.directory).is_ok())
 }
 
 /// Deletes the copies that `is_chosen` selects.
-pub(crate) fn delete(parts: &Parts, is_chosen: impl Fn(&Key) -> bool) {
-    copies(parts)
+pub(crate) fn delete(context: &JobContext, is_chosen: impl Fn(&Key) -> bool) {
+    copies(context)
         .iter()
         .filter(|copy| is_chosen(&copy.record.key))
         .for_each(|copy| copy.delete());
 }
 
 /// Deletes a tenant's cached images if `kind` is `Images`, and otherwise its cached inputs and models.
-pub(crate) fn delete_files(parts: &Parts, tenant: &TenantId, kind: NodeFiles) {
-    delete(parts, |key| {
+pub(crate) fn delete_files(context: &JobContext, tenant: &TenantId, kind: NodeFiles) {
+    delete(context, |key| {
         key.tenant == *tenant && key.is_image == (kind == NodeFiles::Images)
     });
 }
 
 /// Adds the bundle that `fill` writes.
-pub(crate) fn insert(parts: &Parts, key: &Key, fill: impl FnOnce(Writer) -> io::Result<Shard>) -> io::Result<()> {
+pub(crate) fn insert(
+    context: &JobContext,
+    key: &Key,
+    fill: impl FnOnce(Writer) -> io::Result<Shard>,
+) -> io::Result<()> {
     let directory = tempfile::Builder::new()
         .prefix(&key.source_id)
-        .tempdir_in(parts.runs.join(DOWNLOADS_DIR))?;
-    let chunks = parts
+        .tempdir_in(context.runs.join(DOWNLOADS_DIR))?;
+    let chunks = context
         .engine
         .open_cache(&key.tenant, directory.path().to_owned())
         .map_err(io::Error::other)?;
     let record = Record {
         key: key.clone(),
-        shard: fill(parts.engine.write_cache(&chunks))?,
+        shard: fill(context.engine.write_cache(&chunks))?,
     };
     write_atomic(directory.path(), RECORD_FILE, &record)?;
-    touch(parts, directory.path())?;
+    touch(context, directory.path())?;
     lock(&COPIES).push(Arc::new(CachedDownload {
         directory: directory.keep(),
         record,
@@ -149,18 +153,18 @@ pub(crate) fn insert(parts: &Parts, key: &Key, fill: impl FnOnce(Writer) -> io::
 }
 
 /// Claims a download on this node until the returned byte counter is dropped. `None` if another run holds the claim.
-pub(crate) fn begin(parts: &Parts, key: &Key) -> Option<Arc<AtomicU64>> {
+pub(crate) fn begin(context: &JobContext, key: &Key) -> Option<Arc<AtomicU64>> {
     let (mut active, progress) = (lock(&ACTIVE), Arc::default());
     active.retain(|_, progress| progress.strong_count() > 0);
     let own = Arc::downgrade(&progress);
-    let first = active.entry((parts.node, key.clone())).or_insert_with(|| own.clone());
+    let first = active.entry((context.node, key.clone())).or_insert_with(|| own.clone());
     first.ptr_eq(&own).then_some(progress)
 }
 
-pub(crate) fn status(parts: &Parts, key: &Key) -> Status {
+pub(crate) fn status(context: &JobContext, key: &Key) -> Status {
     // In this order, a download that ends in between is not reported as absent.
-    let progress = lock(&ACTIVE).get(&(parts.node, key.clone())).and_then(Weak::upgrade);
-    match find(parts, key) {
+    let progress = lock(&ACTIVE).get(&(context.node, key.clone())).and_then(Weak::upgrade);
+    match find(context, key) {
         Some(copy) => Status::Cached(copy.record.shard.clone()),
         None => progress.map_or(Status::Absent, |bytes| Status::Active(bytes.load(Relaxed))),
     }
@@ -183,9 +187,9 @@ pub(crate) fn elect(key: Key, candidate: NodeId, failed: &[NodeId]) -> NodeId {
     node
 }
 
-fn load(parts: &Parts, directory: PathBuf) -> Option<CachedDownload> {
+fn load(context: &JobContext, directory: PathBuf) -> Option<CachedDownload> {
     let record: Record = serde_json::from_slice(&fs::read(directory.join(RECORD_FILE)).ok()?).ok()?;
-    let chunks = parts.engine.open_cache(&record.key.tenant, directory.clone()).ok()?;
+    let chunks = context.engine.open_cache(&record.key.tenant, directory.clone()).ok()?;
     Some(CachedDownload {
         directory,
         record,
@@ -194,8 +198,8 @@ fn load(parts: &Parts, directory: PathBuf) -> Option<CachedDownload> {
 }
 
 /// Deletes expired and surplus copies, and reports the rest.
-fn prune(parts: &Parts) {
-    let (state, mut all, mut counts) = ((parts.state)(), copies(parts), BTreeMap::new());
+fn prune(context: &JobContext) {
+    let (state, mut all, mut counts) = ((context.state)(), copies(context), BTreeMap::new());
     all.sort_by_cached_key(|copy| std::cmp::Reverse(copy.used_ms()));
     // Rank copies round-robin by tenant, newest first, so that one tenant cannot crowd out the others.
     let rank = |copy: Arc<CachedDownload>| {
@@ -211,35 +215,35 @@ fn prune(parts: &Parts) {
         let Record { key, shard } = &copy.record;
         // Look up the tenant's account in the billing state (`books`).
         let is_closed = state.books.account(&key.tenant).status == AccountStatus::Closed;
-        if is_closed || report.len() == CACHED_MAX || copy.used_ms() + UNUSED_MS_MAX < parts.clock.wall_ms() {
+        if is_closed || report.len() == CACHED_MAX || copy.used_ms() + UNUSED_MS_MAX < context.clock.wall_ms() {
             copy.delete();
         } else {
             report.insert(key.source_id.clone(), shard.bytes);
         }
     }
-    let reported = state.fields_of(&Entity::Node(parts.node)).downloads.iter().flatten();
+    let reported = state.fields_of(&Entity::Node(context.node)).downloads.iter().flatten();
     // Report changes, if the cluster version (`level`) supports that.
-    if state.cluster.level >= version::ACCOUNTING && reported.ne(&report) && (parts.permitted)() {
-        parts.set(Setting::Downloads(parts.node, report));
+    if state.cluster.level >= version::ACCOUNTING && reported.ne(&report) && (context.permitted)() {
+        context.set(Setting::Downloads(context.node, report));
     }
 }
 
 /// Loads the copies of earlier daemons in the background, and keeps the report current until the node ends.
-pub(crate) fn start(parts: &Arc<Parts>) -> io::Result<()> {
-    let root = parts.runs.join(DOWNLOADS_DIR);
+pub(crate) fn start(context: &Arc<JobContext>) -> io::Result<()> {
+    let root = context.runs.join(DOWNLOADS_DIR);
     fs::create_dir_all(&root)?;
     let mut earlier: Vec<_> = fs::read_dir(&root)?.flatten().map(|entry| entry.path()).collect();
-    let parts = Arc::downgrade(parts);
+    let context = Arc::downgrade(context);
     let task = move || {
-        while let Some(parts) = parts.upgrade() {
+        while let Some(context) = context.upgrade() {
             for directory in earlier.drain(..) {
-                match load(&parts, directory.clone()) {
+                match load(&context, directory.clone()) {
                     Some(copy) => lock(&COPIES).push(Arc::new(copy)),
                     None => drop(fs::remove_dir_all(directory)),
                 }
             }
-            prune(&parts);
-            drop(parts);
+            prune(&context);
+            drop(context);
             std::thread::sleep(TICK);
         }
     };

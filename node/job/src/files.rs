@@ -21,7 +21,7 @@ use holdfast_proto::id::LeaseId;
 
 pub(crate) use self::run_file::{RunFile, VisitRun};
 use crate::cache_scope;
-use crate::context::{CACHES_DIR, PUBLIC_DIR, Parts};
+use crate::context::{CACHES_DIR, JobContext, PUBLIC_DIR};
 use crate::oci;
 use crate::tree::{self, Dir, Entry, Visit, normal};
 
@@ -29,10 +29,10 @@ use crate::tree::{self, Dir, Entry, Visit, normal};
 pub(crate) const LINKS_MAX: usize = 40;
 
 /// The last run of a lease that was launched on this node.
-pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
-    let launched = |run: &RunKey| run.lease == lease && parts.directory(*run).join(CLAIM_FILE).exists();
+pub(crate) fn last_run(context: &JobContext, lease: LeaseId) -> io::Result<RunKey> {
+    let launched = |run: &RunKey| run.lease == lease && context.directory(*run).join(CLAIM_FILE).exists();
     let absent = || io::Error::new(io::ErrorKind::NotFound, format!("{lease} has no files on its node"));
-    parts.runs_on_disk().into_iter().rfind(launched).ok_or_else(absent)
+    context.runs_on_disk().into_iter().rfind(launched).ok_or_else(absent)
 }
 
 /// A trusted host directory, and a relative path below it whose components the workload controls.
@@ -65,8 +65,13 @@ fn entire_directory(directory: PathBuf) -> HostLocation {
     (directory, PathBuf::new())
 }
 
-fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -> Vec<(PathBuf, Option<HostLocation>)> {
-    let (state, directory) = ((parts.state)(), &parts.directory(run));
+fn roots_of(
+    context: &JobContext,
+    run: RunKey,
+    container: &Container,
+    layers: Layers,
+) -> Vec<(PathBuf, Option<HostLocation>)> {
+    let (state, directory) = ((context.state)(), &context.directory(run));
     // An overlay is used through its mount while that exists. Afterwards only what the workload wrote is left.
     let overlay = |mount: &str, upper: PathBuf| {
         let mounted = enter::host_path(directory, &Path::new(STAGE).join(mount)).ok();
@@ -86,9 +91,9 @@ fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -
         // Not the host's directories or read-only volumes: root would ignore their permissions.
         let volume = source
             .parent()
-            .filter(|volume| volume.starts_with(parts.runs.join(VOLUMES_DIR)));
+            .filter(|volume| volume.starts_with(context.runs.join(VOLUMES_DIR)));
         let is_own = source.starts_with(directory)
-            || (source.starts_with(parts.runs.join(CACHES_DIR))
+            || (source.starts_with(context.runs.join(CACHES_DIR))
                 && !cache_scope::is_private_cache_of_shared_lease(&state, run.lease, &source))
             || volume.is_some_and(|volume| volume.extension().is_none());
         (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then(|| entire_directory(source))
@@ -112,8 +117,8 @@ fn workspace_alias(directory: &Path, cwd: &Path) -> Option<PathBuf> {
     (!Path::new(oci::WORKSPACE).exists()).then(|| cwd.to_owned())
 }
 
-fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
-    let directory = parts.directory(run);
+fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
+    let directory = context.directory(run);
     let mut spec: Spec = record::read(&directory, record::SPEC_FILE)?.ok_or(io::ErrorKind::NotFound)?;
     let setup = Setup::load(&directory, &mut spec)?;
     let (cwd, owner, roots) = match &setup.container {
@@ -126,11 +131,11 @@ fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
             (
                 cwd,
                 container.extras()?.owner.or(uid),
-                roots_of(parts, run, container, layers),
+                roots_of(context, run, container, layers),
             )
         }
         None => {
-            let (state, work) = ((parts.state)(), directory.join(WORK_DIR));
+            let (state, work) = ((context.state)(), directory.join(WORK_DIR));
             let cwd = spec.cwd.clone().unwrap_or_else(|| work.clone());
             let mut roots = vec![(WORKSPACE_PATH.into(), work.clone()), (work.clone(), work)];
             // A trusted workload could read and write all of this itself.
@@ -245,18 +250,18 @@ impl View {
 }
 
 /// Returns the directory of the node that holds one of a run's paths, and the rest of the path.
-pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir, PathBuf)> {
-    let view = view(parts, run, Layers::All)?;
+pub(crate) fn locate(context: &JobContext, run: RunKey, path: &str) -> io::Result<(Dir, PathBuf)> {
+    let view = view(context, run, Layers::All)?;
     view.locate(run, &view.absolute(path))
 }
 
 /// Returns a function that maps an ended run's path to the host, but only if the path does not exist and is in scratch
 /// space that a restart empties.
 pub(crate) fn missing_path_resolver(
-    parts: &Parts,
+    context: &JobContext,
     run: RunKey,
 ) -> io::Result<impl Fn(&Path) -> Option<(Dir, PathBuf)> + use<>> {
-    let (mut view, directory) = (view(parts, run, Layers::Written)?, parts.directory(run));
+    let (mut view, directory) = (view(context, run, Layers::Written)?, context.directory(run));
     for (_, location) in &mut view.roots {
         location.take_if(|(root, _)| !root.starts_with(&directory) || *root == directory.join(CHECKPOINTS_DIR));
     }
@@ -269,8 +274,8 @@ pub(crate) fn missing_path_resolver(
 
 /// Returns where an output was written: in the working directory, then in `/workspace` if an image has another `WORKDIR`. An input
 /// is one file in both. Symlinks on the way are followed as the workload would.
-pub(crate) fn output_paths(parts: &Parts, run: RunKey, output: &str) -> io::Result<Vec<String>> {
-    let view = view(parts, run, Layers::Written)?;
+pub(crate) fn output_paths(context: &JobContext, run: RunKey, output: &str) -> io::Result<Vec<String>> {
+    let view = view(context, run, Layers::Written)?;
     let (own, other) = (view.absolute(output), normal(&Path::new(oci::WORKSPACE).join(output)));
     let is_input = view.inputs.iter().any(|input| own.starts_with(input));
     let has_both = own != other && !is_input && view.roots.iter().any(|(mount_point, _)| mount_point == oci::WORKSPACE);
@@ -293,8 +298,8 @@ pub(crate) fn output_paths(parts: &Parts, run: RunKey, output: &str) -> io::Resu
 }
 
 /// Returns a file that a run's image has below a path, and that is not among those that the workload has written.
-pub(crate) fn left_in_image(parts: &Parts, run: RunKey, path: &str) -> Option<PathBuf> {
-    let (view, mut found) = (view(parts, run, Layers::Written).ok()?, None);
+pub(crate) fn left_in_image(context: &JobContext, run: RunKey, path: &str) -> Option<PathBuf> {
+    let (view, mut found) = (view(context, run, Layers::Written).ok()?, None);
     let top = view.absolute(path);
     let is_written = |path: &Path| view.locate(run, path).is_ok_and(|(root, rest)| root.has(&rest));
     // The walk ends with an error at the first match, or if the image lacks the path.
@@ -316,22 +321,22 @@ pub(crate) fn left_in_image(parts: &Parts, run: RunKey, path: &str) -> Option<Pa
 /// As [`Dir::walk`] for one of a run's paths, with the inputs and the checkpoint directory that are mounted below it. With all
 /// layers, writable named volumes are included too.
 pub(crate) fn walk<'a>(
-    parts: &'a Parts,
+    context: &'a JobContext,
     run: RunKey,
     layers: Layers,
     path: &str,
     prefix: &Path,
     visit: &mut VisitRun<'a, '_>,
 ) -> io::Result<()> {
-    let view = view(parts, run, layers)?;
+    let view = view(context, run, layers)?;
     let top = view.absolute(path);
-    let protected = Some(entire_directory(parts.directory(run).join(CHECKPOINTS_DIR)));
+    let protected = Some(entire_directory(context.directory(run).join(CHECKPOINTS_DIR)));
     let checkpoints = view
         .roots
         .iter()
         .find(|(mount_point, location)| *location == protected && mount_point != oci::CHECKPOINTS);
     let checkpoints = checkpoints.map(|(mount_point, _)| normal(mount_point));
-    let is_volume = |(root, _): &HostLocation| layers == Layers::All && root.starts_with(parts.runs.join(VOLUMES_DIR));
+    let is_volume = |(dir, _): &HostLocation| layers == Layers::All && dir.starts_with(context.runs.join(VOLUMES_DIR));
     let volumes = view
         .roots
         .iter()
@@ -370,7 +375,7 @@ pub(crate) fn walk<'a>(
                 file => visit(
                     entry,
                     RunFile {
-                        parts,
+                        context,
                         run,
                         file: file?,
                     },

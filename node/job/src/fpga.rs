@@ -17,7 +17,7 @@ use holdfast_proto::id::DeviceId;
 use holdfast_proto::telemetry::HealthEdge;
 
 use crate::boards::Board;
-use crate::context::{Parts, printable};
+use crate::context::{JobContext, printable};
 use crate::tree::Dir;
 use crate::{failed, lock, tool};
 
@@ -30,12 +30,12 @@ const SWEEP_EVERY: Duration = Duration::from_millis(500);
 const PREVIOUS_RUN_MS_MAX: u64 = 60_000;
 
 impl Board {
-    fn file(&self, parts: &Parts, extension: &str) -> PathBuf {
-        parts.data.join(DIRECTORY).join(format!("{}.{extension}", self.id))
+    fn file(&self, context: &JobContext, extension: &str) -> PathBuf {
+        context.data.join(DIRECTORY).join(format!("{}.{extension}", self.id))
     }
 
-    fn run(&self, parts: &Parts, script: &str, bitstream: Option<&Path>) -> io::Result<()> {
-        let mut command = tool::command(&tool::find("sh")?, &parts.data.join(DIRECTORY));
+    fn run(&self, context: &JobContext, script: &str, bitstream: Option<&Path>) -> io::Result<()> {
+        let mut command = tool::command(&tool::find("sh")?, &context.data.join(DIRECTORY));
         command
             .args(["-c", script])
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
@@ -44,8 +44,8 @@ impl Board {
             .env("HOLDFAST_DEVICE_INDEX", self.index.to_string());
         command.envs(bitstream.map(|path| ("HOLDFAST_BITSTREAM", path)));
         let seconds = self.commands.timeout_seconds;
-        let deadline_ms = parts.clock.boot_ms() + u64::from(seconds) * 1_000;
-        let in_time = || match parts.clock.boot_ms() < deadline_ms {
+        let deadline_ms = context.clock.boot_ms() + u64::from(seconds) * 1_000;
+        let in_time = || match context.clock.boot_ms() < deadline_ms {
             true => Ok(()),
             false => Err(io::Error::other(format!("timed out after {seconds} s"))),
         };
@@ -53,8 +53,8 @@ impl Board {
     }
 
     /// `None` if the device is clean. An unreadable marker names no run, but still requires a reset.
-    fn last_run(&self, parts: &Parts) -> Option<Option<RunKey>> {
-        match fs::read_to_string(self.file(parts, "used")) {
+    fn last_run(&self, context: &JobContext) -> Option<Option<RunKey>> {
+        match fs::read_to_string(self.file(context, "used")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             text => Some(text.ok().and_then(|text| text.parse().ok())),
         }
@@ -62,9 +62,9 @@ impl Board {
 
     /// Resets the device, or quarantines it on failure. The marker then stays, so the reset is retried once an operator
     /// clears the quarantine.
-    fn reset(&self, parts: &Parts) -> io::Result<()> {
-        let Err(error) = self.run(parts, &self.commands.reset, None) else {
-            return fs::remove_file(self.file(parts, "used"));
+    fn reset(&self, context: &JobContext) -> io::Result<()> {
+        let Err(error) = self.run(context, &self.commands.reset, None) else {
+            return fs::remove_file(self.file(context, "used"));
         };
         let reason = printable(&format!("reset failed: {error}"));
         tracing::warn!(device = %self.id, reason, "quarantining");
@@ -76,46 +76,46 @@ impl Board {
             reason: reason.clone(),
         }];
         let report = by_node(
-            parts.node,
+            context.node,
             Command::ReportHealth {
-                node: parts.node,
+                node: context.node,
                 edges,
             },
         );
-        let outcome = parts.runtime.block_on(parts.propose.propose(report));
+        let outcome = context.runtime.block_on(context.propose.propose(report));
         tracing::debug!(?outcome, "quarantine report");
         Err(io::Error::other(format!("device {}: {reason}", self.id)))
     }
 }
 
 /// Resets a run's devices if they are not clean, and marks them as used. An error counts against the node. Blocks.
-pub(crate) fn claim(parts: &Parts, run: RunKey, devices: &[DeviceId]) -> io::Result<()> {
-    for board in devices.iter().filter_map(|id| parts.boards.0.get(id)) {
-        let (_busy, deadline_ms) = (lock(&board.busy), parts.clock.boot_ms() + PREVIOUS_RUN_MS_MAX);
-        fs::create_dir_all(parts.data.join(DIRECTORY))?;
-        if let Some(last) = board.last_run(parts) {
-            while last.is_some_and(|last| enter::is_running(&parts.directory(last))) {
-                if parts.clock.boot_ms() > deadline_ms {
+pub(crate) fn claim(context: &JobContext, run: RunKey, devices: &[DeviceId]) -> io::Result<()> {
+    for board in devices.iter().filter_map(|id| context.boards.0.get(id)) {
+        let (_busy, deadline_ms) = (lock(&board.busy), context.clock.boot_ms() + PREVIOUS_RUN_MS_MAX);
+        fs::create_dir_all(context.data.join(DIRECTORY))?;
+        if let Some(last) = board.last_run(context) {
+            while last.is_some_and(|last| enter::is_running(&context.directory(last))) {
+                if context.clock.boot_ms() > deadline_ms {
                     return Err(io::Error::other(format!("device {} is still in use", board.id)));
                 }
                 std::thread::sleep(SWEEP_EVERY);
             }
-            board.reset(parts)?;
+            board.reset(context)?;
         }
-        let mut marker = File::create(board.file(parts, "used"))?;
+        let mut marker = File::create(board.file(context, "used"))?;
         marker.write_all(run.to_string().as_bytes())?;
         marker.sync_all()?;
-        File::open(parts.data.join(DIRECTORY))?.sync_all()?;
+        File::open(context.data.join(DIRECTORY))?.sync_all()?;
     }
     Ok(())
 }
 
 /// Loads a bitstream from a run's working directory into each of its devices. A node fault has the kind
 /// [`tool::NODE_FAULT`], and a full disk `StorageFull`. Blocks.
-pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &str) -> io::Result<()> {
-    let work = Dir::open(&parts.directory(run).join(WORK_DIR), None)?;
+pub(crate) fn program(context: &JobContext, run: RunKey, devices: &[DeviceId], path: &str) -> io::Result<()> {
+    let work = Dir::open(&context.directory(run).join(WORK_DIR), None)?;
     for id in devices {
-        let board = parts.boards.0.get(id);
+        let board = context.boards.0.get(id);
         let found = board.and_then(|board| Some((board, board.commands.program.as_ref()?)));
         let (board, script) =
             found.ok_or_else(|| io::Error::other(format!("the operator has no program command for device {id}")))?;
@@ -124,14 +124,14 @@ pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &s
         if bytes > BITSTREAM_BYTES_MAX {
             return Err(io::Error::other("it is larger than 1 GiB"));
         }
-        parts.check_room(bytes)?;
+        context.check_room(bytes)?;
         // The command runs as root, so it gets a copy, and no name that the tenant chose. Tools detect formats by the extension.
         let extension = Path::new(path).extension().and_then(|extension| extension.to_str());
         let safe_extension = extension
             .filter(|extension| extension.len() <= 8 && extension.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-        let copy = board.file(parts, &format!("bitstream.{}", safe_extension.unwrap_or("bin")));
+        let copy = board.file(context, &format!("bitstream.{}", safe_extension.unwrap_or("bin")));
         let copied = File::create(&copy).and_then(|mut file| io::copy(&mut source.take(bytes), &mut file));
-        let loaded = copied.and_then(|_| board.run(parts, script, Some(&copy)));
+        let loaded = copied.and_then(|_| board.run(context, script, Some(&copy)));
         drop(fs::remove_file(copy));
         loaded.map_err(|error| io::Error::new(load_error_kind(&error), failed(format!("device {id}"), &error)))?;
     }
@@ -148,11 +148,11 @@ fn load_error_kind(error: &io::Error) -> io::ErrorKind {
 }
 
 /// Resets devices whose run has ended. Loops until the node shuts down.
-pub(crate) fn sweep(parts: &Weak<Parts>) {
-    while let Some(parts) = parts.upgrade().filter(|parts| !parts.boards.0.is_empty()) {
-        for board in parts.boards.0.values() {
+pub(crate) fn sweep(context: &Weak<JobContext>) {
+    while let Some(context) = context.upgrade().filter(|context| !context.boards.0.is_empty()) {
+        for board in context.boards.0.values() {
             let Ok(_busy) = board.busy.try_lock() else { continue };
-            let (Some(last), state) = (board.last_run(&parts), (parts.state)()) else {
+            let (Some(last), state) = (board.last_run(&context), (context.state)()) else {
                 continue;
             };
             let is_held = |run: RunKey| {
@@ -166,13 +166,13 @@ pub(crate) fn sweep(parts: &Weak<Parts>) {
                 .get(&board.id)
                 .is_none_or(|slot| slot.grade == Grade::Quarantined);
             if !is_out_of_service
-                && (parts.permitted)()
-                && !last.is_some_and(|run| is_held(run) || enter::is_running(&parts.directory(run)))
+                && (context.permitted)()
+                && !last.is_some_and(|run| is_held(run) || enter::is_running(&context.directory(run)))
             {
-                drop(board.reset(&parts));
+                drop(board.reset(&context));
             }
         }
-        drop(parts);
+        drop(context);
         std::thread::sleep(SWEEP_EVERY);
     }
 }

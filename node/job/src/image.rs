@@ -52,15 +52,15 @@ pub(crate) fn ensure(
     secrets: &Values,
     uid_shift: Option<IdMap>,
 ) -> io::Result<UnpackedImage> {
-    let parts = preparation.parts;
+    let context = preparation.context;
     let source = source_of(tenant, image);
     let mut directory = pin_and_pull(preparation, image, secrets, &source)?;
-    if let Some(private_source) = parts.private_image(tenant, &source) {
+    if let Some(private_source) = context.private_image(tenant, &source) {
         directory = pin_and_pull(preparation, image, secrets, &private_source)?;
     }
     fs::create_dir_all(directory.join(TENANTS_DIR))?;
     fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
-    storage::check_image(parts, tenant, &directory).inspect_err(|_| preparation.is_error_permanent.set(true))?;
+    storage::check_image(context, tenant, &directory).inspect_err(|_| preparation.is_error_permanent.set(true))?;
     Ok(UnpackedImage {
         config: Config::of(serde_json::from_slice(&fs::read(directory.join("config.json"))?)?),
         root: match uid_shift {
@@ -72,9 +72,9 @@ pub(crate) fn ensure(
 
 /// Pulls an image into the cache, from which it may be evicted at any time. Blocks.
 pub(crate) fn prefetch(preparation: &Preparation<'_>, image: &Image, secrets: &Values) -> io::Result<()> {
-    let (parts, tenant) = (preparation.parts, preparation.tenant);
+    let (context, tenant) = (preparation.context, preparation.tenant);
     let source = source_of(tenant, image);
-    let directory = parts.image_directory(&parts.private_image(tenant, &source).unwrap_or(source));
+    let directory = context.image_directory(&context.private_image(tenant, &source).unwrap_or(source));
     pull_once(preparation, image, secrets, &directory)?;
     // Not `create_dir_all`, which would recreate an evicted image as an empty directory.
     let _ = fs::create_dir(directory.join(TENANTS_DIR));
@@ -88,9 +88,9 @@ fn source_of(tenant: &TenantId, image: &Image) -> String {
 
 /// Returns the directory of `source`, with the image in it and protected from eviction.
 fn pin_and_pull(preparation: &Preparation<'_>, image: &Image, secrets: &Values, source: &str) -> io::Result<PathBuf> {
-    let parts = preparation.parts;
-    let directory = parts.image_directory(source);
-    let link = parts.directory(preparation.run).join(IMAGE_LINK);
+    let context = preparation.context;
+    let directory = context.image_directory(source);
+    let link = context.directory(preparation.run).join(IMAGE_LINK);
     if link.read_link().is_ok_and(|target| target != directory) {
         fs::remove_file(&link)?;
     }
@@ -142,8 +142,8 @@ fn download(
     secrets: &Values,
     staging: &Staging<'_>,
 ) -> io::Result<()> {
-    let parts = preparation.parts;
-    let restricted = image.variant.is_none() && (parts.state)().sandbox_uid(tenant).is_some();
+    let context = preparation.context;
+    let restricted = image.variant.is_none() && (context.state)().sandbox_uid(tenant).is_some();
     let watch = || {
         let done = || size(scratch::usage(&staging.work));
         preparation.progress(|| format!("Pulling {}: {} so far", image.name, done()));
@@ -151,9 +151,9 @@ fn download(
     };
     match (&image.pinned, &image.archive) {
         (Some(pinned), _) => {
-            let registry = Registry::new(parts, pinned, secrets, restricted).map_err(io::Error::other)?;
+            let registry = Registry::new(context, pinned, secrets, restricted).map_err(io::Error::other)?;
             let layout = Layout {
-                parts,
+                context,
                 registry,
                 staging,
                 check: &watch,
@@ -167,7 +167,7 @@ fn download(
             upload::fetch_file(preparation, tenant, archive, &file)?;
             gunzip(staging, &file)?;
             let source = format!("{}:{ARCHIVE_FILE}", archive_format(File::open(file)?)?);
-            let skopeo = confine::command(parts, Role::Convert, "skopeo", &staging.work)?;
+            let skopeo = confine::command(context, Role::Convert, "skopeo", &staging.work)?;
             tool::run(&mut registry::copy(skopeo, &[], &source), watch)?;
             // It would count towards the limit.
             fs::remove_file(staging.work.join(ARCHIVE_FILE))
@@ -306,7 +306,7 @@ fn unpack(preparation: &Preparation<'_>, image: &Image, staging: &Staging<'_>) -
     for layer in manifest["layers"].as_array().into_iter().flatten() {
         check_layer(staging, &blob(layer)?, &mut attributes)?;
     }
-    let mut umoci = confine::command(preparation.parts, attributes.role()?, "umoci", &staging.work)?;
+    let mut umoci = confine::command(preparation.context, attributes.role()?, "umoci", &staging.work)?;
     umoci.args(["raw", "unpack", "--image", "layout:image", "rootfs"]);
     tool::run(&mut umoci, || {
         preparation.progress(|| format!("Unpacking {}", image.name));

@@ -90,7 +90,7 @@ fn name(input: &LeaseInput) -> String {
 fn classify_error(preparation: &Preparation<'_>, input: &LeaseInput, error: &io::Error) -> io::Error {
     // Transient errors have already been retried.
     preparation.is_error_permanent.set(true);
-    let state = (preparation.parts.state)();
+    let state = (preparation.context.state)();
     let lease = state.leases.get(&preparation.run.lease);
     // A lease gets its expiry time when it first starts.
     let has_run = lease.is_some_and(|lease| lease.expires.is_some());
@@ -128,14 +128,14 @@ fn clear_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> i
         return Ok(());
     }
     // `has` follows no symlink, and nothing runs yet that could add one.
-    let parts = preparation.parts;
-    let path = parts.directory(preparation.run).join(WORK_DIR).join(&destination);
+    let context = preparation.context;
+    let path = context.directory(preparation.run).join(WORK_DIR).join(&destination);
     let is_directory = into.descend(&destination).is_ok();
     let is_empty = || path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
     if is_directory && (is_empty() || keeps_directory(preparation, input, into)?) {
         return Ok(());
     }
-    scratch::discard(parts, &path);
+    scratch::discard(context, &path);
     if into.has(&destination) {
         return Err(io::Error::other(format!("cannot replace {}", input.destination)));
     }
@@ -148,11 +148,11 @@ fn clear_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> i
 
 /// Whether an input is a single file, or may be one because its source has saved nothing. Warns of the latter.
 fn keeps_directory(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir) -> io::Result<bool> {
-    let parts = preparation.parts;
-    if (parts.state)().array(input.lease).is_some() {
+    let context = preparation.context;
+    if (context.state)().array(input.lease).is_some() {
         return Ok(false);
     }
-    let sources = Sources::of(&(parts.state)(), preparation.run.lease, input.lease)?;
+    let sources = Sources::of(&(context.state)(), preparation.run.lease, input.lease)?;
     let mut is_file: Option<bool> = None;
     Download::new(preparation, input, into, &sources.readable, 0).run(&mut |_, _, opened| {
         if opened.ranks.iter().any(|(entries, _)| !entries.is_empty()) {
@@ -172,8 +172,8 @@ fn keeps_directory(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir
 
 /// Returns `used_bytes` with this input added.
 fn fetch_one(preparation: &Preparation<'_>, input: &LeaseInput, into: &Dir, used_bytes: u64) -> io::Result<u64> {
-    let (parts, destination) = (preparation.parts, Path::new(&input.destination));
-    let sources = Sources::of(&(parts.state)(), preparation.run.lease, input.lease)?;
+    let (context, destination) = (preparation.context, Path::new(&input.destination));
+    let sources = Sources::of(&(context.state)(), preparation.run.lease, input.lease)?;
     let mut download = Download::new(preparation, input, into, &sources.readable, used_bytes);
     download.run(&mut Download::write)?;
     if download.empty.len() == download.done && sources.readable.iter().any(|source| source.is_required) {
@@ -218,7 +218,7 @@ impl<'a> Download<'a> {
             done: 0,
             used_bytes,
             read_bytes: 0,
-            next_tick_ms: preparation.parts.clock.boot_ms() + TICK_MS,
+            next_tick_ms: preparation.context.clock.boot_ms() + TICK_MS,
             empty: Vec::new(),
             differing: Vec::new(),
             dangling: Vec::new(),
@@ -228,10 +228,10 @@ impl<'a> Download<'a> {
     /// Opens each source and passes it to `visit`, with retries.
     fn run(&mut self, visit: &mut impl FnMut(&mut Self, &Source, SourceOutputs) -> io::Result<()>) -> io::Result<()> {
         let (preparation, sources, mut deadline_ms) = (self.preparation, self.sources, None);
-        let parts = preparation.parts;
+        let context = preparation.context;
         while let Some(batch) = sources[self.done..].chunks(SOURCES_AT_ONCE).next() {
             // Repair may have changed the holders since the last try.
-            let shards = batch.iter().map(|source| source.shards(&(parts.state)()));
+            let shards = batch.iter().map(|source| source.shards(&(context.state)()));
             let Err(error) = self.copy(batch, shards.collect::<io::Result<_>>()?, visit) else {
                 deadline_ms = None;
                 continue;
@@ -241,7 +241,7 @@ impl<'a> Download<'a> {
                 return Err(error);
             }
             preparation.check(0)?;
-            let now_ms = parts.clock.boot_ms();
+            let now_ms = context.clock.boot_ms();
             if now_ms > *deadline_ms.get_or_insert(now_ms + RETRY_TIMEOUT_MS) {
                 return Err(io::Error::new(ErrorKind::TimedOut, error));
             }
@@ -261,7 +261,7 @@ impl<'a> Download<'a> {
             let opened = self.open(shards);
             async move { opened.await.map_err(|error| failed(source, &error)) }
         });
-        let opened = self.preparation.parts.runtime.block_on(try_join_all(opening))?;
+        let opened = self.preparation.context.runtime.block_on(try_join_all(opening))?;
         for (source, opened) in batch.iter().zip(opened) {
             visit(self, source, opened)?;
             self.done += 1;
@@ -270,10 +270,12 @@ impl<'a> Download<'a> {
     }
 
     async fn open(&self, shards: Vec<(Writer, Shard)>) -> Result<SourceOutputs, Error> {
-        let Preparation { parts, tenant, run, .. } = self.preparation;
+        let Preparation {
+            context, tenant, run, ..
+        } = self.preparation;
         let mut bundles = Vec::new();
         for (writer, shard) in shards {
-            bundles.push((writer, parts.engine.read_bundle(run.lease, tenant, shard).await?));
+            bundles.push((writer, context.engine.read_bundle(run.lease, tenant, shard).await?));
         }
         let lists = bundles
             .iter_mut()
@@ -307,7 +309,7 @@ impl<'a> Download<'a> {
         let (preparation, into) = (self.preparation, self.into);
         let entries = ranks.iter().flat_map(|(entries, _)| entries);
         let bytes: u64 = entries.map(|entry| entry.bytes().max(BLOCK_BYTES)).sum();
-        let limit = scratch::Disk::of(preparation.parts).limit(preparation.parts);
+        let limit = scratch::Disk::of(preparation.context).limit(preparation.context);
         if self.used_bytes + bytes > limit {
             let text = format!("the inputs exceed the scratch limit of {}", size(limit));
             return Err(io::Error::new(ErrorKind::FileTooLarge, text));
@@ -319,7 +321,7 @@ impl<'a> Download<'a> {
             target.components().chain(rest).collect()
         };
         for rank in ranks {
-            upload::read_data(preparation.parts, rank, |mut entry, content| {
+            upload::read_data(preparation.context, rank, |mut entry, content| {
                 entry.path = destination_of(&entry.path);
                 into.write(&entry, &mut ProgressReader(content, self))
             })?;
@@ -333,7 +335,7 @@ impl<'a> Download<'a> {
     }
 
     fn tick(&mut self) -> io::Result<()> {
-        let now_ms = self.preparation.parts.clock.boot_ms();
+        let now_ms = self.preparation.context.clock.boot_ms();
         if now_ms < self.next_tick_ms {
             return Ok(());
         }

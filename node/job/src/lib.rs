@@ -21,6 +21,9 @@
 //!
 //! The public items serve sibling crates and may change.
 
+#[macro_use]
+mod compat;
+
 mod access;
 mod archive;
 pub mod boards;
@@ -64,7 +67,7 @@ mod volume_files;
 pub mod voter;
 
 pub use bucket::Bucket;
-pub use context::{Config, Parts};
+pub use context::{Config, JobContext};
 #[doc(hidden)]
 pub use secret::open_secret;
 pub use service::Jobs;
@@ -79,3 +82,5 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 fn failed(what: impl std::fmt::Display, error: &dyn std::error::Error) -> std::io::Error {
     std::io::Error::other(format!("{what}: {}", holdfast_base::error::chain(error)))
 }
+
+released_names!(crate);

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 pub(crate) use self::push::check;
 use self::remote::Tables;
-use crate::context::{Parts, printable};
+use crate::context::{JobContext, printable};
 
 const POLL: Duration = Duration::from_secs(1);
 /// The minimum and maximum of the exponential backoff after a failure.
@@ -39,7 +39,7 @@ struct CopyState {
     ended_ms: u64,
 }
 
-fn is_due(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> bool {
+fn is_due(context: &JobContext, state: &State, volume: VolumeRef<'_>) -> bool {
     let status = volume.status.mirrored.as_ref();
     let is_failing = status.is_some_and(|status| status.error.is_some());
     if volume.record.mirror.is_none()
@@ -53,22 +53,22 @@ fn is_due(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> bool {
         .collect();
     // After a failure the holders take turns, because the fault may be one node's.
     let rotation = if is_failing {
-        parts.clock.wall_ms() / RETRY_MS.1
+        context.clock.wall_ms() / RETRY_MS.1
     } else {
         0
     };
     (rotation as usize)
         .checked_rem(ready.len())
-        .is_some_and(|at| *ready[at] == parts.node)
+        .is_some_and(|at| *ready[at] == context.node)
 }
 
 /// Starts the copies that are due, until the node shuts down.
-pub(crate) async fn run(parts: Weak<Parts>) {
+pub(crate) async fn run(context: Weak<JobContext>) {
     let mut running = BTreeMap::<LeaseId, (TenantId, JoinHandle<CopyState>)>::new();
     let mut idle = BTreeMap::<LeaseId, CopyState>::new();
     loop {
         tokio::time::sleep(aligned(POLL)).await;
-        let Some(parts) = parts.upgrade() else { return };
+        let Some(context) = context.upgrade() else { return };
         let finished: Vec<_> = running
             .iter()
             .filter(|(_, (_, task))| task.is_finished())
@@ -78,11 +78,11 @@ pub(crate) async fn run(parts: Weak<Parts>) {
             let Some((_, task)) = running.remove(&id) else { continue };
             idle.insert(id, task.await.unwrap_or_default());
         }
-        let (state, now_ms) = ((parts.state)(), parts.clock.boot_ms());
+        let (state, now_ms) = ((context.state)(), context.clock.boot_ms());
         idle.retain(|_, copy_state| now_ms < copy_state.ended_ms + CACHE_MS);
         let mut due: Vec<_> = state
             .volumes()
-            .filter(|volume| is_due(&parts, &state, *volume) && (parts.permitted)())
+            .filter(|volume| is_due(&context, &state, *volume) && (context.permitted)())
             .collect();
         due.sort_by_key(|volume| idle.get(&volume.id()).map(|copy_state| copy_state.ended_ms));
         for volume in due {
@@ -99,12 +99,12 @@ pub(crate) async fn run(parts: Weak<Parts>) {
                     .get(&id)
                     .is_none_or(|last| now_ms >= last.ended_ms + last.backoff_ms)
             {
-                let (parts, copy_state) = (Arc::clone(&parts), idle.remove(&id).unwrap_or_default());
+                let (context, copy_state) = (Arc::clone(&context), idle.remove(&id).unwrap_or_default());
                 running.insert(
                     id,
                     (
                         tenant.clone(),
-                        tokio::task::spawn_blocking(move || attempt(&parts, id, copy_state)),
+                        tokio::task::spawn_blocking(move || attempt(&context, id, copy_state)),
                     ),
                 );
             }
@@ -113,15 +113,15 @@ pub(crate) async fn run(parts: Weak<Parts>) {
 }
 
 /// Copies the current snapshot and reports the outcome. Blocks.
-fn attempt(parts: &Parts, id: LeaseId, mut copy_state: CopyState) -> CopyState {
-    let state = (parts.state)();
+fn attempt(context: &JobContext, id: LeaseId, mut copy_state: CopyState) -> CopyState {
+    let state = (context.state)();
     let Some(volume) = state.volume_by_id(id) else {
         return copy_state;
     };
     let (Some(url), Some(head)) = (&volume.record.mirror, volume.status.head) else {
         return copy_state;
     };
-    let outcome = push::run(parts, &state, volume, url, &mut copy_state.tables);
+    let outcome = push::run(context, &state, volume, url, &mut copy_state.tables);
     let outcome = outcome.map(|()| head).map_err(|error| printable(&error.to_string()));
     copy_state.backoff_ms = if outcome.is_ok() {
         0
@@ -129,10 +129,10 @@ fn attempt(parts: &Parts, id: LeaseId, mut copy_state: CopyState) -> CopyState {
         (2 * copy_state.backoff_ms).clamp(RETRY_MS.0, RETRY_MS.1)
     };
     let reported = volume.status.mirrored.as_ref().and_then(|status| status.error.as_ref());
-    if (outcome.is_ok() || outcome.as_ref().err() != reported) && (parts.permitted)() {
-        let report = VolumeAction::ReportMirror(parts.node, url.clone(), outcome);
-        parts.set(Setting::Volume(volume.name.clone(), Box::new(report)));
+    if (outcome.is_ok() || outcome.as_ref().err() != reported) && (context.permitted)() {
+        let report = VolumeAction::ReportMirror(context.node, url.clone(), outcome);
+        context.set(Setting::Volume(volume.name.clone(), Box::new(report)));
     }
-    copy_state.ended_ms = parts.clock.boot_ms();
+    copy_state.ended_ms = context.clock.boot_ms();
     copy_state
 }

@@ -109,7 +109,7 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &V
         ));
     }
     preparation.check(0)?;
-    let hub = Hub::new(preparation.parts, variables)?;
+    let hub = Hub::new(preparation.context, variables)?;
     obtain(preparation, &hub, model, cache).map_err(|error| match has_weights(cache, name, revision) {
         true => io::Error::new(LEFT_TO_WORKLOAD, error),
         false => error,
@@ -225,7 +225,7 @@ impl Snapshot<'_> {
             .fold(0, u64::saturating_add);
         self.admit(total)?;
         preparation.check(total)?;
-        let (transfer, modified_s) = (Transfer::default(), preparation.parts.clock.wall_ms() / 1_000);
+        let (transfer, modified_s) = (Transfer::default(), preparation.context.clock.wall_ms() / 1_000);
         let fetch = &|(blob, path): &(Entry, String)| {
             let content = hub.read(hub.url(&format!("{name}/resolve/{commit}/{path}"), None), &transfer);
             directory.write(
@@ -294,10 +294,10 @@ impl Source for Snapshot<'_> {
         if bytes == 0 {
             return Ok(());
         }
-        let Preparation { parts, tenant, .. } = *self.preparation;
-        storage::check_quota(parts, tenant, "model", bytes).map_err(|error| {
+        let Preparation { context, tenant, .. } = *self.preparation;
+        storage::check_quota(context, tenant, "model", bytes).map_err(|error| {
             // A workload is stopped only if its shared cache alone exceeds the quota.
-            match (parts.state)().storage_quota(tenant) {
+            match (context.state)().storage_quota(tenant) {
                 Some(quota) if (SHARED_CACHE_BYTES_MIN..bytes).contains(&quota) => io::Error::other(error),
                 _ => io::Error::new(LEFT_TO_WORKLOAD, error),
             }

@@ -9,7 +9,7 @@ use holdfast_executor::supervisor::setup::{
 };
 use holdfast_proto::node::NodeAddress;
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::failed;
 use crate::tool::{self, NODE_FAULT};
 
@@ -197,13 +197,13 @@ fn redirect(port: u16) -> io::Result<Step> {
 }
 
 /// Tests, in a temporary network namespace, that the kernel supports the tunnels and filters.
-pub(crate) fn trial(parts: &Parts) -> io::Result<()> {
+pub(crate) fn trial(context: &JobContext) -> io::Result<()> {
     let rules = host_rules(IdMap { root: 1, base: None }, &[]);
     let tunnel = format!("link add {TUNNEL} type vxlan id 1 dstport {TUNNEL_PORT}");
     let attempt = || {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
         let run =
-            |name, words: &[&str]| tool::run(tool::command(&tool::find(name)?, &parts.runs).args(words), || Ok(()));
+            |name, words: &[&str]| tool::run(tool::command(&tool::find(name)?, &context.runs).args(words), || Ok(()));
         run("ip", &["link", "add", INTERFACE, "type", "bridge"]).map_err(|error| failed("no bridges", &error))?;
         run("ip", &tunnel.split(' ').collect::<Vec<_>>()).map_err(|error| failed("no VXLAN", &error))?;
         let loaded = run("nft", &[&format!("table inet trial {{ flags owner; {rules} }}")]);

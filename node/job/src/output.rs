@@ -24,7 +24,7 @@ use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
 use crate::bucket::{Bucket, Dialect, Writer, key_name, summary};
-use crate::context::{PUBLIC_DIR, Parts};
+use crate::context::{JobContext, PUBLIC_DIR};
 use crate::files::VisitRun;
 use crate::files::provenance::{Baseline, mode_flag};
 use crate::tree::Kind;
@@ -93,7 +93,7 @@ impl PathWarnings {
 
 /// Saves the results of one rank of an attempt, for as long as that attempt holds the fencing token.
 pub(crate) struct OutputSaver {
-    parts: Arc<Parts>,
+    context: Arc<JobContext>,
     run: RunKey,
     fence: Fence,
     rank: u32,
@@ -109,20 +109,20 @@ pub(crate) struct OutputSaver {
 
 impl OutputSaver {
     /// `None` if the attempt is over, or is a plain process without results.
-    pub(crate) fn start(parts: &Arc<Parts>, state: &State, run: RunKey) -> Option<Arc<Self>> {
+    pub(crate) fn start(context: &Arc<JobContext>, state: &State, run: RunKey) -> Option<Arc<Self>> {
         let lease = state.leases.get(&run.lease)?;
         let fence = state
-            .output_fence(run.lease, parts.node)
+            .output_fence(run.lease, context.node)
             .filter(|fence| (fence.epoch, fence.attempt) == (run.epoch, run.attempt))?;
         let job = state
             .job_of(run.lease)
             .cloned()
             .or_else(|| state.is_contained(state.needs_of(lease)).then(Job::default))?;
         let saver = Arc::new(Self {
-            parts: parts.clone(),
+            context: context.clone(),
             run,
             fence,
-            rank: lease.placement.as_ref()?.member(parts.node)?.allocation.rank,
+            rank: lease.placement.as_ref()?.member(context.node)?.allocation.rank,
             is_gang: lease.nodes().count() > 1,
             requested: lease.requested.clone(),
             job,
@@ -135,10 +135,10 @@ impl OutputSaver {
             deadline_ms: OnceLock::new(),
             saved: tokio::sync::OnceCell::new(),
         });
-        parts
+        context
             .runtime
-            .spawn(Self::publish_record(Arc::downgrade(&saver), parts.directory(run)));
-        parts.runtime.spawn(Self::sync_periodically(
+            .spawn(Self::publish_record(Arc::downgrade(&saver), context.directory(run)));
+        context.runtime.spawn(Self::sync_periodically(
             Arc::downgrade(&saver),
             saver.job.sync_interval.unwrap_or(SYNC_INTERVAL_DEFAULT),
         ));
@@ -146,7 +146,7 @@ impl OutputSaver {
     }
 
     pub(crate) fn is_current(&self, state: &State) -> bool {
-        state.output_fence(self.run.lease, self.parts.node) == Some(self.fence)
+        state.output_fence(self.run.lease, self.context.node) == Some(self.fence)
     }
 
     /// Copies the checkpoint record, which is outside a container's mounts, to where the container can read it.
@@ -171,7 +171,7 @@ impl OutputSaver {
             let Some(saver) = saver.upgrade().filter(|saver| saver.deadline_ms.get().is_none()) else {
                 return;
             };
-            failing = saver.parts.clone().blocking(move |_| saver.sync_once(failing)).await;
+            failing = saver.context.clone().blocking(move |_| saver.sync_once(failing)).await;
         }
     }
 
@@ -179,8 +179,8 @@ impl OutputSaver {
     fn sync_once(&self, was_failing: bool) -> bool {
         let error = self.upload().err().filter(|_| self.permit().is_ok());
         match (&error, was_failing) {
-            (Some(error), false) => self.parts.report(self.run, &format!("Warning: {error}")),
-            (None, true) => self.parts.report(self.run, "Uploads to the bucket work again"),
+            (Some(error), false) => self.context.report(self.run, &format!("Warning: {error}")),
+            (None, true) => self.context.report(self.run, "Uploads to the bucket work again"),
             _ => {}
         }
         error.is_some()
@@ -189,11 +189,11 @@ impl OutputSaver {
     /// Fencing check: fails if this attempt may have been superseded, or the final upload is past its deadline.
     fn permit(&self) -> io::Result<()> {
         // In this order, so that the state is at least as new as the node lease.
-        if !(self.parts.permitted)() || !self.is_current(&(self.parts.state)()) {
+        if !(self.context.permitted)() || !self.is_current(&(self.context.state)()) {
             return Err(io::Error::other("this attempt may have been superseded"));
         }
         match self.deadline_ms.get() {
-            Some(deadline_ms) if self.parts.clock.boot_ms() > *deadline_ms => Err(io::Error::other(format!(
+            Some(deadline_ms) if self.context.clock.boot_ms() > *deadline_ms => Err(io::Error::other(format!(
                 "not done after {} minutes",
                 FINISH_MS_MAX / 60_000
             ))),
@@ -206,15 +206,15 @@ impl OutputSaver {
         let saver = self.clone();
         *self
             .saved
-            .get_or_init(|| self.parts.blocking(move |_| saver.save()))
+            .get_or_init(|| self.context.blocking(move |_| saver.save()))
             .await
     }
 
     fn save(&self) -> bool {
         let deadline_ms = *self
             .deadline_ms
-            .get_or_init(|| self.parts.clock.boot_ms() + FINISH_MS_MAX);
-        let setup = record::read::<Setup>(&self.parts.directory(self.run), SETUP_FILE);
+            .get_or_init(|| self.context.clock.boot_ms() + FINISH_MS_MAX);
+        let setup = record::read::<Setup>(&self.context.directory(self.run), SETUP_FILE);
         if !matches!(setup, Ok(Some(Setup { failure: None, .. }))) {
             return true;
         }
@@ -222,8 +222,8 @@ impl OutputSaver {
             let mut tries = 0;
             loop {
                 // Nothing can be saved without a quorum, so those tries do not count until the deadline.
-                let is_partitioned = !(self.parts.permitted)() && self.is_current(&(self.parts.state)());
-                tries += u64::from(!is_partitioned || self.parts.clock.boot_ms() > deadline_ms);
+                let is_partitioned = !(self.context.permitted)() && self.is_current(&(self.context.state)());
+                tries += u64::from(!is_partitioned || self.context.clock.boot_ms() > deadline_ms);
                 match step(self) {
                     Err(_) if tries < FINISH_TRIES => std::thread::sleep(Duration::from_secs(tries.max(1))),
                     result => return result,
@@ -231,7 +231,7 @@ impl OutputSaver {
             }
         };
         if let Err(error) = with_retries(Self::replicate).and(with_retries(Self::upload)) {
-            self.parts.report(
+            self.context.report(
                 self.run,
                 &format!("Error: {error}; `holdfast cp` can still fetch the files"),
             );
@@ -243,13 +243,13 @@ impl OutputSaver {
         };
         if let Some(output) = self.job.outputs.iter().filter(|_| self.rank == 0).find(is_missing) {
             let place = if self.is_gang { " on rank 0" } else { "" };
-            self.parts.report(
+            self.context.report(
                 self.run,
                 &format!("Warning: output {} does not exist{place}", output.path),
             );
         }
         for output in self.job.outputs.iter().filter(|_| self.rank == 0) {
-            let paths = files::output_paths(&self.parts, self.run, &self.path_of(output)).unwrap_or_default();
+            let paths = files::output_paths(&self.context, self.run, &self.path_of(output)).unwrap_or_default();
             let mut first = None;
             // The first entry ends the walk.
             let _ = self.walk(output, &mut |entry, _| {
@@ -260,22 +260,22 @@ impl OutputSaver {
                 let (path, target) = (&output.path, target.display());
                 let text =
                     format!("Warning: output {path} is a symlink to {target}, which has no files that can be saved");
-                self.parts.report(self.run, &text);
+                self.context.report(self.run, &text);
             }
             if let Some(left) = paths
                 .first()
-                .and_then(|path| files::left_in_image(&self.parts, self.run, path))
+                .and_then(|path| files::left_in_image(&self.context, self.run, path))
             {
                 let (path, left) = (&output.path, left.display());
                 let text = format!("Warning: output {path} omits the image's unchanged files, such as {left}");
-                self.parts.report(self.run, &text);
+                self.context.report(self.run, &text);
             }
             if let [saved, other, ..] = &*paths {
                 let text = format!(
                     "Warning: output {} is {saved}; {other} is not saved, but `holdfast cp` can fetch it",
                     output.path
                 );
-                self.parts.report(self.run, &text);
+                self.context.report(self.run, &text);
             }
         }
         true
@@ -292,11 +292,11 @@ impl OutputSaver {
     fn walk<'a>(&'a self, output: &Output, visit: &mut VisitRun<'a, '_>) -> io::Result<()> {
         // A missing root directory is an error, unlike a missing output.
         let path = self.path_of(output);
-        files::locate(&self.parts, self.run, &path)?;
-        let paths = files::output_paths(&self.parts, self.run, &path)?;
+        files::locate(&self.context, self.run, &path)?;
+        let paths = files::output_paths(&self.context, self.run, &path)?;
         let path = paths.first().unwrap_or(&path);
         match files::walk(
-            &self.parts,
+            &self.context,
             self.run,
             files::Layers::Written,
             path,
@@ -310,7 +310,7 @@ impl OutputSaver {
 
     /// Adds this rank's part of an output to a bundle. Returns whether the output exists.
     fn store(&self, output: &Output, writer: &mut bundle::Writer, entries: &mut Vec<FileEntry>) -> io::Result<bool> {
-        let baseline = Baseline::read(&self.parts, self.run, &self.path_of(output))?;
+        let baseline = Baseline::read(&self.context, self.run, &self.path_of(output))?;
         let (mut exists, mut path_warnings) = (false, PathWarnings::default());
         self.walk(output, &mut |mut entry, file| {
             let is_named = entry.path.file_name().is_some();
@@ -352,9 +352,9 @@ impl OutputSaver {
         if outputs.is_empty() {
             return Ok(());
         }
-        let (parts, tenant, mut entries) = (&self.parts, &self.requested.tenant, Vec::new());
+        let (context, tenant, mut entries) = (&self.context, &self.requested.tenant, Vec::new());
         let replication_error = |error: holdfast_checkpoint::Error| failed("cannot replicate the outputs", &error);
-        let mut writer = parts.engine.write_bundle(tenant).map_err(replication_error)?;
+        let mut writer = context.engine.write_bundle(tenant).map_err(replication_error)?;
         if let Err(error) = self.inherit(&outputs) {
             let subject = "the outputs lack files of an earlier attempt".to_owned();
             self.warn(&mut lock(&self.uploaded), subject, error.to_string());
@@ -363,16 +363,16 @@ impl OutputSaver {
         for output in outputs {
             exists |= self.store(output, &mut writer, &mut entries)?;
         }
-        let has_earlier = (parts.state)()
+        let has_earlier = (context.state)()
             .checkpoints_of(self.run.lease)
             .is_some_and(|set| set.outputs.iter().any(|shard| shard.rank == self.rank));
         // An attempt that wrote nothing leaves an earlier one's outputs in place. In a gang, an empty list shows that none are lost.
         if !exists && (has_earlier || !self.is_gang) {
-            if has_earlier && (parts.state)().cluster.level >= version::ACCOUNTING {
+            if has_earlier && (context.state)().cluster.level >= version::ACCOUNTING {
                 // If this fails, `holdfast cp` merely reports that the rank's outputs may be incomplete.
-                parts
+                context
                     .runtime
-                    .block_on(parts.engine.keep_output(self.run.lease, self.fence, self.rank));
+                    .block_on(context.engine.keep_output(self.run.lease, self.fence, self.rank));
             }
             return Ok(());
         }
@@ -381,13 +381,13 @@ impl OutputSaver {
             .map_err(replication_error)?
             .map_err(|_| io::Error::other("the outputs were damaged in the store"))?;
         shard.rank = self.rank;
-        let shard = parts
+        let shard = context
             .runtime
-            .block_on(parts.engine.replicate_bundle(Some(self.run.lease), tenant, shard))
+            .block_on(context.engine.replicate_bundle(Some(self.run.lease), tenant, shard))
             .map_err(replication_error)?;
-        let committed = parts
+        let committed = context
             .runtime
-            .block_on(parts.engine.commit_output(self.run.lease, self.fence, shard));
+            .block_on(context.engine.commit_output(self.run.lease, self.fence, shard));
         committed
             .then_some(())
             .ok_or_else(|| io::Error::other("this attempt has been superseded"))
@@ -399,7 +399,7 @@ impl OutputSaver {
             return Ok(());
         }
         let mut uploaded = lock(&self.uploaded);
-        let secrets = voter::fetch_secrets(&self.parts, self.run.lease).map_err(io::Error::other)?;
+        let secrets = voter::fetch_secrets(&self.context, self.run.lease).map_err(io::Error::other)?;
         let variables = prepare::credentials(secrets, &self.requested.workload.environment);
         let mut result = Ok(());
         for (output, url) in self
@@ -423,7 +423,7 @@ impl OutputSaver {
     fn warn(&self, uploaded: &mut UploadState, subject: String, details: String) {
         let last = uploaded.warnings.get(&subject);
         if !details.is_empty() && last.is_none_or(|last| *last != details && self.is_finishing()) {
-            self.parts.report(self.run, &format!("Warning: {subject}: {details}"));
+            self.context.report(self.run, &format!("Warning: {subject}: {details}"));
             uploaded.warnings.insert(subject, details);
         }
     }

@@ -6,7 +6,7 @@ use std::io;
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::id::TenantId;
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::scratch;
 
 /// Longest preparation. It holds GPUs and is not billed.
@@ -16,7 +16,7 @@ const REPORT_EVERY_MS: u64 = 5_000;
 
 /// The context for preparing one run. All calls block.
 pub(crate) struct Preparation<'a> {
-    pub(crate) parts: &'a Parts,
+    pub(crate) context: &'a JobContext,
     pub(crate) tenant: &'a TenantId,
     /// See [`crate::cache_scope::of`].
     pub(crate) scope: String,
@@ -37,14 +37,14 @@ pub(crate) struct Preparation<'a> {
 }
 
 impl<'a> Preparation<'a> {
-    pub(crate) fn new(parts: &'a Parts, tenant: &'a TenantId, run: RunKey, rank: u32) -> Self {
+    pub(crate) fn new(context: &'a JobContext, tenant: &'a TenantId, run: RunKey, rank: u32) -> Self {
         Self {
-            parts,
+            context,
             tenant,
-            scope: crate::cache_scope::of(&(parts.state)(), tenant, run.lease),
+            scope: crate::cache_scope::of(&(context.state)(), tenant, run.lease),
             run,
             rank,
-            began_ms: parts.clock.boot_ms(),
+            began_ms: context.clock.boot_ms(),
             next_report_ms: Cell::new(0),
             warnings: RefCell::default(),
             shows_warnings: Cell::new(rank == 0),
@@ -56,7 +56,7 @@ impl<'a> Preparation<'a> {
 
     /// Fails once the run is no longer wanted, has taken too long, or lacks disk space for this much more.
     pub(crate) fn check(&self, bytes: u64) -> io::Result<()> {
-        let state = (self.parts.state)();
+        let state = (self.context.state)();
         let lease = state
             .leases
             .get(&self.run.lease)
@@ -64,22 +64,22 @@ impl<'a> Preparation<'a> {
         let placement = lease.and_then(|lease| lease.placement.as_ref());
         let placement = placement.filter(|placement| placement.epoch == self.run.epoch && !placement.given_up);
         let is_wanted = match placement {
-            Some(placement) => !self.is_standby || placement.member(self.parts.node).is_some(),
-            None => self.is_standby && lease.is_some_and(|lease| state.standby_of(lease).contains(&self.parts.node)),
+            Some(placement) => !self.is_standby || placement.member(self.context.node).is_some(),
+            None => self.is_standby && lease.is_some_and(|lease| state.standby_of(lease).contains(&self.context.node)),
         };
         if !is_wanted {
             return Err(io::Error::other("the lease has ended or moved"));
         }
-        if self.parts.clock.boot_ms() > self.began_ms + PREPARE_MS_MAX {
+        if self.context.clock.boot_ms() > self.began_ms + PREPARE_MS_MAX {
             return Err(io::Error::other(format!(
                 "not ready after {} minutes",
                 PREPARE_MS_MAX / 60_000
             )));
         }
         if self.is_standby {
-            return self.parts.check_room(bytes);
+            return self.context.check_room(bytes);
         }
-        let room = scratch::make_room(self.parts, self.tenant, bytes);
+        let room = scratch::make_room(self.context, self.tenant, bytes);
         self.is_disk_full.set(
             room.as_ref()
                 .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull),
@@ -89,10 +89,10 @@ impl<'a> Preparation<'a> {
 
     /// Reports progress, at most once per `REPORT_EVERY_MS`. In a gang, only rank 0 reports.
     pub(crate) fn progress(&self, text: impl FnOnce() -> String) {
-        let now_ms = self.parts.clock.boot_ms();
+        let now_ms = self.context.clock.boot_ms();
         if self.rank == 0 && !self.is_standby && now_ms >= self.next_report_ms.get() {
             self.next_report_ms.set(now_ms + REPORT_EVERY_MS);
-            self.parts.report(self.run, &text());
+            self.context.report(self.run, &text());
         }
     }
 
@@ -116,7 +116,7 @@ impl<'a> Preparation<'a> {
         let warning =
             (self.shows_warnings.get() && !warnings.is_empty()).then(|| format!("Warning: {}", warnings.join("; ")));
         if let Some(text) = failure.or(warning.as_deref()).or(self.has_reported().then_some("")) {
-            self.parts.report(self.run, text);
+            self.context.report(self.run, text);
         }
     }
 

@@ -2,7 +2,7 @@
 //! its [`Setup`]. The lease is not billed meanwhile.
 //!
 //! `request.work` is this rank's spec. Its `requested` is the lease as the tenant submitted it, whose `workload` has
-//! the command and environment. [`Parts`] holds the node's shared dependencies.
+//! the command and environment. [`JobContext`] holds the node's shared dependencies.
 
 mod container;
 mod mounts;
@@ -29,7 +29,7 @@ use holdfast_proto::setting::RETRYING;
 use holdfast_storage::machine::State;
 
 use crate::bucket::Bucket;
-use crate::context::{Parts, printable};
+use crate::context::{JobContext, printable};
 use crate::devices::Devices;
 use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
@@ -114,10 +114,10 @@ impl RunRequirements {
 
     /// Prepares the run. Blocks. Failures that the tenant's request can cause are recorded in the setup. A returned
     /// error is a node fault, and reschedules the lease.
-    pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
-        let restore_error = self.restore_writable_volumes(parts)?;
+    pub(crate) fn prepare(&self, context: &JobContext) -> io::Result<()> {
+        let restore_error = self.restore_writable_volumes(context)?;
         let preparation = Preparation::new(
-            parts,
+            context,
             self.tenant(),
             self.request.run,
             self.request.work.allocation.rank,
@@ -127,11 +127,11 @@ impl RunRequirements {
         // - It has a workspace or saved image (a root mount), which has fit on a node before.
         // - The disk was nearly full before this preparation began.
         // - Other data has filled the disk.
-        let may_fit_elsewhere = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
+        let may_fit_elsewhere = self.root_mount().is_some() || crate::scratch::Disk::of(context).is_under_pressure();
         let run = self.request.run;
         let may_reschedule = || {
             !self.is_first_start
-                || (!self.has_failed_on_this_node(parts) && (may_fit_elsewhere || is_filled_by_others(parts, run)))
+                || (!self.has_failed_on_this_node(context) && (may_fit_elsewhere || is_filled_by_others(context, run)))
         };
         let mut tries = 0;
         let populated = loop {
@@ -143,9 +143,9 @@ impl RunRequirements {
             let may_retry = if self.is_first_start {
                 tries < FIRST_TRIES
             } else {
-                parts.clock.boot_ms() < preparation.began_ms + RESTART_RETRY_MS
+                context.clock.boot_ms() < preparation.began_ms + RESTART_RETRY_MS
             };
-            let is_full = || preparation.is_disk_full.get() || is_out_of_space(parts);
+            let is_full = || preparation.is_disk_full.get() || is_out_of_space(context);
             match populated {
                 // Another node may do better.
                 Err(error) if error.kind() == NODE_FAULT || (is_full() && may_reschedule()) => {
@@ -155,7 +155,7 @@ impl RunRequirements {
                 Err(error)
                     if self.request.work.requested.kind == LeaseKind::Service
                         && is_full()
-                        && self.has_no_failed_nodes(parts) =>
+                        && self.has_no_failed_nodes(context) =>
                 {
                     return Err(error);
                 }
@@ -169,7 +169,7 @@ impl RunRequirements {
             std::thread::sleep(Duration::from_millis(250 << tries.min(6)));
         };
         let programmed = match populated {
-            Ok(setup) => self.load_bitstream(parts, may_reschedule)?.map_or(Ok(setup), Err),
+            Ok(setup) => self.load_bitstream(context, may_reschedule)?.map_or(Ok(setup), Err),
             Err(error) => Err(error),
         };
         let mut setup = programmed.unwrap_or_else(|error| Setup {
@@ -189,14 +189,18 @@ impl RunRequirements {
 
     /// Programs the run's FPGAs. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it, which a full disk
     /// does if `may_reschedule`.
-    fn load_bitstream(&self, parts: &Parts, may_reschedule: impl FnOnce() -> bool) -> io::Result<Option<io::Error>> {
+    fn load_bitstream(
+        &self,
+        context: &JobContext,
+        may_reschedule: impl FnOnce() -> bool,
+    ) -> io::Result<Option<io::Error>> {
         let Some(path) = &self.job.bitstream else {
             return Ok(None);
         };
-        let Err(error) = fpga::program(parts, self.request.run, &self.request.work.allocation.devices, path) else {
+        let Err(error) = fpga::program(context, self.request.run, &self.request.work.allocation.devices, path) else {
             return Ok(None);
         };
-        let is_full = error.kind() == io::ErrorKind::StorageFull || is_out_of_space(parts);
+        let is_full = error.kind() == io::ErrorKind::StorageFull || is_out_of_space(context);
         let described = failed(format!("cannot load bitstream {path}"), &error);
         match error.kind() == NODE_FAULT || (is_full && may_reschedule()) {
             true => Err(described),
@@ -206,10 +210,10 @@ impl RunRequirements {
 
     /// Makes one try at populating the run's directory: image, mounts, inputs, models and secrets.
     fn populate(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {
-        let (parts, directory) = (preparation.parts, &self.request.folder);
+        let (context, directory) = (preparation.context, &self.request.folder);
         let mut setup = Setup::default();
         let network = self
-            .network(parts)
+            .network(context)
             .inspect_err(|_| preparation.is_error_permanent.set(true))?;
         self.set_process_network(&network, &mut setup)?;
         let has_models = models(&self.request.work.requested.workload).next().is_some();
@@ -224,10 +228,10 @@ impl RunRequirements {
         }
         let secrets = match self.job == Job::default() {
             true => Values::new(),
-            false => voter::fetch_secrets(parts, self.request.run.lease).map_err(io::Error::other)?,
+            false => voter::fetch_secrets(context, self.request.run.lease).map_err(io::Error::other)?,
         };
         // If the node's feature probe found no idmapped mounts, a sandbox needs a copy of the image with shifted UIDs.
-        let uid_shift = self.id_map.filter(|_| !trial::has_idmapped_mounts(parts));
+        let uid_shift = self.id_map.filter(|_| !trial::has_idmapped_mounts(context));
         let image = self.job.image.as_ref().map(|image| {
             image::ensure(preparation, self.tenant(), image, &secrets, uid_shift).map_err(|error| {
                 io::Error::new(
@@ -239,7 +243,7 @@ impl RunRequirements {
         let image = image.transpose()?;
         let container = self
             .is_containerized
-            .then(|| self.plan_container(parts, image.as_ref(), network))
+            .then(|| self.plan_container(context, image.as_ref(), network))
             .transpose();
         let mut container = container.inspect_err(|_| preparation.is_error_permanent.set(true))?;
         let owner = container.as_ref().and_then(Plan::owner);
@@ -251,7 +255,7 @@ impl RunRequirements {
             self.populate_workspace(preparation, &secrets, owner)?;
         }
         self.seed_checkpoints(preparation, container.as_ref())?;
-        let cache = storage::pin_cache(parts, directory, self.tenant(), &preparation.scope, owner)?;
+        let cache = storage::pin_cache(context, directory, self.tenant(), &preparation.scope, owner)?;
         self.prefetch_models(
             preparation,
             image.as_ref(),
@@ -266,10 +270,10 @@ impl RunRequirements {
         };
         let templates = self.template_launcher_argv(preparation, container.as_mut())?;
         if let Some(container) = container {
-            self.configure_container(parts, container, image.as_ref(), cache, &mut setup)?;
-            quota::limit_run(parts, directory)?;
+            self.configure_container(context, container, image.as_ref(), cache, &mut setup)?;
+            quota::limit_run(context, directory)?;
         }
-        self.add_holdfast_binary(parts, &mut setup);
+        self.add_holdfast_binary(context, &mut setup);
         setup.wrapper.splice(..0, templates);
         self.set_home(&mut setup)?;
         // Hugging Face, PyTorch and pip cache downloads under XDG_CACHE_HOME. A workspace keeps them with its own
@@ -283,15 +287,15 @@ impl RunRequirements {
 
     /// Treats an ambiguous error as a node fault if the lease has not failed on any node yet, so that another node
     /// tries.
-    fn reschedule_once(&self, parts: &Parts, error: io::Error) -> io::Error {
-        match self.has_no_failed_nodes(parts) {
+    fn reschedule_once(&self, context: &JobContext, error: io::Error) -> io::Error {
+        match self.has_no_failed_nodes(context) {
             true => io::Error::new(NODE_FAULT, error),
             false => error,
         }
     }
 
-    fn has_no_failed_nodes(&self, parts: &Parts) -> bool {
-        let state = (parts.state)();
+    fn has_no_failed_nodes(&self, context: &JobContext) -> bool {
+        let state = (context.state)();
         state
             .leases
             .get(&self.request.run.lease)
@@ -341,7 +345,7 @@ impl RunRequirements {
                     if error.kind() == model::UNREACHABLE
                         && !(self.is_first_start && variables.contains_key("HF_ENDPOINT")) =>
                 {
-                    return Err(self.reschedule_once(preparation.parts, failed(what, &error)));
+                    return Err(self.reschedule_once(preparation.context, failed(what, &error)));
                 }
                 fetched => fetched.map_err(|error| failed(what, &error))?,
             }
@@ -350,10 +354,10 @@ impl RunRequirements {
     }
 
     /// Puts `holdfast` on the workload's `PATH`, and wraps an MPI workload in `holdfast mpi-rank`.
-    fn add_holdfast_binary(&self, parts: &Parts, setup: &mut Setup) {
+    fn add_holdfast_binary(&self, context: &JobContext, setup: &mut Setup) {
         let program = match self.is_containerized {
             true => Path::new(oci::PROGRAMS).join("holdfast"),
-            false => parts.program.clone(),
+            false => context.program.clone(),
         };
         if let (false, None, Some(directory)) = (self.is_containerized, self.variable("PATH"), program.parent()) {
             let path = std::env::var("PATH").unwrap_or_else(|_| oci::DEFAULT_PATH.to_owned());
@@ -374,7 +378,7 @@ impl RunRequirements {
         secrets: &Values,
         owner: Option<u32>,
     ) -> io::Result<()> {
-        let (parts, directory) = (preparation.parts, &self.request.folder);
+        let (context, directory) = (preparation.context, &self.request.folder);
         let run_dir = Dir::open(directory, owner)?;
         let work_dir = run_dir.create(WORK_DIR.as_ref())?;
         let checkpoint_owner = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());
@@ -389,7 +393,7 @@ impl RunRequirements {
         }
         let variables = credentials(secrets.clone(), &self.request.work.requested.workload.environment);
         for input in &self.job.inputs {
-            let bucket = Bucket::open(parts, &input.url, &variables);
+            let bucket = Bucket::open(context, &input.url, &variables);
             let downloaded = bucket.and_then(|bucket| bucket.download(preparation, &work_dir, input));
             let admit = |bytes| preparation.check(bytes);
             downloaded
@@ -403,7 +407,7 @@ impl RunRequirements {
             .skip(self.job.inputs.len())
             .filter(|_| self.is_first_start)
         {
-            let checked = Bucket::open(parts, url, &variables).and_then(|bucket| bucket.check());
+            let checked = Bucket::open(context, url, &variables).and_then(|bucket| bucket.check());
             checked.map_err(|error| failed(format!("cannot use {url}"), &error))?;
         }
         lease_input::fetch(preparation, from_leases, &work_dir)?;
@@ -423,8 +427,8 @@ impl RunRequirements {
 }
 
 /// Whether the disk is down to the space or inodes reserved for the Raft log.
-fn is_out_of_space(parts: &Parts) -> bool {
-    parts.check_room(0).is_err()
+fn is_out_of_space(context: &JobContext) -> bool {
+    context.check_room(0).is_err()
 }
 
 /// Merges the variables for a lease's buckets. The lease's environment overrides the tenant's secrets.

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::cdi::Edits;
 use crate::confine::{self, Role};
-use crate::context::{Parts, printable};
+use crate::context::{JobContext, printable};
 use crate::devices::Devices;
 use crate::trial::{self, Trial};
 use crate::{diagnosis, network, oci, tool};
@@ -24,7 +24,7 @@ const RETRY_MS: u64 = 15_000;
 
 /// Keeps the host report current.
 pub(crate) async fn run(
-    parts: Arc<Parts>,
+    context: Arc<JobContext>,
     devices: Arc<Devices>,
     host: watch::Sender<HostReport>,
     launch_failed: Arc<Notify>,
@@ -33,11 +33,11 @@ pub(crate) async fn run(
     loop {
         changes.mark_unchanged();
         let (devices, host) = (devices.clone(), host.clone());
-        let probe = move |parts: &Parts| {
-            update(parts, &devices, &host, &mut trials);
+        let probe = move |context: &JobContext| {
+            update(context, &devices, &host, &mut trials);
             trials
         };
-        trials = parts.blocking(probe).await;
+        trials = context.blocking(probe).await;
         tokio::select! {
             () = launch_failed.notified() => trials.0.retain(|_, outcome| outcome.problem.is_some()),
             _ = tokio::time::timeout(CHECK_EVERY, changes.changed()) => {}
@@ -49,25 +49,27 @@ fn describe(error: io::Error) -> String {
     printable(&error.to_string())
 }
 
-fn update(parts: &Parts, devices: &Devices, host: &watch::Sender<HostReport>, trials: &mut Trials) {
+fn update(context: &JobContext, devices: &Devices, host: &watch::Sender<HostReport>, trials: &mut Trials) {
     let (report, is_root) = (host.borrow().clone(), rustix::process::geteuid().is_root());
     let (edits, adapters) = match is_root {
-        true => devices.of_node(parts, &report),
+        true => devices.of_node(context, &report),
         false => (
             Err(io::Error::other("its daemon does not run as root")),
             Ok(Edits::default()),
         ),
     };
     let (sandbox_problem, image_problem) = match edits.map_err(describe) {
-        Ok(edits) => trials.containers(parts, &edits),
+        Ok(edits) => trials.containers(context, &edits),
         Err(problem) => (Some(problem.clone()), Some(problem)),
     };
     let programs = ["ip", "bridge", "nft"];
     let network_problem = match sandbox_problem {
-        None => trials.check(parts, "network", &programs, &Edits::default(), || network::trial(parts)),
+        None => trials.check(context, "network", &programs, &Edits::default(), || {
+            network::trial(context)
+        }),
         Some(_) => programs.iter().find_map(|name| tool::find(name).err().map(describe)),
     };
-    let present = parts
+    let present = context
         .config
         .volumes
         .iter()
@@ -86,7 +88,7 @@ fn update(parts: &Parts, devices: &Devices, host: &watch::Sender<HostReport>, tr
             "this node takes no leases that need a sandbox or an image that it cannot provide"
         );
     }
-    diagnosis::record(parts, &report, &found);
+    diagnosis::record(context, &report, &found);
     host.send_if_modified(|host| {
         let before = host.clone();
         (host.containers, host.network_problem) = (Some(found), network_problem);
@@ -96,7 +98,7 @@ fn update(parts: &Parts, devices: &Devices, host: &watch::Sender<HostReport>, tr
     if is_root {
         // Keep a fallback ready in case the operator's CDI spec goes stale. Until then, a failure is harmless.
         let current = host.borrow().clone();
-        let _ = devices.refresh(parts, &current);
+        let _ = devices.refresh(context, &current);
     }
 }
 
@@ -115,7 +117,7 @@ impl Trials {
     /// Runs a self-test unless its cached outcome is still valid. Returns the failure message, if any.
     fn check(
         &mut self,
-        parts: &Parts,
+        context: &JobContext,
         name: &'static str,
         programs: &[&str],
         edits: &Edits,
@@ -131,7 +133,7 @@ impl Trials {
         let inputs = (edits.clone(), stamps);
         let last = self.0.get(name).filter(|last| last.inputs == inputs);
         let known = last.and_then(|last| last.problem.clone());
-        if last.is_some_and(|last| known.is_none() || parts.clock.boot_ms() < last.ended_ms + RETRY_MS) {
+        if last.is_some_and(|last| known.is_none() || context.clock.boot_ms() < last.ended_ms + RETRY_MS) {
             return known;
         }
         // Keep the first message: one that differs only by a timestamp would add a Raft log entry.
@@ -140,7 +142,7 @@ impl Trials {
             name,
             Outcome {
                 inputs,
-                ended_ms: parts.clock.boot_ms(),
+                ended_ms: context.clock.boot_ms(),
                 problem: problem.clone(),
             },
         );
@@ -148,19 +150,26 @@ impl Trials {
     }
 
     /// Returns the reasons, if any, why this node cannot run sandboxes and images, in that order.
-    fn containers(&mut self, parts: &Parts, edits: &Edits) -> (Option<String>, Option<String>) {
-        let start = |kind| move || trial::run(&parts.host(), kind, edits);
-        let mut sandbox = self.check(parts, "sandbox", &["runc", "slirp4netns"], edits, start(Trial::Sandbox));
+    fn containers(&mut self, context: &JobContext, edits: &Edits) -> (Option<String>, Option<String>) {
+        let start = |kind| move || trial::run(&context.host(), kind, edits);
+        let mut sandbox = self.check(
+            context,
+            "sandbox",
+            &["runc", "slirp4netns"],
+            edits,
+            start(Trial::Sandbox),
+        );
         let none = Edits::default();
-        let mut images = self.check(parts, "image", &["runc", "skopeo", "umoci"], &none, || {
-            if sandbox.is_some() || !trial::has_idmapped_mounts(parts) {
-                trial::run(&parts.host(), Trial::Image, &none)?;
+        let mut images = self.check(context, "image", &["runc", "skopeo", "umoci"], &none, || {
+            if sandbox.is_some() || !trial::has_idmapped_mounts(context) {
+                trial::run(&context.host(), Trial::Image, &none)?;
             }
-            confine::trial(parts, Role::Download, "skopeo").and_then(|()| confine::trial(parts, Role::Unpack, "umoci"))
+            confine::trial(context, Role::Download, "skopeo")
+                .and_then(|()| confine::trial(context, Role::Unpack, "umoci"))
         });
         if images.is_none() && !(edits.hooks.is_empty() && edits.mounts.is_empty()) {
             let mut hooks =
-                |name, sandboxed| self.check(parts, name, &["runc"], edits, start(Trial::Hooks { sandboxed }));
+                |name, sandboxed| self.check(context, name, &["runc"], edits, start(Trial::Hooks { sandboxed }));
             images = hooks("hooks", false);
             // A hook that fails only in a user namespace must not stop trusted tenants' images.
             if images.is_none() && sandbox.is_none() {

@@ -16,7 +16,7 @@ use holdfast_net::egress::proxy::Proxy;
 use serde_json::{Value, json};
 
 use crate::confine::{self, Role};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::secret::{REGISTRY_AUTH, Values};
 use crate::{scratch, tool};
 
@@ -131,9 +131,9 @@ struct Source {
 }
 
 impl Source {
-    fn new(parts: &Parts, host: &str, path: String, restricted: bool) -> Self {
+    fn new(context: &JobContext, host: &str, path: String, restricted: bool) -> Self {
         let name = host.split(':').next().unwrap_or(host);
-        let listed = parts.config.insecure_registries.iter().any(|listed| listed == host);
+        let listed = context.config.insecure_registries.iter().any(|listed| listed == host);
         let is_loopback = name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         Self {
             host: host.to_owned(),
@@ -145,7 +145,7 @@ impl Source {
     }
 
     /// Rejects a host that the egress policy forbids. One that cannot be resolved may be down, or known only to a proxy.
-    fn check(&self, parts: &Parts) -> Result<(), String> {
+    fn check(&self, context: &JobContext) -> Result<(), String> {
         let name = self.host.split(':').next().unwrap_or(&self.host);
         let is_checked = self.restricted && self.host != DEFAULT_HOST;
         let found = is_checked
@@ -155,14 +155,19 @@ impl Source {
             .flatten();
         let mut forbidden = found
             .map(|address| address.ip())
-            .filter(|ip| !parts.egress.permits(*ip, true));
+            .filter(|ip| !context.egress.permits(*ip, true));
         forbidden.next().map_or(Ok(()), |address| Err(not_public(address)))
     }
 
-    fn run(&self, parts: &Parts, skopeo: &mut Command, check: impl Fn() -> io::Result<()>) -> io::Result<Vec<u8>> {
+    fn run(
+        &self,
+        context: &JobContext,
+        skopeo: &mut Command,
+        check: impl Fn() -> io::Result<()>,
+    ) -> io::Result<Vec<u8>> {
         // A registry on loopback is the operator's own, and Go sends no request for it to a proxy.
         if ((self.restricted && self.verify_tls) || self.restricts_other_hosts) && !Proxy::is_left_to_skopeo() {
-            return egress::run(parts, self.restricts_other_hosts.then_some(&self.host), skopeo, check);
+            return egress::run(context, self.restricts_other_hosts.then_some(&self.host), skopeo, check);
         }
         tool::run(
             skopeo.envs(Proxy::current().into_iter().flat_map(Proxy::variables)),
@@ -173,7 +178,7 @@ impl Source {
 
 /// One image in its registry. All calls block.
 pub(crate) struct Registry<'a> {
-    parts: &'a Parts,
+    context: &'a JobContext,
     /// The repository as the user wrote it.
     repository: String,
     version: String,
@@ -184,15 +189,20 @@ pub(crate) struct Registry<'a> {
 
 impl<'a> Registry<'a> {
     /// With `restricted`, the registry must be one that the egress policy permits.
-    pub(crate) fn new(parts: &'a Parts, text: &str, secrets: &Values, restricted: bool) -> Result<Self, JobError> {
+    pub(crate) fn new(
+        context: &'a JobContext,
+        text: &str,
+        secrets: &Values,
+        restricted: bool,
+    ) -> Result<Self, JobError> {
         let invalid = |why: String| JobError::Invalid(format!("image {text:.200}: {why}"));
         let reference = Reference::parse(text).ok_or_else(|| {
             invalid("expected a catalog name or a reference such as registry.example/team/image:tag".to_owned())
         })?;
         let (host, path) = reference.location();
-        let origin = Source::new(parts, host, path.clone(), restricted);
-        origin.check(parts).map_err(invalid)?;
-        let mirrors = parts
+        let origin = Source::new(context, host, path.clone(), restricted);
+        origin.check(context).map_err(invalid)?;
+        let mirrors = context
             .config
             .registry_mirrors
             .get(host)
@@ -207,7 +217,7 @@ impl<'a> Registry<'a> {
                 let (host, path) = whole.split_once('/').unwrap_or_default();
                 Source {
                     restricts_other_hosts: restricted,
-                    ..Source::new(parts, host, path.to_owned(), false)
+                    ..Source::new(context, host, path.to_owned(), false)
                 }
             });
         let auth = auth_file(secrets.get(REGISTRY_AUTH).map_or("", String::as_str)).ok_or_else(|| {
@@ -219,7 +229,7 @@ impl<'a> Registry<'a> {
             repository: reference.repository.to_owned(),
             version: reference.version.to_owned(),
             sources: mirrors.chain([origin]).collect(),
-            parts,
+            context,
             auth,
         })
     }
@@ -227,7 +237,7 @@ impl<'a> Registry<'a> {
     /// skopeo with the network and the credentials, confined to `directory`, which must be empty.
     fn skopeo(&self, directory: &Path) -> io::Result<Command> {
         std::fs::write(directory.join(AUTH_FILE), self.auth.to_string())?;
-        confine::command(self.parts, Role::Download, "skopeo", directory)
+        confine::command(self.context, Role::Download, "skopeo", directory)
     }
 
     /// Returns the first success among the sources, or else the registry's own error.
@@ -244,14 +254,14 @@ impl<'a> Registry<'a> {
             // Files left by an earlier source are as untrusted as its input.
             scratch::children(directory)
                 .iter()
-                .for_each(|path| scratch::discard(self.parts, path));
+                .for_each(|path| scratch::discard(self.context, path));
             let flags = [
                 format!("--src-authfile={AUTH_FILE}"),
                 format!("--src-tls-verify={}", source.verify_tls),
             ];
             let from = format!("docker://{}/{}{}", source.host, source.path, self.version);
             source
-                .run(self.parts, &mut copy(self.skopeo(directory)?, &flags, &from), check)
+                .run(self.context, &mut copy(self.skopeo(directory)?, &flags, &from), check)
                 .map(drop)
         })
     }

@@ -11,7 +11,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::setting::Setting;
 use holdfast_storage::machine::State;
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::voter::{self, Request};
 
 /// A failing registry is queried less often than this; see `registry::resolve`.
@@ -41,20 +41,24 @@ fn waiting(state: &State) -> BTreeMap<Lookup, Vec<LeaseId>> {
 }
 
 /// Runs on every node and acts on the first ready voter. Ends with the node.
-pub(crate) fn watch(parts: &Weak<Parts>) {
-    while let Some(parts) = parts.upgrade() {
-        let state = (parts.state)();
+pub(crate) fn watch(context: &Weak<JobContext>) {
+    while let Some(context) = context.upgrade() {
+        let state = (context.state)();
         let mut ready = state
             .cluster
             .voters
             .iter()
             .filter(|voter| state.status_of(**voter) == NodeStatus::Ready);
-        let images = (ready.next() == Some(&parts.node)).then(|| waiting(&state));
+        let images = (ready.next() == Some(&context.node)).then(|| waiting(&state));
         drop(state);
         // A failed lookup can take seconds, so skip a tenant for the round after one failure. Rounds start at a random
         // image.
         let (mut images, mut failed) = (Vec::from_iter(images.into_iter().flatten()), BTreeSet::new());
-        let first = parts.entropy.random_u64().checked_rem(images.len() as u64).unwrap_or(0);
+        let first = context
+            .entropy
+            .random_u64()
+            .checked_rem(images.len() as u64)
+            .unwrap_or(0);
         images.rotate_left(first as usize);
         for ((tenant, user, reference, from_catalog), leases) in images {
             if !failed.insert(tenant.clone()) {
@@ -67,14 +71,14 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
                 in_full: true,
                 user,
             };
-            if voter::call_any(&parts, &request).is_ok_and(|pinned: PinnedImage| !pinned.is_stale) {
+            if voter::call_any(&context, &request).is_ok_and(|pinned: PinnedImage| !pinned.is_stale) {
                 failed.remove(&tenant);
                 leases
                     .into_iter()
-                    .for_each(|lease| parts.set(Setting::RegistryReached(lease)));
+                    .for_each(|lease| context.set(Setting::RegistryReached(lease)));
             }
         }
-        drop(parts);
+        drop(context);
         std::thread::sleep(TICK);
     }
 }

@@ -34,7 +34,7 @@ use tokio::sync::watch::Sender;
 
 pub(crate) use self::pressure::{is_disk_to_blame, is_filled_by_others, watch};
 use crate::context::{
-    CACHE_LINK, CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGE_LINK, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, size,
+    CACHE_LINK, CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGE_LINK, IMAGES_DIR, JobContext, MOUNTS_DIR, TMP_DIR, size,
 };
 use crate::lock;
 
@@ -63,13 +63,13 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn of(parts: &Parts) -> Self {
+    pub(crate) fn of(context: &JobContext) -> Self {
         let unknown = Self {
             total: u64::MAX,
             free: u64::MAX,
             inode_bytes: 0,
         };
-        rustix::fs::statvfs(&parts.runs).map_or(unknown, |disk| {
+        rustix::fs::statvfs(&context.runs).map_or(unknown, |disk| {
             let (total, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
             // Some file systems have no fixed number of inodes, and report 0.
             let bytes_per_inode = total
@@ -92,12 +92,12 @@ impl Disk {
     }
 
     /// The scratch limit of one run.
-    pub(crate) fn limit(self, parts: &Parts) -> u64 {
-        self.configured(parts.config.scratch_mib)
+    pub(crate) fn limit(self, context: &JobContext) -> u64 {
+        self.configured(context.config.scratch_mib)
     }
 
-    pub(crate) fn image_limit(self, parts: &Parts) -> u64 {
-        self.configured(parts.config.image_mib)
+    pub(crate) fn image_limit(self, context: &JobContext) -> u64 {
+        self.configured(context.config.image_mib)
     }
 
     fn configured(self, mib: Option<u64>) -> u64 {
@@ -139,7 +139,7 @@ impl Disk {
     }
 }
 
-impl Parts {
+impl JobContext {
     /// Fails if writing this much would use the space or inodes reserved for the Raft log.
     pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
         match Linux.room(&self.runs) {
@@ -153,8 +153,8 @@ impl Parts {
 }
 
 /// The largest file that a container may create. `fallocate` could otherwise fill the disk between two polls.
-pub(crate) fn file_bytes_max(parts: &Parts) -> u64 {
-    let disk = Disk::of(parts);
+pub(crate) fn file_bytes_max(context: &JobContext) -> u64 {
+    let disk = Disk::of(context);
     let available = disk.free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
     available
         .saturating_sub(disk.hard_threshold())
@@ -185,12 +185,12 @@ const NOW: rustix::fs::Timestamps = {
 };
 
 /// Moves a file or directory to the trash, if it exists.
-pub(crate) fn discard(parts: &Parts, path: &Path) {
+pub(crate) fn discard(context: &JobContext, path: &Path) {
     storage::invalidate_size(path);
-    let name = format!("{:016x}", parts.entropy.random_u64());
+    let name = format!("{:016x}", context.entropy.random_u64());
     // A full disk may have no room for the new name.
-    if fs::rename(path, parts.runs.join(TRASH_DIR).join(name)).is_err() && path.exists() {
-        if path.parent() == Some(&parts.runs.join(VOLUMES_DIR)) {
+    if fs::rename(path, context.runs.join(TRASH_DIR).join(name)).is_err() && path.exists() {
+        if path.parent() == Some(&context.runs.join(VOLUMES_DIR)) {
             drop(fs::remove_file(path.join(volumes::OWNERS_FILE)));
         }
         delete(&[path.to_owned()]);
@@ -260,26 +260,26 @@ pub(crate) fn is_staging(path: &Path) -> bool {
 }
 
 /// Creates the shared directories, and discards what an earlier daemon was pulling.
-pub(crate) fn open(parts: &Parts) -> io::Result<()> {
+pub(crate) fn open(context: &JobContext) -> io::Result<()> {
     [TRASH_DIR, RETIRED_DIR, IMAGES_DIR, CACHES_DIR, VOLUMES_DIR]
         .iter()
-        .try_for_each(|name| fs::create_dir_all(parts.runs.join(name)))?;
-    children(&parts.runs.join(IMAGES_DIR))
+        .try_for_each(|name| fs::create_dir_all(context.runs.join(name)))?;
+    children(&context.runs.join(IMAGES_DIR))
         .iter()
         .filter(|path| is_staging(path))
-        .for_each(|path| discard(parts, path));
+        .for_each(|path| discard(context, path));
     Ok(())
 }
 
 /// Splits the runs on disk into live and ended ones. `None` while the state may be stale.
-fn runs(parts: &Parts) -> Option<(Vec<RunKey>, Vec<RunKey>)> {
+fn runs(context: &JobContext) -> Option<(Vec<RunKey>, Vec<RunKey>)> {
     // List the directories before reading the state, so that the state includes every listed run.
-    let (all, state) = (parts.runs_on_disk(), (parts.state)());
+    let (all, state) = (context.runs_on_disk(), (context.state)());
     state
         .nodes
-        .get(&parts.node)
-        .filter(|node| node.incarnation == Some(parts.incarnation))?;
-    let assigned = state.assignments(parts.node);
+        .get(&context.node)
+        .filter(|node| node.incarnation == Some(context.incarnation))?;
+    let assigned = state.assignments(context.node);
     let attempts: BTreeMap<_, _> = assigned
         .iter()
         .map(|one| ((one.lease.id(), one.placement.epoch), one.placement.attempt))
@@ -291,46 +291,46 @@ fn runs(parts: &Parts) -> Option<(Vec<RunKey>, Vec<RunKey>)> {
     };
     Some(
         all.into_iter()
-            .partition(|run| is_live(run) || enter::is_running(&parts.directory(*run))),
+            .partition(|run| is_live(run) || enter::is_running(&context.directory(*run))),
     )
 }
 
-fn empty_trash(parts: &Parts) {
-    children(&parts.runs.join(TRASH_DIR)).chunks(256).for_each(delete);
+fn empty_trash(context: &JobContext) {
+    children(&context.runs.join(TRASH_DIR)).chunks(256).for_each(delete);
 }
 
 /// Removes what is never needed again: runs that were prepared but not launched, and the secrets of a supervisor that was killed.
-fn collect_garbage(parts: &Parts) {
-    let (disk, mut evictable) = (Disk::of(parts), crate::download_cache::bytes(parts));
-    let ended = runs(parts).into_iter().flat_map(|(_, ended)| ended);
-    let ended: Vec<PathBuf> = ended.map(|run| parts.directory(run)).collect();
+fn collect_garbage(context: &JobContext) {
+    let (disk, mut evictable) = (Disk::of(context), crate::download_cache::bytes(context));
+    let ended = runs(context).into_iter().flat_map(|(_, ended)| ended);
+    let ended: Vec<PathBuf> = ended.map(|run| context.directory(run)).collect();
     for directory in &ended {
         match directory.join(CLAIM_FILE).exists() {
             true => drop(fs::remove_file(directory.join(SECRETS_FILE))),
-            false => discard(parts, directory),
+            false => discard(context, directory),
         }
     }
-    if disk.free.saturating_add(evictable) < disk.limit(parts) {
-        evictable += logs::bytes(parts);
+    if disk.free.saturating_add(evictable) < disk.limit(context) {
+        evictable += logs::bytes(context);
     }
     for batch in ended.chunks(RUNS_PER_DU) {
-        if disk.free.saturating_add(evictable) < disk.limit(parts) {
+        if disk.free.saturating_add(evictable) < disk.limit(context) {
             let written = batch.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
             let has_files = |path: &PathBuf| fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
-            evictable += storage::size_of_ended(parts, &written.filter(has_files).collect::<Vec<_>>());
+            evictable += storage::size_of_ended(context, &written.filter(has_files).collect::<Vec<_>>());
         }
     }
-    evictable += volumes::prune(parts)
+    evictable += volumes::prune(context)
         .iter()
-        .map(|path| storage::size_of(parts, path))
+        .map(|path| storage::size_of(context, path))
         .sum::<u64>();
     EVICTABLE.store(evictable, Ordering::Relaxed);
-    empty_trash(parts);
+    empty_trash(context);
 }
 
 /// Discards the files of one or all of a tenant's ended leases. Returns false if any remain.
-fn discard_ended(parts: &Parts, tenant: &TenantId, only: Option<LeaseId>) -> bool {
-    let (Some((live, ended)), state) = (runs(parts), (parts.state)()) else {
+fn discard_ended(context: &JobContext, tenant: &TenantId, only: Option<LeaseId>) -> bool {
+    let (Some((live, ended)), state) = (runs(context), (context.state)()) else {
         return false;
     };
     let is_chosen = |run: &RunKey| {
@@ -343,7 +343,7 @@ fn discard_ended(parts: &Parts, tenant: &TenantId, only: Option<LeaseId>) -> boo
     for run in ended.into_iter().filter(is_chosen) {
         WRITTEN_DIRS
             .iter()
-            .for_each(|name| discard(parts, &parts.directory(run).join(name)));
+            .for_each(|name| discard(context, &context.directory(run).join(name)));
     }
     !live.iter().any(is_chosen)
 }
@@ -354,60 +354,60 @@ fn oldest_first(mut paths: Vec<PathBuf>) -> Vec<PathBuf> {
 }
 
 /// Fails unless a copy of a download fits without disk pressure. Only older downloads are evicted for it, and only if that is enough.
-pub(crate) fn admit_download(parts: &Parts, bytes: u64) -> io::Result<()> {
-    if !could_cache(parts, bytes) {
+pub(crate) fn admit_download(context: &JobContext, bytes: u64) -> io::Result<()> {
+    if !could_cache(context, bytes) {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    let older = oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)));
-    for path in older.iter().take_while(|_| !Disk::of(parts).can_cache(bytes)) {
-        discard(parts, path);
-        empty_trash(parts);
+    let older = oldest_first(children(&context.runs.join(DOWNLOADS_DIR)));
+    for path in older.iter().take_while(|_| !Disk::of(context).can_cache(bytes)) {
+        discard(context, path);
+        empty_trash(context);
     }
     Ok(())
 }
 
 /// Whether this much would fit in place of all cached downloads.
-pub(crate) fn could_cache(parts: &Parts, bytes: u64) -> bool {
-    Disk::of(parts).can_cache(bytes.saturating_sub(crate::download_cache::bytes(parts)))
+pub(crate) fn could_cache(context: &JobContext, bytes: u64) -> bool {
+    Disk::of(context).can_cache(bytes.saturating_sub(crate::download_cache::bytes(context)))
 }
 
 /// Oldest first.
-fn images_and_caches(parts: &Parts) -> Vec<PathBuf> {
+fn images_and_caches(context: &JobContext) -> Vec<PathBuf> {
     let all = [IMAGES_DIR, CACHES_DIR]
         .iter()
-        .flat_map(|name| children(&parts.runs.join(name)));
+        .flat_map(|name| children(&context.runs.join(name)));
     oldest_first(all.filter(|path| !is_staging(path)).collect())
 }
 
 /// Makes room for replicas: deletes stored logs, downloads, then unused images and caches, unless even all of them would not be enough.
-pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
-    let Some(pins) = pins(parts) else { return };
-    let mut unused = images_and_caches(parts);
+pub(crate) fn evict_caches(context: &JobContext, is_enough: &dyn Fn(u64) -> bool) {
+    let Some(pins) = pins(context) else { return };
+    let mut unused = images_and_caches(context);
     unused.retain(|path| pins.iter().all(|(_, pinned)| pinned != path));
-    unused.splice(..0, volumes::prune(parts));
-    let unused_bytes: u64 = unused.iter().map(|path| storage::size_of(parts, path)).sum();
-    if !is_enough(unused_bytes + logs::bytes(parts) + crate::download_cache::bytes(parts)) {
+    unused.splice(..0, volumes::prune(context));
+    let unused_bytes: u64 = unused.iter().map(|path| storage::size_of(context, path)).sum();
+    if !is_enough(unused_bytes + logs::bytes(context) + crate::download_cache::bytes(context)) {
         return;
     }
-    logs::evict(parts, || !is_enough(0));
-    let downloads = oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)));
+    logs::evict(context, || !is_enough(0));
+    let downloads = oldest_first(children(&context.runs.join(DOWNLOADS_DIR)));
     for path in downloads.iter().chain(&unused).take_while(|_| !is_enough(0)) {
-        if volumes::discard_saved(parts, path) {
+        if volumes::discard_saved(context, path) {
             tracing::info!(path = %path.display(), "evicted to make room for replicas");
-            empty_trash(parts);
+            empty_trash(context);
         }
     }
-    logs::evict_recent(parts, Vec::new(), || !is_enough(0));
+    logs::evict_recent(context, Vec::new(), || !is_enough(0));
 }
 
 /// Deletes until the pressure is gone and `bytes` fit: stored logs, then the oldest of downloads, ended runs' files,
 /// saved volumes, unused images and caches, and ended runs' logs.
-fn evict(parts: &Parts, bytes: u64) {
-    empty_trash(parts);
-    let Some((_, ended)) = runs(parts) else { return };
-    logs::store_retired(parts);
-    empty_trash(parts);
-    let mut ended = Vec::from_iter(ended.into_iter().map(|run| (run, parts.directory(run))));
+fn evict(context: &JobContext, bytes: u64) {
+    empty_trash(context);
+    let Some((_, ended)) = runs(context) else { return };
+    logs::store_retired(context);
+    empty_trash(context);
+    let mut ended = Vec::from_iter(ended.into_iter().map(|run| (run, context.directory(run))));
     // Sort by the exit file, because eviction changes the directory's mtime.
     ended.sort_by_cached_key(|(_, path)| {
         let exit = path.join(EXIT_FILE).metadata().or_else(|_| path.metadata());
@@ -416,33 +416,33 @@ fn evict(parts: &Parts, bytes: u64) {
     let files = ended
         .iter()
         .flat_map(|(_, run)| WRITTEN_DIRS.map(|name| run.join(name)));
-    let needs_space = || Disk::of(parts).is_under_pressure() || parts.check_room(bytes).is_err();
+    let needs_space = || Disk::of(context).is_under_pressure() || context.check_room(bytes).is_err();
     let remove = |path: PathBuf| {
-        if volumes::discard_saved(parts, &path) {
+        if volumes::discard_saved(context, &path) {
             tracing::info!(path = %path.display(), "evicted to free disk space");
-            *lock(&LAST_EVICTED_MS) = Some(parts.clock.boot_ms());
-            empty_trash(parts);
+            *lock(&LAST_EVICTED_MS) = Some(context.clock.boot_ms());
+            empty_trash(context);
         }
     };
     // Stored logs go first: they count towards no tenant's share, so they must not displace other files.
-    logs::evict(parts, needs_space);
-    oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
+    logs::evict(context, needs_space);
+    oldest_first(children(&context.runs.join(DOWNLOADS_DIR)))
         .into_iter()
         .chain(files)
-        .chain(volumes::directories(parts))
-        .chain(images_and_caches(parts))
+        .chain(volumes::directories(context))
+        .chain(images_and_caches(context))
         .filter(|path| path.exists())
         .take_while(|_| needs_space())
         .for_each(remove);
     // A client may still be reading the output of the run that ended last.
     ended.pop();
-    logs::evict_recent(parts, ended, needs_space);
+    logs::evict_recent(context, ended, needs_space);
 }
 
 /// The images, caches and volumes of live runs, each with the run. `None` while the state may be stale.
-pub(crate) fn pins(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
-    let links = runs(parts)?.0.into_iter().flat_map(|run| {
-        let directory = parts.directory(run);
+pub(crate) fn pins(context: &JobContext) -> Option<Vec<(RunKey, PathBuf)>> {
+    let links = runs(context)?.0.into_iter().flat_map(|run| {
+        let directory = context.directory(run);
         let links = children(&directory.join(MOUNTS_DIR))
             .into_iter()
             .chain([IMAGE_LINK, CACHE_LINK].map(|name| directory.join(name)));
@@ -456,18 +456,18 @@ pub(crate) fn pins(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
 }
 
 /// Discards a path unless a live run pins it. Atomic with respect to `pin`.
-pub(crate) fn discard_unused(parts: &Parts, path: &Path) -> bool {
+pub(crate) fn discard_unused(context: &JobContext, path: &Path) -> bool {
     let _eviction = lock(&EVICTION);
-    let is_unused = pins(parts).is_some_and(|pins| pins.iter().all(|(_, pinned)| pinned != path));
+    let is_unused = pins(context).is_some_and(|pins| pins.iter().all(|(_, pinned)| pinned != path));
     if is_unused {
-        discard(parts, path);
+        discard(context, path);
     }
     is_unused
 }
 
 /// Evicts until a run can write `bytes` more. A size over the scratch limit fails without evicting.
-pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
-    let limit = Disk::of(parts).limit(parts);
+pub(crate) fn make_room(context: &JobContext, tenant: &TenantId, bytes: u64) -> io::Result<()> {
+    let limit = Disk::of(context).limit(context);
     if bytes > limit {
         return Err(io::Error::other(format!(
             "it has {}, and the scratch limit is {}",
@@ -475,16 +475,16 @@ pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Res
             size(limit)
         )));
     }
-    free_up(parts, tenant, bytes, bytes)
+    free_up(context, tenant, bytes, bytes)
 }
 
 /// Fails unless the disk has room for an upload. The client's stated size is untrusted, so eviction stops once disk
 /// pressure ends.
-pub(crate) fn admit_upload(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
-    if Disk::of(parts).is_under_pressure() && (parts.state)().sandbox_uid(tenant).is_some() {
-        evict(parts, 0);
+pub(crate) fn admit_upload(context: &JobContext, tenant: &TenantId, bytes: u64) -> io::Result<()> {
+    if Disk::of(context).is_under_pressure() && (context.state)().sandbox_uid(tenant).is_some() {
+        evict(context, 0);
         // The remaining space is for running workloads and for tenants that store little.
-        let (disk, stored) = (Disk::of(parts), parts.engine.stored_bytes(tenant));
+        let (disk, stored) = (Disk::of(context), context.engine.stored_bytes(tenant));
         if disk.is_under_pressure() && stored > disk.free {
             let stored = size(stored);
             let text = format!(
@@ -493,61 +493,61 @@ pub(crate) fn admit_upload(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
     }
-    free_up(parts, tenant, bytes, 0)
+    free_up(context, tenant, bytes, 0)
 }
 
 /// Fails unless the disk has room for a checkpoint, an output or a replica. Evicts for it only if that would free
 /// enough.
-pub(crate) fn admit_stored(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
-    let would_fit = bytes < Disk::of(parts).free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
-    free_up(parts, tenant, bytes, if would_fit { bytes } else { 0 })
+pub(crate) fn admit_stored(context: &JobContext, tenant: &TenantId, bytes: u64) -> io::Result<()> {
+    let would_fit = bytes < Disk::of(context).free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
+    free_up(context, tenant, bytes, if would_fit { bytes } else { 0 })
 }
 
 /// Evicts to make room for `evicted` bytes. If `bytes` still do not fit on a nearly full disk, kills a workload of
 /// another tenant that is over its fair share.
-fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64, evicted: u64) -> io::Result<()> {
-    if parts.check_room(bytes).is_err() {
-        evict(parts, evicted);
+fn free_up(context: &JobContext, tenant: &TenantId, bytes: u64, evicted: u64) -> io::Result<()> {
+    if context.check_room(bytes).is_err() {
+        evict(context, evicted);
     }
-    if parts.check_room(bytes).is_err()
-        && Disk::of(parts).is_under_pressure()
-        && pressure::relieve(parts, tenant, bytes)
+    if context.check_room(bytes).is_err()
+        && Disk::of(context).is_under_pressure()
+        && pressure::relieve(context, tenant, bytes)
     {
-        evict(parts, evicted);
+        evict(context, evicted);
     }
-    parts.check_room(bytes)
+    context.check_room(bytes)
 }
 
 /// Reports whether the disk is too full to start workloads, even after eviction.
-fn report_full(parts: &Parts, host: &Sender<HostReport>) {
-    let is_full = parts.check_room(0).is_err();
+fn report_full(context: &JobContext, host: &Sender<HostReport>) {
+    let is_full = context.check_room(0).is_err();
     if host.send_if_modified(|host| std::mem::replace(&mut host.disk_full, is_full) != is_full) {
         match is_full {
-            true => tracing::warn!("the disk of {} is too full to start workloads", parts.data.display()),
+            true => tracing::warn!("the disk of {} is too full to start workloads", context.data.display()),
             false => tracing::info!("the disk has room for workloads again"),
         }
     }
 }
 
 /// Housekeeping and eviction, on a thread of their own because deleting can take minutes. Ends with the node.
-pub(crate) fn collect(parts: &Weak<Parts>, host: &Sender<HostReport>) {
+pub(crate) fn collect(context: &Weak<JobContext>, host: &Sender<HostReport>) {
     let (mut next_housekeeping_ms, mut free_after_eviction, mut unswept) = (0, u64::MAX, Vec::new());
-    while let Some(parts) = parts.upgrade() {
-        let (disk, due) = (Disk::of(&parts), parts.clock.boot_ms() >= next_housekeeping_ms);
+    while let Some(context) = context.upgrade() {
+        let (disk, due) = (Disk::of(&context), context.clock.boot_ms() >= next_housekeeping_ms);
         // A disk that stays full of other data is not searched at every tick.
         if disk.is_under_pressure() && (due || disk.free != free_after_eviction) {
-            evict(&parts, 0);
-            parts.engine.relieve_disk();
-            free_after_eviction = Disk::of(&parts).free;
+            evict(&context, 0);
+            context.engine.relieve_disk();
+            free_after_eviction = Disk::of(&context).free;
         }
         if due {
-            storage::enforce_quotas(&parts);
-            logs::sweep(&parts, &mut unswept);
-            collect_garbage(&parts);
-            report_full(&parts, host);
-            next_housekeeping_ms = parts.clock.boot_ms() + HOUSEKEEPING_EVERY_MS;
+            storage::enforce_quotas(&context);
+            logs::sweep(&context, &mut unswept);
+            collect_garbage(&context);
+            report_full(&context, host);
+            next_housekeeping_ms = context.clock.boot_ms() + HOUSEKEEPING_EVERY_MS;
         }
-        drop(parts);
+        drop(context);
         std::thread::sleep(if disk.is_under_pressure() {
             4 * BUSY_TICK
         } else {

@@ -29,7 +29,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::{Notify, watch};
 
 use crate::access::{self, Commands};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::devices::Devices;
 use crate::output::OutputSaver;
 use crate::prepare::RunRequirements;
@@ -44,7 +44,7 @@ const EXIT_OUTPUTS_LOST: i32 = 74;
 
 /// Prepares, serves and cleans up after the workloads of one node.
 pub struct Jobs {
-    parts: Arc<Parts>,
+    context: Arc<JobContext>,
     savers: Mutex<BTreeMap<RunKey, Arc<OutputSaver>>>,
     uploads: Uploads,
     standby: Standby,
@@ -57,59 +57,65 @@ pub struct Jobs {
 impl Jobs {
     /// Starts the background tasks. `server` begins to serve other nodes, and `host` receives the node's container
     /// support.
-    pub fn start(parts: Parts, server: &Server, host: watch::Sender<HostReport>) -> io::Result<Arc<Self>> {
-        if !(100..=86_400_000).contains(&parts.config.snapshot_interval_ms) {
+    pub fn start(context: JobContext, server: &Server, host: watch::Sender<HostReport>) -> io::Result<Arc<Self>> {
+        if !(100..=86_400_000).contains(&context.config.snapshot_interval_ms) {
             return Err(io::Error::other(
                 "workloads.snapshot_interval_ms must be from 100 to 86400000",
             ));
         }
-        scratch::open(&parts)?;
-        let parts = server.0.get_or_init(|| Arc::new(parts)).clone();
-        let (local, interval_ms) = (volume::Local(Arc::downgrade(&parts)), parts.config.snapshot_interval_ms);
-        let volumes = || Volumes::start(parts.engine.clone(), Arc::new(local), interval_ms);
-        parts.working_copies.get_or_init(volumes);
-        let (weak_parts, report) = (Arc::downgrade(&parts), host.clone());
+        scratch::open(&context)?;
+        let context = server.0.get_or_init(|| Arc::new(context)).clone();
+        let (local, interval_ms) = (
+            volume::Local(Arc::downgrade(&context)),
+            context.config.snapshot_interval_ms,
+        );
+        let volumes = || Volumes::start(context.engine.clone(), Arc::new(local), interval_ms);
+        context.working_copies.get_or_init(volumes);
+        let (weak_context, report) = (Arc::downgrade(&context), host.clone());
         std::thread::Builder::new()
             .name("scratch-collect".to_owned())
-            .spawn(move || scratch::collect(&weak_parts, &report))?;
+            .spawn(move || scratch::collect(&weak_context, &report))?;
         for (name, task) in [
             ("scratch-watch", scratch::watch as fn(&_)),
             ("device-reset", fpga::sweep),
             ("registry-watch", crate::registry_watch::watch),
         ] {
-            let parts = Arc::downgrade(&parts);
+            let context = Arc::downgrade(&context);
             std::thread::Builder::new()
                 .name(name.to_owned())
-                .spawn(move || task(&parts))?;
+                .spawn(move || task(&context))?;
         }
-        crate::download_cache::start(&parts)?;
-        parts.runtime.spawn(mirror::run(Arc::downgrade(&parts)));
-        let weak_parts = Arc::downgrade(&parts);
-        parts.engine.on_shortage(move |tenant, bytes| {
+        crate::download_cache::start(&context)?;
+        context.runtime.spawn(mirror::run(Arc::downgrade(&context)));
+        let weak_context = Arc::downgrade(&context);
+        context.engine.on_shortage(move |tenant, bytes| {
             // The engine looks at the disk again, and reports what it finds.
-            let _ = weak_parts
+            let _ = weak_context
                 .upgrade()
-                .map(|parts| scratch::admit_stored(&parts, tenant, bytes));
+                .map(|context| scratch::admit_stored(&context, tenant, bytes));
         });
-        let weak_parts = Arc::downgrade(&parts);
-        parts.engine.on_pressure(move |is_enough| {
-            if let Some(parts) = weak_parts.upgrade() {
-                scratch::evict_caches(&parts, is_enough);
+        let weak_context = Arc::downgrade(&context);
+        context.engine.on_pressure(move |is_enough| {
+            if let Some(context) = weak_context.upgrade() {
+                scratch::evict_caches(&context, is_enough);
             }
         });
-        let weak_parts = Arc::downgrade(&parts);
+        let weak_context = Arc::downgrade(&context);
         let is_node_fault = move |run| {
-            weak_parts
+            weak_context
                 .upgrade()
-                .is_some_and(|parts| scratch::is_disk_to_blame(&parts, run))
+                .is_some_and(|context| scratch::is_disk_to_blame(&context, run))
         };
-        parts.engine.on_failure(is_node_fault);
+        context.engine.on_failure(is_node_fault);
         let (devices, launch_failed) = (Arc::new(Devices::new(host.subscribe())), Arc::new(Notify::new()));
-        parts
-            .runtime
-            .spawn(probe::run(parts.clone(), devices.clone(), host, launch_failed.clone()));
+        context.runtime.spawn(probe::run(
+            context.clone(),
+            devices.clone(),
+            host,
+            launch_failed.clone(),
+        ));
         Ok(Arc::new(Self {
-            parts,
+            context,
             savers: Mutex::default(),
             uploads: Uploads::default(),
             standby: Standby::default(),
@@ -121,24 +127,24 @@ impl Jobs {
 
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
     pub async fn prepare(&self, request: &PrepareRequest) -> Result<(), String> {
-        let requirements = RunRequirements::of(&(self.parts.state)(), request, self.devices.clone());
+        let requirements = RunRequirements::of(&(self.context.state)(), request, self.devices.clone());
         let request = request.clone();
-        let prepare = move |parts: &Parts| {
-            fpga::claim(parts, request.run, &request.work.allocation.devices)?;
-            requirements?.map_or(Ok(()), |requirements| requirements.prepare(parts))?;
-            crate::defaults::write(&(parts.state)(), &request)
+        let prepare = move |context: &JobContext| {
+            fpga::claim(context, request.run, &request.work.allocation.devices)?;
+            requirements?.map_or(Ok(()), |requirements| requirements.prepare(context))?;
+            crate::defaults::write(&(context.state)(), &request)
         };
-        let prepared = self.parts.blocking(prepare).await;
+        let prepared = self.context.blocking(prepare).await;
         prepared.map_err(|error| format!("cannot prepare the workload: {error}"))
     }
 
     /// Runs blocking work, and reports any error to the tenant as an invalid request.
     fn serve<T: Send + 'static>(
         self: Arc<Self>,
-        work: impl FnOnce(&Parts) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&JobContext) -> io::Result<T> + Send + 'static,
     ) -> JobFuture<T> {
         Box::pin(async move {
-            self.parts
+            self.context
                 .blocking(work)
                 .await
                 .map_err(|error| JobError::Invalid(error.to_string()))
@@ -147,18 +153,18 @@ impl Jobs {
 
     /// Whether a node's drain must wait for its logs to be copied. The first call starts the copy.
     pub fn hand_over_logs(&self, node: NodeId) -> bool {
-        voter::logs::hand_over(&self.parts, node)
+        voter::logs::hand_over(&self.context, node)
     }
 
     /// Reconciles volumes, standby pulls and output uploads with the state and this node's runs.
     pub fn follow(&self, state: &State, runs: &[RunKey]) {
-        self.parts.volumes().follow(state);
-        self.standby.follow(&self.parts, state);
+        self.context.volumes().follow(state);
+        self.standby.follow(&self.context, state);
         let mut savers = lock(&self.savers);
         savers.retain(|_, saver| saver.is_current(state));
         for run in runs {
             if !savers.contains_key(run) {
-                savers.extend(OutputSaver::start(&self.parts, state, *run).map(|saver| (*run, saver)));
+                savers.extend(OutputSaver::start(&self.context, state, *run).map(|saver| (*run, saver)));
             }
         }
     }
@@ -179,12 +185,12 @@ impl Jobs {
         };
         let run = RunKey { lease, epoch, attempt };
         let saver = lock(&self.savers).get(&run).cloned();
-        let (parts, launch_failed) = (self.parts.clone(), self.launch_failed.clone());
+        let (context, launch_failed) = (self.context.clone(), self.launch_failed.clone());
         Box::pin(async move {
             if let Command::ReportExited { exit, .. } = &mut report {
                 // After a failure or a run that left no exit record (`Vanished`), check whether the node is at fault.
                 if matches!(exit, Exit::Code(1..) | Exit::Vanished | Exit::LaunchFailed(_))
-                    && let Some(fault) = parts.blocking(move |parts| trial::node_fault(parts, run)).await
+                    && let Some(fault) = context.blocking(move |context| trial::node_fault(context, run)).await
                 {
                     *exit = fault;
                 }
@@ -197,7 +203,7 @@ impl Jobs {
                 {
                     *exit = Exit::Code(EXIT_OUTPUTS_LOST);
                 }
-                if !parts.volumes().finish(run).await && exit.is_success() {
+                if !context.volumes().finish(run).await && exit.is_success() {
                     *exit = Exit::Code(EXIT_OUTPUTS_LOST);
                 }
             }
@@ -209,7 +215,11 @@ impl Jobs {
 impl job_backend::Jobs for Jobs {
     fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed> {
         let request = Request::Seal { tenant, name, value };
-        Box::pin(async move { self.parts.blocking(move |parts| voter::call_any(parts, &request)).await })
+        Box::pin(async move {
+            self.context
+                .blocking(move |context| voter::call_any(context, &request))
+                .await
+        })
     }
 
     fn resolve(
@@ -226,62 +236,66 @@ impl job_backend::Jobs for Jobs {
             in_full: true,
             user,
         };
-        Box::pin(async move { self.parts.blocking(move |parts| voter::call_any(parts, &request)).await })
+        Box::pin(async move {
+            self.context
+                .blocking(move |context| voter::call_any(context, &request))
+                .await
+        })
     }
 
     fn has_image(self: Arc<Self>, tenant: TenantId, pinned: String) -> FromNodes<bool> {
-        Box::pin(voter::call_all(self.parts.clone(), Request::HasImage(tenant, pinned)))
+        Box::pin(voter::call_all(self.context.clone(), Request::HasImage(tenant, pinned)))
     }
 
     fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage> {
-        Box::pin(voter::call_all(self.parts.clone(), Request::Storage(tenant)))
+        Box::pin(voter::call_all(self.context.clone(), Request::Storage(tenant)))
     }
 
     fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles, lease: Option<LeaseId>) -> FromNodes<bool> {
         Box::pin(voter::call_all(
-            self.parts.clone(),
+            self.context.clone(),
             Request::Delete(tenant, files, lease),
         ))
     }
 
     fn logs_copied(&self, node: NodeId) -> bool {
-        voter::logs::are_copied(&self.parts, node)
+        voter::logs::are_copied(&self.context, node)
     }
 
     fn log_holder(&self, origin: NodeId, lease: LeaseId, epoch: Epoch) -> BoxFuture<'static, Option<NodeId>> {
-        Box::pin(voter::logs::holder(self.parts.clone(), origin, lease, epoch))
+        Box::pin(voter::logs::holder(self.context.clone(), origin, lease, epoch))
     }
 
     fn upload_bytes(self: Arc<Self>, tenant: TenantId, upload: Shard) -> JobFuture<u64> {
-        Box::pin(async move { self.uploads.size(&self.parts, &tenant, &upload).await })
+        Box::pin(async move { self.uploads.size(&self.context, &tenant, &upload).await })
     }
 
     fn stage(self: Arc<Self>, tenant: TenantId, entries: Vec<FileEntry>) -> JobFuture<UploadStatus> {
-        Box::pin(async move { self.uploads.stage(&self.parts, tenant, entries).await })
+        Box::pin(async move { self.uploads.stage(&self.context, tenant, entries).await })
     }
 
     fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()> {
-        let store = move |parts: &Parts| {
-            storage::check_quota(parts, &tenant, "upload", chunks.len() as u64)?;
-            let stored = parts
+        let store = move |context: &JobContext| {
+            storage::check_quota(context, &tenant, "upload", chunks.len() as u64)?;
+            let stored = context
                 .engine
                 .write_bundle(&tenant)
                 .and_then(|bundle| bundle.receive(&chunks));
             stored.map_err(upload::not_stored)
         };
-        Box::pin(async move { self.parts.blocking(store).await })
+        Box::pin(async move { self.context.blocking(store).await })
     }
 
     fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8> {
         Box::pin(async move {
-            let served = access::connect(&self.parts, &self.commands, lease, input, output).await;
+            let served = access::connect(&self.context, &self.commands, lease, input, output).await;
             served.map_err(|error| JobError::Invalid(error.to_string()))
         })
     }
 
     fn read_volume(self: Arc<Self>, path: VolumePath) -> JobFuture<Archive> {
-        Box::pin(files::download::streamed(self.parts.clone(), move |parts, out| {
-            volume_files::download::write(parts, &path, out)
+        Box::pin(files::download::streamed(self.context.clone(), move |context, out| {
+            volume_files::download::write(context, &path, out)
         }))
     }
 
@@ -292,15 +306,15 @@ impl job_backend::Jobs for Jobs {
         input: Receiver<Frame>,
         output: Sender<Frame>,
     ) -> JobFuture<()> {
-        self.serve(move |parts| volume_files::upload::run(parts, volume, bytes, input, &output))
+        self.serve(move |context| volume_files::upload::run(context, volume, bytes, input, &output))
     }
 
     fn check_mirror(self: Arc<Self>, volume: VolumeName, user: Option<String>, url: String) -> JobFuture<()> {
-        self.serve(move |parts| mirror::check(parts, &volume, user.as_deref(), &url))
+        self.serve(move |context| mirror::check(context, &volume, user.as_deref(), &url))
     }
 
     fn describe_mirror(self: Arc<Self>, tenant: TenantId, user: Option<String>, url: String) -> JobFuture<MirrorCopy> {
-        self.serve(move |parts| mirror::restore::describe(parts, &tenant, user.as_deref(), &url))
+        self.serve(move |context| mirror::restore::describe(context, &tenant, user.as_deref(), &url))
     }
 
     fn fetch_mirror(
@@ -310,11 +324,11 @@ impl job_backend::Jobs for Jobs {
         url: String,
         progress: Sender<Frame>,
     ) -> JobFuture<(NewSnapshot, Option<Shard>)> {
-        self.serve(move |parts| mirror::restore::fetch(parts, &volume, user.as_deref(), &url, &progress))
+        self.serve(move |context| mirror::restore::fetch(context, &volume, user.as_deref(), &url, &progress))
     }
 
     fn scratch(self: Arc<Self>, lease: LeaseId, path: String, selection: Selection) -> JobFuture<Archive> {
-        Box::pin(files::download::scratch(self.parts.clone(), lease, path, selection))
+        Box::pin(files::download::scratch(self.context.clone(), lease, path, selection))
     }
 
     fn output(
@@ -326,7 +340,7 @@ impl job_backend::Jobs for Jobs {
         selection: Selection,
     ) -> JobFuture<Archive> {
         Box::pin(files::download::output(
-            self.parts.clone(),
+            self.context.clone(),
             lease,
             tenant,
             shard,

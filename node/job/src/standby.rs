@@ -8,7 +8,7 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_proto::id::{Attempt, LeaseId};
 use holdfast_storage::machine::State;
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::preparation::Preparation;
 use crate::{image, lock, voter};
 
@@ -18,12 +18,12 @@ pub(crate) struct Standby(Mutex<Vec<LeaseId>>);
 
 impl Standby {
     /// Starts one pull for each new lease. After a failure, the run's own preparation tries again.
-    pub(crate) fn follow(&self, parts: &Arc<Parts>, state: &State) {
-        let leases = Vec::from_iter(state.standby_on(parts.node).into_iter().map(|(lease, _)| lease));
+    pub(crate) fn follow(&self, context: &Arc<JobContext>, state: &State) {
+        let leases = Vec::from_iter(state.standby_on(context.node).into_iter().map(|(lease, _)| lease));
         let known = std::mem::replace(&mut *lock(&self.0), leases.clone());
         for lease in leases.into_iter().filter(|lease| !known.contains(lease)) {
-            let shared = parts.clone();
-            parts.runtime.spawn_blocking(move || {
+            let shared = context.clone();
+            context.runtime.spawn_blocking(move || {
                 if let Err(error) = pull(&shared, lease) {
                     tracing::info!(%lease, %error, "image not prefetched for a failover");
                 }
@@ -32,8 +32,8 @@ impl Standby {
     }
 }
 
-fn pull(parts: &Parts, id: LeaseId) -> io::Result<()> {
-    let state = (parts.state)();
+fn pull(context: &JobContext, id: LeaseId) -> io::Result<()> {
+    let state = (context.state)();
     let image = state.job_of(id).and_then(|job| job.image.clone());
     let Some((lease, image)) = state.leases.get(&id).cloned().zip(image) else {
         return Ok(());
@@ -44,11 +44,11 @@ fn pull(parts: &Parts, id: LeaseId) -> io::Result<()> {
         epoch: lease.epoch.next(),
         attempt: Attempt(1),
     };
-    let mut preparation = Preparation::new(parts, &lease.requested.tenant, run, 0);
+    let mut preparation = Preparation::new(context, &lease.requested.tenant, run, 0);
     preparation.is_standby = true;
     image::prefetch(
         &preparation,
         &image,
-        &voter::fetch_secrets(parts, id).map_err(io::Error::other)?,
+        &voter::fetch_secrets(context, id).map_err(io::Error::other)?,
     )
 }

@@ -20,7 +20,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::version::ACCOUNTING;
 
 use crate::cdi::Edits;
-use crate::context::{Host, Parts, printable};
+use crate::context::{Host, JobContext, printable};
 use crate::devices::EDITS_FILE;
 use crate::network::Network;
 use crate::oci::{self, Plan};
@@ -58,14 +58,14 @@ pub(crate) enum Trial {
 }
 
 /// Whether sandboxes get an image through an idmapped mount, which overlayfs supports from Linux 5.19.
-pub(crate) fn has_idmapped_mounts(parts: &Parts) -> bool {
+pub(crate) fn has_idmapped_mounts(context: &JobContext) -> bool {
     static PASSED: AtomicBool = AtomicBool::new(false);
     static TRIED_MS: Mutex<Option<u64>> = Mutex::new(None);
-    if parts.config.idmapped_mounts && !PASSED.load(Relaxed) {
-        let (mut tried_ms, now_ms) = (lock(&TRIED_MS), parts.clock.boot_ms());
+    if context.config.idmapped_mounts && !PASSED.load(Relaxed) {
+        let (mut tried_ms, now_ms) = (lock(&TRIED_MS), context.clock.boot_ms());
         // A full disk fails the trial too.
         if !PASSED.load(Relaxed) && tried_ms.is_none_or(|then_ms| now_ms > then_ms + RETRY_IDMAP_MS) {
-            let outcome = run(&parts.host(), Trial::IdmappedImage, &Edits::default());
+            let outcome = run(&context.host(), Trial::IdmappedImage, &Edits::default());
             let log_fallback = |error: &io::Error| tracing::info!(%error, "no idmapped mounts; each sandboxed tenant gets copies of its images");
             PASSED.store(outcome.inspect_err(log_fallback).is_ok(), Relaxed);
             *tried_ms = Some(now_ms);
@@ -75,9 +75,9 @@ pub(crate) fn has_idmapped_mounts(parts: &Parts) -> bool {
 }
 
 /// If a run's container did not start, and that is or may be the node's fault, returns the exit to report. Blocks.
-pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<Exit> {
+pub(crate) fn node_fault(context: &JobContext, key: RunKey) -> Option<Exit> {
     static DECIDING: Mutex<()> = Mutex::new(());
-    let directory = parts.directory(key);
+    let directory = context.directory(key);
     let _deciding = directory.join(NOT_STARTED_FILE).exists().then(|| lock(&DECIDING))?;
     if let Ok(Some(fault)) = record::read(&directory, FAULT_FILE) {
         return fault;
@@ -86,10 +86,10 @@ pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<Exit> {
     let devices = record::read(&directory, EDITS_FILE).ok()??;
     let sandboxed = container.extras().ok()?.ids.is_some();
     let kind = container.image.map_or(Trial::Sandbox, |_| Trial::Hooks { sandboxed });
-    let fault = run(&parts.host(), kind, &devices)
+    let fault = run(&context.host(), kind, &devices)
         .err()
         .map(|error| Exit::LaunchFailed(printable(&error.to_string())))
-        .or_else(|| retry(parts, key));
+        .or_else(|| retry(context, key));
     // On a full disk, the next report repeats the trial.
     let _ = record::write_atomic(&directory, FAULT_FILE, &fault);
     fault
@@ -97,13 +97,13 @@ pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<Exit> {
 
 /// Retries a hook failure once, since a transient fault may have cleared before the trial. The tenant is blamed only if
 /// its container fails both before and after a successful trial.
-fn retry(parts: &Parts, key: RunKey) -> Option<Exit> {
-    let (directory, state) = (parts.directory(key), (parts.state)());
-    let previous = parts
+fn retry(context: &JobContext, key: RunKey) -> Option<Exit> {
+    let (directory, state) = (context.directory(key), (context.state)());
+    let previous = context
         .runs_on_disk()
         .into_iter()
         .rfind(|run| run.lease == key.lease && *run < key);
-    let is_repeated = previous.is_some_and(|run| parts.directory(run).join(RETRIED_FILE).exists());
+    let is_repeated = previous.is_some_and(|run| context.directory(run).join(RETRIED_FILE).exists());
     if is_repeated || !directory.join(HOOK_FAILED_FILE).exists() {
         return None;
     }

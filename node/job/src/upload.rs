@@ -21,7 +21,7 @@ use holdfast_proto::job::FileEntry;
 use holdfast_proto::node::NodeStatus;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::preparation::Preparation;
 use crate::scratch::{self, storage};
 use crate::tree::{Dir, Entry, Kind};
@@ -44,9 +44,9 @@ pub(crate) struct Uploads {
 }
 
 /// Fails unless the tenant's quota and the disk have room for this much more. Blocks.
-fn admit(parts: &Parts, tenant: &TenantId, bytes: u64) -> Result<(), JobError> {
-    storage::check_quota(parts, tenant, "upload", bytes)?;
-    let room = scratch::admit_upload(parts, tenant, bytes);
+fn admit(context: &JobContext, tenant: &TenantId, bytes: u64) -> Result<(), JobError> {
+    storage::check_quota(context, tenant, "upload", bytes)?;
+    let room = scratch::admit_upload(context, tenant, bytes);
     room.map_err(|error| JobError::Unavailable(format!("cannot store the upload: {error}")))
 }
 
@@ -61,11 +61,11 @@ pub(crate) fn not_stored(error: holdfast_checkpoint::Error) -> JobError {
 
 impl Uploads {
     /// Returns an upload's true size.
-    pub(crate) async fn size(&self, parts: &Parts, tenant: &TenantId, upload: &Shard) -> Result<u64, JobError> {
+    pub(crate) async fn size(&self, context: &JobContext, tenant: &TenantId, upload: &Shard) -> Result<u64, JobError> {
         if let Some(bytes) = lock(&self.sizes).get(&upload.root) {
             return Ok(*bytes);
         }
-        let bytes = parts.engine.bundle_bytes(tenant, upload).await;
+        let bytes = context.engine.bundle_bytes(tenant, upload).await;
         let bytes = bytes.map_err(|error| {
             JobError::Invalid(format!("cannot read the upload: {}; upload it again", chain(&error)))
         })?;
@@ -83,29 +83,29 @@ impl Uploads {
 
     pub(crate) async fn stage(
         &self,
-        parts: &Arc<Parts>,
+        context: &Arc<JobContext>,
         tenant: TenantId,
         entries: Vec<FileEntry>,
     ) -> Result<UploadStatus, JobError> {
         let owner = tenant.clone();
-        let stored = parts
-            .blocking(move |parts| parts.engine.write_bundle(&owner)?.finish(&entries))
+        let stored = context
+            .blocking(move |context| context.engine.write_bundle(&owner)?.finish(&entries))
             .await;
         let shard = match stored.map_err(not_stored)? {
             Ok(shard) => shard,
             Err(missing) => {
                 let bytes = missing.iter().map(|chunk| u64::from(chunk.bytes)).sum();
-                parts.blocking(move |parts| admit(parts, &tenant, bytes)).await?;
+                context.blocking(move |context| admit(context, &tenant, bytes)).await?;
                 return Ok(UploadStatus { missing, upload: None });
             }
         };
         self.remember(shard.root, shard.bytes);
-        let (key, engine) = ((tenant.clone(), shard.root), parts.engine.clone());
+        let (key, engine) = ((tenant.clone(), shard.root), context.engine.clone());
         let start = || {
             let replication = async move { engine.replicate_bundle(None, &tenant, shard).await.map_err(not_stored) }
                 .boxed()
                 .shared();
-            parts.runtime.spawn(replication.clone());
+            context.runtime.spawn(replication.clone());
             replication
         };
         let replication = {
@@ -156,11 +156,11 @@ pub fn stored_as(entry: &Entry, chunks: Vec<Chunk>) -> FileEntry {
 
 /// Passes each entry of a bundle to `visit`, with its content. Blocks.
 pub(crate) fn read(
-    parts: &Parts,
+    context: &JobContext,
     bundle: Reader,
     visit: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    read_data(parts, bundle.into_data(), visit)
+    read_data(context, bundle.into_data(), visit)
 }
 
 /// A bundle's entries, and their data back to back.
@@ -171,12 +171,12 @@ pub(crate) type Contents = (
 
 /// As [`read`], for data that may have been fetched already.
 pub(crate) fn read_data(
-    parts: &Parts,
+    context: &JobContext,
     (entries, data): Contents,
     mut visit: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
     let data = StreamReader::new(data.map_err(|error| io::Error::other(chain(&error))));
-    let mut data = SyncIoBridge::new_with_handle(data, parts.runtime.clone());
+    let mut data = SyncIoBridge::new_with_handle(data, context.runtime.clone());
     entries.iter().try_for_each(|stored| {
         let mut content = (&mut data).take(stored.bytes());
         visit(entry_of(stored), &mut content)?;
@@ -186,8 +186,8 @@ pub(crate) fn read_data(
 
 /// Opens one of a lease's uploads at its current holders.
 fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io::Result<Reader> {
-    let (parts, lease) = (preparation.parts, preparation.run.lease);
-    let state = (parts.state)();
+    let (context, lease) = (preparation.context, preparation.run.lease);
+    let state = (context.state)();
     let (_, uploads) = state.uploads_of(lease);
     let known = uploads.iter().find(|known| known.root == upload.root).cloned();
     // After a restore from backup, the recorded holders may not exist in this cluster.
@@ -197,7 +197,9 @@ fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io:
         return Err(io::Error::other("every replica of the upload is lost; upload it again"));
     };
     drop(state);
-    let bundle = parts.runtime.block_on(parts.engine.read_bundle(lease, tenant, shard));
+    let bundle = context
+        .runtime
+        .block_on(context.engine.read_bundle(lease, tenant, shard));
     let bundle = bundle.map_err(|error| failed("cannot read the upload", &error))?;
     preparation
         .check(bundle.entries.iter().map(FileEntry::bytes).sum())
@@ -212,7 +214,7 @@ pub(crate) fn fetch_tree(
     into: &Dir,
 ) -> io::Result<()> {
     read(
-        preparation.parts,
+        preparation.context,
         open(preparation, tenant, upload)?,
         |entry, content| into.write(&entry, content),
     )
@@ -226,7 +228,7 @@ pub(crate) fn fetch_file(
     to: &Path,
 ) -> io::Result<()> {
     let mut file = File::create(to)?;
-    read(preparation.parts, open(preparation, tenant, upload)?, |_, content| {
+    read(preparation.context, open(preparation, tenant, upload)?, |_, content| {
         io::copy(content, &mut file).map(drop)
     })
 }

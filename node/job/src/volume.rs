@@ -30,7 +30,7 @@ use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::volume::VolumeRef;
 
 use self::owners::Owners;
-use crate::context::{Parts, size};
+use crate::context::{JobContext, size};
 use crate::preparation::Preparation;
 use crate::scratch::volumes::OWNERS_FILE;
 use crate::{lock, scratch};
@@ -44,7 +44,7 @@ const ENTRY_BYTES: u64 = 4 << 10;
 static RESTORING: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
 
 /// The node's file system.
-pub(crate) struct Local(pub(crate) Weak<Parts>);
+pub(crate) struct Local(pub(crate) Weak<JobContext>);
 
 fn owners_of(directory: &Path) -> io::Result<Owners> {
     record::read(directory, OWNERS_FILE)?.ok_or(io::ErrorKind::NotFound.into())
@@ -61,14 +61,14 @@ impl Directories for Local {
     fn is_running(&self, run: RunKey) -> bool {
         self.0
             .upgrade()
-            .is_none_or(|parts| enter::is_running(&parts.directory(run)))
+            .is_none_or(|context| enter::is_running(&context.directory(run)))
     }
 
     fn never_ran(&self, run: RunKey) -> bool {
         let setup = self
             .0
             .upgrade()
-            .and_then(|parts| record::read::<Setup>(&parts.directory(run), SETUP_FILE).ok()?);
+            .and_then(|context| record::read::<Setup>(&context.directory(run), SETUP_FILE).ok()?);
         setup.is_some_and(|setup| setup.failure.is_some())
     }
 
@@ -79,7 +79,7 @@ impl Directories for Local {
     fn has_owners(&self, directory: &Path, tenant: &TenantId) -> bool {
         self.0
             .upgrade()
-            .is_some_and(|parts| owners_of(directory).ok() == Some(Owners::of(&parts, tenant)))
+            .is_some_and(|context| owners_of(directory).ok() == Some(Owners::of(&context, tenant)))
     }
 
     fn capture(&self, capture: &Capture, writer: Writer) -> Result<Captured, Error> {
@@ -102,8 +102,8 @@ impl Directories for Local {
         directory: PathBuf,
         snapshot: Option<Arc<Snapshot>>,
     ) -> BoxFuture<'_, Result<(), Error>> {
-        let restore = move |parts: &Parts| {
-            let tenant = (parts.state)()
+        let restore = move |context: &JobContext| {
+            let tenant = (context.state)()
                 .leases
                 .get(&run.lease)
                 .ok_or(Error::Fenced)?
@@ -113,10 +113,10 @@ impl Directories for Local {
             // The volume's first save copies the chunks that the local store lacks.
             let shard = snapshot.as_ref().map(|snapshot| &snapshot.shard);
             let unstored = shard
-                .filter(|shard| !shard.holders.contains(&parts.node))
+                .filter(|shard| !shard.holders.contains(&context.node))
                 .map_or(0, |shard| shard.bytes);
             replace(
-                &Preparation::new(parts, &tenant, run, 0),
+                &Preparation::new(context, &tenant, run, 0),
                 &directory,
                 snapshot.clone(),
                 unstored,
@@ -137,18 +137,18 @@ fn replace(
     snapshot: Option<Arc<Snapshot>>,
     extra_bytes: u64,
 ) -> io::Result<()> {
-    let parts = preparation.parts;
-    scratch::discard(parts, directory);
+    let context = preparation.context;
+    scratch::discard(context, directory);
     // Only the daemon may reach a tenant's set-user-ID programs.
     DirBuilder::new().mode(0o700).create(directory)?;
     fs::write(directory.join(VOLATILE_FILE), procfs::boot_id())?;
     // Without this fsync, a crash could bring back the stale directory, which the replicated state would treat as the
     // newest copy.
-    [directory, &parts.runs.join(VOLUMES_DIR)]
+    [directory, &context.runs.join(VOLUMES_DIR)]
         .iter()
         .try_for_each(|path| File::open(path)?.sync_all())?;
     fill(preparation, directory, snapshot, extra_bytes)?;
-    record::write_atomic(directory, OWNERS_FILE, &Owners::of(parts, preparation.tenant))
+    record::write_atomic(directory, OWNERS_FILE, &Owners::of(context, preparation.tenant))
 }
 
 /// Writes a snapshot into a directory that has none of its entries, if the disk has room for `extra_bytes` too. Blocks.
@@ -158,10 +158,10 @@ pub(crate) fn fill(
     snapshot: Option<Arc<Snapshot>>,
     extra_bytes: u64,
 ) -> io::Result<()> {
-    let (parts, tenant) = (preparation.parts, preparation.tenant);
+    let (context, tenant) = (preparation.context, preparation.tenant);
     let (rows, owners) = (
         snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.rows),
-        Owners::of(parts, tenant),
+        Owners::of(context, tenant),
     );
     let bytes: u64 = rows
         .iter()
@@ -169,19 +169,19 @@ pub(crate) fn fill(
         .map(|(_, chunk)| u64::from(chunk.bytes))
         .sum();
     let needed = bytes + extra_bytes + rows.len() as u64 * ENTRY_BYTES;
-    scratch::admit_stored(parts, tenant, needed)
+    scratch::admit_stored(context, tenant, needed)
         .map_err(|error| io::Error::other(format!("its files need {}, and {error}", size(needed))))?;
     if let Some(snapshot) = &snapshot {
         let progress = |done: u64| {
-            if parts.clock.boot_ms() > preparation.began_ms + 1_000 {
+            if context.clock.boot_ms() > preparation.began_ms + 1_000 {
                 preparation.progress(|| format!("Restoring files: {} of {}", size(done), size(bytes)));
             }
             // A restore that makes progress has no time limit.
-            Preparation::new(parts, tenant, preparation.run, 0).check(0)
+            Preparation::new(context, tenant, preparation.run, 0).check(0)
         };
-        restore::run(&parts.runtime, snapshot, directory, owners, &progress)?;
+        restore::run(&context.runtime, snapshot, directory, owners, &progress)?;
         if preparation.has_reported() {
-            parts.report(preparation.run, "");
+            context.report(preparation.run, "");
         }
     }
     restore::complete(directory, owners)
@@ -193,10 +193,10 @@ pub(crate) fn open(
     volume: VolumeRef<'_>,
     snapshot: Option<u64>,
 ) -> io::Result<Option<Arc<Snapshot>>> {
-    let parts = preparation.parts;
-    parts
+    let context = preparation.context;
+    context
         .runtime
-        .block_on(parts.volumes().read(preparation.run.lease, volume, snapshot))
+        .block_on(context.volumes().read(preparation.run.lease, volume, snapshot))
         .map_err(into_io)
 }
 
@@ -207,7 +207,7 @@ pub(crate) fn shared_copy(
     snapshot: Option<u64>,
     link: &Path,
 ) -> io::Result<PathBuf> {
-    let directory = scratch::volumes::shared_directory(preparation.parts, volume, snapshot);
+    let directory = scratch::volumes::shared_directory(preparation.context, volume, snapshot);
     scratch::pin(&directory, link)?;
     let mut restoring = lock(&RESTORING);
     restoring.retain(|_, copy_lock| Arc::strong_count(copy_lock) > 1);

@@ -13,7 +13,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::volume::VolumeRef;
 
 pub(crate) use self::tree::is_restorable;
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::scratch::{self, storage};
 use crate::slots::{Slot, Slots};
 use crate::volume::into_io;
@@ -71,16 +71,20 @@ pub(crate) fn find(state: &State, id: LeaseId) -> io::Result<VolumeRef<'_>> {
 }
 
 /// Reads the list of a snapshot. An empty volume has none. Blocks.
-pub(crate) fn open(parts: &Parts, volume: VolumeRef<'_>, snapshot: Option<u64>) -> io::Result<Option<Arc<Snapshot>>> {
+pub(crate) fn open(
+    context: &JobContext,
+    volume: VolumeRef<'_>,
+    snapshot: Option<u64>,
+) -> io::Result<Option<Arc<Snapshot>>> {
     let _slot = OPENING.take(&volume.name.tenant, || Ok(()))?;
-    let opened = parts
+    let opened = context
         .runtime
-        .block_on(parts.volumes().read(volume.id(), volume, snapshot));
+        .block_on(context.volumes().read(volume.id(), volume, snapshot));
     opened.map_err(into_io)
 }
 
 /// Fails unless the quota has room for `added` bytes, and the disk for the `unwritten` ones. Blocks.
-pub(crate) fn admit(parts: &Parts, tenant: &TenantId, added: u64, unwritten: u64) -> io::Result<()> {
-    storage::check_quota(parts, tenant, "copy", added).map_err(io::Error::other)?;
-    scratch::admit_upload(parts, tenant, unwritten)
+pub(crate) fn admit(context: &JobContext, tenant: &TenantId, added: u64, unwritten: u64) -> io::Result<()> {
+    storage::check_quota(context, tenant, "copy", added).map_err(io::Error::other)?;
+    scratch::admit_upload(context, tenant, unwritten)
 }

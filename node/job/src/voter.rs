@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::download_cache::{self, Key};
 use crate::mpi::KEY_VARIABLE;
 use crate::registry::{self, Registry};
@@ -88,22 +88,25 @@ enum Response {
 
 /// Serves other nodes' requests, once the node has started.
 #[derive(Default)]
-pub struct Server(pub(crate) OnceLock<Arc<Parts>>);
+pub struct Server(pub(crate) OnceLock<Arc<JobContext>>);
 
 impl Service for Server {
     fn call(self: Arc<Self>, from: NodeId, message: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         Box::pin(async move {
-            let parts = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;
+            let context = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;
             let parsed = frame::open(&message)
                 .ok()
                 .and_then(|(_, payload)| serde_json::from_slice(payload).ok());
             let (index, request) = parsed.ok_or_else(|| Refusal("malformed request".to_owned()))?;
             let is_handover = matches!(request, Request::HandOverLogs);
-            let result = match parts.blocking(move |parts| handle(parts, from, index, request)).await {
+            let result = match context
+                .blocking(move |context| handle(context, from, index, request))
+                .await
+            {
                 Err(JobError::Unavailable(why)) => return Err(Refusal(why)),
                 Err(JobError::Busy(why)) => Response::Busy(why),
                 Err(error) => Response::Err(error.to_string()),
-                Ok(_) if is_handover => Response::Ok(json!(logs::hand_over(parts, parts.node))),
+                Ok(_) if is_handover => Response::Ok(json!(logs::hand_over(context, context.node))),
                 Ok(value) => Response::Ok(value),
             };
             Ok(json!(result).to_string().into())
@@ -111,25 +114,25 @@ impl Service for Server {
     }
 }
 
-fn handle(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<Value, JobError> {
-    let deadline_ms = parts.clock.boot_ms() + CATCH_UP_MS;
-    while (parts.state)().applied.index < index {
-        if parts.clock.boot_ms() > deadline_ms {
+fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> Result<Value, JobError> {
+    let deadline_ms = context.clock.boot_ms() + CATCH_UP_MS;
+    while (context.state)().applied.index < index {
+        if context.clock.boot_ms() > deadline_ms {
             return Err(JobError::Unavailable("this node is behind".to_owned()));
         }
         std::thread::sleep(Duration::from_millis(2));
     }
-    let state = (parts.state)();
+    let state = (context.state)();
     match request {
         Request::Seal { tenant, name, value } => {
             if split_secret(&name).0 == REGISTRY_AUTH {
                 registry::check_secret(&value)?;
             }
             let mut nonce = [0; _];
-            parts.entropy.fill(&mut nonce);
-            Ok(json!(Keys::load(&parts.data)?.seal(&tenant, &name, value, nonce)))
+            context.entropy.fill(&mut nonce);
+            Ok(json!(Keys::load(&context.data)?.seal(&tenant, &name, value, nonce)))
         }
-        Request::Reveal(lease) => Ok(json!(open_for_lease(parts, &state, from, lease)?)),
+        Request::Reveal(lease) => Ok(json!(open_for_lease(context, &state, from, lease)?)),
         Request::Resolve {
             tenant,
             reference,
@@ -140,7 +143,12 @@ fn handle(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
             let owner = Owner::new(&state, &tenant, user.as_deref());
             let names = owner.credentials(&state, &[REGISTRY_AUTH]);
             let restricted = !from_catalog && state.sandbox_uid(&tenant).is_some();
-            let registry = Registry::new(parts, &reference, &open(parts, &state, &tenant, &names)?, restricted)?;
+            let registry = Registry::new(
+                context,
+                &reference,
+                &open(context, &state, &tenant, &names)?,
+                restricted,
+            )?;
             drop(state);
             let pinned = registry.resolve(owner)?;
             Ok(if in_full {
@@ -149,19 +157,19 @@ fn handle(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
                 json!((pinned.reference, pinned.architectures))
             })
         }
-        Request::RevealBucket(tenant) => open_for_mirror(parts, &state, from, &tenant, None),
-        Request::RevealUserBucket(tenant, user) => open_for_mirror(parts, &state, from, &tenant, Some(&user)),
-        Request::HasImage(tenant, pinned) => Ok(json!(parts.has_image(&tenant, &pinned))),
-        Request::Download(key) => Ok(json!(download_cache::status(parts, &key))),
+        Request::RevealBucket(tenant) => open_for_mirror(context, &state, from, &tenant, None),
+        Request::RevealUserBucket(tenant, user) => open_for_mirror(context, &state, from, &tenant, Some(&user)),
+        Request::HasImage(tenant, pinned) => Ok(json!(context.has_image(&tenant, &pinned))),
+        Request::Download(key) => Ok(json!(download_cache::status(context, &key))),
         Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
         // The server starts the task, now that the state has caught up.
         Request::HandOverLogs => Ok(Value::Null),
         Request::Logs(message) => {
-            logs::respond(parts, &state, from, message).map_err(|error| JobError::Invalid(error.to_string()))
+            logs::respond(context, &state, from, message).map_err(|error| JobError::Invalid(error.to_string()))
         }
-        Request::Storage(tenant) => Ok(json!(storage::tenant_usage(parts, &tenant, true))),
+        Request::Storage(tenant) => Ok(json!(storage::tenant_usage(context, &tenant, true))),
         Request::Delete(tenant, files, lease) if state.may_vote(from) => {
-            Ok(json!(storage::delete(parts, &tenant, files, lease)))
+            Ok(json!(storage::delete(context, &tenant, files, lease)))
         }
         Request::Delete(..) => Err(JobError::Invalid(
             "a worker may not delete another node's files".to_owned(),
@@ -169,7 +177,7 @@ fn handle(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
     }
 }
 
-fn open_for_lease(parts: &Parts, state: &State, from: NodeId, lease: LeaseId) -> Result<Values, JobError> {
+fn open_for_lease(context: &JobContext, state: &State, from: NodeId, lease: LeaseId) -> Result<Values, JobError> {
     let not_placed = || JobError::Invalid(format!("{lease} is not placed on this node"));
     let live = state.leases.get(&lease).filter(|found| !found.status.is_ended());
     let (found, job) = live.zip(state.job_of(lease)).ok_or_else(not_placed)?;
@@ -178,17 +186,17 @@ fn open_for_lease(parts: &Parts, state: &State, from: NodeId, lease: LeaseId) ->
     if found.nodes().all(|node| node != from) {
         let image = job.image.as_ref().filter(|_| state.standby_of(found).contains(&from));
         let login = image.ok_or_else(not_placed)?.pinned.as_ref().map(|_| REGISTRY_AUTH);
-        return open(parts, state, tenant, &owner.credentials(state, login.as_slice()));
+        return open(context, state, tenant, &owner.credentials(state, login.as_slice()));
     }
-    let mut values = open(parts, state, tenant, &owner.needed(state, job)?)?;
+    let mut values = open(context, state, tenant, &owner.needed(state, job)?)?;
     if job.mpi {
-        values.insert(KEY_VARIABLE.to_owned(), Keys::load(&parts.data)?.of_gang(lease));
+        values.insert(KEY_VARIABLE.to_owned(), Keys::load(&context.data)?.of_gang(lease));
     }
     Ok(values)
 }
 
 fn open_for_mirror(
-    parts: &Parts,
+    context: &JobContext,
     state: &State,
     from: NodeId,
     tenant: &TenantId,
@@ -205,15 +213,15 @@ fn open_for_mirror(
         ));
     }
     let names = Owner { tenant, user }.credentials(state, &secret::BUCKET_VARIABLES);
-    Ok(json!(open(parts, state, tenant, &names)?))
+    Ok(json!(open(context, state, tenant, &names)?))
 }
 
 /// Decrypts the secrets stored under `names`, and returns their values by variable name.
-fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[String]) -> Result<Values, JobError> {
+fn open(context: &JobContext, state: &State, tenant: &TenantId, names: &[String]) -> Result<Values, JobError> {
     if names.is_empty() {
         return Ok(Values::new());
     }
-    let keys = Keys::load(&parts.data)?;
+    let keys = Keys::load(&context.data)?;
     let sealed = names
         .iter()
         .filter_map(|name| Some((name, state.secret(tenant, name)?)));
@@ -223,18 +231,18 @@ fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[String]) -> Re
 }
 
 /// Handles a request locally, falling back to each ready voter if this node cannot. Blocks.
-pub(crate) fn call_any<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Result<T, JobError> {
-    let state = (parts.state)();
+pub(crate) fn call_any<T: DeserializeOwned>(context: &JobContext, request: &Request) -> Result<T, JobError> {
+    let state = (context.state)();
     let (index, mut voters) = (state.applied.index, state.cluster.voters.clone());
-    voters.retain(|voter| *voter != parts.node && state.status_of(*voter) == NodeStatus::Ready);
+    voters.retain(|voter| *voter != context.node && state.status_of(*voter) == NodeStatus::Ready);
     drop(state);
-    let mut result = handle(parts, parts.node, index, request.clone());
+    let mut result = handle(context, context.node, index, request.clone());
     for voter in voters {
         let lacks_key = result.as_ref().is_err_and(secret::is_unknown_key);
         if !lacks_key && !matches!(result, Err(JobError::Unavailable(_))) {
             break;
         }
-        let next = parts.runtime.block_on(call(parts, voter, index, request));
+        let next = context.runtime.block_on(call(context, voter, index, request));
         // Prefer the missing-key error to `Unavailable`, because it explains the fix.
         if !lacks_key || !matches!(next, Err(JobError::Unavailable(_))) {
             result = next;
@@ -243,9 +251,9 @@ pub(crate) fn call_any<T: DeserializeOwned>(parts: &Parts, request: &Request) ->
     serde_json::from_value(result?).map_err(|_| JobError::Unavailable("malformed response from a voter".to_owned()))
 }
 
-pub(crate) async fn call(parts: &Parts, node: NodeId, index: u64, request: &Request) -> Result<Value, JobError> {
+pub(crate) async fn call(context: &JobContext, node: NodeId, index: u64, request: &Request) -> Result<Value, JobError> {
     let message = frame::encode_payload(KIND, json!((index, request)).to_string().as_bytes());
-    match tokio::time::timeout(CALL_TIMEOUT, parts.transport.call(node, Class::Control, message)).await {
+    match tokio::time::timeout(CALL_TIMEOUT, context.transport.call(node, Class::Control, message)).await {
         Ok(Ok(response)) => match serde_json::from_slice(&response) {
             Ok(Response::Ok(value)) => Ok(value),
             Ok(Response::Err(why)) => Err(JobError::Invalid(why)),
@@ -258,23 +266,26 @@ pub(crate) async fn call(parts: &Parts, node: NodeId, index: u64, request: &Requ
 }
 
 /// Returns every node's response, or `None` for a node that fails or is not ready.
-pub(crate) async fn call_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Request) -> Vec<(NodeId, Option<T>)> {
-    let state = (parts.state)();
-    let (parts, request, index) = (&parts, &request, state.applied.index);
+pub(crate) async fn call_all<T: DeserializeOwned>(
+    context: Arc<JobContext>,
+    request: Request,
+) -> Vec<(NodeId, Option<T>)> {
+    let state = (context.state)();
+    let (context, request, index) = (&context, &request, state.applied.index);
     let nodes: Vec<_> = state
         .present_nodes()
         .map(|node| (node.spec.node, node.status))
         .collect();
     drop(state);
     let responses = stream::iter(nodes).map(|(node, status)| async move {
-        let response = if node == parts.node {
+        let response = if node == context.node {
             let request = request.clone();
-            parts
-                .blocking(move |parts| handle(parts, node, index, request))
+            context
+                .blocking(move |context| handle(context, node, index, request))
                 .await
                 .ok()
         } else if status == NodeStatus::Ready {
-            call(parts, node, index, request).await.ok()
+            call(context, node, index, request).await.ok()
         } else {
             None
         };
@@ -288,6 +299,6 @@ pub(crate) async fn call_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Re
 }
 
 /// Fetches the decrypted secrets that a lease on this node needs. Blocks.
-pub(crate) fn fetch_secrets(parts: &Parts, lease: LeaseId) -> Result<Values, JobError> {
-    call_any(parts, &Request::Reveal(lease))
+pub(crate) fn fetch_secrets(context: &JobContext, lease: LeaseId) -> Result<Values, JobError> {
+    call_any(context, &Request::Reveal(lease))
 }

@@ -9,7 +9,7 @@ use holdfast_control::context::{NodeLeaseDriver, Shared};
 use holdfast_device::declared::device_id;
 use holdfast_job::boards::Boards;
 use holdfast_job::voter::Server;
-use holdfast_job::{Jobs, Parts};
+use holdfast_job::{Jobs, JobContext};
 use holdfast_net::egress::EgressPolicy;
 use holdfast_proto::id::NodeId;
 
@@ -29,7 +29,7 @@ pub(super) fn start(
         let permit = lease_driver.upgrade().and_then(|lease_driver| lease_driver.permit());
         permit.is_some_and(|permit| clock.boot_ms() < permit.until_ms)
     };
-    let parts = Parts {
+    let context = JobContext {
         node: shared.me,
         incarnation: shared.incarnation,
         config: setup.config.workloads.clone(),
@@ -50,7 +50,7 @@ pub(super) fn start(
         data: setup.data_dir.root().canonicalize()?,
         runs: runs.to_owned(),
     };
-    Jobs::start(parts, server, shared.host.clone())
+    Jobs::start(context, server, shared.host.clone())
 }
 
 /// Attaches the commands in `devices.commands` to each declared device of their model, such as an FPGA board.

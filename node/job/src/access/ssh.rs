@@ -16,7 +16,7 @@ use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use super::{Commands, forward, start};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::oci::tools;
 use crate::{failed, lock};
 
@@ -34,8 +34,8 @@ pub(super) type Listeners = Mutex<BTreeMap<(RunKey, u16), Weak<Backlog>>>;
 
 /// Returns the command that starts `holdfast` inside a workload, and whether the workload may use every loopback port.
 /// A sandbox on the host's network may not, and the firewall that enforces this does not apply to the daemon.
-pub(super) fn inspect(parts: &Parts, run: RunKey) -> io::Result<(Vec<String>, bool)> {
-    let directory = parts.directory(run);
+pub(super) fn inspect(context: &JobContext, run: RunKey) -> io::Result<(Vec<String>, bool)> {
+    let directory = context.directory(run);
     Ok(
         match record::read::<Setup>(&directory, SETUP_FILE)?
             .unwrap_or_default()
@@ -45,20 +45,20 @@ pub(super) fn inspect(parts: &Parts, run: RunKey) -> io::Result<(Vec<String>, bo
                 tools::program(&directory),
                 container.slirp.is_some() || container.config["linux"]["seccomp"].is_null(),
             ),
-            None => (vec![parts.program.to_string_lossy().into_owned()], true),
+            None => (vec![context.program.to_string_lossy().into_owned()], true),
         },
     )
 }
 
 pub(super) async fn serve(
-    parts: &Arc<Parts>,
+    context: &Arc<JobContext>,
     commands: &Commands,
     run: RunKey,
     request: SshRequest,
     input: Receiver<Frame>,
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
-    let (program, owns_loopback) = parts.blocking(move |parts| inspect(parts, run)).await?;
+    let (program, owns_loopback) = context.blocking(move |context| inspect(context, run)).await?;
     let tool = |before: &[&str], after: &[&str]| -> Vec<String> {
         let program: Vec<_> = program.iter().map(String::as_str).collect();
         [before, &program, &[TOOL_COMMAND], after]
@@ -75,8 +75,8 @@ pub(super) async fn serve(
         SshRequest::Sftp => (tool(&[], &["sftp"]), None),
         // The usual case needs no process.
         SshRequest::Connect(host, port) if owns_loopback && ["localhost", "127.0.0.1", "::1"].contains(&&*host) => {
-            let socket = parts
-                .blocking(move |parts| enter::connect(&parts.directory(run), port))
+            let socket = context
+                .blocking(move |context| enter::connect(&context.directory(run), port))
                 .await?;
             // A zero byte reports that the connection is open.
             drop(output.send(Frame::Stdout(Bytes::from_static(&[0]))).await);
@@ -90,7 +90,7 @@ pub(super) async fn serve(
             ));
         }
         SshRequest::Listen(1..1_024) => return Err(io::Error::other("a remote forward needs a port from 1024")),
-        SshRequest::Listen(port) => return listen(parts, commands, run, port, output).await,
+        SshRequest::Listen(port) => return listen(context, commands, run, port, output).await,
         SshRequest::Accept(port) => {
             let backlog = lock(&commands.listeners).get(&(run, port)).and_then(Weak::upgrade);
             // Take the newest, so that an unclaimed connection does not block later ones.
@@ -99,19 +99,19 @@ pub(super) async fn serve(
         }
         _ => return Err(io::ErrorKind::Unsupported.into()),
     };
-    start(parts, commands, run, argv, terminal, input, output).await
+    start(context, commands, run, argv, terminal, input, output).await
 }
 
 async fn listen(
-    parts: &Arc<Parts>,
+    context: &Arc<JobContext>,
     commands: &Commands,
     run: RunKey,
     port: u16,
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
     let _slot = commands.admit(run.lease)?;
-    let bound = parts
-        .blocking(move |parts| enter::listen(&parts.directory(run), port))
+    let bound = context
+        .blocking(move |context| enter::listen(&context.directory(run), port))
         .await;
     let listener = bound.map_err(|error| failed(format!("cannot listen on port {port}"), &error))?;
     listener.set_nonblocking(true)?;
@@ -132,7 +132,7 @@ async fn listen(
         let socket = loop {
             match tokio::time::timeout(CHECK_EVERY, accept()).await {
                 Ok(accepted) => break accepted?,
-                Err(_) if enter::is_running(&parts.directory(run)) => {}
+                Err(_) if enter::is_running(&context.directory(run)) => {}
                 Err(_) => return Ok(0),
             }
         };

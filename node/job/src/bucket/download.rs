@@ -173,7 +173,7 @@ impl Bucket {
             (true, false) => return Err(io::Error::other(format!("no key can be a file path: {names}"))),
             (false, false) => {
                 let warning = format!("Warning: input {path} omits keys that cannot be file paths: {names}");
-                preparation.parts.report(preparation.run, &warning);
+                preparation.context.report(preparation.run, &warning);
             }
             (false, true) => {}
         }

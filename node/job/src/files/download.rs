@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use super::provenance::{Baseline, stored_version, version_of};
 use super::{LINKS_MAX, Layers, last_run, view, walk};
 use crate::bucket::key_name;
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::tree::{self, Entry, Kind, normal};
 use crate::{oci, upload};
 
@@ -46,13 +46,13 @@ impl Write for Pieces {
 
 /// Streams what a blocking function writes. An error before its first byte is returned, and a later one breaks the stream.
 pub(crate) async fn streamed(
-    parts: Arc<Parts>,
-    write: impl FnOnce(&Parts, &mut dyn Write) -> io::Result<()> + Send + 'static,
+    context: Arc<JobContext>,
+    write: impl FnOnce(&JobContext, &mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<Archive, JobError> {
     let (sender, mut receiver) = mpsc::channel(4);
-    parts.runtime.clone().spawn_blocking(move || {
+    context.runtime.clone().spawn_blocking(move || {
         let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces(sender));
-        let written = write(&parts, &mut out).and_then(|()| out.flush());
+        let written = write(&context, &mut out).and_then(|()| out.flush());
         if let (Err(error), (Pieces(sender), _)) = (written, out.into_parts()) {
             // The client may be gone.
             let _ = sender.blocking_send(Err(error));
@@ -63,7 +63,7 @@ pub(crate) async fn streamed(
         _ => JobError::Invalid(error.to_string()),
     })?;
     Ok(stream::iter(first.map(Ok))
-        .chain(stream::poll_fn(move |context| receiver.poll_recv(context)))
+        .chain(stream::poll_fn(move |cx| receiver.poll_recv(cx)))
         .try_filter(|piece| std::future::ready(!piece.is_empty()))
         .boxed())
 }
@@ -125,19 +125,19 @@ pub(crate) fn resolve_stored(entries: &[FileEntry], path: &str) -> PathBuf {
 }
 
 pub(crate) async fn scratch(
-    parts: Arc<Parts>,
+    context: Arc<JobContext>,
     lease: LeaseId,
     path: String,
     selection: Selection,
 ) -> Result<Archive, JobError> {
-    streamed(parts, move |parts, out| {
-        let (run, top) = (last_run(parts, lease)?, tree::top_name(path.as_ref()));
+    streamed(context, move |context, out| {
+        let (run, top) = (last_run(context, lease)?, tree::top_name(path.as_ref()));
         // A path that is an output is copied as it would be saved.
-        let state = (parts.state)();
+        let state = (context.state)();
         let mut outputs = state.job_of(lease).into_iter().flat_map(|job| &job.outputs);
         let is_output = outputs.any(|output| Path::new(&output.path) == Path::new(&path));
         drop(state);
-        let view = view(parts, run, Layers::All)?;
+        let view = view(context, run, Layers::All)?;
         let wanted = view.absolute(&path);
         let is_there = |target: &PathBuf| view.locate(run, target).is_ok_and(|(root, rest)| root.has(&rest));
         let target = (is_output || names_target(&path)).then(|| view.resolve(run, &wanted).filter(is_there));
@@ -152,7 +152,7 @@ pub(crate) async fn scratch(
         let source = target.as_deref().and_then(Path::to_str).unwrap_or(&path);
         let mut due_ms = 0;
         let mut flush_if_due = |out: &mut dyn Write| {
-            let now_ms = parts.clock.boot_ms();
+            let now_ms = context.clock.boot_ms();
             if now_ms < due_ms {
                 return Ok(());
             }
@@ -167,15 +167,15 @@ pub(crate) async fn scratch(
                 Err(_) => {}
                 Ok(_) => out.flush()?,
             }
-            let baseline = Baseline::read(parts, run, &path)?;
-            return walk(parts, run, Layers::All, source, top, &mut |entry, file| {
+            let baseline = Baseline::read(context, run, &path)?;
+            return walk(context, run, Layers::All, source, top, &mut |entry, file| {
                 if let Some(provenance) = baseline.provenance(&file.metadata()?) {
                     out.write_all(&listing_line(&entry, top, version_of(&entry, &file, provenance)?)?)?;
                 }
                 flush_if_due(out)
             });
         }
-        walk(parts, run, Layers::All, source, top, &mut |entry, file| {
+        walk(context, run, Layers::All, source, top, &mut |entry, file| {
             flush_if_due(out)?;
             match entry.kind {
                 _ if !is_selected(&selection, &entry.path, top) => Ok(()),
@@ -189,14 +189,14 @@ pub(crate) async fn scratch(
 }
 
 pub(crate) async fn output(
-    parts: Arc<Parts>,
+    context: Arc<JobContext>,
     lease: LeaseId,
     tenant: TenantId,
     shard: Shard,
     path: String,
     selection: Selection,
 ) -> Result<Archive, JobError> {
-    let bundle = parts.engine.read_bundle(lease, &tenant, shard).await;
+    let bundle = context.engine.read_bundle(lease, &tenant, shard).await;
     let mut bundle =
         bundle.map_err(|error| JobError::Unavailable(format!("cannot read the outputs: {}", chain(&error))))?;
     let wanted = resolve_stored(&bundle.entries, &path);
@@ -212,8 +212,8 @@ pub(crate) async fn output(
             "{path} is not among the outputs of {lease}"
         )));
     }
-    streamed(parts, move |parts, out| {
-        upload::read(parts, bundle, |mut entry, content| {
+    streamed(context, move |context, out| {
+        upload::read(context, bundle, |mut entry, content| {
             let rest = entry.path.strip_prefix(&wanted).map_err(io::Error::other)?;
             entry.path = tree::top_name(path.as_ref())
                 .components()

@@ -14,7 +14,7 @@ use holdfast_proto::job::{CHUNK_BYTES, FileEntry};
 use holdfast_proto::version;
 
 use super::{Layers, RunFile, view};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::tree::{Entry, Kind};
 
 /// Larger files are not read only to compare them.
@@ -34,16 +34,16 @@ pub(crate) struct Baseline {
 
 impl Baseline {
     /// Reads the baseline for a walk of `path`. Blocks.
-    pub(crate) fn read(parts: &Parts, run: RunKey, path: &str) -> io::Result<Self> {
-        let (state, directory) = ((parts.state)(), parts.directory(run));
+    pub(crate) fn read(context: &JobContext, run: RunKey, path: &str) -> io::Result<Self> {
+        let (state, directory) = ((context.state)(), context.directory(run));
         let placement = state.leases.get(&run.lease).and_then(|lease| lease.placement.as_ref());
         let ranks = placement.map_or(0, |placement| placement.members.len() as u32);
-        let member = placement.and_then(|placement| placement.member(parts.node));
+        let member = placement.and_then(|placement| placement.member(context.node));
         let Some(member) = member.filter(|_| ranks > 1 && state.cluster.level >= version::ACCOUNTING) else {
             return Ok(Self::default());
         };
         // Other ranks may lack a symlink on the way, and would then not supply their files.
-        let view = view(parts, run, Layers::All)?;
+        let view = view(context, run, Layers::All)?;
         let is_linked = view.resolve(run, &view.absolute(path)) != Some(view.absolute(path));
         let device = directory
             .join(CHECKPOINTS_DIR)
@@ -59,7 +59,7 @@ impl Baseline {
         Ok(Self {
             is_gang: true,
             prepared: setup.map(|setup| (setup.mtime(), setup.mtime_nsec())),
-            restored: parts
+            restored: context
                 .engine
                 .restored_copies(&directory)
                 .into_iter()

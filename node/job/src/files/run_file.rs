@@ -5,7 +5,7 @@ use std::io;
 
 use holdfast_executor::assignment::RunKey;
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::tree::Entry;
 
 /// Called for each entry of a walk over a run's files.
@@ -13,7 +13,7 @@ pub(crate) type VisitRun<'a, 'b> = dyn FnMut(Entry, RunFile<'a>) -> io::Result<(
 
 /// An entry that a walk has found.
 pub(crate) struct RunFile<'a> {
-    pub(super) parts: &'a Parts,
+    pub(super) context: &'a JobContext,
     pub(super) run: RunKey,
     /// An `O_PATH` descriptor, unless it is a regular file.
     pub(super) file: File,
@@ -26,8 +26,10 @@ impl RunFile<'_> {
 
     /// Returns a regular file for reading. Call it only if the content is needed. Blocks.
     pub(crate) fn open(&self) -> io::Result<&File> {
-        let (parts, found) = (self.parts, self.metadata()?);
-        let filled = parts.runtime.block_on(parts.engine.fill_placeholder(self.run, &found));
+        let (context, found) = (self.context, self.metadata()?);
+        let filled = context
+            .runtime
+            .block_on(context.engine.fill_placeholder(self.run, &found));
         filled.map_err(|error| crate::failed("cannot fetch a restored file".to_owned(), &error))?;
         Ok(&self.file)
     }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::{self, Read};
 
 use super::staging::Staging;
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::download::{self, Source, Watch};
 use crate::registry::Registry;
 use crate::scratch;
@@ -14,7 +14,7 @@ const LAYOUT_DIR: &str = "layout";
 const MEASURE_EVERY_MS: u64 = 1_000;
 
 pub(super) struct Layout<'a> {
-    pub(super) parts: &'a Parts,
+    pub(super) context: &'a JobContext,
     pub(super) registry: Registry<'a>,
     pub(super) staging: &'a Staging<'a>,
     /// Reports progress, and fails once the pull must stop.
@@ -29,9 +29,9 @@ impl Source for Layout<'_> {
         self.staging.reset_rate();
         self.staging.is_copied.set(false);
         let copied = self.registry.copy(work, &|| {
-            if self.parts.clock.boot_ms() >= next_ms.get() {
+            if self.context.clock.boot_ms() >= next_ms.get() {
                 watch(scratch::usage(work))?;
-                next_ms.set(self.parts.clock.boot_ms() + MEASURE_EVERY_MS);
+                next_ms.set(self.context.clock.boot_ms() + MEASURE_EVERY_MS);
             }
             (self.check)().and_then(|()| self.staging.check_rate())
         });

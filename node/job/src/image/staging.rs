@@ -39,7 +39,7 @@ pub(super) struct Staging<'a> {
 
 impl<'a> Staging<'a> {
     pub(super) fn create(preparation: &'a Preparation<'a>) -> io::Result<Self> {
-        let images = preparation.parts.runs.join(IMAGES_DIR);
+        let images = preparation.context.runs.join(IMAGES_DIR);
         let root = tempfile::Builder::new().prefix(".pull-").tempdir_in(images)?.keep();
         let staging = Self {
             preparation,
@@ -56,8 +56,8 @@ impl<'a> Staging<'a> {
 
     /// Fails once the pull must stop.
     pub(super) fn check(&self) -> io::Result<()> {
-        let parts = self.preparation.parts;
-        if Disk::of(parts).free <= self.safe_above.get() || parts.clock.boot_ms() >= self.next_ms.get() {
+        let context = self.preparation.context;
+        if Disk::of(context).free <= self.safe_above.get() || context.clock.boot_ms() >= self.next_ms.get() {
             self.measure()?;
         }
         self.preparation.check(0)
@@ -65,12 +65,12 @@ impl<'a> Staging<'a> {
 
     /// Starts the clock of [`Self::check_rate`].
     pub(super) fn reset_rate(&self) {
-        self.downloaded.set((0, self.preparation.parts.clock.boot_ms()));
+        self.downloaded.set((0, self.preparation.context.clock.boot_ms()));
     }
 
     /// Fails once a download has stalled.
     pub(super) fn check_rate(&self) -> io::Result<()> {
-        let ((before, at_ms), now_ms) = (self.downloaded.get(), self.preparation.parts.clock.boot_ms());
+        let ((before, at_ms), now_ms) = (self.downloaded.get(), self.preparation.context.clock.boot_ms());
         if now_ms >= at_ms + STALL.1 {
             let bytes = scratch::usage(&self.work);
             self.downloaded.set((bytes, now_ms));
@@ -82,20 +82,20 @@ impl<'a> Staging<'a> {
     }
 
     fn measure(&self) -> io::Result<()> {
-        let parts = self.preparation.parts;
-        let disk = Disk::of(parts);
+        let context = self.preparation.context;
+        let disk = Disk::of(context);
         let step = self
             .remaining_bytes(disk.usage(&self.root))?
-            .max(disk.image_limit(parts) / STEPS);
+            .max(disk.image_limit(context) / STEPS);
         self.safe_above.set(disk.free.saturating_sub(step));
-        self.next_ms.set(parts.clock.boot_ms() + MEASURE_EVERY_MS);
+        self.next_ms.set(context.clock.boot_ms() + MEASURE_EVERY_MS);
         Ok(())
     }
 
     /// Returns the bytes left under the image size limit.
     pub(super) fn remaining_bytes(&self, used: u64) -> io::Result<u64> {
-        let parts = self.preparation.parts;
-        let limit = Disk::of(parts).image_limit(parts);
+        let context = self.preparation.context;
+        let limit = Disk::of(context).image_limit(context);
         limit.checked_sub(used).ok_or_else(|| {
             self.preparation.is_error_permanent.set(true);
             let why = format!(
@@ -130,7 +130,7 @@ impl<'a> Staging<'a> {
         fs::create_dir(&image)?;
         fs::rename(self.work.join("rootfs"), image.join("rootfs"))?;
         fs::write(image.join("config.json"), config.to_string())?;
-        let state = (self.preparation.parts.state)();
+        let state = (self.preparation.context.state)();
         if self.is_copied.get() && state.present_nodes().any(|node| !state.may_vote(node.spec.node)) {
             fs::write(image.join(crate::context::OWNER_FILE), self.preparation.tenant.as_str())?;
         }
@@ -142,7 +142,7 @@ impl<'a> Staging<'a> {
 
 impl Drop for Staging<'_> {
     fn drop(&mut self) {
-        scratch::discard(self.preparation.parts, &self.root);
+        scratch::discard(self.preparation.context, &self.root);
     }
 }
 

@@ -22,14 +22,14 @@ use super::format::{
 use super::plan;
 use super::remote::{Permit, Remote, Tables, admit_check};
 use crate::bucket::{Writer, in_parallel};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::secret;
 use crate::volume::into_io;
 use crate::volume_files::{self, download};
 
-fn owner_of(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> io::Result<Owner> {
+fn owner_of(context: &JobContext, state: &State, volume: VolumeRef<'_>) -> io::Result<Owner> {
     // Clusters restored from one backup can share their ID, but not their CA. Each restore increments the `era`.
-    let mut identity = std::fs::read(parts.data.join("identity").join("ca.crt"))?;
+    let mut identity = std::fs::read(context.data.join("identity").join("ca.crt"))?;
     identity.extend(state.cluster.era.0.to_be_bytes());
     Ok(Owner {
         cluster: short_digest(&identity) as u64,
@@ -55,13 +55,13 @@ fn check_successor(state: &State, volume: VolumeRef<'_>, newest: &Manifest, url:
 }
 
 /// Fails unless a volume, which need not exist yet, can be mirrored to `url`.
-pub(crate) fn check(parts: &Parts, name: &VolumeName, user: Option<&str>, url: &str) -> io::Result<()> {
+pub(crate) fn check(context: &JobContext, name: &VolumeName, user: Option<&str>, url: &str) -> io::Result<()> {
     let _slot = admit_check(&name.tenant)?;
-    let state = (parts.state)();
-    let remote = Remote::open(parts, secret::Owner::new(&state, &name.tenant, user), url)?;
+    let state = (context.state)();
+    let remote = Remote::open(context, secret::Owner::new(&state, &name.tenant, user), url)?;
     if let Some(newest) = remote.manifests()?.pop() {
         let volume = state.volume(name).map_err(|_| prefix_in_use(url))?;
-        if newest.owner != owner_of(parts, &state, volume)? {
+        if newest.owner != owner_of(context, &state, volume)? {
             check_successor(&state, volume, &remote.manifest(newest)?, url)?;
         }
     }
@@ -79,7 +79,7 @@ fn packs_of(remote: &Remote, name: ManifestName, owner: Owner) -> io::Result<Vec
 
 /// The snapshot to copy.
 struct Source<'a> {
-    parts: &'a Parts,
+    context: &'a JobContext,
     volume: VolumeRef<'a>,
     snapshot: Arc<Snapshot>,
     manifest: Manifest,
@@ -89,8 +89,8 @@ struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    fn read(parts: &'a Parts, volume: VolumeRef<'a>) -> io::Result<Self> {
-        let snapshot = volume_files::open(parts, volume, volume.status.head)?.ok_or(io::ErrorKind::NotFound)?;
+    fn read(context: &'a JobContext, volume: VolumeRef<'a>) -> io::Result<Self> {
+        let snapshot = volume_files::open(context, volume, volume.status.head)?.ok_or(io::ErrorKind::NotFound)?;
         let (mut image, mut entries, mut lists) = (volume.image(), Vec::<FileEntry>::new(), BTreeMap::new());
         let mut add = |list: Vec<u8>| {
             let chunks: Vec<_> = list.chunks(CHUNK_BYTES).map(chunk_of).collect();
@@ -100,7 +100,7 @@ impl<'a> Source<'a> {
         let rows = snapshot::encode(&snapshot.rows).map(|segment| segment.map(&mut add));
         let (rows, mut archive) = (rows.collect::<Result<_, _>>().map_err(into_io)?, Vec::new());
         if let Some(shard) = image.as_mut().and_then(|image| image.archive.as_mut()) {
-            let bundle = parts.runtime.block_on(parts.engine.read_bundle(
+            let bundle = context.runtime.block_on(context.engine.read_bundle(
                 volume.id(),
                 &volume.name.tenant,
                 shard.clone(),
@@ -108,7 +108,7 @@ impl<'a> Source<'a> {
             let mut bundle = bundle.map_err(|error| crate::failed("cannot read its image", &error))?;
             entries = std::mem::take(&mut bundle.entries);
             // With no entries left, this only marks the transfer as complete.
-            parts.runtime.block_on(bundle.into_data().1.count());
+            context.runtime.block_on(bundle.into_data().1.count());
             archive = add(serde_json::to_vec(&entries)?);
             shard.holders.clear();
         }
@@ -125,7 +125,7 @@ impl<'a> Source<'a> {
         };
         let archive = entries.into_iter().flat_map(|entry| entry.chunks).collect();
         Ok(Self {
-            parts,
+            context,
             volume,
             snapshot,
             manifest,
@@ -157,10 +157,10 @@ impl<'a> Source<'a> {
             && self.archive.iter().any(|chunk| wanted.contains(chunk))
         {
             let fetched = self
-                .parts
+                .context
                 .engine
                 .fetch_snapshot(self.volume.id(), &self.volume.name.tenant, &shard);
-            self.parts.runtime.block_on(fetched).map_err(into_io)?;
+            self.context.runtime.block_on(fetched).map_err(into_io)?;
         }
         let mut packs = plan::group_into_packs(lists.filter(|chunk| wanted.remove(chunk)));
         packs.extend(plan::group_into_packs(data.filter(|chunk| wanted.remove(chunk))));
@@ -176,7 +176,7 @@ impl<'a> Source<'a> {
     ) -> io::Result<()> {
         // Pin the chunks, because the snapshot may be deleted during a long upload.
         let pin = self
-            .parts
+            .context
             .engine
             .write_bundle(&self.volume.name.tenant)
             .map_err(into_io)?;
@@ -197,7 +197,7 @@ impl<'a> Source<'a> {
             );
             let mut content = start
                 .as_slice()
-                .chain(download::read(self.parts, &self.snapshot, stored));
+                .chain(download::read(self.context, &self.snapshot, stored));
             writer
                 .put(&remote.key(PACKS, name)?, &mut content, packed_bytes(chunks), permit)
                 .map(drop)
@@ -210,26 +210,26 @@ impl<'a> Source<'a> {
     }
 }
 
-fn permit(parts: &Parts, id: LeaseId, url: &str) -> io::Result<()> {
-    let is_set = (parts.state)()
+fn permit(context: &JobContext, id: LeaseId, url: &str) -> io::Result<()> {
+    let is_set = (context.state)()
         .volume_by_id(id)
         .is_some_and(|volume| volume.record.mirror.as_deref() == Some(url));
-    (is_set && (parts.permitted)())
+    (is_set && (context.permitted)())
         .then_some(())
         .ok_or_else(|| io::Error::other("the copy was interrupted"))
 }
 
 /// Copies the volume's current snapshot to `url`. `tables` caches pack tables between copies.
 pub(super) fn run(
-    parts: &Parts,
+    context: &JobContext,
     state: &State,
     volume: VolumeRef<'_>,
     url: &str,
     tables: &mut Tables,
 ) -> io::Result<()> {
     let (remote, owner) = (
-        Remote::open(parts, secret::Owner::of_volume(state, volume.name), url)?,
-        owner_of(parts, state, volume)?,
+        Remote::open(context, secret::Owner::of_volume(state, volume.name), url)?,
+        owner_of(context, state, volume)?,
     );
     let (newest, index) = (remote.manifests()?.pop(), state.applied.index);
     let concurrent_write = || io::Error::other("another node or cluster wrote to the mirror meanwhile");
@@ -243,10 +243,10 @@ pub(super) fn run(
         None => Vec::new(),
     };
     let (permit, generation) = (
-        &|| permit(parts, volume.id(), url),
+        &|| permit(context, volume.id(), url),
         newest.map_or(1, |newest| newest.generation + 1),
     );
-    let (mut source, present) = (Source::read(parts, volume)?, remote.packs()?);
+    let (mut source, present) = (Source::read(context, volume)?, remote.packs()?);
     remote.load(
         tables,
         base.into_iter().filter(|name| present.contains(name)).collect(),

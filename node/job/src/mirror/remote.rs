@@ -11,7 +11,7 @@ use object_store::path::Path as Key;
 
 use super::format::{MANIFEST_BYTES_MAX, MANIFESTS, Manifest, ManifestName, PACKS, PackName};
 use crate::bucket::{Bucket, in_parallel};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::lock;
 use crate::secret::{Owner, Values};
 use crate::slots::{Slot, Slots};
@@ -34,18 +34,18 @@ pub(super) fn admit_check(tenant: &TenantId) -> io::Result<Slot<'static>> {
 pub(super) struct Remote(pub(super) Bucket);
 
 impl Remote {
-    pub(super) fn open(parts: &Parts, owner: Owner<'_>, url: &str) -> io::Result<Self> {
+    pub(super) fn open(context: &JobContext, owner: Owner<'_>, url: &str) -> io::Result<Self> {
         let request = match owner.user {
             Some(user) => Request::RevealUserBucket(owner.tenant.clone(), user.to_owned()),
             None => Request::RevealBucket(owner.tenant.clone()),
         };
-        let secrets: Values = voter::call_any(parts, &request).map_err(io::Error::other)?;
+        let secrets: Values = voter::call_any(context, &request).map_err(io::Error::other)?;
         if !secrets.contains_key("AWS_ACCESS_KEY_ID") {
             return Err(io::Error::other(
                 "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY with `holdfast secret set`",
             ));
         }
-        Bucket::open(parts, &format!("{}/", url.trim_end_matches('/')), &secrets).map(Self)
+        Bucket::open(context, &format!("{}/", url.trim_end_matches('/')), &secrets).map(Self)
     }
 
     pub(super) fn key(&self, directory: &str, name: impl Display) -> io::Result<Key> {

@@ -19,7 +19,7 @@ use super::format::{
 };
 use super::remote::{Permit, Remote, Tables, admit_check};
 use crate::bucket::in_parallel;
-use crate::context::{Parts, size};
+use crate::context::{JobContext, size};
 use crate::lock;
 use crate::secret::Owner;
 use crate::volume::into_io;
@@ -33,13 +33,18 @@ const LIST_GROWTH: u64 = 6;
 const PROGRESS_SHIFT: u32 = 26;
 
 /// Opens the newest copy below a prefix, or the one whose manifest `url` names. Also returns the URL of that manifest.
-fn open(parts: &Parts, tenant: &TenantId, user: Option<&str>, url: &str) -> io::Result<(Remote, Manifest, String)> {
+fn open(
+    context: &JobContext,
+    tenant: &TenantId,
+    user: Option<&str>,
+    url: &str,
+) -> io::Result<(Remote, Manifest, String)> {
     let named = url
         .rsplit_once(&format!("/{MANIFESTS}/"))
         .and_then(|(prefix, name)| Some((prefix, ManifestName::parse(name)?)));
     let prefix = named.map_or(url.trim_end_matches('/'), |(prefix, _)| prefix);
-    let owner = Owner::new(&(parts.state)(), tenant, user);
-    let remote = Remote::open(parts, owner, prefix)?;
+    let owner = Owner::new(&(context.state)(), tenant, user);
+    let remote = Remote::open(context, owner, prefix)?;
     let name = match named {
         Some((_, name)) => name,
         None => remote
@@ -52,7 +57,12 @@ fn open(parts: &Parts, tenant: &TenantId, user: Option<&str>, url: &str) -> io::
         .map(|manifest| (remote, manifest, format!("{prefix}/{MANIFESTS}/{name}")))
 }
 
-pub(crate) fn describe(parts: &Parts, tenant: &TenantId, user: Option<&str>, url: &str) -> io::Result<MirrorCopy> {
+pub(crate) fn describe(
+    context: &JobContext,
+    tenant: &TenantId,
+    user: Option<&str>,
+    url: &str,
+) -> io::Result<MirrorCopy> {
     let _slot = admit_check(tenant)?;
     let (
         _,
@@ -64,7 +74,7 @@ pub(crate) fn describe(parts: &Parts, tenant: &TenantId, user: Option<&str>, url
             ..
         },
         url,
-    ) = open(parts, tenant, user, url)?;
+    ) = open(context, tenant, user, url)?;
     Ok(MirrorCopy {
         url,
         kind,
@@ -175,19 +185,19 @@ impl Reader<'_> {
 
 /// Returns the snapshot and the image archive for a volume, which need not exist yet. Closing `progress` cancels it.
 pub(crate) fn fetch(
-    parts: &Parts,
+    context: &JobContext,
     name: &VolumeName,
     user: Option<&str>,
     url: &str,
     progress: &Sender<Frame>,
 ) -> io::Result<(NewSnapshot, Option<Shard>)> {
-    let (state, tenant, engine) = ((parts.state)(), &name.tenant, &parts.engine);
+    let (state, tenant, engine) = ((context.state)(), &name.tenant, &context.engine);
     let permit = &|| {
         (!progress.is_closed())
             .then_some(())
             .ok_or(io::ErrorKind::BrokenPipe.into())
     };
-    let (_import_slot, (remote, manifest, _)) = (acquire_import_slot(tenant, permit)?, open(parts, tenant, user, url)?);
+    let (_slot, (remote, manifest, _)) = (acquire_import_slot(tenant, permit)?, open(context, tenant, user, url)?);
     let table_bytes: u64 = manifest.packs.iter().map(|pack| pack.table_bytes() as u64).sum();
     let _memory = admit_list(
         tenant,
@@ -207,7 +217,7 @@ pub(crate) fn fetch(
     let added_bytes_min = packed_bytes(&wanted).saturating_sub(head.map_or(0, |head| head.bytes));
     wanted.retain(|chunk| !writer.keep(*chunk));
     let (bytes, mut done) = (packed_bytes(&wanted), 0);
-    admit(parts, tenant, added_bytes_min, bytes)?;
+    admit(context, tenant, added_bytes_min, bytes)?;
     reader.read(wanted, |chunk, data| {
         let before = done >> PROGRESS_SHIFT;
         done += u64::from(chunk.bytes);
@@ -223,10 +233,10 @@ pub(crate) fn fetch(
     let written = writer.finish_snapshot(&rows).map_err(into_io)?;
     let replicate = |shard| {
         let copy = permit().map(|()| engine.replicate_bundle(id, tenant, shard))?;
-        parts.runtime.block_on(copy).map_err(into_io)
+        context.runtime.block_on(copy).map_err(into_io)
     };
     let shared = id.zip(head).and_then(|(id, head)| {
-        parts
+        context
             .runtime
             .block_on(engine.shared_bytes(id, tenant, &written, head))
             .ok()

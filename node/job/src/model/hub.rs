@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use super::{LEFT_TO_WORKLOAD, UNREACHABLE};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::secret::Values;
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
@@ -37,7 +37,7 @@ const ROUTE_VARIABLES: [&str; 7] = [
 ];
 
 pub(super) struct Hub<'a> {
-    parts: &'a Parts,
+    context: &'a JobContext,
     pub(super) endpoint: Url,
     token: Option<&'a str>,
     proxy: Option<Proxy>,
@@ -68,7 +68,7 @@ async fn with_retries<T>(mut request: impl AsyncFnMut() -> io::Result<T>) -> io:
 }
 
 impl<'a> Hub<'a> {
-    pub(super) fn new(parts: &'a Parts, variables: &'a Values) -> io::Result<Self> {
+    pub(super) fn new(context: &'a JobContext, variables: &'a Values) -> io::Result<Self> {
         let get = |name: &str| {
             variables
                 .get(name)
@@ -77,12 +77,12 @@ impl<'a> Hub<'a> {
         };
         let proxy = Proxy::for_pulls();
         let client = |encrypted| {
-            let builder = guarded(parts.egress.clone(), proxy.as_ref(), encrypted).map_err(io::Error::other)?;
+            let builder = guarded(context.egress.clone(), proxy.as_ref(), encrypted).map_err(io::Error::other)?;
             builder.read_timeout(TIMEOUT).build().map_err(to_io_error)
         };
         Ok(Self {
-            parts,
-            endpoint: parts
+            context,
+            endpoint: context
                 .egress
                 .parse_url(get("HF_ENDPOINT").unwrap_or(DEFAULT_ENDPOINT))
                 .map_err(forbidden)?,
@@ -110,7 +110,7 @@ impl<'a> Hub<'a> {
         use io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
         let config = self.get(self.url(&format!("{name}/resolve/{revision}/config.json"), None), 0);
         match matches!(error.kind(), InvalidData | NotFound | PermissionDenied)
-            && self.parts.runtime.block_on(config).is_ok()
+            && self.context.runtime.block_on(config).is_ok()
         {
             true => io::Error::new(LEFT_TO_WORKLOAD, format!("the mirror lacks the hub's API: {error}")),
             false => error,
@@ -121,7 +121,7 @@ impl<'a> Hub<'a> {
         // The resolver's rejection of a private address arrives as any other failure to connect.
         let found = tokio::net::lookup_host((url.host_str().unwrap_or_default(), 0)).await;
         let is_forbidden = found.is_ok_and(|mut found| {
-            !found.any(|address| self.parts.egress.permits(address.ip(), url.scheme() == "https"))
+            !found.any(|address| self.context.egress.permits(address.ip(), url.scheme() == "https"))
         });
         match is_forbidden || self.has_other_route {
             true => io::Error::new(LEFT_TO_WORKLOAD, to_io_error(error)),
@@ -132,8 +132,8 @@ impl<'a> Hub<'a> {
     /// Follows redirects, checking each against the egress policy. The token is sent only to the endpoint's origin.
     async fn get(&self, mut url: Url, offset: u64) -> io::Result<Response> {
         for _ in 0..=REDIRECTS_MAX {
-            self.parts.egress.parse_url(url.as_str()).map_err(forbidden)?;
-            permit(&self.parts.egress, self.proxy.as_ref(), &url)
+            self.context.egress.parse_url(url.as_str()).map_err(forbidden)?;
+            permit(&self.context.egress, self.proxy.as_ref(), &url)
                 .await
                 .map_err(forbidden)?;
             let mut request = self.clients[usize::from(url.scheme() == "https")].get(url.clone());
@@ -191,7 +191,7 @@ impl<'a> Hub<'a> {
             });
             Ok((serde_json::from_slice(&body)?, next))
         };
-        self.parts
+        self.context
             .runtime
             .block_on(async { tokio::time::timeout(TIMEOUT, request).await })?
     }
@@ -243,9 +243,9 @@ impl Body<'_> {
 
 impl Read for Body<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (parts, transfer) = (self.hub.parts, self.transfer);
+        let (context, transfer) = (self.hub.context, self.transfer);
         while self.piece.is_empty() {
-            let next = parts.runtime.block_on(transfer.stop.run_until_cancelled(self.next()));
+            let next = context.runtime.block_on(transfer.stop.run_until_cancelled(self.next()));
             let Some(piece) = next.ok_or_else(|| io::Error::other("cancelled"))?? else {
                 return Ok(0);
             };

@@ -12,14 +12,14 @@ use crate::{failed, files, upload};
 
 impl OutputSaver {
     pub(super) fn inherit(&self, outputs: &[&Output]) -> io::Result<()> {
-        let (parts, lease, state) = (&self.parts, self.run.lease, (self.parts.state)());
+        let (context, lease, state) = (&self.context, self.run.lease, (self.context.state)());
         let earlier = state
             .checkpoints_of(lease)
             .and_then(|set| set.outputs.iter().find(|shard| shard.rank == self.rank));
         let Some(earlier) = earlier.cloned() else { return Ok(()) };
         let (mut locations, mut exists) = (Vec::new(), false);
         for output in outputs {
-            let found = files::output_paths(parts, self.run, &self.path_of(output))?
+            let found = files::output_paths(context, self.run, &self.path_of(output))?
                 .into_iter()
                 .next();
             exists |= found.is_some();
@@ -34,12 +34,12 @@ impl OutputSaver {
                 .iter()
                 .find_map(|(base, location)| Some(Path::new(location).join(path.strip_prefix(base).ok()?)))
         };
-        let resolve_missing = files::missing_path_resolver(parts, self.run)?;
-        let bundle = parts
+        let resolve_missing = files::missing_path_resolver(context, self.run)?;
+        let bundle = context
             .runtime
-            .block_on(parts.engine.read_bundle(lease, &self.requested.tenant, earlier));
+            .block_on(context.engine.read_bundle(lease, &self.requested.tenant, earlier));
         upload::read(
-            parts,
+            context,
             bundle.map_err(|error| failed("cannot read them", &error))?,
             |mut entry, content| {
                 self.permit()?;
@@ -53,7 +53,7 @@ impl OutputSaver {
                     return Ok(());
                 };
                 if let crate::tree::Kind::File(bytes) = entry.kind {
-                    parts.check_room(bytes)?;
+                    context.check_room(bytes)?;
                 }
                 entry.path = path;
                 root.write(&entry, content)

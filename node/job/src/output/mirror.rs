@@ -38,8 +38,8 @@ struct Mirror<'a> {
 
 impl OutputSaver {
     pub(super) fn mirror(&self, url: &str, variables: &Values, uploaded: &mut UploadState) -> io::Result<()> {
-        let (parts, lease) = (&self.parts, self.run.lease);
-        let newest = (parts.state)()
+        let (context, lease) = (&self.context, self.run.lease);
+        let newest = (context.state)()
             .checkpoints_of(lease)
             .and_then(|set| set.list.last().cloned());
         // Without fencing, a superseded attempt's delayed write may have replaced `latest`.
@@ -48,7 +48,7 @@ impl OutputSaver {
             return Ok(());
         };
         let (bucket, id, mut path_warnings) = (
-            Bucket::open(parts, url, variables)?,
+            Bucket::open(context, url, variables)?,
             checkpoint.id,
             PathWarnings::default(),
         );
@@ -63,14 +63,14 @@ impl OutputSaver {
             let _ = mirror.load_latest();
         }
         if id != uploaded.checkpoint {
-            let contents = parts.engine.contents(
+            let contents = context.engine.contents(
                 lease,
                 self.requested.tenant.clone(),
                 checkpoint,
                 0,
                 Some(manifest::RUN.into()),
             );
-            path_warnings = mirror.write(id, parts.runtime.block_on(contents).map_err(unreadable)?)?;
+            path_warnings = mirror.write(id, context.runtime.block_on(contents).map_err(unreadable)?)?;
         }
         mirror.put("latest", format!("{id}\n").as_bytes())?;
         uploaded.checkpoint = id;
@@ -167,7 +167,7 @@ impl Mirror<'_> {
             .map(|(path, _)| *path)
             .collect();
         let archive = StreamReader::new(contents.into_archive(|path| wanted.contains(path)).map_err(unreadable));
-        let archive = SyncIoBridge::new_with_handle(archive, self.saver.parts.runtime.clone());
+        let archive = SyncIoBridge::new_with_handle(archive, self.saver.context.runtime.clone());
         let put = |(key, bytes, digest): &(Key, u64, Digest), content: &mut dyn Read| {
             let put = self.writer.put(key, content, *bytes, &|| self.saver.permit());
             put.map(|_| lock(self.objects).extend([(key.clone(), *digest)]))

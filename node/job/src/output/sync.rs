@@ -171,15 +171,15 @@ impl OutputSaver {
         variables: &Values,
         uploaded: &mut UploadState,
     ) -> io::Result<()> {
-        let bucket = Bucket::open(&self.parts, url, variables)?;
+        let bucket = Bucket::open(&self.context, url, variables)?;
         let round = Round {
             saver: self,
             output,
             url,
             bucket: &bucket,
-            baseline: Baseline::read(&self.parts, self.run, &self.path_of(output))?,
+            baseline: Baseline::read(&self.context, self.run, &self.path_of(output))?,
             writer: uploaded.writer(url, &bucket)?,
-            cluster: (self.parts.state)()
+            cluster: (self.context.state)()
                 .cluster
                 .id
                 .map(|id| id.to_string())

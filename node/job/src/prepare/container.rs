@@ -15,7 +15,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Node;
 
 use super::RunRequirements;
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::devices::EDITS_FILE;
 use crate::image::UnpackedImage;
 use crate::network::{self, Network};
@@ -49,11 +49,11 @@ impl RunRequirements {
     /// the downloads.
     pub(super) fn plan_container(
         &self,
-        parts: &Parts,
+        context: &JobContext,
         image: Option<&UnpackedImage>,
         network: Network,
     ) -> io::Result<Plan> {
-        let (state, work, docker) = ((parts.state)(), &self.request.work, self.as_docker(image));
+        let (state, work, docker) = ((context.state)(), &self.request.work, self.as_docker(image));
         let cwd = work.requested.workload.folder.clone();
         if cwd.is_some() && self.id_map.is_some() {
             return Err(io::Error::other("a sandboxed tenant cannot use --folder"));
@@ -125,20 +125,20 @@ impl RunRequirements {
     /// Completes the plan, and writes the container into the setup.
     pub(super) fn configure_container(
         &self,
-        parts: &Parts,
+        context: &JobContext,
         mut plan: Plan,
         image: Option<&UnpackedImage>,
         cache: PathBuf,
         setup: &mut Setup,
     ) -> io::Result<()> {
         let (leased, has_rdma) = (&self.request.work.allocation.devices, self.fields.rdma == Some(true));
-        plan.devices = self.devices.of_run(parts, leased, has_rdma)?;
+        plan.devices = self.devices.of_run(context, leased, has_rdma)?;
         record::write_atomic(&self.request.folder, EDITS_FILE, &plan.devices)?;
-        let volumes = self.volumes(parts)?;
+        let volumes = self.volumes(context)?;
         plan.file_bytes_max = volumes
             .iter()
             .all(|bind| !bind.writable)
-            .then(|| scratch::file_bytes_max(parts));
+            .then(|| scratch::file_bytes_max(context));
         let cwd = Path::new(plan.cwd.as_deref().unwrap_or(oci::WORKSPACE));
         let (inputs, checkpoints) = (self.inputs(cwd)?, self.checkpoints(cwd)?);
         self.replace_driver_files(&plan)?;
@@ -178,13 +178,13 @@ impl RunRequirements {
             });
             setup.defaults.entry("USER".to_owned()).or_insert(name);
         }
-        setup.container = Some(plan.build(&parts.host())?);
+        setup.container = Some(plan.build(&context.host())?);
         Ok(())
     }
 
-    fn volumes(&self, parts: &Parts) -> io::Result<Vec<Bind>> {
+    fn volumes(&self, context: &JobContext) -> io::Result<Vec<Bind>> {
         // The replicated report is empty for a moment after a daemon restart.
-        let probed = self.job.volumes.first().and_then(|_| self.devices.containers(parts));
+        let probed = self.job.volumes.first().and_then(|_| self.devices.containers(context));
         let containers = probed.as_ref();
         let binds = self.job.volumes.iter().map(|volume| {
             let shared = containers.and_then(|containers| containers.shares(self.tenant(), volume));

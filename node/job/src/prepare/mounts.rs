@@ -13,7 +13,7 @@ use holdfast_proto::volume::Mount;
 use rustix::thread::CapabilitySet;
 
 use super::RunRequirements;
-use crate::context::{MOUNTS_DIR, Parts, TMP_DIR};
+use crate::context::{JobContext, MOUNTS_DIR, TMP_DIR};
 use crate::oci::{Bind, Plan};
 use crate::preparation::Preparation;
 use crate::tool::NODE_FAULT;
@@ -32,12 +32,12 @@ impl RunRequirements {
     }
 
     /// Restores the run's writable volumes. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it.
-    pub(super) fn restore_writable_volumes(&self, parts: &Parts) -> io::Result<Option<io::Error>> {
-        let Err(error) = parts.runtime.block_on(parts.volumes().prepare(self.request.run)) else {
+    pub(super) fn restore_writable_volumes(&self, context: &JobContext) -> io::Result<Option<io::Error>> {
+        let Err(error) = context.runtime.block_on(context.volumes().prepare(self.request.run)) else {
             return Ok(None);
         };
-        let (is_lost, state) = (matches!(error, Error::SnapshotLost(..)), (parts.state)());
-        let error = self.classify_restore_error(parts, &volume::into_io(error));
+        let (is_lost, state) = (matches!(error, Error::SnapshotLost(..)), (context.state)());
+        let error = self.classify_restore_error(context, &volume::into_io(error));
         if error.kind() == NODE_FAULT && !is_lost {
             return Err(error);
         }
@@ -47,25 +47,25 @@ impl RunRequirements {
             .mounted_by(self.request.run.lease)
             .filter(|(mount, _)| mount.writable)
         {
-            let is_dirty_here = volume.status.dirty.is_some_and(|copy| copy.node == parts.node);
-            if !is_dirty_here && !scratch::volumes::discard_for(parts, volume.id(), self.request.run) {
+            let is_dirty_here = volume.status.dirty.is_some_and(|copy| copy.node == context.node);
+            if !is_dirty_here && !scratch::volumes::discard_for(context, volume.id(), self.request.run) {
                 return Err(error);
             }
         }
         Ok(Some(error))
     }
 
-    pub(super) fn has_failed_on_this_node(&self, parts: &Parts) -> bool {
-        (parts.state)()
+    pub(super) fn has_failed_on_this_node(&self, context: &JobContext) -> bool {
+        (context.state)()
             .leases
             .get(&self.request.run.lease)
-            .is_some_and(|lease| lease.failed_on.contains(&parts.node))
+            .is_some_and(|lease| lease.failed_on.contains(&context.node))
     }
 
     /// Classifies a failed restore as a node fault, which reschedules the lease, unless this is a first start that has
     /// already failed on this node.
-    fn classify_restore_error(&self, parts: &Parts, error: &io::Error) -> io::Error {
-        let kind = if self.is_first_start && self.has_failed_on_this_node(parts) {
+    fn classify_restore_error(&self, context: &JobContext, error: &io::Error) -> io::Error {
+        let kind = if self.is_first_start && self.has_failed_on_this_node(context) {
             io::ErrorKind::Other
         } else {
             NODE_FAULT
@@ -75,25 +75,25 @@ impl RunRequirements {
 
     /// Puts the root in place, and returns the mounts of the volumes.
     pub(super) fn mount(&self, preparation: &Preparation<'_>, owner: Option<u32>) -> io::Result<Vec<Bind>> {
-        let (parts, run) = (preparation.parts, &self.request.folder);
+        let (context, run) = (preparation.context, &self.request.folder);
         // Remove leftovers from an earlier try.
         [WORK_DIR, LAYER_DIR, TMP_DIR]
             .iter()
-            .for_each(|name| scratch::discard(parts, &run.join(name)));
+            .for_each(|name| scratch::discard(context, &run.join(name)));
         let mounted = self.fields.mounts.iter().flatten().map(|mount| {
             fs::create_dir_all(run.join(MOUNTS_DIR))
                 .and_then(|()| self.mount_one(preparation, mount, owner))
-                .map_err(|error| self.classify_restore_error(parts, &error))
+                .map_err(|error| self.classify_restore_error(context, &error))
         });
         mounted.filter_map(Result::transpose).collect()
     }
 
     fn mount_one(&self, preparation: &Preparation<'_>, mount: &Mount, owner: Option<u32>) -> io::Result<Option<Bind>> {
-        let (parts, run, state) = (preparation.parts, &self.request.folder, (preparation.parts.state)());
+        let (context, run, state) = (preparation.context, &self.request.folder, (preparation.context.state)());
         let volume = state.volume(&mount.of(self.tenant())).map_err(io::Error::other)?;
         let link = run.join(MOUNTS_DIR).join(volume.record.index.to_string());
         let directory = match (mount.writable, mount.is_root()) {
-            (true, _) => parts.volumes().directory(volume.id()),
+            (true, _) => context.volumes().directory(volume.id()),
             (false, false) => volume::shared_copy(preparation, volume, mount.snapshot, &link)?,
             (false, true) => {
                 return volume::fill(preparation, run, volume::open(preparation, volume, mount.snapshot)?, 0)
@@ -104,9 +104,9 @@ impl RunRequirements {
         if mount.writable {
             fs::write(run.join(pause::MARKER_FILE), "")?;
         }
-        let unstored = scratch::volumes::remote_bytes(parts, volume);
-        if mount.writable && unstored > 0 && volume.unsaved_on(parts.node).is_none() {
-            scratch::admit_stored(parts, self.tenant(), unstored)?;
+        let unstored = scratch::volumes::remote_bytes(context, volume);
+        if mount.writable && unstored > 0 && volume.unsaved_on(context.node).is_none() {
+            scratch::admit_stored(context, self.tenant(), unstored)?;
         }
         let work = directory.join(WORK_DIR);
         // An image's USER must be able to write a new volume.

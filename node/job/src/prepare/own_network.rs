@@ -12,7 +12,7 @@ use holdfast_proto::service::PORT_VARIABLE;
 
 use super::RunRequirements;
 use crate::cdi::Edits;
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::lock;
 use crate::network::Network;
 use crate::oci::Plan;
@@ -21,32 +21,32 @@ use crate::trial::{self, Trial};
 
 impl RunRequirements {
     /// Chooses the run's network. Blocks.
-    pub(super) fn network(&self, parts: &Parts) -> io::Result<Network> {
-        let default = self.default_network(&(parts.state)())?;
+    pub(super) fn network(&self, context: &JobContext) -> io::Result<Network> {
+        let default = self.default_network(&(context.state)())?;
         if self.fields.own_network != Some(true) || default.is_private() {
             return Ok(default);
         }
         let port = self.variable(PORT_VARIABLE).and_then(|port| port.parse::<u16>().ok());
-        self.trusted_network(parts, port).or_else(|reason| {
+        self.trusted_network(context, port).or_else(|reason| {
             if reason.kind() == NODE_FAULT {
                 return Err(reason);
             }
             let shares = format!("the instance shares the node's network because {reason}");
             // Only rank 0 serves.
             if let Some(port) = port.filter(|_| self.request.work.allocation.rank == 0) {
-                self.claim_host_port(parts, port).map_err(|error| {
+                self.claim_host_port(context, port).map_err(|error| {
                     self.reschedule_once(
-                        parts,
+                        context,
                         io::Error::other(format!("cannot use port {port}: {error}; {shares}")),
                     )
                 })?;
             }
-            parts.report(self.request.run, &format!("Warning: {shares}"));
+            context.report(self.request.run, &format!("Warning: {shares}"));
             Ok(default)
         })
     }
 
-    fn trusted_network(&self, parts: &Parts, port: Option<u16>) -> io::Result<Network> {
+    fn trusted_network(&self, context: &JobContext, port: Option<u16>) -> io::Result<Network> {
         if self.fields.rdma == Some(true) {
             return Err(io::Error::other("it uses RDMA"));
         }
@@ -56,16 +56,16 @@ impl RunRequirements {
         if !rustix::process::geteuid().is_root() {
             return Err(io::Error::other("the daemon does not run as root"));
         }
-        let state = (parts.state)();
-        let api_port = state.nodes.get(&parts.node).map(|node| node.spec.address.main_port);
+        let state = (context.state)();
+        let api_port = state.nodes.get(&context.node).map(|node| node.spec.address.main_port);
         let attempt = |api_port: Option<u16>| {
-            trial::run(&parts.host(), Trial::Network { api_port }, &Edits::default())
+            trial::run(&context.host(), Trial::Network { api_port }, &Edits::default())
                 .map(|()| Network::Trusted { api_port })
         };
         // Without nftables, the API is still reachable at the node's other addresses.
         let tried = attempt(api_port.filter(|_| api_port != port)).or_else(|_| attempt(None));
         // On a node that can run sandboxes the failure is temporary, and no reason to expose the port.
-        let containers = || self.devices.containers(parts);
+        let containers = || self.devices.containers(context);
         tried.map_err(
             |error| match containers().is_some_and(|found| found.sandbox_problem.is_some()) {
                 true => io::Error::other(error),
@@ -76,13 +76,13 @@ impl RunRequirements {
 
     /// Reserves a host port with a marker file. A test bind alone would miss an instance that is still loading, and
     /// with `SO_REUSEPORT` the two would get each other's requests.
-    fn claim_host_port(&self, parts: &Parts, port: u16) -> io::Result<()> {
+    fn claim_host_port(&self, context: &JobContext, port: u16) -> io::Result<()> {
         static CLAIMING: Mutex<()> = Mutex::new(());
         let _claiming = lock(&CLAIMING);
-        let (state, marker) = ((parts.state)(), format!("host-port-{port}"));
-        let assigned = state.assignments(parts.node);
-        let is_claimed = parts.runs_on_disk().into_iter().any(|run| {
-            let directory = parts.directory(run);
+        let (state, marker) = ((context.state)(), format!("host-port-{port}"));
+        let assigned = state.assignments(context.node);
+        let is_claimed = context.runs_on_disk().into_iter().any(|run| {
+            let directory = context.directory(run);
             run.lease != self.request.run.lease
                 && assigned
                     .iter()

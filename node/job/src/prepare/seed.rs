@@ -30,7 +30,7 @@ impl RunRequirements {
 
     /// Warns if the checkpoint of `--resume-from` is not at the path where its lease saved it.
     fn warn_of_moved_checkpoint(&self, preparation: &Preparation<'_>) {
-        let state = (preparation.parts.state)();
+        let state = (preparation.context.state)();
         if self.fields.checkpoint_dir.is_none()
             && let Some(source) = self.fields.resume_from
             && let Some(path) = &state.lease_fields(source).checkpoint_dir
@@ -45,7 +45,7 @@ impl RunRequirements {
     pub(super) fn seed_checkpoints(&self, preparation: &Preparation<'_>, plan: Option<&Plan>) -> io::Result<()> {
         self.warn_of_moved_checkpoint(preparation);
         // `request.folder` is the run's directory, and `workload.folder` is the requested working directory.
-        let (parts, run, lease) = (preparation.parts, &self.request.folder, self.request.run.lease);
+        let (context, run, lease) = (preparation.context, &self.request.folder, self.request.run.lease);
         let cwd = plan.map_or(&self.request.work.requested.workload.folder, |plan| &plan.cwd);
         let work = Dir::open(&run.join(WORK_DIR), plan.and_then(Plan::owner))?;
         // The workload has not started, so no symlink can appear after this check.
@@ -58,7 +58,7 @@ impl RunRequirements {
             return Ok(());
         }
         let is_restored = self.request.work.restore.is_some()
-            || (parts.state)()
+            || (context.state)()
                 .checkpoints_of(lease)
                 .is_some_and(|set| !set.list.is_empty());
         if is_restored {
@@ -70,9 +70,9 @@ impl RunRequirements {
                 preparation.warn(text);
             }
             // A restart needs no warning: its checkpoint already has the seed files, unless the job deleted them.
-            scratch::discard(parts, &seed_files);
+            scratch::discard(context, &seed_files);
         } else {
-            scratch::discard(parts, &checkpoints);
+            scratch::discard(context, &checkpoints);
             std::fs::rename(seed_files, checkpoints)?;
         }
         work.create(&covered).map(drop)

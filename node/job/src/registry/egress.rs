@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::{lock, tool};
 
 /// More than the head of any `CONNECT` request or its response.
@@ -41,7 +41,7 @@ fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 
 /// As [`tool::run`]. A failure names the last destination that could not be reached.
 pub(super) fn run(
-    parts: &Parts,
+    context: &JobContext,
     mirror: Option<&str>,
     skopeo: &mut Command,
     check: impl Fn() -> io::Result<()>,
@@ -81,10 +81,10 @@ pub(super) fn run(
     }
     // Dropping the set ends the servers.
     let mut servers = JoinSet::new();
-    let (policy, exempt) = (parts.egress.clone(), exempt.into());
-    servers.spawn_on(serve(listener, policy, exempt, failure.clone()), &parts.runtime);
+    let (policy, exempt) = (context.egress.clone(), exempt.into());
+    servers.spawn_on(serve(listener, policy, exempt, failure.clone()), &context.runtime);
     for listener in relays {
-        servers.spawn_on(relay(listener), &parts.runtime);
+        servers.spawn_on(relay(listener), &context.runtime);
     }
     let output = tool::run(skopeo, check);
     output.map_err(|error| match lock(&failure).take() {

@@ -35,7 +35,7 @@ impl Registry<'_> {
     pub(crate) fn resolve(&self, owner: Owner<'_>) -> Result<PinnedImage, JobError> {
         let restricted = self.sources.iter().any(|source| source.restricted);
         let key = format!("{}{} {} {restricted}", self.repository, self.version, self.auth);
-        let (key, now_ms) = (blake3::hash(key.as_bytes()).to_hex(), self.parts.clock.wall_ms());
+        let (key, now_ms) = (blake3::hash(key.as_bytes()).to_hex(), self.context.clock.wall_ms());
         // Public images are also cached per tenant, where other tenants' lookups cannot evict them.
         let is_public = self.auth["auths"].as_object().is_none_or(serde_json::Map::is_empty);
         let owners: Vec<_> = is_public
@@ -43,7 +43,7 @@ impl Registry<'_> {
             .into_iter()
             .chain([Some(owner.tenant)])
             .collect();
-        let known = owners.iter().find_map(|owner| tags::find(self.parts, *owner, &key));
+        let known = owners.iter().find_map(|owner| tags::find(self.context, *owner, &key));
         let is_in_backoff = |known: &&tags::Entry| (now_ms..=now_ms + BACKOFF_MS).contains(&known.until_ms);
         if let Some(known) = known.as_ref().filter(is_in_backoff) {
             return Ok(known.pinned.clone());
@@ -55,7 +55,7 @@ impl Registry<'_> {
             key: key.to_string(),
             pinned: pinned.clone(),
             until_ms: if is_down {
-                self.parts.clock.wall_ms() + BACKOFF_MS
+                self.context.clock.wall_ms() + BACKOFF_MS
             } else {
                 0
             },
@@ -63,7 +63,7 @@ impl Registry<'_> {
         if entry.is_some() || (head == Head::Denied && known.is_some()) {
             owners
                 .iter()
-                .for_each(|owner| tags::store(self.parts, *owner, &key, entry.clone()));
+                .for_each(|owner| tags::store(self.context, *owner, &key, entry.clone()));
         }
         pinned
     }
@@ -111,7 +111,7 @@ impl Registry<'_> {
 
     /// Returns the digest that the owner's newest lease of this image uses. Another Raft voter may have resolved it.
     fn pinned_by_a_lease(&self, owner: Owner<'_>) -> Option<PinnedImage> {
-        let (state, wanted) = ((self.parts.state)(), format!("{}{}", self.repository, self.version));
+        let (state, wanted) = ((self.context.state)(), format!("{}{}", self.repository, self.version));
         let login = |user: Option<&str>| state.credential_for(owner.tenant, user, REGISTRY_AUTH);
         let member = owner.user.filter(|user| state.is_restricted(owner.tenant, user));
         // An outage must not give anyone an image that was pulled with another user's registry credentials.
@@ -146,7 +146,7 @@ impl Registry<'_> {
             let anywhere = ["0.0.0.0/0", "::/0"].iter().flat_map(|all| all.parse()).collect();
             let request = head::Request {
                 egress: if source.restricted {
-                    self.parts.egress.clone()
+                    self.context.egress.clone()
                 } else {
                     Arc::new(EgressPolicy { networks: anywhere })
                 },
@@ -154,7 +154,7 @@ impl Registry<'_> {
                 verify_tls: source.verify_tls,
                 login: self.login(source),
             };
-            match self.parts.runtime.block_on(request.send()) {
+            match self.context.runtime.block_on(request.send()) {
                 found @ Head::Digest(_) => Ok(found),
                 other => Err(other),
             }
@@ -178,7 +178,7 @@ impl Registry<'_> {
 
     /// A check that fails once this much time has passed.
     fn deadline_check(&self, ms: u64, why: &'static str) -> impl Fn() -> io::Result<()> {
-        let (clock, deadline_ms) = (&self.parts.clock, self.parts.clock.boot_ms() + ms);
+        let (clock, deadline_ms) = (&self.context.clock, self.context.clock.boot_ms() + ms);
         move || match clock.boot_ms() < deadline_ms {
             true => Ok(()),
             false => Err(io::Error::other(why)),
@@ -238,7 +238,7 @@ impl Registry<'_> {
     ) -> Result<Vec<u8>, JobError> {
         let home = tempfile::Builder::new()
             .prefix(".login-")
-            .tempdir_in(self.parts.runs.join(IMAGES_DIR))
+            .tempdir_in(self.context.runs.join(IMAGES_DIR))
             .map_err(|error| JobError::Unavailable(format!("cannot write to the node's disk: {error}")))?;
         let mut skopeo = self
             .skopeo(home.path())
@@ -249,7 +249,7 @@ impl Registry<'_> {
         skopeo
             .arg(format!("--tls-verify={}", source.verify_tls))
             .arg(format!("docker://{}/{}{version}", source.host, source.path));
-        source.run(self.parts, &mut skopeo, check_deadline).map_err(|error| {
+        source.run(self.context, &mut skopeo, check_deadline).map_err(|error| {
             let text = error.to_string();
             if error.kind() == tool::NODE_FAULT {
                 return JobError::Unavailable(text);

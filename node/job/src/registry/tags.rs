@@ -8,7 +8,7 @@ use holdfast_client::job_backend::PinnedImage;
 use holdfast_proto::id::TenantId;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::lock;
 
 /// Cache directory beside the runs, with one file per tenant and one for anonymous lookups.
@@ -27,30 +27,30 @@ pub(super) struct Entry {
     pub(super) until_ms: u64,
 }
 
-fn path(parts: &Parts, tenant: Option<&TenantId>) -> PathBuf {
+fn path(context: &JobContext, tenant: Option<&TenantId>) -> PathBuf {
     let name = tenant.map_or("public.json".to_owned(), |tenant| format!("tenant-{tenant}.json"));
-    parts.runs.join(TAGS_DIR).join(name)
+    context.runs.join(TAGS_DIR).join(name)
 }
 
 /// A file that cannot be read counts as empty.
-fn all(parts: &Parts, tenant: Option<&TenantId>) -> Vec<Entry> {
-    serde_json::from_slice(&fs::read(path(parts, tenant)).unwrap_or_default()).unwrap_or_default()
+fn all(context: &JobContext, tenant: Option<&TenantId>) -> Vec<Entry> {
+    serde_json::from_slice(&fs::read(path(context, tenant)).unwrap_or_default()).unwrap_or_default()
 }
 
-pub(super) fn find(parts: &Parts, tenant: Option<&TenantId>, key: &str) -> Option<Entry> {
-    all(parts, tenant).into_iter().find(|entry| entry.key == key)
+pub(super) fn find(context: &JobContext, tenant: Option<&TenantId>, key: &str) -> Option<Entry> {
+    all(context, tenant).into_iter().find(|entry| entry.key == key)
 }
 
 /// Replaces a reference's entry, or with `None` forgets it.
-pub(super) fn store(parts: &Parts, tenant: Option<&TenantId>, key: &str, entry: Option<Entry>) {
-    let (_writing, path) = (lock(&WRITE_LOCK), path(parts, tenant));
-    let (own, others): (Vec<_>, Vec<_>) = all(parts, tenant).into_iter().partition(|other| other.key == key);
+pub(super) fn store(context: &JobContext, tenant: Option<&TenantId>, key: &str, entry: Option<Entry>) {
+    let (_writing, path) = (lock(&WRITE_LOCK), path(context, tenant));
+    let (own, others): (Vec<_>, Vec<_>) = all(context, tenant).into_iter().partition(|other| other.key == key);
     if own.first() == entry.as_ref() {
         return;
     }
     let entries: Vec<_> = entry.into_iter().chain(others).take(ENTRIES_MAX).collect();
     let partial = path.with_extension("partial");
-    let written = fs::create_dir_all(parts.runs.join(TAGS_DIR))
+    let written = fs::create_dir_all(context.runs.join(TAGS_DIR))
         .and_then(|()| fs::write(&partial, serde_json::to_vec(&entries)?))
         .and_then(|()| fs::rename(partial, path));
     if let Err(error) = written {

@@ -14,7 +14,7 @@ use holdfast_executor::supervisor::output::output_end;
 use holdfast_proto::time::Timestamp;
 
 use super::{Disk, children, delete, discard, du_each, usage};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::lock;
 
 /// Runs whose logs one `rm` deletes.
@@ -34,14 +34,14 @@ static LEASE_END_TIMES: Mutex<BTreeMap<RunKey, Timestamp>> = Mutex::new(BTreeMap
 static SIZES: Mutex<BTreeMap<PathBuf, (u64, SystemTime)>> = Mutex::new(BTreeMap::new());
 
 /// Stores the logs of retired runs, and moves their scratch to the trash. The state must be current.
-pub(super) fn store_retired(parts: &Parts) {
-    let (mut ends, on_disk) = (lock(&LEASE_END_TIMES), parts.runs_on_disk());
-    let (retired, state) = (log_store::runs_in(&parts.runs.join(RETIRED_DIR)), (parts.state)());
+pub(super) fn store_retired(context: &JobContext) {
+    let (mut ends, on_disk) = (lock(&LEASE_END_TIMES), context.runs_on_disk());
+    let (retired, state) = (log_store::runs_in(&context.runs.join(RETIRED_DIR)), (context.state)());
     for (run, directory) in retired {
         let ended = ends.get(&run).copied().unwrap_or(state.applied.stamp);
-        if let Err(error) = log_store::store(&parts.runs, run, ended, |path| discard(parts, path)) {
+        if let Err(error) = log_store::store(&context.runs, run, ended, |path| discard(context, path)) {
             tracing::warn!(%run, %error, "cannot keep the logs of an ended run");
-            discard(parts, &directory);
+            discard(context, &directory);
         }
     }
     ends.retain(|run, _| on_disk.binary_search(run).is_ok());
@@ -52,16 +52,16 @@ pub(super) fn store_retired(parts: &Parts) {
 }
 
 /// Stores new logs, and deletes the expired ones of a single bucket. `unswept` holds the other buckets of this pass.
-pub(super) fn sweep(parts: &Parts, unswept: &mut Vec<PathBuf>) {
-    if super::runs(parts).is_none() {
+pub(super) fn sweep(context: &JobContext, unswept: &mut Vec<PathBuf>) {
+    if super::runs(context).is_none() {
         return;
     }
-    store_retired(parts);
+    store_retired(context);
     if unswept.is_empty() {
-        *unswept = log_store::buckets(&parts.runs);
+        *unswept = log_store::buckets(&context.runs);
     }
     let Some(bucket) = unswept.pop() else { return };
-    let state = (parts.state)();
+    let state = (context.state)();
     let now = state.applied.stamp;
     // A copy from a drained node may arrive long before its lease ends.
     for (run, directory) in log_store::runs_in(&bucket) {
@@ -78,10 +78,10 @@ pub(super) fn sweep(parts: &Parts, unswept: &mut Vec<PathBuf>) {
 }
 
 /// Returns each bucket with its size. Only those that have changed are measured.
-fn measure(parts: &Parts) -> Vec<(PathBuf, u64)> {
+fn measure(context: &JobContext) -> Vec<(PathBuf, u64)> {
     let mut sizes = lock(&SIZES);
     let known = std::mem::take(&mut *sizes);
-    for bucket in log_store::buckets(&parts.runs) {
+    for bucket in log_store::buckets(&context.runs) {
         if let Ok(modified) = bucket.metadata().and_then(|found| found.modified()) {
             let unchanged = known.get(&bucket).filter(|(_, then)| *then == modified);
             let bytes = unchanged.map_or_else(|| usage(&bucket), |(bytes, _)| *bytes);
@@ -95,17 +95,17 @@ fn measure(parts: &Parts) -> Vec<(PathBuf, u64)> {
 }
 
 /// The disk space of all stored logs.
-pub(super) fn bytes(parts: &Parts) -> u64 {
-    measure(parts).iter().map(|(_, bytes)| *bytes).sum()
+pub(super) fn bytes(context: &JobContext) -> u64 {
+    measure(context).iter().map(|(_, bytes)| *bytes).sum()
 }
 
 /// Deletes the logs of leases that are no longer in the state, largest bucket and run first, while the disk `is_short`
 /// of space.
-pub(super) fn evict(parts: &Parts, is_short: impl Fn() -> bool) {
-    let mut buckets = measure(parts);
+pub(super) fn evict(context: &JobContext, is_short: impl Fn() -> bool) {
+    let mut buckets = measure(context);
     buckets.sort_by_key(|(_, bytes)| Reverse(*bytes));
     for (bucket, _) in buckets.iter().take_while(|_| is_short()) {
-        let (mut runs, state) = (log_store::runs_in(bucket), (parts.state)());
+        let (mut runs, state) = (log_store::runs_in(bucket), (context.state)());
         runs.retain(|run, _| !state.leases.contains_key(&run.lease));
         let mut runs = Vec::from_iter(runs.into_values());
         if runs.len() > RUNS_PER_RM {
@@ -130,11 +130,11 @@ struct Candidate {
 }
 
 /// Evicts drain copies and the logs of `ended` runs, given oldest first, while the disk `is_short` of space.
-pub(super) fn evict_recent(parts: &Parts, ended: Vec<(RunKey, PathBuf)>, is_short: impl Fn() -> bool) {
+pub(super) fn evict_recent(context: &JobContext, ended: Vec<(RunKey, PathBuf)>, is_short: impl Fn() -> bool) {
     if !is_short() {
         return;
     }
-    let (state, buckets) = ((parts.state)(), log_store::buckets(&parts.runs));
+    let (state, buckets) = ((context.state)(), log_store::buckets(&context.runs));
     let copies = buckets.iter().flat_map(|bucket| log_store::runs_in(bucket));
     let logs = copies.chain(ended).filter_map(|(run, directory)| {
         let names = log_store::copies::files(&directory).ok()?;
@@ -151,7 +151,7 @@ pub(super) fn evict_recent(parts: &Parts, ended: Vec<(RunKey, PathBuf)>, is_shor
             files: names.len() as u64,
         })
     });
-    for directory in eviction_order(logs.collect(), Disk::of(parts))
+    for directory in eviction_order(logs.collect(), Disk::of(context))
         .iter()
         .take_while(|_| is_short())
     {

@@ -19,7 +19,7 @@ use holdfast_storage::machine::State;
 use self::procfs::{unlinked, written};
 use super::volumes::{self, MountUsage};
 use super::{BUSY_TICK, Disk, IDLE_TICK, children, storage};
-use crate::context::{CACHE_LINK, IMAGE_LINK, Parts, size};
+use crate::context::{CACHE_LINK, IMAGE_LINK, JobContext, size};
 use crate::lock;
 
 /// The longest time between two measurements of the runs.
@@ -85,35 +85,36 @@ impl Usage {
 
 type Tenants = BTreeMap<TenantId, Usage>;
 
-fn share_of(state: &State, parts: &Parts, run: RunKey) -> Option<u64> {
-    let member = state.leases.get(&run.lease)?.placement.as_ref()?.member(parts.node)?;
+fn share_of(state: &State, context: &JobContext, run: RunKey) -> Option<u64> {
+    let member = state.leases.get(&run.lease)?.placement.as_ref()?.member(context.node)?;
     if member.allocation.devices.is_empty() {
         // A CPU-only lease's share is its fraction of the node's memory.
-        let all_mib = state.nodes.get(&parts.node)?.inventory.as_ref()?.memory_mib;
+        let all_mib = state.nodes.get(&context.node)?.inventory.as_ref()?.memory_mib;
         return (u64::from(member.allocation.memory_mib) * FULL_SHARE).checked_div(all_mib.into());
     }
     let milli = member.allocation.devices.len() as u64 * u64::from(state.milli_of(run.lease));
-    (milli * FULL_SHARE / 1_000).checked_div(state.nodes.get(&parts.node)?.devices.len() as u64)
+    (milli * FULL_SHARE / 1_000).checked_div(state.nodes.get(&context.node)?.devices.len() as u64)
 }
 
 /// Measures the running workloads and, `with_exited`, the exited ones of leases that are still on this node.
-fn measure(parts: &Parts, disk: Disk, with_exited: bool) -> Tenants {
-    let (state, mut tenants, mut shared) = ((parts.state)(), Tenants::new(), Vec::new());
+fn measure(context: &JobContext, disk: Disk, with_exited: bool) -> Tenants {
+    let (state, mut tenants, mut shared) = ((context.state)(), Tenants::new(), Vec::new());
     let mut counted = BTreeSet::new();
-    for run in parts.runs_on_disk() {
-        let directory = parts.directory(run);
-        let counts = (with_exited && state.leases_on(parts.node).contains(&run.lease)) || enter::is_running(&directory);
+    for run in context.runs_on_disk() {
+        let directory = context.directory(run);
+        let counts =
+            (with_exited && state.leases_on(context.node).contains(&run.lease)) || enter::is_running(&directory);
         let Some(lease) = state.leases.get(&run.lease).filter(|_| counts) else {
             continue;
         };
         let tenant = &lease.requested.tenant;
         let usage = tenants.entry(tenant.clone()).or_default();
-        let mounted = volumes::measure(parts, disk, run, |volume| counted.insert(volume.to_owned()));
+        let mounted = volumes::measure(context, disk, run, |volume| counted.insert(volume.to_owned()));
         usage
             .runs
             .insert(run, disk.usage(&directory) + unlinked(&directory) + mounted.bytes);
         usage.volumes.insert(run, mounted);
-        usage.share += share_of(&state, parts, run).unwrap_or(0);
+        usage.share += share_of(&state, context, run).unwrap_or(0);
         let [image, cache] = [IMAGE_LINK, CACHE_LINK].map(|name| {
             let path = directory
                 .join(name)
@@ -122,7 +123,7 @@ fn measure(parts: &Parts, disk: Disk, with_exited: bool) -> Tenants {
                 .filter(|path| !shared.contains(&(tenant, path.clone())));
             path.inspect(|path| shared.push((tenant, path.clone())))
         });
-        usage.images += image.map_or(0, |image| storage::size_of(parts, &image));
+        usage.images += image.map_or(0, |image| storage::size_of(context, &image));
         usage.cache += cache.map_or(0, |cache| disk.usage(&cache));
     }
     tenants
@@ -130,9 +131,9 @@ fn measure(parts: &Parts, disk: Disk, with_exited: bool) -> Tenants {
 
 /// Free space plus all tenants' stored data. The latter counts so that one tenant's uploads shrink no other's
 /// allowance.
-fn other_space(parts: &Parts, disk: Disk) -> u64 {
-    let state = (parts.state)();
-    let stores = state.tenants.keys().map(|tenant| parts.engine.stored_bytes(tenant));
+fn other_space(context: &JobContext, disk: Disk) -> u64 {
+    let state = (context.state)();
+    let stores = state.tenants.keys().map(|tenant| context.engine.stored_bytes(tenant));
     stores.fold(disk.free, u64::saturating_add)
 }
 
@@ -151,31 +152,36 @@ fn furthest_over(tenants: &Tenants, other: u64, min_bytes: u64) -> Option<(&Tena
 }
 
 /// Whether eviction may still be freeing the files of a killed workload whose tenant is not `except`.
-fn is_evicting(parts: &Parts, except: Option<&TenantId>) -> bool {
-    let recent =
-        |(tenant, at_ms): &(TenantId, u64)| Some(tenant) != except && parts.clock.boot_ms() < at_ms + EVICTION_GRACE_MS;
+fn is_evicting(context: &JobContext, except: Option<&TenantId>) -> bool {
+    let recent = |(tenant, at_ms): &(TenantId, u64)| {
+        Some(tenant) != except && context.clock.boot_ms() < at_ms + EVICTION_GRACE_MS
+    };
     lock(&LAST_KILL).as_ref().is_some_and(recent)
 }
 
 /// Whether a run lacks space only because eviction has not caught up.
-fn awaits_eviction(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey) -> bool {
-    let ago_ms = lock(&super::LAST_EVICTED_MS).map(|at_ms| parts.clock.boot_ms().saturating_sub(at_ms));
+fn awaits_eviction(context: &JobContext, disk: Disk, tenants: &Tenants, run: RunKey) -> bool {
+    let ago_ms = lock(&super::LAST_EVICTED_MS).map(|at_ms| context.clock.boot_ms().saturating_sub(at_ms));
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
     usage.is_some_and(|usage| usage.awaits_eviction(disk, ago_ms))
 }
 
 /// Returns the run to kill of a tenant that is over its allowance, and why.
-fn choose_victim(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId, u64)) -> Option<(RunKey, String)> {
+fn choose_victim(
+    context: &JobContext,
+    tenants: &Tenants,
+    (tenant, excess): (&TenantId, u64),
+) -> Option<(RunKey, String)> {
     let run = tenants
         .get(tenant)?
         .largest_run()
-        .filter(|_| !is_evicting(parts, Some(tenant)))?;
-    Some((run, record_kill(parts, tenant, excess)))
+        .filter(|_| !is_evicting(context, Some(tenant)))?;
+    Some((run, record_kill(context, tenant, excess)))
 }
 
 /// Records a kill against a tenant, and returns the reason to report.
-fn record_kill(parts: &Parts, tenant: &TenantId, excess: u64) -> String {
-    *lock(&LAST_KILL) = Some((tenant.clone(), parts.clock.boot_ms()));
+fn record_kill(context: &JobContext, tenant: &TenantId, excess: u64) -> String {
+    *lock(&LAST_KILL) = Some((tenant.clone(), context.clock.boot_ms()));
     format!(
         "this workload was filling it: its tenant's files and cache were {} over their share",
         size(excess)
@@ -194,18 +200,18 @@ fn is_crowded_out(tenants: &Tenants, usage: &Usage, stored: u64, disk: Disk) -> 
 }
 
 /// Returns the reason for killing a run. If stored data or old files filled the disk, also makes the lease fail over.
-fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: &str) -> String {
-    let stored = other_space(parts, disk) - disk.free;
+fn assign_blame(context: &JobContext, disk: Disk, tenants: &Tenants, run: RunKey, why: &str) -> String {
+    let stored = other_space(context, disk) - disk.free;
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
     if usage.is_some_and(|usage| is_crowded_out(tenants, usage, stored, disk)) {
-        parts.engine.evict(run);
+        context.engine.evict(run);
         return format!(
             "evicted: the node's disk is nearly full, and {} of stored data could not be moved",
             size(stored)
         );
     }
-    if awaits_eviction(parts, disk, tenants, run) {
-        parts.engine.evict(run);
+    if awaits_eviction(context, disk, tenants, run) {
+        context.engine.evict(run);
         return "evicted: the node's disk is nearly full, and old files could not be deleted in time".to_owned();
     }
     format!("killed: the node's disk is nearly full, and {why}")
@@ -214,69 +220,69 @@ fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: 
 /// Whether the node is to blame for a failed run: the disk is full, and its tenant has used little of it. Blocks.
 ///
 /// This follows the exit, when files that the workload hid from measurement are gone.
-pub(crate) fn is_disk_to_blame(parts: &Parts, run: RunKey) -> bool {
-    let disk = Disk::of(parts);
-    if disk.free >= disk.hard_threshold() || !has_other_nodes(parts) {
+pub(crate) fn is_disk_to_blame(context: &JobContext, run: RunKey) -> bool {
+    let disk = Disk::of(context);
+    if disk.free >= disk.hard_threshold() || !has_other_nodes(context) {
         return false;
     }
-    let tenants = measure(parts, disk, true);
+    let tenants = measure(context, disk, true);
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
     // The tenant's cache may have been emptied during the measurement.
-    usage.is_some_and(|usage| usage.is_small(disk)) && Disk::of(parts).free < disk.hard_threshold()
+    usage.is_some_and(|usage| usage.is_small(disk)) && Disk::of(context).free < disk.hard_threshold()
 }
 
 /// Whether a preparation that ran out of room should move to another node. Blocks.
-pub(crate) fn is_filled_by_others(parts: &Parts, run: RunKey) -> bool {
-    if !has_other_nodes(parts) {
+pub(crate) fn is_filled_by_others(context: &JobContext, run: RunKey) -> bool {
+    if !has_other_nodes(context) {
         return false;
     }
     // The run's own abandoned pull must not count as other data.
-    super::empty_trash(parts);
-    let disk = Disk::of(parts);
+    super::empty_trash(context);
+    let disk = Disk::of(context);
     let is_victim = |usage: &Usage| usage.runs.contains_key(&run) && usage.is_displaced(disk);
-    measure(parts, disk, true).values().any(is_victim)
+    measure(context, disk, true).values().any(is_victim)
 }
 
-fn has_other_nodes(parts: &Parts) -> bool {
-    let state = (parts.state)();
+fn has_other_nodes(context: &JobContext) -> bool {
+    let state = (context.state)();
     state
         .nodes
         .keys()
-        .any(|node| *node != parts.node && state.is_in_service(*node))
+        .any(|node| *node != context.node && state.is_in_service(*node))
 }
 
 /// Kills a workload of another tenant that is at least `bytes` over its allowance, and waits for it to exit. Blocks.
-pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
-    let disk = Disk::of(parts);
-    let tenants = measure(parts, disk, false);
-    let over = furthest_over(&tenants, other_space(parts, disk), disk.hard_threshold());
+pub(super) fn relieve(context: &JobContext, tenant: &TenantId, bytes: u64) -> bool {
+    let disk = Disk::of(context);
+    let tenants = measure(context, disk, false);
+    let over = furthest_over(&tenants, other_space(context, disk), disk.hard_threshold());
     let over = over.filter(|(other, excess)| *other != tenant && *excess >= bytes);
-    let Some((run, why)) = over.and_then(|over| choose_victim(parts, &tenants, over)) else {
+    let Some((run, why)) = over.and_then(|over| choose_victim(context, &tenants, over)) else {
         return false;
     };
-    let reason = assign_blame(parts, disk, &tenants, run, &why);
-    kill(run, &parts.directory(run), &reason);
-    parts.report(run, &format!("The workload was {reason}"));
-    if let Some(cache) = large_cache(parts, disk, &tenants, run) {
+    let reason = assign_blame(context, disk, &tenants, run, &why);
+    kill(run, &context.directory(run), &reason);
+    context.report(run, &format!("The workload was {reason}"));
+    if let Some(cache) = large_cache(context, disk, &tenants, run) {
         empty_cache(&cache);
     }
-    let deadline_ms = parts.clock.boot_ms() + END_WAIT_MS;
-    while super::runs(parts).is_some_and(|(live, _)| live.contains(&run)) && parts.clock.boot_ms() < deadline_ms {
+    let deadline_ms = context.clock.boot_ms() + END_WAIT_MS;
+    while super::runs(context).is_some_and(|(live, _)| live.contains(&run)) && context.clock.boot_ms() < deadline_ms {
         std::thread::sleep(BUSY_TICK);
     }
     true
 }
 
 /// Kills workloads that exceed their scratch limit or endanger the Raft log. Ends with the node.
-pub(crate) fn watch(parts: &Weak<Parts>) {
+pub(crate) fn watch(context: &Weak<JobContext>) {
     let mut meter = Meter::default();
-    while let Some(parts) = parts.upgrade() {
-        let busy = !(parts.state)().assignments(parts.node).is_empty();
+    while let Some(context) = context.upgrade() {
+        let busy = !(context.state)().assignments(context.node).is_empty();
         match busy {
-            true => meter.poll(&parts),
+            true => meter.poll(&context),
             false => meter = Meter::default(),
         }
-        drop(parts);
+        drop(context);
         std::thread::sleep(if busy { BUSY_TICK } else { IDLE_TICK / 2 });
     }
 }
@@ -298,11 +304,11 @@ struct Meter {
 
 /// Kills workloads over the scratch limit, or whose cache exceeds the tenant's quota. Returns the smallest remaining
 /// headroom.
-fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
-    let (state, mut headroom) = ((parts.state)(), limit);
+fn enforce_limits(context: &JobContext, tenants: &Tenants, limit: u64) -> u64 {
+    let (state, mut headroom) = ((context.state)(), limit);
     for (tenant, usage) in tenants {
         for (run, own) in &usage.runs {
-            let directory = parts.directory(*run);
+            let directory = context.directory(*run);
             let shares_cache = directory.join(CACHE_LINK).is_symlink();
             let quota = state.storage_quota(tenant).filter(|_| shares_cache).unwrap_or(u64::MAX);
             // The quota may have been lowered to nothing since the start.
@@ -336,8 +342,8 @@ fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
 }
 
 impl Meter {
-    fn poll(&mut self, parts: &Arc<Parts>) {
-        let (disk, now_ms) = (Disk::of(parts), parts.clock.boot_ms());
+    fn poll(&mut self, context: &Arc<JobContext>) {
+        let (disk, now_ms) = (Disk::of(context), context.clock.boot_ms());
         // Raise the threshold when a deletion frees space, because a run could consume that space unnoticed.
         self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
         self.critical_since_ms
@@ -345,12 +351,12 @@ impl Meter {
         let is_known = |run: &RunKey| self.baseline.keys().any(|known| known.lease == run.lease);
         if disk.free > self.safe_above
             && now_ms < self.next_ms
-            && !has_unmeasured_run(parts, is_known, &self.volume_bytes)
+            && !any_unmeasured(context, is_known, &self.volume_bytes)
         {
             return;
         }
-        let (limit, tenants) = (disk.limit(parts), measure(parts, disk, false));
-        let headroom = enforce_limits(parts, &tenants, limit).min(self.reserve_snapshots(parts, disk, &tenants));
+        let (limit, tenants) = (disk.limit(context), measure(context, disk, false));
+        let headroom = enforce_limits(context, &tenants, limit).min(self.reserve_snapshots(context, disk, &tenants));
         if disk.free < disk.hard_threshold() / 4 {
             self.critical_since_ms.get_or_insert(now_ms);
         }
@@ -359,24 +365,24 @@ impl Meter {
         self.seed_baseline(&measured);
         // Extrapolate from the space used during the measurement: a fast writer may hit the hard threshold before
         // the next check.
-        let free = Disk::of(parts).free;
+        let free = Disk::of(context).free;
         let may_hit_hard_threshold = free.saturating_sub(2 * disk.free.saturating_sub(free)) < disk.hard_threshold();
         let mut victims = match free < disk.soft_threshold() || may_hit_hard_threshold {
-            true => self.over_share_writers(parts, disk, &tenants, &measured, may_hit_hard_threshold),
+            true => self.over_share_writers(context, disk, &tenants, &measured, may_hit_hard_threshold),
             false => Vec::new(),
         };
         if victims.is_empty() && disk.free < disk.hard_threshold() {
-            victims.extend(self.choose_run_to_kill(parts, disk, &tenants, &measured));
+            victims.extend(self.choose_run_to_kill(context, disk, &tenants, &measured));
         }
         for (run, why) in &victims {
-            kill_and_report(parts, *run, &assign_blame(parts, disk, &tenants, *run, why));
+            kill_and_report(context, *run, &assign_blame(context, disk, &tenants, *run, why));
             self.critical_since_ms = None;
         }
         if let Some(cache) = victims
             .first()
-            .and_then(|(run, _)| large_cache(parts, disk, &tenants, *run))
+            .and_then(|(run, _)| large_cache(context, disk, &tenants, *run))
         {
-            evict_cache(parts, cache);
+            evict_cache(context, cache);
         }
         if !victims.is_empty() || disk.free >= disk.soft_threshold() {
             self.baseline = measured;
@@ -406,7 +412,7 @@ impl Meter {
 
     /// Stops a writer while its volumes can still be saved: an unsaved one can be neither moved nor evicted. Returns how much
     /// may be written before the next check.
-    fn reserve_snapshots(&mut self, parts: &Arc<Parts>, disk: Disk, tenants: &Tenants) -> u64 {
+    fn reserve_snapshots(&mut self, context: &Arc<JobContext>, disk: Disk, tenants: &Tenants) -> u64 {
         let all = tenants.values().flat_map(|usage| &usage.volumes);
         let smallest = |(run, now): (&RunKey, &MountUsage)| {
             (*run, now.bytes.min(*self.volume_bytes.get(run).unwrap_or(&u64::MAX)))
@@ -425,16 +431,16 @@ impl Meter {
             .filter(|(bytes, _)| needed > available && *bytes > disk.hard_threshold() / 2)
         {
             // Only once, so that a runaway writer does not fill one node after another.
-            if has_other_nodes(parts) && (parts.state)().lease_fields(run.lease).disk_evictions.is_none() {
-                parts.engine.evict(run);
+            if has_other_nodes(context) && (context.state)().lease_fields(run.lease).disk_evictions.is_none() {
+                context.engine.evict(run);
             }
             kill_and_report(
-                parts,
+                context,
                 run,
                 "killed: the node's disk has no room to save more of its workspace or volumes; the files are kept, so delete some or ask the operator for space",
             );
         }
-        let (state, mut headroom) = ((parts.state)(), available.saturating_sub(needed) / 4);
+        let (state, mut headroom) = ((context.state)(), available.saturating_sub(needed) / 4);
         // The state machine would notice only at the next snapshot.
         let over_quota = tenants
             .iter()
@@ -443,7 +449,7 @@ impl Meter {
             headroom = headroom.min(OVER_QUOTA_BYTES);
             if bytes > OVER_QUOTA_BYTES {
                 kill_and_report(
-                    parts,
+                    context,
                     run,
                     "killed: its volumes are growing, and the storage quota is used up; the files are kept",
                 );
@@ -453,7 +459,7 @@ impl Meter {
     }
 
     /// The runs that have grown since the baseline, the one that has grown most first.
-    fn growing(&self, parts: &Parts, disk: Disk, measured: &BTreeMap<RunKey, u64>) -> Vec<RunKey> {
+    fn growing(&self, context: &JobContext, disk: Disk, measured: &BTreeMap<RunKey, u64>) -> Vec<RunKey> {
         let growth =
             |(run, now): (&RunKey, &u64)| (now.saturating_sub(self.baseline.get(run).copied().unwrap_or(0)), *run);
         let mut grown: Vec<_> = measured
@@ -462,7 +468,7 @@ impl Meter {
             .filter(|(grown, _)| *grown > disk.hard_threshold() / 32)
             .collect();
         // A cache grows for all of its tenant's runs alike.
-        grown.sort_by_cached_key(|(grown, run)| Reverse((*grown, written(&parts.directory(*run)), *run)));
+        grown.sort_by_cached_key(|(grown, run)| Reverse((*grown, written(&context.directory(*run)), *run)));
         grown.into_iter().map(|(_, run)| run).collect()
     }
 
@@ -470,7 +476,7 @@ impl Meter {
     /// `all`, every likely writer.
     fn over_share_writers(
         &self,
-        parts: &Parts,
+        context: &JobContext,
         disk: Disk,
         tenants: &Tenants,
         measured: &BTreeMap<RunKey, u64>,
@@ -478,42 +484,43 @@ impl Meter {
     ) -> Vec<(RunKey, String)> {
         // Evictable space counts as free.
         let evictable = super::EVICTABLE.load(Ordering::Relaxed);
-        let over = furthest_over(tenants, other_space(parts, disk), disk.hard_threshold());
+        let over = furthest_over(tenants, other_space(context, disk), disk.hard_threshold());
         let over = over.filter(|_| disk.free < disk.hard_threshold() || evictable < disk.soft_threshold());
-        let Some((tenant, excess)) = over.filter(|(tenant, _)| (parts.state)().sandbox_uid(tenant).is_some()) else {
+        let Some((tenant, excess)) = over.filter(|(tenant, _)| (context.state)().sandbox_uid(tenant).is_some()) else {
             return Vec::new();
         };
-        let mut own = self.growing(parts, disk, measured);
+        let mut own = self.growing(context, disk, measured);
         own.retain(|run| tenants[tenant].runs.contains_key(run));
         // A run that has written less than `disk.hard_threshold()` bytes did not fill the disk.
         let mut others = own.split_off(own.len().min(1));
-        others.retain(|run| all && written(&parts.directory(*run)) >= disk.hard_threshold());
+        others.retain(|run| all && written(&context.directory(*run)) >= disk.hard_threshold());
         own.into_iter()
             .chain(others)
-            .map(|run| (run, record_kill(parts, tenant, excess)))
+            .map(|run| (run, record_kill(context, tenant, excess)))
             .collect()
     }
 
     /// The run to kill to keep space for the Raft log, and why.
     fn choose_run_to_kill(
         &self,
-        parts: &Parts,
+        context: &JobContext,
         disk: Disk,
         tenants: &Tenants,
         measured: &BTreeMap<RunKey, u64>,
     ) -> Option<(RunKey, String)> {
-        let growing = self.growing(parts, disk, measured).first().copied();
+        let growing = self.growing(context, disk, measured).first().copied();
         // Other data may have filled the disk. Nobody is stopped for that while no workload writes.
         let over =
-            furthest_over(tenants, other_space(parts, disk), disk.hard_threshold()).filter(|_| growing.is_some());
+            furthest_over(tenants, other_space(context, disk), disk.hard_threshold()).filter(|_| growing.is_some());
         // Among a tenant's own workloads, the one that writes is killed.
         let other = over.filter(|(tenant, _)| growing.is_none_or(|run| !tenants[*tenant].runs.contains_key(&run)));
-        if let Some(victim) = other.and_then(|over| choose_victim(parts, tenants, over)) {
+        if let Some(victim) = other.and_then(|over| choose_victim(context, tenants, over)) {
             return Some(victim);
         }
-        let state = (parts.state)();
+        let state = (context.state)();
         let tenant_of = |run: &RunKey| state.leases.get(&run.lease).map(|lease| &lease.requested.tenant);
-        let can_wait = |run: &RunKey| is_evicting(parts, tenant_of(run)) || awaits_eviction(parts, disk, tenants, *run);
+        let can_wait =
+            |run: &RunKey| is_evicting(context, tenant_of(run)) || awaits_eviction(context, disk, tenants, *run);
         if let Some(run) = growing.filter(|run| self.critical_since_ms.is_some() || !can_wait(run)) {
             let is_small = measured[&run] < disk.hard_threshold();
             let verb = if is_small { "writing to" } else { "filling" };
@@ -521,7 +528,7 @@ impl Meter {
         }
         // Files can be hidden from every measurement, so the last resort is the newest sandbox.
         self.critical_since_ms
-            .filter(|since_ms| parts.clock.boot_ms() > since_ms + EVICTION_GRACE_MS)?;
+            .filter(|since_ms| context.clock.boot_ms() > since_ms + EVICTION_GRACE_MS)?;
         let is_sandboxed = |run: &RunKey| tenant_of(run).is_some_and(|tenant| state.sandbox_uid(tenant).is_some());
         let newest = measured.keys().copied().rfind(is_sandboxed)?;
         Some((newest, "this was its newest sandbox".to_owned()))
@@ -529,10 +536,10 @@ impl Meter {
 }
 
 /// The cache of a killed run, if deleting it would relieve the disk and its tenant is to blame.
-fn large_cache(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey) -> Option<PathBuf> {
-    let stored = other_space(parts, disk) - disk.free;
+fn large_cache(context: &JobContext, disk: Disk, tenants: &Tenants, run: RunKey) -> Option<PathBuf> {
+    let stored = other_space(context, disk) - disk.free;
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run))?;
-    let cache = parts.directory(run).join(CACHE_LINK).read_link().ok();
+    let cache = context.directory(run).join(CACHE_LINK).read_link().ok();
     cache.filter(|_| usage.cache >= disk.hard_threshold() && !is_crowded_out(tenants, usage, stored, disk))
 }
 
@@ -544,22 +551,22 @@ fn empty_cache(cache: &Path) {
 
 /// Empties a cache now. Ordinary eviction waits for the run's exit to commit, and another writer could be killed
 /// meanwhile.
-fn evict_cache(parts: &Parts, cache: PathBuf) {
-    let emptying = parts.runtime.spawn_blocking(move || empty_cache(&cache));
+fn evict_cache(context: &JobContext, cache: PathBuf) {
+    let emptying = context.runtime.spawn_blocking(move || empty_cache(&cache));
     // Wait, or the next check would find the disk still full. Stop waiting if free space is about to run out.
-    let (deadline_ms, disk) = (parts.clock.boot_ms() + END_WAIT_MS, Disk::of(parts));
-    while (disk.hard_threshold() / 16..disk.soft_threshold()).contains(&Disk::of(parts).free)
+    let (deadline_ms, disk) = (context.clock.boot_ms() + END_WAIT_MS, Disk::of(context));
+    while (disk.hard_threshold() / 16..disk.soft_threshold()).contains(&Disk::of(context).free)
         && !emptying.is_finished()
-        && parts.clock.boot_ms() < deadline_ms
+        && context.clock.boot_ms() < deadline_ms
     {
         std::thread::sleep(BUSY_TICK / 10);
     }
 }
 
 /// Whether a workload runs that has not been measured, and whose volumes or tenant's quota may be the nearest limit.
-fn has_unmeasured_run(parts: &Parts, is_known: impl Fn(&RunKey) -> bool, volumes: &BTreeMap<RunKey, u64>) -> bool {
-    let (state, limit) = ((parts.state)(), Disk::of(parts).limit(parts));
-    state.assignments(parts.node).iter().any(|assigned| {
+fn any_unmeasured(context: &JobContext, is_known: impl Fn(&RunKey) -> bool, volumes: &BTreeMap<RunKey, u64>) -> bool {
+    let (state, limit) = ((context.state)(), Disk::of(context).limit(context));
+    state.assignments(context.node).iter().any(|assigned| {
         let (lease, epoch, attempt) = (
             assigned.lease.id(),
             assigned.placement.epoch,
@@ -571,15 +578,15 @@ fn has_unmeasured_run(parts: &Parts, is_known: impl Fn(&RunKey) -> bool, volumes
         );
         let has_volumes = !state.mounts_of(lease).is_empty() && !volumes.contains_key(&run);
         (has_volumes || (quota.is_some_and(|quota| quota < limit) && !is_known(&run)))
-            && enter::is_running(&parts.directory(run))
+            && enter::is_running(&context.directory(run))
     })
 }
 
 /// Kills a run and reports why asynchronously through the Raft log, because the disk may have no room for its output.
-fn kill_and_report(parts: &Arc<Parts>, run: RunKey, reason: &str) {
-    let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
-    parts.runtime.spawn_blocking(move || reporter.report(run, &text));
-    kill(run, &parts.directory(run), reason);
+fn kill_and_report(context: &Arc<JobContext>, run: RunKey, reason: &str) {
+    let (reporter, text) = (context.clone(), format!("The workload was {reason}"));
+    context.runtime.spawn_blocking(move || reporter.report(run, &text));
+    kill(run, &context.directory(run), reason);
 }
 
 fn kill(run: RunKey, directory: &Path, reason: &str) {

@@ -14,7 +14,7 @@ use holdfast_executor::supervisor::setup::LAYER_DIR;
 use nix::errno::Errno;
 use nix::libc;
 
-use crate::context::{Parts, TMP_DIR};
+use crate::context::{JobContext, TMP_DIR};
 use crate::scratch::Disk;
 use crate::tree::Dir;
 
@@ -77,8 +77,8 @@ fn assign(fd: BorrowedFd<'_>, project: u32) -> io::Result<()> {
 
 /// Applies the scratch limit to a container's writable directories. The run's logs and records stay outside the
 /// project.
-pub(crate) fn limit_run(parts: &Parts, run: &Path) -> io::Result<()> {
-    let Some(project) = set_limit(run, Some(Disk::of(parts).limit(parts)))? else {
+pub(crate) fn limit_run(context: &JobContext, run: &Path) -> io::Result<()> {
+    let Some(project) = set_limit(run, Some(Disk::of(context).limit(context)))? else {
         return Ok(());
     };
     [WORK_DIR, TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR]

@@ -15,7 +15,7 @@ use holdfast_executor::supervisor::setup::LAYER_DIR;
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::id::{LeaseId, TenantId};
 
-use crate::context::{CACHE_LINK, CACHES_DIR, IMAGES_DIR, Parts, TENANTS_DIR, size};
+use crate::context::{CACHE_LINK, CACHES_DIR, IMAGES_DIR, JobContext, TENANTS_DIR, size};
 use crate::lock;
 use crate::scratch::{self, children, quota};
 use crate::tree::Dir;
@@ -30,42 +30,42 @@ pub(super) const CACHE_BYTES_MIN: u64 = 1 << 20;
 static SIZES: Mutex<BTreeMap<PathBuf, (u64, Option<u64>)>> = Mutex::new(BTreeMap::new());
 
 /// Whether `path` is a cache that a live run pins. While the state may be stale, every cache counts as in use.
-fn is_cache_in_use(parts: &Parts, path: &Path) -> bool {
+fn is_cache_in_use(context: &JobContext, path: &Path) -> bool {
     let is_unused = |pins: Vec<(_, PathBuf)>| pins.iter().all(|(_, pinned)| pinned != path);
-    path.starts_with(parts.runs.join(CACHES_DIR)) && !scratch::pins(parts).is_some_and(is_unused)
+    path.starts_with(context.runs.join(CACHES_DIR)) && !scratch::pins(context).is_some_and(is_unused)
 }
 
 /// Measures a directory's disk usage in bytes, and records it in `SIZES`. Blocks.
-fn measure(parts: &Parts, path: &Path) -> u64 {
-    let at_ms = is_cache_in_use(parts, path).then(|| parts.clock.boot_ms());
+fn measure(context: &JobContext, path: &Path) -> u64 {
+    let at_ms = is_cache_in_use(context, path).then(|| context.clock.boot_ms());
     let bytes = scratch::usage(path);
     lock(&SIZES).insert(path.to_owned(), (bytes, at_ms));
     bytes
 }
 
 /// The size of a cache, an image or an ended run's directory when it was last measured.
-pub(crate) fn size_of(parts: &Parts, path: &Path) -> u64 {
+pub(crate) fn size_of(context: &JobContext, path: &Path) -> u64 {
     let known = lock(&SIZES).get(path).copied();
-    known.map_or_else(|| measure(parts, path), |(bytes, _)| bytes)
+    known.map_or_else(|| measure(context, path), |(bytes, _)| bytes)
 }
 
 /// The total size of directories of ended runs. Those of unknown size are measured together.
-pub(super) fn size_of_ended(parts: &Parts, paths: &[PathBuf]) -> u64 {
+pub(super) fn size_of_ended(context: &JobContext, paths: &[PathBuf]) -> u64 {
     let is_unknown = |path: &&Path| !lock(&SIZES).contains_key(*path);
     let unknown: Vec<&Path> = paths.iter().map(PathBuf::as_path).filter(is_unknown).collect();
     if !unknown.is_empty() {
         let measured = scratch::du_each("-k", &unknown);
         lock(&SIZES).extend(measured.into_iter().map(|(path, kib)| (path, (kib << 10, None))));
     }
-    paths.iter().map(|path| size_of(parts, path)).sum()
+    paths.iter().map(|path| size_of(context, path)).sum()
 }
 
 /// As [`size_of`], but a cache that nothing writes any more is measured once more.
-fn settled_size(parts: &Parts, path: &Path) -> u64 {
+fn settled_size(context: &JobContext, path: &Path) -> u64 {
     let was_in_use = lock(&SIZES).get(path).is_some_and(|(_, at_ms)| at_ms.is_some());
-    match was_in_use && !is_cache_in_use(parts, path) {
-        true => measure(parts, path),
-        false => size_of(parts, path),
+    match was_in_use && !is_cache_in_use(context, path) {
+        true => measure(context, path),
+        false => size_of(context, path),
     }
 }
 
@@ -76,18 +76,18 @@ pub(crate) fn invalidate_size(path: &Path) {
 
 /// Pins and returns a run's cache, creating it if necessary. There is one per tenant, uid and scope.
 pub(crate) fn pin_cache(
-    parts: &Parts,
+    context: &JobContext,
     run: &Path,
     tenant: &TenantId,
     scope: &str,
     owner: Option<u32>,
 ) -> io::Result<PathBuf> {
     let (caches, name) = (
-        parts.runs.join(CACHES_DIR),
+        context.runs.join(CACHES_DIR),
         format!("{tenant}.{}{scope}", owner.unwrap_or(0)),
     );
     let path = caches.join(&name);
-    let quota = (parts.state)().storage_quota(tenant);
+    let quota = (context.state)().storage_quota(tenant);
     if quota.is_some_and(|quota| quota < CACHE_BYTES_MIN) {
         // Programs write to a cache by default, so the run gets its own, in its scratch space.
         let layer = run.join(LAYER_DIR);
@@ -96,20 +96,20 @@ pub(crate) fn pin_cache(
         return Ok(layer.join(CACHES_DIR));
     }
     // Drop an over-quota cache, or the new workload would be killed for it too.
-    if quota.is_some_and(|quota| quota < scratch::Disk::of(parts).total && settled_size(parts, &path) >= quota) {
-        scratch::discard_unused(parts, &path);
+    if quota.is_some_and(|quota| quota < scratch::Disk::of(context).total && settled_size(context, &path) >= quota) {
+        scratch::discard_unused(context, &path);
     }
     scratch::pin(&path, &run.join(CACHE_LINK))?;
     Dir::open(&caches, owner)?.create(name.as_ref())?;
     quota::limit_cache(&path, quota)?;
     if let Some((_, at_ms)) = lock(&SIZES).get_mut(&path) {
-        at_ms.get_or_insert(parts.clock.boot_ms());
+        at_ms.get_or_insert(context.clock.boot_ms());
     }
     Ok(path)
 }
 
 /// Every tenant's caches and images.
-fn files_by_tenant(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)>> {
+fn files_by_tenant(context: &JobContext) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)>> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let mut add = |tenant: &str, kind, path: &PathBuf| {
@@ -117,7 +117,7 @@ fn files_by_tenant(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)
             all.entry(tenant).or_default().push((kind, path.clone()));
         }
     };
-    for image in children(&parts.runs.join(IMAGES_DIR))
+    for image in children(&context.runs.join(IMAGES_DIR))
         .iter()
         .filter(|path| !scratch::is_staging(path))
     {
@@ -125,7 +125,7 @@ fn files_by_tenant(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)
             .iter()
             .for_each(|tenant| add(&name(tenant), NodeFiles::Images, image));
     }
-    for cache in children(&parts.runs.join(CACHES_DIR)) {
+    for cache in children(&context.runs.join(CACHES_DIR)) {
         add(
             name(&cache).rsplit_once('.').unwrap_or_default().0,
             NodeFiles::Cache,
@@ -136,34 +136,34 @@ fn files_by_tenant(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)
 }
 
 /// Returns what this node keeps for a tenant. With `exact`, its caches are measured now. Blocks.
-pub(crate) fn tenant_usage(parts: &Parts, tenant: &TenantId, exact: bool) -> NodeStorage {
+pub(crate) fn tenant_usage(context: &JobContext, tenant: &TenantId, exact: bool) -> NodeStorage {
     let mut storage = NodeStorage::default();
-    storage.node = (parts.state)()
+    storage.node = (context.state)()
         .nodes
-        .get(&parts.node)
+        .get(&context.node)
         .map(|node| node.spec.label.to_string())
         .unwrap_or_default();
-    storage.unused_upload_bytes = parts.engine.unused_upload_bytes(tenant);
-    for (kind, path) in files_by_tenant(parts).remove(tenant).unwrap_or_default() {
+    storage.unused_upload_bytes = context.engine.unused_upload_bytes(tenant);
+    for (kind, path) in files_by_tenant(context).remove(tenant).unwrap_or_default() {
         match kind {
-            NodeFiles::Cache if exact => storage.cache_bytes += measure(parts, &path),
-            NodeFiles::Cache => storage.cache_bytes += settled_size(parts, &path),
-            _ => storage.image_bytes += size_of(parts, &path),
+            NodeFiles::Cache if exact => storage.cache_bytes += measure(context, &path),
+            NodeFiles::Cache => storage.cache_bytes += settled_size(context, &path),
+            _ => storage.image_bytes += size_of(context, &path),
         }
     }
     storage
 }
 
 /// Fails if this much more would exceed a tenant's quota. Blocks.
-pub(crate) fn check_quota(parts: &Parts, tenant: &TenantId, what: &str, bytes: u64) -> Result<(), JobError> {
-    let state = (parts.state)();
+pub(crate) fn check_quota(context: &JobContext, tenant: &TenantId, what: &str, bytes: u64) -> Result<(), JobError> {
+    let state = (context.state)();
     let Some(quota) = state.storage_quota(tenant) else {
         return Ok(());
     };
     let used = state
         .stored_by(tenant)
         .total()
-        .saturating_add(tenant_usage(parts, tenant, false).total());
+        .saturating_add(tenant_usage(context, tenant, false).total());
     match used.saturating_add(bytes) > quota {
         true => Err(JobError::OverQuota(format!(
             "tenant {tenant} uses {} of its storage quota of {}, and the {what} needs {} more; see `holdfast storage show`",
@@ -176,12 +176,12 @@ pub(crate) fn check_quota(parts: &Parts, tenant: &TenantId, what: &str, bytes: u
 }
 
 /// Fails if an image alone exceeds a tenant's quota. Blocks.
-pub(crate) fn check_image(parts: &Parts, tenant: &TenantId, image: &Path) -> io::Result<()> {
-    let quota = (parts.state)().storage_quota(tenant).unwrap_or(u64::MAX);
-    if quota >= scratch::Disk::of(parts).image_limit(parts) || size_of(parts, image) <= quota {
+pub(crate) fn check_image(context: &JobContext, tenant: &TenantId, image: &Path) -> io::Result<()> {
+    let quota = (context.state)().storage_quota(tenant).unwrap_or(u64::MAX);
+    if quota >= scratch::Disk::of(context).image_limit(context) || size_of(context, image) <= quota {
         return Ok(());
     }
-    let (bytes, quota) = (size(size_of(parts, image)), size(quota));
+    let (bytes, quota) = (size(size_of(context, image)), size(quota));
     Err(io::Error::other(format!(
         "it takes {bytes}, and the tenant's storage quota is {quota}"
     )))
@@ -189,18 +189,18 @@ pub(crate) fn check_image(parts: &Parts, tenant: &TenantId, image: &Path) -> io:
 
 /// Deletes a tenant's cache, or its reference to an image and then the image if unreferenced. Returns false if the
 /// tenant is using it.
-fn release_files(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path) -> bool {
+fn release_files(context: &JobContext, tenant: &TenantId, kind: NodeFiles, path: &Path) -> bool {
     if kind == NodeFiles::Cache {
-        return scratch::discard_unused(parts, path);
+        return scratch::discard_unused(context, path);
     }
-    let state = (parts.state)();
+    let state = (context.state)();
     let is_own = |lease| {
         state
             .leases
             .get(lease)
             .is_some_and(|lease| lease.requested.tenant == *tenant)
     };
-    let Some(pins) = scratch::pins(parts) else {
+    let Some(pins) = scratch::pins(context) else {
         return false;
     };
     if pins.iter().any(|(run, pinned)| pinned == path && is_own(&run.lease)) {
@@ -209,30 +209,30 @@ fn release_files(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path)
     // It is gone already if the image was evicted.
     let _ = fs::remove_file(path.join(TENANTS_DIR).join(tenant.as_str()));
     if children(&path.join(TENANTS_DIR)).is_empty() {
-        scratch::discard_unused(parts, path);
+        scratch::discard_unused(context, path);
     }
     true
 }
 
 /// Deletes one kind of a tenant's files. False if some are in use. Blocks.
-pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles, lease: Option<LeaseId>) -> bool {
+pub(crate) fn delete(context: &JobContext, tenant: &TenantId, kind: NodeFiles, lease: Option<LeaseId>) -> bool {
     match kind {
-        NodeFiles::Uploads => return parts.engine.release_uploads(tenant),
-        NodeFiles::Scratch => return scratch::discard_ended(parts, tenant, lease),
-        _ => crate::download_cache::delete_files(parts, tenant, kind),
+        NodeFiles::Uploads => return context.engine.release_uploads(tenant),
+        NodeFiles::Scratch => return scratch::discard_ended(context, tenant, lease),
+        _ => crate::download_cache::delete_files(context, tenant, kind),
     }
-    let own = files_by_tenant(parts).remove(tenant).unwrap_or_default();
+    let own = files_by_tenant(context).remove(tenant).unwrap_or_default();
     let chosen = own.iter().filter(|(other, _)| *other == kind);
     chosen
-        .filter(|(_, path)| !release_files(parts, tenant, kind, path))
+        .filter(|(_, path)| !release_files(context, tenant, kind, path))
         .count()
         == 0
 }
 
 /// Keeps the sizes current, and evicts the unused files of a tenant that is closed or over its quota, oldest first.
-pub(crate) fn enforce_quotas(parts: &Parts) {
-    let (state, all, now_ms) = ((parts.state)(), files_by_tenant(parts), parts.clock.boot_ms());
-    let is_current = |path: &Path, at_ms: u64| now_ms < at_ms + REMEASURE_MS && is_cache_in_use(parts, path);
+pub(crate) fn enforce_quotas(context: &JobContext) {
+    let (state, all, now_ms) = ((context.state)(), files_by_tenant(context), context.clock.boot_ms());
+    let is_current = |path: &Path, at_ms: u64| now_ms < at_ms + REMEASURE_MS && is_cache_in_use(context, path);
     lock(&SIZES).retain(|path, (_, at_ms)| path.exists() && at_ms.is_none_or(|at_ms| is_current(path, at_ms)));
     let stored = state.stored(&|tenant| all.contains_key(tenant));
     for (tenant, mut own) in all {
@@ -241,11 +241,11 @@ pub(crate) fn enforce_quotas(parts: &Parts) {
             continue;
         };
         let remaining_quota = quota.saturating_sub(stored.get(&tenant).map_or(0, |stored| stored.total()));
-        let mut used: u64 = own.iter().map(|(_, path)| size_of(parts, path)).sum();
+        let mut used: u64 = own.iter().map(|(_, path)| size_of(context, path)).sum();
         own.sort_by_cached_key(|(_, path)| path.metadata().and_then(|found| found.modified()).ok());
         for (kind, path) in own {
-            let bytes = size_of(parts, &path);
-            if (used > remaining_quota || is_closed) && release_files(parts, &tenant, kind, &path) {
+            let bytes = size_of(context, &path);
+            if (used > remaining_quota || is_closed) && release_files(context, &tenant, kind, &path) {
                 used = used.saturating_sub(bytes);
             }
         }

@@ -10,7 +10,7 @@ use holdfast_proto::id::LeaseId;
 use holdfast_storage::machine::volume::VolumeRef;
 
 use super::{Disk, children, discard, discard_unused, oldest_first, pins, storage};
-use crate::context::{MOUNTS_DIR, Parts};
+use crate::context::{JobContext, MOUNTS_DIR};
 use crate::lock;
 
 /// Records the id mapping of a directory's files, and marks it complete: a restore writes it last, and a deletion
@@ -26,23 +26,23 @@ pub(crate) fn set_stored(directory: &Path, bytes: u64) {
 }
 
 /// Where the read-only copy of a snapshot is.
-pub(crate) fn shared_directory(parts: &Parts, volume: VolumeRef<'_>, snapshot: Option<u64>) -> PathBuf {
-    let uid = (parts.state)().sandbox_uid(&volume.name.tenant).unwrap_or(0);
+pub(crate) fn shared_directory(context: &JobContext, volume: VolumeRef<'_>, snapshot: Option<u64>) -> PathBuf {
+    let uid = (context.state)().sandbox_uid(&volume.name.tenant).unwrap_or(0);
     let root = snapshot
         .and_then(|id| volume.shard(id))
         .map(|shard| shard.root.digest)
         .unwrap_or_default();
-    parts
+    context
         .volumes()
         .directory(volume.id())
         .with_extension(format!("{uid}-{root}"))
 }
 
 /// Returns the size of a volume's current snapshot if this node has no replica of it. The next save stores all of it.
-pub(crate) fn remote_bytes(parts: &Parts, volume: VolumeRef<'_>) -> u64 {
+pub(crate) fn remote_bytes(context: &JobContext, volume: VolumeRef<'_>) -> u64 {
     volume
         .head()
-        .filter(|head| !head.holders.contains(&parts.node))
+        .filter(|head| !head.holders.contains(&context.node))
         .map_or(0, |head| head.bytes)
 }
 
@@ -54,8 +54,16 @@ pub(super) struct MountUsage {
     pub(super) unstored: u64,
 }
 
-pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl FnMut(&Path) -> bool) -> MountUsage {
-    let (links, mut mounted) = (children(&parts.directory(run).join(MOUNTS_DIR)), MountUsage::default());
+pub(super) fn measure(
+    context: &JobContext,
+    disk: Disk,
+    run: RunKey,
+    mut is_first: impl FnMut(&Path) -> bool,
+) -> MountUsage {
+    let (links, mut mounted) = (
+        children(&context.directory(run).join(MOUNTS_DIR)),
+        MountUsage::default(),
+    );
     for directory in links
         .iter()
         .filter_map(|link| link.read_link().ok())
@@ -63,17 +71,17 @@ pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl
     {
         // Only read-only copies have an extension. Their size does not change, so it is cached.
         let bytes = if directory.extension().is_some() {
-            storage::size_of(parts, &directory)
+            storage::size_of(context, &directory)
         } else {
             disk.usage(&directory)
         };
         mounted.bytes += bytes;
         // Without a replica here, the store may have collected what the last capture added.
-        let state = (parts.state)();
+        let state = (context.state)();
         let volume = volume_of(&directory).and_then(|id| state.volume_by_id(id));
         let stored_bytes_max = volume
-            .filter(|volume| remote_bytes(parts, *volume) > 0)
-            .map_or(u64::MAX, |volume| parts.engine.stored_bytes(&volume.name.tenant));
+            .filter(|volume| remote_bytes(context, *volume) > 0)
+            .map_or(u64::MAX, |volume| context.engine.stored_bytes(&volume.name.tenant));
         mounted.unstored += lock(&STORED)
             .get(&directory)
             .map_or(0, |stored| bytes.saturating_sub(stored_bytes_max.min(*stored)));
@@ -82,8 +90,8 @@ pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl
 }
 
 /// Oldest first.
-pub(super) fn directories(parts: &Parts) -> Vec<PathBuf> {
-    oldest_first(children(&parts.runs.join(VOLUMES_DIR)))
+pub(super) fn directories(context: &JobContext) -> Vec<PathBuf> {
+    oldest_first(children(&context.runs.join(VOLUMES_DIR)))
 }
 
 fn volume_of(directory: &Path) -> Option<LeaseId> {
@@ -91,46 +99,46 @@ fn volume_of(directory: &Path) -> Option<LeaseId> {
 }
 
 /// Discards a directory of any kind, unless it is in use or has unsaved changes.
-pub(super) fn discard_saved(parts: &Parts, path: &Path) -> bool {
-    if !path.starts_with(parts.runs.join(VOLUMES_DIR)) || path.extension().is_some() {
-        return discard_unused(parts, path);
+pub(super) fn discard_saved(context: &JobContext, path: &Path) -> bool {
+    if !path.starts_with(context.runs.join(VOLUMES_DIR)) || path.extension().is_some() {
+        return discard_unused(context, path);
     }
-    let exclusive = volume_of(path).and_then(|id| parts.volumes().lock_unused(id));
+    let exclusive = volume_of(path).and_then(|id| context.volumes().lock_unused(id));
     exclusive.is_some_and(|_held| {
-        discard(parts, path);
+        discard(context, path);
         lock(&STORED).remove(path);
         true
     })
 }
 
 /// Discards the saved directory of a volume that a run is being prepared for. False if that is not safe.
-pub(crate) fn discard_for(parts: &Parts, volume: LeaseId, run: RunKey) -> bool {
-    let exclusive = parts.runtime.block_on(parts.volumes().lock_saved(volume, run));
+pub(crate) fn discard_for(context: &JobContext, volume: LeaseId, run: RunKey) -> bool {
+    let exclusive = context.runtime.block_on(context.volumes().lock_saved(volume, run));
     exclusive
-        .map(|_held| discard(parts, &parts.volumes().directory(volume)))
+        .map(|_held| discard(context, &context.volumes().directory(volume)))
         .is_some()
 }
 
 /// Discards the directories that no start can use any more, and returns the others that may be evicted.
-pub(super) fn prune(parts: &Parts) -> Vec<PathBuf> {
-    let mut unused = directories(parts);
-    let Some(pins) = unused.first().and_then(|_| pins(parts)) else {
+pub(super) fn prune(context: &JobContext) -> Vec<PathBuf> {
+    let mut unused = directories(context);
+    let Some(pins) = unused.first().and_then(|_| pins(context)) else {
         return Vec::new();
     };
-    let state = (parts.state)();
+    let state = (context.state)();
     let is_current = |directory: &PathBuf| {
         let id = volume_of(directory).filter(|_| pins.iter().all(|(_, pinned)| pinned != directory))?;
         if directory.extension().is_none() {
-            return Some(parts.volumes().lock_unused(id)?.1);
+            return Some(context.volumes().lock_unused(id)?.1);
         }
         Some(
             state
                 .volume_by_id(id)
-                .is_some_and(|volume| shared_directory(parts, volume, volume.status.head) == *directory),
+                .is_some_and(|volume| shared_directory(context, volume, volume.status.head) == *directory),
         )
     };
     unused.retain(|directory| {
-        is_current(directory).is_some_and(|is_current| is_current || !discard_saved(parts, directory))
+        is_current(directory).is_some_and(|is_current| is_current || !discard_saved(context, directory))
     });
     unused
 }

@@ -4,7 +4,7 @@ use holdfast_executor::supervisor::setup::IdMap;
 use holdfast_proto::id::TenantId;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::oci::user::ids_of;
 
 /// The tags of the ACL entries that have an id: `ACL_USER` and `ACL_GROUP`.
@@ -23,8 +23,8 @@ pub(super) enum Owners {
 }
 
 impl Owners {
-    pub(super) fn of(parts: &Parts, tenant: &TenantId) -> Self {
-        match (parts.state)().sandbox_uid(tenant) {
+    pub(super) fn of(context: &JobContext, tenant: &TenantId) -> Self {
+        match (context.state)().sandbox_uid(tenant) {
             Some(uid) => Self::Sandbox(ids_of(uid)),
             None if rustix::process::geteuid().is_root() => Self::Host,
             None => Self::Daemon,

@@ -15,7 +15,7 @@ use holdfast_proto::checkpoint::Chunk;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::tree::{LAYER, Layout, bytes_of, is_top, path_of};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::tree::{self, Entry, Kind};
 use crate::volume::into_io;
 
@@ -84,7 +84,7 @@ fn members<'a>(rows: &'a [Row], top: &'a Path, hard_links: bool) -> impl Iterato
 }
 
 /// Returns the data of chunks, back to back. No read is in flight while a slow client holds up the reader.
-pub(crate) fn read(parts: &Parts, snapshot: &Arc<Snapshot>, chunks: Vec<Chunk>) -> impl Read + use<> {
+pub(crate) fn read(context: &JobContext, snapshot: &Arc<Snapshot>, chunks: Vec<Chunk>) -> impl Read + use<> {
     let snapshot = snapshot.clone();
     let groups = stream::iter(read_batches(chunks, |chunk| chunk.bytes))
         .chunks(READ_AHEAD)
@@ -99,14 +99,14 @@ pub(crate) fn read(parts: &Parts, snapshot: &Arc<Snapshot>, chunks: Vec<Chunk>) 
     let data = groups
         .map_ok(|group| stream::iter(group).map(io::Result::Ok))
         .try_flatten();
-    SyncIoBridge::new_with_handle(StreamReader::new(Box::pin(data)), parts.runtime.clone())
+    SyncIoBridge::new_with_handle(StreamReader::new(Box::pin(data)), context.runtime.clone())
 }
 
 /// Writes the `wanted` path to `out` as a tar archive. Blocks.
-pub(crate) fn write(parts: &Parts, wanted: &VolumePath, out: &mut dyn Write) -> io::Result<()> {
-    let (state, path) = ((parts.state)(), &wanted.path);
+pub(crate) fn write(context: &JobContext, wanted: &VolumePath, out: &mut dyn Write) -> io::Result<()> {
+    let (state, path) = ((context.state)(), &wanted.path);
     let volume = super::find(&state, wanted.volume)?;
-    let snapshot = super::open(parts, volume, wanted.snapshot)?;
+    let snapshot = super::open(context, volume, wanted.snapshot)?;
     let rows = snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.rows);
     let _memory = super::admit_list(&volume.name.tenant, super::list_bytes(rows))?;
     let top = Layout::of(volume).source(rows, path)?;
@@ -144,7 +144,7 @@ pub(crate) fn write(parts: &Parts, wanted: &VolumePath, out: &mut dyn Write) -> 
             .filter(|member| member.linked.is_none())
             .flat_map(|member| member.row.extents());
         let data: &mut dyn Read = match &snapshot {
-            Some(snapshot) => &mut read(parts, snapshot, extents.map(|(_, chunk)| *chunk).collect()),
+            Some(snapshot) => &mut read(context, snapshot, extents.map(|(_, chunk)| *chunk).collect()),
             None => &mut io::empty(),
         };
         for member in group {

@@ -20,7 +20,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 
 use super::tree::{Layout, Merge, bytes_of};
 use super::{acquire_import_slot, admit, find};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::tree::{self, Kind};
 use crate::volume::into_io;
 
@@ -33,7 +33,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The client's frames. Reading yields the archive, which ends only once the client has confirmed that it is complete.
 struct Input<'a> {
-    parts: &'a Parts,
+    context: &'a JobContext,
     frames: Receiver<Frame>,
     rest: Bytes,
     is_confirmed: bool,
@@ -41,7 +41,7 @@ struct Input<'a> {
 
 impl Input<'_> {
     fn next(&mut self) -> Option<Frame> {
-        self.parts
+        self.context
             .runtime
             .block_on(async { tokio::time::timeout(IDLE_MAX, self.frames.recv()).await.ok()? })
     }
@@ -62,7 +62,7 @@ impl Read for Input<'_> {
 
 /// Stores the contents of files.
 struct Store<'a> {
-    parts: &'a Parts,
+    context: &'a JobContext,
     tenant: &'a TenantId,
     writer: Writer,
     /// Chunks that are already stored, and so add nothing to the quota.
@@ -92,7 +92,7 @@ impl Store<'_> {
                 0
             };
             if self.added_bytes / CHECK_BYTES > checks {
-                admit(self.parts, self.tenant, self.added_bytes, 0)?;
+                admit(self.context, self.tenant, self.added_bytes, 0)?;
             }
         }
         Ok(Content::File(bytes, extents))
@@ -101,16 +101,16 @@ impl Store<'_> {
 
 /// Stores the archive and returns its rows. A dry-run merge of each row ends the upload at the first conflict.
 fn receive(input: &mut Input<'_>, volume: VolumeRef<'_>, path: &str) -> io::Result<(Writer, Vec<Row>)> {
-    let (parts, tenant) = (input.parts, &volume.name.tenant);
-    let base = super::open(parts, volume, volume.status.head)?.inspect(|base| base.finish());
+    let (context, tenant) = (input.context, &volume.name.tenant);
+    let base = super::open(context, volume, volume.status.head)?.inspect(|base| base.finish());
     let rows = base.as_ref().map_or(&[][..], |base| &base.rows);
     let _memory = super::admit_list(tenant, super::list_bytes(rows))?;
     let (destination, is_inside) = Layout::of(volume).destination(rows, path)?;
     let known = rows.iter().flat_map(Row::extents).map(|(_, chunk)| *chunk).collect();
-    let writer = parts.engine.write_bundle(tenant).map_err(into_io)?;
+    let writer = context.engine.write_bundle(tenant).map_err(into_io)?;
     let (mut store, mut dry_run, mut added) = (
         Store {
-            parts,
+            context,
             tenant,
             writer,
             known,
@@ -146,17 +146,17 @@ fn receive(input: &mut Input<'_>, volume: VolumeRef<'_>, path: &str) -> io::Resu
         dry_run.add(row.clone()).map(|()| added.push(row))
     })?;
     io::copy(input, &mut io::sink())?;
-    admit(parts, tenant, store.added_bytes, 0).map(|()| (store.writer, added))
+    admit(context, tenant, store.added_bytes, 0).map(|()| (store.writer, added))
 }
 
 /// Returns the current snapshot's rows with the new ones, once its data is in the local store.
-fn merged(parts: &Parts, volume: VolumeRef<'_>, added: &[Row]) -> io::Result<Vec<Row>> {
-    let base = super::open(parts, volume, volume.status.head)?.inspect(|base| base.finish());
+fn merged(context: &JobContext, volume: VolumeRef<'_>, added: &[Row]) -> io::Result<Vec<Row>> {
+    let base = super::open(context, volume, volume.status.head)?.inspect(|base| base.finish());
     if let Some(base) = &base {
-        let fetched = parts
+        let fetched = context
             .engine
             .fetch_snapshot(volume.id(), &volume.name.tenant, &base.shard);
-        parts.runtime.block_on(fetched).map_err(into_io)?;
+        context.runtime.block_on(fetched).map_err(into_io)?;
     }
     let mut merge = base.map_or_else(|| Merge::new(&[]), |base| Merge::new(&base.rows));
     added
@@ -167,14 +167,14 @@ fn merged(parts: &Parts, volume: VolumeRef<'_>, added: &[Row]) -> io::Result<Vec
 
 /// Serves one upload of about `bytes`. Blocks.
 pub(crate) fn run(
-    parts: &Parts,
+    context: &JobContext,
     id: LeaseId,
     bytes: u64,
     frames: Receiver<Frame>,
     output: &Sender<Frame>,
 ) -> io::Result<()> {
     let mut input = Input {
-        parts,
+        context,
         frames,
         rest: Bytes::new(),
         is_confirmed: false,
@@ -182,33 +182,33 @@ pub(crate) fn run(
     let Some(Frame::Control(Control::Put(path))) = input.next() else {
         return Err(io::Error::other("the first message must be `put`"));
     };
-    let tenant = find(&(parts.state)(), id)?.name.tenant.clone();
+    let tenant = find(&(context.state)(), id)?.name.tenant.clone();
     let is_wanted = || {
         (!output.is_closed())
             .then_some(())
             .ok_or(io::ErrorKind::BrokenPipe.into())
     };
-    let (_import_slot, state) = (acquire_import_slot(&tenant, is_wanted)?, (parts.state)());
+    let (_import_slot, state) = (acquire_import_slot(&tenant, is_wanted)?, (context.state)());
     let volume = find(&state, id)?;
     // A lower bound on the new data, assuming that the upload duplicates everything in the volume.
     let added_bytes_min = bytes.saturating_sub(volume.head().map_or(0, |head| head.bytes));
     let unfetched = volume
         .head()
-        .filter(|head| !head.holders.contains(&parts.node))
+        .filter(|head| !head.holders.contains(&context.node))
         .map_or(0, |head| head.bytes);
-    admit(parts, &tenant, added_bytes_min, added_bytes_min + unfetched)?;
+    admit(context, &tenant, added_bytes_min, added_bytes_min + unfetched)?;
     let (mut writer, added) = receive(&mut input, volume, &path)?;
     let mut _pinned;
     loop {
-        let state = (parts.state)();
+        let state = (context.state)();
         let volume = find(&state, id)?;
         let written = writer
-            .finish_snapshot(&merged(parts, volume, &added)?)
+            .finish_snapshot(&merged(context, volume, &added)?)
             .map_err(into_io)?;
         is_wanted()?;
-        let snapshot = parts
+        let snapshot = context
             .runtime
-            .block_on(parts.engine.replicate_snapshot(volume, &written, false))
+            .block_on(context.engine.replicate_snapshot(volume, &written, false))
             .map_err(into_io)?;
         _pinned = written;
         if output
@@ -219,6 +219,6 @@ pub(crate) fn run(
             return Ok(());
         }
         std::thread::sleep(RETRY_AFTER);
-        writer = parts.engine.write_bundle(&tenant).map_err(into_io)?;
+        writer = context.engine.write_bundle(&tenant).map_err(into_io)?;
     }
 }

@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{Request, call, call_all};
-use crate::context::Parts;
+use crate::context::JobContext;
 use crate::lock;
 use crate::scratch::{Disk, discard};
 
@@ -90,8 +90,8 @@ fn replicas(state: &State, origin: NodeId) -> Vec<NodeId> {
 }
 
 /// Whether a node's drain must wait for its logs. The first call starts the copy.
-pub(crate) fn hand_over(parts: &Arc<Parts>, node: NodeId) -> bool {
-    let (state, now_ms) = ((parts.state)(), parts.clock.boot_ms());
+pub(crate) fn hand_over(context: &Arc<JobContext>, node: NodeId) -> bool {
+    let (state, now_ms) = ((context.state)(), context.clock.boot_ms());
     let Some(drain) = drain_of(&state, node) else {
         return false;
     };
@@ -107,14 +107,14 @@ pub(crate) fn hand_over(parts: &Arc<Parts>, node: NodeId) -> bool {
     }
     let mut handovers = lock(&HANDOVERS);
     handovers.retain(|(me, node), one| {
-        *me != parts.node || !one.task.is_finished() || drain_of(&state, *node) == Some(one.drain)
+        *me != context.node || !one.task.is_finished() || drain_of(&state, *node) == Some(one.drain)
     });
-    let handover = handovers.entry((parts.node, node)).or_insert_with(|| Handover {
+    let handover = handovers.entry((context.node, node)).or_insert_with(|| Handover {
         drain,
         started_ms: now_ms,
-        task: match node == parts.node {
-            true => parts.runtime.spawn(copy(parts.clone(), drain)),
-            false => parts.runtime.spawn(poll(parts.clone(), node, drain)),
+        task: match node == context.node {
+            true => context.runtime.spawn(copy(context.clone(), drain)),
+            false => context.runtime.spawn(poll(context.clone(), node, drain)),
         },
     });
     // The task of an earlier drain is about to end, and is then replaced.
@@ -122,11 +122,11 @@ pub(crate) fn hand_over(parts: &Arc<Parts>, node: NodeId) -> bool {
     is_pending && now_ms < handover.started_ms + WAIT_MAX_MS
 }
 
-async fn poll(parts: Arc<Parts>, node: NodeId, drain: Timestamp) {
+async fn poll(context: Arc<JobContext>, node: NodeId, drain: Timestamp) {
     let mut failures = 0;
-    while failures < FAILURES_MAX && drain_of(&(parts.state)(), node) == Some(drain) {
-        let index = (parts.state)().applied.index;
-        match call(&parts, node, index, &Request::HandOverLogs).await {
+    while failures < FAILURES_MAX && drain_of(&(context.state)(), node) == Some(drain) {
+        let index = (context.state)().applied.index;
+        match call(&context, node, index, &Request::HandOverLogs).await {
             Ok(Value::Bool(false)) => return,
             Ok(_) => failures = 0,
             Err(_) => failures += 1,
@@ -135,8 +135,8 @@ async fn poll(parts: Arc<Parts>, node: NodeId, drain: Timestamp) {
     }
 }
 
-async fn copy(parts: Arc<Parts>, drain: Timestamp) {
-    let copied = parts.blocking(move |parts| copy_all(parts, drain)).await;
+async fn copy(context: Arc<JobContext>, drain: Timestamp) {
+    let copied = context.blocking(move |context| copy_all(context, drain)).await;
     if let Err(error) = &copied {
         tracing::warn!(%error, "cannot copy workload logs to another node");
     }
@@ -144,33 +144,33 @@ async fn copy(parts: Arc<Parts>, drain: Timestamp) {
         return;
     }
     // Any node may be queried about the drain after this one is powered off.
-    let announced = call_all::<Value>(parts, Request::Logs(Message::Copied(drain)));
+    let announced = call_all::<Value>(context, Request::Logs(Message::Copied(drain)));
     let _ = timeout(BROADCAST_TIMEOUT, announced).await;
 }
 
 /// Sends all logs to one replica, and to the next after a failure. Blocks.
 ///
 /// Returns false if the drain has changed, or no replica stays to take the logs. Neither is a fault.
-fn copy_all(parts: &Parts, drain: Timestamp) -> io::Result<bool> {
+fn copy_all(context: &JobContext, drain: Timestamp) -> io::Result<bool> {
     let mut result = Ok(());
     for attempt in 0..FAILURES_MAX {
-        let state = (parts.state)();
-        if drain_of(&state, parts.node) != Some(drain) {
+        let state = (context.state)();
+        if drain_of(&state, context.node) != Some(drain) {
             return Ok(false);
         }
-        let mut targets = replicas(&state, parts.node);
+        let mut targets = replicas(&state, context.node);
         targets.retain(|node| !state.is_departing(*node));
         // Starting at this node's successor spreads the copies of different nodes.
-        let first = targets.partition_point(|node| *node < parts.node);
+        let first = targets.partition_point(|node| *node < context.node);
         let target = targets.iter().cycle().nth(first + attempt).copied();
-        let logs = copies::all(&parts.runs, state.cluster.era, parts.node, state.applied.stamp);
+        let logs = copies::all(&context.runs, state.cluster.era, context.node, state.applied.stamp);
         drop(state);
         let Some(target) = target else {
             return Ok(logs.is_empty());
         };
         result = logs
             .iter()
-            .try_for_each(|(log, directory)| send(parts, target, drain, *log, directory));
+            .try_for_each(|(log, directory)| send(context, target, drain, *log, directory));
         if result.is_ok() {
             break;
         }
@@ -179,15 +179,18 @@ fn copy_all(parts: &Parts, drain: Timestamp) -> io::Result<bool> {
     result.map(|()| true)
 }
 
-fn send(parts: &Parts, target: NodeId, drain: Timestamp, log: Log, directory: &Path) -> io::Result<()> {
+fn send(context: &JobContext, target: NodeId, drain: Timestamp, log: Log, directory: &Path) -> io::Result<()> {
     let store = |step: Step| -> io::Result<Value> {
-        if drain_of(&(parts.state)(), parts.node) != Some(drain) {
+        if drain_of(&(context.state)(), context.node) != Some(drain) {
             return Err(io::Error::other("the drain was cancelled or restarted"));
         }
-        let (index, request) = ((parts.state)().applied.index, Request::Logs(Message::Store(log, step)));
-        parts
+        let (index, request) = (
+            (context.state)().applied.index,
+            Request::Logs(Message::Store(log, step)),
+        );
+        context
             .runtime
-            .block_on(call(parts, target, index, &request))
+            .block_on(call(context, target, index, &request))
             .map_err(io::Error::other)
     };
     if store(Step::Begin)? == Value::Bool(true) {
@@ -211,15 +214,15 @@ fn send(parts: &Parts, target: NodeId, drain: Timestamp, log: Log, directory: &P
     store(Step::Commit { bytes }).map(drop)
 }
 
-pub(super) fn respond(parts: &Parts, state: &State, from: NodeId, message: Message) -> io::Result<Value> {
+pub(super) fn respond(context: &JobContext, state: &State, from: NodeId, message: Message) -> io::Result<Value> {
     match message {
         Message::Store(log, step) => {
             if !state.drains.contains_key(&from) || (log.origin != from && !state.may_vote(from)) {
                 return Err(io::Error::other("the sender may not hand over this log"));
             }
-            let is_stored = receive(parts, state, from, log, step)?;
+            let is_stored = receive(context, state, from, log, step)?;
             // Checked last: this node's own drain may have listed its logs before this one arrived.
-            match (parts.state)().is_departing(parts.node) {
+            match (context.state)().is_departing(context.node) {
                 true => Err(io::Error::other("the receiving node is draining too")),
                 false => Ok(json!(is_stored)),
             }
@@ -230,23 +233,23 @@ pub(super) fn respond(parts: &Parts, state: &State, from: NodeId, message: Messa
             copied.insert(from, drain);
             Ok(Value::Null)
         }
-        Message::Count(origin, lease, epoch) => Ok(json!(count(parts, origin, lease, epoch))),
+        Message::Count(origin, lease, epoch) => Ok(json!(count(context, origin, lease, epoch))),
     }
 }
 
-fn receive(parts: &Parts, state: &State, from: NodeId, log: Log, step: Step) -> io::Result<bool> {
-    let (staged, stored) = log.directories(&parts.runs, state.cluster.era, from);
+fn receive(context: &JobContext, state: &State, from: NodeId, log: Log, step: Step) -> io::Result<bool> {
+    let (staged, stored) = log.directories(&context.runs, state.cluster.era, from);
     // An empty copy may be an evicted one, of which the sender has the original.
     if size_of(&stored) > 0 {
         return Ok(true);
     }
     // Under disk pressure, the copy would be the first thing to be evicted.
-    if !Disk::of(parts).can_cache(CHUNK_BYTES) {
+    if !Disk::of(context).can_cache(CHUNK_BYTES) {
         return Err(io::ErrorKind::StorageFull.into());
     }
     match step {
         Step::Begin => {
-            discard(parts, &staged);
+            discard(context, &staged);
             DirBuilder::new().recursive(true).mode(0o700).create(&staged)?;
             copies::STREAM_DIRS
                 .iter()
@@ -265,7 +268,7 @@ fn receive(parts: &Parts, state: &State, from: NodeId, log: Log, step: Step) -> 
             file.sync_data()?;
         }
         Step::Commit { bytes } => {
-            discard(parts, &stored);
+            discard(context, &stored);
             copies::commit(&staged, &stored, bytes, log.ended.min(state.applied.stamp))?;
             return Ok(true);
         }
@@ -280,27 +283,27 @@ fn size_of(log: &Path) -> u64 {
 }
 
 /// How complete this node's copy is: its bytes, plus one for each attempt.
-fn count(parts: &Parts, origin: NodeId, lease: LeaseId, epoch: Epoch) -> u64 {
-    let attempts = copies::attempts(&parts.runs, (parts.state)().cluster.era, origin, lease, epoch);
+fn count(context: &JobContext, origin: NodeId, lease: LeaseId, epoch: Epoch) -> u64 {
+    let attempts = copies::attempts(&context.runs, (context.state)().cluster.era, origin, lease, epoch);
     attempts.iter().map(|log| 1 + size_of(log)).sum()
 }
 
 /// Whether a node has reported that its current drain copied all its logs.
-pub(crate) fn are_copied(parts: &Parts, node: NodeId) -> bool {
-    drain_of(&(parts.state)(), node).is_some_and(|drain| lock(&COPIED).get(&node) == Some(&drain))
+pub(crate) fn are_copied(context: &JobContext, node: NodeId) -> bool {
+    drain_of(&(context.state)(), node).is_some_and(|drain| lock(&COPIED).get(&node) == Some(&drain))
 }
 
 /// Finds the node with the most complete copy of what a placement wrote on `origin`.
-pub(crate) async fn holder(parts: Arc<Parts>, origin: NodeId, lease: LeaseId, epoch: Epoch) -> Option<NodeId> {
-    if (parts.state)().cluster.level < RESILIENCE {
+pub(crate) async fn holder(context: Arc<JobContext>, origin: NodeId, lease: LeaseId, epoch: Epoch) -> Option<NodeId> {
+    if (context.state)().cluster.level < RESILIENCE {
         return None;
     }
-    let (parts, request) = (&parts, &Request::Logs(Message::Count(origin, lease, epoch)));
-    let nodes = replicas(&(parts.state)(), origin);
+    let (context, request) = (&context, &Request::Logs(Message::Count(origin, lease, epoch)));
+    let nodes = replicas(&(context.state)(), origin);
     let counts = nodes.into_iter().map(|node| async move {
-        let size = match node == parts.node {
-            true => count(parts, origin, lease, epoch),
-            false => timeout(BROADCAST_TIMEOUT, call(parts, node, 0, request))
+        let size = match node == context.node {
+            true => count(context, origin, lease, epoch),
+            false => timeout(BROADCAST_TIMEOUT, call(context, node, 0, request))
                 .await
                 .ok()?
                 .ok()?
