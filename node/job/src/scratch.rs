@@ -161,7 +161,8 @@ pub(crate) fn file_bytes_max(context: &JobContext) -> u64 {
         .max(disk.hard_threshold())
 }
 
-/// Protects an image or a cache from eviction for as long as the run that holds `link` is live, and marks it as recently used.
+/// Protects an image, a cache or a volume's directory from eviction for as long as the run that holds `link` is live,
+/// and marks it as recently used.
 pub(crate) fn pin(shared: &Path, link: &Path) -> io::Result<()> {
     let _eviction = lock(&EVICTION);
     // It may not exist yet.
@@ -498,7 +499,7 @@ pub(crate) fn admit_upload(context: &JobContext, tenant: &TenantId, bytes: u64) 
 
 /// Fails unless the disk has room for a checkpoint, an output or a replica. Evicts for it only if that would free
 /// enough.
-pub(crate) fn admit_stored(context: &JobContext, tenant: &TenantId, bytes: u64) -> io::Result<()> {
+pub(crate) fn ensure_store_space(context: &JobContext, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     let would_fit = bytes < Disk::of(context).free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
     free_up(context, tenant, bytes, if would_fit { bytes } else { 0 })
 }

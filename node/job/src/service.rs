@@ -92,7 +92,7 @@ impl Jobs {
             // The engine looks at the disk again, and reports what it finds.
             let _ = weak_context
                 .upgrade()
-                .map(|context| scratch::admit_stored(&context, tenant, bytes));
+                .map(|context| scratch::ensure_store_space(&context, tenant, bytes));
         });
         let weak_context = Arc::downgrade(&context);
         context.engine.on_pressure(move |is_enough| {

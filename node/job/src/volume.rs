@@ -147,12 +147,12 @@ fn replace(
     [directory, &context.runs.join(VOLUMES_DIR)]
         .iter()
         .try_for_each(|path| File::open(path)?.sync_all())?;
-    fill(preparation, directory, snapshot, extra_bytes)?;
+    extract_snapshot(preparation, directory, snapshot, extra_bytes)?;
     record::write_atomic(directory, OWNERS_FILE, &Owners::of(context, preparation.tenant))
 }
 
 /// Writes a snapshot into a directory that has none of its entries, if the disk has room for `extra_bytes` too. Blocks.
-pub(crate) fn fill(
+pub(crate) fn extract_snapshot(
     preparation: &Preparation<'_>,
     directory: &Path,
     snapshot: Option<Arc<Snapshot>>,
@@ -169,7 +169,7 @@ pub(crate) fn fill(
         .map(|(_, chunk)| u64::from(chunk.bytes))
         .sum();
     let needed = bytes + extra_bytes + rows.len() as u64 * ENTRY_BYTES;
-    scratch::admit_stored(context, tenant, needed)
+    scratch::ensure_store_space(context, tenant, needed)
         .map_err(|error| io::Error::other(format!("its files need {}, and {error}", size(needed))))?;
     if let Some(snapshot) = &snapshot {
         let progress = |done: u64| {

@@ -1,4 +1,7 @@
-//! Gives a run its workspace or a copy of one, and its named volumes.
+//! Sets up a run's mounts: its root (a workspace or a saved image) and its named volumes.
+//!
+//! A run is one attempt of a lease on this node. A writable mount uses the volume's working copy, which is saved as
+//! snapshots. A read-only volume uses a shared copy of a snapshot. A root that is not saved gets a private copy.
 
 use std::fs;
 use std::io;
@@ -20,18 +23,22 @@ use crate::tool::NODE_FAULT;
 use crate::tree::Dir;
 use crate::{failed, scratch, volume};
 
-/// Lists the paths at which the last start mounted driver files. Stored in a workspace's layer, hidden from the
+/// Lists the paths at which the previous run mounted driver files. Stored in a workspace's layer, hidden from the
 /// workload.
 const DRIVER_LIST: &str = "holdfast/driver-files.json";
 const DRIVER_LIST_BYTES_MAX: u64 = 1 << 20;
 
 impl RunRequirements {
-    /// Its workspace or saved image.
+    /// Returns the mount of the run's workspace or saved image.
     pub(super) fn root_mount(&self) -> Option<&Mount> {
         self.fields.mounts.iter().flatten().find(|mount| mount.is_root())
     }
 
-    /// Restores the run's writable volumes. `Ok(Some(_))` is a failure that ends the lease; `Err` reschedules it.
+    /// Restores the run's writable volumes. Returns:
+    ///
+    /// - `Ok(None)`: the volumes are restored.
+    /// - `Ok(Some(error))`: the restore failed for good. The caller records `error` in the setup, which ends the lease.
+    /// - `Err(error)`: this node is at fault, and the lease is rescheduled.
     pub(super) fn restore_writable_volumes(&self, context: &JobContext) -> io::Result<Option<io::Error>> {
         let Err(error) = context.runtime.block_on(context.volumes().prepare(self.request.run)) else {
             return Ok(None);
@@ -41,14 +48,14 @@ impl RunRequirements {
         if error.kind() == NODE_FAULT && !is_lost {
             return Err(error);
         }
-        // Volumes are saved after a failed attempt too, so a stale directory left here would become the newest
+        // Volumes are saved after a failed run too, so a stale directory left here would become the newest
         // snapshot.
         for (_, volume) in state
             .mounted_by(self.request.run.lease)
             .filter(|(mount, _)| mount.writable)
         {
             let is_dirty_here = volume.status.dirty.is_some_and(|copy| copy.node == context.node);
-            if !is_dirty_here && !scratch::volumes::discard_for(context, volume.id(), self.request.run) {
+            if !is_dirty_here && !scratch::volumes::discard_working_copy(context, volume.id(), self.request.run) {
                 return Err(error);
             }
         }
@@ -62,8 +69,8 @@ impl RunRequirements {
             .is_some_and(|lease| lease.failed_on.contains(&context.node))
     }
 
-    /// Classifies a failed restore as a node fault, which reschedules the lease, unless this is a first start that has
-    /// already failed on this node.
+    /// Classifies a failed restore as a node fault, which reschedules the lease, unless the lease has never run and
+    /// has already failed on this node.
     fn classify_restore_error(&self, context: &JobContext, error: &io::Error) -> io::Error {
         let kind = if self.is_first_start && self.has_failed_on_this_node(context) {
             io::ErrorKind::Other
@@ -73,15 +80,15 @@ impl RunRequirements {
         io::Error::new(kind, failed("cannot restore its files", error))
     }
 
-    /// Puts the root in place, and returns the mounts of the volumes.
+    /// Links or extracts the root mount into the run's directory, and returns the bind mounts of the named volumes.
     pub(super) fn mount(&self, preparation: &Preparation<'_>, owner: Option<u32>) -> io::Result<Vec<Bind>> {
-        let (context, run) = (preparation.context, &self.request.folder);
-        // Remove leftovers from an earlier try.
+        let (context, run_dir) = (preparation.context, &self.request.folder);
+        // Remove leftovers in case this run's preparation is being retried.
         [WORK_DIR, LAYER_DIR, TMP_DIR]
             .iter()
-            .for_each(|name| scratch::discard(context, &run.join(name)));
+            .for_each(|name| scratch::discard(context, &run_dir.join(name)));
         let mounted = self.fields.mounts.iter().flatten().map(|mount| {
-            fs::create_dir_all(run.join(MOUNTS_DIR))
+            fs::create_dir_all(run_dir.join(MOUNTS_DIR))
                 .and_then(|()| self.mount_one(preparation, mount, owner))
                 .map_err(|error| self.classify_restore_error(context, &error))
         });
@@ -89,24 +96,29 @@ impl RunRequirements {
     }
 
     fn mount_one(&self, preparation: &Preparation<'_>, mount: &Mount, owner: Option<u32>) -> io::Result<Option<Bind>> {
-        let (context, run, state) = (preparation.context, &self.request.folder, (preparation.context.state)());
+        let (context, run_dir, state) = (preparation.context, &self.request.folder, (preparation.context.state)());
         let volume = state.volume(&mount.of(self.tenant())).map_err(io::Error::other)?;
-        let link = run.join(MOUNTS_DIR).join(volume.record.index.to_string());
+        let link = run_dir.join(MOUNTS_DIR).join(volume.record.index.to_string());
         let directory = match (mount.writable, mount.is_root()) {
             (true, _) => context.volumes().directory(volume.id()),
             (false, false) => volume::shared_copy(preparation, volume, mount.snapshot, &link)?,
             (false, true) => {
-                return volume::fill(preparation, run, volume::open(preparation, volume, mount.snapshot)?, 0)
-                    .map(|()| None);
+                // This private copy is never saved, so it needs no extra space for a replica.
+                let (snapshot, extra_bytes) = (volume::open(preparation, volume, mount.snapshot)?, 0);
+                return volume::extract_snapshot(preparation, run_dir, snapshot, extra_bytes).map(|()| None);
             }
         };
+        // The link protects the directory from eviction while the run is live.
         scratch::pin(&directory, &link)?;
         if mount.writable {
-            fs::write(run.join(pause::MARKER_FILE), "")?;
+            // Lets snapshots pause the workload.
+            fs::write(run_dir.join(pause::MARKER_FILE), "")?;
         }
-        let unstored = scratch::volumes::remote_bytes(context, volume);
-        if mount.writable && unstored > 0 && volume.unsaved_on(context.node).is_none() {
-            scratch::admit_stored(context, self.tenant(), unstored)?;
+        // If this node has no replica of the current snapshot, the next save writes a full one here, so check that it
+        // fits. The check is skipped if this node already holds unsaved changes to the volume.
+        let replica_bytes = scratch::volumes::bytes_without_local_replica(context, volume);
+        if mount.writable && replica_bytes > 0 && volume.unsaved_on(context.node).is_none() {
+            scratch::ensure_store_space(context, self.tenant(), replica_bytes)?;
         }
         let work = directory.join(WORK_DIR);
         // An image's USER must be able to write a new volume.
@@ -116,7 +128,7 @@ impl RunRequirements {
         if mount.is_root() {
             [WORK_DIR, LAYER_DIR, TMP_DIR]
                 .iter()
-                .try_for_each(|name| symlink(directory.join(name), run.join(name)))?;
+                .try_for_each(|name| symlink(directory.join(name), run_dir.join(name)))?;
         }
         Ok((!mount.is_root()).then(|| Bind::new(work, &mount.target, mount.writable)))
     }
@@ -140,7 +152,7 @@ impl RunRequirements {
         Ok(())
     }
 
-    /// Removes the empty mount points of the last start's driver files. On another node they would look like a broken
+    /// Removes the empty mount points of the previous run's driver files. On another node they would look like a broken
     /// driver.
     pub(super) fn replace_driver_files(&self, plan: &Plan) -> io::Result<()> {
         let Some(image) = plan.image.as_ref().filter(|_| self.root_mount().is_some()) else {

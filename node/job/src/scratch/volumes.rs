@@ -39,7 +39,7 @@ pub(crate) fn shared_directory(context: &JobContext, volume: VolumeRef<'_>, snap
 }
 
 /// Returns the size of a volume's current snapshot if this node has no replica of it. The next save stores all of it.
-pub(crate) fn remote_bytes(context: &JobContext, volume: VolumeRef<'_>) -> u64 {
+pub(crate) fn bytes_without_local_replica(context: &JobContext, volume: VolumeRef<'_>) -> u64 {
     volume
         .head()
         .filter(|head| !head.holders.contains(&context.node))
@@ -80,7 +80,7 @@ pub(super) fn measure(
         let state = (context.state)();
         let volume = volume_of(&directory).and_then(|id| state.volume_by_id(id));
         let stored_bytes_max = volume
-            .filter(|volume| remote_bytes(context, *volume) > 0)
+            .filter(|volume| bytes_without_local_replica(context, *volume) > 0)
             .map_or(u64::MAX, |volume| context.engine.stored_bytes(&volume.name.tenant));
         mounted.unstored += lock(&STORED)
             .get(&directory)
@@ -111,8 +111,9 @@ pub(super) fn discard_saved(context: &JobContext, path: &Path) -> bool {
     })
 }
 
-/// Discards the saved directory of a volume that a run is being prepared for. False if that is not safe.
-pub(crate) fn discard_for(context: &JobContext, volume: LeaseId, run: RunKey) -> bool {
+/// Discards this node's working copy of a volume. Returns false, and keeps it, if it has unsaved changes or `run` is
+/// not the next run.
+pub(crate) fn discard_working_copy(context: &JobContext, volume: LeaseId, run: RunKey) -> bool {
     let exclusive = context.runtime.block_on(context.volumes().lock_saved(volume, run));
     exclusive
         .map(|_held| discard(context, &context.volumes().directory(volume)))
