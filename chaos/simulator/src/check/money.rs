@@ -2,6 +2,9 @@
 //!
 //! [`super::ledger`] verifies charges against events. This checker compares them with actual execution, measured on the
 //! simulator's global clock.
+//!
+//! After a planned daemon restart or a quorum loss, a lease's billing pauses until each of its nodes reports how long
+//! its rank ran. This is the run time report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,11 +55,13 @@ struct Run {
     billed_ms: u64,
     /// Billed time as of the last charge based on node reports.
     reported_ms: u64,
-    /// Time between a restart's end and its report. A reservation pays for it, so it is on no charge line.
+    /// Time from the end of a daemon restart to the last run time report. The lease's reservation pays for it, so it is
+    /// on no charge line.
     reserved_ms: u64,
-    /// Time on its charge lines that its reservation credited when a node's failure was detected.
-    returned_ms: u64,
-    /// Log time up to which a charge line or a month's end has fixed the metered time.
+    /// Time that was billed after a node failed, and refunded through the reservation when the failure was detected.
+    /// It is billed again if the node reports that the workload ran, so `billed_ms` may count it twice.
+    refunded_ms: u64,
+    /// Log time up to which metered time has been posted, by a charge line or by the ledger entry at a month's end.
     metered_ms: u64,
     /// A platform failure affected the attempt, so part of it may be free.
     faulted: bool,
@@ -191,7 +196,7 @@ impl Money {
         Ok(())
     }
 
-    /// Accrues the time that a reservation covers while its lease's billing is paused for a run time report.
+    /// Tracks leases that claim a reservation. Adds to `reserved_ms` while their billing awaits run time reports.
     fn replay_pause(&mut self, record: &EventRecord) {
         let until = match record.event {
             // A quorum outage lasted from `since` until this event, and does not count.
@@ -218,7 +223,7 @@ impl Money {
             Event::NodeRegistered { node, .. } => self.await_reports(*node),
             event if let Some(node) = event.reconnected() => self.await_reports(node),
             Event::FieldsSet(set) if let Some((node, last_contact)) = set.node().zip(set.fields.last_heard) => {
-                self.credit_failure(node, last_contact.0.max(record.at.0.saturating_sub(DETECTION_DELAY_MS)));
+                self.record_refund(node, last_contact.0.max(record.at.0.saturating_sub(DETECTION_DELAY_MS)));
             }
             Event::LedgerPosted(entry) if entry.kind == Kind::Gpu => {
                 let latest_run = self
@@ -239,11 +244,11 @@ impl Money {
         }
     }
 
-    /// Records the already charged time since a node's failure, which a reservation credits and a report bills again.
-    fn credit_failure(&mut self, node: NodeId, failed_ms: u64) {
+    /// Adds the time already billed past `failed_ms` to `refunded_ms`, for each reserved attempt on the failed node.
+    fn record_refund(&mut self, node: NodeId, failed_ms: u64) {
         for (key, run) in &mut self.runs {
             if self.reserved.contains(&key.lease) && run.ranks.contains_key(&node) {
-                run.returned_ms += std::mem::take(&mut run.metered_ms).saturating_sub(failed_ms);
+                run.refunded_ms += std::mem::take(&mut run.metered_ms).saturating_sub(failed_ms);
             }
         }
     }
@@ -261,6 +266,7 @@ impl Money {
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
         self.replay_pause(record);
         let at_ms = record.at.0;
+        // With `Isolation::Keep`, a workload keeps running when its node is partitioned, instead of being fenced.
         let has_keep_policy = record
             .event
             .lease()
@@ -395,7 +401,7 @@ impl Money {
             .map(|rank| rank.started_ms - first_ms + rank.ran_ms)
             .max()
             .unwrap_or(0)
-            + run.returned_ms
+            + run.refunded_ms
             + slack_ms;
         if run.reported_ms > billable_ms_max + DETECTION_DELAY_MS * run.freezes
             || run.billed_ms > billable_ms_max + DETECTION_DELAY_MS * (run.freezes + 2)
