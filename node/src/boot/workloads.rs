@@ -46,6 +46,7 @@ pub(super) fn start_lease_driver(
     let boot = boot_proof(&*shared.clock);
     let last_boot = (shared.state)().nodes.get(&shared.me).and_then(|node| node.boot);
     let (lease_driver, task) = NodeLeaseDriver::new(LeaseDriverConfig {
+        // Only the baseline: the driver switches to WAN durations when the cluster's replicated setting says so.
         timing: Timing::METRO,
         // `asker` configures the node lease client; `surroundings` is the driver's interface to the rest of the node.
         asker: LeaseClientConfig {
@@ -90,10 +91,10 @@ pub(super) fn start_executor(
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
     let launcher = Launcher::new(program, &directory).map_err(|error| failed(&error))?;
     let directory = launcher.dir().to_owned();
-    let group_root = LaunchConfig::group_root_of(shared.me);
+    let cgroup_root = LaunchConfig::group_root_of(shared.me);
     let launch_config = LaunchConfig {
         node: shared.me,
-        group_root: group_root.clone(),
+        group_root: cgroup_root.clone(),
         path: std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned()),
     };
     let journal = Journal::open(disk.clone(), &directory).map_err(|error| failed(&error))?;
@@ -101,13 +102,13 @@ pub(super) fn start_executor(
         launch_config,
         shared.incarnation,
         &directory,
-        SupervisedProcesses::new(launcher, group_root),
+        SupervisedProcesses::new(launcher, cgroup_root),
         journal,
     )
     .map_err(|error| failed(&error))?;
     core.gpus = devices.gpus();
-    // Below this cluster version, registering immediately ends the grace period that the previous daemon got for its
-    // restart.
+    // A planned restart extends the workloads' fencing deadlines. Below this cluster version, the leader drops that
+    // extension as soon as this daemon registers, so `cap_deadlines` first cuts them back to one node lease TTL.
     if (shared.state)().cluster.level < RESILIENCE {
         core.cap_deadlines(shared.clock.boot_ms() + NODE_TTL_MS)
             .map_err(|error| failed(&error))?;

@@ -20,11 +20,11 @@ macro_rules! released_names {
                 self.renewal_request(state, nonce)
             }
 
-            /// Released name of [`Self::return_command`].
+            /// Released name of [`Self::rejoin_command`].
             #[doc(hidden)]
             #[must_use]
             pub fn returns(&self, state: &State, generation: Generation, nonce: Nonce) -> Command {
-                self.return_command(state, generation, nonce)
+                self.rejoin_command(state, generation, nonce)
             }
         }
     };

@@ -219,7 +219,7 @@ impl ModelledHost {
             incarnation: record.incarnation?,
             generation: record.generation,
             nonce,
-            // Claim an unexpired renewal, which tells the leader that its responses arrive.
+            // Always report the node lease as still valid. The leader takes that as proof that its responses arrive.
             in_force: true,
         })
     }
@@ -227,7 +227,7 @@ impl ModelledHost {
     /// Returns the command that rejoins after the leader declared `generation` lost. It reports that all workloads kept
     /// running.
     #[must_use]
-    pub fn return_command(&self, state: &State, generation: Generation, nonce: Nonce) -> Command {
+    pub fn rejoin_command(&self, state: &State, generation: Generation, nonce: Nonce) -> Command {
         let node = self.spec.node;
         let work = |assignment: &Assignment<'_>| NodeWork {
             lease: assignment.lease.id(),

@@ -182,7 +182,7 @@ impl ModelledHostDriver {
             Some(Message::Reply(Reply::Refused {
                 refusal: Refusal::GivenUp { generation, challenge },
                 ..
-            })) => Some(by_node(host.node(), host.return_command(&state, generation, challenge))),
+            })) => Some(by_node(host.node(), host.rejoin_command(&state, generation, challenge))),
             _ => None,
         });
         let rejoins: Vec<Envelope> = rejoins.collect();
