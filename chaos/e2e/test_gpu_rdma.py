@@ -37,7 +37,7 @@ def test_only_whole_nodes_are_on_the_hosts_network(hosts, tenant, gpus, nodes, p
     assert [host.sh("readlink /proc/self/ns/net") not in output for host in hosts] == [private] * 2
 
 
-def test_ranks_on_parts_of_nodes_meet_on_their_private_network(tenant):
+def test_ranks_on_shared_nodes_rendezvous_over_a_private_network(tenant):
     script = """if [ $NODE_RANK = 0 ]; then busybox nc -l -p $MASTER_PORT -e echo $MASTER_ADDR $NCCL_SOCKET_IFNAME
         else until busybox nc $MASTER_ADDR $MASTER_PORT; do sleep 0.1; done; fi"""
     assert "198.19.0.1 eth0" in tenant.run(script, "--rdma", "--nodes", 2, gpus="2xh100")
@@ -69,7 +69,7 @@ def test_an_image_keeps_its_own_transport(tenant, tmp_path, variables, files, tr
 
 
 @pytest.mark.parametrize("trusted", [False, True])
-def test_a_secret_an_upload_or_the_host_may_bring_a_plugin(hosts, trusted):
+def test_nccl_net_is_unset_if_a_secret_an_upload_or_the_host_provides_a_plugin(hosts, trusted):
     def transport(*flags):
         return tenant.run("echo $NCCL_NET", "--rdma", *flags).strip()
 

@@ -103,6 +103,7 @@ def logger():
 
 
 def is_frozen(run):
+    # `seats` maps each cgroup controller to the run's cgroup directory.
     group = Path(json.loads((run / "supervisor.json").read_text())["group"]["seats"]["freezer"]["dir"])
     states = [path.read_text() for path in (group / "freezer.state", group / "cgroup.freeze") if path.exists()]
     return states in (["FROZEN\n"], ["1\n"])
@@ -117,14 +118,14 @@ def pause(run):
         yield client
 
 
-def test_a_log_needs_no_pause_and_a_missing_pause_is_reported(logger):
+def test_without_pausing_appends_are_consistent_and_a_torn_snapshot_has_a_warning(logger):
     dev, run = logger
-    (run / "pause.sock").unlink()
+    (run / "pause.sock").unlink()  # The daemon can no longer pause the workload.
     logs = [(copy / "log").read_text() for copy in snapshots(dev)]
     assert all(map(str.startswith, logs[1:], logs)) and logs[0] != logs[-1]
     dev.sh(f"rm ready; cat >mapping.py <<END{MAPPING}END\n/usr/bin/python3 mapping.py >/dev/null 2>&1 &")
     wait(lambda: "ready" in dev.sh("ls").split(), "the mapping")
-    # The CPU limit can hold the writer back for a whole pass, whose snapshot is then consistent.
+    # CPU throttling can stall the writer for a whole scan of the files. That snapshot is consistent, so try again.
     for count in range(50):
         dev.do("fork", name := f"torn{count}")
         if "snapshot has" in str(Workspace(dev.tenant, name).view()["warnings"]):
@@ -147,6 +148,7 @@ def test_the_end_of_a_pause_does_not_thaw_a_fenced_run(tenant):
     node = dev.node()
     run = max(node.data.glob("executor/*/pause.sock"), key=lambda path: path.stat().st_ctime).parent
     with pause(run) as client:
+        # Killing the daemon fences the workload: its node lease expires before the pause times out.
         node.stop(signal.SIGKILL)
         assert client.recv(1) == b""
     for _ in range(20):

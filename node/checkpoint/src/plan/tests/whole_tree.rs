@@ -1,4 +1,7 @@
-//! A checkpoint's contents besides its newest step.
+//! Checkpoints that hold the whole directory tree: older steps, symlinks and directories, besides the newest step.
+//!
+//! In `job.write`, `path<content` writes that content, and a bare `path` writes a complete zip file, as PyTorch does.
+//! Paths begin with the rank, and `PK\x03\x04cut` is a truncated zip file.
 
 use super::*;
 
@@ -61,7 +64,7 @@ fn frequent_saves_commit_in_the_pause_between_two() {
 }
 
 #[test]
-fn neither_a_torn_slot_nor_a_deletion_before_a_save_replaces_a_checkpoint() {
+fn deleting_or_partly_overwriting_a_file_commits_no_new_checkpoint() {
     let mut job = whole(1);
     job.write("0/ckpt_0.pt 0/ckpt_1.pt 0/last.pt");
     assert_ne!(job.after(5), "");
@@ -93,7 +96,7 @@ fn an_open_database_holds_weights_back_for_a_minute_only() {
 }
 
 #[test]
-fn a_first_step_is_not_committed_without_a_link_that_has_moved_on() {
+fn the_first_checkpoint_waits_while_a_symlink_points_to_an_incomplete_step() {
     let mut job = whole(1);
     job.write("0/step_1.pt 0/step_2.pt<PK\x03\x04cut");
     link(&job, "0/last.pt", "step_2.pt");
@@ -103,7 +106,7 @@ fn a_first_step_is_not_committed_without_a_link_that_has_moved_on() {
 }
 
 #[test]
-fn a_file_that_a_stop_has_closed_waits_for_a_clean_exit() {
+fn a_file_closed_during_shutdown_is_committed_only_after_a_clean_exit() {
     for (end, committed) in [(End::Killed, ""), (End::Interrupted, ""), (End::Clean, "0/w.bin")] {
         let mut job = whole(1);
         job.write("0/w.bin<all-of-it");
