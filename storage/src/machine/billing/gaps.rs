@@ -161,6 +161,7 @@ impl AttemptTab {
     /// Removes a clock jump from the gaps. The start moves forward with it, so the time outside gaps is unchanged.
     fn remove_jump(&mut self, jump: Span, at: Timestamp) {
         self.log_gaps.0 -= jump.0;
+        self.removed.0 += jump.0;
         self.gaps.remove(jump, at);
         for rank in self.ranks.values_mut() {
             rank.own.gaps.remove(jump, at);
@@ -170,17 +171,41 @@ impl AttemptTab {
         self.started = self.started.map(|started| started.plus(jump));
     }
 
+    /// Returns up to `passed` of the removed time to the gaps, because a report has shown that it was no jump.
+    fn restore_jump(&mut self, passed: Span, reporter: NodeId) {
+        let passed = passed.min(self.removed).0;
+        self.removed.0 -= passed;
+        let ranks = self
+            .ranks
+            .iter_mut()
+            .filter(|(node, rank)| !rank.exited || **node == reporter);
+        for gaps in ranks.map(|(_, rank)| &mut rank.own.gaps).chain([&mut self.gaps]) {
+            gaps.closed.0 += passed;
+        }
+        for start in self.started.iter_mut().chain([&mut self.accepted]) {
+            start.0 = start.0.saturating_sub(passed);
+        }
+    }
+
     /// Removes the cluster time that, according to a report, never passed on the rank's node. The log records a forward
     /// clock jump as a gap, and later reports would fill that gap with run time that is already billed.
-    pub(super) fn remove_reported_jump(&mut self, report: &RankReport, at: Timestamp) {
-        let survived = self.ranks.get(&report.node).is_some_and(|rank| !rank.vanished);
-        let time = report.time.filter(|time| survived && time.alive > Span(0));
-        let Some((time, started)) = time.zip(self.started).filter(|_| self.is_unpriced()) else {
+    pub(super) fn reconcile_clock(&mut self, report: &RankReport, at: Timestamp) {
+        let rank = self
+            .ranks
+            .get(&report.node)
+            .filter(|rank| !rank.vanished && self.is_unpriced());
+        let time = report.time.filter(|time| time.alive > Span(0));
+        let (Some(&rank), Some(time), Some(started)) = (rank, time, self.started) else {
             return;
         };
         let measured = started.plus(time.alive).plus(time.exited_ago.unwrap_or_default());
-        let jump = at.since(measured).min(self.log_gaps);
-        // A slow report also lacks time, but it was measured after the last gap. A shorter jump is not logged as a gap.
+        // A report that was delayed by a quorum loss looks like a jump, until the next one.
+        self.restore_jump(measured.since(at), report.node);
+        // A slow launch also shortens the lifetime, but the time that the rank was frozen has certainly passed.
+        let frozen = time.frozen.0.saturating_sub(rank.own.frozen.0);
+        let unexplained = Span(rank.own.gaps.unsettled(at).0.saturating_sub(frozen));
+        let jump = at.since(measured).min(self.log_gaps).min(unexplained);
+        // A slow report is measured after the last gap. A shorter jump is not logged as a gap.
         if measured >= self.gaps.last_end(at) || jump < Span(SILENCE_MS_MIN) {
             return;
         }
@@ -198,6 +223,7 @@ impl AttemptTab {
         if self.log_gaps >= by {
             self.remove_jump(by, at);
         }
+        self.removed = Span(0);
         let ranks = self.ranks.values_mut().map(|rank| &mut rank.own);
         let of_ranks = ranks.flat_map(|own| own.gaps.timestamps().chain(&mut own.exited_at));
         let start = self.started.iter_mut().chain([&mut self.accepted]);

@@ -36,6 +36,8 @@ pub(in crate::machine) struct AttemptTab {
     pub gaps: Gaps,
     /// Time without log entries since the last complete set of reports. It was a quorum loss or a forward clock jump.
     pub log_gaps: Span,
+    /// Time that reports have removed from the gaps as a clock jump.
+    pub removed: Span,
     /// Time billed on its charge lines. `saved` is the billed time that the newest checkpoint covers.
     pub billed: Span,
     pub saved: Span,
@@ -132,7 +134,7 @@ impl AttemptTab {
 
     /// Records a report. Returns whether it completes a set: the last one requested, or the last exit.
     pub(in crate::machine) fn record_report(&mut self, report: &RankReport, at: Timestamp) -> bool {
-        self.remove_reported_jump(report, at);
+        self.reconcile_clock(report, at);
         self.trim_gaps(report, at);
         let Some(rank) = self.ranks.get_mut(&report.node) else {
             return false;

@@ -274,7 +274,8 @@ fn activated(state: &mut State, key: Key, at: Timestamp) {
     change(state, key, |tab| {
         if std::mem::take(&mut tab.faulted) {
             // Its ranks waited for a node that was down.
-            (tab.accepted, tab.started, tab.gaps, tab.log_gaps) = (at, Some(at), Gaps::default(), Span(0));
+            (tab.accepted, tab.started, tab.gaps) = (at, Some(at), Gaps::default());
+            (tab.log_gaps, tab.removed) = (Span(0), Span(0));
         }
     });
     track_gap(state, key, at);
