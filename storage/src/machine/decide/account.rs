@@ -310,10 +310,11 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     };
     let (state, exhausted) = (draft.state(), matches!(cause, Cause::Funds | Cause::Budget));
     let (cut, mut line) = state.cut(&lease, at);
-    if exhausted && draft.level() >= RESILIENCE {
+    if exhausted && at < draft.at() && draft.level() >= RESILIENCE {
         // `at` is too late if the burn rate includes leases that spend nothing further, having prepaid a minimum charge.
         let funds = state.funds_of(&lease.requested.tenant, cut);
-        line = line.and_then(|line| state.within_limits(&lease, line, &funds));
+        // Without a line the interval would stay open, so a line that is too short leaves the excess to other leases.
+        line = line.map(|line| state.within_limits(&lease, line.clone(), &funds).unwrap_or(line));
     }
     if let Some(line) = line.filter(|_| !has_paused(cut)) {
         draft.emit(Event::LeaseCharged(line));
