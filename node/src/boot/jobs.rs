@@ -9,7 +9,7 @@ use holdfast_control::context::{NodeLeaseDriver, Shared};
 use holdfast_device::declared::device_id;
 use holdfast_job::boards::Boards;
 use holdfast_job::voter::Server;
-use holdfast_job::{Jobs, JobContext};
+use holdfast_job::{JobContext, Jobs};
 use holdfast_net::egress::EgressPolicy;
 use holdfast_proto::id::NodeId;
 
