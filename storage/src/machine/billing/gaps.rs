@@ -209,7 +209,7 @@ impl AttemptTab {
         if measured >= self.gaps.last_end(at) || jump < Span(SILENCE_MS_MIN) {
             return;
         }
-        if !report.exited {
+        if !report.exited || self.ranks.len() == 1 {
             self.remove_jump(jump, at);
         } else if let Some(rank) = self.ranks.get_mut(&report.node) {
             // An exit may be measured long before its report, so the time may have passed for the other ranks.

@@ -141,10 +141,6 @@ fn spent_and_owed(ranks: usize, after_jump: bool, steps: &[Step]) -> Option<(u64
         job.apply(*step);
     }
     job.wait(7, false);
-    if job.allows(Step::Report) {
-        job.apply(Step::Report);
-        job.wait(7, false);
-    }
     job.report("report-exited exit=code:0");
     job.add("funds tenant=blue");
     let (output, _) = play(&job.script, &mut Coverage::default()).unwrap();
@@ -153,7 +149,7 @@ fn spent_and_owed(ranks: usize, after_jump: bool, steps: &[Step]) -> Option<(u64
     Some((spent, job.owed_gpu_seconds * MICROS_PER_SECOND))
 }
 
-/// Checks every sequence of up to three steps.
+/// Checks every sequence of up to three steps, with and without a further report before the exit.
 fn check_all(ranks: usize, after_jump: bool) {
     use Step::{ExitInRestart, Jump, QuorumLoss, Report, Restart, Rewind, RewindInRestart};
     let choices = [
@@ -172,8 +168,14 @@ fn check_all(ranks: usize, after_jump: bool) {
             .iter()
             .flat_map(|steps| choices.map(|step| [&steps[..], &[step]].concat()));
         sequences = longer.collect();
-        for steps in &sequences {
-            let Some((spent, owed)) = spent_and_owed(ranks, after_jump, steps) else {
+        let reported = sequences.iter().map(|steps| [&steps[..], &[Report]].concat());
+        // Shorter sequences with a report are among those of the next round.
+        for steps in sequences
+            .iter()
+            .cloned()
+            .chain(reported.filter(|steps| steps.len() > 3))
+        {
+            let Some((spent, owed)) = spent_and_owed(ranks, after_jump, &steps) else {
                 continue;
             };
             // A jump between an exit and its report hides when the exit happened. Time that cannot be proven is free.
