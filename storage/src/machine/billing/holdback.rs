@@ -289,16 +289,17 @@ impl State {
         }
         let mut funds = self.funds_of(tenant, at);
         funds.gauges.retain(|gauge| gauge.scope == Scope::Funds);
-        self.within_limits(lease, line, &funds)
+        Some(self.within_limits(lease, line, &funds, Span(0))).filter(|line| meter::charged(line) > Span(0))
     }
 
-    /// Removes from a closing charge line the time by which it exceeds the limits in `funds`.
+    /// Removes from a closing charge line the time by which it exceeds the limits in `funds`, but leaves `minimum`.
     pub(in crate::machine) fn within_limits(
         &self,
         lease: &Lease,
         mut line: ChargeLine,
         funds: &Funds,
-    ) -> Option<ChargeLine> {
+        minimum: Span,
+    ) -> ChargeLine {
         let rate = line.micros_per_hour;
         // Forgive at most `SILENCE_MS_MIN` of spending. A larger debt has another cause, such as a lowered limit.
         let forgivable_micros =
@@ -312,12 +313,11 @@ impl State {
             3_600_000,
             rate,
         );
-        let unposted_ms = meter::charged(&line)
-            .0
-            .saturating_sub(self.books.tab(lease.id()).accrued.span.0);
-        line.unpaid.0 += over_ms.min(SILENCE_MS_MIN).min(unposted_ms);
+        let posted = self.books.tab(lease.id()).accrued.span;
+        let removable_ms = meter::charged(&line).0.saturating_sub(posted.max(minimum).0);
+        line.unpaid.0 += over_ms.min(SILENCE_MS_MIN).min(removable_ms);
         line.amount_micros = amount_micros(meter::charged(&line), rate).unwrap_or(u64::MAX);
-        (meter::charged(&line) > Span(0)).then_some(line)
+        line
     }
 
     /// Returns the highest hourly rate that the tenant can afford for a lease's next placement, and which limit is the

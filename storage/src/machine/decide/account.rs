@@ -14,7 +14,7 @@ use holdfast_proto::lease::EndReason;
 use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 
 use super::super::billing::RefundTarget;
@@ -313,8 +313,8 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
     if exhausted && at < draft.at() && draft.level() >= RESILIENCE {
         // `at` is too late if the burn rate includes leases that spend nothing further, having prepaid a minimum charge.
         let funds = state.funds_of(&lease.requested.tenant, cut);
-        // Without a line the interval would stay open, so a line that is too short leaves the excess to other leases.
-        line = line.map(|line| state.within_limits(&lease, line.clone(), &funds).unwrap_or(line));
+        // Without a line the interval would stay open, so keep 1 ms. Other leases' lines absorb the rest of the excess.
+        line = line.map(|line| state.within_limits(&lease, line, &funds, Span(1)));
     }
     if let Some(line) = line.filter(|_| !has_paused(cut)) {
         draft.emit(Event::LeaseCharged(line));
