@@ -222,8 +222,9 @@ impl AttemptTab {
         // If the log's gaps are too short for the jump, it preceded the attempt or a report has removed it.
         if self.log_gaps >= by {
             self.remove_jump(by, at);
+            // This jump is certain, so no report may restore it.
+            self.removed.0 -= by.0;
         }
-        self.removed = Span(0);
         let ranks = self.ranks.values_mut().map(|rank| &mut rank.own);
         let of_ranks = ranks.flat_map(|own| own.gaps.timestamps().chain(&mut own.exited_at));
         let start = self.started.iter_mut().chain([&mut self.accepted]);
