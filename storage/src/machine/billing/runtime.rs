@@ -29,6 +29,8 @@ pub(in crate::machine) struct AttemptTab {
     pub accepted: Timestamp,
     /// When the first rank's start report was committed, or a stalled gang was activated.
     pub started: Option<Timestamp>,
+    /// How long a fault stalled the start. This time is free, and precedes `accepted`.
+    pub stall: Span,
     /// When the stop was requested.
     pub stopped: Option<Timestamp>,
     /// Start of the latest metering gap.
@@ -57,6 +59,8 @@ pub(in crate::machine) struct Rank {
     /// Its lifetime as last reported, including frozen time.
     alive: Span,
     pub frozen: Span,
+    /// Time from the attempt's acceptance to this rank's start report.
+    pub launch: Option<Span>,
     /// The gaps on this rank's node.
     pub own: RankGaps,
     /// The part of `frozen` that the attempt has counted, plus the waits since the last complete set of reports.
@@ -125,6 +129,25 @@ impl AttemptTab {
         for rank in self.ranks.values_mut() {
             rank.counted.0 = rank.counted.0.saturating_add(wait.0);
         }
+    }
+
+    /// Starts billing afresh for a gang whose ranks waited until `at` for a node that was down.
+    pub(in crate::machine) fn end_stall(&mut self, at: Timestamp) {
+        self.stall = at.since(self.accepted);
+        (self.accepted, self.started, self.gaps) = (at, Some(at), Gaps::default());
+        (self.log_gaps, self.removed) = (Span(0), Span(0));
+        self.ranks.values_mut().for_each(|rank| rank.alive = Span(0));
+    }
+
+    /// Removes the stall from a rank's measured lifetime, where it would count as run time in a later gap.
+    pub(in crate::machine) fn without_stall(&self, node: NodeId, mut time: RunTime, at: Timestamp) -> RunTime {
+        let launch = self.ranks.get(&node).and_then(|rank| rank.launch);
+        let logged = launch.map_or(0, |launch| self.stall.0.saturating_sub(launch.0));
+        // A rank on the node that was down may have started long before it could report that.
+        let since_start = time.alive.0.saturating_add(time.exited_ago.unwrap_or_default().0);
+        let measured = since_start.saturating_sub(at.since(self.accepted).0).min(self.stall.0);
+        time.alive.0 = time.alive.0.saturating_sub(logged.max(measured));
+        time
     }
 
     /// Requests a report from every rank that has not exited.

@@ -58,6 +58,7 @@ impl Unsettled {
             .lease(self.lease)
             .is_ok_and(|lease| lease.holds_gpus_on(self.epoch, self.node));
         if holds && attempt == self.tab.attempt && self.tab.ranks.get(&self.node).is_some_and(|rank| rank.asked) {
+            let time = self.tab.without_stall(self.node, time, draft.at());
             self.report(draft, Some(time), false);
         }
     }
@@ -72,6 +73,7 @@ impl Unsettled {
         if attempt < self.tab.attempt {
             return;
         }
+        let time = time.map(|time| self.tab.without_stall(self.node, time, draft.at()));
         // Check before `backdate` closes the meter: a closed meter looks like one paused for a daemon restart.
         let ran_unobserved = draft
             .lease(self.lease)

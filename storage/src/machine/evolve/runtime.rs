@@ -16,7 +16,6 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
 use holdfast_proto::volume::VolumeKind;
 
-use super::super::billing::gaps::Gaps;
 use super::super::billing::runtime::AttemptTab;
 use super::super::meter;
 use super::super::state::{Member, Run, State};
@@ -42,7 +41,9 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                 excuse_start(state, (*lease, *epoch));
             }
         }
-        Event::AllocationStarted { lease, epoch, .. } => change(state, (*lease, *epoch), |tab| started(tab, at)),
+        Event::AllocationStarted { lease, epoch, node, .. } => {
+            change(state, (*lease, *epoch), |tab| started(tab, *node, at));
+        }
         Event::LeaseActivated { lease, epoch, .. } => activated(state, (*lease, *epoch), at),
         Event::LeaseThawed { lease, .. } => pause_for_restarts(state, *lease, at),
         Event::LeaseRepriced {
@@ -261,7 +262,10 @@ fn credited(state: &mut State, id: LeaseId, entry: &Entry) {
     }
 }
 
-fn started(tab: &mut AttemptTab, at: Timestamp) {
+fn started(tab: &mut AttemptTab, node: NodeId, at: Timestamp) {
+    if let Some(rank) = tab.ranks.get_mut(&node) {
+        rank.launch.get_or_insert(at.since(tab.accepted));
+    }
     if tab.started.is_none() {
         tab.gaps.before_start = tab.gaps.total(at);
     }
@@ -273,9 +277,7 @@ fn started(tab: &mut AttemptTab, at: Timestamp) {
 fn activated(state: &mut State, key: Key, at: Timestamp) {
     change(state, key, |tab| {
         if std::mem::take(&mut tab.faulted) {
-            // Its ranks waited for a node that was down.
-            (tab.accepted, tab.started, tab.gaps) = (at, Some(at), Gaps::default());
-            (tab.log_gaps, tab.removed) = (Span(0), Span(0));
+            tab.end_stall(at);
         }
     });
     track_gap(state, key, at);
