@@ -135,8 +135,13 @@ impl AttemptTab {
     pub(in crate::machine) fn end_stall(&mut self, at: Timestamp) {
         self.stall = at.since(self.accepted);
         (self.accepted, self.started, self.gaps) = (at, Some(at), Gaps::default());
+        for rank in self.ranks.values_mut() {
+            (rank.alive, rank.counted) = (Span(0), rank.frozen);
+            // A gap in the log may have been a clock jump, which is no part of a lifetime.
+            rank.launch = rank.launch.map(|launch| Span(launch.0 + self.log_gaps.0));
+        }
         (self.log_gaps, self.removed) = (Span(0), Span(0));
-        self.ranks.values_mut().for_each(|rank| rank.alive = Span(0));
+        (self.frozen, self.last_frozen) = (Span(0), Span(0));
     }
 
     /// Removes the stall from a rank's measured lifetime, where it would count as run time in a later gap.
@@ -145,7 +150,8 @@ impl AttemptTab {
         let logged = launch.map_or(0, |launch| self.stall.0.saturating_sub(launch.0));
         // A rank on the node that was down may have started long before it could report that.
         let since_start = time.alive.0.saturating_add(time.exited_ago.unwrap_or_default().0);
-        let measured = since_start.saturating_sub(at.since(self.accepted).0).min(self.stall.0);
+        let elapsed = at.since(self.accepted).0 + self.removed.0;
+        let measured = since_start.saturating_sub(elapsed).min(self.stall.0);
         time.alive.0 = time.alive.0.saturating_sub(logged.max(measured));
         time
     }
