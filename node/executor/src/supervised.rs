@@ -477,9 +477,11 @@ impl Processes for SupervisedProcesses {
         // A supervisor of an earlier release records no start time, so use its guard's.
         let identity: Identity = record::read(&directory, IDENTITY_FILE).ok()??;
         let guard_ms = identity.guard_start_ticks * 1_000 / ::procfs::ticks_per_second();
-        let started_ms = Progress::read(&directory).map_or(guard_ms, |progress| progress.started_ms);
+        let progress = Progress::read(&directory);
+        let started_ms = progress.map_or(guard_ms, |progress| progress.started_ms);
         let frozen_ms = attached.send(None).ok()?.frozen_ms;
-        Some(RunTime::new(Span(now_ms.saturating_sub(started_ms)), Span(frozen_ms)))
+        let time = RunTime::new(Span(now_ms.saturating_sub(started_ms)), Span(frozen_ms));
+        Some(progress.map_or(time, |progress| progress.with_stop(time, now_ms)))
     }
 
     fn discard(&mut self, run: RunKey) {
@@ -495,11 +497,12 @@ impl Processes for SupervisedProcesses {
 
 /// Reads a run's exit record or, if its supervisor died, the last record of its progress.
 fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
+    let progress = Progress::read(directory);
     let (time, ended_ms, boot_id) = match record::read::<ExitRecord>(directory, EXIT_FILE).ok()? {
         Some(exit) => (run_time_of(&exit), exit.ended_boot_ms, exit.boot_id),
         None => {
             let identity: Identity = record::read(directory, IDENTITY_FILE).ok()??;
-            let last = Progress::read(directory)?;
+            let last = progress?;
             let alive = Span(last.seen_ms.saturating_sub(last.started_ms));
             (
                 RunTime::new(alive, Span(last.frozen_ms)),
@@ -508,6 +511,7 @@ fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
             )
         }
     };
+    let time = progress.map_or(time, |progress| progress.with_stop(time, ended_ms));
     // A run of an earlier boot had ended when this one began.
     let ended_ms = if boot_id == procfs::boot_id() { ended_ms } else { 0 };
     Some(time.exited(Span(now_ms.saturating_sub(ended_ms))))

@@ -21,6 +21,9 @@ pub struct RunTime {
     /// Time between the exit and the report, if it exceeds the normal reporting delay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exited_ago: Option<Span>,
+    /// How much of `alive` followed a SIGTERM that the node sent by itself, because the lease's time or funds ran out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopping: Option<Span>,
 }
 
 impl RunTime {
@@ -31,6 +34,7 @@ impl RunTime {
             alive,
             frozen,
             exited_ago: None,
+            stopping: None,
         }
     }
 

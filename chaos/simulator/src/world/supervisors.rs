@@ -98,6 +98,8 @@ struct Run {
     halt_at_ms: Option<u64>,
     /// When it will exit in response to SIGTERM.
     exit_at_ms: Option<u64>,
+    /// When it got SIGTERM because its lease expired or ran out of money.
+    expired_ms: Option<u64>,
     /// How long it ignores SIGTERM: all but the last second of its grace period.
     sigterm_delay_ms: u64,
     checkpoint_at_ms: Option<u64>,
@@ -142,6 +144,12 @@ impl Run {
         }
     }
 
+    /// Adds the time since the expiry to a measurement taken at `now_ms`.
+    fn with_stop(&self, mut time: RunTime, now_ms: u64) -> RunTime {
+        time.stopping = self.expired_ms.map(|since_ms| Span(now_ms.saturating_sub(since_ms)));
+        time
+    }
+
     /// Records the exit, if the run has ended.
     fn record(&mut self, run: RunKey, now_ms: u64) {
         let Phase::Ended { cause } = self.lifecycle.phase() else {
@@ -160,7 +168,7 @@ impl Run {
             output_lost_bytes: 0,
             boot_id: String::new(),
         };
-        self.recorded_time = Some((run_time_of(&record), now_ms));
+        self.recorded_time = Some((self.with_stop(run_time_of(&record), now_ms), now_ms));
         self.exit = Some(exit_of(&record));
     }
 }
@@ -290,7 +298,7 @@ impl Supervisors {
                     Span(now_ms.saturating_sub(run.started_ms)),
                     Span(run.lifecycle.frozen_ms(now_ms)),
                 );
-                (run.exit, run.recorded_time) = (Some(Exit::Vanished), Some((time, now_ms)));
+                (run.exit, run.recorded_time) = (Some(Exit::Vanished), Some((run.with_stop(time, now_ms), now_ms)));
             }
         }
         self.copies().lose_power();
@@ -394,7 +402,10 @@ impl Supervisors {
                 self.start_executing(key, run, at_ms);
             }
             Some(Action::Terminate) => {
-                run.exit_at_ms = Some(at_ms + run.sigterm_delay_ms + rng.between(0, SHUTDOWN_MS_MAX))
+                let is_expired =
+                    matches!(run.lifecycle.phase(), Phase::Stopping { cause, .. } if cause == EndCause::RunUntil);
+                run.expired_ms = is_expired.then_some(at_ms);
+                run.exit_at_ms = Some(at_ms + run.sigterm_delay_ms + rng.between(0, SHUTDOWN_MS_MAX));
             }
             Some(Action::Freeze) | None => {}
         }
@@ -467,6 +478,7 @@ impl Processes for Supervisors {
                 since_ms: None,
                 halt_at_ms: None,
                 exit_at_ms: None,
+                expired_ms: None,
                 sigterm_delay_ms: spec.grace_ms.saturating_sub(1_000),
                 checkpoint_at_ms: None,
                 hung_until_ms: None,
@@ -561,10 +573,10 @@ impl Processes for Supervisors {
         let inner = self.inner();
         let run = inner.runs.get(&key)?;
         match run.observed(now_ms) {
-            ObservedState::Running { frozen_ms, .. } => Some(RunTime::new(
-                Span(now_ms.saturating_sub(run.started_ms)),
-                Span(frozen_ms),
-            )),
+            ObservedState::Running { frozen_ms, .. } => {
+                let time = RunTime::new(Span(now_ms.saturating_sub(run.started_ms)), Span(frozen_ms));
+                Some(run.with_stop(time, now_ms))
+            }
             ObservedState::Silent | ObservedState::Ended(_) => run
                 .recorded_time
                 .map(|(time, ended_ms)| time.exited(Span(now_ms.saturating_sub(ended_ms)))),
