@@ -18,8 +18,8 @@ def ranks(run, lease):
     return [rank for attempt in read_journals(run.journal, lease).values() for rank in attempt]
 
 
-def start(run, **fields):
-    lease = run.lease(stops=[(0, 10)], **fields)
+def start(run, stop=(0, 10), **fields):
+    lease = run.lease(stops=[stop], **fields)
     wait(lambda: run.get(f"leases/{lease}")["status"] == "active", "the start")
     time.sleep(run.minimum + 1)
     return lease
@@ -83,6 +83,19 @@ def test_a_lease_whose_funds_run_out_in_a_restart_is_not_started_again():
         wait(lambda: run.get(f"leases/{lease}")["status"] == "ended", "the end")
         assert len(ranks(run, lease)) == 1
         assert all(row["down_ms"] == 0 for row in run.get("sla")["leases"])
+
+
+@pytest.mark.parametrize("daemon_returns_after", ["sigterm", "exited"])
+def test_a_stop_by_the_node_is_free_for_ten_seconds(daemon_returns_after):
+    with scenario(ONE_NODE) as run:
+        # The cap pays for 30 s, of which 10 s are held back for the grace period. The job needs 8 s to stop.
+        lease = start(run, stop=(8, 20), cap_micros=PRICES["on-demand"] * 10**6 * 30 // 3600)
+        with run.fault("restart", run.cluster.nodes, 0):
+            wait(lambda: getattr(ranks(run, lease)[0], daemon_returns_after), "the node's own stop", 60)
+        wait(lambda: run.get(f"leases/{lease}")["status"] == "ended", "the end")
+        (rank,) = ranks(run, lease)
+        billed = run.get(f"leases/{lease}/bill")["total_micros"] * 3600 / PRICES["on-demand"] / 1e6
+        assert billed == pytest.approx((rank.sigterm - rank.forked) / SECOND, abs=1.5)
 
 
 def test_a_reserved_gpu_is_free_if_its_node_misses_a_cluster_restart():

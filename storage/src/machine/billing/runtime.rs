@@ -59,6 +59,8 @@ pub(in crate::machine) struct Rank {
     /// Its lifetime as last reported, including frozen time.
     alive: Span,
     pub frozen: Span,
+    /// How long it has been stopping, if its node stopped it without a request.
+    stopping: Option<Span>,
     /// Time from the attempt's acceptance to this rank's start report.
     pub launch: Option<Span>,
     /// The gaps on this rank's node.
@@ -105,6 +107,12 @@ impl AttemptTab {
 
     pub(in crate::machine) fn is_over(&self) -> bool {
         self.ranks.values().all(|rank| rank.exited)
+    }
+
+    /// Returns when a node began to stop the attempt by itself, before the log had a stop request.
+    fn local_stop(&self) -> Option<Timestamp> {
+        let stopping = self.ranks.values().filter_map(|rank| rank.stopping).max()?;
+        Some(self.started?.plus(Span(self.alive().0.saturating_sub(stopping.0))))
     }
 
     /// Returns the shortest lifetime of any rank killed by a fault. The attempt is free from then on.
@@ -170,6 +178,7 @@ impl AttemptTab {
         };
         let (time, was_pending) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
         (rank.alive, rank.frozen) = (time.alive, rank.frozen.max(time.frozen));
+        rank.stopping = time.stopping.or(rank.stopping);
         rank.exited |= report.exited;
         let completes = self.is_over() || (was_pending && !self.awaits_report());
         if completes {
@@ -221,7 +230,7 @@ impl AttemptTab {
             .0
             .saturating_sub(self.frozen.0)
             .min(at.since(self.accepted).0);
-        let stop = [self.stopped, lease.expires]
+        let stop = [self.stopped, lease.expires, self.local_stop()]
             .into_iter()
             .flatten()
             .fold(at, Timestamp::min);

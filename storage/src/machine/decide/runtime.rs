@@ -60,7 +60,33 @@ impl Unsettled {
         if holds && attempt == self.tab.attempt && self.tab.ranks.get(&self.node).is_some_and(|rank| rank.asked) {
             let time = self.tab.without_stall(self.node, time, draft.at());
             self.report(draft, Some(time), false);
+            if time.stopping.is_some() {
+                self.record_local_stop(draft);
+            }
         }
+    }
+
+    /// Ends an attempt that its node has begun to stop, because the meter would bill that stop as run time.
+    fn record_local_stop(&self, draft: &mut Draft) {
+        if self.is_budget_exhausted(draft) {
+            self.record_stop_cause(draft);
+            settle::end(draft, self.lease, EndReason::Capped);
+        } else if let Ok(lease) = draft.lease(self.lease)
+            && lease.status == LeaseStatus::Active
+            && self.would_continue(&lease, draft.at())
+        {
+            settle::abandon(
+                draft,
+                &lease,
+                "its node stopped it at a limit that has since been raised",
+            );
+        }
+    }
+
+    /// Whether the log has neither stopped this attempt nor is about to, at the lease's expiry.
+    fn would_continue(&self, lease: &Lease, at: Timestamp) -> bool {
+        let has_time = lease.expires > Some(at.plus(Span(SILENCE_MS_MIN)));
+        has_time && self.tab.stopped.is_none() && lease.epoch == self.epoch && lease.end_reason().is_none()
     }
 
     pub(super) fn faulted_if(mut self, faulted: bool) -> Self {
@@ -150,8 +176,7 @@ impl Unsettled {
             || state
                 .funded_span(lease)
                 .is_some_and(|left| left.0 < required_ms + unreported);
-        let has_time = lease.expires > Some(at.plus(Span(SILENCE_MS_MIN)));
-        is_short && has_time && self.tab.stopped.is_none() && lease.epoch == self.epoch && lease.end_reason().is_none()
+        is_short && self.would_continue(lease, at)
     }
 
     /// Records which limit stopped a workload during an outage, unless it was the lease's own cap.
