@@ -110,7 +110,7 @@ impl AttemptTab {
     }
 
     /// Returns when a node began to stop the attempt by itself, before the log had a stop request.
-    fn local_stop(&self) -> Option<Timestamp> {
+    pub(in crate::machine) fn local_stop(&self) -> Option<Timestamp> {
         let stopping = self.ranks.values().filter_map(|rank| rank.stopping).max()?;
         Some(self.started?.plus(Span(self.alive().0.saturating_sub(stopping.0))))
     }

@@ -68,7 +68,7 @@ impl Unsettled {
 
     /// Ends an attempt that its node has begun to stop, because the meter would bill that stop as run time.
     fn record_local_stop(&self, draft: &mut Draft) {
-        if self.is_budget_exhausted(draft) {
+        if self.is_budget_exhausted(draft, self.tab.awaits_report()) {
             self.record_stop_cause(draft);
             settle::end(draft, self.lease, EndReason::Capped);
         } else if let Ok(lease) = draft.lease(self.lease)
@@ -124,7 +124,7 @@ impl Unsettled {
         if let Ok(lease) = draft.lease(self.lease) {
             fees::post(draft, draft.state().accrued_while_dead(&lease, &self.tab));
         }
-        if *exit == Exit::Stopped && self.is_budget_exhausted(draft) {
+        if *exit == Exit::Stopped && self.is_budget_exhausted(draft, !self.tab.is_over()) {
             self.record_stop_cause(draft);
             return settle::end(draft, self.lease, EndReason::Capped);
         }
@@ -163,7 +163,8 @@ impl Unsettled {
     }
 
     /// Whether the node stopped the workload autonomously, because the lease's cap or the tenant's funds ran out.
-    fn is_budget_exhausted(&self, draft: &Draft) -> bool {
+    /// `awaits_ranks` means that the latest gap is not billed yet.
+    fn is_budget_exhausted(&self, draft: &Draft, awaits_ranks: bool) -> bool {
         let (state, at) = (draft.state(), draft.at());
         let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap) else {
             return false;
@@ -172,7 +173,7 @@ impl Unsettled {
         // The tenant's other leases, and the other ranks, have yet to report the same gap.
         let unreported = at.since(gap).0;
         let capped = State::cap_left(lease, at).and_then(|left| affordable(left, self.tab.micros_per_hour));
-        let is_short = capped.is_some_and(|left| left.0 < required_ms + unreported * u64::from(!self.tab.is_over()))
+        let is_short = capped.is_some_and(|left| left.0 < required_ms + unreported * u64::from(awaits_ranks))
             || state
                 .funded_span(lease)
                 .is_some_and(|left| left.0 < required_ms + unreported);
@@ -259,10 +260,18 @@ impl Unsettled {
         if running == Span(0) && stopping == Span(0) {
             return;
         }
-        if !lease.holds_gpus_on(self.epoch, self.node) {
+        let lines = lease
+            .meter
+            .lines
+            .iter()
+            .filter(|line| line.meter.as_str() != REPORTED_TIME);
+        let grace_from = lines.map(|line| line.until).fold(stopping_from, Timestamp::max);
+        let holds_gpus = lease.holds_gpus_on(self.epoch, self.node);
+        if !holds_gpus || (self.tab.local_stop().is_some() && grace_from.plus(stopping) > draft.at()) {
             // Later lines may exist, and only reported time can overlap them.
             running.0 += std::mem::take(&mut stopping).0;
-        } else if self.tab.is_over() {
+        }
+        if holds_gpus && self.tab.is_over() {
             settle::charge(draft, &lease);
             self.tab.billed = billed;
         }
@@ -274,17 +283,7 @@ impl Unsettled {
             running,
         );
         if self.tab.micros_per_hour > 0 {
-            let lines = lease
-                .meter
-                .lines
-                .iter()
-                .filter(|line| line.meter.as_str() != REPORTED_TIME);
-            self.charge(
-                draft,
-                GRACE_TIME,
-                lines.map(|line| line.until).fold(stopping_from, Timestamp::max),
-                stopping,
-            );
+            self.charge(draft, GRACE_TIME, grace_from, stopping);
         }
     }
 
