@@ -178,6 +178,9 @@ impl AttemptTab {
         };
         let (time, was_pending) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
         (rank.alive, rank.frozen) = (time.alive, rank.frozen.max(time.frozen));
+        // A freeze that does not fit into the lifetime happened during the stall, which is already excluded.
+        let frozen_in_stall = Span(time.frozen.0.saturating_sub(time.alive.0)).min(self.stall);
+        rank.counted = rank.counted.max(frozen_in_stall);
         rank.stopping = time.stopping.or(rank.stopping);
         rank.exited |= report.exited;
         let completes = self.is_over() || (was_pending && !self.awaits_report());
