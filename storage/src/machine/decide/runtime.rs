@@ -170,13 +170,19 @@ impl Unsettled {
             return false;
         };
         let required_ms = state.billed_grace(lease).0 + FUNDED_MIN.0;
-        // The tenant's other leases, and the other ranks, have yet to report the same gap.
-        let unreported = at.since(gap).0;
+        // The other ranks, and the tenant's other leases, may have yet to report the same gap.
+        let is_awaited = |other: &Lease| {
+            other.id() != self.lease
+                && other.requested.tenant == lease.requested.tenant
+                && (!other.meter.runs() || state.attempts_of(other.id()).any(|(_, tab)| tab.awaits_report()))
+        };
+        let awaits_leases = || state.placed_leases().any(|other| is_awaited(other));
+        let needed_ms = |is_unreported: bool| required_ms + at.since(gap).0 * u64::from(is_unreported);
         let capped = State::cap_left(lease, at).and_then(|left| affordable(left, self.tab.micros_per_hour));
-        let is_short = capped.is_some_and(|left| left.0 < required_ms + unreported * u64::from(awaits_ranks))
+        let is_short = capped.is_some_and(|left| left.0 < needed_ms(awaits_ranks))
             || state
                 .funded_span(lease)
-                .is_some_and(|left| left.0 < required_ms + unreported);
+                .is_some_and(|left| left.0 < needed_ms(awaits_ranks || awaits_leases()));
         is_short && self.would_continue(lease, at)
     }
 
@@ -267,9 +273,13 @@ impl Unsettled {
             .filter(|line| line.meter.as_str() != REPORTED_TIME);
         let grace_from = lines.map(|line| line.until).fold(stopping_from, Timestamp::max);
         let holds_gpus = lease.holds_gpus_on(self.epoch, self.node);
-        if !holds_gpus || (self.tab.local_stop().is_some() && grace_from.plus(stopping) > draft.at()) {
+        if !holds_gpus {
             // Later lines may exist, and only reported time can overlap them.
             running.0 += std::mem::take(&mut stopping).0;
+        } else if self.tab.local_stop().is_some() {
+            // The last line extends to the node's report, so it overlaps the first part of the stop.
+            let after_lines = stopping.min(draft.at().since(grace_from));
+            running.0 += std::mem::replace(&mut stopping, after_lines).0 - after_lines.0;
         }
         if holds_gpus && self.tab.is_over() {
             settle::charge(draft, &lease);
