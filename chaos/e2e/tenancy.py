@@ -62,6 +62,13 @@ class Tenant:
         """Starts a shell command and returns its lease."""
         return self.ok(*run_args(script, "--detach", *flags, gpus=gpus)).strip()
 
+    def finish(self, lease: str) -> None:
+        """Creates the file `finish`, which the job waits for. The end of the job may kill the command that does so."""
+        self.cluster.reaches(lease, "active")
+        result = self.cli("exec", lease, "touch", "finish")
+        if result.returncode not in (0, 137):
+            raise RuntimeError(f"exec exited with {result.returncode}: {result.stderr!r}")
+
 
 def run_args(script: str, *flags: Arg, gpus: str = "1xh100") -> list[Arg]:
     return ["run", gpus, "--for", "1h", "--yes", *flags, "--", "sh", "-c", script]

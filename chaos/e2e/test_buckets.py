@@ -55,13 +55,6 @@ def bucket(tenant, endpoint):
     return Bucket(endpoint)
 
 
-def finish(tenant, lease):
-    """Creates the file that the job waits for. The end of the job may kill the command that does so."""
-    tenant.cluster.reaches(lease, "active")
-    result = tenant.cli("exec", lease, "touch", "finish")
-    assert result.returncode in (0, 137), result.stderr
-
-
 def test_inputs_arrive_before_the_start_and_outputs_leave_during_and_after(tenant, rental, bucket):
     bucket.put("data/a b.csv", b"1")
     bucket.put("data/deep/big", big := os.urandom(20 << 20))
@@ -77,7 +70,7 @@ def test_inputs_arrive_before_the_start_and_outputs_leave_during_and_after(tenan
     flags = [f"--input={bucket.url}/data:in", f"--input={bucket.url}/database:one", "--sync-interval=1s"]
     lease = tenant.start(script, *flags, f"--output=out:{bucket.url}/run", f"--output=score:{bucket.url}/")
     wait(lambda: bucket.get("run/log") == b"early\n", "the periodic upload")
-    finish(tenant, lease)
+    tenant.finish(lease)
     assert rental.reaches(lease, "ended")["exit_code"] == 0
     assert tenant.ok("logs", lease) == "in/a b.csv in/deep/big one\n[]\n"
     assert [bucket.get(key) for key in ("run/log", "score", "run/link")] == [b"late\n", b"9\n", None]
@@ -104,7 +97,7 @@ def test_a_bad_bucket_fails_before_any_charge_and_a_lost_one_fails_the_job(tenan
     lease = tenant.start(script, "--output", f"out:{bucket.url}/out")
     rental.prints(lease, "ready")
     tenant.ok("secret", "set", "AWS_SECRET_ACCESS_KEY", "wrong")
-    finish(tenant, lease)
+    tenant.finish(lease)
     shown = rental.reaches(lease, "ended")
     assert shown["exit_code"] == 74 and "cannot upload out" in shown["progress"]
     tenant.ok("cp", f"{lease}:out", ".")

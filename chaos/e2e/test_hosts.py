@@ -41,7 +41,9 @@ def test_an_upload_that_is_only_announced_evicts_nothing(small):
 
 def test_one_tenants_uploads_leave_room_for_the_others(small):
     blue, red = Tenant(small, "blue"), Tenant(small, "red")
-    lease = blue.start("head -c 60M /dev/zero >a; echo up; until [ -e go ]; do sleep 1; done; head -c 30M /dev/zero >b")
+    lease = blue.start(
+        "head -c 60M /dev/zero >a; echo up; until [ -e finish ]; do sleep 1; done; head -c 30M /dev/zero >b"
+    )
     small.prints(lease, "up")
     for _ in range(20):
         (red.project / "large").write_bytes(os.urandom(40 * MIB))
@@ -50,7 +52,7 @@ def test_one_tenants_uploads_leave_room_for_the_others(small):
     assert b"disk is nearly full" in uploaded.stderr
     (blue.project / "small").write_text("uploaded")
     assert blue.run("cat small") == "uploaded"
-    blue.ok("exec", lease, "touch", "go")
+    blue.finish(lease)
     assert small.reaches(lease, "ended")["exit_code"] == 0
 
 

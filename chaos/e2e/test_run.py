@@ -100,7 +100,7 @@ def test_run_exec_and_cp_work_through_a_node_kill(tenant, rental, image):
     tenant.ok("cp", f"{lease}:out/model.pt", ".")
     assert (tenant.project / "model.pt").read_text() == "weights of epoch 2\n"
 
-    tenant.ok("exec", lease, "touch", "finish")
+    tenant.finish(lease)
     assert rental.reaches(lease, "ended")["exit_code"] == 0
     first.start()
     wait(lambda: rental.view()[first.name]["status"] == "ready", "the first node")
