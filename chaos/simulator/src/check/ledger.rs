@@ -72,7 +72,7 @@ struct Account {
     claims: bool,
     unbilled: bool,
     tenant: TenantId,
-    /// Up to this much of a charge may be waived if the tenant's funds have just run out.
+    /// Up to this much of a charge may be waived if the tenant's funds or budget have just run out.
     overdraft_ms: u64,
     ranks: pauses::Ranks,
 }
@@ -230,6 +230,8 @@ pub struct Ledger {
     spot: BTreeMap<ModelName, u128>,
     /// The current entry changes a price or stops leases for lack of funds, effective slightly in the past.
     is_backdated: bool,
+    /// The leases that such an entry stops at a limit. Their last lines absorb what was spent beyond it.
+    stopped_at_limit: BTreeSet<LeaseId>,
     /// The current entry reports an exit with the node's timestamp, which the money checker verifies.
     has_exit: bool,
     /// Leases notified of a stop for lack of funds. The stop is deferred until the minimum charge is reached.
@@ -492,6 +494,9 @@ impl Ledger {
                     .get_mut(&line.lease)
                     .filter(|_| line.meter.as_str() == "reported-time");
                 let account = self.accounts.get_mut(&line.lease).or(late).ok_or_else(ended)?;
+                if self.reports && self.stopped_at_limit.contains(&line.lease) {
+                    account.overdraft_ms = SILENCE_MS_MIN;
+                }
                 let early_ms = record.at.since(line.until).0;
                 let ends_early = (self.is_backdated && early_ms < SILENCE_MS_MIN)
                     || (self.has_exit && early_ms <= 2 * SILENCE_MS_MIN);
@@ -521,6 +526,11 @@ impl Checker for Ledger {
                     Event::LeaseEnding { lease, reason } => *reason == EndReason::Capped && self.warned.contains(lease),
                     _ => false,
                 });
+                let stopped = events.iter().filter_map(|record| match record.event {
+                    Event::LeaseEnding { lease, reason } if reason == EndReason::Capped => Some(lease),
+                    _ => None,
+                });
+                self.stopped_at_limit = stopped.filter(|_| self.is_backdated).collect();
                 let is_exit = |record: &EventRecord| matches!(record.event, Event::AllocationExited { .. });
                 self.has_exit = self.reports && events.iter().any(is_exit);
                 self.warned
