@@ -1,4 +1,7 @@
-//! Writes elections, node losses, failovers, freezes and quarantines to the daemon's log.
+//! Writes elections, node losses, failovers, frozen workloads and GPU faults to the daemon's log.
+//!
+//! A node lease is a node's liveness lease, which the leader renews. If it expires, the node's workloads are frozen.
+//! Any other lease is a tenant's rental of GPUs.
 //!
 //! [`events`] describes committed events. [`contact`] covers local observations, which are all that a node without a
 //! quorum has.
@@ -78,6 +81,7 @@ pub async fn announce_stop(shared: &Shared) {
     }
 }
 
+/// Logs the incidents among newly committed events.
 async fn follow_events(shared: Shared) -> Option<()> {
     let mut workload_changes = shared.source.arranged();
     let incarnation = || (shared.state)().nodes.get(&shared.me)?.incarnation;
@@ -115,8 +119,11 @@ async fn follow_events(shared: Shared) -> Option<()> {
     }
 }
 
+/// Logs when this node loses or regains its leader, its quorum or its node lease, and which workloads that froze.
 async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: Weak<Worker>) -> Option<()> {
     let mut connectivity = ConnectivityLog::default();
+    // Workloads outlive a daemon restart, and this daemon has adopted them. It does not know their old deadlines, so it
+    // detects their freezes separately, from the frozen time that they report.
     let (mut stall, mut adopted) = (Stall::default(), AdoptedWorkloads::new(worker.upgrade()?.live_runs()));
     loop {
         let (now_ms, leadership) = (shared.clock.boot_ms(), shared.replica.leadership());
@@ -127,6 +134,7 @@ async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: W
             .replica
             .last_contact_ms_ago()
             .is_some_and(|ms| ms < LEADER_TIMEOUT_MS);
+        // A leader that sends heartbeats, but neither renews nor commits, has lost its quorum.
         let is_waiting = is_leader_reachable && !is_renewed && !leadership.is_self;
         let stalled_ms = stall.since_ms(now_ms, is_waiting, (shared.state)().applied.index);
         shared.replica.set_stalled(stalled_ms);
@@ -153,6 +161,7 @@ async fn follow_contact(shared: Shared, driver: Weak<NodeLeaseDriver>, worker: W
     }
 }
 
+/// Returns a node's name, or its ID if the node is unknown.
 fn label(state: &State, node: NodeId) -> String {
     let known = state.nodes.get(&node);
     known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
