@@ -527,7 +527,10 @@ impl Checker for Ledger {
                     _ => false,
                 });
                 let stopped = events.iter().filter_map(|record| match record.event {
-                    Event::LeaseEnding { lease, reason } if reason == EndReason::Capped => Some(lease),
+                    Event::LeaseEnding {
+                        lease,
+                        reason: EndReason::Capped,
+                    } => Some(lease),
                     _ => None,
                 });
                 self.stopped_at_limit = stopped.filter(|_| self.is_backdated).collect();
