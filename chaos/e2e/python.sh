@@ -1,13 +1,6 @@
-# shellcheck shell=bash
-# The Python client, installed from its wheel, against a three-node cluster. Its workspace tests need root.
-
-need_apt git iproute2 nftables runc slirp4netns skopeo umoci busybox-static
-need_programs docker-registry
-need_venv python pytest==9.2.0 flit_core==4.2.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13.0.2 wsproto==1.3.2
-tools_ready
-built=$(mktemp -d)
-trap 'rm -r "$built"' EXIT
-pip=(pip --quiet --disable-pip-version-check)
-"${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$built" node/client/python/
-"${pip[@]}" install --no-deps --no-index --root-user-action=ignore --target "$built/site" "$built"/holdfast-*.whl
-PYTHONPATH=$built/site pytest --rootdir=. -rs --durations=5 node/client/python/tests chaos/e2e/test_{,workspaces_}python.py chaos/e2e/test_upload.py
+#!/usr/bin/env bash
+# Runs a script that imports the suites' shared modules, such as a benchmark. Tests get them from .pytest.ini.
+# usage: chaos/e2e/python.sh SCRIPT [ARGUMENT...]
+set -euo pipefail
+e2e=$(cd "$(dirname "$0")" && pwd)
+PYTHONPATH=$e2e/harness:$e2e/mocks:$e2e/oracles${PYTHONPATH:+:$PYTHONPATH} exec python3 "$@"

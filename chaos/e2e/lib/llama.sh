@@ -6,7 +6,7 @@ model=$CACHE/SmolLM2-135M-Instruct.gguf
 if [[ ! -f $model ]]; then
     weights=$CACHE/SmolLM2-135M-Instruct
     hf download HuggingFaceTB/SmolLM2-135M-Instruct {config,tokenizer,tokenizer_config}.json model.safetensors --local-dir "$weights"
-    python chaos/e2e/to_gguf.py "$weights" "$model.partial"
+    python chaos/e2e/lib/to_gguf.py "$weights" "$model.partial"
     mv "$model.partial" "$model"
 fi
 export MODEL=$model

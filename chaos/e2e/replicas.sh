@@ -1,6 +1,0 @@
-# shellcheck shell=bash
-# Replicas through drains, removals, full disks and corruption.
-
-need_venv failover pytest
-tools_ready
-pytest -rs chaos/e2e/test_{replicas,disk_pressure}.py

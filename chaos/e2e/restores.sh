@@ -1,7 +1,0 @@
-# shellcheck shell=bash
-# Placeholders, kept files and reflinks after a failover. Needs root.
-
-need_apt runc slirp4netns xfsprogs
-need_venv failover pytest
-tools_ready
-pytest -rs chaos/e2e/test_restores.py

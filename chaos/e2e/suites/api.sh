@@ -1,0 +1,48 @@
+# shellcheck shell=bash
+# Public Rust items, flags, routes and JSON fields against the newest release.
+
+# shellcheck source=chaos/e2e/lib/release.sh
+source chaos/e2e/lib/release.sh
+need_venv api pytest==9.2.0
+
+# It must read this toolchain's rustdoc JSON. Unoptimised, it builds several times faster.
+version=0.51.0
+checker=$CACHE/cargo-semver-checks-$version
+[[ -x $checker/bin/cargo-semver-checks ]] ||
+    CARGO_INCREMENTAL=0 cargo install --locked --debug --root "$checker" "cargo-semver-checks@$version" \
+        --config 'profile.dev.package."*".opt-level=0' --config profile.dev.debug=false
+PATH=$checker/bin:$PATH
+tools_ready
+pytest -q chaos/e2e/tests/compat/test_compat.py
+
+# RUSTC_BOOTSTRAP unlocks rustdoc's JSON. It also reruns build scripts, so the checkout's target directory is not used.
+target=$CACHE/api-target
+document() {
+    local flags='-Z unstable-options --output-format=json --document-hidden-items --cap-lints=allow'
+    rm -rf "$target/doc"
+    RUSTC_BOOTSTRAP=1 CARGO_INCREMENTAL=0 RUSTDOCFLAGS=$flags cargo doc --manifest-path "$1/Cargo.toml" \
+        --target-dir "$target" --locked --workspace --lib --no-deps --document-private-items \
+        --config 'profile.dev.package."*".codegen-units=1' # The same in both trees, or dependencies compile twice.
+}
+# The trees share their dependencies. Cargo cannot tell their own crates apart, so those are removed in between.
+forget() {
+    rm -f "$target/checkout"
+    cargo clean --quiet --manifest-path "$1/Cargo.toml" --target-dir "$target" --workspace
+}
+
+need_release
+exec 9>"$target.lock"
+flock 9
+baseline=$CACHE/api-$release-$(rustc --version | cut -d ' ' -f 2)
+if [[ ! -d $baseline/doc ]]; then
+    mkdir -p "$baseline/source"
+    git archive "$release" | tar -x -C "$baseline/source"
+    forget "$baseline/source"
+    document "$baseline/source"
+    mv "$baseline/source/docs/cli.md" "$target/doc" "$baseline"
+    rm -r "$baseline/source"
+fi
+[[ -f $target/checkout && $(<"$target/checkout") == "$PWD" ]] || forget .
+document .
+echo "$PWD" >"$target/checkout"
+API_RELEASED=$baseline API_CURRENT=$target pytest chaos/e2e/tests/compat/test_api.py

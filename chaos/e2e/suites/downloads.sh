@@ -1,0 +1,7 @@
+# shellcheck shell=bash
+# Images, inputs and models that nodes copy from each other, against origins on loopback that count requests. Needs root.
+
+need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static
+need_venv downloads pytest huggingface_hub
+tools_ready
+pytest -rs --durations=3 chaos/e2e/tests/data/test_downloads.py

@@ -1,9 +1,0 @@
-# shellcheck shell=bash
-# Arrays, dependencies and inputs from other leases, through the CLI and the API. Sandboxed tenants need root.
-
-need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static
-need_venv sweeps pytest==9.2.0
-tools_ready
-tests=(chaos/e2e/test_sweeps*.py)
-[[ -z ${HOLDFAST_QUICK-} ]] || tests=(chaos/e2e/test_sweeps.py)
-pytest -rs --durations=5 "${tests[@]}"
