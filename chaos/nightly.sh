@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Long runs of the fault tests: kills, power losses, full disks and simulator seeds. Each part leaves a marker file when it
+# What is too long for CI: deploy/verify.sh with rustdoc and 200 simulator seeds, the nightly suites of chaos/e2e/schedule.sh, and
+# long runs of the fault tests: kills, power losses, full disks and simulator seeds. Each part leaves a marker file when it
 # passes, so an interrupted run resumes; delete the directory to start over.
 # usage: chaos/nightly.sh [DIRECTORY]
-# A shorter run: KILLS=20 POWER_LOSSES=5 FULL_DISKS=3 STRIKES=5 SEEDS=50 TWICE=20 PROFILE=dev chaos/nightly.sh DIRECTORY
-# It also runs the tutorials, clients, promises, isolation, clock, downloads, workspaces, resilience and soak suites of
-# chaos/e2e.sh, and upgrade and api, which build each release once.
+# A shorter run: SUITES=clock KILLS=20 POWER_LOSSES=5 FULL_DISKS=3 STRIKES=5 SEEDS=50 TWICE=20 PROFILE=dev chaos/nightly.sh DIRECTORY
+# SUITES replaces the list of suites.
 # STRIKES is the number of faults that each profile of `holdfast-chaos real` injects; those need root and network namespaces.
 # TWICE is the number of seeds in the determinism check.
 # The power-loss and full-disk tests need root, a loop device and mkfs.ext4, and are reported as skipped without them.
@@ -12,10 +12,13 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 done_in="${1:-target/nightly}"
 mkdir -p "$done_in"
+# shellcheck source=chaos/e2e/lib/schedule.sh
+source chaos/e2e/lib/schedule.sh
 
 KILLS="${KILLS:-1000}" POWER_LOSSES="${POWER_LOSSES:-200}" FULL_DISKS="${FULL_DISKS:-50}" SEEDS="${SEEDS:-1000}"
 STRIKES="${STRIKES:-100}" TWICE="${TWICE:-2000}"
 PROFILE="${PROFILE:-release}"
+SUITES="${SUITES-$(suites_of nightly)}"
 BATCH=50
 least() { echo $(($1 < $2 ? $1 : $2)); }
 
@@ -39,6 +42,7 @@ test_of() {
         awk '{ print } /^running [1-9]/ { ran = 1 } END { if (!ran) { print "no test ran"; exit 1 } }'
 }
 
+HOLDFAST_SEEDS=${HOLDFAST_SEEDS:-200} part verify deploy/verify.sh
 for ((at = 0; at < KILLS; at += BATCH)); do
     HOLDFAST_KILLS=$(least $BATCH $((KILLS - at))) part "kills-$at" test_of disaster kills_under_load
 done
@@ -49,11 +53,11 @@ HOLDFAST_FULL_DISKS=$FULL_DISKS part full-disks test_of power log_stops_on_a_ful
 part damage test_of damage ""
 programs="${CARGO_TARGET_DIR:-target}/$([ "$PROFILE" = dev ] && echo debug || echo "$PROFILE")"
 cargo build --quiet --profile "$PROFILE" --bin holdfast
-HOLDFAST=$programs/holdfast part upgrade chaos/e2e.sh upgrade
-HOLDFAST=$programs/holdfast part api chaos/e2e.sh api
-HOLDFAST=$programs/holdfast part tutorials chaos/e2e.sh tutorials
-HOLDFAST=$programs/holdfast part clients chaos/e2e.sh clients
-HOLDFAST=$programs/holdfast part promises chaos/e2e.sh promises isolation clock downloads workspaces resilience soak
+for suite in $SUITES; do
+    # Without a binary, chaos/e2e.sh builds what `vm` needs: the rdma feature, and holdfast-chaos.
+    if [[ $suite == vm ]]; then binary=; else binary=$programs/holdfast; fi
+    HOLDFAST=$binary part "suite-$suite" chaos/e2e.sh "$suite"
+done
 if ((EUID == 0)); then
     cargo build --quiet --profile "$PROFILE" --bins
     for profile in leader-kill node-kill pause partition one-way loss power-loss disk-error; do

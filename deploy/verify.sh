@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The read-only gate: format, lints, documentation, tests (tidy checks among them). Fails on anything.
 # Changes nothing in the tree; its linters are installed into the cache of chaos/e2e.sh.
-# usage: deploy/verify.sh [--tests-ran]   (--tests-ran: leave the tests to the caller)
+# usage: deploy/verify.sh [--tests-ran]   (--tests-ran: leave the tests to the caller, and rustdoc to chaos/nightly.sh)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -29,6 +29,7 @@ tests_add_no_feature() {
     ! comm -23 <(echo "$built") <(echo "$tested") | grep .
 }
 
+step chaos/e2e/check_schedule.sh
 step tests_add_no_feature
 # versus_etcd.sh predates this check.
 step on_files 'shellcheck -x' '*.sh' .ci/run .cargo/unoptimised-tests deploy/debian ':!storage/benches/versus_etcd.sh'
@@ -39,11 +40,11 @@ step mypy --strict deploy/recipes
 step mypy --strict --python-version 3.10 node/client/python/src
 step cargo fmt --all -- --check
 step cargo clippy --workspace --all-targets --locked -- -D warnings
-# Private items are documented too, so links to them resolve.
-RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" step cargo doc --workspace --no-deps --locked --document-private-items
 if [[ ${1-} == --tests-ran ]]; then
     echo "== linters passed"
     exit
 fi
+# Private items are documented too, so links to them resolve.
+RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" step cargo doc --workspace --no-deps --locked --document-private-items
 step cargo test --workspace --locked
 echo "== all green"

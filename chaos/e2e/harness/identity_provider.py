@@ -8,6 +8,7 @@ Its sign-in page has the field "Name" and the button "Sign in". A person's email
 Any email address also works as a name: that person is verified and has no groups claim.
 """
 
+import fcntl
 import json
 import os
 import secrets
@@ -39,10 +40,14 @@ def install() -> Path:
     default = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "holdfast-e2e"
     directory = Path(os.environ.get("CACHE", default)) / "oidc"
     lock, installed = (SOURCE / "package-lock.json").read_bytes(), directory / "installed"
-    if not installed.exists() or installed.read_bytes() != lock:
-        shutil.copytree(SOURCE, directory, dirs_exist_ok=True)
-        subprocess.run(["npm", "ci", "--silent", "--ignore-scripts"], cwd=directory, check=True)
-        installed.write_bytes(lock)
+    directory.mkdir(parents=True, exist_ok=True)
+    # `npm ci` first deletes node_modules, which a suite in another lane may have just installed.
+    with directory.with_suffix(".lock").open("w") as installing:
+        fcntl.flock(installing, fcntl.LOCK_EX)
+        if not installed.exists() or installed.read_bytes() != lock:
+            shutil.copytree(SOURCE, directory, dirs_exist_ok=True)
+            subprocess.run(["npm", "ci", "--silent", "--ignore-scripts"], cwd=directory, check=True)
+            installed.write_bytes(lock)
     return directory
 
 

@@ -13,7 +13,6 @@ checker=$CACHE/cargo-semver-checks-$version
         --config 'profile.dev.package."*".opt-level=0' --config profile.dev.debug=false
 PATH=$checker/bin:$PATH
 tools_ready
-pytest -q chaos/e2e/tests/compat/test_compat.py
 
 # RUSTC_BOOTSTRAP unlocks rustdoc's JSON. It also reruns build scripts, so the checkout's target directory is not used.
 target=$CACHE/api-target
@@ -45,4 +44,4 @@ fi
 [[ -f $target/checkout && $(<"$target/checkout") == "$PWD" ]] || forget .
 document .
 echo "$PWD" >"$target/checkout"
-API_RELEASED=$baseline API_CURRENT=$target pytest chaos/e2e/tests/compat/test_api.py
+API_RELEASED=$baseline API_CURRENT=$target pytest "${TESTS[@]}"

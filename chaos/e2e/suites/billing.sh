@@ -13,4 +13,4 @@ if ! python3 -c 'import sys; sys.exit(sys.version_info[:2] != (3, 12))'; then
 fi
 need_venv billing pytest==9.2.0 focus-validator==2.2.1 'pyarrow<21'
 tools_ready
-pytest -rs --durations=5 chaos/e2e/tests/billing/test_billing*.py
+pytest -rs --durations=5 "${TESTS[@]}"

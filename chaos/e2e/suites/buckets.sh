@@ -3,4 +3,4 @@
 
 need_venv failover pytest
 tools_ready
-pytest -rs --durations=3 chaos/e2e/tests/data/test_{bucket_providers,copies}.py
+pytest -rs --durations=3 "${TESTS[@]}"

@@ -10,7 +10,4 @@ cp chaos/e2e/cloudevents/package*.json "$CACHE/cloudevents"
 npm ci --silent --ignore-scripts --prefix "$CACHE/cloudevents"
 tools_ready
 env -C chaos/e2e/cloudevents "$CACHE/cloudevents/node_modules/.bin/biome" lint --error-on-warnings
-tests=(chaos/e2e/tests/clients/test_{cloudevents,limits,prometheus,alerts}.py)
-# Generating its requests takes five minutes of CPU.
-[[ -n ${HOLDFAST_QUICK-} ]] || tests+=(chaos/e2e/tests/clients/test_openapi.py)
-NODE_PATH=$CACHE/cloudevents/node_modules pytest -rs --durations=5 "${tests[@]}"
+NODE_PATH=$CACHE/cloudevents/node_modules pytest -rs --durations=5 "${TESTS[@]}"

@@ -4,4 +4,4 @@
 need_apt libfaketime
 need_venv failover pytest
 tools_ready
-pytest -rs chaos/e2e/tests/billing/test_clock.py
+pytest -rs "${TESTS[@]}"

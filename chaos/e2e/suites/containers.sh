@@ -7,4 +7,4 @@ need_programs docker-registry openssh-server
 need_conda weed seaweedfs
 need_venv containers pytest boto3
 tools_ready
-pytest -rs --durations=5 chaos/e2e/tests/containers/test_{run,sandbox,images,docker,storage,confinement,buckets,backups,volumes}.py
+pytest -rs --durations=5 "${TESTS[@]}"

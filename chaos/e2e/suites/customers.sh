@@ -5,4 +5,4 @@ need_apt chromium fonts-wqy-microhei curl iproute2 nftables runc slirp4netns ope
 need_venv customers pytest==9.2.0 playwright==1.66.1 stripe==17.2.0 aiosmtpd==1.4.6 jupyterlab
 need_console_packages
 tools_ready
-pytest -rs --durations=5 chaos/e2e/tests/customers/test_customers*.py
+pytest -rs --durations=5 "${TESTS[@]}"

@@ -4,4 +4,4 @@
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static
 need_venv downloads pytest huggingface_hub
 tools_ready
-pytest -rs --durations=3 chaos/e2e/tests/data/test_downloads.py
+pytest -rs --durations=3 "${TESTS[@]}"

@@ -3,4 +3,4 @@
 
 need_venv failover pytest
 tools_ready
-pytest -rs chaos/e2e/tests/data/test_failover.py
+pytest -rs "${TESTS[@]}"

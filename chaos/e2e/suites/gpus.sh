@@ -9,4 +9,4 @@ need_programs docker-registry
 # CUDA 13 dropped the architectures before Turing, so the assembler of CUDA 12 is needed too.
 need_venv gpus pytest boto3 nvidia-cuda-runtime-cu12==12.0.146 nvidia-cuda-nvcc-cu12==12.0.140 nvidia-cuda-nvcc==13.5.37
 tools_ready
-pytest -rs --durations=5 chaos/e2e/tests/gpus/test_gpu_*.py
+pytest -rs --durations=5 "${TESTS[@]}"

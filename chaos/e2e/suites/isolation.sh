@@ -8,4 +8,4 @@ need_programs docker-registry
 need_venv containers pytest boto3
 need_debian ssh sudo,iputils-ping,openssh-server
 tools_ready
-pytest -rs --durations=5 chaos/e2e/tests/isolation/test_{networks,egress,debian,hosts}.py
+pytest -rs --durations=5 "${TESTS[@]}"

@@ -5,4 +5,4 @@
 need_apt runc slirp4netns skopeo umoci busybox-static
 need_venv nvml pytest nvidia-ml-py nvidia-nvml-dev-cu12 prometheus-client
 tools_ready
-pytest -rs chaos/e2e/tests/gpus/test_{nvml,cdi}.py
+pytest -rs "${TESTS[@]}"

@@ -4,4 +4,4 @@
 need_apt iproute2 nftables python3 libfaketime
 need_venv containers pytest boto3
 tools_ready
-pytest --durations=0 chaos/e2e/tests/billing/test_outages.py
+pytest --durations=0 "${TESTS[@]}"

@@ -11,9 +11,10 @@ oracles() { pytest -rs --durations=3 "$@" || [[ $? == 5 && -n ${PYTEST_ADDOPTS-}
 
 # Data and Status mostly wait, so they run side by side.
 failed=0
-oracles chaos/e2e/tests/promises/test_promises_status.py &
+waiting=(chaos/e2e/tests/promises/test_promises_{status,data}.py)
+oracles "${waiting[0]}" &
 status=$!
-oracles chaos/e2e/tests/promises/test_promises_data.py || failed=1
+oracles "${waiting[1]}" || failed=1
 wait "$status" || failed=1
-oracles chaos/e2e/tests/promises/test_promises{,_hosts,_money}.py || failed=1
+oracles "${TESTS[@]}" "${waiting[@]/#/--deselect=}" || failed=1
 [[ $failed == 0 ]]

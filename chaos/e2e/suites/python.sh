@@ -10,4 +10,4 @@ trap 'rm -r "$built"' EXIT
 pip=(pip --quiet --disable-pip-version-check)
 "${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$built" node/client/python/
 "${pip[@]}" install --no-deps --no-index --root-user-action=ignore --target "$built/site" "$built"/holdfast-*.whl
-PYTHONPATH=$built/site pytest --rootdir=. -rs --durations=5 node/client/python/tests chaos/e2e/tests/python/test_{,workspaces_}python.py chaos/e2e/tests/python/test_upload.py
+PYTHONPATH=$built/site pytest --rootdir=. -rs --durations=5 node/client/python/tests "${TESTS[@]}"

@@ -4,4 +4,5 @@
 need_apt iproute2 nftables runc slirp4netns skopeo umoci
 need_venv pytorch pytest torch==2.16.0 transformers==5.27.1 accelerate==1.16.0 lightning==2.6.6 \
     deepspeed==0.20.4 jax==0.10.2 orbax-checkpoint==0.12.13 megatron-core==0.16.1
-HF_HOME=$CACHE/huggingface pytest chaos/e2e/tests/training/test_{pytorch,training_failover,training_interruption,saves,all_reduce}.py
+tools_ready
+HF_HOME=$CACHE/huggingface pytest "${TESTS[@]}"

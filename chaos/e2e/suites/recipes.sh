@@ -6,4 +6,5 @@ need_conda weed seaweedfs
 need_venv recipes pytest==9.2.0 torch==2.16.0 'transformers[serving]==5.27.1' accelerate==1.16.0 peft==0.22.0 openai==3.76.1 boto3
 export HF_HOME=$CACHE/huggingface
 hf download --quiet HuggingFaceTB/SmolLM2-135M-Instruct {config,generation_config,tokenizer,tokenizer_config}.json model.safetensors
-pytest -rs --durations=5 chaos/e2e/tests/training/test_{science,finetune}.py
+tools_ready
+pytest -rs --durations=5 "${TESTS[@]}"

@@ -3,4 +3,4 @@
 
 need_venv failover pytest
 tools_ready
-pytest -rs chaos/e2e/tests/data/test_{replicas,disk_pressure}.py
+pytest -rs "${TESTS[@]}"

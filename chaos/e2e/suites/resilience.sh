@@ -10,4 +10,4 @@ need_release
 need_apt openssl
 need_venv containers pytest boto3
 tools_ready
-pytest -rs --durations=3 chaos/e2e/tests/resilience/test_resilience_*.py
+pytest -rs --durations=3 "${TESTS[@]}"

@@ -4,4 +4,4 @@
 need_apt runc slirp4netns xfsprogs
 need_venv failover pytest
 tools_ready
-pytest -rs chaos/e2e/tests/data/test_restores.py
+pytest -rs "${TESTS[@]}"

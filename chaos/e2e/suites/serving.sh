@@ -4,17 +4,15 @@
 
 need_apt runc slirp4netns
 packages=(pytest==9.2.0 openai==3.76.1 httpx2==2.18.2 websockets==17.4 gguf==0.19.0 huggingface_hub==2.8.0)
-tests=(chaos/e2e/tests/serving/test_serving.py)
-if [[ ${HOLDFAST_QUICK-} == 1 ]]; then
+if [[ -n ${HOLDFAST_QUICK-} ]]; then
     need_venv serving "${packages[@]}"
 else
     need_apt curl iproute2 nftables skopeo umoci busybox-static chromium liblua5.3-0 libopentracing-c-wrapper0
     # Installing these would start their services.
     need_programs haproxy nginx nginx-common
     need_venv serving-all "${packages[@]}" playwright==1.66.1 anthropic==2.25.0 h2==4.4.1 fastapi==0.170.1 uvicorn==0.58.0 gradio==6.34.0
-    tests+=(chaos/e2e/tests/serving/test_services_*.py)
 fi
 # shellcheck source=chaos/e2e/lib/llama.sh
 source chaos/e2e/lib/llama.sh
 tools_ready
-pytest -rs --durations=5 "${tests[@]}"
+pytest -rs --durations=5 "${TESTS[@]}"

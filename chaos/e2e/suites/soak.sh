@@ -5,4 +5,4 @@
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static python3
 need_venv containers pytest boto3
 tools_ready
-pytest -s chaos/e2e/tests/promises/test_soak.py
+pytest -s "${TESTS[@]}"

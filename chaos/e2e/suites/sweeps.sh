@@ -4,6 +4,4 @@
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static
 need_venv sweeps pytest==9.2.0
 tools_ready
-tests=(chaos/e2e/tests/sweeps/test_sweeps*.py)
-[[ -z ${HOLDFAST_QUICK-} ]] || tests=(chaos/e2e/tests/sweeps/test_sweeps.py)
-pytest -rs --durations=5 "${tests[@]}"
+pytest -rs --durations=5 "${TESTS[@]}"

@@ -4,4 +4,4 @@
 need_apt iproute2 jq python3
 need_venv failover pytest
 tools_ready
-pytest -rs --durations=5 chaos/e2e/tests/clients/test_tutorials.py
+pytest -rs --durations=5 "${TESTS[@]}"

@@ -8,4 +8,5 @@ for commit in "${releases[@]}"; do
 done
 need_apt libfaketime
 need_venv upgrade pytest
-pytest --durations=0 chaos/e2e/tests/compat/test_upgrade.py
+tools_ready
+pytest --durations=0 "${TESTS[@]}"

@@ -16,5 +16,4 @@ if [[ ! -d $WHEELS ]]; then
     mv "$WHEELS.partial" "$WHEELS"
 fi
 tools_ready
-# The python suite has the client's tests.
-pytest -rs --durations=5 chaos/e2e/tests/workspaces/test_workspaces{,_api,_console,_data,_faults,_files,_links,_members,_mirrors,_money,_names,_no_gpu,_snapshots,_ssh}.py
+pytest -rs --durations=5 "${TESTS[@]}"

@@ -1,0 +1,39 @@
+# shellcheck shell=bash
+# When each suite runs, and its test files below chaos/e2e/tests. Read through lib/schedule.sh.
+# A suite may have a line of each kind. It then runs the files of both, or with HOLDFAST_QUICK those of its `ci` line.
+
+ci promises promises/test_promises*.py
+ci containers containers/test_{run,sandbox,images,docker,storage,confinement,buckets,backups,volumes}.py
+ci console console/test_*.py
+ci failover data/test_failover.py
+ci serving serving/test_serving.py
+ci python python/test_{python,workspaces_python,upload}.py
+ci billing billing/test_billing_*.py
+ci clients clients/test_{cloudevents,limits,prometheus,alerts}.py
+ci nvml gpus/test_{nvml,cdi}.py
+ci sweeps sweeps/test_sweeps.py
+
+nightly upgrade compat/test_upgrade.py
+nightly api compat/test_{compat,api}.py
+nightly tutorials clients/test_tutorials.py
+nightly clients clients/test_openapi.py # Generating its requests takes five minutes of CPU.
+nightly promises                        # All seeds.
+nightly console                         # The tests that CI deselects.
+nightly serving serving/test_services_*.py
+nightly sweeps sweeps/test_sweeps_*.py
+nightly customers customers/test_*.py
+nightly outages billing/test_outages.py
+nightly clock billing/test_clock.py
+nightly isolation isolation/test_{networks,egress,debian,hosts}.py
+nightly replicas data/test_{replicas,disk_pressure}.py
+nightly restores data/test_restores.py
+nightly buckets data/test_{bucket_providers,copies}.py
+nightly downloads data/test_downloads.py
+nightly gpus gpus/test_gpu_*.py
+nightly fleet gpus/test_fleet.py
+nightly workspaces workspaces/test_workspaces{,_*}.py
+nightly resilience resilience/test_*.py
+nightly pytorch training/test_{pytorch,training_*,saves,all_reduce}.py
+nightly recipes training/test_{science,finetune}.py
+nightly soak promises/test_soak.py
+nightly vm
