@@ -9,7 +9,7 @@ use holdfast_chaos::mutant::Mutant;
 use holdfast_chaos::report::{Report, Verdict};
 use holdfast_chaos::world::{self, Options};
 
-/// Seeds that run unless `HOLDFAST_SEEDS` is set. CI runs 200.
+/// Seeds that run unless `HOLDFAST_SEEDS` is set. CI runs 50, and the nightly run 200.
 const SEEDS_DEFAULT: u64 = 20;
 
 fn seeds() -> u64 {

@@ -1,7 +1,7 @@
 //! Data directories and backups written by a released binary must give the state hash and API responses that it gave.
 //!
-//! `chaos/e2e/write_fixtures.py` writes the archives. A failure here means that an upgrade would change stored data or
-//! halt a replica: fix the code, not the archive.
+//! `chaos/e2e/compat/write_fixtures.py` writes the archives. A failure here means that an upgrade would change stored
+//! data or halt a replica: fix the code, not the archive.
 //!
 //! The archives of commit 5746a61 hold only replicated data. Later ones hold a whole [`data_directory`].
 

@@ -1,4 +1,4 @@
-//! Scheduled backups to a directory. `chaos/e2e/test_backups.py` covers buckets.
+//! Scheduled backups to a directory. `chaos/e2e/tests/containers/test_backups.py` covers buckets.
 
 use std::fs;
 use std::path::PathBuf;
