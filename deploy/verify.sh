@@ -37,7 +37,9 @@ step ruff format --check
 step ruff check
 step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py' ':!node/client/python' ':!deploy/recipes'
 step mypy --strict deploy/recipes
-step mypy --strict --python-version 3.10 node/client/python/src
+for platform in linux win32 darwin; do
+    step mypy --strict --python-version 3.10 --platform "$platform" node/client/python/src
+done
 step cargo fmt --all -- --check
 step cargo clippy --workspace --all-targets --locked -- -D warnings
 if [[ ${1-} == --tests-ran ]]; then

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
-from . import _download
+from . import _download, _platform
 from ._errors import NotFoundError, RejectedError, TransferError, UnavailableError
 from ._models import Task
 from ._transport import Params, Transport
@@ -37,7 +37,7 @@ def _summarize(reasons: dict[int, str]) -> str:
 
 def download(transport: Transport, array: str, params: Params, path: str, to: str | os.PathLike[str]) -> Path:
     """Copies each task's file, or its directory's contents, into `to/INDEX`, and then reports missing ones."""
-    root, copied, unreachable = Path(to).expanduser().resolve(), 0, 0
+    root, copied, unreachable = _platform.resolve(to), 0, 0
     unfinished: dict[int, str] = {}
     failures: dict[int, str] = {}
     for current in tasks(transport, array):
@@ -63,4 +63,4 @@ def download(transport: Transport, array: str, params: Params, path: str, to: st
         warnings.warn(f"{path!r} is missing or may be incomplete for {_summarize(unfinished)}", stacklevel=3)
     if failures or not copied:
         raise TransferError(f"copied {path!r} of {copied} task(s), but not of {_summarize(failures or unfinished)}")
-    return root
+    return _platform.plain(root)

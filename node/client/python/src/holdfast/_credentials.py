@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from . import _platform
 from ._errors import ConfigError
 from ._trust import ClusterCa, fetch_ca
 
@@ -66,8 +67,7 @@ def _read(path: Path) -> str:
 
 def _context_file(context: str | None) -> Path | None:
     """Returns the file of the named or current context; `None` if that is the default and it has none."""
-    config = os.environ.get("XDG_CONFIG_HOME")
-    directory = Path(os.environ.get("HOLDFAST_CONFIG") or Path(config or Path.home() / ".config", "holdfast"))
+    directory = _platform.config_directory()
     name = context or os.environ.get("HOLDFAST_CONTEXT")
     if not name and (directory / "context").exists():
         name = _read(directory / "context").strip()

@@ -1,14 +1,10 @@
-"""Downloads and unpacks a workload's tar archive, which is untrusted.
-
-Members are staged under numbers, so their names reach the file system only after the whole archive has been checked.
-"""
+"""Downloads and unpacks a workload's tar archive, which is untrusted."""
 
 import io
 import json
 import os
 import shutil
 import tarfile
-import tempfile
 import warnings
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -18,7 +14,9 @@ from typing import Any
 
 import httpx
 
+from . import _platform
 from ._errors import TransferError, UnavailableError
+from ._staging import Staging
 from ._transport import Params, Transport
 
 # Seconds. The serving node may be waiting for a lost peer to time out.
@@ -26,6 +24,8 @@ READ_TIMEOUT = 120.0
 ATTEMPTS = 3
 # An archive merged from several ranks is followed by a JSON report, the trailer. This exceeds the longest one.
 TRAILER_BYTES_MAX = 32 << 20
+# The most paths that one message lists.
+SHOWN_MAX = 10
 
 
 class _Reader(io.RawIOBase):
@@ -51,7 +51,8 @@ def _parts(path: str) -> list[str]:
 
 def _are_names(parts: list[str]) -> bool:
     """Whether each part is a plain name on this system, with no drive or separator."""
-    return all(part != ".." and "\0" not in part and PurePath(part).name == part for part in parts)
+    names = map(_platform.local_name, parts)
+    return all(name != ".." and "\0" not in name and PurePath(name).name == name for name in names)
 
 
 def _stays_inside(link: str, depth: int) -> bool:
@@ -61,14 +62,7 @@ def _stays_inside(link: str, depth: int) -> bool:
     return not link.startswith("/") and _are_names(names) and len(parts) - len(names) <= depth
 
 
-def _stage(archive: tarfile.TarFile, member: tarfile.TarInfo, staged: Path, depth: int) -> bool:
-    """Writes a file or symlink to `staged`. Returns whether it did."""
-    if member.issym():
-        if _stays_inside(member.linkname, depth):
-            with suppress(OSError):
-                staged.symlink_to(member.linkname)
-                return True
-        return False
+def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, staged: Path) -> None:
     if not member.isreg() or not (content := archive.extractfile(member)):
         raise TransferError(f"{member.name!r} is not a file, directory or symlink")
     staged.touch(mode=member.mode & 0o777 | 0o600)
@@ -76,23 +70,6 @@ def _stage(archive: tarfile.TarFile, member: tarfile.TarInfo, staged: Path, dept
         shutil.copyfileobj(content, file)
     with suppress(OverflowError, OSError):
         os.utime(staged, (member.mtime, member.mtime))
-    return True
-
-
-def _commit(root: Path, directories: set[Path], files: dict[Path, Path]) -> None:
-    """Moves the staged files into place, after checking that no target path conflicts or crosses a symlink."""
-    for path in [*directories, *files]:
-        directories.update(parent for parent in path.parents if parent.is_relative_to(root))
-    for path in directories:
-        if path in files or path.resolve() != path or (path.exists() and not path.is_dir()):
-            raise TransferError(f"cannot create the directory {path}: a file or symlink is in its place")
-    for path in files:
-        if path.is_dir() and not path.is_symlink():
-            raise TransferError(f"cannot write {path}: a directory is in its place")
-    for path in sorted(directories):
-        path.mkdir(exist_ok=True)
-    for path, staged in files.items():
-        staged.replace(path)
 
 
 def _keep_trailer(chunks: Iterator[bytes], trailer: bytearray) -> Iterator[bytes]:
@@ -120,7 +97,7 @@ def _check_ranks(trailer: bytearray) -> list[str]:
 
 
 def top_name(path: str) -> str:
-    """Returns the local name of a remote path; empty for the working directory, whose contents are copied."""
+    """Returns the last name of a remote path; empty for the working directory, whose contents are copied."""
     names = _parts(path)[-1:]
     if not _are_names(names):
         raise ValueError(f"invalid path {path!r}; it must end in a name that is valid on this system")
@@ -132,24 +109,24 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str, contents: bool = False
 
     With `contents`, a top-level directory is `root` itself.
     """
-    directories: set[Path] = set()
-    files: dict[Path, Path] = {}
     skipped, trailer = [], bytearray()
     chunks = _keep_trailer(chunks, trailer)
-    with tempfile.TemporaryDirectory(prefix=".holdfast-partial-", dir=root) as staging:
+    with closing(Staging(root)) as staging:
         try:
             with tarfile.open(fileobj=_Reader(chunks), mode="r|", bufsize=1 << 16) as archive:
-                for number, member in enumerate(archive):
+                for member in archive:
                     names = _parts(member.name)
                     if member.name.startswith("/") or not _are_names(names):
                         raise TransferError(f"the archive has the unsafe path {member.name!r}")
                     if contents and (member.isdir() or names[1:]):
                         top = ""
-                    parts, staged = [*_parts(top), *names[1:]], Path(staging, str(number))
+                    parts = (*_parts(top), *names[1:])
                     if member.isdir():
-                        directories.add(root.joinpath(*parts))
-                    elif _stage(archive, member, staged, len(parts) - 1):
-                        files[root.joinpath(*parts)] = staged
+                        staging.add_directory(parts)
+                    elif not member.issym():
+                        _write(archive, member, staging.add_file(parts))
+                    elif _stays_inside(member.linkname, len(parts) - 1):
+                        staging.add_link(parts, member.linkname)
                     else:
                         skipped.append("/".join(parts))
         except tarfile.TarError as error:
@@ -158,24 +135,28 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str, contents: bool = False
         for _ in chunks:
             pass
         messages = _check_ranks(trailer)
-        _commit(root, directories, files)
+        staging.commit()
+    skipped += staging.skipped
     for message in messages:
         warnings.warn(message, stacklevel=4)
     if skipped:
         reason = "that lead outside the target or cannot be created"
         warnings.warn(f"skipped {len(skipped)} symlink(s) {reason}, such as {skipped[0]!r}", stacklevel=4)
+    if lacking := [f"{'/'.join(parts)!r} ({reason})" for parts, reason in staging.lacking.items()]:
+        shown = ", ".join(lacking[:SHOWN_MAX] + ["..."] * (len(lacking) > SHOWN_MAX))
+        raise TransferError(f"the copy in {_platform.plain(root)} lacks {len(lacking)} path(s): {shown}")
 
 
 def fetch(
     transport: Transport, url: str, params: Params, path: str, to: str | os.PathLike[str], contents: bool = False
 ) -> Path:
     """Copies `path` into the directory `to`, and returns its local path."""
-    root, top, params = Path(to).expanduser().resolve(), top_name(path), {"path": path, **params}
+    root, top, params = _platform.resolve(to), top_name(path), {"path": path, **params}
     for _ in range(ATTEMPTS):
         response = transport.send("GET", url, params, media_type="application/x-tar", timeout=READ_TIMEOUT, stream=True)
         with suppress(httpx.RequestError), closing(response):
             root.mkdir(parents=True, exist_ok=True)
             unpack(response.iter_bytes(), root, top, contents)
-            return root if contents else root / top
+            return _platform.plain(root if contents else root / _platform.local_name(top))
         transport.demote(response)
     raise UnavailableError(f"the download was cut short {ATTEMPTS} times; no file was changed")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from wcmatch import glob
 
-from . import _git
+from . import _git, _platform
 
 FLAGS = glob.GLOBSTAR | glob.DOTGLOB | glob.FORCEUNIX
 IGNORE_FILE = ".holdfastignore"
@@ -79,8 +79,8 @@ def _enter_repository(scope: Scope, top: Path) -> Scope:
 
 
 class Walk:
-    def __init__(self, root: Path, warnings: list[str]) -> None:
-        self.root, self.warnings = root, warnings
+    def __init__(self, root: Path, warnings: list[str], converted: set[Path]) -> None:
+        self.root, self.warnings, self.converted = root, warnings, converted
         # Tracked paths, and the directories above them.
         self.tracked: set[Path] = set()
         self.submodules: set[Path] = set()
@@ -102,7 +102,8 @@ class Walk:
             path /= name
             is_ignored |= bool(_excludes(git, path, True))
         if is_ignored:
-            self.warnings.append(f"the repository at {top} ignores this directory, which is uploaded nevertheless")
+            shown = _platform.plain(top)
+            self.warnings.append(f"the repository at {shown} ignores this directory, which is uploaded nevertheless")
             # An unrelated repository, such as one for dotfiles that ignores `*`, must not empty the project.
             # No pattern spells out a name of NUL bytes, so only catch-all rules match it.
             if scope.has_index and root not in self.tracked:
@@ -113,8 +114,11 @@ class Walk:
         """Records what the repository at `top` tracks, and returns whether Git could read it."""
         try:
             index = [entry for entry in _git.index(top) if entry.path.is_relative_to(self.root)]
+            if _platform.WINDOWS:
+                self.converted.update(_git.converted(top, self.root))
         except _git.GitError as cause:
-            self.warnings.append(f"committed files in {top} that match an ignore pattern are not uploaded: {cause}")
+            shown = _platform.plain(top)
+            self.warnings.append(f"committed files in {shown} that match an ignore pattern are not uploaded: {cause}")
             return False
         for entry in index:
             path = entry.path
@@ -136,12 +140,12 @@ class Walk:
             scope = _enter_repository(scope, directory)
         git = scope.git + _rules(directory, ".gitignore", scope.ignores_case)
         overrides = scope.overrides + _rules(directory, IGNORE_FILE)
-        children = sorted(directory.iterdir())
+        children = sorted(directory.iterdir(), key=lambda path: _platform.remote_name(path.name))
         if not children and directory in self.submodules:
             name = directory.relative_to(self.root)
             self.warnings.append(f"submodule {name} is empty; run `git submodule update --init --recursive`")
         for path in children:
-            is_directory = not path.is_symlink() and path.is_dir()
+            is_directory = not path.is_symlink() and path.is_dir() and not _platform.is_link(path.lstat())
             excluded = _excludes(overrides, path, is_directory)
             is_ignored = scope.is_ignored or (excluded is None and bool(_excludes(git, path, is_directory)))
             if is_ignored and excluded is None and path in self.hidden:
@@ -152,9 +156,12 @@ class Walk:
                     yield from self.visit(path, replace(scope, git=git, overrides=overrides, is_ignored=is_ignored))
 
 
-def walk(root: Path, warnings: list[str] | None = None) -> Iterator[Path]:
-    """Yields the included paths below the absolute `root`, parents first, and adds warnings to `notes`."""
-    state = Walk(root, [] if warnings is None else warnings)
+def walk(root: Path, warnings: list[str] | None = None, converted: set[Path] | None = None) -> Iterator[Path]:
+    """Yields the included paths below the absolute `root`, parents first.
+
+    It adds to `warnings`, and on Windows to `converted` the files that Git checked out with CRLF line ends.
+    """
+    state = Walk(root, [] if warnings is None else warnings, set() if converted is None else converted)
     yield from state.visit(root, state.root_scope())
     if state.withheld:
         name = state.withheld[0].relative_to(root)

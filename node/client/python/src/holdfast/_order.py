@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import groupby, islice, pairwise
 from typing import Any, TypedDict
 
-from . import _units
+from . import _platform, _units
 from ._lookup import LeaseRef
 from ._units import Amount, Duration
 
@@ -70,7 +70,7 @@ class Options(StartOptions, total=False):
 
 def strings(value: str | Sequence[str]) -> list[str]:
     """A lone string is one item, not a sequence of letters."""
-    return [os.fspath(item) for item in ([value] if isinstance(value, str) else value)]
+    return [_platform.remote_path(item) for item in ([value] if isinstance(value, str) else value)]
 
 
 def items(value: Any) -> Iterable[Any]:
@@ -197,7 +197,8 @@ OPTION_FIELDS: dict[str, tuple[str, Callable[[Any], object]]] = {
 
 
 def _argv(command: Command) -> list[str]:
-    return [os.fspath(word) for word in (["sh", "-c", command] if command and isinstance(command, str) else command)]
+    words = ["sh", "-c", command] if command and isinstance(command, str) else command
+    return list(map(_platform.remote_path, words))
 
 
 def _apply(request: dict[str, Any], options: Mapping[str, object], known: Collection[str]) -> None:

@@ -2,6 +2,7 @@
 
 import io
 import json
+import stat
 import tarfile
 import time
 import warnings
@@ -13,6 +14,7 @@ import httpcore
 from wsproto.connection import CLIENT, Connection
 from wsproto.events import BytesMessage, CloseConnection, TextMessage
 
+from . import _platform
 from ._errors import TransferError
 from ._transport import TIMEOUT, Params, Transport
 
@@ -59,26 +61,40 @@ class _Socket(io.RawIOBase):
                     self.is_done = True
 
 
-def _pack(source: Path, top: str, socket: _Socket) -> None:
-    def normalize(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        if member.isdev():
-            warnings.warn(f"skipped {member.name!r}, which is not a file, directory or symlink", stacklevel=1)
-            return None
-        if member.islnk():
-            member.type, member.linkname = tarfile.REGTYPE, ""
-            member.size = (source / Path(member.name).relative_to(top)).stat().st_size
-        member.mtime = max(int(member.mtime), 0)
-        return member
+def _add(archive: tarfile.TarFile, path: Path, name: str) -> None:
+    """Unlike `TarFile.add`, this follows no junction, takes `name` as it is, and stores hard links as files."""
+    status = path.lstat()
+    if stat.S_ISSOCK(status.st_mode):
+        return
+    member = archive.gettarinfo(path)
+    member.name, member.mode, member.mtime = name, _platform.mode(path, status), max(int(member.mtime), 0)
+    if _platform.is_link(status):
+        member.type = tarfile.SYMTYPE
+        if _platform.WINDOWS:
+            member.linkname = _platform.remote_path(path.readlink())
+        archive.addfile(member)
+    elif member.isdir():
+        archive.addfile(member)
+        for child in sorted(path.iterdir()):
+            _add(archive, child, f"{name}/{_platform.remote_name(child.name)}")
+    elif member.isdev():
+        warnings.warn(f"skipped {name!r}, which is not a file, directory or symlink", stacklevel=1)
+    else:
+        member.type, member.linkname, member.size = tarfile.REGTYPE, "", status.st_size
+        with path.open("rb") as file:
+            archive.addfile(member, file)
 
-    with tarfile.open(fileobj=socket, mode="w|", bufsize=MESSAGE_BYTES, format=tarfile.GNU_FORMAT) as archive:
-        archive.add(source, top, filter=normalize)
+
+def _pack(source: Path, top: str, output: io.RawIOBase) -> None:
+    with tarfile.open(fileobj=output, mode="w|", bufsize=MESSAGE_BYTES, format=tarfile.GNU_FORMAT) as archive:
+        _add(archive, source, top)
 
 
 def put(transport: Transport, url: str, params: Params, local: str, to: str, *, commit: bool) -> None:
     """Copies `local` into the directory `to`. An import changes nothing until its `commit`."""
     source = Path(local).expanduser()
     is_contents = local.replace("\\", "/").rstrip("/").rpartition("/")[2] in ("", ".", "..")
-    source, top = source.resolve(strict=True), "." if is_contents else source.name
+    source, top = _platform.resolve(source, strict=True), "." if is_contents else _platform.remote_name(source.name)
     with closing(transport.send("GET", url, params, timeout=TIMEOUT, stream=True, websocket=True)) as response:
         socket = _Socket(response.extensions["network_stream"])
         try:

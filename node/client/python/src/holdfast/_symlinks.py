@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from . import _platform
+
 # Linux follows this many symlinks in one path.
 HOPS_MAX = 40
 WORKSPACE = PurePosixPath("/workspace")
@@ -37,16 +39,18 @@ def unresolved(root: Path, entries: list[dict[str, Any]], job: dict[str, Any]) -
         item["target"] for item in job.get("volumes") or []
     ]
     for link, target in tree.items():
-        path = _missing(tree, link) if target else None
+        if not target:
+            continue
+        path = PurePosixPath(target) if (has_drive := _platform.has_drive(target)) else _missing(tree, link)
         if path is None or any((WORKSPACE / path).is_relative_to(WORKSPACE / mount) for mount in provided):
             continue
         if path == link:
             problem = "is a loop"
-        elif path.is_relative_to(root.as_posix()):
+        elif path.is_relative_to(_platform.remote_path(root)):
             problem = "uses an absolute path on this machine; make it relative"
-        elif path.is_absolute() or path.parts[0] == "..":
+        elif has_drive or path.is_absolute() or path.parts[0] == "..":
             problem = "leads outside the project, so its target is not uploaded; copy it in, or use an input or volume"
-        elif (root / link).exists():
+        elif _platform.local_path(root, link.parts).exists():
             problem = "leads to an ignored path; include that with `!` in .holdfastignore"
         else:
             problem = "leads to a path that does not exist"

@@ -1,5 +1,6 @@
 """Uploads a directory: lists its chunks by BLAKE3 digest, and sends those that the node lacks."""
 
+import io
 import json
 import os
 import stat
@@ -13,6 +14,7 @@ from typing import Any
 
 from blake3 import blake3
 
+from . import _platform
 from ._errors import TransferError
 from ._ignore import walk
 from ._symlinks import unresolved
@@ -30,8 +32,8 @@ RELIST_INTERVAL = 300.0
 # Seconds. A little more than a node allows a request by default.
 TIMEOUT = 35.0
 
-# The file and offset of each digest.
-ChunkLocations = dict[str, tuple[Path, int]]
+# The file and offset of each digest, and whether the file's CRLF becomes LF.
+ChunkLocations = dict[str, tuple[Path, int, bool]]
 
 
 def _heaviest(weights: dict[Path, int], root: Path, unit: Callable[[int], str]) -> str:
@@ -51,62 +53,73 @@ def _heaviest(weights: dict[Path, int], root: Path, unit: Callable[[int], str]) 
     return ", ".join(f"{unit(totals[parts])} in {'/'.join(parts)}/" for parts in narrowed)
 
 
-def _check_limits(root: Path, found: dict[Path, os.stat_result]) -> None:
-    sizes = {path: status.st_size for path, status in found.items() if stat.S_ISREG(status.st_mode)}
+def _check_limits(root: Path, found: list[tuple[Path, os.stat_result]]) -> None:
+    sizes = {path: status.st_size for path, status in found if stat.S_ISREG(status.st_mode)}
     if len(found) > FILES_MAX:
         bound = "" if len(found) < SCANNED_MAX else "at least "
-        cause = _heaviest(dict.fromkeys(found, 1), root, lambda count: f"{bound}{count}")
+        cause = _heaviest({path: 1 for path, _ in found}, root, lambda count: f"{bound}{count}")
     elif sum(sizes.values()) > BYTES_MAX:
         cause = _heaviest(sizes, root, lambda size: f"{size / (1 << 30):.1f} GiB")
-        cause += f"; largest file: {max(sizes, key=sizes.__getitem__)}"
+        cause += f"; largest file: {_platform.plain(max(sizes, key=sizes.__getitem__))}"
     else:
         return
     limits = f"{FILES_MAX} files or {BYTES_MAX >> 30} GiB"
-    raise TransferError(f"{root} has more than {limits} ({cause}); exclude some in .holdfastignore")
+    raise TransferError(f"{_platform.plain(root)} has more than {limits} ({cause}); exclude some in .holdfastignore")
 
 
 def _scan(root: Path, job: dict[str, Any], messages: list[str]) -> tuple[list[dict[str, Any]], ChunkLocations]:
-    if root == root.parent or root == Path.home().resolve():
-        raise TransferError(f"not uploading {root}, which may hold your keys; pass a project directory")
-    found = {path: path.lstat() for path in islice(walk(root, messages), SCANNED_MAX)}
+    if root == root.parent or root in map(_platform.resolve, [Path.home(), _platform.home()]):
+        raise TransferError(
+            f"not uploading {_platform.plain(root)}, which may hold your keys; pass a project directory"
+        )
+    converted: set[Path] = set()
+    # Not a dictionary: Windows paths that differ in case are equal, even where the file system keeps them apart.
+    found = [(path, path.lstat()) for path in islice(walk(root, messages, converted), SCANNED_MAX)]
     _check_limits(root, found)
     if not found and any(path.name != ".git" for path in root.iterdir()):
         messages.append("every file in this directory is ignored, so nothing is uploaded")
     entries = []
     locations: ChunkLocations = {}
-    for path, status in found.items():
-        name = path.relative_to(root).as_posix()
+    for path, status in found:
+        name = _platform.remote_path(path.relative_to(root))
         if name.encode(errors="replace").decode() != name:
             raise TransferError(f"the name {name!r} is not UTF-8; rename it, or list it in .holdfastignore")
-        entry = {"path": name, "mode": status.st_mode & 0o777, "modified_s": max(int(status.st_mtime), 0)}
-        if stat.S_ISDIR(status.st_mode):
+        entry = {"path": name, "mode": _platform.mode(path, status) & 0o777, "modified_s": max(int(status.st_mtime), 0)}
+        if _platform.is_link(status):
+            entries.append(entry | {"link": _platform.remote_path(path.readlink())})
+        elif stat.S_ISDIR(status.st_mode):
             entries.append(entry | {"path": f"{name}/"})
-        elif stat.S_ISLNK(status.st_mode):
-            entries.append(entry | {"link": path.readlink().as_posix()})
         elif stat.S_ISREG(status.st_mode):
-            entries.append(entry | {"chunks": _hash(path, status.st_size, locations)})
+            as_lf = path in converted or _platform.is_crlf_script(path, status.st_size)
+            entries.append(entry | {"chunks": _hash(path, status.st_size, as_lf, locations)})
     messages.extend(unresolved(root, entries, job))
     return entries, locations
 
 
-def _hash(path: Path, size: int, locations: ChunkLocations) -> list[dict[str, Any]]:
+def _read(file: io.BufferedReader, size: int, as_lf: bool) -> bytes:
+    return _platform.read_as_lf(file, size) if as_lf else file.read(size)
+
+
+def _hash(path: Path, size: int, as_lf: bool, locations: ChunkLocations) -> list[dict[str, Any]]:
     chunks = []
     with path.open("rb") as file:
-        for offset in range(0, size, CHUNK_BYTES):
-            if data := file.read(CHUNK_BYTES):
+        for _ in range(0, size, CHUNK_BYTES):
+            offset = file.tell()
+            if data := _read(file, CHUNK_BYTES, as_lf):
                 digest = blake3(data).hexdigest()
-                locations[digest] = (path, offset)
+                locations[digest] = (path, offset, as_lf)
                 chunks.append({"digest": digest, "bytes": len(data)})
     return chunks
 
 
 def _reread(chunk: dict[str, Any], locations: ChunkLocations) -> bytes:
-    path, offset = locations[chunk["digest"]]
+    path, offset, as_lf = locations[chunk["digest"]]
     with path.open("rb") as file:
         file.seek(offset)
-        data = file.read(chunk["bytes"])
+        data = _read(file, chunk["bytes"], as_lf)
     if blake3(data).hexdigest() != chunk["digest"]:
-        raise TransferError(f"{path} changed during the upload; try again, or list it in .holdfastignore")
+        shown = _platform.plain(path)
+        raise TransferError(f"{shown} changed during the upload; try again, or list it in .holdfastignore")
     return data
 
 
@@ -128,7 +141,7 @@ def upload(
 ) -> Any:
     """Returns the `job.upload` of a request once it is replicated, or `None` for an empty directory."""
     messages: list[str] = []
-    entries, locations = _scan(Path(directory).expanduser().resolve(), job or {}, messages)
+    entries, locations = _scan(_platform.resolve(directory), job or {}, messages)
     if len(messages) > WARNINGS_MAX:
         messages[WARNINGS_MAX:] = [f"and {len(messages) - WARNINGS_MAX} more; `holdfast run --dry-run` lists them"]
     for message in messages:
