@@ -15,14 +15,14 @@ export HOLDFAST_REQUIRE_CONSOLE=1 CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_CODEGEN
 program=$CARGO_TARGET_DIR/$host/release/holdfast
 profiles=$CARGO_TARGET_DIR/profiles
 
-# With an explicit --target, build scripts are compiled without these flags.
-build() { CARGO_ENCODED_RUSTFLAGS=$1 cargo build --release --locked --target "$host" -p holdfast-node --bin holdfast --features rdma >&2; }
+# With an explicit --target, build scripts are compiled without the profiling flags.
+flags=(--release --locked -p holdfast-node --bin holdfast --features rdma)
 
 rm -rf "$profiles"
-build "-Cprofile-generate=$profiles"
+CARGO_ENCODED_RUSTFLAGS=-Cprofile-generate=$profiles cargo build --target "$host" "${flags[@]}" >&2
 for clients in 1000 64 1; do "$program" bench log --clients "$clients" >&2; done
 "$program" bench lease >&2
 "$program" bench events >&2
 "$merge" merge -o "$profiles/profile" "$profiles"/*.profraw
-build "-Cprofile-use=$profiles/profile"
+CARGO_ENCODED_RUSTFLAGS=-Cprofile-use=$profiles/profile deploy/cross.sh build "$host" "${flags[@]}" >&2
 echo "$program"

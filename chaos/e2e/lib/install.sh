@@ -57,6 +57,12 @@ need_conda() {
     export PATH=$PATH:$prefix/bin
 }
 
+# need_cargo PROGRAM VERSION: unless PROGRAM is on PATH, compiles the crate of that name into $CACHE and adds it to PATH.
+need_cargo() {
+    export PATH=$PATH:$CACHE/$1-$2/bin
+    command -v "$1" >/dev/null || cargo install --locked --debug --root "$CACHE/$1-$2" "$1@$2"
+}
+
 # need_programs PACKAGE...: unpacks Debian packages into $CACHE without installing them, and adds their programs to PATH.
 need_programs() {
     local package directory
