@@ -15,6 +15,7 @@ esac
 # shellcheck source=chaos/e2e/lib/install.sh
 source chaos/e2e/lib/install.sh
 need_apt shellcheck
+need_conda actionlint actionlint =1.7.12
 # mypy reads the types of the Python client's dependencies.
 need_venv lint ruff==0.17.8 mypy==2.5.0 httpx==0.29.0 httpx2==2.18.2 blake3==1.0.12 wcmatch==13.0.2 wsproto==1.3.2 tomli==2.5.0 playwright==1.66.1 gguf==0.19.0 aiosmtpd==1.4.6
 
@@ -33,6 +34,7 @@ step chaos/e2e/check_schedule.sh
 step tests_add_no_feature
 # versus_etcd.sh predates this check.
 step on_files 'shellcheck -x' '*.sh' .ci/run .cargo/unoptimised-tests deploy/debian ':!storage/benches/versus_etcd.sh'
+step actionlint .github/workflows/*.yml
 step ruff format --check
 step ruff check
 step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py' ':!node/client/python' ':!deploy/recipes'
