@@ -36,4 +36,5 @@ nightly resilience resilience/test_*.py
 nightly pytorch training/test_{pytorch,training_*,saves,all_reduce}.py
 nightly recipes training/test_{science,finetune}.py
 nightly soak promises/test_soak.py
+nightly release release/test_*.py
 nightly vm

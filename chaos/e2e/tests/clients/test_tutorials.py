@@ -4,7 +4,7 @@ import os
 import re
 import signal
 import subprocess
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -87,10 +87,11 @@ class Shell:
             print(f"--- {log.name}", *log.read_text().splitlines()[-20:], sep="\n")
 
 
-def follow(blocks):
+def follow(blocks, binary=None, services=None):
+    """`services` is a context manager that starts within the namespace, and yields variables for the shell."""
     if os.geteuid():
         pytest.skip("a network namespace needs root")
-    with lab(), Cluster() as cluster:
+    with lab(), services or nullcontext() as env, Cluster(binary, env) as cluster:
         # The tutorial starts these nodes. The cluster only kills their workloads after a failure.
         cluster.nodes = [Node(cluster, f"holdfast-tutorial/gpu{number}", {}) for number in (1, 2, 3)]
         shell = Shell(cluster)
@@ -106,11 +107,16 @@ def test_the_operator_tutorial():
     follow(blocks("operator"))
 
 
-def test_the_renter_tutorial():
+def renter_session():
     operator = blocks("operator")
     set_up = [block for block in operator if block.step <= 2]
     clean_up = [block for block in operator if block.step == operator[-1].step]
-    follow(set_up + blocks("renter") + clean_up)
+    return set_up + blocks("renter") + clean_up
+
+
+def test_the_renter_tutorial():
+    # With the node's binary as the client. The `release` suite also installs the wheel.
+    follow([block for block in renter_session() if "$RELEASE" not in block.commands])
 
 
 @pytest.mark.parametrize(
