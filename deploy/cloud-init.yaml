@@ -5,7 +5,7 @@ package_update: true
 runcmd:
   - |
     set -e
-    package=https://files.example/holdfast_0.1.0-1_amd64.deb
+    package=https://files.example/holdfast_0.4.0-1_amd64.deb
     address=HOST:7400
     export HOLDFAST_JOIN_TOKEN=hf1.TOKEN
     export HOME=/root
