@@ -1,8 +1,8 @@
-"""Writes the archives that node/src/boot/storage/tests/data_directory.rs opens. Needs libfaketime and npm.
+"""Writes the archives that node/src/boot/storage/tests/data_directory.rs opens. Needs root; see docs/testing.md.
 
-Each holds one node's data directory and, beside its files, a `backup`, the uploaded `project`, the CLI's `config`
-directory, and `expected.json` with the API responses at the backup's log index. All keys and tokens belong to a
-temporary cluster that is deleted at the end.
+Each holds one node's data directory and, beside its files, a `backup`, the uploaded `project` and `image.tar`, the
+`bucket` with the mirrors, the CLI's `config` directory, and `expected.json` with the API responses at the backup's log
+index. All keys and tokens belong to a temporary cluster that is deleted at the end.
 """
 
 import argparse
@@ -18,17 +18,23 @@ from typing import Any
 from urllib import request
 from urllib.parse import urlencode
 
+import s3_mock
 import scenario
 from cluster import Arg, Cluster, wait
 from identity_provider import IdentityProvider, Person
+from services import call
+from smtp import SmtpServer
+from stripe_mock import StripeMock
+from tenancy import await_sandboxes
 
 TENANT = "blue"
 COLLECTIONS = [
     *["state", "tariff", "pricing", "tokens", "queue", "reservations", "subscriptions", "webhooks", "tenants"],
     *["accounts", "invoices", "usage", "sla", "services", "health", "maintenance", "nodes", "leases"],
+    *["storefront", "payments", "mail"],
 ]
 # These describe the running daemon and are not stored.
-VOLATILE = {"leader", "term", "leader_heard_ms_ago", "served_by", "drills", "disk"}
+VOLATILE = {"leader", "term", "leader_heard_ms_ago", "served_by", "drills", "disk", "problem"}
 # The lock, sockets, and the space and inodes that a node sets aside for a full disk.
 NOT_ARCHIVED = ["lock", "*.sock", "reserve", "reserve-inodes"]
 SETTINGS = 'gateway.port = 0\nstorage.segment_mib = 8\nmaintenance.command = "true"\n'
@@ -108,6 +114,63 @@ def fill(cluster: Cluster, webhook_url: str) -> dict[str, Any]:
     return {"gang": gang, "logs": read_logs(cluster, gang), **keys}
 
 
+def write_image(cluster: Cluster) -> Path:
+    """Writes an OCI archive of two files. BusyBox would make the fixtures ten times larger, so it is mounted."""
+    root, layout, file = (cluster.root / name for name in ("image-root", "image-layout", "image.tar"))
+    root.mkdir()
+    for name in ("kept", "deleted"):
+        (root / name).write_text(name)
+    call("umoci", "init", "--layout", layout)
+    call("umoci", "new", "--image", f"{layout}:1")
+    call("umoci", "insert", "--image", f"{layout}:1", root, "/")
+    call("skopeo", "copy", "--quiet", f"oci:{layout}:1", f"oci-archive:{file}")
+    return file
+
+
+def write_volumes(cluster: Cluster, project: Path) -> None:
+    """Creates a volume, a saved image that outlives its workspace, and a stopped workspace on that image."""
+
+    def run_workspace(name: str, script: str, *flags: Arg) -> None:
+        mounts = ["--volume=data:/data:ro", f"--volume={cluster.root}/tools:/tools:ro"]
+        command = ["/tools/busybox", "sh", "-ec", script]
+        created = cluster.json(
+            "workspace", "create", name, "1xh100", "-y", "-d", *owner, *mounts, *flags, "--", *command
+        )
+        if cluster.reaches(created["last_lease"], "ended")["exit_code"] != 0:
+            raise RuntimeError(cluster.ok("logs", created["last_lease"]))
+
+    owner = ["--tenant", TENANT]
+    shutil.copy("/bin/busybox", cluster.root / "tools")
+    await_sandboxes(cluster)
+    scenario.create_volume(cluster, TENANT, project)
+    run_workspace("first", "rm /deleted; mkdir /opt; cp -a /data/project /opt", "--image", write_image(cluster))
+    cluster.ok("image", "create", "first", "trained", *owner)
+    cluster.ok("workspace", "delete", "first", "--yes", *owner)
+    run_workspace("dev", "cp -a /data/project /workspace", "--image=trained", "--mirror=s3://lab/dev")
+    scenario.await_mirror(cluster, TENANT, "workspace", "dev")
+
+
+def run_jobs(cluster: Cluster, project: Path) -> dict[str, str]:
+    """Runs an array with a failed task, a dependent job, and a job with a checkpoint mirror."""
+    owner = ["--tenant", TENANT]
+    array = cluster.lease("exit $HOLDFAST_ARRAY_INDEX", "--array=0-1", *owner)
+    cluster.reaches(cluster.lease("true", "--after-any", array, *owner), "ended")
+    script = f'cd "$HOLDFAST_CHECKPOINT_DIR"; cp -a {project}/result step_3; holdfast checkpoint commit step_3'
+    mirrored = cluster.lease(script, "--checkpoint-mirror=s3://lab/checkpoints", *owner)
+    cluster.reaches(mirrored, "ended")
+    return {"array": array, "mirrored": mirrored}
+
+
+def serve_customers(cluster: Cluster, stripe: StripeMock) -> dict[str, str]:
+    """Adds a member, a payment, and a message that the SMTP server defers."""
+    cluster.ok("storefront", "set", "--name", "Example GPUs", "--url", "https://gpu.example.com", "--email")
+    stripe.endpoint = cluster.nodes[0]
+    stripe.pay(cluster.json("top-up", 50, "--tenant", TENANT, "--no-open")["url"])
+    cluster.ok("email", "contact", TENANT, "accounts@example.com", "--language", "zh")
+    cluster.reaches(notifying := cluster.lease("true", "--notify", "--tenant", TENANT), "ended")
+    return {"notifying": notifying, "member_token": scenario.add_member(cluster, TENANT)}
+
+
 def config_directory(cluster: Cluster) -> Path:
     return cluster.root / ".config" / "holdfast"
 
@@ -116,15 +179,18 @@ def operator_token(cluster: Cluster) -> str:
     return str(tomllib.loads((config_directory(cluster) / "credentials.toml").read_text())["token"])
 
 
-def request_paths(month: str, gang: str, leases: list[str]) -> list[str]:
-    owner = f"tenant={TENANT}"
+def request_paths(month: str, known: dict[str, Any], leases: list[str]) -> list[str]:
+    owner, gang = f"tenant={TENANT}", known["gang"]
     paths = [*COLLECTIONS, "leases?ended=true", f"usage?month={month}", f"sla?month={month}", f"secrets?{owner}"]
     paths += [f"invoices/{month}?{owner}&explain=true", f"invoices/current?{owner}&explain=true"]
     paths += [f"tenants/{TENANT}/account", f"services/chat?{owner}", f"leases/{gang}", f"leases/{gang}/checkpoints"]
+    paths += [f"{path}?{owner}" for path in ("workspaces", "volumes", "saved-images", "members")]
+    paths += [f"workspaces/dev/snapshots?{owner}", f"volumes/data/snapshots?{owner}", f"tenants/{TENANT}/contact"]
+    paths += [f"leases/{known['array']}", f"leases/{known['array']}/tasks"]
     return paths + [f"leases/{lease}/bill?explain=true" for lease in leases]
 
 
-def capture(cluster: Cluster, month: str, gang: str) -> dict[str, Any] | None:
+def capture(cluster: Cluster, month: str, known: dict[str, Any]) -> dict[str, Any] | None:
     """Takes a backup and reads the API. Returns None if the log advanced meanwhile."""
 
     def get(path: str) -> Any:
@@ -137,7 +203,7 @@ def capture(cluster: Cluster, month: str, gang: str) -> dict[str, Any] | None:
     file.unlink(missing_ok=True)
     backup = cluster.json("cluster", "backup", file)
     index = backup["index"]
-    paths = request_paths(month, gang, [lease["id"] for lease in get("state")["leases"]])
+    paths = request_paths(month, known, [lease["id"] for lease in get("state")["leases"]])
     # `at` makes a response independent of the clock. `machine_level` is the cluster version.
     paths = [f"{path}{'&' if '?' in path else '?'}at={index}" for path in paths]
     paths += [f"events?from=start&limit=1000&consistency=stale&version={get('cluster')['machine_level']}"]
@@ -157,15 +223,19 @@ def read_logs(cluster: Cluster, gang: str) -> dict[str, str]:
     return {path: cluster.http("GET", path, token=operator_token(cluster))[1] for path in paths}
 
 
-def archive(cluster: Cluster, month: str, known: dict[str, Any], file: Path) -> None:
+def archive(cluster: Cluster, month: str, known: dict[str, Any], bucket: s3_mock.Server, file: Path) -> None:
     """Kills n0's daemon at an idle moment and archives its data directory."""
     node = cluster.nodes[0]
-    expected = wait(lambda: capture(cluster, month, known["gang"]), "an idle log")
+    expected = wait(lambda: capture(cluster, month, known), "an idle log")
     node.stop(signal.SIGKILL)
     staged = cluster.root / file.name
     shutil.copytree(node.data, staged, symlinks=True, ignore=shutil.ignore_patterns(*NOT_ARCHIVED))
     shutil.copytree(cluster.root / "project", staged / "project", symlinks=True)
     shutil.copytree(config_directory(cluster), staged / "config")
+    shutil.copy(cluster.root / "image.tar", staged)
+    for key, content in bucket.below("").items():
+        (path := staged / "bucket" / key).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
     (staged / "expected.json").write_text(json.dumps(expected | known | {"month": month}, indent=1))
     for record in staged.glob("executor/*/supervisor.json"):
         # The cgroup in which this script runs is this machine's.
@@ -186,12 +256,22 @@ def main() -> None:
     with (
         scenario.webhook_receiver() as (url, _),
         IdentityProvider({"member": Person(["blue-team"])}) as provider,
+        s3_mock.serve() as bucket,
+        StripeMock() as stripe,
+        SmtpServer() as smtp,
         scenario.released_cluster(args.binary.resolve()) as cluster,
     ):
         rule = {"group": "blue-team", "role": "tenant", "tenant": TENANT, "project": "vision"}
-        month = close_month(cluster, scenario.config_flags(cluster, SETTINGS + provider.config([rule])))
+        smtp.sender_reply = "451 try again later"
+        (tools := cluster.root / "tools").mkdir()
+        settings = f'{SETTINGS}workloads.volumes = [{{ path = "{tools}" }}]\n'
+        settings += provider.config([rule]) + stripe.config(cluster.root) + smtp.section()
+        month = close_month(cluster, scenario.config_flags(cluster, settings))
         known = fill(cluster, url)
-        archive(cluster, month, known, args.directory / "log.tar.gz")
+        scenario.set_secrets(cluster, TENANT, bucket.env)
+        write_volumes(cluster, cluster.root / "project")
+        known |= run_jobs(cluster, cluster.root / "project") | serve_customers(cluster, stripe)
+        archive(cluster, month, known, bucket, args.directory / "log.tar.gz")
 
         # A node writes a snapshot only after six hours or 400,000 entries. A recovery writes one at once and, unlike a
         # restore, keeps the nodes, their checkpoints and the maintenance run.
@@ -201,7 +281,7 @@ def main() -> None:
         cluster.ok("cluster", "recover", "--yes", "--data", survivor.data)
         survivor.start()
         cluster.ok("credit", "add", TENANT, 1, "--reference", "after-the-snapshot")
-        archive(cluster, month, known, args.directory / "snapshot.tar.gz")
+        archive(cluster, month, known, bucket, args.directory / "snapshot.tar.gz")
 
 
 if __name__ == "__main__":

@@ -12,9 +12,10 @@ from threading import Thread
 from typing import Any
 from urllib.parse import urlsplit
 
-from cluster import HOST, TIMEOUT, Arg, Cluster, Node, new_request_id, wait
+from cluster import HOST, TIMEOUT, Arg, Cluster, Env, Node, new_request_id, wait
 
 LEASE_REQUEST = {"devices": 1, "models": ["h100"], "duration_ms": 60_000, "command": ["true"]}
+MEMBER = "ann@example.com"
 SECRET = "made-up sécret"
 TARIFF = """
 gpus.h100 = { on_demand = 3600, spot = 1200 }
@@ -152,6 +153,40 @@ def call_service(cluster: Cluster, url: str, key: str) -> Any:
     if response.status != 200:
         raise RuntimeError(f"{url} returned {response.status}: {body!r}")
     return json.loads(body)
+
+
+def set_secrets(cluster: Cluster, tenant: str, secrets: Env) -> None:
+    for name, value in secrets.items():
+        cluster.ok("secret", "set", name, value, "--tenant", tenant)
+
+
+def await_mirror(cluster: Cluster, tenant: str, noun: str, name: str) -> None:
+    def is_current() -> bool:
+        view = cluster.json(noun, "show", name, "--tenant", tenant)
+        return bool(view["snapshot"]) and (view["mirrored"] or {}).get("snapshot") == view["snapshot"]["id"]
+
+    try:
+        wait(is_current, f"the mirror of {name}")
+    except TimeoutError as error:
+        error.add_note(cluster.ok(noun, "show", name, "--tenant", tenant))
+        raise
+
+
+def create_volume(cluster: Cluster, tenant: str, project: Path) -> None:
+    """Creates the shared volume `data`, which holds the project and is mirrored. Needs the tenant's AWS secrets."""
+    owner = ["--tenant", tenant]
+    cluster.ok("volume", "create", "data", "--mirror", "s3://lab/data", *owner)
+    cluster.ok("cp", project, "data:", *owner)
+    cluster.ok("share", "volume", "data", *owner)
+    await_mirror(cluster, tenant, "volume", "data")
+
+
+def add_member(cluster: Cluster, tenant: str) -> str:
+    """Invites a member with limits, who creates the private volume `notes`. Returns the member's token."""
+    limits = ["--gpus=2", "--budget=500", "--tenant", tenant]
+    token = str(cluster.json("member", "invite", MEMBER, "--token", *limits)["token"])
+    cluster.ok("volume", "create", "notes", env={"HOLDFAST_TOKEN": token})
+    return token
 
 
 def reject_requests(cluster: Cluster, tenant: str, token: str) -> list[tuple[dict[str, Any], Any]]:

@@ -69,6 +69,8 @@ pub mod voter;
 pub use bucket::Bucket;
 pub use context::{Config, JobContext};
 #[doc(hidden)]
+pub use manifest::apply as apply_mirror_manifest;
+#[doc(hidden)]
 pub use secret::open_secret;
 pub use service::Jobs;
 pub use upload::stored_as;

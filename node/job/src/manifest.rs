@@ -39,7 +39,7 @@ pub(crate) fn decode(text: &[u8]) -> io::Result<Vec<Entry>> {
 
 /// If the input at `path` is a mirrored checkpoint, replaces its manifest with the entries that it lists. `admit`
 /// checks for disk space.
-pub(crate) fn apply(work: &Dir, path: &str, run: &Path, admit: &dyn Fn(u64) -> io::Result<()>) -> io::Result<()> {
+pub fn apply(work: &Dir, path: &str, run: &Path, admit: &dyn Fn(u64) -> io::Result<()>) -> io::Result<()> {
     let Ok(file) = work.read(&Path::new(path).join(NAME)) else {
         return Ok(());
     };

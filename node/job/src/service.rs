@@ -65,12 +65,7 @@ impl Jobs {
         }
         scratch::open(&context)?;
         let context = server.0.get_or_init(|| Arc::new(context)).clone();
-        let (local, interval_ms) = (
-            volume::Local(Arc::downgrade(&context)),
-            context.config.snapshot_interval_ms,
-        );
-        let volumes = || Volumes::start(context.engine.clone(), Arc::new(local), interval_ms);
-        context.working_copies.get_or_init(volumes);
+        let jobs = Self::new(context.clone(), host.subscribe());
         let (weak_context, report) = (Arc::downgrade(&context), host.clone());
         std::thread::Builder::new()
             .name("scratch-collect".to_owned())
@@ -107,22 +102,33 @@ impl Jobs {
                 .is_some_and(|context| scratch::is_disk_to_blame(&context, run))
         };
         context.engine.on_failure(is_node_fault);
-        let (devices, launch_failed) = (Arc::new(Devices::new(host.subscribe())), Arc::new(Notify::new()));
         context.runtime.spawn(probe::run(
             context.clone(),
-            devices.clone(),
+            jobs.devices.clone(),
             host,
-            launch_failed.clone(),
+            jobs.launch_failed.clone(),
         ));
-        Ok(Arc::new(Self {
+        Ok(jobs)
+    }
+
+    /// Serves requests without the tasks of [`Self::start`], which probe the host, evict files and update mirrors.
+    #[doc(hidden)]
+    pub fn new(context: Arc<JobContext>, host: watch::Receiver<HostReport>) -> Arc<Self> {
+        let (local, interval_ms) = (
+            volume::Local(Arc::downgrade(&context)),
+            context.config.snapshot_interval_ms,
+        );
+        let volumes = || Volumes::start(context.engine.clone(), Arc::new(local), interval_ms);
+        context.working_copies.get_or_init(volumes);
+        Arc::new(Self {
             context,
             savers: Mutex::default(),
             uploads: Uploads::default(),
             standby: Standby::default(),
             commands: Commands::default(),
-            devices,
-            launch_failed,
-        }))
+            devices: Arc::new(Devices::new(host)),
+            launch_failed: Arc::default(),
+        })
     }
 
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.

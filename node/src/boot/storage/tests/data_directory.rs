@@ -1,5 +1,7 @@
 //! Upgrade tests: the daemon's own code must read every file in a data directory written by release 07fe530 or later.
 
+mod since_d5b69d76;
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -31,7 +33,12 @@ use super::*;
 use crate::boot::settings::StoredSettings;
 
 /// Each archive, and whether its node starts from a snapshot.
-const ARCHIVES: [(&str, bool); 2] = [("07fe530/log.tar.gz", false), ("07fe530/snapshot.tar.gz", true)];
+const ARCHIVES: [(&str, bool); 4] = [
+    ("07fe530/log.tar.gz", false),
+    ("07fe530/snapshot.tar.gz", true),
+    ("d5b69d76/log.tar.gz", false),
+    ("d5b69d76/snapshot.tar.gz", true),
+];
 
 /// The scenario's inputs and generated values, from the same file as [`Expected`].
 #[derive(Deserialize)]
@@ -58,6 +65,8 @@ struct Fixture {
 
 impl Fixture {
     async fn open(archive: &str) -> Self {
+        // Shown when a test fails.
+        println!("{archive}");
         let unpacked = unpack(archive);
         let (data, file) = DataDir::open(unpacked.path()).unwrap();
         let json = fs::read(data.part("expected.json")).unwrap();
@@ -115,6 +124,13 @@ impl Fixture {
         let found = all.find(|(key, _)| key.rfind(['?', '&']).is_some_and(|end| key[..end] == path));
         found.unwrap_or_else(|| panic!("no response to {path}")).1
     }
+
+    /// Each feature is a request path, and the fields that some object in its response must have.
+    fn assert_holds<'a>(&self, features: impl IntoIterator<Item = (&'a str, Value)>) {
+        for (path, members) in features {
+            assert!(contains_object(self.response(path), &members), "{path} lacks {members}");
+        }
+    }
 }
 
 /// Whether `value` or anything within it is an object with these members.
@@ -140,8 +156,7 @@ async fn the_archives_hold_every_feature() {
         let invoice = format!("invoices/{}?tenant=blue&explain=true", fixture.scenario.month);
         let checkpoints = format!("leases/{}/checkpoints", fixture.scenario.gang);
         let events = "events?from=start&limit=1000&consistency=stale";
-        // A request path, and the fields that some object in its response must have.
-        let features = [
+        fixture.assert_holds([
             ("invoices", json!({"month": fixture.scenario.month, "is_final": true})),
             (&invoice, json!({"kind": "gpu", "plan": "spot"})),
             (&invoice, json!({"kind": "reservation"})),
@@ -154,7 +169,6 @@ async fn the_archives_hold_every_feature() {
             ("reservations", json!({"label": "commitment", "months": 12})),
             ("services/chat?tenant=blue", json!({"name": "chat", "revision": 1})),
             ("services/chat?tenant=blue", json!({"requests": 1, "output_tokens": 5})),
-            ("secrets?tenant=blue", json!({"secrets": ["API_TOKEN"]})),
             (&checkpoints, json!({"name": "step_7"})),
             (
                 "tokens",
@@ -166,13 +180,9 @@ async fn the_archives_hold_every_feature() {
             (events, json!({"type": "rollup-reported"})),
             (events, json!({"type": "service-metered"})),
             (events, json!({"reference": "registry.example.com/team/base:1"})),
-        ];
-        for (path, members) in features {
-            assert!(
-                contains_object(fixture.response(path), &members),
-                "{archive}: {path} lacks {members}"
-            );
-        }
+        ]);
+        let secrets = fixture.response("secrets?tenant=blue")["secrets"].as_array().unwrap();
+        assert!(secrets.contains(&json!("API_TOKEN")));
     }
 }
 
@@ -304,6 +314,12 @@ fn read_tree(directory: &Path, prefix: &Path) -> Tree {
     tree
 }
 
+fn read_tar(archive: &[u8]) -> Tree {
+    let directory = tempfile::tempdir().unwrap();
+    tar::Archive::new(archive).unpack(directory.path()).unwrap();
+    read_tree(directory.path(), Path::new(""))
+}
+
 async fn read_bundle(engine: &Engine, lease: LeaseId, shard: &Shard) -> Tree {
     let bundle = engine.read_bundle(lease, &"blue".parse().unwrap(), shard.clone()).await;
     let (entries, data) = bundle.unwrap().into_data();
@@ -324,10 +340,7 @@ async fn read_bundle(engine: &Engine, lease: LeaseId, shard: &Shard) -> Tree {
 
 async fn read_checkpoint(engine: &Engine, lease: LeaseId, checkpoint: ShardedCheckpoint) -> Tree {
     let archive = engine.archive(lease, "blue".parse().unwrap(), checkpoint, 0).await;
-    let archive = archive.unwrap().try_collect::<Vec<_>>().await.unwrap().concat();
-    let directory = tempfile::tempdir().unwrap();
-    tar::Archive::new(&archive[..]).unpack(directory.path()).unwrap();
-    let mut tree = read_tree(directory.path(), Path::new(""));
+    let mut tree = read_tar(&archive.unwrap().try_collect::<Vec<_>>().await.unwrap().concat());
     tree.retain(|path, _| !path.ends_with(".holdfast-commit"));
     tree
 }

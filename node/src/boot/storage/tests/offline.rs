@@ -4,7 +4,7 @@
 
 use std::io;
 use std::net::TcpListener;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -23,6 +23,7 @@ use holdfast_client::wire::cluster::Disk;
 use holdfast_consensus::leadership::{ConfirmedLeadership, Lead, Leadership};
 use holdfast_consensus::{Linearize, Outcome, Propose, ReadError};
 use holdfast_gateway::Gateway;
+use holdfast_job::{JobContext, Jobs};
 use holdfast_net::egress::EgressPolicy;
 use holdfast_net::tls::{https_client, https_server};
 use holdfast_net::{Channel, Class, NetError, Transport};
@@ -34,6 +35,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::source::{CommittedSource, ReadState};
 use openraft_rt_tokio::TokioRuntime;
 use rustls::ServerConfig;
+use tokio::sync::watch;
 
 use crate::boot::api::{LocalCa, LocalLogs};
 
@@ -139,6 +141,32 @@ impl OfflineNode {
             stores: crate::boot::checkpoints::chunk_stores(&self.data),
             runs: self.data.part("executor"),
         })
+    }
+
+    /// Its tenants may reach buckets on loopback.
+    pub(super) fn jobs(self: &Arc<Self>, engine: Arc<Engine>, state: Arc<State>) -> Arc<Jobs> {
+        let context = JobContext {
+            node: self.identity.node,
+            incarnation: Incarnation(0),
+            config: holdfast_job::Config::default(),
+            boards: Default::default(),
+            state: Arc::new(move || state.clone()),
+            permitted: Box::new(|| false),
+            propose: self.clone(),
+            transport: self.clone(),
+            engine,
+            working_copies: OnceLock::new(),
+            egress: Arc::new(EgressPolicy {
+                networks: vec!["127.0.0.1/32".parse().unwrap()],
+            }),
+            clock: self.clone(),
+            entropy: Arc::new(OsEntropy),
+            runtime: tokio::runtime::Handle::current(),
+            program: "/bin/false".into(),
+            data: self.data.root().to_owned(),
+            runs: self.data.part("executor"),
+        };
+        Jobs::new(Arc::new(context), watch::channel(Default::default()).1)
     }
 }
 
