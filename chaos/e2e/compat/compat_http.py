@@ -64,8 +64,8 @@ class Schemas:
             self.seen.add(pair)
         before, after = alternatives(self.old, old), alternatives(self.new, new)
         for was in before:
-            if candidates := [(distance(was, now), at) for at, now in enumerate(after) if self.corresponds(was, now)]:
-                yield from self.members(place, was, after[min(candidates)[1]])
+            if candidates := [now for now in after if self.corresponds(was, now)]:
+                yield from self.best_match(place, was, candidates)
             # A response that is never null any more breaks no reader.
             elif self.is_request or was.get("type") != "null":
                 what = was.get("const") or " ".join(tags(was)) or was.get("type", "any value")
@@ -77,6 +77,15 @@ class Schemas:
         if not self.is_request and None not in types:
             for kind in sorted({now.get("type", "any value") for now in after} - types):
                 yield f"{place}: can now be {kind}"
+
+    def best_match(self, place: str, was: Json, candidates: list[Json]) -> list[str]:
+        """Returns the breaks of the nearest candidate. Of equally near ones, it takes the one with the fewest."""
+        nearest, seen, trials = min(distance(was, now) for now in candidates), self.seen, []
+        for now in (now for now in candidates if distance(was, now) == nearest):
+            self.seen = set(seen)
+            trials.append((list(self.members(place, was, now)), self.seen))
+        found, self.seen = min(trials, key=lambda trial: len(trial[0]))
+        return found
 
     def corresponds(self, was: Json, now: Json) -> bool:
         narrow, wide = (was, now) if self.is_request else (now, was)
