@@ -1,14 +1,13 @@
 # shellcheck shell=bash
 # The released commits, oldest first. Requires install.sh.
 
-releases=(5746a61 07fe530)
-release=${releases[-1]}
+# shellcheck disable=SC2034
+releases=(5746a61 07fe530 d5b69d76)
 
-# need_release [COMMIT]: builds a release, by default the newest, unless it is cached as $CACHE/release-COMMIT/holdfast.
+# need_release COMMIT: builds a release, unless it is cached as $CACHE/release-COMMIT/holdfast.
 # Exports that path as $HOLDFAST_RELEASED.
-# shellcheck disable=SC2120
 need_release() {
-    local commit=${1:-$release}
+    local commit=$1
     local build=$CACHE/build-$commit
     export HOLDFAST_RELEASED=$CACHE/release-$commit/holdfast
     [[ -x $HOLDFAST_RELEASED ]] && return

@@ -1,8 +1,9 @@
 # shellcheck shell=bash
-# Public Rust items, flags, routes and JSON fields against the newest release.
+# Public Rust items, flags, routes, JSON fields, metrics, configuration and workload variables against the releases. Needs root.
 
 # shellcheck source=chaos/e2e/lib/release.sh
 source chaos/e2e/lib/release.sh
+need_apt iproute2 nftables runc slirp4netns
 need_venv api pytest==9.2.0
 
 # It must read this toolchain's rustdoc JSON. Unoptimised, it builds several times faster.
@@ -29,19 +30,25 @@ forget() {
     cargo clean --quiet --manifest-path "$1/Cargo.toml" --target-dir "$target" --workspace
 }
 
-need_release
+for commit in "${releases[@]}"; do
+    need_release "$commit"
+done
+export API_RELEASES=${releases[*]} API_CURRENT=$target
+API_DOCS=$CACHE/api-docs-$(rustc --version | cut -d ' ' -f 2)
+export API_DOCS
 exec 9>"$target.lock"
 flock 9
-baseline=$CACHE/api-$release-$(rustc --version | cut -d ' ' -f 2)
-if [[ ! -d $baseline/doc ]]; then
-    mkdir -p "$baseline/source"
-    git archive "$release" | tar -x -C "$baseline/source"
-    forget "$baseline/source"
-    document "$baseline/source"
-    mv "$baseline/source/docs/cli.md" "$target/doc" "$baseline"
-    rm -r "$baseline/source"
-fi
+# The first release's Rust types have grown, so node/src/compat/tests.rs pins its handlers instead.
+for commit in "${releases[@]:1}"; do
+    [[ ! -d $API_DOCS/$commit ]] || continue
+    mkdir -p "$API_DOCS/source"
+    git archive "$commit" | tar -x -C "$API_DOCS/source"
+    forget "$API_DOCS/source"
+    document "$API_DOCS/source"
+    mv "$target/doc" "$API_DOCS/$commit"
+    rm -r "$API_DOCS/source"
+done
 [[ -f $target/checkout && $(<"$target/checkout") == "$PWD" ]] || forget .
 document .
 echo "$PWD" >"$target/checkout"
-API_RELEASED=$baseline API_CURRENT=$target pytest "${TESTS[@]}"
+pytest "${TESTS[@]}"

@@ -3,7 +3,7 @@
 
 # shellcheck source=chaos/e2e/lib/release.sh
 source chaos/e2e/lib/release.sh
-need_release
+need_release 07fe530 # Its CLI does not know stalled jobs.
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static
 need_programs docker-registry
 # CUDA 13 dropped the architectures before Turing, so the assembler of CUDA 12 is needed too.

@@ -6,7 +6,7 @@ need_apt apache2-utils
 need_programs docker-registry
 # shellcheck source=chaos/e2e/lib/release.sh
 source chaos/e2e/lib/release.sh
-need_release
+need_release 07fe530 # It has no support bundles.
 need_apt openssl
 need_venv containers pytest boto3
 tools_ready

@@ -6,7 +6,7 @@
 need_apt qemu-system-x86 mmdebstrap e2fsprogs cpio binutils dpkg-dev
 # shellcheck source=chaos/e2e/lib/release.sh
 source chaos/e2e/lib/release.sh
-need_release
+need_release 07fe530 # It does not limit its workloads' total memory.
 machine=chaos/e2e/vm/machine.sh
 image=$CACHE/vm-$(sha256sum "$machine" | cut -c1-12)
 if [[ ! -d $image ]]; then

@@ -35,7 +35,7 @@ end_leases() {
     done
 }
 
-# The previous release starts the job, so its scope must come under the limit too.
+# Release 07fe530 starts the job, so its scope must come under the limit too.
 check_memory_pressure() {
     systemctl --quiet revert holdfast.service holdfast.slice system.slice
     install /share/holdfast-released /usr/bin/holdfast

@@ -8,7 +8,9 @@ import subprocess
 import pytest
 
 import compat_cli
+import compat_config
 import compat_http
+import compat_runtime
 import compat_rust
 
 
@@ -253,6 +255,16 @@ def test_http(place, value, expected):
     check(compat_http.breaks(OPENAPI, current), expected)
 
 
+def test_alternatives_with_the_same_members_are_matched_by_their_schemas():
+    def document(*patterns):
+        choices = [{"type": "object", "properties": {"name": {"pattern": pattern}}} for pattern in patterns]
+        body = {"content": {"application/json": {"schema": {"anyOf": choices}}}}
+        return {"paths": {"/v1/shares": {"put": {"requestBody": body, "responses": {}}}}}
+
+    check(compat_http.breaks(document("a", "b"), document("b", "a")), None)
+    check(compat_http.breaks(document("a", "b"), document("a", "c")), "pattern changed from b")
+
+
 def test_a_pattern_may_only_gain_alternatives():
     assert compat_http.widens("^(a|b)$", "^(a|c-d|b|e)$")
     assert not any(compat_http.widens("^(a|b)$", new) for new in ("^(a)$", "^(a|c)$", "^(a|bc)$", "^(a|b|c)x$"))
@@ -330,3 +342,52 @@ def program(pages, hidden):
 def test_cli(old, new, hidden, expected):
     reference = "".join(f"```text\n{page}```\n" for page in HELP.split("===\n"))
     check(compat_cli.breaks(reference, program(edited(HELP, old, new), hidden)), expected)
+
+
+METRICS = """\
+# TYPE holdfast_leases gauge
+holdfast_leases{status="a \\"b\\", c=\\"d",zone="a"} 1
+# TYPE holdfast_wait_seconds histogram
+holdfast_wait_seconds_bucket{le="1"} 2
+holdfast_wait_seconds_sum 3
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ('zone="a"} 1', 'zone="b",model="h100"} 7', None),
+        ("c=", "e=", None),
+        ("holdfast_leases", "holdfast_jobs", "holdfast_leases: removed"),
+        ("gauge", "counter", "type changed from gauge to counter"),
+        ("zone=", "site=", "label zone removed"),
+        ("holdfast_wait_seconds_sum 3", "", "holdfast_wait_seconds_sum: no samples"),
+    ],
+)
+def test_metrics(old, new, expected):
+    check(compat_runtime.metric_breaks(METRICS, edited(METRICS, old, new)), expected)
+
+
+@pytest.mark.parametrize(
+    ("now", "expected"),
+    [({"RANK": "0", "NEW": "1"}, None), ({}, "gang: RANK removed"), ({"RANK": "1"}, "gang: RANK changed")],
+)
+def test_workload_variables(now, expected):
+    check(compat_runtime.variable_breaks({"gang": {"RANK": "0"}}, {"gang": now, "job": {"RANK": "0"}}), expected)
+
+
+SAMPLE = "[backup]\nkeep = 48\n# Scheduled backups.\n# region = 'x'\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("keep = 48", "keep = 48\nnew = 1", None),
+        ("'x'", "'y'", None),
+        ("48", "24", "backup.keep: default changed from 48 to 24"),
+        ("keep", "# keep", "backup.keep: default changed from 48 to None"),
+        ("# region", "region", "backup.region: default changed from None to 'x'"),
+    ],
+)
+def test_configuration_defaults(old, new, expected):
+    check(compat_config.default_breaks(SAMPLE, edited(SAMPLE, old, new)), expected)

@@ -12,22 +12,30 @@ from threading import Event
 
 import pytest
 
+import s3_mock
 import scenario
-from cluster import wait
+from cluster import lease_args, wait
 from scenario import config_flags, populate, reject_requests, released_cluster, webhook_receiver
 
-OLD = Path(os.environ["CACHE"], "release-5746a61", "holdfast")
-LATEST = Path(os.environ["CACHE"], "release-07fe530", "holdfast")
+V0_1 = Path(os.environ["CACHE"], "release-5746a61", "holdfast")
+V0_2 = Path(os.environ["CACHE"], "release-07fe530", "holdfast")
+V0_3 = Path(os.environ["CACHE"], "release-d5b69d76", "holdfast")
 NEW = Path(os.environ["HOLDFAST"])
 READS = [
     *["nodes", "gpus", "leases", "leases --ended", "queue", "reservations", "subscriptions", "events"],
     *["webhook list", "tenant list", "token list", "price list", "cluster status", "cluster state"],
     "plan 1xh100 --for 1h",
 ]
-LATEST_READS = [
+V0_2_READS = [
     *READS,
     *["balance", "invoices", "usage", "tariff show", "service list", "secret list --tenant blue", "health"],
     *["invoice --tenant blue", "service show chat --tenant blue", "checkpoints gang"],
+]
+V0_3_READS = [
+    *READS,
+    *["balance", "invoices", "usage", "health"],
+    *[f"{noun} list --tenant blue" for noun in ("workspace", "volume", "member")],
+    *["workspace show dev --tenant blue", "volume snapshots data --tenant blue", "node list", "lease list"],
 ]
 # Each rank commits its shard of every step up to the number in the file $TARGET. After a restart it prints its shards.
 TRAINER = """cd "$HOLDFAST_CHECKPOINT_DIR"
@@ -57,7 +65,7 @@ def webhook():
 
 @pytest.fixture
 def cluster(webhook):
-    with released_cluster(OLD) as cluster:
+    with released_cluster(V0_1) as cluster:
         for _ in range(3):
             cluster.add("--simulate", "4xh100", *config_flags(cluster))
         wait(lambda: len(cluster.json("cluster", "status")["voters"]) == 3, "three voters")
@@ -87,7 +95,7 @@ def assert_replicas_agree(cluster):
     assert len({backup["state_hash"] for backup in backups}) == 1, backups
 
 
-def assert_readable(cluster, lease, output, old=OLD):
+def assert_readable(cluster, lease, output, old=V0_1):
     """Both CLIs read a lease through every node."""
     for binary in (old, NEW):
         for node in cluster.nodes:
@@ -107,7 +115,7 @@ def assert_rejections_repeat(cluster, rejected, token):
         assert again == {**response, "detail": again["detail"]}, request
 
 
-def assert_clis_work(cluster, old=OLD, reads=READS):
+def assert_clis_work(cluster, old=V0_1, reads=READS):
     for binary in (old, NEW):
         # n0 is upgraded first and n2 last, so a mixed cluster is driven through both versions.
         for node in (cluster.nodes[0], cluster.nodes[2]):
@@ -154,7 +162,7 @@ def start_job_with_deleted_checkpoint(cluster):
     """Starts a job that deletes its checkpoint once it is committed, so that only the old stores have it."""
     committed = cluster.root / "committed"
     script = f"""cd $HOLDFAST_CHECKPOINT_DIR; [ $HOLDFAST_EPOCH = 1 ] || exec echo found *
-    {OLD} trainer --steps 100 --interval 50 --step-ms 1
+    {V0_1} trainer --steps 100 --interval 50 --step-ms 1
     until [ -e {committed} ]; do sleep 0.1; done; rm -r step-*; exec sleep 1h"""
     lease = cluster.lease(script, "--checkpoints")
     wait(lambda: cluster.json("show", lease)["checkpoint_step"] == 100, "a checkpoint")
@@ -171,21 +179,21 @@ def test_rolling_upgrade_from_5746a61(cluster, webhook):
     before = [cluster.reaches(lease, "active") for lease in leases]
     saved = start_job_with_deleted_checkpoint(cluster)
     bills = [cluster.json("bill", lease["id"]) for lease in cluster.json("leases", "--ended")["leases"]]
-    followers = [follow(cluster, binary) for binary in (OLD, NEW)]
+    followers = [follow(cluster, binary) for binary in (V0_1, NEW)]
     rejected = reject_requests(cluster, "blue", token)
     assert_clis_work(cluster)
     wait(lambda: follows_over_quic(cluster, NEW), "the new CLI to read events over QUIC")
 
     # Until the last node is upgraded, any node can be rolled back.
     n0, n1, n2 = cluster.nodes
-    for node, binary in [(n0, NEW), (n0, OLD), (n0, NEW), (n1, NEW), (n2, NEW)]:
+    for node, binary in [(n0, NEW), (n0, V0_1), (n0, NEW), (n1, NEW), (n2, NEW)]:
         assert version(cluster) == old_version
         restart(cluster, node, binary, token)
         # A new leader must replicate to an old follower at least once.
         while node is n1 and cluster.view()[n2.name]["leader"]:
             n2.stop()
             wait(lambda: not cluster.view()[n2.name]["leader"], "an election")
-            restart(cluster, n2, OLD, token)
+            restart(cluster, n2, V0_1, token)
         if node is n2:
             wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
         else:
@@ -211,7 +219,7 @@ def test_rolling_upgrade_from_5746a61(cluster, webhook):
     gang = cluster.lease("echo rank $NODE_RANK", "--nodes", 2, gpus="2xh100", binary=NEW)
     assert cluster.reaches(gang, "ended")["exit_code"] == 0
     assert_readable(cluster, gang, "rank 0")
-    hidden = set(event_ids(cluster)) - set(event_ids(cluster, binary=OLD))
+    hidden = set(event_ids(cluster)) - set(event_ids(cluster, binary=V0_1))
     assert hidden == set(event_ids(cluster, "--type", "fields-set,bills-imported"))
 
     # The checkpoint from before the upgrade is restored, and then committed in the new format.
@@ -223,15 +231,15 @@ def test_rolling_upgrade_from_5746a61(cluster, webhook):
 
     for follower in followers:
         assert_complete(cluster, follower)
-    wait(lambda: follows_over_quic(cluster, OLD), "the old CLI to read events over QUIC")
+    wait(lambda: follows_over_quic(cluster, V0_1), "the old CLI to read events over QUIC")
     endings = set(event_ids(cluster, "--type", "lease-ended"))
     wait(lambda: endings <= {event["id"] for event in webhook[1]}, "webhook deliveries")
     assert_replicas_agree(cluster)
 
 
 @pytest.fixture
-def latest(webhook):
-    with released_cluster(LATEST) as cluster:
+def billed(webhook):
+    with released_cluster(V0_2) as cluster:
         cluster.add_voters("--simulate", "8xh100", *config_flags(cluster))
         wait(lambda: supported_versions(cluster) == {version(cluster)}, "the release's cluster version")
         scenario.open_account(cluster, "blue")
@@ -286,7 +294,7 @@ def tree(root):
 def assert_stored_data_opens(cluster, finished, waiting, project):
     """This build serves the release's outputs, resumes from its checkpoint, and unpacks its upload."""
     for source in ("scratch", "replicas"):
-        for number, (binary, flags) in enumerate([(LATEST, []), (NEW, []), (NEW, ["--rank=1"])]):
+        for number, (binary, flags) in enumerate([(V0_2, []), (NEW, []), (NEW, ["--rank=1"])]):
             cluster.ok("cp", f"{finished}:out", f"{source}{number}", *flags, binary=binary)
             assert tree(cluster.root / f"{source}{number}") == tree(project / "result")
         runs = list(cluster.root.glob(f"n?/executor/lease-0-{finished.removeprefix('lease-')}-*/work"))
@@ -312,8 +320,8 @@ def start_with_upload(cluster, project):
     return cluster.reaches(lease, "active")["id"]
 
 
-def test_rolling_upgrade_from_07fe530(latest, webhook):
-    cluster, token, old_version = latest, latest.token("operator"), version(latest)
+def test_rolling_upgrade_from_07fe530(billed, webhook):
+    cluster, token, old_version = billed, billed.token("operator"), version(billed)
     # Some of these leases ended before the webhook was added.
     earlier_endings = set(event_ids(cluster, "--type", "lease-ended"))
     project = scenario.write_project(cluster)
@@ -342,7 +350,7 @@ def test_rolling_upgrade_from_07fe530(latest, webhook):
 
     # Until the last node is upgraded, any node can be rolled back.
     n0, n1, n2 = cluster.nodes
-    for node, binary in [(n0, NEW), (n0, LATEST), (n0, NEW), (n1, NEW), (n2, NEW)]:
+    for node, binary in [(n0, NEW), (n0, V0_2), (n0, NEW), (n1, NEW), (n2, NEW)]:
         assert version(cluster) == old_version
         # A restart cuts the connections to the node's own gateway, so clients use the others meanwhile.
         with requests_through(cluster, [other for other in cluster.nodes if other is not node], key):
@@ -351,7 +359,7 @@ def test_rolling_upgrade_from_07fe530(latest, webhook):
             wait(lambda step=step: committed(step), f"checkpoint {step}")
         with requests_through(cluster, [node], key):
             rejected += reject_requests(cluster, "blue", token)
-        assert_clis_work(cluster, LATEST, LATEST_READS)
+        assert_clis_work(cluster, V0_2, V0_2_READS)
         assert_replicas_agree(cluster)
     wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
 
@@ -380,13 +388,104 @@ def test_rolling_upgrade_from_07fe530(latest, webhook):
     assert_replicas_agree(cluster)
 
 
+@pytest.fixture
+def shared(webhook):
+    """The tenant has a bucket, and its members' workloads can run without a sandbox."""
+    with s3_mock.serve() as bucket, released_cluster(V0_3) as cluster:
+        cluster.add_voters("--simulate", "8xh100", *config_flags(cluster))
+        wait(lambda: supported_versions(cluster) == {version(cluster)}, "the release's cluster version")
+        scenario.open_account(cluster, "blue")
+        populate(cluster, "blue", webhook[0])
+        cluster.ok("tenant", "set", "blue", "--devices", 16)
+        cluster.ok("tenant", "limit", "blue", "--model", "h100=13")
+        scenario.set_secrets(cluster, "blue", bucket.env)
+        yield cluster
+
+
+def assert_member_is_confined(cluster, member, binary):
+    listed = cluster.json("volume", "list", env=member, binary=binary)["volumes"]
+    assert {volume["name"] for volume in listed} == {"data", "notes"}
+    assert cluster.cli("exec", "dev", "true", env=member, binary=binary).returncode
+    over_quota = cluster.cli("--json", *lease_args("true", gpus="3xh100"), env=member, binary=binary)
+    assert "member-quota" in over_quota.stdout + over_quota.stderr
+
+
+def test_rolling_upgrade_from_d5b69d76(shared):
+    cluster, token, old_version = shared, shared.token("operator"), version(shared)
+    tenant = {"HOLDFAST_TOKEN": cluster.token("tenant", "--tenant", "blue")}
+    member = {"HOLDFAST_TOKEN": scenario.add_member(cluster, "blue")}
+
+    def ok(*args, binary=NEW):
+        return cluster.ok(*args, env=tenant, binary=binary)
+
+    project = scenario.write_project(cluster)
+    scenario.create_volume(cluster, "blue", project)
+    ok("workspace", "create", "dev", "4xh100", "--zone=a", "--mirror=s3://lab/dev", "--yes", binary=V0_3)
+    ok("cp", project, "dev:", binary=V0_3)
+    running = cluster.json("show", "dev", env=tenant)
+    # Two tasks run at a time, each until its file exists.
+    script = f"until [ -e {cluster.root}/go-$HOLDFAST_ARRAY_INDEX ]; do sleep 0.2; done; echo $HOLDFAST_EPOCH >epoch"
+    array = cluster.lease(script, "--array=0-5%2", "--output=epoch", "--tenant=blue")
+    dependent = cluster.lease("cat runs/*/epoch", f"--input={array}:epoch:runs", "--tenant=blue")
+    rejected = reject_requests(cluster, "blue", token)
+
+    def task(index):
+        return json.loads(cluster.http("GET", f"/v1/leases/{array}/tasks/{index}", token=token)[1])
+
+    # Until the last node is upgraded, any node can be rolled back.
+    n0, n1, n2 = cluster.nodes
+    steps = [(n0, NEW), (n0, V0_3), (n0, NEW), (n1, NEW), (n2, NEW)]
+    for step, (node, binary) in enumerate(steps):
+        assert version(cluster) == old_version
+        restart(cluster, node, binary, token)
+        (cluster.root / f"go-{step}").touch()
+        wait(lambda step=step: task(step).get("exit_code") == 0, f"task {step}")
+        # Each version writes snapshots, which the other replicates and extends.
+        ok("exec", "dev", "--", "sh", "-c", f"echo {step} >>steps", binary=binary)
+        ok("cp", "dev:steps", f"step{step}", binary=binary)
+        ok("workspace", "fork", "dev", f"fork{step}", binary=binary)
+        ok("cp", f"step{step}", "data:", "--address", node.address, binary=binary)
+        scenario.await_mirror(cluster, "blue", "volume", "data")
+        assert_member_is_confined(cluster, member, binary)
+        rejected += reject_requests(cluster, "blue", token)
+        assert_clis_work(cluster, V0_3, V0_3_READS)
+        assert_replicas_agree(cluster)
+    wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
+
+    # Nothing was restarted.
+    shown = cluster.json("show", "dev", env=tenant)
+    assert (shown["id"], shown["epoch"], shown["status"]) == (running["id"], 1, "active")
+    (cluster.root / "go-5").touch()
+    assert cluster.reaches(dependent, "ended")["exit_code"] == 0
+    assert cluster.ok("logs", dependent) == "1\n" * 6
+    assert cluster.json("bill", array)["total_micros"] == sum(task(index)["cost_micros"] for index in range(6))
+    assert_rejections_repeat(cluster, rejected, token)
+
+    # The workspace moves with its files. Snapshots and mirrors have what either version wrote.
+    ok("workspace", "stop", "dev")
+    scenario.await_mirror(cluster, "blue", "workspace", "dev")
+    ok("workspace", "start", "dev", "--zone=c", "--yes")
+    written = ["".join(f"{each}\n" for each in range(step + 1)) for step in range(len(steps))]
+    assert ok("exec", "dev", "cat", "steps") == written[-1]
+    ok("workspace", "create", "dev-copy", "--from=s3://lab/dev")
+    ok("volume", "create", "data-copy", "--from=s3://lab/data")
+    for name in ("dev", "dev-copy", "fork0", "data", "data-copy"):
+        ok("cp", f"{name}:project", f"from-{name}")
+        assert tree(cluster.root / f"from-{name}") == tree(project), name
+    for step, text in enumerate(written):
+        for number, source in enumerate([f"fork{step}:steps", f"data-copy:step{step}"]):
+            ok("cp", source, copy := cluster.root / f"copy{step}-{number}")
+            assert copy.read_text() == text, source
+    assert_replicas_agree(cluster)
+
+
 def test_closed_invoices_keep_their_bytes_and_the_old_cli_keeps_new_settings():
     faked = {
         "LD_PRELOAD": str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))),
         "FAKETIME": f"-{time.gmtime().tm_mday + 2}d",
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
     }
-    with released_cluster(LATEST) as cluster:
+    with released_cluster(V0_2) as cluster:
 
         def apply(text):
             (cluster.root / "tariff.toml").write_text(text)
@@ -420,12 +519,12 @@ def test_closed_invoices_keep_their_bytes_and_the_old_cli_keeps_new_settings():
         )
         assert invoices() == closed
         policy = cluster.json("tariff", "show")["policy"]
-        cluster.binary = LATEST
+        cluster.binary = V0_2
         apply("gpus.h100 = 3")
         assert json.loads(cluster.ok("--json", "tariff", "show", binary=NEW))["policy"] == policy
 
 
-@pytest.mark.parametrize("release", [OLD, LATEST], ids=["5746a61", "07fe530"])
+@pytest.mark.parametrize("release", [V0_1, V0_2], ids=["5746a61", "07fe530"])
 def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(release):
     with released_cluster(release) as cluster:
         cluster.add_voters("--simulate", "4xh100", *config_flags(cluster))
@@ -466,7 +565,7 @@ def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(rel
         assert array in cluster.ok("why", dependent)
         cluster.ok("release", unwanted)
         cluster.reaches(transitive_dependent, "ended")
-        assert_clis_work(cluster, release, READS if release == OLD else [*READS, "balance", "usage", "invoice"])
+        assert_clis_work(cluster, release, READS if release == V0_1 else [*READS, "balance", "usage", "invoice"])
         done.touch()
         assert [cluster.reaches(lease, "ended")["exit_code"] for lease in (array, dependent)] == [0, 0]
         tasks = json.loads(cluster.http("GET", f"/v1/leases/{array}/tasks", token=token)[1])["tasks"]
@@ -480,7 +579,7 @@ def test_arrays_wait_for_the_last_node_and_released_clients_work_beside_them(rel
 
 
 def test_a_drain_copies_logs_only_once_every_node_is_upgraded():
-    with released_cluster(LATEST) as cluster:
+    with released_cluster(V0_2) as cluster:
         cluster.add_voters("--simulate", "4xh100", *config_flags(cluster))
         token, lease = cluster.token("operator"), cluster.lease("echo kept")
         cluster.reaches(lease, "ended")
@@ -496,6 +595,6 @@ def test_a_drain_copies_logs_only_once_every_node_is_upgraded():
             if node is not origin:
                 restart(cluster, node, NEW, token)
         wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
-        cluster.ok(*drain, binary=LATEST)
+        cluster.ok(*drain, binary=V0_2)
         origin.power_off()
-        assert cluster.ok("logs", lease, binary=LATEST) == "kept\n"
+        assert cluster.ok("logs", lease, binary=V0_2) == "kept\n"
