@@ -10,6 +10,7 @@ runcmd:
     export HOLDFAST_JOIN_TOKEN=hf1.TOKEN
     export HOME=/root
     curl --fail --location --retry 5 --output /tmp/holdfast.deb "$package"
-    apt-get install --yes /tmp/holdfast.deb
+    # At first boot, unattended-upgrades may hold dpkg's lock.
+    apt-get install --yes --no-remove -o DPkg::Lock::Timeout=600 /tmp/holdfast.deb
     # Exit code 69 means that the cluster is unreachable or busy.
     until holdfast join "$address" --zone a --service; do [ $? = 69 ]; sleep 5; done

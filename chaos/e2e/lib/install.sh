@@ -16,7 +16,8 @@ need_apt() {
     ((EUID == 0)) || apt=(sudo "${apt[@]}")
     # The lock timeout does not cover the package lists.
     flock "$CACHE/apt.lock" "${apt[@]}" update
-    flock "$CACHE/apt.lock" "${apt[@]}" install -y --no-install-recommends "${missing[@]}"
+    # `install runc` would remove Docker CE, which provides it.
+    flock "$CACHE/apt.lock" "${apt[@]}" satisfy -y --no-install-recommends "${missing[@]}"
 }
 
 # need_venv NAME REQUIREMENT...: installs into the virtual environment $CACHE/venv-NAME and puts it first on PATH.
