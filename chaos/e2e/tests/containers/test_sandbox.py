@@ -135,12 +135,14 @@ print(*(outcome(libc.syscall(number, 0, 0)) for number in (IO_URING_SETUP, CLONE
 print(outcome(libc.syscall(FANOTIFY_INIT, FAN_REPORT_FID, 0)), outcome(libc.syscall(QUOTACTL_FD, -1, 0, 0, 0)))
 families = (socket.AF_INET, socket.AF_NETLINK, socket.AF_ALG, socket.AF_VSOCK, socket.AF_TIPC, socket.AF_CAN)
 print(*(outcome(libc.socket(family, socket.SOCK_DGRAM, 0)) for family in families))
+NEWER_THAN_THE_LIST = 1000
+print(outcome(libc.syscall(NEWER_THAN_THE_LIST)))
 """
 
 
 def test_only_listed_system_calls_work(tenant):
     (tenant.project / "calls.py").write_text(SYSTEM_CALLS)
-    expected = ["ok", "ok", "ENOSYS ENOSYS", "EPERM EPERM", "ok ok EPERM EPERM EPERM EPERM"]
+    expected = ["ok", "ok", "ENOSYS ENOSYS", "EPERM EPERM", "ok ok EPERM EPERM EPERM EPERM", "ENOSYS"]
     assert tenant.run("/usr/bin/python3 calls.py").splitlines() == expected
 
 

@@ -2,6 +2,7 @@
 //! is listed.
 //!
 //! The list is that of a Docker container with default capabilities, for 64-bit programs, plus what GPU libraries need.
+//! It serves x86-64 and arm64: arm64 lacks some of these calls, such as `open`, and has none of its own.
 
 use nix::libc::{self, ENOSYS, EPERM};
 use serde_json::{Value, json};
@@ -80,6 +81,7 @@ pub(super) fn profile() -> Value {
     rules.extend(FAMILIES.map(|family| allow_if("socket", u32::MAX, family.cast_unsigned())));
     rules.extend(PERSONALITIES.map(|persona| allow_if("personality", u32::MAX, persona)));
     // Only the native architecture is listed, so calls through another ABI kill the caller. runc skips names that it does not know,
-    // and reports calls that are newer than all of these as absent.
-    json!({ "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": EPERM, "syscalls": rules })
+    // and reports calls that are newer than all of these as absent. Before 1.2 it does that only for listed architectures.
+    let native = format!("SCMP_ARCH_{}", std::env::consts::ARCH.to_uppercase());
+    json!({ "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": EPERM, "architectures": [native], "syscalls": rules })
 }
