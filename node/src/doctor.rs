@@ -12,6 +12,7 @@ pub(crate) mod host;
 pub(crate) mod node;
 pub(crate) mod protection;
 pub(crate) mod rdma;
+mod tools;
 
 use serde::Serialize;
 

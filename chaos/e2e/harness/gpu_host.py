@@ -100,8 +100,9 @@ class GpuHost:
     def install_toolkit(self) -> None:
         self.install("/usr/bin/nvidia-cdi-hook", HOOK)
         hook = '[ "$1" != hook ] || { shift; exec /usr/bin/nvidia-cdi-hook "$@"; }'
+        version = '[ "$1" != --version ] || exec echo NVIDIA Container Toolkit CLI version 1.17.3'
         generate = f'exec {sys.executable} -S {fake_toolkit.__file__} {self.directory}/host.json "$@"'
-        self.install("/usr/bin/nvidia-ctk", f"#!/bin/sh\n{hook}\n{generate}\n")
+        self.install("/usr/bin/nvidia-ctk", f"#!/bin/sh\n{hook}\n{version}\n{generate}\n")
 
     def add_adapter(self, link_layer: str) -> None:
         """Gives the host one active RDMA port."""

@@ -244,6 +244,43 @@ fn clocks_and_randomness_are_injected() {
 }
 
 #[test]
+fn the_daemon_starts_tools_through_their_table() {
+    let mut violations = Vec::new();
+    let why = "add the program to node/base/src/tool.rs, so that `doctor` checks it";
+    // `mpi` runs inside a workload, and the others outside the daemon.
+    let outside = [
+        "node/job/src/mpi.rs",
+        "node/cli/",
+        "node/src/cli",
+        "node/src/boot/storage/tests",
+        "node/tools",
+    ];
+    let names: Vec<_> = ('a'..='z').map(|first| format!("Command::new(\"{first}")).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    ban("node", &names, &outside, why, &mut violations);
+    // These start `holdfast` itself, a user's program, or a path that `Tool::find` returned.
+    let by_path = [
+        "node/base/src/tool.rs",
+        "node/control/src/check/process.rs",
+        "node/control/src/maintenance.rs",
+        "node/device/src/nvml/child.rs",
+        "node/executor/src/cgroup/delegation.rs",
+        "node/executor/src/enter.rs",
+        "node/executor/src/isolation.rs",
+        "node/executor/src/launch.rs",
+        "node/executor/src/supervisor/container",
+        "node/executor/src/supervisor/guard.rs",
+        "node/job/src/confine.rs",
+        "node/job/src/oci/tools.rs",
+        "node/job/src/tool.rs",
+        "node/src/doctor/framework.rs",
+    ];
+    let calls = [" Command::new(", "(Command::new(", "::Command::new("];
+    ban("node", &calls, &[&outside[..], &by_path].concat(), why, &mut violations);
+    assert_clean(&violations);
+}
+
+#[test]
 fn third_party_crates_stay_behind_their_adapters() {
     let mut violations = Vec::new();
     let openraft = [

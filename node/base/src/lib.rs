@@ -27,3 +27,5 @@ pub mod size;
 #[doc(hidden)]
 pub mod testing;
 pub mod text;
+#[doc(hidden)]
+pub mod tool;

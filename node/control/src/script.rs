@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use holdfast_base::tool::Tool;
 use holdfast_executor::priority::Demotion;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
@@ -51,7 +52,7 @@ impl Drop for Group {
 }
 
 pub(crate) fn shell(script: &str) -> Command {
-    let mut command = Command::new("sh");
+    let mut command = Command::from(Tool::Sh.command());
     command.args(["-c", script]);
     command
 }

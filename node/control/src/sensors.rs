@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_base::tool::Tool;
 use holdfast_device::sensors::{Ambient, rdma_interfaces};
 use holdfast_device::telemetry::task::SharedTelemetry;
 use serde::Deserialize;
@@ -44,7 +45,7 @@ pub async fn poll(config: Config, telemetry: SharedTelemetry) {
         let reading = tokio::task::spawn_blocking(move || (Ambient::of_sysfs(&sysfs), rdma_interfaces(&sysfs)));
         let (mut ambient, found) = reading.await.unwrap_or_default();
         for interface in config.interfaces.as_ref().unwrap_or(&found) {
-            let mut ethtool = Command::new("ethtool");
+            let mut ethtool = Command::from(Tool::Ethtool.command());
             ethtool.args(["-m", interface]);
             ambient.add_module(&script::run(ethtool, COMMAND_TIMEOUT).await.1);
         }

@@ -10,6 +10,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
+use holdfast_base::tool::Tool;
 use nix::libc;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -41,7 +42,7 @@ const NOBODY: u32 = 65_534;
 /// A program's permissions beyond writing its directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Nothing.
+    /// Extract an archive, whose extended attributes are dropped.
     Convert,
     /// Use the host's network.
     Download,
@@ -66,33 +67,36 @@ impl Role {
     fn capabilities(self) -> CapabilitySet {
         // The directory and a registry's client certificate belong to the daemon's user.
         let files = CapabilitySet::DAC_OVERRIDE;
-        let owners = CapabilitySet::CHOWN | CapabilitySet::FOWNER | CapabilitySet::FSETID;
+        let owners = CapabilitySet::CHOWN | CapabilitySet::FOWNER;
         match self {
-            Self::Convert | Self::Download => files,
+            Self::Download => files,
+            // skopeo gives root the directories that an archive only implies, and sets their mode if it lists them later.
+            Self::Convert => files | owners,
             Self::Unpack | Self::UnpackWithoutAttributes => {
-                files | owners | CapabilitySet::SETFCAP | CapabilitySet::MKNOD
+                files | owners | CapabilitySet::FSETID | CapabilitySet::SETFCAP | CapabilitySet::MKNOD
             }
         }
     }
 }
 
-/// A command that runs the program `name`, confined to `directory`.
-pub(crate) fn command(context: &JobContext, role: Role, name: &str, directory: &Path) -> io::Result<Command> {
+/// A command that runs `program`, confined to `directory`.
+pub(crate) fn command(context: &JobContext, role: Role, program: Tool, directory: &Path) -> io::Result<Command> {
     // The running binary, which a rollback may have replaced on disk with one that lacks the command.
     let mut command = tool::command("/proc/self/exe".as_ref(), directory);
     command.args([COMMAND, &role.name()]);
-    command.arg(&context.data).arg(tool::find(name)?.canonicalize()?);
+    command.arg(&context.data).arg(program.find()?.canonicalize()?);
     Ok(command)
 }
 
-/// Whether the program `name` starts under confinement on this node.
-pub(crate) fn trial(context: &JobContext, role: Role, name: &str) -> io::Result<()> {
+/// Whether `program` starts under confinement on this node.
+pub(crate) fn trial(context: &JobContext, role: Role, program: Tool) -> io::Result<()> {
     let directory = tempfile::Builder::new()
         .prefix(".trial-")
         .tempdir_in(context.runs.join(IMAGES_DIR))?;
-    tool::run(command(context, role, name, directory.path())?.arg("--version"), || {
-        Ok(())
-    })
+    tool::run(
+        command(context, role, program, directory.path())?.arg("--version"),
+        || Ok(()),
+    )
     .map(drop)
 }
 
@@ -121,6 +125,8 @@ fn run(role: Role, data: &Path, program: &Path, arguments: &[OsString]) -> io::R
         let certificates = ["SSL_CERT_FILE", "SSL_CERT_DIR"].map(std::env::var_os);
         network.extend(certificates.iter().flatten().flat_map(std::env::split_paths));
     }
+    // Directories that a layer only implies get their mode from it.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     change_root(program, &network, data)?;
     let mut command = Command::new(PROGRAM);
     command.arg0(program);
@@ -262,14 +268,14 @@ fn drop_privileges(role: Role, is_root: bool) -> io::Result<()> {
     }
     // With this, not even root regains a capability at exec.
     thread::set_no_new_privs(true)?;
-    if role == Role::UnpackWithoutAttributes {
+    if matches!(role, Role::Convert | Role::UnpackWithoutAttributes) {
         disable_attributes()?;
     }
     // Last, because a change of uid clears it.
     Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
 }
 
-/// Makes `lsetxattr` report that it is not supported, which umoci tolerates.
+/// Makes `lsetxattr` report that it is not supported, which skopeo and umoci tolerate.
 fn disable_attributes() -> io::Result<()> {
     let instruction = |code: u32, jf, k| libc::sock_filter {
         code: code as u16,

@@ -10,11 +10,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Mutex;
 
+use holdfast_base::tool::Tool;
 use holdfast_proto::host::{Containers, GpuDetails, HostReport};
 use holdfast_proto::id::DeviceId;
 use tokio::sync::watch;
 
-use crate::cdi::generate::{TOOLKIT, generate};
+use crate::cdi::generate::generate;
 use crate::cdi::{Edits, Specs};
 use crate::context::JobContext;
 use crate::{lock, tool};
@@ -104,7 +105,7 @@ impl Devices {
 
     /// Verifies the node's own spec, after generating it if the layout has changed or it does not match.
     pub(crate) fn refresh(&self, context: &JobContext, host: &HostReport) -> io::Result<GpuEdits> {
-        let toolkit = tool::find(TOOLKIT).unwrap_or_default();
+        let toolkit = Tool::NvidiaCtk.find().unwrap_or_default();
         let layout = Layout {
             driver: host.driver_version.clone(),
             gpus: listed(host).map(|gpu| gpu.id).collect(),

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use holdfast_base::env::{Clock, OsEntropy};
+use holdfast_base::tool::Tool;
 use holdfast_executor::cgroup::{self, spec::GroupChoice};
 use holdfast_executor::supervisor::record;
 use holdfast_proto::host::{Containers, HostReport};
@@ -28,6 +29,8 @@ pub struct Status {
     pub has_run_images: bool,
     /// Why it cannot run sandboxes or images.
     pub problem: Option<String>,
+    /// Why it cannot run sandboxes that span nodes or use RDMA.
+    pub network_problem: Option<String>,
     cdi_directories: Option<Vec<PathBuf>>,
 }
 
@@ -38,7 +41,7 @@ impl Status {
     }
 }
 
-pub(crate) fn record(context: &JobContext, host: &HostReport, found: &Containers) {
+pub(crate) fn record(context: &JobContext, host: &HostReport, found: &Containers, network_problem: Option<String>) {
     let before = Status::read(&context.data);
     let works = found.sandbox_problem.is_none() || found.image_problem.is_none();
     let has_gpus = devices::listed(host).next().is_some();
@@ -46,6 +49,7 @@ pub(crate) fn record(context: &JobContext, host: &HostReport, found: &Containers
         has_worked: before.has_worked || (works && has_gpus),
         has_run_images: before.has_run_images || (found.image_problem.is_none() && has_gpus),
         problem: found.sandbox_problem.clone().or(found.image_problem.clone()),
+        network_problem,
         cdi_directories: Some(context.config.cdi_directories.clone()),
     };
     if status != before {
@@ -54,11 +58,14 @@ pub(crate) fn record(context: &JobContext, host: &HostReport, found: &Containers
     }
 }
 
-/// Returns runc's version.
-pub fn runc(clock: &dyn Clock, timeout_ms: u64) -> io::Result<String> {
-    let mut command = tool::command(&tool::find("runc")?, "/".as_ref());
-    let output = tool::run(command.arg("--version"), tool::timeout(clock, timeout_ms));
-    let output = output.map_err(|error| failed("runc does not run", &error))?;
+/// Returns the line in which a tool prints its version. A tool of which any version works is only looked up.
+pub fn version(program: Tool, clock: &dyn Clock, timeout_ms: u64) -> io::Result<String> {
+    let mut command = tool::command(&program.find()?, "/".as_ref());
+    let Some(minimum) = program.requirement().minimum else {
+        return Ok(String::new());
+    };
+    let output = tool::run(command.arg(minimum.flag), tool::timeout(clock, timeout_ms));
+    let output = output.map_err(|error| failed(format!("{} does not run", program.name()), &error))?;
     Ok(String::from_utf8_lossy(&output)
         .lines()
         .next()

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::Duration;
 
+use holdfast_base::tool::Tool;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::supervisor::record::WORK_DIR;
@@ -35,7 +36,7 @@ impl Board {
     }
 
     fn run(&self, context: &JobContext, script: &str, bitstream: Option<&Path>) -> io::Result<()> {
-        let mut command = tool::command(&tool::find("sh")?, &context.data.join(DIRECTORY));
+        let mut command = tool::command(&Tool::Sh.find()?, &context.data.join(DIRECTORY));
         command
             .args(["-c", script])
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));

@@ -11,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use holdfast_base::tool::Tool;
 use holdfast_executor::supervisor::setup::IdMap;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::image::Image;
@@ -167,7 +168,7 @@ fn download(
             upload::fetch_file(preparation, tenant, archive, &file)?;
             gunzip(staging, &file)?;
             let source = format!("{}:{ARCHIVE_FILE}", archive_format(File::open(file)?)?);
-            let skopeo = confine::command(context, Role::Convert, "skopeo", &staging.work)?;
+            let skopeo = confine::command(context, Role::Convert, Tool::Skopeo, &staging.work)?;
             tool::run(&mut registry::copy(skopeo, &[], &source), watch)?;
             // It would count towards the limit.
             fs::remove_file(staging.work.join(ARCHIVE_FILE))
@@ -209,10 +210,10 @@ fn archive_format(archive: impl Read) -> io::Result<&'static str> {
         let member = member.map_err(|error| failed(UNKNOWN, &error))?;
         let (path, kind) = (member.path()?, member.header().entry_type());
         check_path(&path)?;
-        let path = path.strip_prefix(".").unwrap_or(&path);
-        docker |= path == "manifest.json";
-        oci |= path == "oci-layout";
-        special |= !kind.is_file() && !kind.is_dir();
+        let path = PathBuf::from_iter(path.components().filter(|part| matches!(part, Component::Normal(_))));
+        docker |= path == Path::new("manifest.json");
+        oci |= path == Path::new("oci-layout");
+        special |= !kind.is_file() && !kind.is_dir() && !kind.is_pax_global_extensions();
         Ok(())
     })?;
     match (docker, oci) {
@@ -306,7 +307,7 @@ fn unpack(preparation: &Preparation<'_>, image: &Image, staging: &Staging<'_>) -
     for layer in manifest["layers"].as_array().into_iter().flatten() {
         check_layer(staging, &blob(layer)?, &mut attributes)?;
     }
-    let mut umoci = confine::command(preparation.context, attributes.role()?, "umoci", &staging.work)?;
+    let mut umoci = confine::command(preparation.context, attributes.role()?, Tool::Umoci, &staging.work)?;
     umoci.args(["raw", "unpack", "--image", "layout:image", "rootfs"]);
     tool::run(&mut umoci, || {
         preparation.progress(|| format!("Unpacking {}", image.name));

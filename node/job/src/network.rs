@@ -2,8 +2,9 @@
 
 use std::fmt::Write as _;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
+use holdfast_base::tool::Tool;
 use holdfast_executor::supervisor::setup::{
     Extras, Filter, HOST_LOOPBACK, IdMap, METADATA_NETWORKS, NETWORK_FILE, Step,
 };
@@ -89,7 +90,7 @@ fn mtu_to(host: IpAddr) -> io::Result<u32> {
     // The outer IP header, plus 30 bytes of UDP, VXLAN and inner Ethernet headers.
     let (any, headers): (IpAddr, u32) = match host {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), 50),
-        IpAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED.into(), 70),
+        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), 70),
     };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect((host, TUNNEL_PORT))?;
@@ -100,9 +101,9 @@ fn mtu_to(host: IpAddr) -> io::Result<u32> {
     Ok(mtu?.min(MTU_MAX).saturating_sub(headers))
 }
 
-fn batch(program: &str, flags: &[&str], input: String) -> io::Result<Step> {
+fn batch(program: Tool, flags: &[&str], input: String) -> io::Result<Step> {
     Ok(Step {
-        program: tool::find(program).map_err(misconfigured)?,
+        program: program.find().map_err(misconfigured)?,
         arguments: flags
             .iter()
             .chain(&["-batch", "-"])
@@ -123,7 +124,7 @@ fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::R
         vni_of(gang, rank),
     );
     let family = if hosts.iter().all(IpAddr::is_ipv4) { "-4" } else { "-6" };
-    extras.host_steps.push(batch("ip", &[family], create)?);
+    extras.host_steps.push(batch(Tool::Ip, &[family], create)?);
     // Between two nodes on one host, VXLAN hands a packet over with the sender's route. The bridge drops that route.
     let mut addresses = format!(
         "link add {INTERFACE} address {} type bridge mcast_snooping 0\n\
@@ -145,16 +146,25 @@ fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::R
         );
         let _ = writeln!(routes, "fdb add {mac} dev {TUNNEL} dst {host} vni {vni} self");
     }
-    extras.steps = vec![batch("ip", &[], addresses)?, batch("bridge", &[], routes)?];
+    extras.steps = vec![batch(Tool::Ip, &[], addresses)?, batch(Tool::Bridge, &[], routes)?];
     Ok(())
+}
+
+fn tunnel_rules() -> String {
+    format!(
+        "chain input {{ type filter hook input priority filter; \
+         udp dport {TUNNEL_PORT} udp sport >= {PRIVILEGED_PORTS} drop; }};"
+    )
 }
 
 /// A packet to the host identifies its sender but not the listener, so connections are filtered on the listener's
 /// SYN-ACK.
 fn host_rules(ids: IdMap, others: &[SocketAddr]) -> String {
-    let ranges = ids
-        .ranges()
-        .map(|(_, first, count)| format!("{first}-{}", first + count - 1));
+    let ranges = ids.ranges().map(|(_, first, count)| match count {
+        // nftables 1.0.2 rejects a range whose ends are equal.
+        1 => first.to_string(),
+        _ => format!("{first}-{}", first + count - 1),
+    });
     let own = format!("meta skuid {{ {} }}", ranges.collect::<Vec<_>>().join(", "));
     let accepts = format!("ct mark {LOCAL_MARK} ct direction reply tcp flags & syn == syn");
     let metadata = METADATA_NETWORKS
@@ -190,23 +200,35 @@ fn redirect(port: u16) -> io::Result<Step> {
          chain postrouting {{ type nat hook postrouting priority 100; ct status dnat masquerade; }}; }}"
     );
     Ok(Step {
-        program: tool::find("nft")?,
+        program: Tool::Nft.find()?,
         arguments: vec![rules],
         input: String::new(),
     })
 }
 
-/// Tests, in a temporary network namespace, that the kernel supports the tunnels and filters.
+/// A table with every kind of rule that a sandbox gets.
+fn trial_table() -> String {
+    let ids = IdMap {
+        root: 1,
+        base: Some(IdMap::COUNT),
+    };
+    // Nodes may share an address.
+    let nodes = [1, 2].map(|port| [(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()]);
+    let rules = host_rules(ids, nodes.as_flattened());
+    format!("table inet trial {{ flags owner; {rules} {} }}", tunnel_rules())
+}
+
+/// Tests, in a temporary network namespace, that the kernel and the tools support the tunnels and filters.
 pub(crate) fn trial(context: &JobContext) -> io::Result<()> {
-    let rules = host_rules(IdMap { root: 1, base: None }, &[]);
     let tunnel = format!("link add {TUNNEL} type vxlan id 1 dstport {TUNNEL_PORT}");
     let attempt = || {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
-        let run =
-            |name, words: &[&str]| tool::run(tool::command(&tool::find(name)?, &context.runs).args(words), || Ok(()));
-        run("ip", &["link", "add", INTERFACE, "type", "bridge"]).map_err(|error| failed("no bridges", &error))?;
-        run("ip", &tunnel.split(' ').collect::<Vec<_>>()).map_err(|error| failed("no VXLAN", &error))?;
-        let loaded = run("nft", &[&format!("table inet trial {{ flags owner; {rules} }}")]);
+        let run = |program: Tool, words: &[&str]| {
+            tool::run(tool::command(&program.find()?, &context.runs).args(words), || Ok(()))
+        };
+        run(Tool::Ip, &["link", "add", INTERFACE, "type", "bridge"]).map_err(|error| failed("no bridges", &error))?;
+        run(Tool::Ip, &tunnel.split(' ').collect::<Vec<_>>()).map_err(|error| failed("no VXLAN", &error))?;
+        let loaded = run(Tool::Nft, &[&trial_table()]);
         loaded
             .map(drop)
             .map_err(|error| failed("nftables cannot load the filter", &error))
@@ -221,10 +243,7 @@ impl Network {
         let rules = match (self, extras.ids) {
             (Self::Private { rank, hosts }, _) if hosts.len() > 1 => {
                 tunnel(gang, *rank, hosts, extras)?;
-                format!(
-                    "chain input {{ type filter hook input priority filter; \
-                     udp dport {TUNNEL_PORT} udp sport >= {PRIVILEGED_PORTS} drop; }};"
-                )
+                tunnel_rules()
             }
             (Self::Filtered { others }, Some(ids)) => host_rules(ids, others),
             (Self::Trusted { api_port }, ids) => {
@@ -236,7 +255,7 @@ impl Network {
             _ => return Ok(()),
         };
         extras.filter = Some(Filter {
-            nft: tool::find("nft").map_err(misconfigured)?,
+            nft: Tool::Nft.find().map_err(misconfigured)?,
             table,
             rules,
         });
@@ -281,6 +300,28 @@ mod tests {
             "[fd00::1, fd00::2]"
         );
         assert_eq!(chosen(&[&["10.0.0.1"], &["fd00::2"]]), Err(NODE_FAULT));
+    }
+
+    #[test]
+    fn a_single_id_is_not_written_as_a_range() {
+        assert!(trial_table().contains("meta skuid { 1, 65537-131071 }"));
+    }
+
+    #[test]
+    fn nft_loads_every_kind_of_rule() {
+        tool::on_own_thread(|| {
+            let (Ok(nft), Ok(())) = (
+                Tool::Nft.find(),
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET),
+            ) else {
+                return holdfast_base::testing::skip("needs root and nft");
+            };
+            let alone = host_rules(IdMap { root: 1, base: None }, &[]);
+            let alone = format!("table inet alone {{ flags owner; {alone} }}");
+            for table in [trial_table(), alone, redirect(7_400).unwrap().arguments.concat()] {
+                tool::run(tool::command(&nft, "/".as_ref()).arg(table), || Ok(())).unwrap();
+            }
+        });
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use holdfast_base::tool::Tool;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{
@@ -25,7 +26,6 @@ use self::user::User;
 use crate::cdi::Edits;
 use crate::context::{Host, PUBLIC_DIR, TMP_DIR};
 use crate::network::{self, Network};
-use crate::tool;
 use crate::tree::Dir;
 
 /// The working directory and home, as the workload sees it.
@@ -210,10 +210,10 @@ impl Plan {
         let slirp = self
             .network
             .is_private()
-            .then(|| tool::find("slirp4netns"))
+            .then(|| Tool::Slirp4netns.find())
             .transpose()?;
         Ok(Container {
-            runc: tool::find("runc")?,
+            runc: Tool::Runc.find()?,
             slirp,
             image: self.image.clone(),
             config,
@@ -226,7 +226,7 @@ impl Plan {
         self.network.plan(&self.attempt, String::new(), &mut extras)?;
         let etc = self.etc().into_iter().map(|(name, text)| (name.to_owned(), text));
         let network = ProcessNetwork {
-            slirp: tool::find("slirp4netns")?,
+            slirp: Tool::Slirp4netns.find()?,
             extras,
             hostname: self.name.clone(),
             etc: etc.collect(),

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_base::tool::Tool;
 use holdfast_proto::host::{Containers, HostReport};
 use tokio::sync::{Notify, watch};
 
@@ -62,12 +63,12 @@ fn update(context: &JobContext, devices: &Devices, host: &watch::Sender<HostRepo
         Ok(edits) => trials.containers(context, &edits),
         Err(problem) => (Some(problem.clone()), Some(problem)),
     };
-    let programs = ["ip", "bridge", "nft"];
+    let programs = [Tool::Ip, Tool::Bridge, Tool::Nft];
     let network_problem = match sandbox_problem {
         None => trials.check(context, "network", &programs, &Edits::default(), || {
             network::trial(context)
         }),
-        Some(_) => programs.iter().find_map(|name| tool::find(name).err().map(describe)),
+        Some(_) => programs.iter().find_map(|program| program.find().err().map(describe)),
     };
     let present = context
         .config
@@ -88,7 +89,7 @@ fn update(context: &JobContext, devices: &Devices, host: &watch::Sender<HostRepo
             "this node takes no leases that need a sandbox or an image that it cannot provide"
         );
     }
-    diagnosis::record(context, &report, &found);
+    diagnosis::record(context, &report, &found, network_problem.clone());
     host.send_if_modified(|host| {
         let before = host.clone();
         (host.containers, host.network_problem) = (Some(found), network_problem);
@@ -119,13 +120,13 @@ impl Trials {
         &mut self,
         context: &JobContext,
         name: &'static str,
-        programs: &[&str],
+        programs: &[Tool],
         edits: &Edits,
         trial: impl FnOnce() -> io::Result<()>,
     ) -> Option<String> {
         let mut stamps: Vec<_> = edits.hooks.iter().map(|hook| tool::stamp(hook.program())).collect();
         for program in programs {
-            match tool::find(program) {
+            match program.find() {
                 Ok(file) => stamps.push(tool::stamp(&file)),
                 Err(error) => return Some(describe(error)),
             }
@@ -155,21 +156,27 @@ impl Trials {
         let mut sandbox = self.check(
             context,
             "sandbox",
-            &["runc", "slirp4netns"],
+            &[Tool::Runc, Tool::Slirp4netns],
             edits,
             start(Trial::Sandbox),
         );
         let none = Edits::default();
-        let mut images = self.check(context, "image", &["runc", "skopeo", "umoci"], &none, || {
-            if sandbox.is_some() || !trial::has_idmapped_mounts(context) {
-                trial::run(&context.host(), Trial::Image, &none)?;
-            }
-            confine::trial(context, Role::Download, "skopeo")
-                .and_then(|()| confine::trial(context, Role::Unpack, "umoci"))
-        });
+        let mut images = self.check(
+            context,
+            "image",
+            &[Tool::Runc, Tool::Skopeo, Tool::Umoci],
+            &none,
+            || {
+                if sandbox.is_some() || !trial::has_idmapped_mounts(context) {
+                    trial::run(&context.host(), Trial::Image, &none)?;
+                }
+                confine::trial(context, Role::Download, Tool::Skopeo)
+                    .and_then(|()| confine::trial(context, Role::Unpack, Tool::Umoci))
+            },
+        );
         if images.is_none() && !(edits.hooks.is_empty() && edits.mounts.is_empty()) {
             let mut hooks =
-                |name, sandboxed| self.check(context, name, &["runc"], edits, start(Trial::Hooks { sandboxed }));
+                |name, sandboxed| self.check(context, name, &[Tool::Runc], edits, start(Trial::Hooks { sandboxed }));
             images = hooks("hooks", false);
             // A hook that fails only in a user namespace must not stop trusted tenants' images.
             if images.is_none() && sandbox.is_none() {

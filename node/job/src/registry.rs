@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use holdfast_base::tool::Tool;
 use holdfast_client::job_backend::JobError;
 use holdfast_net::egress::proxy::Proxy;
 use serde_json::{Value, json};
@@ -237,7 +238,7 @@ impl<'a> Registry<'a> {
     /// skopeo with the network and the credentials, confined to `directory`, which must be empty.
     fn skopeo(&self, directory: &Path) -> io::Result<Command> {
         std::fs::write(directory.join(AUTH_FILE), self.auth.to_string())?;
-        confine::command(self.context, Role::Download, "skopeo", directory)
+        confine::command(self.context, Role::Download, Tool::Skopeo, directory)
     }
 
     /// Returns the first success among the sources, or else the registry's own error.

@@ -13,11 +13,12 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Weak};
 use std::time::Duration;
 
+use holdfast_base::tool::Tool;
 use holdfast_checkpoint::platform::{Linux, Platform};
 use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
@@ -204,7 +205,8 @@ pub(crate) fn delete(paths: &[PathBuf]) {
     if paths.is_empty() {
         return;
     }
-    let status = Command::new("rm")
+    let status = Tool::Rm
+        .command()
         .args(["-rf", "--one-file-system", "--"])
         .args(paths)
         .stdin(Stdio::null())
@@ -227,7 +229,8 @@ fn du(unit: &str, directory: &Path) -> u64 {
 
 fn du_each(unit: &str, directories: &[&Path]) -> Vec<(PathBuf, u64)> {
     // `du` prints the total even if files vanish while it runs.
-    let output = Command::new("du")
+    let output = Tool::Du
+        .command()
         .args(["-sx", unit, "--"])
         .args(directories)
         .stdin(Stdio::null())

@@ -1,10 +1,10 @@
-//! Finds and runs the programs that containers need.
+//! Runs the programs that containers need.
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -27,15 +27,10 @@ pub(crate) const NODE_FAULT: io::ErrorKind = io::ErrorKind::Unsupported;
 /// A wrapper's exit code when it cannot start its program. A shell's is 126 or 127, and the dynamic loader's is 127.
 pub(crate) const EXIT_NOT_STARTED: i32 = 125;
 const POLL: Duration = Duration::from_millis(10);
-
-pub(crate) fn find(name: &str) -> io::Result<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/usr/bin".into()]);
-    let found = directories
-        .map(|directory| directory.join(name))
-        .find(|file| file.is_absolute() && file.is_file());
-    found.ok_or_else(|| io::Error::new(NODE_FAULT, format!("{name} is not installed")))
-}
+/// Lines that an error keeps from each end of a log.
+const END_LINES: usize = 3;
+/// Marks of the log records below the level of errors, in logrus and in umoci.
+const CHATTER: [&str; 4] = [" level=debug ", " level=info ", " level=warning ", "  • "];
 
 /// A file's inode and change time, which differ once it is replaced or edited.
 pub(crate) type Stamp = (u64, i64, i64);
@@ -111,7 +106,7 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
             } else {
                 io::ErrorKind::Other
             };
-            let message = last_message(&String::from_utf8_lossy(&output));
+            let message = message(&String::from_utf8_lossy(&output));
             Err(io::Error::new(kind, message.unwrap_or_else(|| status.to_string())))
         }
     }
@@ -139,13 +134,38 @@ fn cap_output(stdout: &File, mut stderr: &File) -> io::Result<()> {
     }
 }
 
-/// The last line, without the decoration of Go's logging library.
-fn last_message(log: &str) -> Option<String> {
-    let line = log.lines().rfind(|line| !line.trim().is_empty())?;
+/// The lines of a failed program's log that explain the failure, joined into one.
+fn message(log: &str) -> Option<String> {
+    let is_marker = |letter| matches!(letter, '^' | '~');
+    let mut lines: Vec<&str> = Vec::new();
+    for line in log.lines().filter(|line| !line.trim().is_empty()) {
+        match lines.last_mut() {
+            // nft repeats its whole input, and underlines the fault.
+            Some(input) if line.chars().all(|letter| letter == ' ' || is_marker(letter)) => {
+                let marked = line.len() - line.trim_start().len()..line.trim_end().len();
+                *input = input.get(marked).unwrap_or(input);
+            }
+            _ => lines.push(line),
+        }
+    }
+    let is_chatter = |line: &str| CHATTER.iter().any(|mark| line.contains(mark));
+    if !lines.iter().all(|line| is_chatter(line)) {
+        lines.retain(|line| !is_chatter(line));
+    }
+    // A panic or a usage error has its cause first, and a script last.
+    if lines.len() > 2 * END_LINES {
+        lines.splice(END_LINES..lines.len() - END_LINES, ["…"]);
+    }
+    let lines = Vec::from_iter(lines.into_iter().map(undecorated));
+    (!lines.is_empty()).then(|| lines.join("; "))
+}
+
+/// A line without the decoration of Go's logging libraries.
+fn undecorated(line: &str) -> String {
     let message = line
         .split_once(" msg=\"")
         .map_or(line, |(_, quoted)| quoted.trim_end().trim_end_matches('"'));
-    Some(message.replace("\\\"", "\"").trim_matches([' ', '⨯']).to_owned())
+    message.replace("\\\"", "\"").trim_matches([' ', '⨯']).to_owned()
 }
 
 #[cfg(test)]
@@ -169,6 +189,30 @@ mod tests {
         ))
         .unwrap_err();
         assert_eq!(error.to_string(), "last");
+    }
+
+    #[test]
+    fn an_error_keeps_the_lines_that_explain_it() {
+        for (log, expected) in [
+            (
+                "Error: Range has zero or negative size\nmeta skuid { 1-1 } drop\n             ^^^\n",
+                "Error: Range has zero or negative size; 1-1",
+            ),
+            (
+                "time=\"0\" level=warning msg=\"slow\"\ntime=\"0\" level=fatal msg=\"no \\\"a\\\" here\"\n",
+                "no \"a\" here",
+            ),
+            (
+                "   • ignoring ENOTSUP\n   ⨯ create rootfs: full\n",
+                "create rootfs: full",
+            ),
+            ("time=\"0\" level=warning msg=\"only this\"", "only this"),
+            ("panic: nil\n\n2\n3\n4\n5\n6\n7\n8\n", "panic: nil; 2; 3; …; 6; 7; 8"),
+            ("é\n ^^^^^^", "é"),
+        ] {
+            assert_eq!(message(log).unwrap(), expected);
+        }
+        assert_eq!(message(" \n"), None);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use holdfast_base::tool::Tool;
 use holdfast_consensus::Outcome;
 use holdfast_control::context::Shared;
 use holdfast_proto::checkpoint::CheckpointChange;
@@ -56,7 +57,7 @@ pub(super) async fn evacuate(shared: &Shared) {
 }
 
 async fn is_host_stopping() -> bool {
-    let mut command = tokio::process::Command::new("systemctl");
+    let mut command = tokio::process::Command::from(Tool::Systemctl.command());
     let output = timeout(
         RESPONSE_TIMEOUT,
         command.arg("is-system-running").kill_on_drop(true).output(),

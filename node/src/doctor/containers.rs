@@ -1,13 +1,14 @@
-//! runc, the CDI spec and its hooks, and the daemon's trial containers.
+//! runc and the other tools, the CDI spec and its hooks, and the daemon's trial containers.
 
 use std::io;
 
 use holdfast_base::env::Clock;
+use holdfast_base::tool::Tool;
 use holdfast_device::nvml::view::View;
 use holdfast_job::diagnosis::{self, Status};
 use holdfast_proto::host::HostReport;
 
-use super::Check;
+use super::{Check, tools};
 use crate::config::Config;
 
 const REPAIR_SPEC: &str = "install or repair the NVIDIA Container Toolkit and the driver, or put the output of \
@@ -23,9 +24,14 @@ pub(crate) fn checks(config: &Config, gpus: &View, is_running: bool, clock: &dyn
         Err(error) if status.has_worked => Check::error(name, error.to_string(), fix),
         Err(error) => Check::warning(name, error.to_string(), format!("for sandboxes and images, {fix}")),
     };
-    let mut checks = vec![to_check("runc", diagnosis::runc(clock, timeout_ms), "install runc")];
+    let (runc, install) = (
+        diagnosis::version(Tool::Runc, clock, timeout_ms),
+        tools::install(Tool::Runc),
+    );
+    let mut checks = vec![to_check("runc", runc, &*install)];
     // Whether a check already reports the cause, which makes the daemon's own report of the problem redundant.
     let mut is_explained = checks[0].fix.is_some();
+    checks.extend(tools::checks(!is_explained, clock, timeout_ms));
     if !gpus.devices.is_empty() {
         let mut host = HostReport::default();
         gpus.fill(&mut host);
@@ -48,6 +54,13 @@ pub(crate) fn checks(config: &Config, gpus: &View, is_running: bool, clock: &dyn
             "containers",
             problem,
             "for sandboxes and images, resolve this; the node notices by itself",
+        ));
+    }
+    if let Some(problem) = status.network_problem.filter(|_| is_running) {
+        checks.push(Check::warning(
+            "network",
+            problem,
+            "for sandboxes that span nodes or use RDMA, resolve this; the node notices by itself",
         ));
     }
     checks

@@ -1,6 +1,8 @@
 """Programs that read a tenant's image change nothing outside their directory, and run only within limits."""
 
+import hashlib
 import io
+import json
 import os
 import shutil
 import subprocess
@@ -109,6 +111,71 @@ def with_layer(directory, name, members):
     call("umoci", "raw", "add-layer", "--image", layout, directory / "layer.tar")
     call("skopeo", "copy", "--quiet", f"oci:{layout}", f"oci-archive:{directory}/{name}.tar")
     return directory / f"{name}.tar"
+
+
+def archive_of(files, directories="first", prefix="", attributes=None, **options):
+    """A tar archive that lists the directories of `files` first, last or never."""
+    implied = sorted({str(parent) for name in files for parent in Path(name).parents})
+    names = {"first": [*implied, *files], "last": [*files, *reversed(implied)], "never": files}[directories]
+    with tarfile.open(fileobj=(written := io.BytesIO()), mode="w", **options) as archive:
+        for name in names:
+            info, data = tarfile.TarInfo(prefix + name), files.get(name, b"")
+            info.type = tarfile.REGTYPE if name in files else tarfile.DIRTYPE
+            info.size, info.mode, info.pax_headers = len(data), 0o755, attributes or {}
+            archive.addfile(info, io.BytesIO(data))
+    return written.getvalue()
+
+
+def image_files(layer, kind):
+    """The files of an OCI archive, or of `docker save`, with this layer and an empty one."""
+    files = {}
+
+    def blob(media_type, content):
+        data = content if isinstance(content, bytes) else json.dumps(content).encode()
+        files[f"blobs/sha256/{(digest := hashlib.sha256(data).hexdigest())}"] = data
+        return {"mediaType": f"application/vnd.oci.image.{media_type}", "digest": f"sha256:{digest}", "size": len(data)}
+
+    layers = [blob("layer.v1.tar", data) for data in (layer, bytes(1024))]
+    rootfs = {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]}
+    architecture = {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine]
+    config = {"architecture": architecture, "os": "linux", "config": {"Env": ["PATH=/bin"]}, "rootfs": rootfs}
+    config = blob("config.v1+json", config)
+    if kind == "docker":
+        *paths, config_path = files
+        return files | {"manifest.json": json.dumps([{"Config": config_path, "Layers": paths}]).encode()}
+    index = {
+        "schemaVersion": 2,
+        "manifests": [blob("manifest.v1+json", {"schemaVersion": 2, "config": config, "layers": layers})],
+    }
+    return files | {"index.json": json.dumps(index).encode(), "oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
+
+
+@pytest.mark.parametrize(
+    ("kind", "layout", "outer"),
+    [
+        ("oci", {"directories": "never"}, {}),
+        ("oci", {"directories": "last", "prefix": "./"}, {}),
+        ("oci", {"directories": "never", "prefix": "/", "format": tarfile.GNU_FORMAT}, {}),
+        (
+            "oci",
+            {},
+            {"attributes": {"SCHILY.xattr.security.ima": "hash", "SCHILY.xattr.com.apple.provenance": "x"}},
+        ),
+        ("oci", {}, {"pax_headers": {"comment": "as from git archive"}}),
+        ("docker", {"directories": "never", "prefix": "./"}, {}),
+        ("docker", {"directories": "last"}, {}),
+    ],
+    ids=str,
+)
+def test_every_layout_of_an_archive_runs(tenant, tmp_path, kind, layout, outer):
+    layer = archive_of({"bin/sh": Path("/bin/busybox").read_bytes(), "a/b/c": b"content"}, **layout)
+    (tmp_path / "image.tar").write_bytes(archive_of(image_files(layer, kind), **layout, **outer))
+    shown = tenant.run("stat -c '%u %a' /a /a/b; cat /a/b/c", "--image", tmp_path / "image.tar")
+    assert shown.splitlines() == ["0 755", "0 755", "content"]
+
+
+def test_the_daemons_umask_does_not_close_a_layers_implied_directories(work):
+    assert confined("Unpack", work, "busybox", "sh", "-c", "umask", umask=0o077).stdout == "0022\n"
 
 
 def test_owners_modes_and_special_files_survive_unpacking(tenant, tmp_path):

@@ -69,6 +69,9 @@ def test_without_nftables_a_lease_stays_on_one_node():
     broken = (shutil.which("false"), shutil.which("nft"))
     with lab() as network, network.cluster(network.machine(broken), network.machine(broken)) as cluster:
         wait(lambda: json.dumps(cluster.view()).count("network_problem") == 2, "both nodes to report the problem")
+        report = cluster.cli("--json", "doctor", "--python=false", "--data", cluster.root / "n0")
+        (check,) = (check for check in json.loads(report.stdout)["checks"] if check["name"] == "network")
+        assert check["status"] == "warning" and "nftables cannot load" in check["detail"]
         tenant = Tenant(cluster, "stranger")
         others = [cluster.lease("exec sleep 3600", f"--zone={zone}", gpus="7xh100") for zone in "ab"]
         for other in others:

@@ -6,11 +6,12 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use holdfast_base::tool::Tool;
 use rustix::fs::{CWD, FileType, Mode, major, makedev, mknodat};
 
 const CONTROL: &str = "/dev/nvidiactl";
@@ -72,12 +73,12 @@ pub(super) fn keep_loaded() {
 }
 
 fn load() -> io::Result<()> {
-    let run = |program, arguments: &[&str]| Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    if run("nvidia-modprobe", &["-u", "-c=0"]).is_ok() || !fs::read_to_string("/proc/devices")?.contains("nvidia") {
+    let run = |tool: Tool, arguments: &[&str]| tool.command().args(arguments).stdin(Stdio::null()).output();
+    if run(Tool::NvidiaModprobe, &["-u", "-c=0"]).is_ok() || !fs::read_to_string("/proc/devices")?.contains("nvidia") {
         return Ok(());
     }
     // Some distributions do not install that helper. Root does not need it.
-    run("modprobe", &["nvidia-uvm"])?;
+    run(Tool::Modprobe, &["nvidia-uvm"])?;
     let major = registered_major(&fs::read_to_string("/proc/devices")?).ok_or(io::ErrorKind::NotFound)?;
     for (minor, path) in [(0, DEVICE), (1, "/dev/nvidia-uvm-tools")] {
         if !fs::metadata(path).is_ok_and(|node| node.rdev() == makedev(major, minor)) {

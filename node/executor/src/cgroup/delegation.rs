@@ -19,6 +19,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use holdfast_base::env::{Entropy, OsEntropy};
+use holdfast_base::tool::Tool;
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::signal::Signal;
@@ -179,7 +180,7 @@ fn start_scope(manager: &Path) -> io::Result<(Anchor, PathBuf)> {
     ];
     // Units stop in reverse order: the daemon goes first, so that it does not restart the workloads during a shutdown.
     let ordering = own_unit(manager).map(|unit| format!("Before={unit}"));
-    let mut command = systemd_tool("systemd-run");
+    let mut command = systemd_tool(Tool::SystemdRun);
     command.args(["--scope", "--quiet", "--collect", "--description=Holdfast workloads"]);
     command.args(["--slice", SLICE, "--unit", &name]);
     for property in properties.iter().chain(&ordering) {
@@ -195,7 +196,7 @@ fn start_scope(manager: &Path) -> io::Result<(Anchor, PathBuf)> {
 /// Has systemd move this process below the user's manager. An ordinary user can move processes only within that subtree,
 /// and login sessions are outside it.
 fn join_user_manager(manager: &Path) -> io::Result<()> {
-    let output = systemd_tool("busctl")
+    let output = systemd_tool(Tool::Busctl)
         .args(["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"])
         .args([
             "org.freedesktop.systemd1.Manager",
@@ -233,8 +234,8 @@ fn scope_name(purpose: &str) -> String {
     format!("holdfast-{purpose}-{}.scope", hex::encode(id))
 }
 
-pub(super) fn systemd_tool(program: &str) -> Command {
-    let mut command = Command::new(program);
+pub(super) fn systemd_tool(tool: Tool) -> Command {
+    let mut command = tool.command();
     let uid = geteuid();
     if !uid.is_root() {
         // `su` and `sudo -u` leave these unset, or set for another user.
@@ -249,7 +250,11 @@ struct Anchor(Child);
 
 impl Anchor {
     fn start(command: &mut Command) -> io::Result<Self> {
-        let program = command.get_program().display().to_string();
+        let program = Path::new(command.get_program())
+            .file_name()
+            .unwrap_or_default()
+            .display()
+            .to_string();
         let failed = |reason: &str| io::Error::other(format!("{program}: {}", reason.trim()));
         command
             .stdin(Stdio::piped())

@@ -8,6 +8,7 @@
 use std::io;
 use std::path::Path;
 
+use holdfast_base::tool::Tool;
 use serde::{Deserialize, Serialize};
 
 use super::delegation::{self, SLICE};
@@ -156,7 +157,7 @@ fn is_unset(shown: &str, name: &str) -> bool {
 }
 
 fn systemctl(command: &[&str], arguments: &[String]) -> io::Result<String> {
-    let output = delegation::systemd_tool("systemctl")
+    let output = delegation::systemd_tool(Tool::Systemctl)
         .args(command)
         .args(arguments)
         .output()?;

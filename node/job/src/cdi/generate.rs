@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use holdfast_base::env::Clock;
+use holdfast_base::tool::Tool;
 use holdfast_executor::supervisor::record;
 use serde::Deserialize;
 use serde_json::Value;
@@ -11,13 +12,12 @@ use serde_json::Value;
 use super::Spec;
 use crate::{failed, tool};
 
-pub(crate) const TOOLKIT: &str = "nvidia-ctk";
 /// Toolkit 1.14 names GPUs only by index by default.
 const ARGUMENTS: [&str; 4] = ["cdi", "generate", "--format=json", "--device-name-strategy=uuid"];
 
 /// Replaces the spec in `directory`. A failure leaves the previous one.
 pub(crate) fn generate(directory: &Path, clock: &dyn Clock, timeout_ms: u64) -> io::Result<()> {
-    let mut command = tool::command(&tool::find(TOOLKIT)?, directory);
+    let mut command = tool::command(&Tool::NvidiaCtk.find()?, directory);
     std::fs::create_dir_all(directory)?;
     // It reads no tenant's input, and must find the same driver as the daemon.
     command

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
+use holdfast_base::tool::Tool;
 use holdfast_executor::supervisor::setup::IdMap;
 
 use super::ROOT_DIR;
@@ -22,7 +23,7 @@ pub(super) fn ensure(preparation: &Preparation<'_>, image: &Path, ids: IdMap) ->
     preparation.check(scratch::usage(&original))?;
     let staging = Staging::create(preparation)?;
     let copy = staging.work.join(ROOT_DIR);
-    let mut cp = tool::command(&tool::find("cp")?, &staging.work);
+    let mut cp = tool::command(&Tool::Cp.find()?, &staging.work);
     tool::run(cp.args(["-a", "--reflink=auto", "--"]).arg(original).arg(&copy), || {
         preparation.progress(|| "Copying the image for the sandbox".to_owned());
         staging.check()
