@@ -13,7 +13,7 @@ ci clients clients/test_{cloudevents,limits,prometheus,alerts}.py
 ci nvml gpus/test_{nvml,cdi}.py
 ci sweeps sweeps/test_sweeps.py
 
-nightly upgrade compat/test_upgrade.py
+nightly upgrade compat/test_upgrade*.py
 nightly api compat/test_{compat,api}.py
 nightly tutorials clients/test_tutorials.py
 nightly clients clients/test_openapi.py # Generating its requests takes five minutes of CPU.

@@ -12,6 +12,7 @@ use holdfast_tools::trainer;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    holdfast_client::release::set_commit(holdfast_commit::commit!());
     #[cfg(feature = "planted")]
     plant();
     // Otherwise libibverbs fails to destroy the objects of a removed adapter, and the binding panics.

@@ -200,6 +200,9 @@ pub fn view(state: &Machine, node: &Node, leader: Option<NodeId>) -> NodeView {
         isolation: inventory.map(|inventory| inventory.isolation),
         simulated: inventory.is_some_and(|inventory| inventory.simulated),
         version: inventory.map(|inventory| inventory.version.clone()),
+        // Until a restarted daemon reports, the inventory is that of its predecessor, which may be another release.
+        release: (!node.inventory_known()).then(|| holdfast_client::release::UNKNOWN.to_owned()),
+        commit: None,
         launch_failures: node.launch_failures,
         clock_offset_ms: node.clock_offset_ms,
         host: state.host_of(id).cloned().map(|mut host| {
@@ -207,4 +210,5 @@ pub fn view(state: &Machine, node: &Node, leader: Option<NodeId>) -> NodeView {
             host
         }),
     }
+    .with_release()
 }

@@ -20,6 +20,8 @@ pub mod invitation;
 pub mod job_backend;
 pub mod lane;
 mod lease;
+#[doc(hidden)]
+pub mod release;
 pub mod stream;
 pub mod wire;
 

@@ -201,11 +201,7 @@ fn probe_host(config: &Config, shared: &Shared, simulated: bool, cluster_version
             .unwrap_or_else(|| simulated_cpu(cores, simulated)),
         memory_mib: offered_mib(config),
         isolation: level,
-        version: format!(
-            "{}+rules.{cluster_version}{}",
-            env!("CARGO_PKG_VERSION"),
-            if simulated { ".simulate" } else { "" }
-        ),
+        version: holdfast_client::release::inventory_version(cluster_version, simulated),
         simulated,
     }
 }

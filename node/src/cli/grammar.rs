@@ -30,14 +30,14 @@ pub(super) struct Invocation {
 
 /// Builds the tree whose matches convert to a [`Cli`].
 pub(super) fn parser() -> Command {
-    help::decorate(task_flag::add(Cli::command()))
+    help::decorate(task_flag::add(Cli::command())).version(holdfast_client::release::current())
 }
 
 /// Builds the tree that users see.
 pub(super) fn documented(parser: &Command) -> Command {
     let root = group(parser, "", None)
         .name("holdfast")
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(holdfast_client::release::current())
         .max_term_width(120)
         .disable_help_subcommand(true)
         .args(parser.get_arguments());

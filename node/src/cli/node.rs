@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use holdfast_client::history::wording;
 use holdfast_client::wire::cluster::{Applied, ClusterStatus};
 use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
-use holdfast_client::{Client, ClientError, segment};
+use holdfast_client::{Client, ClientError, release, segment};
 use holdfast_proto::check::CheckOutcome;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::LeaseId;
@@ -72,7 +72,8 @@ pub enum NodeCommand {
 /// # Errors
 /// Fails if the cluster is unreachable or rejects the request.
 pub async fn nodes(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let list: NodeList = client.get("/v1/nodes").await?.body;
+    let mut list: NodeList = client.get("/v1/nodes").await?.body;
+    list.nodes = list.nodes.into_iter().map(NodeView::with_release).collect();
     console.show(&list, |console, list| table(console, &list.nodes))?;
     if !console.json
         && let Some(status) = status(client).await
@@ -98,6 +99,7 @@ pub fn table(console: &Console<'_>, nodes: &[NodeView]) -> String {
         "status",
         "role",
         "free",
+        "version",
         "isolation",
         "address",
         "labels",
@@ -107,6 +109,7 @@ pub fn table(console: &Console<'_>, nodes: &[NodeView]) -> String {
 }
 
 fn row(node: &NodeView) -> Vec<String> {
+    let node = node.clone().with_release();
     let role = match (node.leader, node.voter) {
         (true, _) => "leader".to_owned(),
         (false, true) => "voter".to_owned(),
@@ -165,6 +168,7 @@ fn row(node: &NodeView) -> Vec<String> {
         status.join(","),
         role,
         format!("{}/{}", node.devices_free, node.devices),
+        release::describe(node.release.as_deref().unwrap_or_default(), node.commit.as_deref()),
         node.isolation.as_ref().map(variant_name).unwrap_or_default(),
         node.address.clone(),
         node.labels.iter().map(Label::to_string).collect::<Vec<_>>().join(" "),

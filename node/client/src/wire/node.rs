@@ -9,6 +9,8 @@ use holdfast_proto::node::{IsolationLevel, NodeRole, NodeStatus};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::release;
+
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
@@ -50,8 +52,14 @@ pub struct NodeView {
     pub isolation: Option<IsolationLevel>,
     /// Its devices are simulated.
     pub simulated: bool,
-    /// Version of the daemon.
+    /// The daemon's last reported version and build features, such as `0.4.0+rules.25`. Releases before 0.4.0 all report 0.1.0.
     pub version: Option<String>,
+    /// The release that the daemon last started with, such as `0.3.0`, or `unknown` until it has reported. Nodes before 0.4.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<String>,
+    /// The commit that the daemon was built from, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
     /// Consecutive launch failures.
     pub launch_failures: u32,
     /// The last detected clock skew.
@@ -59,6 +67,19 @@ pub struct NodeView {
     /// Its driver and unenforced limits; its GPUs are listed by `/v1/gpus`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostReport>,
+}
+
+impl NodeView {
+    /// Derives `release` and `commit` from `version`, unless the node that responded has set them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_release(mut self) -> Self {
+        if self.release.is_none() {
+            let (release, commit) = self.version.as_deref().map_or((release::UNKNOWN, None), release::parse);
+            (self.release, self.commit) = (Some(release.to_owned()), commit.map(str::to_owned));
+        }
+        self
+    }
 }
 
 /// A list of nodes.

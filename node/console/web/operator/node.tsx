@@ -39,7 +39,8 @@ function NodeFacts({ node }: { node: NodeView }): JSX.Element {
             [t("Role"), `${word(node.role)} · ${t(node.voter ? "voter" : "non-voter")}`],
             [t("Status since"), time(node.since_ms)],
             [t("Labels"), node.labels?.join(", ") || "–"],
-            [t("Version"), node.version ?? "–"],
+            [t("Version"), node.release ? word(node.release) : (node.version ?? "–")],
+            !!node.commit && [t("Commit"), <code key="commit">{node.commit}</code>],
             !!offset && [t("Clock offset"), (offset < 0 ? "−" : "+") + duration(Math.abs(offset))],
           ]}
         />

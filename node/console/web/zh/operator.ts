@@ -96,6 +96,8 @@ export const operator = {
   "It must first pass the kernel check. This page shows the result.": "它必须先通过内核检查。结果将显示在本页。",
   Labels: "标签",
   Version: "版本",
+  Commit: "提交",
+  unknown: "未知",
   "Clock offset": "时钟偏差",
   Host: "主机",
   "CPU cores": "CPU 核数",

@@ -114,7 +114,8 @@ pub(in crate::boot) fn start(directory: &Path) {
             writer,
         }
     });
-    record(true, concat!("INFO daemon started version=", env!("CARGO_PKG_VERSION")));
+    let version = holdfast_client::release::current();
+    record(true, &format!("INFO daemon started version={version}"));
 }
 
 /// Records the daemon's exit, and waits briefly for pending writes.

@@ -22,7 +22,7 @@ pub(super) fn checks(view: &View) -> Vec<Check> {
     let gpus: Gpus<'_> = view.devices.values().map(|device| (device.gpu.index, device)).collect();
     let version = format!(
         "{} on Linux {}, {}",
-        env!("CARGO_PKG_VERSION"),
+        holdfast_client::release::current(),
         linux(),
         std::env::consts::ARCH
     );
