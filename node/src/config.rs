@@ -58,6 +58,8 @@ pub struct Config {
     pub oidc: holdfast_api::sign_in::Config,
     /// Online payments.
     pub payments: holdfast_api::payment::Config,
+    /// Where renters get the client.
+    pub client: holdfast_api::storefront::download::Config,
     /// The SMTP server, on voters.
     pub email: Option<holdfast_api::mail::Config>,
     /// The event log.
@@ -301,6 +303,7 @@ impl Default for Config {
             ssh: holdfast_ssh::Config::default(),
             oidc: holdfast_api::sign_in::Config::default(),
             payments: holdfast_api::payment::Config::default(),
+            client: Default::default(),
             email: None,
             events: EventConfig::default(),
             backup: crate::backup::Config::default(),

@@ -264,6 +264,7 @@ pub struct Api {
     link_domain: Option<Arc<holdfast_gateway::link::Domain>>,
     oidc: Option<Arc<sign_in::Provider>>,
     payments: Arc<payment::Payments>,
+    client: Arc<storefront::download::Config>,
     /// Set on the clone that serves a request for one output stream.
     log_stream: Option<(Stream, Arc<dyn Logs>)>,
     /// Set while a request reads the copy of another node's logs.
@@ -301,6 +302,7 @@ impl Api {
             link_domain: None,
             oidc: None,
             payments: Arc::default(),
+            client: Arc::default(),
             log_stream: None,
             log_copy: None,
             parts: Arc::new(parts),
@@ -380,6 +382,14 @@ impl Api {
     pub fn with_payments(self, config: &payment::Config) -> Self {
         let payments = Arc::new(payment::Payments::new(config));
         Self { payments, ..self }
+    }
+
+    /// Publishes where renters get the client, if that is configured.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_client_download(self, config: &storefront::download::Config) -> Self {
+        let client = Arc::new(config.clone());
+        Self { client, ..self }
     }
 
     fn jobs(&self) -> Result<&Arc<dyn Jobs>, JobError> {

@@ -1,6 +1,7 @@
 //! `/v1/storefront` and `/v1/sign-ups`: the public storefront's settings, and sign-up approval.
 
 pub(crate) mod catalog;
+pub mod download;
 pub(crate) mod public;
 mod settings;
 pub mod wire;

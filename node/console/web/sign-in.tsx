@@ -1,6 +1,7 @@
 // Signing in through the identity provider, or with an access token.
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
+import { InstallDetails } from "./access/install";
 import { Preferences } from "./account-bar";
 import { ApiError, api, body, sessionError } from "./api/client";
 import { useAction, useQuery } from "./api/query";
@@ -76,6 +77,7 @@ function Methods({ provider, isPublic }: { provider?: string; isPublic?: boolean
       ) : (
         form
       )}
+      <InstallDetails />
     </>
   );
 }

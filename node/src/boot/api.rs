@@ -76,6 +76,7 @@ pub(super) fn start(
         .with_links(&config.gateway)
         .with_oidc(&config.oidc)
         .with_payments(&config.payments)
+        .with_client_download(&config.client)
         .with_scratch_limit(config.workloads.scratch_mib)
         .with_tenant_limits(config.tenant_limits)
         .with_check_logs(devices.checks.logs.clone())

@@ -42,6 +42,6 @@ fn redacted(config: &Config) -> Value {
             keys.insert(stringify!($table).to_owned(), json!((config.$table != default.$table).then_some("[redacted]")));
         )+};
     }
-    presence!(proxy https oidc payments email sensors maintenance checks backup webhooks);
+    presence!(proxy https oidc payments client email sensors maintenance checks backup webhooks);
     keys.into()
 }

@@ -230,6 +230,7 @@ async fn invite(args: InviteArgs, client: &Client, console: &mut Console<'_>) ->
         console.note(&format!("# send this link to {name}; it admits only invited people"));
         return console.show(&json!({ "sign_in_url": link }), |_, _| link.clone());
     }
+    super::token::note_install(client, console).await;
     let life_ms = args.life.map(|life| life.0);
     let issued: TokenMade = client
         .command(Method::POST, &user.path("/tokens"), &MemberTokenOrder { life_ms })

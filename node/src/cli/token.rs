@@ -148,10 +148,21 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
     });
     // It holds the secret, which must not reach the log of a script that captures only standard output.
     if let Some(invitation) = created.invitation.as_ref().filter(|_| console.is_terminal) {
+        note_install(client, console).await;
         console.note("# to sign in with it, run `holdfast login` and paste this invitation:");
         console.note(&format!("# {invitation}"));
     }
     Ok(())
+}
+
+/// Prints the command that installs the client, to send with an invitation, if the operator has published one.
+pub(super) async fn note_install(client: &Client, console: &mut Console<'_>) {
+    // The token is not shown again, so a failure here must not fail the command.
+    if let Ok(page) = client.get::<serde_json::Value>("/v1/public").await
+        && let Some(command) = page.body["client"]["pip_command"].as_str()
+    {
+        console.note(&format!("# to install the client: {}", render::plain(command)));
+    }
 }
 
 /// Runs a `holdfast token` subcommand.

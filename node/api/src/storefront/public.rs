@@ -37,6 +37,7 @@ pub(crate) async fn show(State(api): State<Api>, request: Request) -> Json<Publi
         sign_up: settings.sign_up,
         currency: (has_prices || is_open).then(|| state.currency(state.cluster.tariff).to_owned()),
         trial_credit_micros: policy.trial_credit_micros.filter(|_| is_open),
+        client: api.client.download(),
         ..PublicPage::default()
     };
     if !has_prices {

@@ -32,6 +32,19 @@ pub struct PublicPage {
     pub storage_micros_per_gb_month: u64,
     /// Ordered by model.
     pub models: Vec<PublicModel>,
+    /// How to install the client; null unless this node's configuration says where it is.
+    pub client: Option<ClientDownload>,
+}
+
+/// The client of this node's release. The commands are the same in every shell.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub struct ClientDownload {
+    /// The page that links every file of the release.
+    pub url: String,
+    /// Installs the CLI and the Python client into the current Python environment.
+    pub pip_command: String,
+    /// Installs the CLI into an environment of its own.
+    pub uv_command: String,
 }
 
 /// One GPU model. Prices are for one GPU and one hour, after the discount of the token's tenant; null if the plan is not offered.

@@ -8,6 +8,7 @@ import { isMember, isOperator, session } from "../session";
 import { type Text, t, word } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Copyable } from "../ui/layout";
+import { InstallDetails } from "./install";
 
 type Role = Schemas["Role"];
 
@@ -122,6 +123,7 @@ export function CreatedToken({
         <section class="stack" aria-label={t("Invitation")}>
           <p>{t("To use the CLI, run holdfast login and paste this invitation. It contains the token.")}</p>
           <Copyable text={invitation} />
+          <InstallDetails />
         </section>
       )}
       {expires_ms && <p class="muted">{t("It expires on {time}.", { time: time(expires_ms) })}</p>}

@@ -13,6 +13,7 @@ import { Loaded } from "../ui/states";
 import { Pager, Table, usePaging } from "../ui/table";
 import { CliLogin } from "./cli-login";
 import { CreateToken } from "./create-token";
+import { InstallCard } from "./install";
 
 type Token = Schemas["TokenView"];
 
@@ -73,6 +74,7 @@ export function Tokens(): JSX.Element {
       )}
       actions={!session.value?.parent && <CreateToken done={tokens.reload} />}
     >
+      <InstallCard />
       <CliLogin />
       <div class="filters">
         <Choice label={t("Status")} name="state" options={[...states, ["all", t("All")]]} />

@@ -1,6 +1,7 @@
 // The dialog that creates a tenant with its credit limit, first payment and invitation.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
+import { InstallDetails } from "../access/install";
 import { parseAmount } from "../amount";
 import { api, body } from "../api/client";
 import { parseName } from "../leases/order";
@@ -20,6 +21,7 @@ function Invitation({ tenant, text }: { tenant: string; text: string }): JSX.Ele
         })}
       </p>
       <Copyable text={text} />
+      <InstallDetails />
       <a href={link("/tenants", { tenant })}>{t("Open {name}", { name: tenant })}</a>
     </>
   );

@@ -1,5 +1,6 @@
 // A tenant's home page: what runs, what it costs, and how long the money lasts.
 import type { JSX } from "preact";
+import { InstallCard } from "../access/install";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, rate } from "../format";
@@ -89,7 +90,10 @@ export function TenantHome(): JSX.Element {
                 ))}
             </div>
           ) : (
-            mayRent() && <QuickStart done={query.reload} />
+            <>
+              <InstallCard />
+              {mayRent() && <QuickStart done={query.reload} />}
+            </>
           )
         }
       </Loaded>

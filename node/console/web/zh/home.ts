@@ -17,6 +17,16 @@ export const home = {
   Home: "首页",
   "Leased, last 24 h": "24 小时出租率",
   "Busy, last 24 h": "24 小时利用率",
+  "Install the client": "安装客户端",
+  "Ask the operator for the Holdfast wheel for your system, and install that file with pip.":
+    "请向运营方索取适用于您系统的 Holdfast wheel 文件，并用 pip 安装该文件。",
+  "To show an install command here, set download_url under [client] in holdfast.toml.":
+    "如需在此显示安装命令，请在 holdfast.toml 的 [client] 下设置 download_url。",
+  "Install the CLI and the Python client on macOS, Windows or Linux:":
+    "在 macOS、Windows 或 Linux 上安装命令行工具和 Python 客户端：",
+  "Or, outside a virtual environment, only the CLI:": "如果不使用虚拟环境，也可以只安装命令行工具：",
+  "Then sign in with holdfast login.": "然后运行 holdfast login 登录。",
+  "Downloads without Python": "下载无需 Python 的版本",
   "Start with a Jupyter notebook": "从 Jupyter 笔记本开始",
   "A workspace with one GPU, billed by the second until you stop it. Its files stay when it stops.":
     "配备一个 GPU 的工作空间，按秒计费，直到您将其停止。停止后文件仍会保留。",
