@@ -4,12 +4,12 @@
 //! is never silently ignored.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_api::Limits;
+pub use holdfast_cli::command::node_error::ConfigError;
 use holdfast_consensus::config::Profile;
 use holdfast_device::declared::Declaration;
 use holdfast_proto::id::Name;
@@ -346,30 +346,6 @@ impl Default for LogConfig {
             json: false,
         }
     }
-}
-
-/// An error from loading the configuration.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("cannot read the configuration {path:?}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The underlying IO error.
-        #[source]
-        source: io::Error,
-    },
-    /// The file has invalid syntax, an unknown key or an invalid value.
-    #[error("invalid configuration {path:?} at line {line}: {what}")]
-    Parse {
-        /// The file.
-        path: PathBuf,
-        /// The line number, starting at 1.
-        line: usize,
-        /// A description of the error.
-        what: String,
-    },
 }
 
 impl Config {

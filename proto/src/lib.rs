@@ -17,6 +17,8 @@ mod compat;
 mod macros;
 
 pub mod array;
+#[doc(hidden)]
+pub mod backup;
 pub mod billing;
 pub mod catalog;
 pub mod check;

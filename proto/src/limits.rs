@@ -113,4 +113,7 @@ pub const STORAGE_BYTES_MAX: u64 = (1 << 53) - 1;
 /// The host's uid of the first sandboxed tenant: above the ranges that `useradd` and systemd hand out, and below 2^31.
 pub const FIRST_SANDBOX_UID: u32 = 1_900_000_000;
 
+/// How long an ended lease stays in the live state, 24 h.
+pub const ENDED_LEASE_MS: u64 = 24 * 3_600_000;
+
 released_names!(limits);

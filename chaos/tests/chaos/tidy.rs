@@ -180,6 +180,14 @@ fn jobs_do_not_depend_on_the_http_api_nor_the_scheduler_on_nvml() {
 }
 
 #[test]
+fn the_client_needs_nothing_of_the_daemon() {
+    let mut found = dependencies("holdfast-cli");
+    found.retain(|name| name.starts_with("holdfast-"));
+    let allowed = ["base", "cli", "client", "commit", "model", "net", "proto", "proxy"];
+    assert_eq!(found, allowed.map(|name| format!("holdfast-{name}")).into());
+}
+
+#[test]
 fn state_machine_is_pure() {
     let mut violations = Vec::new();
     let words = [

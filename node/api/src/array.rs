@@ -4,9 +4,9 @@ pub(crate) mod bill;
 pub(crate) mod rerun;
 pub(crate) mod task;
 pub(crate) mod view;
-mod wire;
 
 use axum::http::StatusCode;
+use holdfast_client::wire::task as wire;
 use holdfast_proto::gate::GateProblem;
 use holdfast_proto::id::LeaseId;
 use holdfast_storage::machine::State;

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_client::wire::cluster::BackupView;
+use holdfast_client::wire::{BACKUP_LEASES, BACKUP_TENANTS};
 use holdfast_storage::backup::{self, BackupError};
 use tokio::sync::mpsc;
 
@@ -74,6 +75,11 @@ impl MetricSource for Backups {
 pub async fn backup(reading: Reading) -> Result<Response, Failure> {
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS);
     let state = reading.state;
+    // For clients that cannot decode the state.
+    let counts = [
+        (BACKUP_LEASES, state.leases.len()),
+        (BACKUP_TENANTS, state.tenants.len()),
+    ];
     tokio::task::spawn_blocking(move || {
         let sent = backup::write(&state, env!("CARGO_PKG_VERSION"), |chunk| {
             let chunk = Bytes::copy_from_slice(chunk);
@@ -87,5 +93,10 @@ pub async fn backup(reading: Reading) -> Result<Response, Failure> {
     let chunks = stream::unfold(receiver, |mut receiver| async {
         Some((receiver.recv().await?, receiver))
     });
-    Ok(([(CONTENT_TYPE, "application/octet-stream")], Body::from_stream(chunks)).into_response())
+    Ok((
+        [(CONTENT_TYPE, "application/octet-stream")],
+        counts,
+        Body::from_stream(chunks),
+    )
+        .into_response())
 }

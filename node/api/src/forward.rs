@@ -14,44 +14,16 @@ use holdfast_client::wire::problem::{Problem, code};
 use holdfast_proto::id::NodeId;
 use holdfast_proto::id::{Epoch, LeaseId};
 use holdfast_proto::node::NodeStatus;
+pub use holdfast_proxy::upstream::peers;
 use holdfast_storage::machine::state::Lease;
 use reqwest::RequestBuilder;
-use rustls::ClientConfig;
 
 use crate::Api;
 use crate::auth::grant;
 use crate::problem::Failure;
 
-/// Time to connect to another node.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a voter to commit a join and sign the certificate.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Idle time before, and between, TCP keepalive probes.
-const KEEPALIVE: Duration = Duration::from_secs(5);
-/// How long an idle connection is reused. By default the other node closes it after 10 s, which fails a request that is
-/// sent at that moment.
-const REUSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Failed keepalive probes after which a connection is dropped.
-const PROBES_MAX: u32 = 3;
-
-/// Builds the HTTP client for other nodes of the cluster.
-///
-/// # Errors
-/// Fails if the client cannot use the TLS configuration.
-pub fn peers(tls: ClientConfig) -> Result<reqwest::Client, reqwest::Error> {
-    reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .https_only(true)
-        .no_proxy()
-        .connect_timeout(CONNECT_TIMEOUT)
-        .pool_idle_timeout(REUSE_TIMEOUT)
-        .tcp_keepalive(KEEPALIVE)
-        .tcp_keepalive_interval(KEEPALIVE)
-        .tcp_keepalive_retries(PROBES_MAX)
-        .redirect(reqwest::redirect::Policy::none())
-        .build()
-}
 
 /// Builds a join request to a voter. Its timeout does not exceed the joining node's.
 pub fn admission(peers: &reqwest::Client, address: &str, request: &JoinRequest) -> RequestBuilder {

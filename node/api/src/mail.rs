@@ -6,7 +6,6 @@ mod schedule;
 mod sender;
 mod smtp;
 mod text;
-pub mod wire;
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use axum::response::Response;
 use holdfast_base::exposition::Exposition;
 use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::cluster::Applied;
+pub use holdfast_client::wire::mail as wire;
 use holdfast_proto::command::Command;
 use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::customer::mail::{Contact, Mail, MailId};

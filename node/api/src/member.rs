@@ -1,7 +1,5 @@
 //! `/v1/members` and `/v1/shares`: a tenant's users, and what they share.
 
-pub mod wire;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::{Path, Query, Request, State};
@@ -9,6 +7,7 @@ use axum::response::Response;
 use holdfast_base::bearer::BearerToken;
 use holdfast_client::segment;
 use holdfast_client::wire::cluster::Applied;
+pub use holdfast_client::wire::member as wire;
 use holdfast_client::wire::token::TokenMade;
 use holdfast_proto::command::Command;
 use holdfast_proto::customer::CustomerAction;

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::CONTENT_SECURITY_POLICY;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use holdfast_base::env::OsClock;
 use holdfast_client::wire::problem::code;
 use holdfast_client::wire::{NODES, SERVED_BY};
+pub use holdfast_proxy::response::harden;
 use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
@@ -65,17 +66,6 @@ async fn serve(api: &Api, request: Request, next: Next) -> Response {
             Failure::new(StatusCode::GATEWAY_TIMEOUT, code, detail).into_response()
         }
     }
-}
-
-/// Disables MIME sniffing, and caching unless the handler sets `Cache-Control`.
-pub async fn harden(request: Request, next: Next) -> Response {
-    let mut response = next.run(request).await;
-    let headers = response.headers_mut();
-    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers
-        .entry(CACHE_CONTROL)
-        .or_insert(HeaderValue::from_static("no-store"));
-    response
 }
 
 /// Keeps a response from acting as a page of the console's origin: logs and files are written by tenants.

@@ -9,11 +9,11 @@ pub(crate) mod list;
 mod signature;
 pub(crate) mod stripe;
 pub(crate) mod top_up;
-pub mod wire;
 
 use std::sync::OnceLock;
 
 use axum::http::StatusCode;
+pub use holdfast_client::wire::payment as wire;
 
 pub use self::config::Config;
 use crate::problem::Failure;

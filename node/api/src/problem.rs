@@ -3,11 +3,10 @@
 //! All handlers and middleware report errors through [`Failure`]. If a command may still take effect, the code must be
 //! `outcome-unknown`.
 
-use axum::Json;
 use axum::body::to_bytes;
 use axum::extract::rejection::QueryRejection;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::history::wording;
 use holdfast_client::wire::problem::{Problem, code};
@@ -17,6 +16,7 @@ use holdfast_proto::gate::GateProblem;
 use holdfast_proto::id::{ParseIdError, RequestId};
 use holdfast_proto::limits::TEXT_BYTES_MAX;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proxy::response;
 
 use crate::backend::HistoryError;
 use crate::backend::JobError;
@@ -28,19 +28,7 @@ pub struct Failure(Box<Problem>);
 impl Failure {
     /// Creates an error that does not come from the state machine.
     pub fn new(status: StatusCode, code: &str, detail: impl Into<String>) -> Self {
-        // The detail may echo request data, so replace control characters to prevent terminal escape injection.
-        let sanitize = |c: char| if c.is_control() { '\u{fffd}' } else { c };
-        let detail = detail.into().chars().map(sanitize).collect();
-        Self(Box::new(Problem {
-            kind: format!("urn:holdfast:problem:{code}"),
-            title: code.replace('-', " "),
-            status: status.as_u16(),
-            detail,
-            code: code.to_owned(),
-            request: None,
-            index: None,
-            rejection: None,
-        }))
+        Self(Box::new(response::problem(status, code, &detail.into())))
     }
 
     /// Creates a 400 error for an invalid request.
@@ -124,23 +112,7 @@ impl Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.0.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = (status, Json(&self.0)).into_response();
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
-        match status {
-            StatusCode::UNAUTHORIZED => {
-                headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"holdfast\""));
-            }
-            StatusCode::TOO_MANY_REQUESTS if self.0.code == code::QUEUE_FULL => {
-                headers.insert(RETRY_AFTER, HeaderValue::from_static("60"));
-            }
-            StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
-                headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
-            }
-            _ => {}
-        }
-        response
+        response::of_problem(&self.0)
     }
 }
 

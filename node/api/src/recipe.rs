@@ -1,37 +1,8 @@
-//! `/v1/recipes`: the job files of `deploy/recipes`, built in.
+//! `/v1/recipes`: the built-in job files.
 
 use axum::Json;
-use holdfast_client::wire::recipe::{Recipe, RecipeList};
-
-macro_rules! files {
-    ($($name:literal),*) => {
-        /// Each file's name and text. A recipe is the files that share a stem.
-        pub const FILES: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../../deploy/recipes/", $name)))),*];
-    };
-}
-
-files!(
-    "cpu_engine.py",
-    "cpu_engine.toml",
-    "finetune.py",
-    "finetune.toml",
-    "fpga.toml",
-    "lammps.in",
-    "lammps.toml",
-    "vllm.toml"
-);
-
-/// Returns all recipes.
-pub fn all() -> Vec<Recipe> {
-    let parse = |(file, text): &(&str, &str)| {
-        Some(Recipe {
-            name: file.strip_suffix(".toml")?.to_owned(),
-            summary: text.lines().next()?.trim_start_matches("# ").to_owned(),
-            options: toml::from_str(text).expect("a test parses every recipe"),
-        })
-    };
-    FILES.iter().filter_map(parse).collect()
-}
+pub use holdfast_client::recipe::{FILES, all};
+use holdfast_client::wire::recipe::RecipeList;
 
 /// Lists the built-in job files.
 #[utoipa::path(get, path = "/v1/recipes", tag = "leases", operation_id = "list_recipes",

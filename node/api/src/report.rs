@@ -9,9 +9,9 @@ mod sheet;
 mod sla;
 mod totals;
 mod usage;
-pub mod words;
 
 use holdfast_client::wire::report::Period;
+pub use holdfast_client::words;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::State;

@@ -4,11 +4,11 @@ pub(crate) mod catalog;
 pub mod download;
 pub(crate) mod public;
 mod settings;
-pub mod wire;
 
 use axum::extract::{Path, State};
 use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
+pub use holdfast_client::wire::storefront as wire;
 use holdfast_proto::command::Command;
 use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::customer::sign_up::Storefront;

@@ -17,18 +17,13 @@ use axum::response::{IntoResponse, Response};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::{StreamExt, stream};
-use serde::{Deserialize, Serialize};
+pub use holdfast_client::wire::support::{MANIFEST, Manifest, Missing, ROOT};
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::Api;
 use crate::auth::Caller;
-
-/// The directory in the archive that holds everything.
-pub const ROOT: &str = "holdfast-support";
-/// The last file of the archive.
-pub const MANIFEST: &str = "manifest.json";
 
 /// Maximum nodes queried concurrently.
 const CALLS_MAX: usize = 32;
@@ -43,30 +38,6 @@ pub struct Sources {
     pub config: Value,
     /// Returns the recent log, without reading the disk.
     pub log: fn() -> String,
-}
-
-/// Describes a bundle.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Manifest {
-    /// The name of the node that collected it.
-    pub collected_by: String,
-    /// That node's wall clock.
-    pub collected_ms: u64,
-    /// Nodes in the cluster.
-    pub nodes: usize,
-    /// Nodes that contributed.
-    pub nodes_included: usize,
-    /// Files and directories that could not be collected.
-    pub missing: Vec<Missing>,
-}
-
-/// A file, or a node's directory, that is not in the bundle.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Missing {
-    /// Below [`ROOT`].
-    pub path: String,
-    /// Why it is missing.
-    pub reason: String,
 }
 
 /// A file's text, or why there is none.

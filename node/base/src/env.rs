@@ -3,13 +3,7 @@
 //! No other production file may read a clock or the system's random source, so that tests and the simulator can
 //! substitute their own [`Clock`] and [`Entropy`].
 
-use rustix::time::{ClockId, clock_gettime};
-
-#[cfg(target_os = "linux")]
-const BOOT_CLOCK: ClockId = ClockId::Boottime;
-/// Only clients run on other systems, and their timeouts need not count a suspend.
-#[cfg(not(target_os = "linux"))]
-const BOOT_CLOCK: ClockId = ClockId::Monotonic;
+use std::time::Duration;
 
 /// A source of time, in milliseconds.
 ///
@@ -53,17 +47,13 @@ impl OsClock {
 
     /// Nanoseconds since boot. For measurements only, since it bypasses [`Clock`].
     pub fn boot_ns(&self) -> u64 {
-        let now = clock_gettime(BOOT_CLOCK);
-        let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-        seconds
-            .saturating_mul(1_000_000_000)
-            .saturating_add(u64::try_from(now.tv_nsec).unwrap_or(0))
+        u64::try_from(since_boot().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
 impl Clock for OsClock {
     fn boot_ms(&self) -> u64 {
-        read(BOOT_CLOCK)
+        u64::try_from(since_boot().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn wall_ms(&self) -> u64 {
@@ -86,12 +76,18 @@ impl Clock for OsClock {
     }
 }
 
-/// Reads a clock in milliseconds, clamping negative seconds to zero.
-fn read(clock: ClockId) -> u64 {
-    let now = clock_gettime(clock);
-    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-    let millis = u64::try_from(now.tv_nsec / 1_000_000).unwrap_or(0);
-    seconds.saturating_mul(1_000).saturating_add(millis)
+#[cfg(target_os = "linux")]
+fn since_boot() -> Duration {
+    Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default()
+}
+
+/// Only clients run on other systems, and they measure only intervals within one process.
+#[cfg(not(target_os = "linux"))]
+fn since_boot() -> Duration {
+    /// Callers use zero for "long ago".
+    const UPTIME: Duration = Duration::from_secs(86_400);
+    static START: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
+    UPTIME + START.elapsed()
 }
 
 /// The kernel's random source.

@@ -8,6 +8,8 @@
 #[macro_use]
 mod compat;
 
+#[doc(hidden)]
+pub mod archive;
 pub mod bearer;
 pub mod decimal;
 pub mod document;
@@ -15,6 +17,8 @@ pub mod duration;
 pub mod env;
 pub mod error;
 pub mod exposition;
+#[doc(hidden)]
+pub mod file;
 pub mod gpus;
 pub mod identity;
 pub mod interrupt;
@@ -29,3 +33,5 @@ pub mod testing;
 pub mod text;
 #[doc(hidden)]
 pub mod tool;
+#[doc(hidden)]
+pub mod tree;

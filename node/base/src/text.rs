@@ -43,3 +43,9 @@ pub fn plain(text: &str) -> String {
         .map(|c| if is_unsafe(c) { '\u{fffd}' } else { c })
         .collect()
 }
+
+/// Prints a line to stdout, ignoring errors such as the closed pipe in `holdfast bench … | head -n 1`.
+#[doc(hidden)]
+pub fn print_line(line: impl std::fmt::Display) {
+    let _ = std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{line}\n"));
+}

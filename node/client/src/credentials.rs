@@ -5,17 +5,15 @@
 
 pub mod context;
 
-use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use holdfast_base::bearer::BearerToken;
-use holdfast_base::document;
 use holdfast_base::identity::ca::fingerprint;
 use holdfast_base::identity::certificate::cluster_of_ca;
 use holdfast_base::identity::pem;
 use holdfast_base::identity::secret::Secret;
+use holdfast_base::{document, file};
 use holdfast_net::tls::https_client;
 use holdfast_proto::id::ClusterId;
 use rustls::ClientConfig;
@@ -179,11 +177,11 @@ impl Credentials {
             source,
         };
         let mode = match std::fs::metadata(path) {
-            Ok(metadata) => metadata.permissions().mode() & 0o777,
+            Ok(metadata) => file::exposed_mode(&metadata),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(failed(error)),
         };
-        if mode & 0o077 != 0 {
+        if let Some(mode) = mode {
             return Err(CredentialsError::Exposed {
                 path: path.to_owned(),
                 mode,
@@ -239,12 +237,7 @@ impl Credentials {
             std::fs::create_dir_all(directory).map_err(failed)?;
         }
         let temporary = path.with_extension(format!("toml.{}", std::process::id()));
-        let opened = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary);
+        let opened = file::writing(0o600).truncate(true).open(&temporary);
         let written = opened.and_then(|mut out| out.write_all(text.expose().as_bytes()).and_then(|()| out.sync_all()));
         written
             .and_then(|()| std::fs::rename(&temporary, path))

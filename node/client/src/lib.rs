@@ -4,7 +4,7 @@
 //! original request id, so the outcome is applied, rejected or unknown. [`event`] follows the event stream, and [`history`]
 //! renders events as text.
 //!
-//! This crate and its dependencies use POSIX calls only, unless guarded by `target_os`.
+//! This crate and its dependencies also build for macOS and Windows.
 
 #[macro_use]
 mod compat;
@@ -21,9 +21,15 @@ pub mod job_backend;
 pub mod lane;
 mod lease;
 #[doc(hidden)]
+pub mod recipe;
+#[doc(hidden)]
 pub mod release;
+#[doc(hidden)]
+pub mod ssh;
 pub mod stream;
 pub mod wire;
+#[doc(hidden)]
+pub mod words;
 
 use std::borrow::Cow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -281,11 +287,17 @@ impl Client {
     ///
     /// # Errors
     /// Any [`ClientError`] but `Unknown`. The callback's errors are reported as `Garbled`.
-    pub async fn fetch(
+    pub async fn fetch(&self, path: &str, sink: impl FnMut(&[u8]) -> std::io::Result<()>) -> Result<(), ClientError> {
+        self.fetch_with_headers(path, sink).await.map(drop)
+    }
+
+    /// As [`Self::fetch`], and returns the response's headers.
+    #[doc(hidden)]
+    pub async fn fetch_with_headers(
         &self,
         path: &str,
         mut sink: impl FnMut(&[u8]) -> std::io::Result<()>,
-    ) -> Result<(), ClientError> {
+    ) -> Result<HeaderMap, ClientError> {
         let call = Call {
             method: Method::GET,
             path: &self.read_path(path),
@@ -304,7 +316,7 @@ impl Client {
         {
             sink(&chunk).map_err(|error| invalid(error.to_string()))?;
         }
-        Ok(())
+        Ok(std::mem::take(response.headers_mut()))
     }
 
     /// Sends a read-only POST request, such as for a quote.

@@ -24,10 +24,16 @@ pub mod lease;
 pub mod link;
 #[doc(hidden)]
 pub mod log;
+#[doc(hidden)]
+pub mod mail;
+#[doc(hidden)]
+pub mod member;
 pub mod node;
 pub mod offer;
 pub mod options;
 pub mod page;
+#[doc(hidden)]
+pub mod payment;
 pub mod preview;
 pub mod pricing;
 pub mod problem;
@@ -41,7 +47,13 @@ pub mod session;
 pub mod ssh;
 pub mod state;
 pub mod storage;
+#[doc(hidden)]
+pub mod storefront;
 pub mod subscription;
+#[doc(hidden)]
+pub mod support;
+#[doc(hidden)]
+pub mod task;
 pub mod telemetry;
 pub mod token;
 pub mod webhook;
@@ -56,6 +68,10 @@ pub const INDEX: &str = "holdfast-index";
 pub const SERVED_BY: &str = "holdfast-served-by";
 /// Header of a stale read: milliseconds since the node's last contact with a leader.
 pub const AGE_MS: &str = "holdfast-age-ms";
+/// Header of a backup: the number of leases in it.
+pub const BACKUP_LEASES: &str = "holdfast-leases";
+/// Header of a backup: the number of tenants in it.
+pub const BACKUP_TENANTS: &str = "holdfast-tenants";
 /// Header with the voters' addresses, for client failover.
 pub const NODES: &str = "holdfast-nodes";
 /// Header that marks a forwarded request, so that it is not forwarded again.

@@ -1,6 +1,8 @@
-//! The web console: its embedded [`pages`], which every node serves, and the loopback [`proxy`] of `holdfast console`.
+//! The web console's embedded [`pages`], which every node serves.
 //!
 //! Only the `holdfast` program depends on this crate, so that a change under `web/` rebuilds little.
 
 pub mod pages;
-pub mod proxy;
+
+#[doc(hidden)]
+pub use holdfast_proxy::console as proxy;

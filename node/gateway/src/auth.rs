@@ -1,22 +1,18 @@
 //! Authenticates callers by a service's API key, or by a tenant's or an operator's access token.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{TenantId, TokenId};
 use holdfast_proto::service::ServiceName;
 use holdfast_proto::tenant::{AccessToken, Role};
+use holdfast_proxy::headers::API_KEY;
 use holdfast_storage::machine::State;
 use hyper::HeaderMap;
-use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use hyper::header::AUTHORIZATION;
 
 use crate::anonymous::Permit;
 use crate::error::Error;
-
-/// Where Anthropic's clients send their key.
-const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
 /// The services that a caller may call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,23 +93,6 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Result<BearerToken, Error> {
         }
     }
     Err(error)
-}
-
-/// Whether a header contains a key or token, even one that is quoted, truncated, part of a list or a Basic password.
-fn has_credential(value: &HeaderValue) -> bool {
-    let is_start = |text: &[u8]| matches!(text, [b'h', b'f', b'a' | b'k', b'.', id @ .., b'.'] if id.iter().all(u8::is_ascii_hexdigit));
-    let contains = |text: &[u8]| text.windows("hfk.0123456789abcdef.".len()).any(is_start);
-    let last_word = value.as_bytes().rsplit(|byte| *byte == b' ').next().unwrap_or_default();
-    contains(value.as_bytes()) || STANDARD.decode(last_word).is_ok_and(|text| contains(&text))
-}
-
-/// Removes Holdfast's keys and tokens, and leaves the app's own.
-pub(crate) fn remove_credentials(headers: &mut HeaderMap) {
-    for name in [AUTHORIZATION, API_KEY] {
-        if headers.get_all(&name).iter().any(has_credential) {
-            headers.remove(name);
-        }
-    }
 }
 
 /// Whether an access token may use a tenant's lease or service.

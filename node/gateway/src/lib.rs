@@ -10,13 +10,10 @@
 mod activity;
 mod anonymous;
 mod auth;
-pub mod autoscale;
-mod balance;
 mod config;
 mod context;
 mod endpoint;
 mod error;
-mod headers;
 mod health;
 mod host_name;
 mod lifecycle;
@@ -31,15 +28,16 @@ mod response;
 mod routes;
 mod scaling;
 mod server;
-pub mod simulate;
 mod tokens;
 mod tunnel;
-mod upload;
 mod upstream;
 
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
+
+pub use holdfast_proxy::{autoscale, simulate};
+use holdfast_proxy::{balance, headers, upload};
 
 pub use self::config::Config;
 use self::context::Context;

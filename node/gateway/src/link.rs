@@ -3,10 +3,6 @@
 //! `host_name` finds the lease in this replica's state, `ticket` authenticates the visitor, and `browser` keeps other pages out. Each
 //! request then gets a connection of its own to the port, through the lease's node. [`Loopback`] does the same on a user's machine.
 
-pub(crate) mod browser;
-mod forward;
-mod loopback;
-mod page;
 pub mod ticket;
 
 use std::sync::Arc;
@@ -16,6 +12,10 @@ use holdfast_base::env::{Clock, OsClock};
 use holdfast_net::{Channel, Class};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId, TokenId};
+pub use holdfast_proxy::link::Loopback;
+pub(crate) use holdfast_proxy::link::browser;
+pub(crate) use holdfast_proxy::link::page::Page;
+use holdfast_proxy::link::{forward, page};
 use holdfast_storage::machine::State;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{HeaderMap, Request, Response};
@@ -24,8 +24,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub use self::loopback::Loopback;
-pub(crate) use self::page::Page;
 use crate::auth::{may_use, valid_token};
 use crate::context::{Context, TenantSlots};
 use crate::headers::FORWARDED_FOR;

@@ -5,30 +5,21 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::id::{Fence, LeaseId};
 use holdfast_proto::service::ServiceName;
-use http_body_util::combinators::UnsyncBoxBody;
+pub(crate) use holdfast_proxy::upstream::{BUFFER_BYTES, Body, IDLE_MS_MAX, handshake};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::probation::{Outcomes, Pending};
 use crate::{anonymous, lock};
-
-/// Servers close idle connections after 2 s at the earliest, and a `POST` that races with the close cannot be retried.
-pub(crate) const IDLE_MS_MAX: u64 = 1_000;
-/// Bounds each connection's buffers, and so the size of a request's or response's head.
-pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 /// Connects to a port of a workload on this node, inside its network namespace if it has one. Blocks.
 pub type Connect = Arc<dyn Fn(LeaseId, Fence, u16) -> io::Result<TcpStream> + Send + Sync>;
 /// A [`Connect`] bound to one instance.
 pub(crate) type Dial = Arc<dyn Fn() -> io::Result<TcpStream> + Send + Sync>;
-pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Why an instance did not get a request, which may therefore go to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,19 +120,6 @@ impl Local {
         stream.set_nonblocking(true).and_then(|()| stream.set_nodelay(true))?;
         handshake(tokio::net::TcpStream::from_std(stream)?).await
     }
-}
-
-/// Speaks HTTP/1.1 as a client. Dropping a response before its end closes the connection, which cancels the request.
-pub(crate) async fn handshake(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> io::Result<SendRequest<Body>> {
-    let connected = Builder::new()
-        .max_buf_size(BUFFER_BYTES)
-        .handshake(TokioIo::new(stream))
-        .await;
-    let (sender, connection) = connected.map_err(io::Error::other)?;
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
 }
 
 pub(crate) async fn blocking<T: Send + 'static>(

@@ -23,8 +23,9 @@ use crate::context::{JobContext, size};
 use crate::download_cache::{self, Key, Status};
 use crate::preparation::Preparation;
 use crate::scratch::{self, Disk};
+use crate::tree::stored_as;
 use crate::tree::{Entry, Kind};
-use crate::upload::{self, entry_of, stored_as};
+use crate::upload::{self, entry_of};
 use crate::voter::{self, Request};
 
 const POLL: Duration = Duration::from_millis(250);

@@ -25,7 +25,6 @@
 mod compat;
 
 mod access;
-mod archive;
 pub mod boards;
 mod bucket;
 mod cache_scope;
@@ -59,7 +58,6 @@ mod service;
 mod slots;
 mod standby;
 mod tool;
-pub mod tree;
 mod trial;
 mod upload;
 mod volume;
@@ -68,12 +66,13 @@ pub mod voter;
 
 pub use bucket::Bucket;
 pub use context::{Config, JobContext};
+use holdfast_base::archive;
+pub use holdfast_base::tree;
 #[doc(hidden)]
 pub use manifest::apply as apply_mirror_manifest;
 #[doc(hidden)]
 pub use secret::open_secret;
 pub use service::Jobs;
-pub use upload::stored_as;
 
 /// Every critical section here leaves its data consistent, so a poisoned lock is still usable.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

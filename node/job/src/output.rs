@@ -28,7 +28,8 @@ use crate::context::{JobContext, PUBLIC_DIR};
 use crate::files::VisitRun;
 use crate::files::provenance::{Baseline, mode_flag};
 use crate::tree::Kind;
-use crate::{failed, files, lock, oci, prepare, stored_as, voter};
+use crate::tree::stored_as;
+use crate::{failed, files, lock, oci, prepare, voter};
 
 const SYNC_INTERVAL_DEFAULT: Span = Span(60_000);
 /// Longest time for the last upload, during which the lease keeps its GPUs.

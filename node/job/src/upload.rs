@@ -137,23 +137,6 @@ pub(crate) fn entry_of(stored: &FileEntry) -> Entry {
     }
 }
 
-/// Describes part of a tree as a bundle's entry.
-pub fn stored_as(entry: &Entry, chunks: Vec<Chunk>) -> FileEntry {
-    let slash = if entry.kind == Kind::Directory { "/" } else { "" };
-    let link = if let Kind::Link(target) = &entry.kind {
-        Some(target.to_string_lossy().into_owned())
-    } else {
-        None
-    };
-    FileEntry {
-        path: format!("{}{slash}", entry.path.display()),
-        mode: entry.mode,
-        modified_s: entry.modified_s,
-        link,
-        chunks,
-    }
-}
-
 /// Passes each entry of a bundle to `visit`, with its content. Blocks.
 pub(crate) fn read(
     context: &JobContext,

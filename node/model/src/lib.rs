@@ -16,8 +16,10 @@ mod quant;
 pub mod search;
 pub mod sheet;
 pub mod sizing;
+pub mod table;
 pub mod tco;
 pub mod weights;
+pub mod work_class;
 
 /// A mistake in a file that a user wrote.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,16 +1,11 @@
 //! `holdfast cluster backup`, `backup-verify`, `restore` and `recover`.
-//!
-//! A backup is written to a temporary file and renamed only after verification, so a file with the final name is always
-//! restorable.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::Path;
 
+use holdfast_cli::command::backup::{Summary, download, invalid};
 use holdfast_client::Client;
 use holdfast_storage::backup::{self, Backup};
-use serde_json::{Value, json};
 
 use super::cluster::{RecoverArgs, RestoreArgs};
 use super::daemon::{Daemon, Recovery};
@@ -24,34 +19,7 @@ use super::terminal::Console;
 /// # Errors
 /// Fails if the file exists or cannot be written, the request fails, or the backup is invalid.
 pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    if file.exists() {
-        return Err(CliError::Usage(format!(
-            "{} already exists; choose another name",
-            file.display()
-        )));
-    }
-    let temporary = temporary_path(file);
-    let mut out = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)
-        .map_err(CliError::at(&temporary))?;
-    let fetched = client.fetch("/v1/cluster/backup", |chunk| out.write_all(chunk)).await;
-    let verified = match fetched {
-        Ok(()) => out
-            .sync_all()
-            .map_err(CliError::at(&temporary))
-            .and_then(|()| read(&temporary)),
-        Err(error) => Err(error.into()),
-    };
-    let backup = verified.inspect_err(|_| {
-        // Best effort: the original error is the one to report.
-        let _ = fs::remove_file(&temporary);
-    })?;
-    rename_durably(&temporary, file).map_err(CliError::at(file))?;
-    print_summary(file, &backup, console)
+    download(file, |temporary, _| read(temporary).map(summarize), client, console).await
 }
 
 /// Verifies a backup and prints its summary.
@@ -59,8 +27,7 @@ pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> 
 /// # Errors
 /// Fails if the file is unreadable or invalid.
 pub fn verify(file: &Path, console: &mut Console<'_>) -> Result<(), CliError> {
-    let backup = read(file)?;
-    print_summary(file, &backup, console)
+    summarize(read(file)?).print(file, console)
 }
 
 /// Bootstraps a cluster from a backup and runs its first node until it is stopped.
@@ -134,56 +101,14 @@ fn format_recovery(recovery: &Recovery) -> String {
 
 fn read(file: &Path) -> Result<Backup, CliError> {
     let bytes = fs::read(file).map_err(CliError::at(file))?;
-    backup::read(&bytes).map_err(|source| CliError::Backup {
-        file: file.display().to_string(),
-        source,
-    })
+    backup::read(&bytes).map_err(invalid(file))
 }
 
-fn print_summary(file: &Path, backup: &Backup, console: &mut Console<'_>) -> Result<(), CliError> {
-    let (header, state) = (&backup.header, &backup.state);
-    let summary: Value = json!({
-        "file": file.display().to_string(),
-        "cluster": header.cluster,
-        "era": header.era.0,
-        "index": header.index,
-        "time_ms": header.stamp.0,
-        "digest": backup.digest.to_string(),
-        "state_hash": header.state_hash.to_string(),
-        "leases": state.leases.len(),
-        "tenants": state.tenants.len(),
-        "made_by": header.made_by,
-    });
-    let text = render::fields(&[
-        ("backup", file.display().to_string()),
-        ("cluster", format!("{}, era {}", header.cluster, header.era)),
-        (
-            "index",
-            format!(
-                "{} at {}",
-                header.index,
-                render::timestamp(header.stamp.0, &console.zone)
-            ),
-        ),
-        (
-            "contents",
-            format!("{} leases, {} tenants", state.leases.len(), state.tenants.len()),
-        ),
-        ("digest", backup.digest.to_string()),
-        ("verified", "backup is valid".to_owned()),
-    ]);
-    console.show(&summary, |_, _| text)
-}
-
-fn temporary_path(file: &Path) -> PathBuf {
-    let mut name = file.file_name().unwrap_or_default().to_owned();
-    name.push(".unfinished");
-    file.with_file_name(name)
-}
-
-/// Renames the file and fsyncs its directory.
-fn rename_durably(temporary: &Path, file: &Path) -> io::Result<()> {
-    fs::rename(temporary, file)?;
-    let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty());
-    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
+fn summarize(backup: Backup) -> Summary {
+    Summary {
+        header: backup.header,
+        digest: backup.digest,
+        contents: Some((backup.state.leases.len(), backup.state.tenants.len())),
+        verified: "backup is valid",
+    }
 }

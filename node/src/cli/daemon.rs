@@ -1,13 +1,12 @@
 //! The trait through which the CLI runs a node, with its results and errors.
 
-use std::error::Error;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use holdfast_base::bearer::BearerToken;
-use holdfast_base::error::chain;
 use holdfast_base::join::JoinToken;
+pub use holdfast_cli::command::node_error::DaemonError;
 use holdfast_proto::id::{ClusterId, NodeId};
 use holdfast_proto::node::NodeRole;
 use holdfast_storage::backup::Backup;
@@ -15,42 +14,6 @@ use rustls::pki_types::CertificateDer;
 
 use super::error::{CliError, code};
 use crate::config::Config;
-
-/// An error that prevented a node from starting, or stopped it.
-#[derive(Debug, thiserror::Error)]
-#[error("{reason}")]
-pub struct DaemonError {
-    /// The step that failed, with its causes.
-    pub reason: String,
-    /// Exit code, such as 65 (rejected), 69 (unreachable), 70 (node failure) or 78 (invalid configuration).
-    pub exit_code: u8,
-}
-
-impl DaemonError {
-    /// Wraps a node failure (exit code 70).
-    pub fn failed(error: &dyn Error) -> Self {
-        Self {
-            reason: chain(error),
-            exit_code: code::FAILED,
-        }
-    }
-
-    /// Wraps a rejection that changed nothing (exit code 65).
-    pub fn rejected(error: &dyn Error) -> Self {
-        Self {
-            reason: chain(error),
-            exit_code: code::REJECTED,
-        }
-    }
-
-    /// Wraps a failure to reach the cluster (exit code 69).
-    pub fn unavailable(error: &dyn Error) -> Self {
-        Self {
-            reason: chain(error),
-            exit_code: code::UNAVAILABLE,
-        }
-    }
-}
 
 /// The details that are reported once a node is ready.
 #[derive(Debug, Clone)]

@@ -1,16 +1,12 @@
 //! `holdfast doctor`: runs the machine checks and prints the report.
 
 use std::cell::Cell;
-use std::net::IpAddr;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
-use clap::Args;
-use holdfast_base::duration;
+pub use holdfast_cli::command::doctor::DoctorArgs;
 use holdfast_client::credentials::{Credentials, CredentialsError};
 use holdfast_device::nvml;
-use holdfast_proto::time::Span;
 use serde::Serialize;
 
 use super::error::CliError;
@@ -19,52 +15,6 @@ use super::interrupt::{Interrupts, interrupted};
 use super::render;
 use super::terminal::Console;
 use crate::doctor::{Check, Status, cluster, containers, driver, framework, gpu, host, node, protection, rdma};
-
-/// Options of `holdfast doctor`.
-#[derive(Debug, Args)]
-#[command(after_help = "Run it as the node's user. Exits with 1 if any check is an error; warnings exit with 0.")]
-pub struct DoctorArgs {
-    /// Also test this node's idle GPUs through unbilled leases; needs an operator's credentials and takes a few minutes.
-    #[arg(long)]
-    gpu: bool,
-    /// With --gpu, also test a sandbox with this catalog or registry image, such as pytorch or ubuntu:24.04.
-    #[arg(long, requires = "gpu", value_parser = image)]
-    image: Option<String>,
-    /// Python interpreter whose cuDNN, PyTorch and TensorFlow are checked.
-    #[arg(long, value_name = "PROGRAM", default_value = "python3")]
-    python: PathBuf,
-    /// Time allowed for the driver, each framework and each node to respond, and for each GPU test.
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "60s")]
-    timeout: Span,
-    /// Where sysfs is mounted, for RDMA and PCI devices.
-    #[arg(long, value_name = "DIRECTORY", default_value = "/sys")]
-    sysfs: PathBuf,
-    /// The node's configuration file.
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// The node's data directory [default: as for `serve`].
-    #[arg(long, value_name = "DIRECTORY")]
-    data: Option<PathBuf>,
-    /// Address to check the ports on [default: the node's, or 0.0.0.0].
-    #[arg(long, value_name = "ADDRESS")]
-    bind: Option<IpAddr>,
-    /// HTTPS and Raft port to check [default: the node's, or 7400].
-    #[arg(long)]
-    port: Option<u16>,
-    /// Node-lease port to check [default: the node's, or 7401].
-    #[arg(long, value_name = "PORT")]
-    lease_port: Option<u16>,
-    /// Bulk transfer port to check [default: the node's, or 7402].
-    #[arg(long, value_name = "PORT")]
-    bulk_port: Option<u16>,
-}
-
-fn image(name: &str) -> Result<String, &'static str> {
-    match name.trim().is_empty() || super::job::archive(name).is_some() {
-        true => Err("expected a catalog name or a registry reference"),
-        false => Ok(name.to_owned()),
-    }
-}
 
 #[derive(Serialize)]
 struct Report {

@@ -1,85 +1,20 @@
 //! `holdfast init`: bootstraps a single-node cluster and runs it.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 
-use clap::Args;
+pub use holdfast_cli::command::token::JOIN_HINT;
 use holdfast_client::credentials::Credentials;
-use holdfast_proto::id::Name;
-use holdfast_proto::label::{LABELS_MAX, Label};
+use holdfast_proto::label::LABELS_MAX;
 use holdfast_proto::node::NodeRole;
 use holdfast_scheduler::power;
 use serde_json::json;
 
 use super::daemon::{Daemon, Origin, StartupSummary};
 use super::error::CliError;
+pub use super::node_syntax::{InitArgs, NodeFlags};
 use super::systemd;
 use super::terminal::Console;
 use crate::config::Config;
-
-/// Printed with a join command, to suggest the flags that depend on the joining machine.
-pub const JOIN_HINT: &str =
-    "add --zone NAME in another failure domain, and --simulate 8xh100 on a machine without GPUs";
-
-/// Arguments of `holdfast init`.
-#[derive(Debug, Args)]
-pub struct InitArgs {
-    /// Node options.
-    #[command(flatten)]
-    pub node: NodeFlags,
-    /// Run the node as a systemd service that starts at boot, and return once it serves; needs root.
-    #[arg(long)]
-    pub service: bool,
-}
-
-/// Node options. Each flag overrides the configuration file.
-#[derive(Debug, Clone, Default, Args)]
-pub struct NodeFlags {
-    /// Configuration file.
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// Node data directory [default: /var/lib/holdfast, or ~/.local/share/holdfast without root].
-    #[arg(long, value_name = "DIRECTORY")]
-    pub data: Option<PathBuf>,
-    /// Node name [default: the hostname].
-    #[arg(long)]
-    pub name: Option<Name>,
-    /// Failure domain, such as a power feed or data centre; replicas and restarts are spread across zones [default: a].
-    #[arg(long)]
-    pub zone: Option<Name>,
-    /// Label that leases can select, such as cooling=liquid; repeatable. GPUs on nodes with the same rack=NAME share the power
-    /// budget set by a label such as rack-watts=40000.
-    #[arg(long, value_name = "KEY=VALUE")]
-    pub label: Vec<Label>,
-    /// Simulate devices, such as 8xh100 or 4xa100,4xt4 [default: discover NVIDIA GPUs].
-    #[arg(long, value_name = "DEVICES")]
-    pub simulate: Option<String>,
-    /// Inject faults into the simulated devices, one per line, such as `10s gpu3 xid 79`.
-    #[arg(long, value_name = "FILE")]
-    pub simulate_script: Option<PathBuf>,
-    /// Simulate the hosts listed in this file, for benchmarks.
-    #[arg(long, value_name = "FILE", hide = true)]
-    pub model_hosts: Option<PathBuf>,
-    /// Address to listen on [default: 0.0.0.0].
-    #[arg(long, value_name = "ADDRESS")]
-    pub bind: Option<IpAddr>,
-    /// Hostname or address to advertise [default: auto-detected].
-    #[arg(long, value_name = "HOST")]
-    pub host: Option<String>,
-    /// Port for HTTPS (TCP) and Raft (UDP); 0 picks a free port [default: 7400].
-    #[arg(long, value_name = "PORT")]
-    pub port: Option<u16>,
-    /// UDP port for node lease renewals [default: 7401].
-    #[arg(long, value_name = "PORT")]
-    pub lease_port: Option<u16>,
-    /// UDP port for bulk transfers [default: 7402].
-    #[arg(long, value_name = "PORT")]
-    pub bulk_port: Option<u16>,
-    /// Allow operators to kill this daemon with `holdfast chaos live`; a service manager must restart it. Disable with
-    /// `--drills=false`.
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub drills: Option<bool>,
-}
 
 impl NodeFlags {
     /// Reads the configuration file and applies the flags.

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use clap::Args;
 use holdfast_base::identity::data_dir::{DataDir, DataDirError};
 use holdfast_base::join::JoinToken;
 use rustls::pki_types::CertificateDer;
@@ -10,26 +9,10 @@ use rustls::pki_types::pem::PemObject;
 
 use super::daemon::{Daemon, Origin};
 use super::error::CliError;
-use super::init::{NodeFlags, announce};
+use super::init::announce;
+pub use super::node_syntax::JoinArgs;
 use super::terminal::Console;
 use crate::config::MAIN_PORT;
-
-/// Arguments of `holdfast join`.
-#[derive(Debug, Args)]
-pub struct JoinArgs {
-    /// Address of any cluster node.
-    #[arg(value_name = "HOST:PORT")]
-    pub at: String,
-    /// Join token; defaults to HOLDFAST_JOIN_TOKEN.
-    #[arg(long, value_name = "TOKEN", hide_env_values = true)]
-    pub token: Option<String>,
-    /// Node options.
-    #[command(flatten)]
-    pub node: NodeFlags,
-    /// Run the node as a systemd service that starts at boot, and return once it serves; needs root.
-    #[arg(long)]
-    pub service: bool,
-}
 
 /// Joins and runs the node until it is stopped. A machine that has already joined this cluster starts its node, if that is not
 /// running.

@@ -1,68 +1,21 @@
 //! `holdfast replay`: replays a request trace on a list of nodes, using either the placement algorithm alone or a
 //! temporary cluster.
 
-use std::path::PathBuf;
-
-use clap::Args;
 use holdfast_tools::demo::interruptible;
+pub(super) use holdfast_tools::replay::MixKnowledge;
 use holdfast_tools::replay::arrival::{Order, orders, repeated};
 use holdfast_tools::replay::chart::{Line, draw};
-use holdfast_tools::replay::policy::PolicyName;
-use holdfast_tools::replay::{MixKnowledge, Outcome, churn, run, through_cluster};
+pub(super) use holdfast_tools::replay::policy::PolicyName;
+use holdfast_tools::replay::{Outcome, churn, run, through_cluster};
 use holdfast_tools::table::TableError;
 use holdfast_tools::trace::{Inventory, Trace};
 use serde_json::json;
 
 use super::daemon::DaemonError;
 use super::error::{CliError, code};
+pub use super::node_syntax::ReplayArgs;
 use super::render;
 use super::terminal::Console;
-
-const REPLAY_HELP: &str = "\
-Nodes and requests are CSV files. gpu_milli is the requested fraction of each GPU in thousandths; gpu_spec lists the
-acceptable models, separated by |. Any letter case, quotes, semicolons, tabs and a title above the header are accepted:
-
-  sn,cpu_milli,memory_mib,gpu,model         name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec
-  n1,64000,262144,8,A100                    p1,4000,16384,1,1000,A100|V100
-                                            p2,2000,8192,1,250,
-
-Without --order, requests repeat until demand reaches 130 % of GPU capacity. `at 100 %` and `at 130 %` are the share
-allocated at that demand. Small clusters are not representative: a policy needs a few hundred requests to learn from.
---churn also requires the columns creation_time and deletion_time, in seconds.";
-
-/// Arguments of `holdfast replay`.
-#[derive(Debug, Args)]
-#[command(after_help = REPLAY_HELP)]
-pub struct ReplayArgs {
-    /// Nodes: a CSV file with the columns sn, cpu_milli, memory_mib, gpu and model.
-    #[arg(long, value_name = "FILE")]
-    pub nodes: PathBuf,
-    /// Requests: a CSV file with the columns name, cpu_milli, memory_mib, num_gpu, gpu_milli and optionally gpu_spec.
-    #[arg(long, value_name = "FILE")]
-    pub pods: PathBuf,
-    /// Arrival orders, one per line: a seed, then zero-based row numbers, space-separated [default: file order].
-    #[arg(long, value_name = "FILE")]
-    pub order: Option<PathBuf>,
-    /// With --order, replay only this seed's order instead of all; otherwise, shuffle the requests with this seed.
-    #[arg(long)]
-    pub seed: Option<u64>,
-    /// Comma-separated policies to compare.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "waste")]
-    pub policy: Vec<PolicyName>,
-    /// Whether the request mix is learned online or known in advance.
-    #[arg(long, value_enum, default_value = "online")]
-    pub mix: MixKnowledge,
-    /// Write an SVG plot of allocation against load.
-    #[arg(long, value_name = "FILE")]
-    pub svg: Option<PathBuf>,
-    /// Hold demand at this percentage of capacity; requests queue, and run for their recorded duration (at most an hour).
-    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=200),
-        conflicts_with_all = ["order", "svg"])]
-    pub churn: Option<u8>,
-    /// Submit each GPU request as a lease through the API, log and scheduler of a temporary local cluster with modelled hosts.
-    #[arg(long, conflicts_with_all = ["churn", "policy", "mix"])]
-    pub through_cluster: bool,
-}
 
 /// Replays a trace and prints the results.
 ///

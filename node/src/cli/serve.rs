@@ -1,30 +1,13 @@
 //! `holdfast serve`: runs a node from an existing data directory.
 
-use clap::Args;
 use serde_json::json;
 
 use super::daemon::{Daemon, Origin, StartupSummary};
 use super::error::CliError;
-use super::init::{NodeFlags, announce};
+use super::init::announce;
 use super::join::with_port;
+pub use super::node_syntax::ServeArgs;
 use super::terminal::Console;
-
-/// Arguments of `holdfast serve`.
-#[derive(Debug, Args)]
-pub struct ServeArgs {
-    /// Node options.
-    #[command(flatten)]
-    pub node: NodeFlags,
-    /// Current address of another node; repeatable. Needed on one node if all addresses have changed.
-    #[arg(long = "peer", value_name = "HOST:PORT")]
-    pub peers: Vec<String>,
-    /// Pin the cluster version to allow rollback; restart without this flag to finish the upgrade.
-    #[arg(long)]
-    pub hold_upgrade: bool,
-    /// Run the node as a systemd service that starts at boot, and return once it serves; needs root.
-    #[arg(long, conflicts_with_all = ["peers", "hold_upgrade"])]
-    pub service: bool,
-}
 
 /// Runs the node until it is stopped.
 ///

@@ -30,6 +30,7 @@ use crate::config::Config;
 
 mod accounts;
 mod advice;
+mod client_alone;
 mod lists;
 mod placement;
 mod pricing;
@@ -89,6 +90,8 @@ struct CliUser {
     env: BTreeMap<String, String>,
     stdin: String,
     is_terminal: bool,
+    /// Whether the program is the client alone.
+    lacks_node: bool,
 }
 
 impl CliUser {
@@ -104,6 +107,7 @@ impl CliUser {
             env,
             stdin: String::new(),
             is_terminal: false,
+            lacks_node: false,
         }
     }
 
@@ -122,9 +126,12 @@ impl CliUser {
             .map(OsString::from)
             .collect();
         let (mut out, mut err) = (Vec::new(), Vec::new());
-        let code = run(
+        let program = |arguments, console: &mut Console<'_>| match self.lacks_node {
+            true => holdfast_cli::command::run(arguments, None, console),
+            false => run(arguments, &NoDaemon, console),
+        };
+        let code = program(
             arguments,
-            &NoDaemon,
             &mut Console {
                 out: &mut out,
                 err: &mut err,
@@ -607,6 +614,7 @@ fn help_lists_every_exit_code_and_completions_are_generated() {
         env: BTreeMap::new(),
         stdin: String::new(),
         is_terminal: false,
+        lacks_node: false,
     };
     let help = user.run_blocking("help --all");
     assert_eq!((help.code, help.err.as_str()), (code::DONE, ""));

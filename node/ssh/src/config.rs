@@ -1,13 +1,9 @@
 //! The `[ssh]` section of a node's configuration.
 
-use std::net::Ipv6Addr;
 use std::num::NonZeroU16;
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-
-/// The longest DNS name.
-const HOST_BYTES_MAX: usize = 253;
 
 /// Whether and where a node accepts SSH.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -36,18 +32,7 @@ impl Default for Config {
 impl Config {
     /// Splits a `host:port`. It accepts nothing that a shell or `ssh_config` would interpret in the host.
     pub fn split_address(address: &str) -> Option<(&str, NonZeroU16)> {
-        let (host, port) = address.rsplit_once(':')?;
-        let is_name = host.len() <= HOST_BYTES_MAX
-            && host.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && host
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-        let ipv6 = || {
-            host.strip_prefix('[')?
-                .strip_suffix(']')
-                .filter(|ip| ip.parse::<Ipv6Addr>().is_ok())
-        };
-        is_name.then_some(host).or_else(ipv6).zip(port.parse().ok())
+        holdfast_client::ssh::split_address(address)
     }
 }
 

@@ -8,8 +8,9 @@ pub mod backend;
 mod channel;
 mod config;
 mod connection;
-pub mod key;
 pub mod server;
 pub mod tool;
+
+pub use holdfast_client::ssh::key;
 
 pub use self::config::Config;

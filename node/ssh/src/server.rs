@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
+pub use holdfast_client::ssh::connect;
 use holdfast_net::connection_limit::ConnectionLimit;
 use russh::server::{Config, start_stream};
 use russh::{Disconnect, MethodKind, SshId};
@@ -37,10 +37,6 @@ const QUEUED_MESSAGES_MAX: usize = 16_384;
 const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Timeout for delivering the disconnect reason to a client.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before also trying the next server.
-const NEXT_SERVER_DELAY: Duration = Duration::from_millis(250);
-/// Time for a server to send its first byte.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -165,34 +161,4 @@ async fn proxy(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
         copied = tokio::io::copy(&mut from_client, &mut to_server) => copied.map(drop),
         copied = tokio::io::copy(&mut from_server, &mut to_client) => copied.map(drop),
     }
-}
-
-/// Connects to the first of these SSH servers that responds.
-///
-/// # Errors
-/// With the last failure, if none does.
-pub async fn connect(servers: Vec<(String, u16)>) -> io::Result<TcpStream> {
-    let greet = |server: (String, u16)| async move {
-        let socket = TcpStream::connect(server).await?;
-        socket.set_nodelay(true)?;
-        // The kernel of a node that hangs still accepts connections.
-        match socket.peek(&mut [0]).await? {
-            0 => Err(io::Error::from(io::ErrorKind::ConnectionReset)),
-            _ => Ok(socket),
-        }
-    };
-    let mut attempts = FuturesUnordered::new();
-    for (server, position) in servers.into_iter().zip(0..) {
-        attempts.push(async move {
-            sleep(NEXT_SERVER_DELAY * position).await;
-            timeout(GREETING_TIMEOUT, greet(server)).await?
-        });
-    }
-    let mut outcome = Err(io::Error::other("no node serves SSH"));
-    while outcome.is_err()
-        && let Some(next) = attempts.next().await
-    {
-        outcome = next;
-    }
-    outcome
 }

@@ -91,14 +91,4 @@ macro_rules! released_names {
         #[doc(hidden)]
         pub use self::ClusterReplayError as ThroughError;
     };
-    (table) => {
-        impl<'a> Row<'a> {
-            /// Released name of [`Self::error`].
-            #[doc(hidden)]
-            #[must_use]
-            pub fn wrong(&self, column: usize, what: impl Into<String>) -> TableError {
-                self.error(column, what)
-            }
-        }
-    };
 }

@@ -14,8 +14,9 @@ pub mod local;
 pub mod modelled_hosts;
 pub mod output;
 pub mod replay;
-pub mod table;
 pub mod trace;
 pub mod trainer;
 
 released_names!(crate);
+
+pub use holdfast_model::table;

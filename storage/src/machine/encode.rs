@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+pub use holdfast_proto::backup::DecodeError;
 use holdfast_proto::frame::{self, FrameError, HEADER_BYTES};
 use holdfast_proto::preemption::Preemption;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -56,40 +57,6 @@ mod kind {
 
 /// Small enough that a frame stays under its size limit even if every entry holds the largest command.
 const ENTRIES_PER_FRAME: usize = 128;
-
-/// An error decoding a state snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    /// A frame is corrupt or has an unsupported version.
-    #[error("frame at byte {at} of the state")]
-    Frame {
-        /// Byte offset of the frame.
-        at: usize,
-        /// The cause.
-        #[source]
-        source: FrameError,
-    },
-    /// A frame has an unknown kind.
-    #[error("frame kind {kind:#06x} at byte {at} is no part of a state; this build may be too old")]
-    Kind {
-        /// Byte offset of the frame.
-        at: usize,
-        /// The unknown kind.
-        kind: u16,
-    },
-    /// The input ends before the end frame.
-    #[error("the state is cut off after {at} bytes")]
-    Truncated {
-        /// Length of the input in bytes.
-        at: usize,
-    },
-    /// Bytes follow the end of the state.
-    #[error("{extra} bytes follow the state")]
-    Trailing {
-        /// Number of trailing bytes.
-        extra: usize,
-    },
-}
 
 /// Receives encoded frames in order.
 trait Sink<E>: FnMut(&[u8]) -> Result<(), E> {}

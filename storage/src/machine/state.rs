@@ -19,6 +19,7 @@ use holdfast_proto::id::{
 };
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::{LeaseStatus, Plan};
+pub use holdfast_proto::limits::ENDED_LEASE_MS;
 use holdfast_proto::node::{BootProof, Inventory, NodeSpec, NodeStatus};
 use holdfast_proto::placement::{Allocation, Exit};
 use holdfast_proto::preemption::Preemption;
@@ -42,9 +43,6 @@ pub const CHECKPOINTS_KEPT: usize = 8;
 /// Maximum number of ended leases in the state. Ended tasks have a separate limit of the same size. Older ones are read
 /// from the history index.
 pub const ENDED_LEASES_MAX: usize = 1000;
-
-/// How long an ended lease stays in the live state, 24 h.
-pub const ENDED_LEASE_MS: u64 = 24 * 3_600_000;
 
 /// A replica's applied log position. It is not hashed, because entries without events also advance it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]

@@ -21,9 +21,9 @@ pub mod kind {
     /// The replicas' acknowledged indexes. `DISK + 3` is used by the lease index.
     pub const PROMISES: u16 = DISK + 4;
     /// A backup's header.
-    pub const BACKUP: u16 = DISK + 5;
+    pub const BACKUP: u16 = holdfast_proto::backup::HEADER;
     /// A backup's trailer.
-    pub const BACKUP_SEAL: u16 = DISK + 6;
+    pub const BACKUP_SEAL: u16 = holdfast_proto::backup::TRAILER;
 }
 
 /// A log id.

@@ -3,14 +3,16 @@
 //! A directory is either uninitialized or permanently belongs to one node of one cluster. Any other state is rejected
 //! with advice on how to fix it. `node.toml` is written last, so a directory without it never finished initialization.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+#[cfg(unix)]
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use holdfast_proto::id::{ClusterId, NodeId};
-use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
+
+use crate::file;
 
 /// The contents of `node.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -230,23 +232,22 @@ impl DataDir {
         if !metadata.is_dir() {
             return Err(DataDirError::NotAFolder { path: root.to_owned() });
         }
-        let user = rustix::process::geteuid().as_raw();
-        if metadata.uid() != user {
+        #[cfg(unix)]
+        if let user = rustix::process::geteuid().as_raw()
+            && metadata.uid() != user
+        {
             return Err(DataDirError::AnotherUser {
                 path: root.to_owned(),
                 owner: metadata.uid(),
                 user,
             });
         }
-        let mut lock = OpenOptions::new()
+        let mut lock = file::writing(0o600)
             .read(true)
-            .write(true)
-            .create(true)
             .truncate(false)
-            .mode(0o600)
             .open(root.join("lock"))
             .map_err(unusable(root))?;
-        if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+        if lock.try_lock().is_err() {
             let mut holder = String::new();
             // The PID is only for the error message, and the holder may not have written it yet.
             let _ = lock.read_to_string(&mut holder);
@@ -291,19 +292,12 @@ impl DataDir {
 /// Replaces a file atomically and durably: after a power loss it has either the old or the new content.
 pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(&temporary)?;
+    let mut out = file::writing(mode).truncate(true).open(&temporary)?;
     // An old temporary file keeps its own mode.
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    // The rename is durable only after an fsync of the directory.
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+    file::set_mode(&temporary, mode)?;
+    out.write_all(content)?;
+    out.sync_all()?;
+    file::rename_durably(&temporary, path)
 }
 
 fn create_private_dir(path: &Path) -> io::Result<()> {
@@ -311,7 +305,7 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::create_dir_all(path)?;
-    fs::set_permissions(path, Permissions::from_mode(0o700))
+    file::set_mode(path, 0o700)
 }
 
 fn unusable(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
@@ -464,7 +458,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.key");
         fs::write(path.with_extension("tmp"), b"old").unwrap();
-        fs::set_permissions(path.with_extension("tmp"), Permissions::from_mode(0o644)).unwrap();
+        file::set_mode(&path.with_extension("tmp"), 0o644).unwrap();
         write_durably(&path, b"key", 0o600).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
     }

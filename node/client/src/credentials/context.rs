@@ -44,6 +44,8 @@ impl Contexts {
     pub fn locate(env: &dyn Fn(&str) -> Option<String>) -> Result<Self, CredentialsError> {
         let set = |name: &str| env(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let directory = set("HOLDFAST_CONFIG").or_else(|| set("XDG_CONFIG_HOME").map(|base| base.join("holdfast")));
+        // Before HOME, which Git Bash sets and PowerShell does not.
+        let directory = directory.or_else(|| Some(set("APPDATA").filter(|_| cfg!(windows))?.join("holdfast")));
         let directory = directory.or_else(|| set("HOME").map(|home| home.join(".config").join("holdfast")));
         directory.map(Self).ok_or(CredentialsError::NoFolder)
     }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_base::gpus::model;
+use holdfast_proto::id::Name;
 
 use super::*;
 

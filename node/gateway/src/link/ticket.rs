@@ -9,10 +9,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_base::identity::ca;
 use holdfast_base::identity::secret::constant_time_eq;
 use holdfast_proto::id::{Digest, TokenId};
+pub use holdfast_proxy::link::TICKET_PATH as PATH;
 use rustls::pki_types::CertificateDer;
 
-/// The path prefix of a ticket URL.
-pub const PATH: &str = "/.holdfast/sign-in/";
 /// Ticket lifetime: long enough to copy a link from a terminal.
 pub const LIFE_MS: u64 = 5 * 60_000;
 pub(super) const COOKIE_LIFE_MS: u64 = 7 * 86_400_000;

@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::secret::{Secret, constant_time_eq};
+#[cfg(target_os = "linux")]
 use nix::sys::socket::{setsockopt, sockopt};
 use quinn::congestion::{BbrConfig, CubicConfig};
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
+use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::{Class, Lane};
 
@@ -107,8 +109,14 @@ pub(super) fn client_socket() -> io::Result<(EndpointConfig, UdpSocket)> {
         .max_udp_payload_size(MTU_MAX)
         .expect("MTU_MAX is above QUIC's minimum");
     // Prefer a dual-stack socket, and fall back to IPv4.
-    let socket =
-        UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    let dual_stack = || {
+        let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+        // That is not the default on Windows.
+        socket.set_only_v6(false)?;
+        socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)).into())?;
+        io::Result::Ok(UdpSocket::from(socket))
+    };
+    let socket = dual_stack().or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     Ok((config, socket))
 }
 
@@ -180,7 +188,7 @@ pub(super) fn bind(at: SocketAddr, lane: Lane) -> io::Result<UdpSocket> {
     {
         return Ok(socket);
     }
-    setsockopt(&socket, sockopt::RcvBuf, &bytes)?;
-    setsockopt(&socket, sockopt::SndBuf, &bytes)?;
+    SockRef::from(&socket).set_recv_buffer_size(bytes)?;
+    SockRef::from(&socket).set_send_buffer_size(bytes)?;
     Ok(socket)
 }

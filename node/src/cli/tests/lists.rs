@@ -1,7 +1,6 @@
 //! Long lists, name lookup and command aliases.
 
-use holdfast_client::wire::lease::{LeaseList, LeaseOrder};
-use holdfast_client::wire::page::Page;
+use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::version::SUBSCRIPTIONS;
 
@@ -53,22 +52,6 @@ async fn a_truncated_list_reports_its_total_and_name_lookup_sees_every_lease() {
     assert_eq!(user.run("--json show 7b-first").await.json()["id"], first.to_string());
     let ambiguous = user.run("release sweep").await;
     assert!(ambiguous.err.contains("and more; specify one by ID"), "{ambiguous:?}");
-
-    // What a node without filters returns.
-    let client = world.client(Some(&world.operator));
-    let newest: LeaseList = client.get("/v1/leases?limit=1000").await.unwrap().body;
-    let unfiltered = |count| Page {
-        list: LeaseList {
-            leases: newest.leases[..count].to_vec(),
-        },
-        total: None,
-        total_is_partial: false,
-        next: None,
-    };
-    let name = "7b-first".parse().unwrap();
-    assert!(lease_ref::matches(unfiltered(999), &name, false).unwrap().0.is_empty());
-    assert!(lease_ref::matches(unfiltered(1_000), &name, false).is_err());
-    assert!(crate::cli::page::require_filters(&unfiltered(1), "&status=pending").is_err());
 }
 
 #[test]

@@ -1,0 +1,432 @@
+//! `holdfast cp`: files from or to a lease, a volume or a workspace, as tar streams.
+
+mod stored;
+mod tasks;
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf, is_separator};
+
+use clap::Args;
+use holdfast_base::tree::{Dir, local_path, top_name};
+use holdfast_client::wire::job::{Control, CopyReport};
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::workspace::VolumeState;
+use holdfast_client::{Client, segment};
+use holdfast_proto::id::{LeaseId, Name};
+use holdfast_proto::volume::VolumeKind;
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use self::stored::StoredVolume;
+use super::error::{CliError, code};
+use super::exec::{connect, pump, relay};
+use super::interrupt::{Interrupts, interrupted};
+use super::lease_ref::{self, LeaseRef};
+use super::terminal::Console;
+use super::volume::Target;
+use super::{array, render};
+
+#[doc(hidden)]
+pub const HELP: &str = "\
+One side is LEASE:PATH, relative to the workload's working directory. Directories are copied with all their contents, and \
+symlinks as symlinks. A destination that is a directory, or ends in /, gets the source inside it; SOURCE/. copies only \
+the contents. Files can be fetched for 24 hours after the lease ends, and those named by --output for 7 days.
+
+NAME:PATH also reaches a volume or a stopped workspace, unless an active lease has that name; @NAME:PATH never means a lease. \
+A copy to one of them takes effect completely or not at all.
+
+From an array, each task's PATH becomes DESTINATION/INDEX. If any is missing, the rest is copied and the exit code is 69.
+
+Examples:
+  holdfast cp lease-12:out/model.pt .
+  holdfast cp config.yaml lease-12:
+  holdfast cp ./imagenet data:";
+
+/// Progress is shown at every 64 MiB.
+const PROGRESS_SHIFT: u32 = 26;
+/// Maximum differing paths named in a message; `--json` lists more.
+const NAMED_MAX: usize = 10;
+/// Upper bound on the size of the report that follows an archive.
+const TRAILER_BYTES_MAX: u64 = 32 << 20;
+
+/// Arguments of `holdfast cp`.
+#[derive(Debug, Args)]
+pub struct CopyArgs {
+    /// A local path or NAME:PATH, for a lease, a volume or a workspace.
+    source: String,
+    /// A local path or NAME:PATH.
+    destination: String,
+    /// Use only this node. Without the flag, a download also takes what the other ranks wrote [default: 0].
+    #[arg(long)]
+    rank: Option<u32>,
+    /// Copy from this snapshot of a volume or workspace [default: its current files].
+    #[arg(long, value_name = "ID", conflicts_with = "rank")]
+    snapshot: Option<u64>,
+    /// The tenant of a volume or workspace, for an operator [default: the token's, or `default`].
+    #[arg(long, conflicts_with = "rank")]
+    tenant: Option<Name>,
+    /// Select one task of an array; the same as NAME_INDEX.
+    #[arg(long, value_name = "INDEX", conflicts_with_all = ["snapshot", "tenant"])]
+    task: Option<u32>,
+}
+
+/// The side of a copy that is in the cluster.
+enum Remote {
+    Lease(LeaseId),
+    /// An array and its number of tasks.
+    Array((LeaseId, u32)),
+    /// A volume, or a workspace's saved files.
+    Stored(Box<StoredVolume>),
+}
+
+/// Splits `NAME:PATH`, or returns `None` for a local path. As in scp, a colon after a slash is part of a local name.
+fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
+    // `C:\data` is absolute only on Windows.
+    let is_remote = |(name, _): &(&str, &str)| !name.contains(is_separator) && !Path::new(text).is_absolute();
+    let Some((name, path)) = text.split_once(':').filter(is_remote) else {
+        return Ok(None);
+    };
+    let checked = match name.strip_prefix('@') {
+        Some(name) => name.parse::<Name>().map(drop).map_err(|error| error.to_string()),
+        None => lease_ref::parse(name).map(drop),
+    };
+    checked.map_err(|why| CliError::Usage(format!("{why}; write a local name with a colon as ./{text}")))?;
+    Ok(Some((name, if path.is_empty() { "." } else { path })))
+}
+
+impl CopyArgs {
+    /// Resolves a name to an active lease, or else a volume or workspace, or else an ended lease.
+    async fn find(&self, name: &str, client: &Client) -> Result<Remote, CliError> {
+        if let Some(index) = self.task {
+            let array = lease_ref::parse(name).map_err(CliError::Usage)?;
+            return array
+                .task(index)
+                .map_err(CliError::LeaseUnknown)?
+                .find(client)
+                .await
+                .map(Remote::Lease);
+        }
+        let stored = async |name: Name| {
+            StoredVolume::find(
+                Target {
+                    name,
+                    tenant: self.tenant.clone(),
+                },
+                client,
+            )
+            .await
+        };
+        let is_snapshot = name.starts_with('@') || self.snapshot.is_some();
+        if is_snapshot && self.rank.is_some() {
+            return Err(CliError::Usage("--rank applies only to a lease".to_owned()));
+        }
+        let found = if is_snapshot || self.tenant.is_some() {
+            let name = name.trim_start_matches('@');
+            let unknown = || {
+                CliError::LeaseUnknown(format!(
+                    "no volume or workspace named {name}; see `holdfast volume list`"
+                ))
+            };
+            stored(name.parse().map_err(|_| unknown())?)
+                .await?
+                .ok_or_else(unknown)?
+        } else {
+            let lease = lease_ref::parse(name).map_err(CliError::Usage)?;
+            match &lease {
+                LeaseRef::Label(label)
+                    if self.rank.is_none()
+                        && lease.as_task().is_none()
+                        && let Some(found) = stored(label.clone()).await?
+                        && (found.view.state == VolumeState::Queued
+                            || lease_ref::labelled(label, None, false, client).await?.is_empty()) =>
+                {
+                    found
+                }
+                _ => {
+                    let id = lease.find(client).await?;
+                    let array = array::lookup(id, client).await?.and_then(|view| view.array);
+                    return Ok(array.map_or(Remote::Lease(id), |array| Remote::Array((id, array.progress.tasks))));
+                }
+            }
+        };
+        let workspace_lease = found
+            .view
+            .lease
+            .as_ref()
+            .filter(|lease| found.view.kind == VolumeKind::Workspace && lease.end_reason.is_none() && !is_snapshot);
+        Ok(workspace_lease
+            .filter(|_| found.view.state != VolumeState::Queued)
+            .map(|lease| lease.id)
+            .map_or_else(|| Remote::Stored(Box::new(found)), Remote::Lease))
+    }
+}
+
+/// Whether a path selects a directory's contents rather than the directory itself.
+fn is_contents(source: &str) -> bool {
+    let ends_in_dot = source
+        .strip_suffix('.')
+        .is_some_and(|rest| rest.ends_with(is_separator));
+    ends_in_dot || source.strip_suffix(is_separator).unwrap_or(source) == "."
+}
+
+pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (source, destination, rank, snapshot) = (&args.source, &args.destination, &args.rank, &args.snapshot);
+    let mut done = json!({ "source": source, "destination": destination });
+    let mut interrupts = Interrupts::listen();
+    let copying = async {
+        match (remote(source)?, remote(destination)?) {
+            _ if source == "-" || destination == "-" => Err(CliError::Usage(
+                "cp uses no standard stream; try `holdfast exec LEASE -- cat PATH`".to_owned(),
+            )),
+            (Some((name, path)), None) => match args.find(name, client).await? {
+                Remote::Lease(lease) => {
+                    let report = download(lease, *rank, path, destination, client, console).await?;
+                    if report.is_none() && rank.is_none() {
+                        warn_of_skipped_ranks(lease, client, console).await;
+                    }
+                    Ok(report)
+                }
+                Remote::Array(array) => {
+                    done["tasks"] = tasks::download(array, path, &args, client, console).await?;
+                    Ok(None)
+                }
+                Remote::Stored(stored) => {
+                    let warnings = stored.download(path, *snapshot, destination, client, console).await?;
+                    warnings
+                        .iter()
+                        .for_each(|warning| console.note(&format!("warning: {warning}")));
+                    done["warnings"] = json!(warnings);
+                    Ok(None)
+                }
+            },
+            (None, Some(_)) if snapshot.is_some() => {
+                Err(CliError::Usage("--snapshot applies only to a download".to_owned()))
+            }
+            (None, Some((name, path))) => match (args.find(name, client).await?, Source::open(source, path)?) {
+                (Remote::Lease(lease), source) => upload(source, lease, rank.unwrap_or(0), client, console).await,
+                (Remote::Array(_), _) => Err(CliError::Usage(format!(
+                    "{name} is an array; select a task with --task"
+                ))),
+                (Remote::Stored(stored), source) => stored.upload(source, client, console).await,
+            }
+            .map(|()| None),
+            _ => Err(CliError::Usage(
+                "exactly one side must be LEASE:PATH or VOLUME:PATH, such as lease-12:out/model.pt".to_owned(),
+            )),
+        }
+    };
+    let report = tokio::select! {
+        copied = copying => copied?,
+        code = interrupts.next() => return Err(interrupted(code, "the copy is incomplete; no file was left half written")),
+    };
+    if let Some(report) = report {
+        warn_of_conflicts(&report, "the lowest rank's version", console);
+        require_complete(&report)?;
+        report.missing.iter().for_each(|missing| console.note(missing));
+        done["ranks"] = json!(report);
+    }
+    console.show(&done, |_, _| String::new())
+}
+
+pub(super) fn warn_of_conflicts(report: &CopyReport, chosen_version: &str, console: &mut Console<'_>) {
+    let named = &report.differing[..report.differing.len().min(NAMED_MAX)];
+    let more = match report.differing_count.saturating_sub(named.len()) {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    if !named.is_empty() {
+        console.note(&format!(
+            "several ranks wrote {}{more}; took {chosen_version}, and --rank selects another",
+            named.join(", ")
+        ));
+    }
+}
+
+/// Unpacks an archive, with its top-level entry renamed to `top` if given. Returns the report that follows it, with the entries
+/// that this disk cannot hold added to what is missing.
+pub(super) fn save(mut archive: impl Read, directory: &Path, top: Option<&Path>) -> io::Result<Option<CopyReport>> {
+    fs::create_dir_all(directory)?;
+    let mut omitted = Dir::open(directory, None)?.download(&mut archive, top)?;
+    let mut trailer = Vec::new();
+    archive.take(TRAILER_BYTES_MAX).read_to_end(&mut trailer)?;
+    let mut report = CopyReport::from_trailer(&trailer);
+    if !omitted.is_empty() {
+        let (report, more) = (
+            report.get_or_insert_default(),
+            omitted.split_off(NAMED_MAX.min(omitted.len())).len(),
+        );
+        report.missing.extend(omitted);
+        report
+            .missing
+            .extend((more > 0).then(|| format!("{more} more were not copied")));
+        report.incomplete = true;
+    }
+    Ok(report)
+}
+
+/// Fails with exit code 69 if the copy lacks something that may still exist.
+pub(super) fn require_complete(report: &CopyReport) -> Result<(), CliError> {
+    match report.incomplete {
+        true => Err(interrupted(
+            code::UNAVAILABLE,
+            format!("the copy is incomplete; {}", report.missing.join("; ")),
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Warns that only rank 0 was copied: below cluster version 19, the files of a gang are not merged.
+async fn warn_of_skipped_ranks(lease: LeaseId, client: &Client, console: &mut Console<'_>) {
+    let found = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await;
+    let nodes = found.ok().map_or(0, |found| found.body.members.len());
+    if nodes > 1 {
+        console.note(&format!(
+            "copied the files of rank 0 only; {lease} has ranks 0 to {}, which --rank selects",
+            nodes - 1
+        ));
+    }
+}
+
+pub(super) async fn download(
+    lease: LeaseId,
+    rank: Option<u32>,
+    path: &str,
+    local: &str,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<Option<CopyReport>, CliError> {
+    receive(&files_url(lease, rank, path), path, local, client, console).await
+}
+
+fn files_url(lease: LeaseId, rank: Option<u32>, path: &str) -> String {
+    let ranks = rank.map_or("merge=true".to_owned(), |rank| format!("rank={rank}"));
+    format!("/v1/leases/{lease}/files?{ranks}&path={}", segment(path))
+}
+
+/// Unpacks the archive of the remote `path`.
+async fn receive(
+    url: &str,
+    path: &str,
+    local: &str,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<Option<CopyReport>, CliError> {
+    let target = PathBuf::from(local);
+    // The name comes from the command line, never from the archive.
+    let (directory, top) = match target.is_dir() || local.ends_with(is_separator) {
+        true => (
+            target.clone(),
+            match is_contents(path) {
+                true => ".".into(),
+                false => top_name(&local_path(path.as_bytes())).to_owned(),
+            },
+        ),
+        false => (
+            Path::new(".").join(target.parent().unwrap_or(&target)),
+            top_name(&target).to_owned(),
+        ),
+    };
+    let write = move |reader: io::PipeReader| save(reader, &directory, Some(&top));
+    let mut received = 0_u64;
+    let progress = |chunk: &[u8]| {
+        let before = received >> PROGRESS_SHIFT;
+        received += chunk.len() as u64;
+        if received >> PROGRESS_SHIFT > before && console.is_terminal && !console.json {
+            write!(console.err, "\r\x1b[K{}\r", render::size(received))?;
+        }
+        Ok(())
+    };
+    let report = unpack(url, &target, write, client, progress).await;
+    // Erase the progress line.
+    console.progress("", 1, 1);
+    report
+}
+
+/// Downloads an archive, while `write` unpacks it to `target` on another thread.
+async fn unpack(
+    url: &str,
+    target: &Path,
+    write: impl FnOnce(io::PipeReader) -> io::Result<Option<CopyReport>> + Send + 'static,
+    client: &Client,
+    mut progress: impl FnMut(&[u8]) -> io::Result<()>,
+) -> Result<Option<CopyReport>, CliError> {
+    let (reader, mut writer) = io::pipe().map_err(CliError::Io)?;
+    let unpacking = tokio::task::spawn_blocking(move || write(reader));
+    let mut local_failure = false;
+    let on_chunk = |chunk: &[u8]| {
+        progress(chunk)?;
+        writer.write_all(chunk).inspect_err(|_| local_failure = true)
+    };
+    let fetched = client.fetch(url, on_chunk).await.map_err(CliError::from);
+    drop(writer);
+    let unpacked = unpacking
+        .await
+        .unwrap_or_else(|error| Err(error.into()))
+        .map_err(CliError::at(target));
+    // A failure of either the download or the unpacking fails the other; report the root cause.
+    if local_failure {
+        unpacked.and_then(|report| fetched.map(|()| report))
+    } else {
+        fetched.and(unpacked)
+    }
+}
+
+/// A local file or directory to upload.
+struct Source {
+    parent: Dir,
+    name: PathBuf,
+    /// The top-level name in the archive.
+    top: PathBuf,
+    destination: String,
+}
+
+impl Source {
+    fn open(local: &str, path: &str) -> Result<Self, CliError> {
+        let source = Path::new(local).canonicalize().map_err(CliError::at(local.as_ref()))?;
+        let (top, destination) = match is_contents(local) {
+            true => (Path::new("."), format!("{path}/")),
+            false => (
+                Path::new(local).file_name().map_or(top_name(&source), Path::new),
+                path.to_owned(),
+            ),
+        };
+        let parent = Dir::open(source.parent().unwrap_or(&source), None).map_err(CliError::Io)?;
+        Ok(Self {
+            parent,
+            name: source.file_name().unwrap_or_default().into(),
+            top: top.to_owned(),
+            destination,
+        })
+    }
+
+    fn pack(&self, out: impl Write) -> io::Result<()> {
+        self.parent.pack(&self.name, &self.top, out)
+    }
+}
+
+async fn upload(
+    source: Source,
+    lease: LeaseId,
+    rank: u32,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let connection = connect(client, lease, rank, Control::Put(source.destination.clone()), |text| {
+        console.note(text)
+    })
+    .await?;
+    let ((reader, writer), (to, input)) = (io::pipe().map_err(CliError::Io)?, mpsc::channel(4));
+    pump(reader, to);
+    let packing = tokio::task::spawn_blocking(move || source.pack(writer));
+    first_error(packing, relay(connection, input, async |_| Ok(true)).await).await
+}
+
+/// Returns the root cause of a failed upload. A failure of either packing or sending fails the other.
+async fn first_error(packing: JoinHandle<io::Result<()>>, sent: Result<u8, CliError>) -> Result<(), CliError> {
+    match packing.await.unwrap_or_else(|error| Err(error.into())) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Io(error)),
+        _ => sent.map(drop),
+    }
+}

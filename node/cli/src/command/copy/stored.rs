@@ -1,0 +1,190 @@
+//! `holdfast cp` with a volume or a stopped workspace.
+
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_base::tree::normal;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::job::{Control, Frame};
+use holdfast_client::wire::workspace::VolumeView;
+use holdfast_client::{Client, segment};
+use holdfast_proto::volume::VolumeKind;
+use reqwest::Method;
+use tokio::sync::mpsc;
+
+use super::{Source, receive};
+use crate::command::error::CliError;
+use crate::command::exec::relay;
+use crate::command::render;
+use crate::command::terminal::Console;
+use crate::command::volume::Target;
+
+const FRAME_BYTES: usize = 256 << 10;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A volume or a workspace.
+pub(super) struct StoredVolume {
+    target: Target,
+    pub(super) view: VolumeView,
+}
+
+/// A writer that sends its data as frames and counts the bytes.
+struct Frames(mpsc::Sender<Frame>, Arc<AtomicU64>);
+
+impl Frames {
+    fn send(&self, frame: Frame) -> io::Result<()> {
+        self.0
+            .blocking_send(frame)
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Write for Frames {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let data = &data[..data.len().min(FRAME_BYTES)];
+        self.1.fetch_add(data.len() as u64, Relaxed);
+        self.send(Frame::Stdin(Bytes::copy_from_slice(data)))
+            .map(|()| data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the bytes to send and the bytes to store. The second excludes sparse holes and counts hard-linked files
+/// once.
+fn measure(source: &Source) -> io::Result<(u64, u64)> {
+    let (mut sent, mut stored) = (0, 0);
+    #[cfg(unix)]
+    let mut linked = std::collections::BTreeSet::new();
+    source.parent.walk(&source.name, &source.top, &mut |_, file| {
+        let Some(file) = file.map(|file| file.metadata()).transpose()? else {
+            return Ok(());
+        };
+        sent += file.len();
+        cfg_select! {
+            unix => {
+                use std::os::unix::fs::MetadataExt;
+                if file.nlink() == 1 || linked.insert((file.dev(), file.ino())) {
+                    stored += file.len().min(file.blocks() * 512);
+                }
+            }
+            _ => { stored += file.len(); }
+        }
+        Ok(())
+    })?;
+    Ok((sent, stored))
+}
+
+impl StoredVolume {
+    pub(super) async fn find(target: Target, client: &Client) -> Result<Option<Self>, CliError> {
+        for kind in [VolumeKind::Volume, VolumeKind::Workspace] {
+            match target.view(kind, client).await {
+                Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status == 404) => {}
+                view => return Ok(Some(Self { target, view: view? })),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Fails if a mounted volume hides `path` while the workspace runs. Returns a warning for each volume mounted below
+    /// `path`.
+    fn check_mounts(&self, path: &Path) -> Result<Vec<String>, CliError> {
+        let path = normal(&Path::new("/workspace").join(path.strip_prefix("~").unwrap_or(path)));
+        let mut warnings = Vec::new();
+        for (source, target) in crate::command::workspace::volumes(&self.view) {
+            let text = format!(
+                "{target} is the volume {source}, which is not part of workspace {}",
+                self.view.name
+            );
+            if path.starts_with(target) {
+                return Err(CliError::Usage(text));
+            }
+            warnings.extend(Path::new(target).starts_with(&path).then_some(text));
+        }
+        Ok(warnings)
+    }
+
+    /// Returns warnings about data that is missing from the copy.
+    pub(super) async fn download(
+        &self,
+        path: &str,
+        snapshot: Option<u64>,
+        local: &str,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<Vec<String>, CliError> {
+        let (Self { target, view }, mut query) = (self, format!("hard_links=true&path={}", segment(path)));
+        let mounts = self.check_mounts(path.as_ref())?;
+        query.extend(snapshot.map(|id| format!("&snapshot={id}")));
+        let mut warnings = if snapshot.is_none() {
+            view.warnings.clone()
+        } else {
+            Vec::new()
+        };
+        // `dirty_on` names a node that may have files newer than the last snapshot, so take a snapshot first.
+        if snapshot.is_none() && view.dirty_on.is_some() {
+            let saved = client
+                .command::<Applied>(Method::POST, &target.path(view.kind, "/snapshots"), &())
+                .await;
+            if let (Err(_), Some(last)) = (&saved, &view.snapshot) {
+                console.note(&format!("--snapshot {} copies the files that were saved last", last.id));
+            }
+            saved?;
+            warnings = target.view(view.kind, client).await?.warnings;
+        }
+        let report = receive(&target.query(view.kind, "/files", &query), path, local, client, console).await?;
+        let report = report.unwrap_or_default();
+        super::require_complete(&report)?;
+        Ok([warnings, mounts, report.missing].concat())
+    }
+
+    pub(super) async fn upload(
+        &self,
+        source: Source,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
+        for warning in self.check_mounts(&Path::new(&source.destination).join(&source.top))? {
+            console.note(&format!("warning: {warning}"));
+        }
+        let measured = tokio::task::spawn_blocking(move || measure(&source).map(|sizes| (sizes, source))).await;
+        let ((total_bytes, bytes), source) = measured
+            .unwrap_or_else(|error| Err(error.into()))
+            .map_err(CliError::Io)?;
+        let connection = client
+            .websocket(&self.target.query(self.view.kind, "/import", &format!("bytes={bytes}")))
+            .await?;
+        let ((to, input), sent) = (mpsc::channel(4), Arc::new(AtomicU64::new(0)));
+        let mut frames = Frames(to, sent.clone());
+        let packing = tokio::task::spawn_blocking(move || {
+            frames.send(Frame::Control(Control::Put(source.destination.clone())))?;
+            let packed = source.pack(BufWriter::with_capacity(FRAME_BYTES, &mut frames));
+            // An archive truncated between two files looks complete, so the node commits only after this message.
+            let confirmed = frames.send(Frame::Control(Control::Exit(packed.is_err().into())));
+            packed.and(confirmed)
+        });
+        let progress = async {
+            loop {
+                tokio::time::sleep(PROGRESS_INTERVAL).await;
+                let done = sent.load(Relaxed).min(total_bytes);
+                let verb = if done < total_bytes { "Uploading" } else { "Replicating" };
+                // The total is one too high, so that the bar stays visible during replication.
+                console.progress(
+                    &format!("{verb} {}", render::size(total_bytes)),
+                    done as usize,
+                    total_bytes as usize + 1,
+                );
+            }
+        };
+        let committed =
+            tokio::select! { ended = relay(connection, input, async |_| Ok(true)) => ended, never = progress => never };
+        console.progress("", 1, 1);
+        super::first_error(packing, committed).await
+    }
+}

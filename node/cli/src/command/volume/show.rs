@@ -1,0 +1,222 @@
+//! Workspaces, volumes and saved images as text.
+
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::workspace::{SnapshotList, SnapshotView, VolumeView};
+use holdfast_proto::billing::display;
+use holdfast_proto::volume::VolumeKind;
+
+use crate::command::render::{self, size, timestamp, variant_name};
+use crate::command::terminal::Console;
+
+fn join(items: impl IntoIterator<Item: ToString>) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
+}
+
+fn writer(view: &VolumeView) -> Option<&LeaseView> {
+    view.lease.as_ref().filter(|lease| lease.status != "ended")
+}
+
+/// Returns the writing lease if it is placed. Checks the status, because a requeued lease still lists its last
+/// placement.
+fn placed_writer(view: &VolumeView) -> Option<&LeaseView> {
+    writer(view).filter(|lease| !matches!(&*lease.status, "pending" | "migrating"))
+}
+
+pub(in crate::command) fn node(view: &VolumeView) -> String {
+    let members = placed_writer(view).into_iter().flat_map(|lease| &lease.members);
+    join(members.map(|member| format!("{} in zone {}", member.label, member.zone)))
+}
+
+pub(in crate::command) fn price(view: &VolumeView) -> String {
+    let price = |lease: &LeaseView| Some(format!("{}/h", display::price(lease.micros_per_hour?, &lease.currency)));
+    join(
+        placed_writer(view)
+            .filter(|_| view.kind == VolumeKind::Workspace)
+            .and_then(price),
+    )
+}
+
+/// Describes the wait reason or current activity of the volume's lease.
+pub(in crate::command) fn activity(view: &VolumeView) -> Option<String> {
+    let lease = writer(view).filter(|lease| lease.status != "active")?;
+    let text = if placed_writer(view).is_some() {
+        &lease.progress
+    } else {
+        &lease.waits_because
+    };
+    text.clone().filter(|text| !text.is_empty())
+}
+
+pub(in crate::command) fn replicas(snapshot: &SnapshotView) -> String {
+    match snapshot.zones.len() {
+        0 => "no reachable node".to_owned(),
+        count => format!(
+            "{} (zone{} {})",
+            join(&snapshot.replicas),
+            if count == 1 { "" } else { "s" },
+            join(&snapshot.zones)
+        ),
+    }
+}
+
+fn owner(view: &VolumeView) -> String {
+    render::owner(view.owner.as_deref(), view.shared)
+}
+
+fn age(view: &VolumeView) -> String {
+    format!("{} ago", render::duration(view.as_of_ms.saturating_sub(view.saved_ms)))
+}
+
+fn note(view: &VolumeView) -> String {
+    let mut notes = Vec::from_iter(activity(view).or_else(|| view.stopped_because.clone()));
+    notes.extend(view.warnings.first().cloned());
+    notes.join("; ")
+}
+
+pub(super) fn workspaces(console: &Console<'_>, views: &[VolumeView]) -> String {
+    let head = [
+        "workspace",
+        "tenant",
+        "state",
+        "gpus",
+        "node",
+        "price",
+        "size",
+        "saved",
+        "note",
+    ];
+    let row = |view: &VolumeView| {
+        let node = join(placed_writer(view).and_then(|lease| Some(&lease.members.first()?.label)));
+        vec![
+            view.name.to_string(),
+            view.tenant.to_string(),
+            variant_name(&view.state),
+            join(&view.gpus),
+            node,
+            price(view),
+            size(view.bytes),
+            age(view),
+            note(view),
+        ]
+    };
+    render::owned_table(console.width, &head, views.iter().map(row), views.iter().map(owner))
+}
+
+pub(super) fn volumes(console: &Console<'_>, views: &[VolumeView]) -> String {
+    let head = [
+        "volume", "tenant", "state", "writer", "readers", "size", "billed", "saved", "note",
+    ];
+    let row = |view: &VolumeView| {
+        vec![
+            view.name.to_string(),
+            view.tenant.to_string(),
+            variant_name(&view.state),
+            join(writer(view).map(|lease| lease.id)),
+            view.readers.len().to_string(),
+            size(view.bytes),
+            size(view.billed_bytes),
+            age(view),
+            note(view),
+        ]
+    };
+    render::owned_table(console.width, &head, views.iter().map(row), views.iter().map(owner))
+}
+
+pub(in crate::command) fn images(console: &Console<'_>, views: &[VolumeView]) -> String {
+    let head = ["saved image", "tenant", "base", "size", "created", "note"];
+    let row = |view: &VolumeView| {
+        vec![
+            view.name.to_string(),
+            view.tenant.to_string(),
+            join(&view.image),
+            size(view.bytes),
+            timestamp(view.created_ms, &console.zone),
+            note(view),
+        ]
+    };
+    render::owned_table(console.width, &head, views.iter().map(row), views.iter().map(owner))
+}
+
+pub(super) fn snapshots(console: &Console<'_>, list: &SnapshotList) -> String {
+    let head = ["snapshot", "kind", "taken", "size", "replicas", "current"];
+    let row = |snapshot: &SnapshotView| {
+        vec![
+            snapshot.id.to_string(),
+            snapshot.kind.clone(),
+            timestamp(snapshot.taken_ms, &console.zone),
+            size(snapshot.bytes),
+            replicas(snapshot),
+            join(snapshot.current.then_some("yes")),
+        ]
+    };
+    render::table(console.width, &head, list.snapshots.iter().map(row))
+}
+
+/// The variables, secrets and volumes that a workspace's next start repeats.
+fn saved_option_rows(view: &VolumeView) -> [(&'static str, String); 3] {
+    let request = serde_json::json!(view.request);
+    let job: holdfast_proto::job::Job = serde_json::from_value(request["job"].clone()).unwrap_or_default();
+    let variables = request["environment"]
+        .as_object()
+        .into_iter()
+        .flat_map(|all| all.keys());
+    let volumes = job.volumes.iter().map(|volume| {
+        let mode = if volume.writable == Some(false) { ":ro" } else { "" };
+        format!("{}:{}{mode}", volume.source, volume.target)
+    });
+    [
+        ("variables", join(variables)),
+        ("secrets", join(&job.secrets)),
+        ("volumes", join(volumes)),
+    ]
+}
+
+pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
+    let (kind, at) = (view.kind.to_string(), |ms| timestamp(ms, &console.zone));
+    let reason = view.stopped_because.clone().or_else(|| activity(view));
+    let newer = view
+        .dirty_on
+        .as_ref()
+        .map(|node| format!("; later changes are only on {node}"));
+    let mut rows = vec![
+        (kind.as_str(), view.name.to_string()),
+        ("tenant", view.tenant.to_string()),
+        ("owner", owner(view)),
+        (
+            "state",
+            variant_name(&view.state) + &join(reason.map(|why| format!(" ({why})"))),
+        ),
+        ("image", join(&view.image)),
+        ("GPUs", join(&view.gpus)),
+        (
+            if writer(view).is_some() { "lease" } else { "last lease" },
+            join(view.last_lease),
+        ),
+        ("node", node(view)),
+        ("price", price(view)),
+        ("expires", join(writer(view).and_then(|lease| lease.expires_ms).map(at))),
+        (
+            "notice",
+            join(writer(view).and_then(|lease| crate::command::show::drain_notice(console, lease))),
+        ),
+        ("SSH", join(&view.ssh)),
+    ];
+    rows.extend(view.links.iter().map(|link| {
+        let command = || format!("holdfast open {} {}", view.name, crate::command::link::selector(link));
+        let access = if link.public { " (public)" } else { "" };
+        (link.title.as_str(), link.url.clone().unwrap_or_else(command) + access)
+    }));
+    rows.extend(saved_option_rows(view));
+    rows.extend([
+        ("readers", join(&view.readers)),
+        ("size", size(view.bytes)),
+        ("billed size", size(view.billed_bytes)),
+        ("saved", format!("{} ({}){}", at(view.saved_ms), age(view), join(newer))),
+        ("snapshot", join(view.snapshot.as_ref().map(|head| head.id))),
+        ("replicas", join(view.snapshot.as_ref().map(replicas))),
+        ("mirror", join(super::mirror::status(console, view))),
+        ("created", at(view.created_ms)),
+    ]);
+    rows.extend(view.warnings.iter().map(|warning| ("warning", warning.clone())));
+    render::fields(&rows)
+}

@@ -1,0 +1,461 @@
+//! `holdfast workspace`: manages workspaces, machines with persistent storage that can start on any node.
+
+mod flags;
+mod wait;
+
+use clap::{Args, Subcommand};
+use holdfast_base::interrupt::Interrupts;
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
+use holdfast_client::wire::options::{LeaseOptions, LeaseRequest};
+use holdfast_client::wire::workspace::{
+    CopyOrder, DURATION_MS_DEFAULT, VolumeState, VolumeView, WorkspaceOrder, WorkspaceStart,
+};
+use holdfast_proto::id::Name;
+use holdfast_proto::image::Image;
+use holdfast_proto::volume::VolumeKind;
+use reqwest::Method;
+use serde::Serialize;
+use serde_json::json;
+
+use self::flags::{ResettableOption, StartFlags};
+use super::error::{CliError, code};
+use super::interrupt::interrupted;
+use super::node_error::DaemonError;
+use super::terminal::Console;
+use super::upload::Upload;
+use super::volume::mirror::MirrorFlags;
+use super::volume::{self, SharedCommand, Target, show};
+use super::{job, link, quote, render};
+
+const KIND: VolumeKind = VolumeKind::Workspace;
+
+/// Subcommands of `holdfast workspace`.
+#[derive(Debug, Subcommand)]
+pub enum WorkspaceCommand {
+    /// Create and start a workspace, and wait until it is running.
+    Create(Box<CreateArgs>),
+    /// Start a stopped workspace on any node, and wait until it is running.
+    ///
+    /// Omitted options keep their values from the previous start, except --for, --zone and --reservation. After a start
+    /// with --no-gpu, the next one uses the earlier GPUs again. Exits with 66 if the start fails.
+    Start(Box<StartArgs>),
+    /// Stop a workspace, release its GPUs, and wait until all its files are saved.
+    ///
+    /// Exits with 70 if its newest files cannot be saved.
+    Stop {
+        /// The workspace.
+        #[command(flatten)]
+        target: Target,
+        /// Return once the stop is accepted, without waiting for the files to be saved.
+        #[arg(long, short)]
+        detach: bool,
+    },
+    /// Copy a running or stopped workspace into a new, stopped one.
+    Fork(CopyArgs),
+    /// Subcommands shared with volumes.
+    #[command(flatten)]
+    Shared(SharedCommand),
+}
+
+/// A new workspace.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    target: Target,
+    /// Container image: a name from `holdfast image list`, a registry reference or a local .tar archive. Without an
+    /// image, only the working directory (also home) and a container's /tmp are kept between starts.
+    #[arg(long, conflicts_with = "from", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    image: Option<String>,
+    #[command(flatten)]
+    mirror: MirrorFlags,
+    #[command(flatten)]
+    flags: StartFlags,
+}
+
+/// Arguments of `holdfast workspace start`.
+#[derive(Debug, Args)]
+pub struct StartArgs {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    flags: StartFlags,
+    /// Clear these options instead of keeping their values from the previous start; repeatable.
+    #[arg(long, value_name = "OPTION", value_delimiter = ',')]
+    reset: Vec<ResettableOption>,
+}
+
+/// Arguments of `holdfast workspace fork` and `holdfast image create`.
+#[derive(Debug, Args)]
+pub struct CopyArgs {
+    /// The workspace to copy.
+    workspace: Name,
+    /// Name of the new workspace or image.
+    name: Name,
+    /// Copy this snapshot [default: the current files].
+    #[arg(long, value_name = "ID")]
+    snapshot: Option<u64>,
+    /// Tenant, for an operator [default: the token's, or `default`].
+    #[arg(long)]
+    tenant: Option<Name>,
+}
+
+impl WorkspaceCommand {
+    pub(super) async fn run(self, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+        match self {
+            Self::Create(args) => create(*args, client, console).await,
+            Self::Start(args) => start(*args, client, console).await,
+            Self::Stop { target, detach } => stop(&target, detach, client, console).await,
+            Self::Fork(args) => copy(args, KIND, client, console).await,
+            Self::Shared(verb) => verb.run(KIND, client, console).await,
+        }
+    }
+}
+
+async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (target, mut start) = (&args.target, args.flags.members(console)?);
+    if args.mirror.restores() && (start.0.is_empty() || start.0.contains_key("devices")) {
+        return restore(args, !start.0.is_empty(), client, console).await;
+    }
+    if !start.0.contains_key("devices") {
+        return Err(CliError::Usage(
+            "name its GPUs, such as 1xh100, or pass --no-gpu".to_owned(),
+        ));
+    }
+    args.mirror.prepare(target, KIND, client, console).await?;
+    let file = args.image.as_deref().and_then(job::archive);
+    let archive = file.as_deref().map(Upload::of_file).transpose()?;
+    if !args.flags.yes {
+        confirm(target, start.clone(), client, console).await?;
+    }
+    let file_name = file.and_then(|file| Some(file.file_name()?.to_string_lossy().into_owned()));
+    if let Some(name) = file_name.or(args.image) {
+        let mut image = Image {
+            name,
+            ..Image::default()
+        };
+        if let Some(archive) = archive {
+            image.archive = Some(archive.send(target.tenant.as_ref(), false, client, console).await?);
+        }
+        start.0.entry("job").or_insert(json!({}))["image"] = json!(image);
+    }
+    let (name, path) = (target.name.clone(), volume::path(KIND, "", target.tenant.as_ref()));
+    launch(
+        target,
+        &path,
+        &WorkspaceOrder { name, start },
+        &args.flags,
+        Some(&args.mirror),
+        client,
+        console,
+    )
+    .await
+}
+
+/// Creates a workspace from a mirror. Starts it only if the command line names GPUs, so that settings read from a
+/// bucket never determine the price.
+async fn restore(
+    args: CreateArgs,
+    should_start: bool,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let CreateArgs {
+        target, mirror, flags, ..
+    } = args;
+    mirror.prepare(&target, KIND, client, console).await?;
+    // `words` returns the command-line arguments that identify the workspace.
+    let text = format!(
+        "workspace {} created; start it with `holdfast workspace start {}`",
+        target.name,
+        target.words()
+    );
+    match should_start {
+        true => start(
+            StartArgs {
+                target,
+                flags,
+                reset: Vec::new(),
+            },
+            client,
+            console,
+        )
+        .await
+        .inspect_err(|_| console.note(&text)),
+        false => console.show(&target.view(KIND, client).await?, |_, _| text),
+    }
+}
+
+async fn start(args: StartArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (target, mut start) = (&args.target, args.flags.members(console)?);
+    let view = wait::until(target, |view| !is_stopping(view), client, console).await?;
+    let last = view.request.unwrap_or_default();
+    args.reset.iter().for_each(|option| option.reset(&last, &mut start));
+    if !args.flags.yes {
+        view.unsaved
+            .iter()
+            .for_each(|why| console.note(&format!("warning: {why}")));
+        confirm(target, last.merged(&start), client, console).await?;
+    }
+    launch(
+        target,
+        &target.path(KIND, "/start"),
+        &start,
+        &args.flags,
+        None,
+        client,
+        console,
+    )
+    .await
+}
+
+fn is_stopping(view: &VolumeView) -> bool {
+    matches!(view.state, VolumeState::Stopping | VolumeState::Saving)
+}
+
+async fn confirm(
+    target: &Target,
+    start: WorkspaceStart,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    if !console.is_terminal {
+        return Err(CliError::Usage(
+            "cannot prompt for confirmation: pass --yes to accept the price".to_owned(),
+        ));
+    }
+    let request = serde_json::from_value::<LeaseRequest>(start.lease_request());
+    // `order` is the lease request without its options.
+    let mut order = request
+        .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))?
+        .order;
+    order.tenant.clone_from(&target.tenant);
+    let quote: Quote = client.query("/v1/quotes", &order).await?.body;
+    quote::priced(&quote, &order).iter().for_each(|line| console.note(line));
+    console
+        .confirm(&format!("start {}?", target.name))?
+        .then_some(())
+        .ok_or(CliError::Declined)
+}
+
+fn warn(view: &VolumeView, console: &mut Console<'_>) {
+    view.warnings
+        .iter()
+        .for_each(|warning| console.note(&format!("warning: {warning}")));
+}
+
+/// Returns the source and the path of each volume that a workspace mounts.
+pub(super) fn volumes(view: &VolumeView) -> impl Iterator<Item = (&str, &str)> {
+    let volumes = view
+        .request
+        .as_ref()
+        .and_then(|request| request.0.get("job")?["volumes"].as_array());
+    volumes
+        .into_iter()
+        .flatten()
+        .filter_map(|volume| volume["source"].as_str().zip(volume["target"].as_str()))
+}
+
+/// Warns about volumes that a workspace mounts, but that a job started from a copy of the workspace does not.
+pub(super) async fn warn_unmounted(
+    order: &LeaseOrder,
+    options: &LeaseOptions,
+    client: &Client,
+    console: &mut Console<'_>,
+) {
+    let Some(name) = options.from_workspace.clone() else {
+        return;
+    };
+    let target = Target {
+        name,
+        tenant: order.tenant.clone(),
+    };
+    // Ignore errors here; submitting the job reports them.
+    let Ok(view) = target.view(KIND, client).await else {
+        return;
+    };
+    for (source, path) in volumes(&view).filter(|(_, path)| order.job.volumes.iter().all(|mount| mount.target != *path))
+    {
+        console.note(&format!(
+            "warning: the job does not get the workspace's volume at {path}; pass --volume {source}:{path}"
+        ));
+    }
+}
+
+fn failure(exit_code: u8, reason: String) -> CliError {
+    CliError::Daemon(DaemonError { reason, exit_code })
+}
+
+/// Returns a hint on how to clear the saved command that the workspace runs at every start, if it has one.
+fn command_advice(target: &Target, view: &VolumeView) -> Option<String> {
+    let command = view.request.as_ref()?.0.get("command")?.as_array()?;
+    let words: Vec<_> = command.iter().filter_map(serde_json::Value::as_str).collect();
+    (!words.is_empty()).then(|| {
+        format!(
+            "; every start runs `{}`, which `holdfast workspace start {} --reset command` drops",
+            words.join(" "),
+            target.words()
+        )
+    })
+}
+
+/// Submits a start request, waits until the workspace is running, and prints how to connect.
+async fn launch(
+    target: &Target,
+    path: &str,
+    body: &impl Serialize,
+    flags: &StartFlags,
+    mirror: Option<&MirrorFlags>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let (name, mut interrupts) = (&target.name, Interrupts::listen());
+    let started = async {
+        let LeaseAccepted { lease, .. } = client.command(Method::POST, path, body).await?.body;
+        if let Some(mirror) = mirror {
+            mirror.apply(target, KIND, client, console).await?;
+        }
+        let is_settled = |view: &VolumeView| {
+            let is_pending = matches!(
+                view.state,
+                VolumeState::Queued | VolumeState::Starting | VolumeState::Frozen
+            );
+            flags.detach || !is_pending || view.last_lease != Some(lease)
+        };
+        Ok::<_, CliError>((lease, wait::until(target, is_settled, client, console).await?))
+    };
+    let (id, view) = tokio::select! {
+        started = started => started?,
+        exit_code = interrupts.next() => {
+            let advice = format!("`holdfast workspace stop {}` stops it", target.words());
+            return Err(interrupted(exit_code, format!("{name} may still start and be billed; {advice}")));
+        }
+    };
+    warn(&view, console);
+    let Some(lease) = view
+        .lease
+        .as_ref()
+        .filter(|lease| lease.id == id && lease.end_reason.is_none())
+    else {
+        let why = view.stopped_because.as_deref().unwrap_or("it was stopped");
+        let text = format!("workspace {name} did not start ({why}); its files are kept; see `holdfast logs {id}`");
+        let advice = command_advice(target, &view).unwrap_or_default();
+        return Err(failure(code::LEASE_ENDED, format!("{text}{advice}")));
+    };
+    if flags.detach || console.json {
+        return console.show(&view, |_, _| format!("workspace {name} is starting as {id}"));
+    }
+    let remaining_ms = lease.expires_ms.map_or(lease.duration_ms, |at| {
+        at.saturating_sub(lease.since_ms).next_multiple_of(60_000)
+    });
+    let advice = match flags.length.is_none() && lease.duration_ms < DURATION_MS_DEFAULT {
+        true => ", before a reservation needs its node".to_owned(),
+        false => format!("; `holdfast lease renew {name} --for 1d` adds time"),
+    };
+    let links = link::lines(client, id, name.as_str()).await;
+    let mut rows = vec![
+        ("SSH", format!("holdfast ssh {name}")),
+        ("OpenSSH", view.ssh.clone().unwrap_or_default()),
+    ];
+    rows.extend(links.iter().map(|(title, link)| (title.as_str(), link.clone())));
+    rows.push((
+        "Stops",
+        format!("in {}{advice}", render::duration(remaining_ms.min(lease.duration_ms))),
+    ));
+    let gpus = view.gpus.as_deref().filter(|_| lease.devices > 0).unwrap_or("no GPU");
+    let (node, price) = (show::node(&view), show::price(&view));
+    console.print(&format!(
+        "workspace {name} is running on {node} ({gpus}, {price})\n{}",
+        render::fields(&rows)
+    ))
+}
+
+async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (name, before) = (&target.name, target.view(KIND, client).await?);
+    let done: Applied = client
+        .command(Method::POST, &target.path(KIND, "/stop"), &())
+        .await?
+        .body;
+    if detach {
+        return console.show(&target.view(KIND, client).await?, |_, view| {
+            format!("workspace {name} is {}", render::variant_name(&view.state))
+        });
+    }
+    let view = wait::saved(target, done.index, client, console).await?;
+    if let Some(why) = &view.unsaved {
+        if view.state == VolumeState::Unsaved {
+            console.note(&format!(
+                "To delete files, run `holdfast workspace start {} --no-gpu`. If other files fill the disk, ask an operator",
+                target.words()
+            ));
+        }
+        return Err(failure(
+            code::FAILED,
+            format!("workspace {name} is no longer billed for its lease, but {why}"),
+        ));
+    }
+    if let Some(lost) = view.rollback.as_ref().filter(|_| view.rollback != before.rollback) {
+        let (at, age) = (
+            render::timestamp(lost.files_from_ms, &console.zone),
+            render::duration(view.as_of_ms.saturating_sub(lost.files_from_ms)),
+        );
+        let text = format!(
+            "workspace {name} lost its newest files on node {}; the saved files are from {at} ({age} ago)",
+            lost.node
+        );
+        return Err(failure(code::FAILED, text));
+    }
+    warn(&view, console);
+    let saved = view
+        .snapshot
+        .as_ref()
+        .map(|head| format!("; {} saved on {}", render::size(head.bytes), show::replicas(head)));
+    console.show(&view, |_, view| match view.state {
+        VolumeState::Stopped => format!("workspace {name} is stopped{}", saved.unwrap_or_default()),
+        _ => format!("workspace {name} was stopped, and another request has started it again"),
+    })
+}
+
+/// Forks a workspace, or saves it as an image.
+pub(super) async fn copy(
+    args: CopyArgs,
+    kind: VolumeKind,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let [source, copy] = [args.workspace, args.name].map(|name| Target {
+        name,
+        tenant: args.tenant.clone(),
+    });
+    let (verb, advice) = match kind {
+        VolumeKind::Image => ("/save-image", format!("use it with --image {}", copy.name)),
+        _ => (
+            "/fork",
+            format!("start it with `holdfast workspace start {}`", copy.words()),
+        ),
+    };
+    let request = CopyOrder {
+        name: copy.name.clone(),
+        snapshot: args.snapshot,
+    };
+    client
+        .command::<Applied>(Method::POST, &source.path(KIND, verb), &request)
+        .await?;
+    let (original, view) = tokio::try_join!(source.view(KIND, client), copy.view(kind, client))?;
+    // The copy lacks whatever the original's snapshot lacks.
+    warn(&original, console);
+    for (volume, _) in volumes(&view).filter(|(source, _)| !source.starts_with('/')) {
+        console.note(&format!(
+            "It also mounts {volume}, which only one lease can write; `start --reset volume` drops it"
+        ));
+    }
+    console.show(&view, |_, view| {
+        format!(
+            "{kind} {} created from {} ({}); {advice}",
+            copy.name,
+            source.name,
+            render::size(view.bytes)
+        )
+    })
+}
