@@ -259,6 +259,7 @@ fn the_daemon_starts_tools_through_their_table() {
     let outside = [
         "node/job/src/mpi.rs",
         "node/cli/",
+        "node/commit",
         "node/src/cli",
         "node/src/boot/storage/tests",
         "node/tools",
