@@ -23,7 +23,7 @@ mod tests;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, FromArgMatches};
+use clap::Parser;
 #[doc(hidden)]
 pub use holdfast_base::{duration, moment};
 // `syntax` names the module of every command.
@@ -42,22 +42,22 @@ use self::terminal::Console;
 
 /// Runs the CLI with this process's arguments and standard streams.
 pub fn main(daemon: &dyn Daemon) -> ExitCode {
-    remote::main(Some(&|matches, console| dispatch(matches, daemon, console)))
+    remote::main(Some(&|arguments, console| dispatch(arguments, daemon, console)))
 }
 
 /// Parses and runs a command, and returns its exit code.
 pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<'_>) -> u8 {
     remote::run(
         arguments,
-        Some(&|matches, console| dispatch(matches, daemon, console)),
+        Some(&|arguments, console| dispatch(arguments, daemon, console)),
         console,
     )
 }
 
 /// Runs a command that needs a node's code.
-fn dispatch(matches: &ArgMatches, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<u8, CliError> {
+fn dispatch(arguments: &[OsString], daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<u8, CliError> {
     let done = |result: Result<(), CliError>| result.map(|()| code::DONE);
-    let cli = Cli::from_arg_matches(matches).map_err(|error| CliError::Usage(error.to_string()))?;
+    let cli = Cli::try_parse_from(arguments).map_err(|error| CliError::Usage(error.to_string()))?;
     match cli.command {
         Command::Init(args) => done(init::init(args, daemon, console)),
         Command::Join(args) => done(join::join(args, daemon, console)),
@@ -74,7 +74,7 @@ fn dispatch(matches: &ArgMatches, daemon: &dyn Daemon, console: &mut Console<'_>
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
         Command::Bench(args) => daemon.bench(&args.arguments, console.json),
         Command::Chaos(args) => Err(daemon::exec_chaos(&args.arguments, console.json)),
-        _ => unreachable!("{:?} needs no node", matches.subcommand_name()),
+        other => unreachable!("{other:?} needs no node"),
     }
 }
 

@@ -129,7 +129,6 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use checkpoint::CheckpointCommand;
-use clap::ArgMatches;
 use error::{CliError, code};
 use grammar::Invocation;
 use holdfast_client::View;
@@ -137,8 +136,8 @@ use services::ServiceCommand;
 pub use syntax::{Cli, Command};
 use terminal::Console;
 
-/// Runs a parsed command that needs a node's code, and returns its exit code.
-pub type NodeCommands<'a> = &'a dyn Fn(&ArgMatches, &mut Console<'_>) -> Result<u8, CliError>;
+/// Runs a valid command line that needs a node's code, and returns its exit code.
+pub type NodeCommands<'a> = &'a dyn Fn(&[OsString], &mut Console<'_>) -> Result<u8, CliError>;
 
 /// Arguments for a tool that parses them itself.
 #[derive(Debug, Clone, clap::Args)]
@@ -194,7 +193,7 @@ fn execute(invocation: Invocation, node: Option<NodeCommands<'_>>, console: &mut
         other => context::with_context(context_name, console, |console| {
             amount::check_currencies(&invocation.parser, &matches, console)?;
             match (node_command::name(&other), node) {
-                (Some(_), Some(node)) => node(&matches, console),
+                (Some(_), Some(node)) => node(&invocation.arguments, console),
                 (Some(name), None) => node_command::without_node(name, other, console),
                 (None, _) => verb::run(invocation.spelling, other, &matches, node, console),
             }

@@ -24,6 +24,8 @@ pub(super) struct Invocation {
     pub(super) cli: Cli,
     pub(super) parser: Command,
     pub(super) matches: ArgMatches,
+    /// The arguments as the parser saw them.
+    pub(super) arguments: Vec<OsString>,
     /// The spelling that was rewritten, if any.
     pub(super) spelling: Option<&'static Spelling>,
 }
@@ -279,6 +281,7 @@ pub(super) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation, CliError
         cli,
         parser,
         matches,
+        arguments,
         spelling,
     })
 }
