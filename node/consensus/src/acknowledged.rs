@@ -59,7 +59,8 @@ struct LostEntries {
 #[derive(Debug, Clone, Copy)]
 struct MatchIndex {
     leader: LeaderId,
-    index: u64,
+    /// `None` until the first acknowledgement. Index 0 is an entry, which a new node lacks.
+    index: Option<u64>,
 }
 
 impl AckTracker {
@@ -88,16 +89,16 @@ impl AckTracker {
         result: &StreamAppendResult<Types<RT>>,
     ) -> bool {
         let mut inner = self.lock();
-        let fresh = MatchIndex { leader, index: 0 };
+        let fresh = MatchIndex { leader, index: None };
         let matched = inner.matched.entry(node).or_insert(fresh);
         if matched.leader != leader {
             *matched = fresh;
         }
-        let acked = matched.index.max(acked_before.unwrap_or(0));
-        match result {
-            Ok(Some(matching)) => matched.index = matched.index.max(matching.index),
+        let acked = matched.index.max(acked_before);
+        match (result, acked) {
+            (Ok(Some(matching)), _) => matched.index = matched.index.max(Some(matching.index)),
             // Responses to one leader are read in order, so its match index is a valid lower bound too.
-            Err(StreamAppendError::Conflict(at)) if at.index <= acked => {
+            (Err(StreamAppendError::Conflict(at)), Some(acked)) if at.index <= acked => {
                 let entry = Some(*at);
                 inner.excluded.entry(node).or_insert(LostEntries { acked, entry });
             }
@@ -245,6 +246,14 @@ mod tests {
         }
         assert!(acks.readmit(NodeId(2), Some(id(10))));
         assert!(acks.check_append::<Rt>(2, leader(1), Some(10), &Ok(Some(id(11)))));
+    }
+
+    #[test]
+    fn a_new_node_may_lack_the_first_entry() {
+        let acks = AckTracker::default();
+        assert!(acks.check_append::<Rt>(2, leader(1), None, &conflict(0)));
+        assert!(acks.check_append::<Rt>(2, leader(1), None, &Ok(Some(id(0)))));
+        assert!(!acks.check_append::<Rt>(2, leader(1), None, &conflict(0)));
     }
 
     #[test]
