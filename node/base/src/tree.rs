@@ -23,8 +23,9 @@ use holdfast_proto::job::FileEntry;
 
 pub use self::platform::{Dir, local_path, mode_of, remote_path};
 
-/// Bounds the recursion and the open directories of a walk.
-const DEPTH_MAX: usize = 128;
+/// Bounds the recursion and the open directories of a walk. It exceeds the depth of a checkpoint or a snapshot, so that both can be
+/// downloaded.
+pub const DEPTH_MAX: usize = 260;
 
 /// A file, directory or symlink.
 #[derive(Debug, Clone, PartialEq, Eq)]

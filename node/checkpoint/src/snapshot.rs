@@ -27,6 +27,10 @@ pub const ROWS_MAX: usize = 4_000_000;
 pub const ROW_BYTES_MAX: u64 = 1 << 30;
 /// Maximum path depth. A scan keeps one directory open per level.
 pub const DEPTH_MAX: usize = 256;
+const _: () = assert!(
+    DEPTH_MAX + 2 <= holdfast_base::tree::DEPTH_MAX,
+    "a download adds its own directory"
+);
 /// Row data beyond this counts towards the snapshot's size, so that names and attributes cannot serve as free storage.
 const FREE_ROW_BYTES: u64 = 16 << 20;
 const ROWS: &str = "rows/";

@@ -1,22 +1,26 @@
 //! Unpacks a download onto a user's own disk, whose file system may hold less than the cluster's.
 
-use std::collections::HashMap;
+use std::collections::hash_map::Entry::{Occupied, Vacant};
+use std::collections::{HashMap, HashSet};
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
-use super::{Dir, Entry, Kind, entry_of, is_hole, local_path, partial_name, remote_path, renamed, with_path};
+use super::{Dir, Entry, Kind, entry_of, is_hole, local_path, names, partial_name, remote_path, renamed, with_path};
 
 /// The unit in which zeros become holes.
 const HOLE_BYTES: usize = 64 << 10;
 
+/// Whether the disk finds an entry under a name, which need not be the entry's own spelling.
+pub(super) type Finds = fn(&Dir, &OsStr) -> bool;
+
 /// The state of one download.
 struct Download<'a> {
     dir: &'a Dir,
-    /// Whether names that differ only in case are the same file.
-    ignores_case: bool,
-    /// If so, the first path that had each lowercase spelling, and whether it is a directory.
-    spellings: HashMap<String, (PathBuf, bool)>,
+    finds: Finds,
+    /// The exact names in each directory that has been visited.
+    listings: HashMap<PathBuf, HashSet<OsString>>,
     /// A sentence for each entry that was left out.
     omitted: Vec<String>,
 }
@@ -25,19 +29,19 @@ impl Dir {
     /// Unpacks a tar archive, with its top-level entry renamed to `top` if given. Hard links are restored, and runs of zeros
     /// become holes. Returns a sentence for each entry that this file system cannot hold.
     pub fn download(&self, archive: impl Read, top: Option<&Path>) -> io::Result<Vec<String>> {
-        self.download_with(archive, top, self.ignores_case())
+        self.download_with(archive, top, |dir, name| dir.find(name).is_ok())
     }
 
     pub(super) fn download_with(
         &self,
         archive: impl Read,
         top: Option<&Path>,
-        ignores_case: bool,
+        finds: Finds,
     ) -> io::Result<Vec<String>> {
         let mut download = Download {
             dir: self,
-            ignores_case,
-            spellings: HashMap::new(),
+            finds,
+            listings: HashMap::new(),
             omitted: Vec::new(),
         };
         let mut links = Vec::new();
@@ -50,11 +54,11 @@ impl Dir {
             }
             let entry = entry_of(&member, top)?;
             match entry.kind {
-                _ if !download.admits(&entry.path, entry.kind == Kind::Directory) => {}
                 // Windows needs the type of a symlink's target, which may come later.
                 Kind::Link(_) if cfg!(windows) => links.push(entry),
                 Kind::Link(_) => download.symlink(&entry)?,
-                _ => self.write_with(&entry, &mut member, copy_sparse)?,
+                _ if download.admits(&entry.path) => self.write_with(&entry, &mut member, copy_sparse)?,
+                _ => {}
             }
             Ok(())
         })?;
@@ -62,13 +66,11 @@ impl Dir {
         Ok(download.omitted)
     }
 
-    /// Tries a name in both cases. A directory that cannot be written fails the download later.
-    fn ignores_case(&self) -> bool {
+    /// Whether a file can be made here, but no symlink. File systems differ in the error that they give for that.
+    fn lacks_symlinks(&self) -> bool {
         let name = partial_name();
-        let created = self.create_file(&name, 0o600).is_ok();
-        let found = created && self.find(&name.to_ascii_uppercase()).is_ok();
-        let _ = self.unlink(&name);
-        found
+        let works = |made: io::Result<()>| made.and_then(|()| self.unlink(&name)).is_ok();
+        !works(self.symlink("a".as_ref(), &name)) && works(self.create_file(&name, 0o600).map(drop))
     }
 }
 
@@ -78,26 +80,37 @@ impl Download<'_> {
             .push(format!("{} was not copied: {why}", remote_path(path).display()));
     }
 
-    /// Omits a path if it, or a directory above it, would replace another entry. Two directories are merged.
-    fn admits(&mut self, path: &Path, is_directory: bool) -> bool {
-        if !self.ignores_case {
-            return true;
+    /// Whether the disk takes a name in `path` for that of another entry, as one that ignores case or Unicode's normal forms does.
+    /// `None` means that the path is new, or that writing it will report an error.
+    fn has_rival(&mut self, path: &Path) -> Option<bool> {
+        let (mut dir, mut above) = (self.dir.descend("".as_ref()).ok()?, PathBuf::new());
+        for name in names(path).ok()? {
+            let listing = match self.listings.entry(above.clone()) {
+                Occupied(listing) => listing.into_mut(),
+                Vacant(place) => place.insert(dir.children().ok()?.into_iter().collect()),
+            };
+            if !listing.contains(name) {
+                if (self.finds)(&dir, name) {
+                    return Some(true);
+                }
+                listing.insert(name.to_owned());
+            }
+            above.push(name);
+            dir = dir.child(name).ok()?;
         }
-        let folded = |path: &Path| remote_path(path).to_string_lossy().to_lowercase();
-        let rival = path.ancestors().find_map(|part| {
-            let (first, was_directory) = self.spellings.get(&folded(part))?;
-            let are_directories = *was_directory && (is_directory || part != path);
-            (first != part && !are_directories).then(|| remote_path(first).display().to_string())
-        });
-        match &rival {
-            Some(rival) => self.omit(path, &format!("this disk ignores case, and has {rival}")),
-            None => drop(
-                self.spellings
-                    .entry(folded(path))
-                    .or_insert((path.to_owned(), is_directory)),
-            ),
+        Some(false)
+    }
+
+    /// Omits a path that would replace an entry of another name.
+    fn admits(&mut self, path: &Path) -> bool {
+        let has_rival = self.has_rival(path) == Some(true);
+        if has_rival {
+            self.omit(
+                path,
+                "this disk takes its name for another, such as one in another case",
+            );
         }
-        rival.is_none()
+        !has_rival
     }
 
     fn symlink(&mut self, entry: &Entry) -> io::Result<()> {
@@ -105,39 +118,40 @@ impl Download<'_> {
             true => "it is a symlink, which Windows allows only in Developer Mode",
             false => "it is a symlink, which this disk does not support",
         };
-        let parent = self.dir.create(entry.path.parent().unwrap_or(&entry.path));
-        let (parent, trial) = (parent.map_err(with_path(&entry.path))?, partial_name());
-        self.dir.write(entry, &mut io::empty()).or_else(|error| {
-            // File systems differ in the error that they give, so see whether any symlink can be made where a file can.
-            let has_symlinks = parent
-                .symlink("a".as_ref(), &trial)
-                .and_then(|()| parent.unlink(&trial))
-                .is_ok();
-            if has_symlinks
-                || parent
-                    .create_file(&trial, 0o600)
-                    .map(drop)
-                    .and_then(|()| parent.unlink(&trial))
-                    .is_err()
-            {
-                return Err(error);
+        // Windows reads `//HOST/a` as a network share, and would send that host the user's credentials.
+        if let Kind::Link(target) = &entry.kind
+            && cfg!(windows)
+            && matches!(
+                target.components().next(),
+                Some(Component::Prefix(_) | Component::RootDir)
+            )
+        {
+            self.omit(&entry.path, "it is a symlink to an absolute path of Linux");
+            return Ok(());
+        }
+        if !self.admits(&entry.path) {
+            return Ok(());
+        }
+        let parent = entry.path.parent().unwrap_or(&entry.path);
+        match self.dir.write(entry, &mut io::empty()) {
+            Err(_) if self.dir.descend(parent).is_ok_and(|parent| parent.lacks_symlinks()) => {
+                self.omit(&entry.path, WHY)
             }
-            self.omit(&entry.path, WHY);
-            Ok(())
-        })
+            written => written?,
+        }
+        Ok(())
     }
 
     fn hard_link(&mut self, original: &Path, path: &Path, mode: u32) -> io::Result<()> {
         // The name of an omitted original leads to its rival's content.
-        if !self.admits(original, false) {
-            self.omitted.pop();
+        if self.has_rival(original) == Some(true) {
             self.omit(
                 path,
                 &format!("it is a hard link to {}", remote_path(original).display()),
             );
             return Ok(());
         }
-        if !self.admits(path, false) {
+        if !self.admits(path) {
             return Ok(());
         }
         let linked = self.dir.replace(path, |parent, name| {

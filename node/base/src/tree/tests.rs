@@ -135,24 +135,29 @@ fn a_download_to_a_disk_that_ignores_case_names_what_it_lacks() {
         ("readme", Regular, "second"),
         ("alias", Link, "readme"),
         ("copy", Link, "README"),
-        ("Readme/inner", Regular, "third"),
         ("Src", Directory, "-"),
-        ("src", Directory, "-"),
+        ("Src/a", Regular, "third"),
         ("src/a", Regular, "fourth"),
+        ("notes", Regular, "fifth"),
+        ("Plan", Regular, "sixth"),
     ]);
     let (folding, exact) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    for name in ["NOTES", "Plan"] {
+        std::fs::write(folding.path().join(name), "mine").unwrap();
+    }
+    let ignoring_case = |dir: &Dir, name: &OsStr| {
+        dir.children()
+            .unwrap()
+            .iter()
+            .any(|child| child.eq_ignore_ascii_case(name))
+    };
     let omitted = Dir::open(folding.path(), None)
         .unwrap()
-        .download_with(&archive[..], None, true);
-    assert_eq!(
-        omitted.unwrap(),
-        [
-            "readme was not copied: this disk ignores case, and has README",
-            "alias was not copied: it is a hard link to readme",
-            "Readme/inner was not copied: this disk ignores case, and has README",
-        ]
-    );
-    assert_eq!(std::fs::read(folding.path().join("src/a")).unwrap(), b"fourth");
+        .download_with(&archive[..], None, ignoring_case)
+        .unwrap();
+    let names = Vec::from_iter(omitted.iter().filter_map(|sentence| sentence.split(' ').next()));
+    assert_eq!(names, ["readme", "alias", "src/a", "notes"]);
+    assert_eq!(std::fs::read(folding.path().join("Plan")).unwrap(), b"sixth");
     assert_eq!(folding.path().join("copy").metadata().unwrap().nlink(), 2);
     assert!(
         Dir::open(exact.path(), None)
@@ -162,5 +167,23 @@ fn a_download_to_a_disk_that_ignores_case_names_what_it_lacks() {
             .is_empty()
     );
     assert_eq!(std::fs::read(exact.path().join("alias")).unwrap(), b"second");
-    assert_eq!(exact.path().read_dir().unwrap().count(), 7);
+    assert_eq!(exact.path().read_dir().unwrap().count(), 8);
+}
+
+#[test]
+fn the_deepest_path_of_a_snapshot_can_be_downloaded() {
+    let (root, path) = (tempfile::tempdir().unwrap(), "d/".repeat(256) + "file");
+    let entry = Entry {
+        path: path.clone().into(),
+        mode: 0o644,
+        modified_s: 0,
+        kind: Kind::File(1),
+    };
+    let mut archive = tar::Builder::new(Vec::new());
+    append(&mut archive, &entry, &mut &b"x"[..]).unwrap();
+    let omitted = Dir::open(root.path(), None)
+        .unwrap()
+        .download(&archive.into_inner().unwrap()[..], None);
+    assert!(omitted.unwrap().is_empty());
+    assert_eq!(std::fs::read(root.path().join(path)).unwrap(), b"x");
 }

@@ -18,7 +18,7 @@ pub struct Dir {
 
 /// Converts a path in the cluster to one on this machine.
 pub fn local_path(remote: &[u8]) -> PathBuf {
-    windows_rules::escape(&String::from_utf8_lossy(remote)).into()
+    windows_rules::escape(&windows_rules::decode(remote)).into()
 }
 
 /// Converts a path on this machine to one in the cluster.

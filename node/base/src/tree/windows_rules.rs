@@ -22,6 +22,15 @@ pub(super) fn escape(remote: &str) -> String {
     Vec::from_iter(remote.split('/').map(escape_name)).join("/")
 }
 
+/// Decodes a path of Linux. Bytes that are not UTF-8 also go to the private use area, so that distinct names stay distinct.
+pub(super) fn decode(remote: &[u8]) -> String {
+    let private = |byte: &u8| char::from_u32(PRIVATE_USE + u32::from(*byte));
+    let chunks = remote.utf8_chunks();
+    chunks
+        .flat_map(|chunk| chunk.valid().chars().chain(chunk.invalid().iter().filter_map(private)))
+        .collect()
+}
+
 /// Converts a path of Windows to one of Linux.
 pub(super) fn unescape(local: &str) -> String {
     let unescape_name = |name: &str| {
@@ -69,6 +78,14 @@ mod tests {
         for foreign in ["\u{f041}.py", ".\u{f02e}", "a\u{f02f}b", "a\u{f020}b"] {
             assert_eq!(unescape(&format!("src\\{foreign}")), format!("src/{foreign}"));
         }
+    }
+
+    #[test]
+    fn names_in_a_legacy_encoding_stay_distinct() {
+        assert_eq!(
+            [b"caf\xe9", b"caf\xe8"].map(|name| decode(name)),
+            ["caf\u{f0e9}", "caf\u{f0e8}"]
+        );
     }
 
     #[test]
