@@ -6,6 +6,9 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 
+/// The directory in which a container finds the node's `holdfast`.
+pub const IN_CONTAINER: &str = "/holdfast/bin";
+
 /// The oldest supported version of a tool.
 #[derive(Debug, Clone, Copy)]
 pub struct Minimum {

@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+pub(crate) use holdfast_base::tool::IN_CONTAINER as PROGRAMS;
 use holdfast_base::tool::Tool;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
@@ -34,8 +35,6 @@ pub(crate) const WORKSPACE: &str = "/workspace";
 pub(crate) const CHECKPOINTS: &str = "/holdfast/checkpoints";
 /// The tenant's cache inside the container.
 pub(crate) const CACHE: &str = "/holdfast/cache";
-/// The directory of the `holdfast` binary inside the container.
-pub(crate) const PROGRAMS: &str = "/holdfast/bin";
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Ample for ldconfig on a large image. Without it, a hook that hangs would hold the GPUs until the lease expires.

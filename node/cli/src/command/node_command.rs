@@ -35,7 +35,7 @@ pub(super) fn without_node(name: &str, command: Command, console: &mut Console<'
         }),
         Command::Checkpoint(_) => Err(exec_node_program(console).unwrap_or_else(|| {
             CliError::Usage(format!(
-                "`holdfast {name}` must run inside a workload, whose node provides it"
+                "`holdfast {name}` must run inside a workload, with the node's own `holdfast` on its PATH"
             ))
         })),
         _ => Err(CliError::Usage(format!(
@@ -45,8 +45,8 @@ pub(super) fn without_node(name: &str, command: Command, console: &mut Console<'
     }
 }
 
-/// Replaces this process with the node's program, which a workload has at the end of its `PATH`. A job that installs the wheel
-/// puts the client before it. Returns only on failure.
+/// Replaces this process with the node's program, which is mounted into a container, and otherwise at the end of a workload's
+/// `PATH`. A job that installs the wheel puts the client before it. Returns only on failure.
 #[cfg(target_os = "linux")]
 fn exec_node_program(console: &Console<'_>) -> Option<CliError> {
     use std::os::unix::process::CommandExt;
@@ -54,9 +54,12 @@ fn exec_node_program(console: &Console<'_>) -> Option<CliError> {
     /// Prevents a loop if the last program is a client too.
     const PASSED_ON: &str = "HOLDFAST_PASSED_ON";
     (console.env)("HOLDFAST_CHECKPOINT_DIR").filter(|_| (console.env)(PASSED_ON).is_none())?;
-    let path = (console.env)("PATH")?;
-    let programs = std::env::split_paths(&path).map(|directory| directory.join("holdfast"));
-    let program = programs.filter(|program| program.is_file()).last()?;
+    let path = (console.env)("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&path).chain([holdfast_base::tool::IN_CONTAINER.into()]);
+    let program = directories
+        .map(|directory| directory.join("holdfast"))
+        .filter(|program| program.is_file())
+        .last()?;
     let mut command = std::process::Command::new(&program);
     Some(CliError::at(&program)(
         command.args(std::env::args_os().skip(1)).env(PASSED_ON, "1").exec(),

@@ -106,10 +106,12 @@ pub(super) fn read_value(name: &str, console: &mut Console<'_>) -> Result<String
     // Twice the maximum size allows for UTF-16; the 8 bytes are for a byte order mark and a line ending.
     let (mut bytes, limit) = (Vec::new(), 2 * SECRET_BYTES_MAX as u64 + 8);
     let read = match console.is_terminal && io::stdin().is_terminal() {
-        true => InputMode::without_echo().and_then(|_hidden| {
-            write!(console.err, "{name}: ")?;
-            console.input.read_until(b'\n', &mut bytes)
-        }),
+        true => {
+            // Git Bash's own window counts as a terminal, but is a pipe whose echo cannot be turned off.
+            let hidden = InputMode::without_echo();
+            let warning = if hidden.is_ok() { "" } else { " (shown as you type)" };
+            write!(console.err, "{name}{warning}: ").and_then(|()| console.input.read_until(b'\n', &mut bytes))
+        }
         false => (&mut console.input).take(limit).read_to_end(&mut bytes),
     };
     read.map_err(CliError::Io)?;
