@@ -38,7 +38,7 @@ impl SshCommand {
         if let Self::Config(args) = &self
             && !args.proxy.is_empty()
         {
-            return config::proxy(&args, console).await.map(|()| code::DONE);
+            return config::proxy(args, console).await.map(|()| code::DONE);
         }
         let client = console.client()?;
         let result = match self {
