@@ -160,11 +160,7 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
     let machine = MutantMachine::new(adapter, mutant, id, stream("planted"));
     let mutant_log = MutantLog::new(log.clone(), mutant, disk.clone()).await;
     let mutant_log = mutant_log.map_err(|error| error_chain(&error))?;
-    let mut observed_log = ObservedLog::new(mutant_log, process, Arc::new(judge.clone()));
-    if mutant == Some(Mutant::LeaderRestored) {
-        let resumed = resume_term(&mut observed_log, id).await;
-        resumed.map_err(|error| error_chain(&error))?;
-    }
+    let observed_log = ObservedLog::new(mutant_log, process, Arc::new(judge.clone()));
     let parts = consensus::Parts {
         me: id,
         config: raft_config()?,
@@ -175,7 +171,7 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
         }),
         // Persists the log index that each replica has acknowledged.
         promises: PromiseFile::in_data(disk, Path::new("/")),
-        log: observed_log,
+        log: resume_term(observed_log, mutant, id).await?,
         machine: ObservedMachine::new(machine, process, Arc::new(judge), stream("batches")),
         events: events.clone(),
         files: Arc::new(StoredSnapshots::new(snapshots)),

@@ -69,7 +69,20 @@ impl<L: RaftLogStorage<Raft>> MutantLog<L> {
 
 /// Injects [`Mutant::LeaderRestored`]: if `me` was the leader when it stopped, appends an entry in that term. Followers
 /// have another entry under the same ID if the leader lost an unsynced one.
-pub(super) async fn resume_term(log: &mut impl RaftLogStorage<Raft>, me: NodeId) -> io::Result<()> {
+pub(super) async fn resume_term<L: RaftLogStorage<Raft>>(
+    mut log: L,
+    mutant: Option<Mutant>,
+    me: NodeId,
+) -> Result<L, String> {
+    if mutant == Some(Mutant::LeaderRestored) {
+        append_in_own_term(&mut log, me)
+            .await
+            .map_err(|error| error.to_string())?;
+    }
+    Ok(log)
+}
+
+async fn append_in_own_term(log: &mut impl RaftLogStorage<Raft>, me: NodeId) -> io::Result<()> {
     let vote = log.get_log_reader().await.read_vote().await?;
     let own = vote.filter(|vote| vote.committed && vote.leader_id.node_id == me.0);
     let (Some(Vote { leader_id, .. }), Some(last)) = (own, log.get_log_state().await?.last_log_id) else {
