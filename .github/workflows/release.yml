@@ -26,7 +26,6 @@ jobs:
     needs: version
     runs-on: macos-15
     env:
-      HOLDFAST_REQUIRE_CONSOLE: "1"
       # As in the wheel's platform tag.
       MACOSX_DEPLOYMENT_TARGET: "11.0"
       CARGO_PROFILE_RELEASE_STRIP: symbols

@@ -23,7 +23,8 @@ class Laptop:
     """A renter's machine. `credentials` is where the manual says that they are saved."""
 
     def __init__(self, platform, home):
-        self.env = {"PATH": os.environ["PATH"], "HOME": str(home)}
+        # Wine decodes the host's file names by the locale.
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "LANG": "C.UTF-8"}
         self.windows = platform.startswith("windows")
         if self.windows:
             self.env |= {name: value for name, value in os.environ.items() if name.startswith("WINE")}
@@ -92,10 +93,12 @@ def test_run_uploads_a_tree_and_executes_its_script(laptop):
     assert laptop.ok("logs", "tree") == printed
 
 
-def test_a_script_with_crlf_line_ends(laptop):
-    laptop.write({"run.sh": b"#!/bin/sh\r\necho hello\r\n"})
-    done = laptop.run("--", "./run.sh")
-    assert b"run.sh" in done.stderr and b"CRLF" in done.stderr, done
+def test_crlf_is_converted_only_in_scripts_and_only_where_it_is_native(laptop):
+    script, data = b"#!/bin/sh\r\necho hello\r\n", b"a,b\r\n"
+    laptop.write({"run.sh": script, "data.csv": data})
+    done = laptop.run("--", "sh", "-c", "cat data.csv; " + ("./run.sh" if laptop.windows else "cat run.sh"))
+    assert (done.returncode, done.stdout) == (0, data + (b"hello\n" if laptop.windows else script)), done.stderr
+    assert (laptop.project / "run.sh").read_bytes() == script
 
 
 def test_exec_and_cp_keep_every_byte(laptop):
@@ -116,4 +119,4 @@ def test_exec_and_cp_keep_every_byte(laptop):
 
 def test_a_nodes_command_says_where_it_runs(laptop):
     done = laptop.cli("init")
-    assert done.returncode and b"node" in done.stderr
+    assert done.returncode == 64 and b"`holdfast init` must run on a node" in done.stderr

@@ -160,7 +160,7 @@ def test_the_renter_tutorial_with_the_wheel_against_the_package(tmp_path):
     client_alone = Block(
         0,
         "command -v holdfast; python3 -c 'import holdfast; print(holdfast.__file__)'; ! holdfast serve --data none\n",
-        ["…/client/bin/holdfast", "…/client/lib/…/holdfast/__init__.py", "… node…"],
+        ["…/client/bin/holdfast", "…/client/lib/…/holdfast/__init__.py", "… must run on a node…"],
         repeat=False,
     )
     session.insert(next(at for at, block in enumerate(session) if "holdfast login" in block.commands), client_alone)
