@@ -260,7 +260,7 @@ fn the_daemon_starts_tools_through_their_table() {
         "node/job/src/mpi.rs",
         "node/cli/",
         "node/commit",
-        "node/src/cli",
+        "node/src/cli/daemon.rs",
         "node/src/boot/storage/tests",
         "node/tools",
     ];

@@ -97,6 +97,7 @@ tools! {
         since("1.14", "--version", "version ", "the oldest supported CDI specs");
     Systemctl: "systemctl", "systemd", None, SYSTEMD;
     SystemdRun: "systemd-run", "systemd", None, SYSTEMD;
+    Journalctl: "journalctl", "systemd", None, SYSTEMD;
     Busctl: "busctl", "systemd", None, SYSTEMD;
     Cp: "cp", "coreutils", Some("images without idmapped mounts"), COREUTILS;
     Du: "du", "coreutils", Some("disk limits"), COREUTILS;

@@ -3,11 +3,11 @@
 //! The node first runs as the service. Running it here and restarting it there could cost a small cluster its quorum.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_base::identity::data_dir::write_durably;
+use holdfast_base::tool::Tool;
 use holdfast_client::Client;
 use holdfast_client::credentials::Credentials;
 use holdfast_client::wire::token::{TokenMade, TokenOrder};
@@ -206,7 +206,8 @@ async fn wait_ready(client: &Client, origin: Origin<'_>, is_new_cluster: bool) -
         let Err(error) = ready else { return Ok(ready?) };
         let restarted = systemctl(&["show", "--value", "--property=NRestarts", SERVICE])?.trim() != "0";
         if restarted || OsClock.boot_ms() - started_ms > READY_TIMEOUT_MS {
-            let log = Command::new("journalctl")
+            let log = Tool::Journalctl
+                .command()
                 .args(["-u", SERVICE, "-t", "holdfast", "-n1", "-o", "cat"])
                 .output();
             let log = log.map(|log| String::from_utf8_lossy(&log.stdout).trim().to_owned());
@@ -222,7 +223,7 @@ async fn wait_ready(client: &Client, origin: Origin<'_>, is_new_cluster: bool) -
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
-    let output = Command::new("systemctl").args(arguments).output();
+    let output = Tool::Systemctl.command().args(arguments).output();
     let output = output.map_err(CliError::at(Path::new("systemctl")))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
