@@ -266,10 +266,33 @@ pub fn append(archive: &mut tar::Builder<impl Write>, entry: &Entry, content: &m
     header.set_entry_type(kind);
     header.set_size(bytes);
     let appended = match &entry.kind {
-        Kind::Link(target) => archive.append_link(&mut header, remote_path(&entry.path), remote_path(target)),
-        _ => archive.append_data(&mut header, remote_path(&entry.path), ExactReader(content.take(bytes))),
+        _ if cfg!(windows) => append_verbatim(archive, header, entry, ExactReader(content.take(bytes))),
+        Kind::Link(target) => archive.append_link(&mut header, &entry.path, target),
+        _ => archive.append_data(&mut header, &entry.path, ExactReader(content.take(bytes))),
     };
     appended.map_err(with_path(&entry.path))
+}
+
+/// Puts an entry's names into GNU extensions. On Windows, the tar crate would take a backslash or a colon in them for path syntax.
+fn append_verbatim(
+    archive: &mut tar::Builder<impl Write>,
+    mut header: tar::Header,
+    entry: &Entry,
+    content: impl Read,
+) -> io::Result<()> {
+    let mut extend = |kind, path: &Path| {
+        let (mut extension, text) = (tar::Header::new_gnu(), format!("{}\0", remote_path(path).display()));
+        extension.set_entry_type(kind);
+        extension.set_size(text.len() as u64);
+        extension.set_cksum();
+        archive.append(&extension, text.as_bytes())
+    };
+    extend(tar::EntryType::GNULongName, &entry.path)?;
+    if let Kind::Link(target) = &entry.kind {
+        extend(tar::EntryType::GNULongLink, target)?;
+    }
+    header.set_cksum();
+    archive.append(&header, content)
 }
 
 /// Fails where the content is shorter than announced.

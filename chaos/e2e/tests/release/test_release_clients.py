@@ -117,6 +117,35 @@ def test_exec_and_cp_keep_every_byte(laptop):
     laptop.ok("release", "box")
 
 
+def test_names_of_linux_come_back_or_are_reported(laptop):
+    names = ["..\\up", "C:", "README", "a", "a\\b", "aux", "dot.", "q?*", "run 12:30"]
+    make = 'mkdir odd both && cd odd && for name; do echo "$name" >"$name"; done; echo 1 >../both/A; echo 2 >../both/a'
+    command = ["sh", "-c", f"{make}; sleep 600", "sh", *names]
+    assert laptop.run("--name", "names", "--no-upload", "--detach", "--", *command).returncode == 0
+    wait(lambda: laptop.cli("exec", "names", "test", "-s", "both/a").returncode == 0, "the files")
+    laptop.ok("cp", "names:odd", ".")
+    laptop.ok("cp", "odd", "names:back")
+    laptop.ok("exec", "names", "diff", "odd", "back")
+    assert len(list((laptop.project / "odd").iterdir())) == len(names)
+
+    both = laptop.cli("cp", "names:both", ".")
+    assert (both.returncode, b"both/a was not copied" in both.stderr) == ((69, True) if laptop.windows else (0, False))
+    assert (laptop.project / "both/A").read_bytes() == b"1\n"
+    laptop.ok("release", "names")
+
+
+def test_paths_in_the_cluster_may_be_typed_as_the_shell_completes_them(laptop):
+    def typed(path):
+        return path.replace("/", "\\") if laptop.windows else path
+
+    laptop.write({"run.sh": b"#!/bin/sh\nmkdir -p out/sub; echo saved >out/sub/file; test -d state/last\n"})
+    flags = ["--name", "typed", "--output", typed("./out/"), "--checkpoint-dir", typed("./state/last")]
+    done = laptop.run(*flags, "--", typed("./run.sh"))
+    assert done.returncode == 0 and b"does not exist" not in done.stderr, done.stderr
+    laptop.ok("cp", typed("typed:out/sub/file"), ".")
+    assert (laptop.project / "file").read_bytes() == b"saved\n"
+
+
 def test_a_nodes_command_says_where_it_runs(laptop):
     done = laptop.cli("init")
     assert done.returncode == 64 and b"`holdfast init` must run on a node" in done.stderr

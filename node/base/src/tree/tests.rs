@@ -187,3 +187,36 @@ fn the_deepest_path_of_a_snapshot_can_be_downloaded() {
     assert!(omitted.unwrap().is_empty());
     assert_eq!(std::fs::read(root.path().join(path)).unwrap(), b"x");
 }
+
+#[test]
+fn verbatim_names_are_read_back_unchanged() {
+    let entries = [("C:/..\\a", Kind::File(1)), ("link", Kind::Link("b\\c".into()))];
+    let entries = entries.map(|(path, kind)| Entry {
+        path: path.into(),
+        mode: 0o644,
+        modified_s: 7,
+        kind,
+    });
+    let mut plain = tar::Builder::new(Vec::new());
+    entries
+        .iter()
+        .for_each(|entry| append(&mut plain, entry, &mut &b"x"[..]).unwrap());
+    let mut verbatim = tar::Builder::new(Vec::new());
+    for (member, entry) in tar::Archive::new(&plain.into_inner().unwrap()[..])
+        .entries()
+        .unwrap()
+        .zip(&entries)
+    {
+        let member = member.unwrap();
+        let mut header = member.header().clone();
+        (header.as_old_mut().name, header.as_old_mut().linkname) = ([0; 100], [0; 100]);
+        append_verbatim(&mut verbatim, header, entry, member).unwrap();
+    }
+    let bytes = verbatim.into_inner().unwrap();
+    let mut archive = tar::Archive::new(&bytes[..]);
+    let read = archive
+        .entries()
+        .unwrap()
+        .map(|member| entry_of(&member.unwrap(), None).unwrap());
+    assert_eq!(Vec::from_iter(read), entries);
+}

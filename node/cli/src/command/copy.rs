@@ -23,6 +23,7 @@ use self::stored::StoredVolume;
 use super::error::{CliError, code};
 use super::exec::{connect, pump, relay};
 use super::interrupt::{Interrupts, interrupted};
+use super::job::typed_path;
 use super::lease_ref::{self, LeaseRef};
 use super::terminal::Console;
 use super::volume::Target;
@@ -82,7 +83,7 @@ enum Remote {
 }
 
 /// Splits `NAME:PATH`, or returns `None` for a local path. As in scp, a colon after a slash is part of a local name.
-fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
+fn remote(text: &str) -> Result<Option<(&str, String)>, CliError> {
     // `C:\data` is absolute only on Windows.
     let is_remote = |(name, _): &(&str, &str)| !name.contains(is_separator) && !Path::new(text).is_absolute();
     let Some((name, path)) = text.split_once(':').filter(is_remote) else {
@@ -93,7 +94,7 @@ fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
         None => lease_ref::parse(name).map(drop),
     };
     checked.map_err(|why| CliError::Usage(format!("{why}; write a local name with a colon as ./{text}")))?;
-    Ok(Some((name, if path.is_empty() { "." } else { path })))
+    Ok(Some((name, typed_path(if path.is_empty() { "." } else { path }))))
 }
 
 impl CopyArgs {
@@ -182,18 +183,18 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
             )),
             (Some((name, path)), None) => match args.find(name, client).await? {
                 Remote::Lease(lease) => {
-                    let report = download(lease, *rank, path, destination, client, console).await?;
+                    let report = download(lease, *rank, &path, destination, client, console).await?;
                     if report.is_none() && rank.is_none() {
                         warn_of_skipped_ranks(lease, client, console).await;
                     }
                     Ok(report)
                 }
                 Remote::Array(array) => {
-                    done["tasks"] = tasks::download(array, path, &args, client, console).await?;
+                    done["tasks"] = tasks::download(array, &path, &args, client, console).await?;
                     Ok(None)
                 }
                 Remote::Stored(stored) => {
-                    let warnings = stored.download(path, *snapshot, destination, client, console).await?;
+                    let warnings = stored.download(&path, *snapshot, destination, client, console).await?;
                     warnings
                         .iter()
                         .for_each(|warning| console.note(&format!("warning: {warning}")));
@@ -204,7 +205,7 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
             (None, Some(_)) if snapshot.is_some() => {
                 Err(CliError::Usage("--snapshot applies only to a download".to_owned()))
             }
-            (None, Some((name, path))) => match (args.find(name, client).await?, Source::open(source, path)?) {
+            (None, Some((name, path))) => match (args.find(name, client).await?, Source::open(source, &path)?) {
                 (Remote::Lease(lease), source) => upload(source, lease, rank.unwrap_or(0), client, console).await,
                 (Remote::Array(_), _) => Err(CliError::Usage(format!(
                     "{name} is an array; select a task with --task"

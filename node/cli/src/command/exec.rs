@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 
 use super::error::CliError;
 use super::interrupt::{Interrupts, interrupted};
+use super::job::typed_command;
 use super::lease_ref::{self, LeaseRef};
 use super::terminal::Console;
 pub(super) use crate::tty::has_input;
@@ -164,11 +165,11 @@ async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Cons
         let command = command.map(|words| words.join(" "));
         Control::Ssh(SshRequest::Shell { command, terminal })
     } else {
-        let command = command.unwrap_or_else(|| DEFAULT_SHELL.map(str::to_owned).into());
+        let command = command.map_or_else(|| DEFAULT_SHELL.map(str::to_owned).into(), typed_command);
         Control::Exec { command, terminal }
     };
     let connection = connect(client, lease, args.rank, first_message, |text| console.note(text)).await?;
-    let (_raw, (to, input)) = (tty.then(InputMode::raw), mpsc::channel(4));
+    let (raw, (to, input)) = (tty.then(InputMode::raw), mpsc::channel(4));
     match args.no_stdin {
         true => pump(io::empty(), to.clone()),
         false => pump(raw_stdin()?, to.clone()),
@@ -176,7 +177,7 @@ async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Cons
     tokio::spawn(async move {
         while resized.recv().await.is_some() && to.send(Frame::Control(Control::Resize(size()))).await.is_ok() {}
     });
-    relay(connection, input, async |frame| {
+    let ended = relay(connection, input, async |frame| {
         match frame {
             Frame::Stdout(data) => console.print_bytes(&data)?,
             Frame::Stderr(data) => console.err.write_all(&data).map_err(CliError::Io)?,
@@ -184,7 +185,14 @@ async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Cons
         }
         Ok(true)
     })
-    .await
+    .await;
+    drop(raw);
+    if let Err(CliError::Client(_)) = ended {
+        console.note(&format!(
+            "The connection was lost after the command had started; `holdfast why {lease}` says whether its node failed"
+        ));
+    }
+    ended
 }
 
 pub(super) async fn exec(args: ExecArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {

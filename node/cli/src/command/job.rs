@@ -7,6 +7,7 @@ pub(super) mod text;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use clap::builder::{StringValueParser, TypedValueParser};
 use holdfast_base::duration;
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::options::LeaseOptions;
@@ -40,7 +41,7 @@ pub struct JobArgs {
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) image: Option<String>,
     /// Run this program in place of the image's ENTRYPOINT, as its USER in its WORKDIR; the command is its arguments.
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long, value_name = "PROGRAM", value_parser = StringValueParser::new().map(|text| typed_path(&text)))]
     entrypoint: Option<String>,
     /// Pass the command to the image's ENTRYPOINT as arguments, as `docker run` does.
     #[arg(long, conflicts_with = "entrypoint")]
@@ -109,7 +110,24 @@ fn url(text: &str) -> Result<String, String> {
     Ok(text)
 }
 
+/// Reads a path that the user typed for the cluster. On Windows, whose shells complete names with backslashes, those are separators.
+pub(super) fn typed_path(text: &str) -> String {
+    holdfast_base::tree::remote_path(text.as_ref())
+        .to_string_lossy()
+        .into_owned()
+}
+
+/// Reads a command's program as a typed path. Its arguments stay as they are.
+pub(super) fn typed_command(mut words: Vec<String>) -> Vec<String> {
+    words
+        .iter_mut()
+        .take(1)
+        .for_each(|program| *program = typed_path(program));
+    words
+}
+
 fn path(text: &str) -> Result<String, String> {
+    let text = &*typed_path(text);
     let text = text.strip_prefix("/workspace/").unwrap_or(text);
     let valid = !text.is_empty() && relative_parts(text).is_some();
     valid
@@ -176,6 +194,7 @@ fn output_arg(text: &str) -> Result<OutputArg, String> {
 }
 
 pub(super) fn volume(text: &str) -> Result<Volume, String> {
+    let text = typed_path(text);
     let mut parts: Vec<_> = text.split(':').collect();
     let writable = parts
         .pop_if(|mode| ["ro", "rw"].contains(mode))

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use clap::builder::{NonEmptyStringValueParser, StringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use holdfast_base::interrupt::Interrupts;
 use holdfast_base::moment::Moment;
@@ -19,6 +20,7 @@ use super::error::{CliError, code};
 use super::exec;
 use super::interrupt::interrupted;
 use super::job::{JobArgs, sweep};
+use super::job::{typed_command, typed_path};
 use super::lease_ref::{self, LeaseRef};
 use super::shape::ShapeArgs;
 use super::terminal::Console;
@@ -81,7 +83,7 @@ pub struct LeaseArgs {
     pub checkpoints: bool,
     /// Mount the replicated checkpoint directory at this path, where the workload saves; hides the host's or the
     /// image's files there, and implies --checkpoints.
-    #[arg(long, value_name = "PATH", alias = "checkpoints-dir", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "PATH", alias = "checkpoints-dir", value_parser = NonEmptyStringValueParser::new().map(|text| typed_path(&text)))]
     pub checkpoint_dir: Option<String>,
     /// Keep checkpoints this long after the lease ends, up to 90d; implies --checkpoints [default: 7d].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -102,7 +104,7 @@ pub struct LeaseArgs {
     #[command(flatten)]
     pub links: Box<link::LinkArgs>,
     /// Working directory on the node.
-    #[arg(long, value_name = "DIRECTORY")]
+    #[arg(long, value_name = "DIRECTORY", value_parser = StringValueParser::new().map(|text| typed_path(&text)))]
     pub folder: Option<String>,
     /// Grace period between SIGTERM and SIGKILL; use beyond 10s is billed.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "10s")]
@@ -207,7 +209,7 @@ impl LeaseArgs {
             at.ok_or_else(|| CliError::Usage("--start-by is out of range".to_owned()))
         });
         // `order` builds the lease request from the resource flags.
-        let mut request = self.shape.order(self.length.0, self.command)?;
+        let mut request = self.shape.order(self.length.0, typed_command(self.command))?;
         request.label = self.name;
         request.plan = self.plan.into();
         request.isolation = match self.isolation {
