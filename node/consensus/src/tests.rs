@@ -4,7 +4,6 @@
 
 mod handover;
 mod machine;
-mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
