@@ -54,6 +54,8 @@ class Shell:
         (self.home / "bin").mkdir()
         (self.home / "bin/holdfast").symlink_to(cluster.binary)
         env = {**cluster.env, "PATH": f"{self.home}/bin:{cluster.env['PATH']}"}
+        # pip runs `rustc --version`, for which rustup would create a directory in the empty home.
+        env.setdefault("RUSTUP_HOME", os.path.expanduser("~/.rustup"))
         self.bash = subprocess.Popen(
             ["bash", "-o", "pipefail"], stdin=subprocess.PIPE, cwd=self.home, env=env, text=True, start_new_session=True
         )
