@@ -55,7 +55,7 @@ class Shell:
         (self.home / "bin/holdfast").symlink_to(cluster.binary)
         env = {**cluster.env, "PATH": f"{self.home}/bin:{cluster.env['PATH']}"}
         # pip runs `rustc --version`, for which rustup would create a directory in the empty home.
-        env.setdefault("RUSTUP_HOME", os.path.expanduser("~/.rustup"))
+        env.setdefault("RUSTUP_HOME", str(Path.home() / ".rustup"))
         self.bash = subprocess.Popen(
             ["bash", "-o", "pipefail"], stdin=subprocess.PIPE, cwd=self.home, env=env, text=True, start_new_session=True
         )

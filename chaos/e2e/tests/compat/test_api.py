@@ -69,6 +69,12 @@ def openapi(program):
 observe = functools.cache(compat_runtime.observe)
 
 
+def new_breaks(breaks_of):
+    """Omits what the newest release already changed, such as limits that the first one did not describe."""
+    released = set(breaks_of(binary(RELEASES[-1])))
+    return [line for line in breaks_of(NEW) if line not in released]
+
+
 def released_tree(release):
     tree = compat_rust.Tree(DOCS / release)
     assert "holdfast_node::api::lease::create()" in tree.paths, "the rustdoc JSON is incomplete"
@@ -77,7 +83,7 @@ def released_tree(release):
 
 @each_release
 def test_routes_and_json(release):
-    assert_none(compat_http.breaks(openapi(binary(release)), openapi(NEW)))
+    assert_none(new_breaks(lambda program: compat_http.breaks(openapi(binary(release)), openapi(program))))
 
 
 @each_later_release
@@ -93,7 +99,8 @@ def test_metrics(release):
 
 @each_release
 def test_workload_variables(release):
-    assert_none(compat_runtime.variable_breaks(observe(binary(release)).variables, observe(NEW).variables))
+    old = observe(binary(release)).variables
+    assert_none(new_breaks(lambda program: compat_runtime.variable_breaks(old, observe(program).variables)))
 
 
 @each_release
