@@ -19,7 +19,7 @@ use holdfast_proto::node_lease::LeaseTiming;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::ChargeLine;
-use holdfast_proto::version::{ACCOUNTING, BILLING};
+use holdfast_proto::version::{ACCOUNTING, BILLING, RELEASE_0_4};
 
 use super::{Checker, Observation};
 
@@ -221,6 +221,8 @@ pub struct Ledger {
     has_ledger: bool,
     /// The cluster version has nodes report run times, even for leases that have ended.
     reports: bool,
+    /// The cluster version pauses billing after any restart of a daemon, not only an announced one.
+    awaits_new_daemons: bool,
     ended: BTreeMap<LeaseId, Account>,
     restarting: BTreeSet<NodeId>,
     timing: LeaseTiming,
@@ -450,7 +452,8 @@ impl Ledger {
             }
             // `level` is the cluster version.
             Event::MachineLevelRaised { level } => {
-                (self.has_ledger, self.reports) = (*level >= BILLING, *level >= ACCOUNTING)
+                (self.has_ledger, self.reports) = (*level >= BILLING, *level >= ACCOUNTING);
+                self.awaits_new_daemons = *level >= RELEASE_0_4;
             }
             // A quorum outage ended.
             Event::SilenceEnded { since } => self.exclude_outage(since.0, record.at.0),
@@ -496,6 +499,9 @@ impl Ledger {
                 let account = self.accounts.get_mut(&line.lease).or(late).ok_or_else(ended)?;
                 if self.reports && self.stopped_at_limit.contains(&line.lease) {
                     account.overdraft_ms = SILENCE_MS_MIN;
+                }
+                if self.awaits_new_daemons && self.has_exit && line.meter.as_str() == "device-time" {
+                    account.pause_from_exit(line.until.0);
                 }
                 let early_ms = record.at.since(line.until).0;
                 let ends_early = (self.is_backdated && early_ms < SILENCE_MS_MIN)

@@ -12,6 +12,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::super::billing::holdback::FUNDED_MIN;
 use super::super::billing::runtime::{AttemptTab, Unbilled};
@@ -103,7 +104,7 @@ impl Unsettled {
         // Check before `backdate` closes the meter: a closed meter looks like one paused for a daemon restart.
         let ran_unobserved = draft
             .lease(self.lease)
-            .is_ok_and(|lease| lease.runs_when_isolated() || self.was_restarting(&lease));
+            .is_ok_and(|lease| lease.runs_when_isolated() || self.was_restarting(&lease, draft.level()));
         // The other ranks of a gang hold their GPUs for longer, unless a fault makes them wait.
         if let Some(time) = time.filter(|_| *exit == Exit::Vanished || self.tab.ranks.len() == 1) {
             self.backdate(draft, time);
@@ -203,26 +204,32 @@ impl Unsettled {
         let (Some(ago), Some(started), Ok(lease)) = (time.exited_ago, self.tab.started, draft.lease(self.lease)) else {
             return;
         };
-        let (state, before) = (draft.state(), |span: Span| {
-            Timestamp(draft.at().0.saturating_sub(span.0))
+        let (state, before) = (draft.state(), |at: Timestamp, span: Span| {
+            Timestamp(at.0.saturating_sub(span.0))
         });
         // Cluster time may have stood still for a part of `ago`.
-        let exited = before(ago).max(started.plus(time.alive)).min(draft.at());
+        let exited = before(draft.at(), ago).max(started.plus(time.alive)).min(draft.at());
         self.exited = Some(exited.max(state.books.tab(self.lease).up_since));
-        let Some(open) = lease
-            .meter
-            .open
-            .filter(|open| open.epoch == self.epoch && lease.meter.runs())
-        else {
+        let Some(open) = lease.meter.open.filter(|open| open.epoch == self.epoch) else {
             return;
         };
+        let metered_until = match open.suspended {
+            None => draft.at(),
+            // The pause for a restart began after the exit.
+            Some(paused) if exited < paused && lease.status == LeaseStatus::Active && draft.level() >= RELEASE_0_4 => {
+                paused
+            }
+            Some(_) => return,
+        };
+        let mut lease = Lease::clone(&lease);
+        lease.meter.open.iter_mut().for_each(|open| open.suspended = None);
         let posted = open
             .from
             .plus(open.unpaid)
             .plus(state.books.tab(self.lease).accrued.span);
-        let exited = exited.max(before(DETECTION_DELAY_MAX));
+        let exited = exited.max(before(metered_until, DETECTION_DELAY_MAX));
         let (until, credit) = (exited.max(posted.plus(Span(1))), state.accrued_after(&lease, exited));
-        let (until, line) = state.cut(&lease, until.min(draft.at()));
+        let (until, line) = state.cut(&lease, until.min(metered_until));
         if let Some(line) = line.and_then(|line| state.within_funds(&lease, line, until)) {
             self.tab.billed.0 += meter::charged(&line).0;
             draft.emit(Event::LeaseCharged(line));
@@ -245,8 +252,11 @@ impl Unsettled {
         }
     }
 
-    fn was_restarting(&self, lease: &Lease) -> bool {
-        lease.status == LeaseStatus::Active && !lease.meter.runs() && self.tab.ranks.len() == 1
+    /// Whether a single rank's meter is paused for an announced restart. Only such a pause starts a metering gap.
+    fn was_restarting(&self, lease: &Lease, cluster_version: u32) -> bool {
+        let paused = lease.meter.open.and_then(|open| open.suspended);
+        let is_announced = cluster_version < RELEASE_0_4 || paused <= self.tab.gap;
+        lease.status == LeaseStatus::Active && !lease.meter.runs() && self.tab.ranks.len() == 1 && is_announced
     }
 
     fn bill(&mut self, draft: &mut Draft) {

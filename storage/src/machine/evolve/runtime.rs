@@ -13,7 +13,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable};
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4, RESILIENCE};
 use holdfast_proto::volume::VolumeKind;
 
 use super::super::billing::runtime::AttemptTab;
@@ -133,6 +133,11 @@ fn fold_gap(state: &mut State, record: &EventRecord) {
                 excuse_start(state, key);
             }
             request_reports(state, *node, record.at);
+            if state.cluster.level >= RELEASE_0_4 {
+                for (lease, _) in running_on(state, *node) {
+                    pause_for_restarts(state, lease, record.at);
+                }
+            }
         }
         Event::NodeReturned { node, .. } => request_reports(state, *node, record.at),
         Event::SilenceEnded { since } => {
@@ -328,9 +333,22 @@ fn track_gap(state: &mut State, key: Key, at: Timestamp) {
     change(state, key, |tab| tab.set_down(&down, at));
 }
 
-/// Pauses the meter while a rank's daemon is restarting: its machine may be rebooting.
+/// Whether a daemon has yet to report on a rank that its predecessor started.
+fn awaits_new_daemon(state: &State, (lease, epoch): Key) -> bool {
+    let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
+    let is_awaited = |member: &Member| {
+        let node = member.allocation.node;
+        let daemon = state.nodes.get(&node).and_then(|node| node.incarnation);
+        matches!(member.run, Run::Started(by) if Some(by) != daemon)
+            && state.requests_run_time(lease, epoch, node) == Some(true)
+    };
+    state.cluster.level >= RELEASE_0_4 && placement.is_some_and(|placement| placement.members.iter().any(is_awaited))
+}
+
+/// Pauses the meter until a rank's restarted daemon has reported on it: its machine may have rebooted.
 fn pause_for_restarts(state: &mut State, lease: LeaseId, at: Timestamp) {
-    if awaits_restart(state, current(state, lease)) {
+    let key = current(state, lease);
+    if awaits_restart(state, key) || awaits_new_daemon(state, key) {
         state.change_lease(lease, |lease| meter::suspend(lease, at));
     }
 }

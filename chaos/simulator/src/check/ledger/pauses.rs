@@ -1,5 +1,5 @@
 //! Billing pauses as of cluster version 19. A pause starts at a node's last response or at an announced restart, and
-//! lasts until all ranks have reported.
+//! lasts until all ranks have reported. From version 25, one also starts when a new daemon inherits a rank.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +15,9 @@ use super::{Account, Ledger};
 pub(super) struct Ranks {
     running: BTreeSet<NodeId>,
     awaiting_report: BTreeSet<NodeId>,
+    started: BTreeSet<NodeId>,
+    /// Nodes with a new daemon since the attempt was accepted.
+    inherited: BTreeSet<NodeId>,
 }
 
 /// Returns the node whose restart or unreachability ends with an event.
@@ -43,6 +46,9 @@ impl Ledger {
             let is_limited = self.reports && self.credit_limits.get(&account.tenant) == Some(&true);
             account.overdraft_ms = SILENCE_MS_MIN * u64::from(is_limited);
             account.replay_pause_event(record, &self.restarting, self.reports, self.timing);
+            if self.awaits_new_daemons {
+                account.await_new_daemons(record);
+            }
         };
         match record.event.lease() {
             Some(lease) => self.accounts.get_mut(&lease).into_iter().for_each(update),
@@ -52,6 +58,36 @@ impl Ledger {
 }
 
 impl Account {
+    /// Pauses billing, or keeps it from starting, while the report on an inherited rank is missing.
+    fn await_new_daemons(&mut self, record: &EventRecord) {
+        let ranks = &self.ranks;
+        let from_ms = match record.event {
+            Event::NodeRegistered { node, .. } if ranks.running.contains(&node) => record.at.0,
+            Event::LeaseActivated { .. } | Event::LeaseThawed { .. } => record.at.0,
+            Event::LeaseRepriced { from, .. } => from.0,
+            _ => return,
+        };
+        let sets = [&ranks.running, &ranks.started, &ranks.awaiting_report];
+        if ranks
+            .inherited
+            .iter()
+            .any(|node| sets.iter().all(|set| set.contains(node)))
+            && let Some(interval) = &mut self.interval
+        {
+            interval.paused_since_ms.get_or_insert(from_ms);
+        }
+    }
+
+    /// Moves the start of a pause for a restart back to an exit that the new daemon has reported.
+    pub(super) fn pause_from_exit(&mut self, exit_ms: u64) {
+        if let Some(interval) = self.interval.as_mut().filter(|_| self.reachable)
+            && let Some(paused_ms) = &mut interval.paused_since_ms
+            && (exit_ms..=exit_ms + 2 * SILENCE_MS_MIN).contains(paused_ms)
+        {
+            *paused_ms = exit_ms;
+        }
+    }
+
     fn replay_pause_event(
         &mut self,
         record: &EventRecord,
@@ -61,10 +97,17 @@ impl Account {
     ) {
         let (at_ms, ranks) = (record.at.0, &mut self.ranks);
         let is_restarting = !ranks.running.is_disjoint(restarting);
+        match record.event {
+            Event::AllocationStarted { node, .. } => drop(ranks.started.insert(node)),
+            Event::NodeRegistered { node, .. } => drop(ranks.inherited.insert(node)),
+            _ => {}
+        }
         match (&record.event, &mut self.interval) {
             (Event::StartAccepted { .. }, _) => {
-                ranks.running = self.allocations.iter().map(|part| part.node).collect();
-                ranks.awaiting_report.clear();
+                *ranks = Ranks {
+                    running: self.allocations.iter().map(|part| part.node).collect(),
+                    ..Ranks::default()
+                };
             }
             (Event::AllocationExited { epoch, node, .. }, _) if *epoch == self.epoch => {
                 ranks.running.remove(node);
