@@ -35,14 +35,14 @@ use crate::machine::{ApplyOutcome, DecodeError, LEVEL_MAX, Machine, State};
 use crate::snapshot::{Pause, SnapshotError, SnapshotFile, SnapshotStore};
 use crate::source::{CommittedSource, PublishedState};
 use crate::types::stored::MembersError;
-use crate::types::{Entry, LeaderId, LogId, Payload, Peer, ReplyEvents, SnapshotMeta, StoredMembership, Types};
+use crate::types::{Entry, LeaderId, LogId, Membership, Payload, ReplyEvents, SnapshotMeta, StoredMembership, Types};
 
 /// Maximum entries applied per publication of the state. The adapter yields between batches, so that clients can send
 /// their next requests while the remaining entries are applied.
 const REPLY_BATCH_MAX: usize = 256;
 
 /// A snapshot as passed between openraft and the network layer.
-pub type StateSnapshot = Snapshot<LeaderId, u64, Peer, SnapshotFile>;
+pub type StateSnapshot = Snapshot<LeaderId, Membership, SnapshotFile>;
 
 /// The adapter's directories.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -319,8 +319,7 @@ impl<RT: AsyncRuntime> RaftLogReader<Types<RT>> for RaftLog<RT> {
         self.read(half_open(&range), usize::MAX)
     }
 
-    /// Returns no entries if `start` is purged, because openraft sends the result as if it began at `start`. A purge
-    /// can overtake a replication stream that a stale failure made appear finished.
+    /// Returns no entries if `start` is purged, because openraft sends the result as if it began at `start`.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.read(start..end, self.options.read_bytes_max)?;
         // Replication reads through here. If the demoted voters alone kept the entry that demotes them, no election

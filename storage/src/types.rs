@@ -36,7 +36,7 @@ pub type LogId = openraft::LogId<LeaderId>;
 pub type Vote = openraft::Vote<LeaderId>;
 
 /// An entry's payload.
-pub type Payload = openraft::EntryPayload<Proposal, u64, Peer>;
+pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 
 /// One entry of the Raft log.
 pub type Entry = openraft::Entry<LeaderId, Payload>;
@@ -45,10 +45,10 @@ pub type Entry = openraft::Entry<LeaderId, Payload>;
 pub type Membership = openraft::Membership<u64, Peer>;
 
 /// A membership and the entry that set it.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, Peer>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 
 /// A snapshot's last log id and membership.
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Peer>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 
 /// A member's Raft endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -125,6 +125,8 @@ impl<RT: AsyncRuntime> RaftTypeConfig for Types<RT> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Peer>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = RT;

@@ -51,7 +51,7 @@ pub enum Mutant {
     UnconfirmedRead,
     /// Requests are not deduplicated.
     DedupForgotten,
-    /// A restarted leader resumes its old term, as openraft does by default.
+    /// A restarted leader appends an entry in its old term, without an election.
     LeaderRestored,
     /// Reachable replicas acknowledge for partitioned ones, so entries commit without a quorum.
     FollowerCountedTwice,

@@ -1,7 +1,7 @@
 //! openraft configuration.
 //!
-//! Every profile disables leader restore (a leader that lost unsynced entries would resume without an election),
-//! enables pre-vote and forbids log reversion.
+//! Every profile disables leader restore (a restarted leader would campaign without a pre-vote, and depose its
+//! successor), enables pre-vote and forbids log reversion.
 
 use std::sync::Arc;
 
@@ -29,9 +29,9 @@ const SNAPSHOT_EVERY: u64 = 400_000;
 /// If openraft's validation fails, which a test rules out for both profiles.
 pub fn config(cluster: ClusterId, profile: Profile) -> Result<Arc<Config>, ConfigError> {
     // An election starts `max + random(min..max)` after the last heartbeat: 0.7 to 0.9 s for `Metro`. Node lease quorum
-    // rounds double as heartbeats and are at most 0.4 s apart, so openraft's ticker is paused while they run (see
-    // [`crate::ticker`]). Otherwise it ticks five times per `heartbeat_interval`, and skips the heartbeat to a follower
-    // that has acknowledged anything within `heartbeat_min_interval`.
+    // rounds double as heartbeats and are at most 0.4 s apart, so openraft's own are paused while they run (see
+    // [`crate::ticker`]). Otherwise it sends one per `heartbeat_interval`, except to a follower that has acknowledged
+    // anything within `heartbeat_min_interval`.
     let (heartbeat_interval, election_timeout_min, election_timeout_max, heartbeat_min_interval) = match profile {
         Profile::Metro => (120, 250, 450, 105),
         Profile::Wan => (400, 1_200, 2_400, 600),
@@ -45,7 +45,7 @@ pub fn config(cluster: ClusterId, profile: Profile) -> Result<Arc<Config>, Confi
         // The default of 300 would limit the entries per fsync.
         max_payload_entries: 4_096,
         max_append_entries: Some(4_096),
-        api_batch_capacity: 4_096,
+        api_batch_capacity: Some(4_096),
         // Transfers have their own progress timeout, so this only bounds a stuck installation. The default is 200 ms.
         install_snapshot_timeout: 600_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),

@@ -141,7 +141,7 @@ where
             .borrow_watched()
             .committed_membership_config
             .clone();
-        let learners = members.membership().learner_ids().map(NodeId);
+        let learners = members.membership().non_write_voter_ids().map(NodeId);
         members.voter_ids().count() == 1 && learners.filter(|node| (self.may_vote)(*node)).eq([from])
     }
 

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::BoxFuture;
 use holdfast_proto::id::NodeId;
-use holdfast_storage::types::{LeaderId, Types};
+use holdfast_storage::types::{LeaderId, Types, Vote};
+use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{AsyncRuntime, RaftMetrics};
+use openraft_rt::watch::{Watch, WatchReceiver, WatchSender};
 
 use crate::ReadError;
 
@@ -42,6 +44,31 @@ impl Leadership {
 pub fn leading<RT: AsyncRuntime>(metrics: &RaftMetrics<Types<RT>>) -> Option<LeaderId> {
     let own = metrics.state.is_leader() && metrics.vote.committed && metrics.vote.leader_id.node_id == metrics.id;
     own.then_some(metrics.vote.leader_id)
+}
+
+/// Changes whenever the leadership does. It includes the vote, which never repeats, so a leadership that changes and
+/// changes back between two reads is noticed too.
+pub(crate) type LeadershipChanges<RT> = WatchReceiverOf<Types<RT>, Option<(Vote, Leadership)>>;
+
+/// Spawns a task that follows the metrics until openraft stops. They change with every append, as do a follower's server
+/// metrics, and every forwarded request waits for a change of leader: only this task should wake that often.
+pub(crate) fn watch_leadership<RT: AsyncRuntime>(
+    mut metrics: WatchReceiverOf<Types<RT>, RaftMetrics<Types<RT>>>,
+) -> LeadershipChanges<RT> {
+    let (sender, changes) = RT::Watch::channel(None);
+    drop(RT::spawn(async move {
+        loop {
+            let now = {
+                let metrics = metrics.borrow_and_update();
+                (metrics.vote, Leadership::of(&metrics))
+            };
+            sender.send_if_different(Some(now));
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }));
+    changes
 }
 
 /// Boot-clock time of the last message from the leader. openraft reports the last leader until another is elected,

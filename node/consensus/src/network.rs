@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::Stream;
+use futures_util::{Stream, TryStreamExt};
 use holdfast_net::{Class, NetError, Transport};
 use holdfast_proto::id::NodeId;
 use holdfast_storage::types::{LeaderId, LogId, Peer, Types, Vote};
@@ -23,8 +23,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
@@ -157,8 +157,7 @@ where
         &mut self,
         rpc: AppendEntriesRequest<Types<RT>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types<RT>>, RPCError<Types<RT>>> {
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+    ) -> Result<AppendResult<Types<RT>>, RPCError<Types<RT>>> {
         let (acked_before, sent) = (self.acks.of(self.to), RT::Instant::now());
         let response = self.call(wire::append(&rpc), option.hard_ttl()).await?;
         let result = wire::read_appended::<RT>(&response).map_err(|error| decode_error(&error))?;
@@ -167,20 +166,14 @@ where
         let accepts_leader = !matches!(result, Err(StreamAppendError::HigherVote(_)));
         self.heartbeat_acks
             .record(self.to.0, rpc.vote.leader_id, sent, accepts_leader);
-        Ok(match result {
-            Ok(matching) if matching != last => AppendEntriesResponse::PartialSuccess(matching),
-            other => other.into(),
-        })
+        Ok(result.map_err(Into::into))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types<RT>>, RPCError<Types<RT>>>>, RPCError<Types<RT>>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types<RT>>, RPCError<Types<RT>>>>, RPCError<Types<RT>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types<RT>>> + OptionalSend + Unpin + 'static,
     {
@@ -209,8 +202,9 @@ where
                 .map_err(|error| rpc_error(&error))?;
             let (acks, append_cache) = (self.acks.clone(), self.append_cache.clone());
             let input = learners::batched::<RT, S>(self.to.0, self.heartbeat_acks.learners.clone(), input);
-            let stream: BoxStream<'s, _> =
-                Box::pin(pipeline::run::<RT, _>(self.to, channel, input, acks, append_cache));
+            let results = pipeline::run::<RT, _>(self.to, channel, input, acks, append_cache);
+            // The wire format has no conflict hints, so openraft finds the matching entry by bisection.
+            let stream: BoxStream<'s, _> = Box::pin(results.map_ok(|result| result.map_err(Into::into)));
             Ok(stream)
         })
     }

@@ -18,7 +18,7 @@ use holdfast_proto::limits::COMMAND_BYTES_MAX;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::types::{LeaderId, Proposal, Reply, Types};
 use openraft::errors::{ClientWriteError, Fatal};
-use openraft::raft::WriteResult;
+use openraft::raft::{WriteOption, WriteResult};
 use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, Raft, RaftMetrics};
 use openraft_rt::mpsc::{Mpsc, MpscReceiver};
@@ -157,7 +157,7 @@ where
         let has_rewind = batch.iter().flat_map(|pending| &pending.envelopes).any(is_rewind);
         let rewind = has_rewind.then(|| self.rewinds.clone());
         let (groups, proposals) = encode(batch, stamp, (self.trims)());
-        match self.raft.client_write_many(proposals).await {
+        match self.raft.client_write_many(proposals, WriteOption::default()).await {
             Err(fatal) => {
                 let unknown = futures_util::stream::repeat_with(|| SubmitResult::Unknown(fatal.to_string()));
                 respond(groups, unknown).await;

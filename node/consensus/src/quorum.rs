@@ -1,8 +1,8 @@
 //! Confirms leadership from a quorum of heartbeat responses.
 //!
 //! A voter counts only if it accepted this leader in response to a heartbeat sent after the round began. openraft's own
-//! check is not enough: it treats an acknowledged log position as the response to every append up to it, even those
-//! sent later. Delayed responses could then confirm a deposed leader, which would serve stale reads.
+//! check also counts appends, and infers from the acknowledged log position which request was answered. A wrong guess
+//! would confirm a deposed leader, so reads and node leases rely only on responses that are paired with their requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -30,7 +30,7 @@ use self::read_index::confirm_once;
 use crate::clock::ClusterClock;
 use crate::clock_skew::ClockSampler;
 use crate::gather::ReportBatcher;
-use crate::leadership::{ConfirmedLeadership, Lead, LeaderContact, Leadership};
+use crate::leadership::{ConfirmedLeadership, Lead, LeaderContact, Leadership, LeadershipChanges, watch_leadership};
 use crate::proposer::{GroupResults, PendingGroup, Proposer, QUEUE, STOPPED, SubmitResult, Trims};
 use crate::quorum::Heartbeats;
 use crate::rounds::Rounds;
@@ -76,6 +76,7 @@ where
     pub(crate) leader_contact: Arc<LeaderContact>,
     queue: Sender<RT>,
     rounds: Rounds,
+    leadership_changes: LeadershipChanges<RT>,
     heartbeats: Arc<Heartbeats<RT>>,
     liveness: Arc<LeaderLiveness<RT>>,
     gate: OnceLock<Gate>,
@@ -115,6 +116,7 @@ where
         drop(RT::spawn(proposer.run(receiver)));
         drop(RT::spawn(advance_clock(raft.clone(), clock.clone())));
         Arc::new(Self {
+            leadership_changes: watch_leadership::<RT>(raft.metrics()),
             raft,
             me,
             transport,
@@ -499,18 +501,14 @@ where
 
     fn changed(&self, seen: Leadership) -> BoxFuture<'_, Leadership> {
         Box::pin(async move {
-            let (mut metrics, mut server) = (self.raft.metrics(), self.raft.server_metrics());
+            let mut changes = self.leadership_changes.clone();
             loop {
-                let now = Leadership::of(&metrics.borrow_and_update());
+                drop(changes.borrow_and_update());
+                let now = self.leadership();
                 if now != seen {
                     return now;
                 }
-                // The full metrics change on every iteration of openraft's loop, 100 times a second, so wait on the
-                // server metrics, which change with the leader. Those are published first, hence the second wait.
-                // Applying the term's first entry shows only in the full metrics.
-                let awaits_entry = now.is_self && !now.own_term_applied;
-                let is_running = awaits_entry || server.changed().await.is_ok();
-                if !is_running || metrics.changed().await.is_err() {
+                if changes.changed().await.is_err() {
                     // openraft has stopped, so leadership will never change again.
                     std::future::pending::<()>().await;
                 }

@@ -4,6 +4,7 @@
 
 mod handover;
 mod machine;
+mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,8 +1,7 @@
-//! Pauses openraft's ticker while the leader is known to be alive.
+//! Pauses openraft's periodic heartbeats while quorum rounds take their place.
 //!
-//! The ticker wakes 41 times a second to check for due elections and heartbeats, which dominates an idle node's
-//! activity. Only two things prove liveness: a leader's message that openraft accepted, and a quorum confirming this
-//! leader. The ticker therefore resumes before an election can be due.
+//! Node lease renewals confirm the leader several times a second, and each round sends heartbeats. Periodic ones on top
+//! of those would dominate an idle cluster's activity. Elections have their own timer, which is never paused.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,7 +12,7 @@ use openraft::{AsyncRuntime, Raft};
 use openraft_rt::Instant;
 use openraft_rt::watch::WatchReceiver;
 
-/// Tracks when the leader was last known to be alive.
+/// Tracks when a quorum last confirmed this replica as the leader.
 pub struct LeaderLiveness<RT: AsyncRuntime> {
     last: Mutex<Option<RT::Instant>>,
 }
@@ -37,11 +36,10 @@ impl<RT: AsyncRuntime> LeaderLiveness<RT> {
     }
 }
 
-/// Pauses and resumes the ticker until openraft stops.
+/// Pauses and resumes the heartbeat ticker until openraft stops. Only a leader's ticker is ever paused.
 ///
-/// The ticker resumes after `election_ms`, the maximum election timeout, without proof of liveness. That is early
-/// enough, because an election starts only after a further random delay. A leader whose quorum rounds stop falls back
-/// to openraft's heartbeats before its followers campaign.
+/// It resumes after `election_ms`, the maximum election timeout, without a successful round. That is early enough,
+/// because followers campaign only after a further random delay.
 pub(crate) async fn run<RT, SM>(raft: Raft<Types<RT>, SM>, liveness: Arc<LeaderLiveness<RT>>, election_ms: u64)
 where
     RT: AsyncRuntime,
@@ -50,21 +48,7 @@ where
     let timeout = Duration::from_millis(election_ms);
     let mut is_ticking = true;
     while raft.metrics().borrow_watched().running_state.is_ok() {
-        let is_learner = {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics
-                .membership_config
-                .membership()
-                .learner_ids()
-                .any(|node| node == metrics.id)
-        };
-        // A learner never campaigns, and its heartbeat interval can exceed the election timeout.
-        let left = if is_learner {
-            2 * timeout
-        } else {
-            timeout.saturating_sub(liveness.elapsed())
-        };
+        let left = timeout.saturating_sub(liveness.elapsed());
         let should_tick = left.is_zero();
         if should_tick != is_ticking {
             raft.runtime_config().tick(should_tick);

@@ -439,16 +439,20 @@ pub fn vote<RT: AsyncRuntime>(request: &VoteRequest<Types<RT>>, kind: u16) -> By
     let message = WireVoteRequest {
         vote: (&request.vote).into(),
         last: request.last_log_id.map(EntryId::from),
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
     };
     frame::encode(kind, &message)
 }
 
-/// Decodes a vote or pre-vote request.
+/// Decodes a vote or pre-vote request. A leadership transfer comes from the preceding term, but the frame does not say
+/// from which node, so `leadership_transfer_from` has the candidate's ID.
 pub fn read_vote<RT: AsyncRuntime>(bytes: &[u8], kind: u16) -> Result<VoteRequest<Types<RT>>, WireError> {
     let message: WireVoteRequest = frame::decode(kind, bytes)?;
     let mut request = VoteRequest::new(message.vote.into(), message.last.map(LogId::from));
-    request.leadership_transfer = message.transfer;
+    let WireVote { term, node, .. } = message.vote;
+    request.leadership_transfer_from = message
+        .transfer
+        .then(|| Vote::new_committed(term.saturating_sub(1), node));
     Ok(request)
 }
 
@@ -653,7 +657,7 @@ mod tests {
     #[test]
     fn pre_vote_does_not_decode_as_a_vote() {
         let mut request = VoteRequest::<Types<Rt>>::new(leader(), Some(id(1)));
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = Some(Vote::new_committed(2, 7));
         let bytes = vote(&request, kind::PRE_VOTE);
         assert_eq!(read_vote::<Rt>(&bytes, kind::PRE_VOTE).unwrap(), request);
         assert!(read_vote::<Rt>(&bytes, kind::VOTE).is_err());

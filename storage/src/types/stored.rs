@@ -1,6 +1,6 @@
 //! Stable disk and wire formats for openraft's types.
 //!
-//! openraft is in alpha, and its serialized layouts change. These do not: frame kinds are never reused, and each
+//! openraft's serialized layouts change between its releases. These do not: frame kinds are never reused, and each
 //! version reads the previous one's format.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +79,7 @@ pub enum MembersError {
     /// The frame decodes to an inconsistent membership.
     #[error("invalid stored membership: {reason}")]
     Invalid {
-        /// openraft's error message.
+        /// What is inconsistent.
         reason: String,
     },
 }
@@ -108,6 +108,10 @@ impl TryFrom<Members> for Membership {
             .into_iter()
             .map(|set| set.into_iter().collect())
             .collect();
+        if voters.iter().any(BTreeSet::is_empty) {
+            let reason = "a voter set is empty".into();
+            return Err(MembersError::Invalid { reason });
+        }
         let peers: BTreeMap<u64, Peer> = members
             .peers
             .into_iter()
@@ -181,12 +185,10 @@ mod tests {
     }
 
     #[test]
-    fn voter_without_an_address_is_rejected() {
-        let members = Members {
-            voters: vec![vec![1]],
-            peers: vec![],
-        };
-        let bytes = frame::encode(kind::MEMBERS, &members);
-        assert!(matches!(decode_membership(&bytes), Err(MembersError::Invalid { .. })));
+    fn empty_voter_set_or_voter_without_an_address_is_rejected() {
+        for voters in [vec![vec![]], vec![vec![1]]] {
+            let bytes = frame::encode(kind::MEMBERS, &Members { voters, peers: vec![] });
+            assert!(matches!(decode_membership(&bytes), Err(MembersError::Invalid { .. })));
+        }
     }
 }

@@ -28,7 +28,7 @@ use openraft::{Config, SnapshotPolicy};
 
 use super::clock::SimulatedClock;
 use super::judge::{Judge, ReplicaReader};
-use super::mutation::{self, MutantLog, MutantMachine};
+use super::mutation::{self, MutantLog, MutantMachine, resume_term};
 use super::observe::{ObservedLog, ObservedMachine};
 use crate::check::ReplicaProcess;
 use crate::disk::SimulatedDisk;
@@ -160,9 +160,10 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
     let machine = MutantMachine::new(adapter, mutant, id, stream("planted"));
     let mutant_log = MutantLog::new(log.clone(), mutant, disk.clone()).await;
     let mutant_log = mutant_log.map_err(|error| error_chain(&error))?;
+    let observed_log = ObservedLog::new(mutant_log, process, Arc::new(judge.clone()));
     let parts = consensus::Parts {
         me: id,
-        config: raft_config(mutant)?,
+        config: raft_config()?,
         // Reports log size and snapshot coverage, for compaction.
         kept: Arc::new(RaftStorage {
             snapshots: snapshots.clone(),
@@ -170,7 +171,7 @@ pub async fn start(parts: Parts) -> Result<LiveReplica, String> {
         }),
         // Persists the log index that each replica has acknowledged.
         promises: PromiseFile::in_data(disk, Path::new("/")),
-        log: ObservedLog::new(mutant_log, process, Arc::new(judge.clone())),
+        log: resume_term(observed_log, mutant, id).await?,
         machine: ObservedMachine::new(machine, process, Arc::new(judge), stream("batches")),
         events: events.clone(),
         files: Arc::new(StoredSnapshots::new(snapshots)),
@@ -237,15 +238,11 @@ fn open_log(host: Host, disk: SimulatedDisk, mut rng: Stream) -> Result<RaftLog<
 
 /// Returns the production Raft config for one metro area, with snapshots frequent enough that lagging followers need
 /// one in a short run.
-fn raft_config(mutant: Option<Mutant>) -> Result<Arc<Config>, String> {
+fn raft_config() -> Result<Arc<Config>, String> {
     let production = config(ClusterId([9; 16]), Profile::Metro).map_err(|error| error_chain(&error))?;
     let config = Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
         replication_lag_threshold: 2 * ENTRIES_PER_SNAPSHOT,
-        enable_leader_restore: match mutant {
-            Some(Mutant::LeaderRestored) => Some(true),
-            _ => production.enable_leader_restore,
-        },
         ..(*production).clone()
     };
     config.validate().map(Arc::new).map_err(|error| error_chain(&error))

@@ -21,7 +21,7 @@ use holdfast_storage::disk::{Disk, Open};
 use holdfast_storage::machine::State;
 use holdfast_storage::types::{Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, Types, Vote};
 use openraft::OptionalSend;
-use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
+use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogReader, RaftLogStorage, RaftStateMachine};
 
 use super::sweeps::ARRAY;
 use crate::mutant::{Mutant, OUTAGE_MS};
@@ -65,6 +65,34 @@ impl<L: RaftLogStorage<Raft>> MutantLog<L> {
     fn has(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
+}
+
+/// Injects [`Mutant::LeaderRestored`]: if `me` was the leader when it stopped, appends an entry in that term. Followers
+/// have another entry under the same ID if the leader lost an unsynced one.
+pub(super) async fn resume_term<L: RaftLogStorage<Raft>>(
+    mut log: L,
+    mutant: Option<Mutant>,
+    me: NodeId,
+) -> Result<L, String> {
+    if mutant == Some(Mutant::LeaderRestored) {
+        append_in_own_term(&mut log, me)
+            .await
+            .map_err(|error| error.to_string())?;
+    }
+    Ok(log)
+}
+
+async fn append_in_own_term(log: &mut impl RaftLogStorage<Raft>, me: NodeId) -> io::Result<()> {
+    let vote = log.get_log_reader().await.read_vote().await?;
+    let own = vote.filter(|vote| vote.committed && vote.leader_id.node_id == me.0);
+    let (Some(Vote { leader_id, .. }), Some(last)) = (own, log.get_log_state().await?.last_log_id) else {
+        return Ok(());
+    };
+    let entry = Entry {
+        log_id: LogId::new(leader_id, last.index + 1),
+        payload: Payload::Blank,
+    };
+    log.append([entry], IOFlushed::noop()).await
 }
 
 fn read_vote_file(disk: &dyn Disk) -> io::Result<Option<Vote>> {

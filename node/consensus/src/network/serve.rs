@@ -13,7 +13,7 @@ use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
 use holdfast_storage::types::{LogId, Types, Vote};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, Raft, Snapshot};
 
@@ -42,7 +42,7 @@ where
     pub heard: Arc<dyn Fn() + Send + Sync>,
     /// The log indexes that replicas have acknowledged.
     pub promises: Arc<AckTracker>,
-    /// Notified of each append whose sender openraft accepts as leader.
+    /// Not read, because openraft times elections itself. It remains for programs that construct this type.
     pub signs: Arc<LeaderLiveness<RT>>,
 }
 
@@ -77,9 +77,16 @@ where
         let (kind, _) = frame::open(request).map_err(refusal)?;
         match kind {
             kind::VOTE => {
-                let request = wire::read_vote(request, kind).map_err(refusal)?;
+                let mut request = wire::read_vote(request, kind).map_err(refusal)?;
                 self.check_sender(from, &request.vote)?;
                 self.check_candidate_log(from, request.last_log_id)?;
+                // The frame does not name the leader that handed over. If this replica follows a leader of that term,
+                // assume it is the one. Otherwise the transfer is stale, and must not override the leader's lease.
+                let own = self.raft.metrics().borrow_watched().vote;
+                let transfer = request.leadership_transfer_from;
+                request.leadership_transfer_from = transfer
+                    .is_some_and(|transfer| transfer.leader_id.term == own.leader_id.term)
+                    .then_some(own);
                 Ok(wire::voted(&self.raft.vote(request).await.map_err(refusal)?))
             }
             kind::PRE_VOTE => {
@@ -98,7 +105,7 @@ where
                     .next()
                     .await
                     .ok_or_else(|| Refusal("this replica has stopped".into()))?;
-                Ok(self.append_response(&response.map_err(refusal)?))
+                Ok(append_response::<RT>(response.map_err(refusal)?))
             }
             kind::TRANSFER => {
                 let request = wire::read_transfer(request).map_err(refusal)?;
@@ -113,14 +120,6 @@ where
         }
     }
 
-    /// Encodes an append result. Any result but a higher vote means that openraft accepts the sender as leader.
-    fn append_response(&self, response: &StreamAppendResult<Types<RT>>) -> Bytes {
-        if !matches!(response, Err(StreamAppendError::HigherVote(_))) {
-            self.signs.record();
-        }
-        wire::appended::<RT>(response)
-    }
-
     /// Serves one append stream until either side ends it.
     async fn serve_appends(self: Arc<Self>, from: NodeId, channel: Channel) {
         let Channel { mut sink, source } = channel;
@@ -132,7 +131,7 @@ where
         let mut responses = Box::pin(self.raft.stream_append(requests));
         while let Some(response) = responses.next().await {
             let Ok(response) = response else { return };
-            if sink.send(self.append_response(&response)).await.is_err() {
+            if sink.send(append_response::<RT>(response)).await.is_err() {
                 return;
             }
         }
@@ -262,6 +261,10 @@ where
             }
         })
     }
+}
+
+fn append_response<RT: AsyncRuntime>(result: AppendResult<Types<RT>>) -> Bytes {
+    wire::appended::<RT>(&result.map_err(Into::into))
 }
 
 fn refusal(error: impl std::fmt::Display) -> Refusal {

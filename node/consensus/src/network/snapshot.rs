@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use holdfast_net::{Channel, Class, NetError, Transport};
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
-use holdfast_storage::types::{LeaderId, Peer, Types, Vote};
+use holdfast_storage::types::{LeaderId, Membership, Types, Vote};
 use openraft::AsyncRuntime;
 use openraft::errors::{NetworkError, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
@@ -29,7 +29,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Snapshot data with its Raft metadata.
-pub(super) type Snapshot<D> = openraft::Snapshot<LeaderId, u64, Peer, D>;
+pub(super) type Snapshot<D> = openraft::Snapshot<LeaderId, Membership, D>;
 
 /// Identifies a snapshot file by size and digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -31,7 +31,7 @@ where
         let metrics = metrics.borrow_watched();
         heartbeats
             .learners
-            .set(metrics.membership_config.membership().learner_ids());
+            .set(metrics.membership_config.membership().non_write_voter_ids());
         leading(&metrics).filter(|_| Leadership::of(&metrics).own_term_applied)
     };
     let Some(leader) = leader_id else {

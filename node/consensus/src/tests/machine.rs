@@ -9,7 +9,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::snapshot::{Header, SnapshotFile, SnapshotStore};
 use holdfast_storage::types::stored::EntryId;
 use holdfast_storage::types::{
-    LeaderId, LogId, Payload, Peer, Reply, ReplyEvents, SnapshotMeta, StoredMembership, Types,
+    LeaderId, LogId, Membership, Payload, Reply, ReplyEvents, SnapshotMeta, StoredMembership, Types,
 };
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{OptionalSend, Snapshot};
@@ -81,7 +81,7 @@ impl Recorder {
 impl RaftSnapshotBuilder<Types<Rt>> for Recorder {
     type SnapshotData = SnapshotFile;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, u64, Peer, SnapshotFile>> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, Membership, SnapshotFile>> {
         let (header, body) = {
             let inner = self.inner.lock().unwrap();
             let lines: Vec<Vec<u8>> = inner
@@ -151,7 +151,7 @@ impl RaftStateMachine<Types<Rt>> for Recorder {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, u64, Peer, SnapshotFile>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, Membership, SnapshotFile>>> {
         let (newest, _) = self.store.newest().map_err(io::Error::other)?;
         newest
             .map(|file| {

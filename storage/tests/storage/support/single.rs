@@ -16,7 +16,7 @@ use holdfast_storage::{CommittedSource, Reply};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::{Config, OptionalSend, Raft, SnapshotPolicy};
 use tokio::task::JoinHandle;
 
@@ -46,7 +46,7 @@ impl RaftNetworkV2<T> for NoNetwork {
         &mut self,
         _: AppendEntriesRequest<T>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<T>, RPCError<T>> {
+    ) -> Result<AppendResult<T>, RPCError<T>> {
         Err(RPCError::Unreachable(no_peer()))
     }
 
