@@ -50,11 +50,12 @@ impl Runways {
                 let until_ms = match lease.meter.open?.suspended {
                     None => (now_ms + MARGIN_MS).saturating_add(runway(state, lease)?.0),
                     Some(since) => {
-                        let known_ms = *self.until_ms.get(&id).filter(|until_ms| now_ms < **until_ms)?;
+                        let left_ms = time_left(state, lease).0;
+                        // A new daemon has no earlier estimate.
+                        let known_ms = self.until_ms.get(&id).copied().filter(|until_ms| now_ms < *until_ms);
+                        let known_ms = known_ms.unwrap_or((now_ms + MARGIN_MS).saturating_add(left_ms));
                         // A payment may have arrived since.
-                        let left_ms = time_left(state, lease)
-                            .0
-                            .saturating_sub(state.applied.stamp.since(since).0);
+                        let left_ms = left_ms.saturating_sub(state.applied.stamp.since(since).0);
                         known_ms.max(now_ms.saturating_add(left_ms))
                     }
                 };

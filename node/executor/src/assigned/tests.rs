@@ -255,9 +255,14 @@ impl Cluster {
     }
 
     fn lease(&mut self, devices: u32) -> LeaseId {
+        self.capped_lease(devices, None)
+    }
+
+    fn capped_lease(&mut self, devices: u32, cap_micros: Option<u64>) -> LeaseId {
         let base = crate::diff::tests::rank_spec();
         let mut requested = base.requested.as_ref().clone();
         (requested.request.devices_min, requested.request.devices_max) = (devices, devices);
+        requested.terms.cap_micros = cap_micros;
         let create = CreateLease {
             tenant: requested.tenant,
             kind: requested.kind,
@@ -558,4 +563,27 @@ fn failed_launch_migrates_the_lease_and_frees_the_node() {
     cluster.settle();
     assert_eq!(cluster.status(lease), LeaseStatus::Migrating);
     assert_eq!(cluster.machine.state().free_devices(NodeId(2)).count(), 1);
+}
+
+#[test]
+fn new_daemon_enforces_the_cap_while_billing_awaits_its_report() {
+    let (mut cluster, node) = (Cluster::new(), NodeId(2));
+    // The cap buys 20 s.
+    let lease = cluster.capped_lease(1, Some(20_000));
+    cluster.place(lease, 1, &[node.0]);
+    cluster.settle();
+    for level in 2..=holdfast_proto::version::LATEST {
+        cluster.apply_as_node(NodeId(1), Command::RaiseMachineLevel { level });
+    }
+    cluster.restart(node, Incarnation(99));
+    let (state, now_ms) = (cluster.machine.state(), cluster.now_ms);
+    assert!(!state.leases.get(&lease).unwrap().meter.runs());
+    let mut permit = RunPermit {
+        permit_until_ms: Some(now_ms + 4_000),
+        deadline_ms: Some(now_ms + 4_000),
+        run_until_ms: [(lease, u64::MAX)].into(),
+    };
+    crate::runway::Runways::default().shorten(&mut permit, state, node, now_ms);
+    let left_ms = permit.run_until_ms[&lease] - now_ms;
+    assert!((20_000..=23_000).contains(&left_ms), "{left_ms}");
 }

@@ -230,6 +230,10 @@ impl Unsettled {
         let exited = exited.max(before(metered_until, DETECTION_DELAY_MAX));
         let (until, credit) = (exited.max(posted.plus(Span(1))), state.accrued_after(&lease, exited));
         let (until, line) = state.cut(&lease, until.min(metered_until));
+        // The cut moves past an outage, which may have ended during the pause.
+        if open.suspended.is_some_and(|paused| until > paused) {
+            return;
+        }
         if let Some(line) = line.and_then(|line| state.within_funds(&lease, line, until)) {
             self.tab.billed.0 += meter::charged(&line).0;
             draft.emit(Event::LeaseCharged(line));
