@@ -60,8 +60,13 @@ pub(super) fn exclude_downtime(lease: &mut Lease, downtime: Span) {
 
 /// Returns the line that closes the open interval at `at`, or `None` if there is nothing to charge.
 pub(super) fn line(lease: &Lease, at: Timestamp) -> Option<ChargeLine> {
+    line_until(lease, lease.meter.open?.suspended.unwrap_or(at))
+}
+
+/// Like [`line()`], for an end that is not within a suspension.
+pub(super) fn line_until(lease: &Lease, until: Timestamp) -> Option<ChargeLine> {
     let open = lease.meter.open.as_ref()?;
-    let mut until = open.suspended.unwrap_or(at).max(open.from);
+    let mut until = until.max(open.from);
     if let Some(expires) = lease.expires {
         until = until.min(expires.max(open.from));
     }

@@ -89,7 +89,7 @@ impl Account {
         let interval = self.interval?;
         let until_ms = interval
             .paused_since_ms
-            .unwrap_or(at_ms)
+            .map_or(at_ms, |paused_ms| paused_ms.min(at_ms))
             .min(self.expires_ms)
             .max(interval.from_ms);
         let mut paid_ms = (until_ms - interval.from_ms).saturating_sub(interval.unpaid_ms);
@@ -500,12 +500,14 @@ impl Ledger {
                 if self.reports && self.stopped_at_limit.contains(&line.lease) {
                     account.overdraft_ms = SILENCE_MS_MIN;
                 }
-                if self.awaits_new_daemons && self.has_exit && line.meter.as_str() == "device-time" {
-                    account.pause_from_exit(line.until.0);
-                }
+                // An exit may precede the pause for a restart.
+                let paused_ms = account.interval.and_then(|interval| interval.paused_since_ms);
+                let metered_ms = paused_ms
+                    .filter(|_| self.awaits_new_daemons && account.reachable)
+                    .unwrap_or(record.at.0);
                 let early_ms = record.at.since(line.until).0;
                 let ends_early = (self.is_backdated && early_ms < SILENCE_MS_MIN)
-                    || (self.has_exit && early_ms <= 2 * SILENCE_MS_MIN);
+                    || (self.has_exit && metered_ms <= line.until.0 + 2 * SILENCE_MS_MIN);
                 let ends_early = ends_early && line.meter.as_str() == "device-time";
                 return account.charge(line, if ends_early { line.until.0 } else { record.at.0 }, self.reports);
             }

@@ -16,6 +16,7 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::reservation::{Reservation, ReservationCharge};
 use holdfast_proto::tariff::{ChargeLine, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::{Accrued, Booking, Store};
 use crate::machine::meter;
@@ -175,7 +176,15 @@ impl State {
             .into_iter()
             .chain(opened)
             .fold(at, Timestamp::max);
-        (at, meter::line(lease, at))
+        (at, self.past_line(lease, at))
+    }
+
+    /// Returns the line up to `at`, a time in the recent past. A pause may have begun since.
+    fn past_line(&self, lease: &Lease, at: Timestamp) -> Option<ChargeLine> {
+        match lease.meter.open?.suspended {
+            Some(paused) if self.cluster.level >= RELEASE_0_4 => meter::line_until(lease, paused.min(at)),
+            _ => meter::line(lease, at),
+        }
     }
 
     /// Returns the end of a pause for billing purposes: `at`, clamped to the lease's expiry.
@@ -257,7 +266,7 @@ impl State {
         let leases = leases.filter_map(|lease| {
             let mut entry = self.lease_entry(
                 lease,
-                &meter::line(lease, metered.max(self.books.tab(lease.id()).up_since))?,
+                &self.past_line(lease, metered.max(self.books.tab(lease.id()).up_since))?,
                 month,
             );
             entry.until = entry.until.min(at).max(entry.from);

@@ -208,7 +208,7 @@ impl State {
         let reservations = self.books.unconfirmed.values();
         let leases = self.leases_on(node).into_iter().filter_map(|id| self.leases.get(&id));
         // A lease that keeps running while partitioned is settled from its node's report: see `accrued_while_dead`.
-        let stopped = leases.filter(|lease| lease.awaits(node) && !lease.runs_when_isolated());
+        let stopped = leases.filter(|lease| lease.awaits(node) && !lease.runs_when_isolated() && lease.meter.runs());
         reservations
             .flat_map(|one| one.posted_on(node, last_contact, earliest))
             .filter_map(|posted| self.credit_from(posted, last_contact))
@@ -219,10 +219,7 @@ impl State {
     /// Returns the credit for the time, posted at a month's end, after a lease's workload `stopped`.
     pub(in crate::machine) fn accrued_after(&self, lease: &Lease, stopped: Timestamp) -> Option<Entry> {
         let tab = self.books.tab(lease.id());
-        let open = lease
-            .meter
-            .open
-            .filter(|_| lease.meter.runs() && stopped < tab.accrued.until)?;
+        let open = lease.meter.open.filter(|_| stopped < tab.accrued.until)?;
         let posted = Posted {
             item: self.lease_item(lease),
             micros_per_hour: open.micros_per_hour,

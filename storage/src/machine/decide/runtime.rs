@@ -221,8 +221,6 @@ impl Unsettled {
             }
             Some(_) => return,
         };
-        let mut lease = Lease::clone(&lease);
-        lease.meter.open.iter_mut().for_each(|open| open.suspended = None);
         let posted = open
             .from
             .plus(open.unpaid)
@@ -230,10 +228,6 @@ impl Unsettled {
         let exited = exited.max(before(metered_until, DETECTION_DELAY_MAX));
         let (until, credit) = (exited.max(posted.plus(Span(1))), state.accrued_after(&lease, exited));
         let (until, line) = state.cut(&lease, until.min(metered_until));
-        // The cut moves past an outage, which may have ended during the pause.
-        if open.suspended.is_some_and(|paused| until > paused) {
-            return;
-        }
         if let Some(line) = line.and_then(|line| state.within_funds(&lease, line, until)) {
             self.tab.billed.0 += meter::charged(&line).0;
             draft.emit(Event::LeaseCharged(line));

@@ -78,16 +78,6 @@ impl Account {
         }
     }
 
-    /// Moves the start of a pause for a restart back to an exit that the new daemon has reported.
-    pub(super) fn pause_from_exit(&mut self, exit_ms: u64) {
-        if let Some(interval) = self.interval.as_mut().filter(|_| self.reachable)
-            && let Some(paused_ms) = &mut interval.paused_since_ms
-            && (exit_ms..=exit_ms + 2 * SILENCE_MS_MIN).contains(paused_ms)
-        {
-            *paused_ms = exit_ms;
-        }
-    }
-
     fn replay_pause_event(
         &mut self,
         record: &EventRecord,
