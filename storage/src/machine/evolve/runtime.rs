@@ -348,7 +348,8 @@ fn awaits_new_daemon(state: &State, (lease, epoch): Key) -> bool {
 /// Pauses the meter until a rank's restarted daemon has reported on it: its machine may have rebooted.
 fn pause_for_restarts(state: &mut State, lease: LeaseId, at: Timestamp) {
     let key = current(state, lease);
-    if awaits_restart(state, key) || awaits_new_daemon(state, key) {
+    // A reservation is billed whether or not the workload that claims it has survived.
+    if awaits_restart(state, key) || (awaits_new_daemon(state, key) && state.claim_of(lease).is_none()) {
         state.change_lease(lease, |lease| meter::suspend(lease, at));
     }
 }

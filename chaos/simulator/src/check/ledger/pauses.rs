@@ -46,7 +46,7 @@ impl Ledger {
             let is_limited = self.reports && self.credit_limits.get(&account.tenant) == Some(&true);
             account.overdraft_ms = SILENCE_MS_MIN * u64::from(is_limited);
             account.replay_pause_event(record, &self.restarting, self.reports, self.timing);
-            if self.awaits_new_daemons {
+            if self.awaits_new_daemons && !account.claims {
                 account.await_new_daemons(record);
             }
         };
