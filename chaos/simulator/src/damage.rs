@@ -38,7 +38,7 @@ pub enum Damage {
 pub struct Outcome {
     /// Invariant violations.
     pub violations: Vec<Violation>,
-    /// Leader changes after the fault.
+    /// Leader changes after the fault, except the handovers that clients cause by draining the leader.
     pub elections: u64,
     /// Commands that were committed.
     pub commands: u64,
@@ -67,7 +67,7 @@ async fn run_scenario(damage: Damage) -> Outcome {
         .map(|number| runtime::spawn_on(Host(1_000 + number), clients::client(cluster.clone(), number)))
         .collect();
     runtime::sleep(RUN).await;
-    let leader_changes_before = cluster.judge.counts().leader_changes;
+    let elections_before = cluster.judge.elections();
     let commit_gap = runtime::spawn_on(Host::WORLD, longest_commit_gap(cluster.clone()));
     match damage {
         Damage::Snapshot => snapshot(&cluster).await,
@@ -91,7 +91,7 @@ async fn run_scenario(damage: Damage) -> Outcome {
         }
     }
     runtime::sleep(RUN).await;
-    let elections = cluster.judge.counts().leader_changes - leader_changes_before;
+    let elections = cluster.judge.elections() - elections_before;
     cluster.close();
     for client in clients {
         // The runtime records client panics, which are reported below.

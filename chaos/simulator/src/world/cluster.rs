@@ -372,6 +372,7 @@ impl Cluster {
         loop {
             if leadership.is_self {
                 self.judge.leads(leadership.term, machine.id);
+                self.judge.note_handover(leadership.term, &live.state());
             }
             leadership = live.replica.changed(leadership).await;
         }

@@ -2,12 +2,13 @@
 //!
 //! It reads each log entry's events once, from the first replica to apply it. It never modifies the system under test.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::event::{Event, EventRecord, RequestKey};
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};
+use holdfast_storage::machine::State;
 
 use super::durability::StoreInspector;
 use super::observe::{ObservedEntry, Probe};
@@ -69,6 +70,8 @@ struct Inner {
     /// The highest index that any replica has applied.
     applied_index: u64,
     leaders: Vec<(u64, NodeId)>,
+    /// Terms whose leader took over from a draining node.
+    handovers: BTreeSet<u64>,
     /// Replicas with injected data loss, and whether it has been detected.
     data_losses: BTreeMap<NodeId, bool>,
     at_first_violation: Vec<TraceEvent>,
@@ -190,6 +193,21 @@ impl Judge {
         runtime::note(Host(leader.0), Kind::Lead, [term, 0, 0]);
         inner.counts.leader_changes += u64::from(!inner.leaders.is_empty());
         inner.leaders.push((term, leader));
+    }
+
+    /// Records whether the leader before `term` had to hand over, given the new leader's state.
+    pub(crate) fn note_handover(&self, term: u64, state: &State) {
+        let mut inner = self.inner();
+        let previous = inner.leaders.iter().rfind(|(earlier, _)| *earlier < term);
+        if previous.is_some_and(|(_, leader)| state.is_departing(*leader)) {
+            inner.handovers.insert(term);
+        }
+    }
+
+    /// Returns the number of leader changes that no drain asked for.
+    pub(crate) fn elections(&self) -> u64 {
+        let inner = self.inner();
+        inner.counts.leader_changes - inner.handovers.len() as u64
     }
 
     /// Returns the highest index that any replica has applied.
