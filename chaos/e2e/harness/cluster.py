@@ -199,10 +199,11 @@ class Cluster:
 
     def __exit__(self, *_: object) -> None:
         for child in self.children:
+            state = "running" if child.alive() else f"exited with {child.process.returncode}"
             child.process.kill()
             child.process.wait()
             # pytest shows this when a test fails.
-            print(f"--- {child.path.name}", *child.output().splitlines()[-20:], sep="\n")
+            print(f"--- {child.path.name} ({state})", *child.output().splitlines()[-20:], sep="\n")
         for node in self.nodes:
             node.kill_workloads()
         shutil.rmtree(self.root, ignore_errors=True)
