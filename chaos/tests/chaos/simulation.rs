@@ -88,6 +88,7 @@ fn seeds_pass_deterministically_shard_4() {
 /// - 3001401: simulated supervisors missed the deadline of a thawed workload.
 /// - 8210990: a backdated price change overlapped a line that ended at a later pause.
 /// - 8220261: a restarted daemon paused the meter of a reserved lease.
+/// - 8230607: a checker ignored the GPU that a lease still held after its reservation had moved.
 /// - 9000002: a restart relied on records that a failed fsync had dropped.
 /// - 20003536: power loss during compaction left a hole in the log.
 /// - 38000026, 40000120: correctly rejected requests were reported as violations.

@@ -23,6 +23,8 @@ struct Commitment {
     holder: Option<LeaseId>,
     /// The node that has failed to launch the holder, while the holder is queued.
     failed_on: Option<NodeId>,
+    /// The node on which the holder has a GPU. After a move, that is not the reservation's node.
+    held_on: Option<NodeId>,
     /// Bounds on billable time. The lower counts time in which a new lease could have started on the GPU; the upper,
     /// time in which an existing lease could have kept running.
     billable_ms_min: u64,
@@ -74,9 +76,9 @@ impl Commitments {
         let elapsed_ms = until_ms.saturating_sub(self.accrued_until_ms);
         for commitment in self.commitments.values_mut() {
             let mut allocations = commitment.reservation.allocations.iter();
-            let Some(allocation) = allocations.find(|allocation| {
-                !self.unreachable.contains(&allocation.node) && !self.restarting.contains(&allocation.node)
-            }) else {
+            let is_up = |node: NodeId| !self.unreachable.contains(&node) && !self.restarting.contains(&node);
+            let Some(allocation) = allocations.find(|allocation| is_up(allocation.node)) else {
+                commitment.billable_ms_max += elapsed_ms * u64::from(commitment.held_on.is_some_and(is_up));
                 continue;
             };
             let failed_on = commitment.holder.and(commitment.failed_on);
@@ -104,6 +106,7 @@ impl Commitments {
                     claimants: BTreeSet::new(),
                     holder: None,
                     failed_on: None,
+                    held_on: None,
                     billable_ms_min: 0,
                     billable_ms_max: 0,
                 };
@@ -171,7 +174,14 @@ impl Commitments {
                 exit: Exit::LaunchFailed(_),
                 ..
             } => held.for_each(|commitment| commitment.failed_on = Some(*node)),
-            Event::PlacementCommitted { .. } => held.for_each(|commitment| commitment.failed_on = None),
+            Event::PlacementCommitted { allocations, .. } => held.for_each(|commitment| {
+                (commitment.failed_on, commitment.held_on) = (None, allocations.first().map(|part| part.node));
+            }),
+            Event::AllocationEnded { node, .. } => self
+                .commitments
+                .values_mut()
+                .filter(|commitment| event.lease().is_some_and(|lease| commitment.claimants.contains(&lease)))
+                .for_each(|commitment| commitment.held_on = commitment.held_on.filter(|on| on != node)),
             Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => {
                 set_membership(&mut self.unreachable, *node, true)
             }
