@@ -30,6 +30,10 @@ HIDDEN = {"other": "#[doc(hidden)]"}
 PRIVATE = "{private}"
 # The released names of types that appear in signatures but have no public path, so callers cannot have spelled them.
 RENAMED = {"Supply": "Stock"}
+# From 0.10.2, openraft's types take a membership where they took its node ID and node. Holdfast's aliases hide that.
+RAFT_MEMBERSHIP = re.compile(
+    r", (openraft::Membership<u64, holdfast_storage::types::Peer>|holdfast_storage::types::Membership)(?=[,>])"
+)
 UNSTABLE_TRAITS = {"core::Freeze", "core::StructuralPartialEq", "core::TrivialClone", "core::UnsafeUnpin"}
 # The lints that `breaks` replaces.
 REPLACED_LINTS = re.compile(
@@ -151,7 +155,10 @@ class Tree:
                     # Its name is the source text of an `impl Trait` parameter, which is compared itself.
                     return "impl"
                 case {"id": int(key), "args": args}:
-                    return self.name((crate, key)) + text(args)
+                    name, arguments = self.name((crate, key)), text(args)
+                    if name.startswith("openraft::"):
+                        arguments = RAFT_MEMBERSHIP.sub(", u64, holdfast_storage::types::Peer", arguments)
+                    return name + arguments
                 case {"angle_bracketed": {"args": args, "constraints": constraints}}:
                     return f"<{text(args + constraints)}>" if args or constraints else ""
                 case {"borrowed_ref": {"lifetime": lifetime, "is_mutable": mutable, "type": target}}:
