@@ -67,6 +67,13 @@ impl Runways {
         // extended briefly after billing resumes.
         let is_extended =
             |lease: &Lease| lease.status == LeaseStatus::Active && state.restart_grace_end(node).is_some();
+        if !has_node_lease {
+            // A frozen workload spends nothing, so its estimate would be too early once it is thawed.
+            let keeps_running =
+                |lease: &Lease| lease.requested.terms.isolation == Isolation::Keep || is_extended(lease);
+            self.until_ms
+                .retain(|id, _| state.leases.get(id).is_some_and(|lease| keeps_running(lease)));
+        }
         for (id, until_ms) in &self.until_ms {
             let lease = state.leases.get(id);
             let lease = lease.filter(|lease| may_run_unobserved(lease) || is_extended(lease));

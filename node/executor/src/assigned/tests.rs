@@ -587,3 +587,29 @@ fn new_daemon_enforces_the_cap_while_billing_awaits_its_report() {
     let left_ms = permit.run_until_ms[&lease] - now_ms;
     assert!((20_000..=23_000).contains(&left_ms), "{left_ms}");
 }
+
+#[test]
+fn time_spent_frozen_does_not_count_against_the_cap() {
+    let (mut cluster, node) = (Cluster::new(), NodeId(2));
+    // The cap buys 20 s.
+    let lease = cluster.capped_lease(1, Some(20_000));
+    cluster.place(lease, 1, &[node.0]);
+    cluster.settle();
+    for level in 2..=holdfast_proto::version::LATEST {
+        cluster.apply_as_node(NodeId(1), Command::RaiseMachineLevel { level });
+    }
+    cluster.restart(node, Incarnation(99));
+    let (mut runways, began_ms) = (crate::runway::Runways::default(), cluster.now_ms);
+    let mut expiry_at = |now_ms| {
+        let mut permit = RunPermit {
+            permit_until_ms: Some(began_ms + 4_000),
+            deadline_ms: Some(began_ms + 4_000),
+            run_until_ms: [(lease, u64::MAX)].into(),
+        };
+        runways.shorten(&mut permit, cluster.machine.state(), node, now_ms);
+        permit.run_until_ms[&lease]
+    };
+    assert!(expiry_at(began_ms) <= began_ms + 23_000);
+    // The node lease has lapsed, and the log shows the lease as active before the next renewal arrives.
+    assert_eq!(expiry_at(began_ms + 90_000), u64::MAX);
+}
