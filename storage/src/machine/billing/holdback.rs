@@ -16,7 +16,7 @@ use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::{ACCOUNTING, RESILIENCE, SELF_SERVICE};
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4, RESILIENCE, SELF_SERVICE};
 
 use super::funds::{Funds, Gauge};
 use super::tally::Tally;
@@ -292,6 +292,16 @@ impl State {
         Some(self.within_limits(lease, line, &funds, Span(0))).filter(|line| meter::charged(line) > Span(0))
     }
 
+    /// The hourly rate of a tenant's leases whose meters are paused. They may have exhausted its funds just before.
+    fn paused_rate(&self, tenant: &TenantId) -> u64 {
+        let is_paused = |lease: &Lease| lease.meter.open.is_some_and(|open| open.suspended.is_some());
+        self.placed_leases()
+            .filter(|lease| self.cluster.level >= RELEASE_0_4 && lease.requested.tenant == *tenant && is_paused(lease))
+            .flat_map(|lease| &lease.placement)
+            .map(|placement| placement.micros_per_hour)
+            .fold(0, u64::saturating_add)
+    }
+
     /// Removes from a closing charge line the time by which it exceeds the limits in `funds`, but leaves `minimum`.
     pub(in crate::machine) fn within_limits(
         &self,
@@ -302,8 +312,10 @@ impl State {
     ) -> ChargeLine {
         let rate = line.micros_per_hour;
         // Forgive at most `SILENCE_MS_MIN` of spending. A larger debt has another cause, such as a lowered limit.
-        let forgivable_micros =
-            amount_micros(Span(SILENCE_MS_MIN), funds.micros_per_hour.saturating_add(rate)).unwrap_or(0);
+        let burn_rate = funds
+            .micros_per_hour
+            .saturating_add(self.paused_rate(&lease.requested.tenant));
+        let forgivable_micros = amount_micros(Span(SILENCE_MS_MIN), burn_rate.saturating_add(rate)).unwrap_or(0);
         let left = self
             .headroom(lease, funds, forgivable_micros)
             .map(|(left, _)| left)

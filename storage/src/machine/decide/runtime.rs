@@ -33,6 +33,8 @@ pub(super) struct Unsettled {
     tab: AttemptTab,
     /// When it exited, if its report came late.
     exited: Option<Timestamp>,
+    /// When the meter was paused, before this report resumed it.
+    paused: Option<Timestamp>,
 }
 
 impl Unsettled {
@@ -49,6 +51,11 @@ impl Unsettled {
             node,
             tab: AttemptTab::clone(tab),
             exited: None,
+            paused: draft
+                .lease(lease)
+                .ok()
+                .filter(|lease| lease.status == LeaseStatus::Active && draft.level() >= RELEASE_0_4)
+                .and_then(|lease| lease.meter.open?.suspended),
         })
     }
 
@@ -167,7 +174,7 @@ impl Unsettled {
     /// `awaits_ranks` means that the latest gap is not billed yet.
     fn is_budget_exhausted(&self, draft: &Draft, awaits_ranks: bool) -> bool {
         let (state, at) = (draft.state(), draft.at());
-        let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap) else {
+        let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap.or(self.paused)) else {
             return false;
         };
         let required_ms = state.billed_grace(lease).0 + FUNDED_MIN.0;
