@@ -109,7 +109,8 @@ debian() {
 client() {
     local triple=${targets[$1]} name=holdfast-client-$version-$1 suffix='' binary tag
     [[ $1 != windows-* ]] || suffix=.exe
-    binary=${given[$1]:-$(build "$triple" holdfast-client --package holdfast-cli)$suffix}
+    # Link-time optimisation drops what the client does not use of the crates that it shares with the daemon.
+    binary=${given[$1]:-$(CARGO_PROFILE_RELEASE_LTO=fat build "$triple" holdfast-client --package holdfast-cli)$suffix}
     local program=$work/$name/holdfast$suffix
     case $1 in
         linux-*) install_linux "$triple" "$binary" "$program"; tag=manylinux_2_$(glibc_minor "$program")_${triple%%-*} ;;
