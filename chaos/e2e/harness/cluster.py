@@ -25,6 +25,8 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from disk import Disk
+
 T = TypeVar("T")
 Arg = str | int | Path
 Env = Mapping[str, str]
@@ -33,6 +35,8 @@ Result = subprocess.CompletedProcess[str]
 HOST = "127.0.0.1"
 # Seconds. Only a failing test waits this long.
 TIMEOUT = 120.0
+# A disk with room to spare. Its image is sparse.
+LARGE_DISK_MIB = 64 << 10
 
 
 def wait(condition: Callable[[], T | None], what: str, timeout: float = TIMEOUT) -> T:
@@ -78,6 +82,27 @@ def processes() -> dict[int, tuple[int, list[str]]]:
     return found
 
 
+def with_descendants(pids: list[int], live: Mapping[int, tuple[int, list[str]]]) -> list[int]:
+    for pid in (pids := list(pids)):
+        pids += [child for child, (parent, _) in live.items() if parent == pid and child not in pids]
+    return pids
+
+
+def kill(pids: list[int], cgroups: set[Path]) -> None:
+    """Kills processes, and removes their cgroups."""
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    for cgroup in cgroups:
+        # A v1 freezer holds SIGKILL back.
+        with suppress(OSError):
+            (cgroup / "freezer.state").write_text("THAWED")
+    wait(lambda: processes().keys().isdisjoint(pids), "workloads to exit")
+    for cgroup in [*cgroups, *{cgroup.parent for cgroup in cgroups}]:
+        with suppress(OSError):
+            cgroup.rmdir()
+
+
 @dataclass
 class Background:
     """A background command whose stdout and stderr go to one file."""
@@ -113,6 +138,7 @@ class Node:
     """One daemon. Changes to `binary`, `env` and `serve_flags` apply at its next start."""
 
     daemon: Background
+    disk: Disk | None = None
 
     def __init__(self, cluster: "Cluster", name: str, env: Env, machine: Machine = LOCAL) -> None:
         self.cluster = cluster
@@ -130,7 +156,8 @@ class Node:
         host = self.machine.host
         args = [*(command or ["serve", *self.serve_flags]), "--data", self.data, "--bind", host, "--host", host]
         args += [f"{flag}={port}" for flag, port in self.ports.items()]
-        self.daemon = self.cluster.spawn(*args, env=self.env, binary=self.binary, machine=self.machine)
+        machine = Machine(host, self.disk.enter) if self.disk else self.machine
+        self.daemon = self.cluster.spawn(*args, env=self.env, binary=self.binary, machine=machine)
         self.daemon.expect("serves at")
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
@@ -138,9 +165,43 @@ class Node:
         self.daemon.process.send_signal(number)
         self.daemon.process.wait(TIMEOUT)
 
-    def power_off(self) -> None:
-        self.stop(signal.SIGKILL)
-        self.kill_workloads()
+    def power_off(self, flush: bool = False) -> None:
+        """Kills the daemon and its workloads.
+
+        A node with its own disk also gets a new boot ID and, without `flush`, loses the writes that were not synced.
+        """
+        if not self.disk:
+            self.stop(signal.SIGKILL)
+            self.kill_workloads()
+            return
+        # Stop everything first: on a real machine, no process lives to see its disk fail.
+        pids, cgroups = self.halt(self.disk), self.workload_cgroups()
+        if not flush:
+            self.disk.cut()
+        kill(pids, cgroups)
+        self.daemon.process.wait(TIMEOUT)
+        self.disk.reboot()
+
+    def halt(self, disk: Disk) -> list[int]:
+        """Sends SIGSTOP to every process of this node, and returns them."""
+        halted: list[int] = []
+        while True:
+            live = processes()
+            pids = with_descendants([*filter(disk.has_process, live), *self.workload_pids(trials=True)], live)
+            if not (running := [pid for pid in dict.fromkeys(pids) if pid not in halted]):
+                return halted
+            for pid in running:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGSTOP)
+            halted += running
+
+    def await_launch(self, lease: str) -> None:
+        """Returns within milliseconds of this node's first launch of a lease."""
+        deadline = time.monotonic() + TIMEOUT
+        while not any(self.data.glob(f"executor/lease-*-{lease.removeprefix('lease-')}-*")):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"timed out waiting for {self.name} to launch {lease}")
+            time.sleep(0.005)
 
     def workload_pids(self, trials: bool = False) -> list[int]:
         """Returns this node's supervisors and their descendants, parents first.
@@ -150,12 +211,9 @@ class Node:
         live = processes()
         pids = [pid for pid, (_, args) in live.items() if " ".join(args[1:3]).startswith(f"supervise {self.data}/")]
         pids = [pid for pid in pids if trials or not live[pid][1][2].startswith(f"{self.data}/executor/trials/")]
-        for pid in pids:
-            pids += [child for child, (parent, _) in live.items() if parent == pid and child not in pids]
-        return pids
+        return with_descendants(pids, live)
 
-    def kill_workloads(self) -> None:
-        """Kills this node's supervisors and workloads, and removes their cgroups."""
+    def workload_cgroups(self) -> set[Path]:
         cgroups: set[Path] = set()
         for record in self.data.glob("executor/lease-*/supervisor.json"):
             with suppress(OSError, ValueError):
@@ -163,29 +221,27 @@ class Node:
                 cgroups |= {
                     Path(controller["dir"]) for controller in json.loads(record.read_text())["group"]["seats"].values()
                 }
-        pids = self.workload_pids(trials=True)
-        for pid in pids:
+        for pid in self.workload_pids(trials=True):
             # The records are gone if the node's disk has been unmounted.
             with suppress(OSError):
                 names = re.findall(r":freezer:/(.*holdfast-.*-e\d+-a\d+)\n", Path(f"/proc/{pid}/cgroup").read_text())
                 cgroups |= {Path("/sys/fs/cgroup/freezer", name) for name in names}
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        for cgroup in cgroups:
-            # A v1 freezer holds SIGKILL back.
-            with suppress(OSError):
-                (cgroup / "freezer.state").write_text("THAWED")
-        wait(lambda: processes().keys().isdisjoint(pids), "workloads to exit")
-        for cgroup in [*cgroups, *{cgroup.parent for cgroup in cgroups}]:
-            with suppress(OSError):
-                cgroup.rmdir()
+        return cgroups
+
+    def kill_workloads(self) -> None:
+        """Kills this node's supervisors and workloads, and removes their cgroups."""
+        cgroups = self.workload_cgroups()
+        kill(self.workload_pids(trials=True), cgroups)
 
 
 class Cluster:
-    """Starts with no nodes. Leaving the `with` block kills everything it started and deletes its files."""
+    """Starts with no nodes. Leaving the `with` block kills everything it started and deletes its files.
 
-    def __init__(self, binary: Path | None = None, env: Env | None = None) -> None:
+    While `disk_mib` is set, each new node gets its own disk of that size, so that `power_off` is a real power cut.
+    """
+
+    def __init__(self, binary: Path | None = None, env: Env | None = None, disk_mib: int | None = None) -> None:
+        self.disk_mib = disk_mib
         self.binary = binary or Path(os.environ["HOLDFAST"])
         self.root = Path(tempfile.mkdtemp(prefix="hf-")).resolve()
         self.env = {"PATH": os.environ["PATH"], "HOME": str(self.root), **(env or {})}
@@ -206,6 +262,8 @@ class Cluster:
             print(f"--- {child.path.name} ({state})", *child.output().splitlines()[-20:], sep="\n")
         for node in self.nodes:
             node.kill_workloads()
+            if node.disk:
+                node.disk.unmount()
         shutil.rmtree(self.root, ignore_errors=True)
 
     def add(
@@ -216,6 +274,8 @@ class Cluster:
         command = ["join", self.nodes[0].address, "--token", self.token(role)] if index else ["init"]
         node = Node(self, f"n{index}", env or {}, machine)
         self.nodes.append(node)
+        if self.disk_mib:
+            node.disk = Disk(node.data, self.disk_mib, machine.enter)
         node.start(*command, "--name", node.name, "--zone", chr(ord("a") + index), *flags)
         if gpus:
             wait(lambda: self.view().get(node.name, {}).get("devices"), f"the GPUs of {node.name}")

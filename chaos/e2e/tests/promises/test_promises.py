@@ -12,7 +12,6 @@ import random
 import shutil
 import ssl
 import time
-import uuid
 from contextlib import ExitStack, contextmanager, suppress
 from types import SimpleNamespace
 from urllib.request import Request, urlopen
@@ -40,7 +39,10 @@ done"""
 
 @contextmanager
 def make_testbed(nodes, voters=1):
-    """Each node has a small disk and its own copies of the programs that it runs. Several voters get a network."""
+    """Each node has a small disk and its own copies of the programs that it runs. Several voters get a network.
+
+    Only workers lose power. A voter's disk is a tmpfs, which can be resized.
+    """
     with lab() as network, Cluster() as cluster, ExitStack() as disks:
         (journal := cluster.root / "journal").mkdir()
         journal.chmod(0o777)
@@ -50,15 +52,17 @@ def make_testbed(nodes, voters=1):
             workloads = {{ scratch_mib = {SCRATCH_MIB}, volumes = [{{ path = "{journal}", writable = true }}] }}
         """)
         for index in range(nodes):
-            (disk := cluster.root / f"n{index}").mkdir()
-            call("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=700", "tmpfs", disk)
-            disks.callback(call, "umount", "--lazy", disk)
+            if index < voters:
+                (disk := cluster.root / f"n{index}").mkdir()
+                call("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=700", "tmpfs", disk)
+                disks.callback(call, "umount", "--lazy", disk)
+            else:
+                cluster.disk_mib = DISK_MIB
             (programs := cluster.root / f"bin{index}").mkdir()
             for name in PROGRAMS:
                 (programs / name).symlink_to(shutil.which(name))
             env = {"PATH": f"{programs}:{os.environ['PATH']}"}
-            (boot := cluster.root / f"n{index}.boot").write_text(f"{uuid.uuid4()}\n")
-            machine = network.machine((boot, "/proc/sys/kernel/random/boot_id")) if voters > 1 else LOCAL
+            machine = network.machine() if voters > 1 else LOCAL
             flags = ["--config", config, "--simulate", f"{GPUS}xh100"]
             node = cluster.add(*flags, env=env, role="replica" if index < voters else "worker", machine=machine)
             node.serve_flags = flags
@@ -239,7 +243,10 @@ def check_fault_attribution(testbed, seed, archive):
         program.chmod(0o755)
     lease = tenant.start(JOURNAL, *flags, gpus=f"{gpus}xh100")
     if fault == "power":
-        assert_makes_progress(testbed, lease)
+        victim.await_launch(lease)
+        if rng.random() < 0.5:
+            assert_makes_progress(testbed, lease)
+        time.sleep(rng.uniform(0, 1))
         victim.power_off()
         wait(lambda: (shown := cluster.json("show", lease))["epoch"] > 1 or shown["status"] == "ended", "the move")
     assert_makes_progress(testbed, lease)

@@ -6,13 +6,18 @@ Each `check_*` function produces a message for each violation. Amounts are in mi
 A test's name ends in its seed. Scenarios mostly wait, so several run at once.
 """
 
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager
 from fractions import Fraction
 
 import pytest
 
+from cluster import LARGE_DISK_MIB, Cluster
+from lab import lab
 from money_model import SECOND, Event, Fault, History, Rank, read_journals
-from money_scenario import COMMITMENT_PRICE, PRICES, scenario
+from money_scenario import COMMITMENT_PRICE, PRICES, Scenario
 from test_promises import SEEDS
 
 # A debug build needs a third of a core for each.
@@ -27,6 +32,37 @@ SERVICE_INSTANCE_SPEC = {
 }
 # Each of two invoices rounds up by less than 1.5 cents, with tax.
 WRITE_OFF_MAX = 20_000
+
+
+class PowerCutScenario(Scenario):
+    """The scenario on nodes with their own disks. A power cut also hits a lease in its first seconds."""
+
+    def fault(self, kind, nodes, seconds):
+        if kind == "power":
+            self.lease(prefer_zones={self.zone(self.rng.choice(nodes)): 1000})
+            time.sleep(self.rng.uniform(0, 2))
+        return super().fault(kind, nodes, seconds)
+
+    def new_boot_id(self, name):
+        """Called before a node's first start, and whenever a fault has killed its workloads."""
+        for node in self.cluster.nodes:
+            if node.name == name:
+                node.power_off(flush=self.history.faults[-1].kind == "reboot")
+        return super().new_boot_id(name)
+
+
+@contextmanager
+def power_cut_scenario(seed):
+    with lab() as network, ExitStack() as cleanup, Cluster(disk_mib=LARGE_DISK_MIB) as cluster:
+        run, done = PowerCutScenario(seed, network, cluster), threading.Event()
+        threading.Thread(target=run.probe_latency, args=[done]).start()
+        cleanup.callback(done.set)
+        try:
+            run.start(cleanup)
+            yield run
+        except Exception as error:
+            error.add_note("\n".join([f"seed {seed}:", *run.steps]))
+            raise
 
 
 def cents(micros):
@@ -242,7 +278,7 @@ def check_ledger(run):
 
 
 def run_and_check(seed):
-    with scenario(seed) as run:
+    with power_cut_scenario(seed) as run:
         findings = []
         run.execute(lambda: findings.extend(check_draft_invoices(run)))
         findings += check_ledger(run)

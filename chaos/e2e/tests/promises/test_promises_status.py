@@ -1,4 +1,4 @@
-"""Checks that the statuses `drained`, `protected`, `resuming from` and `ready` are accurate (the Status oracle).
+"""Checks that the statuses `drained`, `protected`, `resuming from`, `active` and `ready` are true (the Status oracle).
 
 Each scenario acts as soon as a status is reported. Those that `test_status` picks return the nodes they powered off.
 """
@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from cluster import HOST, Cluster, read, wait
+from cluster import HOST, LARGE_DISK_MIB, Cluster, read, wait
 from test_promises import SEEDS
 
 # Each rank journals the step that it resumes from, and then each step that `checkpoint commit` reports as replicated.
@@ -76,6 +76,23 @@ def check_protected(cluster, rng):
     return [lost]
 
 
+def check_active(cluster, rng):
+    """Cuts a node's power in a lease's first seconds, and restarts it at once. The job must run again, and stop."""
+    node, journal = rng.choice(cluster.nodes[-2:]), cluster.root / "heartbeats"
+    zone = cluster.view()[node.name]["zone"]
+    lease = cluster.lease(f"while echo >>{journal}; do sleep 0.1; done", "--zone", zone)
+    node.await_launch(lease)
+    time.sleep(rng.uniform(0, rng.choice([0.2, 2])))
+    node.power_off()
+    before = read(journal)
+    node.start()
+    wait(lambda: read(journal) != before, "the job to run again", 45)
+    cluster.reaches(lease, "active")
+    cluster.ok("release", lease)
+    cluster.reaches(lease, "ended")
+    return []
+
+
 def check_node_ready(cluster, node):
     """A node that is off ceases to be ready. Once it is ready again, it runs a job at the first attempt."""
     wait(lambda: cluster.view()[node.name]["status"] != "ready", f"the loss of {node.name}", 30)
@@ -98,13 +115,13 @@ def check_service_ready(cluster, rng):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_status(seed):
     rng = random.Random(seed)
-    with Cluster() as cluster:
+    with Cluster(disk_mib=LARGE_DISK_MIB) as cluster:
         (config := cluster.root / "small.toml").write_text("storage = { segment_mib = 8, reserve_mib = 0 }")
         for _ in range(5):
             cluster.add("--config", config, "--simulate", "2xh100", role="worker").serve_flags = ["--config", config]
         wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
         # The only voter gets neither workloads nor replicas, so it is never powered off.
         cluster.ok("node", "drain", "n0")
-        for scenario in rng.sample([check_drained, check_protected, check_service_ready], 3):
+        for scenario in rng.sample([check_drained, check_protected, check_active, check_service_ready], 4):
             for node in scenario(cluster, rng):
                 check_node_ready(cluster, node)
