@@ -22,11 +22,11 @@ import test_promises_status as status
 from cluster import wait
 from lab import SWITCH
 from money_model import SECOND
-from money_scenario import FAULTS, PRICES, Scenario, now
+from money_scenario import FAULTS, PRICES, now
 from services import call
 from tenancy import await_sandboxes
 from test_promises import DISK_MIB, check_fault_attribution, check_tenant_isolation, make_testbed
-from test_promises_data import STYLES, restart_and_check, start_savers
+from test_promises_data import STYLES, restart_and_check, start_writers
 
 MINUTES = float(os.environ.get("HOLDFAST_SOAK_MINUTES", "30"))
 SEED = int(os.environ.get("HOLDFAST_SOAK_SEED") or random.randrange(10**6))
@@ -75,7 +75,7 @@ def background(work):
         thread.join()
 
 
-class SoakScenario(Scenario):
+class SoakScenario(money.PowerCutScenario):
     """The billing scenario on an existing cluster, which keeps running afterwards."""
 
     def __init__(self, seed, testbed):
@@ -93,9 +93,6 @@ class SoakScenario(Scenario):
 
     def events(self, *flags):
         return super().events(f"--after={self.after}", *flags)
-
-    def new_boot_id(self, name):
-        return super().new_boot_id(f"../{name}")
 
     def has_recovered(self, fault):
         is_back = fault.kind == "partition" or self.events("--type=node-registered")
@@ -132,14 +129,16 @@ def billing_round(testbed, rng):
 
 
 def data_round(testbed, rng):
-    jobs = start_savers(testbed.cluster, rng.getrandbits(16), rng, rng.sample(STYLES, 3), rng.choice("de"))
-    for fault in ("power", "migrate"):
-        restart_and_check(testbed.cluster, jobs, fault, rng)
+    jobs = start_writers(testbed.cluster, rng, [*rng.sample(STYLES, 2), "none"], rng.choice("de"))
+    for fault in (rng.choice(["power", "early power", "loss"]), rng.choice(["migrate", "retry"])):
+        findings = restart_and_check(testbed.cluster, jobs, fault, rng)
+        assert not findings, "\n".join(findings)
 
 
 def status_round(testbed, rng):
     # A worker holds the first replica, so that no two voters are cut off.
-    for scenario in (partial(status.check_drained, flags=[f"--zone={rng.choice('de')}"]), status.check_protected):
+    check_drained = partial(status.check_drained, flags=[f"--zone={rng.choice('de')}"])
+    for scenario in (check_drained, status.check_protected, status.check_active):
         for node in scenario(testbed.cluster, rng):
             status.check_node_ready(testbed.cluster, node)
 
