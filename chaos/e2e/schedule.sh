@@ -25,8 +25,9 @@ nightly customers customers/test_*.py
 nightly outages billing/test_outages.py
 nightly clock billing/test_clock.py
 nightly isolation isolation/test_{networks,egress,debian,hosts}.py
-nightly replicas data/test_{replicas,disk_pressure}.py
+nightly replicas data/test_{replicas,disk_pressure,disks}.py
 nightly restores data/test_restores.py
+nightly writers data/test_writers.py
 nightly buckets data/test_{bucket_providers,copies}.py
 nightly downloads data/test_downloads.py
 nightly gpus gpus/test_gpu_*.py
