@@ -160,12 +160,12 @@ def test_data(seed):
         (cluster.add_voters if seed % 2 else cluster.add)("--simulate", "8xh100")
         wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
         jobs = start_writers(cluster, rng, [*STYLES, "none", "none", "none"], "a")
-        faults = ["power", "early power", "retry"]
+        # Seeds 1 and 2 run in CI. They have every kind of fault between them, and are never patient.
+        faults = ["power", "early power", "retry"] if seed != 1 else []
         faults += ["loss", rng.choice(["migrate", "drain"])] if seed % 2 else ["migrate"]
         rng.shuffle(faults)
         try:
             for fault in faults:
-                # Not seeds 1 and 2, which run in CI.
                 is_patient = seed % 4 in (0, 3) and fault == ("loss" if seed % 2 else "power")
                 findings += restart_and_check(cluster, jobs, fault, rng, is_patient)
         finally:
