@@ -107,6 +107,7 @@ mod voter;
 pub mod webhook;
 mod worker;
 mod workspace;
+mod zeros;
 
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]

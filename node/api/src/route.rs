@@ -389,6 +389,7 @@ pub fn router(api: &Api) -> Router {
         })
         .layer(map_response(problem::normalize))
         .layer(DefaultBodyLimit::max(api.limits().body_bytes_max))
+        .layer(from_fn(crate::zeros::encode_response))
         .layer(from_fn_with_state(api.compressors.clone(), gzip::compress_response))
         .layer(from_fn_with_state(api.clone(), middleware::instrument))
         .layer(from_fn(middleware::harden))

@@ -35,3 +35,5 @@ pub mod text;
 pub mod tool;
 #[doc(hidden)]
 pub mod tree;
+#[doc(hidden)]
+pub mod zeros;

@@ -38,6 +38,7 @@ use std::time::Duration;
 use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_base::identity::secret::Secret;
+use holdfast_base::zeros;
 use holdfast_net::tls::is_ca_mismatch;
 use holdfast_proto::id::RequestId;
 use reqwest::header::{
@@ -309,12 +310,20 @@ impl Client {
             address: address.clone(),
             reason,
         };
+        let coding = response.headers().get(reqwest::header::CONTENT_ENCODING);
+        let mut decoder = coding
+            .filter(|name| *name == zeros::CODING)
+            .map(|_| zeros::Decoder::default());
         while let Some(chunk) = tokio::time::timeout(STALL_TIMEOUT, response.chunk())
             .await
             .map_err(|_| invalid("the download stalled".to_owned()))?
             .map_err(|_| invalid("the download was cut short".to_owned()))?
         {
-            sink(&chunk).map_err(|error| invalid(error.to_string()))?;
+            let passed = match &mut decoder {
+                Some(decoder) => decoder.decode(&chunk, &mut sink),
+                None => sink(&chunk),
+            };
+            passed.map_err(|error| invalid(error.to_string()))?;
         }
         Ok(std::mem::take(response.headers_mut()))
     }
@@ -499,6 +508,9 @@ impl Client {
         request = request.header(ACCEPT, "application/json");
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.expose().clone());
+        }
+        if matches!(scope, TimeoutScope::Headers) {
+            request = request.header(reqwest::header::ACCEPT_ENCODING, zeros::CODING);
         }
         if matches!(scope, TimeoutScope::Upgrade) {
             request = request
