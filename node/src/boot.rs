@@ -7,6 +7,7 @@
 mod api;
 mod bootstrap;
 mod checkpoints;
+mod damage;
 pub mod device;
 mod disk;
 mod executor;

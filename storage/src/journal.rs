@@ -24,6 +24,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use crate::disk::{Disk, DiskFile};
 
 pub(crate) use compact::Compaction;
+#[doc(hidden)]
+pub use error::UNTRUSTED;
 pub(crate) use error::describe;
 pub use error::{OpenError, ReadError, WriteError};
 pub use reader::Reader;

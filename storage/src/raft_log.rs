@@ -68,8 +68,7 @@ pub enum OpenError {
     Journal(#[from] journal::OpenError),
     /// Entries are missing at the start of the log.
     #[error(
-        "the raft log in {} starts at entry {first}, expected {wanted}; this replica's copy cannot be trusted: move its \
-         data directory away and rejoin the machine as a new node", dir.display()
+        "the raft log in {} starts at entry {first}, expected {wanted}; {}", dir.display(), journal::UNTRUSTED
     )]
     Gap {
         /// The log directory.

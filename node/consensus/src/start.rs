@@ -10,6 +10,7 @@ use holdfast_net::router::Router;
 use holdfast_net::{Class, Service, Transport};
 use holdfast_proto::id::NodeId;
 use holdfast_storage::event_log::EventLog;
+use holdfast_storage::journal::UNTRUSTED;
 use holdfast_storage::promise::{PromiseError, PromiseFile};
 use holdfast_storage::raft_log::align;
 use holdfast_storage::types::{LogId, Types};
@@ -110,8 +111,8 @@ pub enum StartError {
     Promises(#[source] PromiseError),
     /// The log has lost entries that this node acknowledged.
     #[error(
-        "{LOST_WRITES}: the raft log ends at entry {end}, but this node has acknowledged entry {promised}; move the data \
-         directory away and rejoin this machine as a new node, or restore the original directory"
+        "{LOST_WRITES}: the raft log ends at entry {end}, but this node has acknowledged entry {promised}; unless you \
+         restore the original directory, {UNTRUSTED}"
     )]
     Forgot {
         /// The last entry of the log.
@@ -122,8 +123,7 @@ pub enum StartError {
     /// There is a gap between the latest snapshot and the start of the log.
     #[error(
         "the raft log starts after entry {purged}, but the latest intact snapshot ends at entry {state}: \
-         {GONE_FROM_DISK}; move the data directory away and rejoin this machine as a new node; the other voters have \
-         the entries"
+         {GONE_FROM_DISK}; {UNTRUSTED}"
     )]
     Unreached {
         /// The last purged entry.

@@ -53,6 +53,7 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
     let general = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
     let gateway = runtime("gateway", setup.config.gateway.threads.get().into())?;
     let (node, runs) = (setup.identity.node, setup.data_dir.part("executor"));
+    let data = setup.data_dir.root().to_owned();
     let result = consensus.block_on(serve(
         setup,
         ready,
@@ -60,6 +61,7 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
         gateway.handle(),
         learners.handle(),
     ));
+    let result = result.map_err(|error| super::damage::advise(error, &data));
     super::logging::history::finish(result.as_ref().err().map(|error| &*error.reason));
     gateway.shutdown_background();
     learners.shutdown_background();
@@ -139,6 +141,8 @@ async fn serve(
         Components::start(&config, &setup, &shared, &storage, &network, &lease_runtime)?
     };
     genesis::wait_registered(&shared, &setup, &mut stopped).await?;
+    let data = setup.data_dir.root().to_owned();
+    general.spawn(super::damage::follow(shared.state.clone(), shared.me, data));
     let devices = components.devices.announce(&config).await;
     if setup.bootstraps && !config.node.hold_upgrade {
         genesis::wait_latest_version(&shared).await;

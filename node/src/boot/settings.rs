@@ -42,7 +42,7 @@ impl StoredSettings {
         let path = data_dir.part(SETTINGS_FILE);
         let damaged = |why: String| DaemonError {
             reason: format!(
-                "cannot read {}: {why}; move the data directory aside and rejoin as a new node",
+                "cannot read {}: {why}; restore it from a copy of the data directory, or else see recovery.md",
                 path.display()
             ),
             exit_code: code::REJECTED,

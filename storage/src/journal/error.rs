@@ -4,8 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-const NEXT_STEP: &str = "this replica's copy cannot be trusted: move its data directory aside and join the \
-     machine again as a new node; the other voters hold the log";
+/// Ends the errors of a damaged replica. The daemon adds advice that fits its cluster.
+#[doc(hidden)]
+pub const UNTRUSTED: &str = "this replica's copy cannot be trusted";
 
 /// An error opening a journal.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +58,7 @@ pub enum OpenError {
         what: String,
     },
     /// Previously durable data is corrupt or missing.
-    #[error("journal segment {} is corrupt at byte {offset}: {what}; {NEXT_STEP}", file.display())]
+    #[error("journal segment {} is corrupt at byte {offset}: {what}; {UNTRUSTED}", file.display())]
     Corrupt {
         /// The segment.
         file: PathBuf,
@@ -162,7 +163,7 @@ pub enum ReadError {
         source: io::Error,
     },
     /// The record is corrupt or missing.
-    #[error("journal segment {} is corrupt at byte {offset}: {what}; {}", file.display(), NEXT_STEP)]
+    #[error("journal segment {} is corrupt at byte {offset}: {what}; {}", file.display(), UNTRUSTED)]
     Corrupt {
         /// The segment.
         file: PathBuf,
