@@ -65,7 +65,7 @@ pub struct ShardedCheckpoint {
     pub step: u64,
     /// Its newest directory or file, such as `checkpoint-500`.
     pub name: String,
-    /// When the job finished writing it.
+    /// When the job finished writing its newest save. Without a save, when its files were captured.
     pub taken: Timestamp,
     /// Digest of the workload's `manifest.json`, or else the first shard's root.
     pub manifest: Digest,
@@ -104,6 +104,36 @@ pub struct Contents {
     /// For a volume's snapshot, a description of any missing data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// The moment at which the directory had these files. Set from cluster version 25.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub captured: Option<Timestamp>,
+    /// How its newest save was recognised; unset if it has none. Set from cluster version 25.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<SaveSource>,
+}
+
+/// How Holdfast knows that a save is complete.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum SaveSource {
+    /// The job has written a manifest, or run `holdfast checkpoint commit`.
+    Declared,
+    /// Its framework has written a completion marker.
+    Marked,
+    /// Its files are closed and have stopped changing.
+    Inferred,
+}
+
+impl std::fmt::Display for SaveSource {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(match self {
+            Self::Declared => "declared",
+            Self::Marked => "marked",
+            Self::Inferred => "inferred",
+        })
+    }
 }
 
 impl ShardedCheckpoint {
@@ -366,6 +396,9 @@ pub enum CheckpointChange {
         /// The node rank.
         rank: u32,
     },
+    /// A node has found the shards that name it as their holder, on a disk that another node wrote; from
+    /// [`crate::version::RELEASE_0_4`].
+    Attach(Box<CheckpointSet>),
 }
 
 archive_as_json!(CheckpointChange, json_archive::exact);

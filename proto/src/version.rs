@@ -53,7 +53,8 @@ pub const ARRAYS: u32 = 23;
 /// Configurable node lease length, restarts that suspend the quorum, voter demotion, a failover delay for gangs, and
 /// batched rank reports.
 pub const RESILIENCE: u32 = 24;
-/// Billing pauses until a daemon that restarted without notice has reported on its workloads.
+/// Billing pauses until a daemon that restarted without notice has reported on its workloads. Checkpoints are
+/// snapshots of one moment, and volumes keep their snapshots by age.
 pub const RELEASE_0_4: u32 = 25;
 /// The newest version that this build supports.
 pub const LATEST: u32 = RELEASE_0_4;

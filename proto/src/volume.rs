@@ -36,6 +36,9 @@ pub const COPIED: &str = "copy";
 /// Names the snapshot of a superseded working copy. It becomes current only if the tenant restores it.
 pub const RECOVERED: &str = "recovered";
 
+/// Names a snapshot whose files are from different moments. It becomes current only if the tenant restores it.
+pub const INCONSISTENT: &str = "inconsistent";
+
 /// The kind of a durable directory.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -58,6 +58,16 @@ pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
     /// Durable after [`Disk::sync_dir`] on the new parent.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
+    /// Replaces a small file atomically and durably, through a temporary file whose name ends in `.new`.
+    fn replace(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        let temporary = path.with_added_extension("new");
+        let file = self.open(&temporary, Open::Create)?;
+        file.write_at(content, 0)?;
+        file.sync_data()?;
+        self.rename(&temporary, path)?;
+        self.sync_dir(path.parent().unwrap_or(Path::new("/")))
+    }
+
     /// Unlinks a file. Open handles remain readable. Durable after [`Disk::sync_dir`].
     fn remove(&self, path: &Path) -> io::Result<()>;
 

@@ -88,12 +88,7 @@ impl PromiseFile {
 
     fn write(&self, acked: &AckedIndexes) -> io::Result<()> {
         let pairs: Vec<(u64, u64)> = acked.iter().map(|(node, index)| (*node, *index)).collect();
-        let temporary = self.path.with_extension("new");
-        let file = self.disk.open(&temporary, Open::Create)?;
-        file.write_at(&frame::encode(kind::PROMISES, &pairs), 0)?;
-        file.sync_data()?;
-        self.disk.rename(&temporary, &self.path)?;
-        self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/")))
+        self.disk.replace(&self.path, &frame::encode(kind::PROMISES, &pairs))
     }
 
     fn io_error(&self, source: io::Error) -> PromiseError {

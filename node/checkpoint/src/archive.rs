@@ -22,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
 use crate::layout::{Batch, Layout};
 use crate::metadata::Row;
+use crate::native;
 use crate::record::{Origin, Record};
 use crate::store::pack::encode_table;
 use crate::store::{chunk_of, total};
@@ -188,14 +189,14 @@ fn header(file: &File, row: Option<&Row>) -> io::Result<Bytes> {
     // The builder adds the extension for long names. The data follows separately.
     if let Some(target) = row.and_then(|row| row.link.as_ref()) {
         header.set_entry_type(tar::EntryType::Symlink);
-        builder.append_link(&mut header, &file.path, target)?;
+        builder.append_link(&mut header, native::path(&file.path), native::path(target))?;
     } else {
         if file.path.ends_with('/') {
             header.set_entry_type(tar::EntryType::Directory);
             // Give the owner full access. The default mode, 0o644, would make a directory impossible to enter.
             header.set_mode(mode | 0o700);
         }
-        builder.append_data(&mut header, &file.path, io::empty())?;
+        builder.append_data(&mut header, native::path(&file.path), io::empty())?;
     }
     Ok(std::mem::take(builder.get_mut()).into())
 }

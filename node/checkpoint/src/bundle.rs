@@ -42,16 +42,18 @@ const HOLDER_WAIT_MS: u64 = 10_000;
 pub struct Writer {
     pub(crate) context: Arc<Context>,
     tenant: TenantId,
-    store: Arc<Store>,
+    pub(crate) store: Arc<Store>,
     pub(crate) pin: Pin,
     pack: PackWriter,
     pack_bytes: u64,
+    /// While set, full packs wait here for the next flush instead of being fsynced.
+    unsealed: Option<Vec<PackWriter>>,
     /// The store is a [`Cache`]: it is never garbage-collected, and writing to it never triggers eviction.
     is_cache: bool,
 }
 
 impl Writer {
-    fn new(context: &Arc<Context>, tenant: &TenantId, store: Arc<Store>) -> Self {
+    pub(crate) fn new(context: &Arc<Context>, tenant: &TenantId, store: Arc<Store>) -> Self {
         Self {
             context: context.clone(),
             tenant: tenant.clone(),
@@ -59,6 +61,7 @@ impl Writer {
             pack: PackWriter::new(&store),
             store,
             pack_bytes: 0,
+            unsealed: None,
             is_cache: false,
         }
     }
@@ -99,15 +102,29 @@ impl Writer {
             self.pack_bytes += data.len() as u64;
         }
         if self.pack_bytes >= PACK_BYTES {
-            self.flush()?;
+            let full = self.next_pack();
+            match &mut self.unsealed {
+                Some(unsealed) => unsealed.push(full),
+                None => full.seal()?,
+            }
         }
         Ok(())
     }
 
+    fn next_pack(&mut self) -> PackWriter {
+        self.pack_bytes = 0;
+        std::mem::replace(&mut self.pack, PackWriter::new(&self.store))
+    }
+
+    /// Postpones every fsync until the next flush.
+    pub(crate) fn postpone_syncs(&mut self) {
+        self.unsealed.get_or_insert_default();
+    }
+
     /// Makes what has been added durable, and visible to [`Self::keep`].
     pub fn flush(&mut self) -> Result<()> {
-        self.pack_bytes = 0;
-        std::mem::replace(&mut self.pack, PackWriter::new(&self.store)).seal()
+        let earlier = self.unsealed.take().into_iter().flatten();
+        earlier.chain([self.next_pack()]).try_for_each(PackWriter::seal)
     }
 
     /// Protects chunks from garbage collection for a while. Returns the tenant's recently uploaded bytes.

@@ -1,7 +1,7 @@
 //! Copies planned files from a workload's directory into the local store, from where they can be sent later.
 //!
-//! The workload keeps running. Files are held open, so it may replace or delete them meanwhile. An in-place write
-//! invalidates the capture.
+//! A member's cut has stored the files that are small or in use. This reads the others while the workload keeps running.
+//! They are held open, so it may replace or delete them meanwhile. An in-place write invalidates the capture.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,10 +21,10 @@ use crate::error::{Error, Result};
 use crate::metadata::{self, Metadata};
 use crate::placeholder::Placeholder;
 use crate::placeholder::fill::DAEMON_TIMEOUT_MS;
-use crate::platform::{Access, Kind, Stat, as_placeholder, is_intact};
+use crate::platform::{Access, Kind, Stat, as_placeholder, is_intact, open_file};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
-use crate::scan::{Age, Entry, Saved};
+use crate::scan::{Entry, Saved};
 use crate::stage;
 use crate::store::direct::{Direct, Location};
 use crate::store::pack::PackWriter;
@@ -37,7 +37,25 @@ use crate::{layout, lock, names};
 const CHUNK_BYTES: u32 = 256 << 10;
 const LARGE_BYTES: u64 = 2 << 30;
 /// Bounds the memory for chunk lists, which a sparse file could otherwise make as large as it likes.
-const SHARD_TIB_MAX: u128 = 4;
+const SHARD_BYTES_MAX: u64 = 4 << 40;
+
+pub(crate) fn chunk_bytes(file_bytes: u64) -> u32 {
+    if file_bytes > LARGE_BYTES {
+        CHUNK_BYTES_MAX
+    } else {
+        CHUNK_BYTES
+    }
+}
+
+pub(crate) fn check_size(sizes: impl Iterator<Item = u64>) -> Result<()> {
+    match sizes.fold(0, u64::saturating_add) > SHARD_BYTES_MAX {
+        true => Err(Error::Tree(format!(
+            "more than {} TiB on one node",
+            SHARD_BYTES_MAX >> 40
+        ))),
+        false => Ok(()),
+    }
+}
 
 /// Maximum files that a capture holds open, largest first. The remaining files must not be replaced or deleted during
 /// the capture.
@@ -70,12 +88,22 @@ struct Piece {
     bytes: u32,
 }
 
+/// An entry that keeps its version from the newest checkpoint, if that has one.
+pub(crate) struct Carried {
+    pub(crate) path: String,
+    pub(crate) file: Option<File>,
+    pub(crate) row: Option<metadata::Row>,
+}
+
 pub(crate) struct Capture {
     pub(crate) context: Arc<Context>,
     pub(crate) store: Arc<Store>,
     pub(crate) pin: Pin,
     pub(crate) directory: PathBuf,
     pub(crate) entries: Vec<Entry>,
+    pub(crate) carried: Vec<Carried>,
+    /// A cut has listed the entries. Otherwise a file in use that has grown is taken up to its listed size.
+    pub(crate) is_cut: bool,
     /// The last capture, whose unchanged files are not read again.
     pub(crate) previous: Arc<Files>,
     /// Receives each pack as soon as it is stored, so that replication overlaps the capture.
@@ -89,8 +117,17 @@ pub(crate) struct StoredShard {
     pub(crate) files: Files,
     /// Stamps of the shard's files, symlinks and directories, by path.
     pub(crate) stamps: BTreeMap<String, u64>,
+    /// The paths of the carried entries.
+    pub(crate) carried: Vec<String>,
+    /// The size of its files, without older steps, or every checkpoint would count those again.
+    pub(crate) bytes: u64,
     /// See [`crate::wire::Captured`].
     pub(crate) manifest: Option<(Digest, u64)>,
+}
+
+/// Whether a capture succeeds without this entry: it is an older step that the job may delete meanwhile.
+fn is_optional(entry: &Entry) -> bool {
+    entry.incidental && entry.saved == Saved::Superseded
 }
 
 impl Capture {
@@ -116,15 +153,7 @@ impl Capture {
         mut self,
         CaptureInputs(held, metadata, placeholders): CaptureInputs,
     ) -> Result<StoredShard> {
-        if self
-            .entries
-            .iter()
-            .map(|entry| u128::from(entry.stat.bytes))
-            .sum::<u128>()
-            > SHARD_TIB_MAX << 40
-        {
-            return Err(Error::Tree(format!("more than {SHARD_TIB_MAX} TiB on one node")));
-        }
+        check_size(self.entries.iter().map(|entry| entry.stat.bytes))?;
         let verified: Vec<_> = self
             .new_manifests()
             .map(|(directory, _)| directory.to_owned())
@@ -171,7 +200,7 @@ impl Capture {
             return Vec::new();
         }
         let find = |Entry { stat, .. }: &Entry| {
-            let file = self.context.disk.open_beneath(&self.directory, &stat.path).ok()?;
+            let file = open_file(&*self.context.disk, &self.directory, &stat.path).ok()?;
             Some((stat.clone(), as_placeholder(&self.directory, file.native())?))
         };
         self.entries
@@ -263,16 +292,12 @@ impl Capture {
             }
             // A chunk boundary after the header keeps the tensors' chunks stable when the header's length changes.
             let header = (names::extension(&stat.path) == "safetensors")
-                .then(|| self.context.disk.open_beneath(&self.directory, &stat.path));
+                .then(|| open_file(&*self.context.disk, &self.directory, &stat.path));
             let header = header
                 .and_then(|file| safetensors_start(&*file.ok()?))
                 .unwrap_or(0)
                 .min(stat.bytes);
-            let size = if stat.bytes > LARGE_BYTES {
-                CHUNK_BYTES_MAX
-            } else {
-                CHUNK_BYTES
-            };
+            let size = chunk_bytes(stat.bytes);
             for (start, end) in [(0, header), (header, stat.bytes)] {
                 let piece = |offset| Piece {
                     entry,
@@ -297,14 +322,14 @@ impl Capture {
         if let Some(file) = held.get(path) {
             return Ok(Box::new(|data, offset| file.read_at(data, offset)));
         }
-        let file = self.context.disk.open_beneath(&self.directory, path)?;
+        let file = open_file(&*self.context.disk, &self.directory, path)?;
         if as_placeholder(&self.directory, file.native()).is_some() {
             return Err(io::Error::other("its data has not been fetched"));
         }
         Ok(Box::new(move |data, offset| file.read_at(data, offset)))
     }
 
-    /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
+    /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of optional files are left out.
     fn store_pack(&self, pieces: &[Piece], held: &OpenFiles, is_large: bool, fresh_bytes: u64) -> Result<Copied> {
         if self.direct.is_some() {
             return self.copy(pieces, held).map(|(chunks, _)| chunks);
@@ -369,7 +394,7 @@ impl Capture {
             let entry = &self.entries[pieces[0].entry];
             let read_at = match self.open(&entry.stat.path, held) {
                 Ok(read_at) => read_at,
-                Err(_) if entry.incidental => continue,
+                Err(_) if is_optional(entry) => continue,
                 Err(error) if self.is_unchanged(entry, held) => return Err(Error::at(entry.stat.path.as_ref())(error)),
                 Err(_) => return Err(Error::Changed(entry.stat.path.clone())),
             };
@@ -425,28 +450,18 @@ impl Capture {
                 entry.stat.path.clone(),
                 crate::store::total(&chunks) == entry.stat.bytes,
             );
-            // Any prefix of a log is a valid log.
-            let appended =
-                entry.incidental && (names::is_log(&path) || (names::is_table(&path) && entry.stat.bytes > 0));
-            let finished = !entry.incidental || (entry.age > Age::Open && entry.whole != Some(false));
-            if complete && (appended || (finished && self.is_unchanged(entry, held))) {
-                files.insert(
-                    path.clone(),
-                    (
-                        entry.stat.stamp,
-                        File {
-                            path,
-                            modified_ns: entry.stat.modified_ns,
-                            chunks,
-                        },
-                    ),
-                );
-            } else if !entry.incidental {
-                return Err(Error::Changed(path));
-            } else if let Some(earlier) = self.pin_previous(&path) {
-                files.insert(path, earlier.clone());
-            } else if self.direct.is_some() && entry.saved != Saved::Never {
-                // Its last version is not on this node, and omitting the file would delete it.
+            let has_grown = || {
+                let now = self.context.platform.stat(&self.directory, &path);
+                entry.incidental && !self.is_cut && now.is_ok_and(|now| now.bytes > entry.stat.bytes)
+            };
+            if complete && (self.is_unchanged(entry, held) || has_grown()) {
+                let file = File {
+                    path: path.clone(),
+                    modified_ns: entry.stat.modified_ns,
+                    chunks,
+                };
+                files.insert(path, (entry.stat.stamp, file));
+            } else if !is_optional(entry) {
                 return Err(Error::Changed(path));
             }
         }
@@ -468,10 +483,20 @@ impl Capture {
             .chain(others.map(|stat| (stat.path.clone(), stat.stamp)))
             .collect();
         let root = self.store_list(&files, metadata)?;
+        let newest = self.entries.iter().filter(|entry| entry.saved != Saved::Superseded);
+        let carried = self
+            .carried
+            .iter()
+            .filter(|carried| carried.row.as_ref().is_none_or(|row| !row.superseded));
+        let newest = newest.filter_map(|entry| Some(&files.get(&entry.stat.path)?.1));
+        let newest = newest.chain(carried.filter_map(|carried| carried.file.as_ref()));
+        let bytes = newest.map(|file| crate::store::total(&file.chunks)).sum();
         Ok(StoredShard {
             root,
             files,
             stamps,
+            carried: self.carried.iter().map(|carried| carried.path.clone()).collect(),
+            bytes,
             manifest,
         })
     }
@@ -488,10 +513,16 @@ impl Capture {
             None => Ok(()),
         };
         let mut list: Vec<_> = files.values().map(|(_, file)| file.clone()).collect();
+        list.extend(self.carried.iter().filter_map(|carried| carried.file.clone()));
+        list.sort_by(|a, b| a.path.cmp(&b.path));
         if let Some(mut metadata) = metadata {
             metadata
                 .rows
                 .retain(|row| !row.is_file() || files.contains_key(&row.path));
+            metadata
+                .rows
+                .extend(self.carried.iter().filter_map(|carried| carried.row.clone()));
+            metadata.rows.sort_by(|a, b| a.path.cmp(&b.path));
             let mut chunks = Vec::new();
             for data in metadata.encode()?.chunks(CHUNK_BYTES as usize) {
                 put(*chunks.push_mut(chunk_of(data)), data)?;

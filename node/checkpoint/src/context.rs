@@ -87,6 +87,8 @@ pub(crate) struct Context {
     /// Protects chunks that the log does not reference yet from garbage collection.
     pub(crate) holds: Holds,
     pub(crate) fills: Fills,
+    /// Held until the daemon has offered what it found on its disk.
+    pub(crate) attaching: tokio::sync::Mutex<()>,
     /// The lowest round-trip time observed to each node, in milliseconds.
     pub(crate) round_trips: Mutex<BTreeMap<NodeId, u64>>,
     /// Reads in flight in each direction. Each holds up to 2 MiB, so these bound memory.
@@ -120,7 +122,8 @@ pub(crate) fn is_ready(state: &State, node: NodeId) -> bool {
 
 /// Whether an attempt may still commit checkpoints.
 pub(crate) fn is_current(state: &State, lease: LeaseId, fence: Fence) -> bool {
-    state.leases.get(&lease).and_then(|lease| lease.checkpoint_fence()) == Some(fence)
+    let running = state.leases.get(&lease).and_then(|lease| lease.checkpoint_fence());
+    running.or(state.recovery_fence(lease)) == Some(fence)
 }
 
 impl Context {
@@ -135,6 +138,7 @@ impl Context {
             evict_caches: OnceLock::new(),
             is_disk_to_blame: OnceLock::new(),
             fills: Fills::default(),
+            attaching: tokio::sync::Mutex::default(),
             round_trips: Mutex::default(),
             receiving: Semaphore::new(READS_MAX),
             sending: Arc::new(Semaphore::new(READS_MAX)),

@@ -1,4 +1,5 @@
-//! Drives an attempt's checkpoints from rank 0's node, in rounds: scan all ranks, plan, capture, commit.
+//! Drives an attempt's checkpoints from rank 0's node, in rounds: scan all ranks and, if a checkpoint is due, cut,
+//! plan, capture and commit.
 
 mod backoff;
 mod sizes;
@@ -11,17 +12,18 @@ use holdfast_base::error::chain;
 use holdfast_proto::checkpoint::{CheckpointChange, Shard, ShardedCheckpoint};
 use holdfast_proto::id::Digest;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version;
 use holdfast_storage::machine::state::Lease;
 
 use crate::context::is_ready;
 use crate::error::{Error, Result};
 use crate::member::Member;
-use crate::metadata;
 use crate::names::printable;
 use crate::plan::{Older, Plan, Planner, Step, Warning};
 use crate::platform::{End, Kind};
 use crate::scan::{Age, Listing, Saved};
 use crate::wire::{Captured, MemberRequest, Reply, Round};
+use crate::{metadata, replicate};
 
 /// Time between scans: normally, during the grace period, and for a lease without `--checkpoints`.
 const SCAN_MS: u64 = 200;
@@ -63,8 +65,10 @@ pub(crate) struct Coordinator {
     older_error: Option<String>,
     /// Older steps are omitted until this time on the boot clock.
     omit_until_ms: u64,
-    /// The last commit had a shard that only one peer of its writer accepted.
-    is_degraded: bool,
+    /// Why the last commit had a shard with one replica.
+    degraded: Option<&'static str>,
+    /// When the listings were taken, and for each rank how many bytes of its changed files are not new.
+    cut: (Timestamp, Vec<u64>),
     /// The files that only the newest checkpoint has, for billing.
     unshared: sizes::Unshared,
 }
@@ -86,7 +90,8 @@ impl Coordinator {
             files_changed: false,
             older_error: None,
             omit_until_ms: 0,
-            is_degraded: false,
+            degraded: None,
+            cut: (lease.requested_at, Vec::new()),
             unshared: sizes::Unshared::new(),
         }
     }
@@ -128,6 +133,24 @@ impl Coordinator {
         }
     }
 
+    /// Takes the one checkpoint of an attempt that is over, if anything is new.
+    pub(crate) async fn run_once(mut self) {
+        for number in 0..FAILURES_MAX.into() {
+            let since = self.member.context.state().applied.index;
+            match self.round(Round { since, number }).await {
+                Ok(()) => return,
+                Err(Error::Invalid(directory, reason)) => {
+                    self.planner.get_or_insert_default().reject(&directory, &reason)
+                }
+                Err(error) => {
+                    tracing::warn!(lease = %self.member.lease, error = chain(&error), "cannot recover newer files");
+                    self.failures += 1;
+                    self.member.context.runtime.sleep(self.pause_ms()).await;
+                }
+            }
+        }
+    }
+
     /// The warning about captures that have been failing for too long.
     fn overdue_warning(&self) -> Option<Warning> {
         let (since_ms, cause) = self.failing.as_ref()?;
@@ -137,15 +160,15 @@ impl Coordinator {
         })
     }
 
-    /// Fills an empty warning while a full disk leaves the newest checkpoint with one replica.
+    /// Fills an empty warning while the newest checkpoint has one replica.
     fn or_degraded(&self, mut warning: Warning) -> Warning {
         // Once the job has ended, nothing would clear the warning after a repair.
         let is_running = self.listings.iter().any(|listing| listing.end.is_none());
         let lacks_replica = |newest: ShardedCheckpoint| newest.shards.iter().any(|shard| shard.holders.len() == 1);
-        if self.is_degraded && is_running && warning.text.is_empty() && self.newest().is_some_and(lacks_replica) {
-            warning
-                .text
-                .push_str("the newest checkpoint has one replica: not enough disk space on the job's node");
+        if let Some(cause) = self.degraded.filter(|_| is_running && warning.text.is_empty())
+            && self.newest().is_some_and(lacks_replica)
+        {
+            warning.text = format!("the newest checkpoint has one replica: {cause}");
         }
         warning
     }
@@ -154,7 +177,8 @@ impl Coordinator {
     fn is_settling(&self) -> bool {
         let mut entries = self.listings.iter().flat_map(|listing| &listing.entries);
         entries.any(|entry| {
-            matches!(entry.age, Age::Fresh | Age::Stable) && entry.saved != Saved::Current && !entry.incidental
+            let is_new_file = entry.stat.kind == Kind::File && entry.saved != Saved::Current;
+            is_new_file && matches!(entry.age, Age::Fresh | Age::Stable) && !entry.incidental
         })
     }
 
@@ -184,32 +208,86 @@ impl Coordinator {
         }
     }
 
+    /// Plans from the last listings, which were taken from `began_ms` on.
+    async fn plan(&mut self, older: Older, began_ms: u64, is_forced: bool) -> (Option<Plan>, Warning) {
+        let (mut planner, listings) = (self.planner.take().unwrap_or_default(), self.listings.clone());
+        let (context, incomplete) = (
+            &self.member.context,
+            self.newest().map(|newest| newest.incomplete().to_vec()),
+        );
+        (planner.older, planner.incomplete) = (older, incomplete.unwrap_or_default());
+        let scan_ms = self.cut.0.0..context.clock.wall_ms();
+        let plan = move || {
+            planner.dates.observe(&listings, scan_ms);
+            (planner.plan(&listings, began_ms, is_forced), planner)
+        };
+        let (planned, planner) = context.runtime.blocking(plan).await;
+        self.planner = Some(planner);
+        planned
+    }
+
+    /// Replaces the listings by ones of a single moment. Returns false if a rank must not be paused again yet.
+    async fn cut(&mut self, round: Round, plan: &mut Plan) -> Result<bool> {
+        let (member, mut is_complete) = (self.member.clone(), true);
+        self.cut.0 = Timestamp(member.context.clock.wall_ms());
+        let request = |rank| MemberRequest::Cut(round, plan.unfinished.remove(&rank).unwrap_or_default());
+        let cuts = (0..).zip((0..member.nodes.len() as u32).map(request));
+        let replies = join_all(cuts.map(|(rank, request)| member.call(rank, request))).await;
+        self.digests.fill(None);
+        for (rank, reply) in replies.into_iter().enumerate() {
+            match reply.inspect_err(|error| self.note_failure(error))? {
+                Reply::Cut(listing, bytes) => {
+                    (Arc::make_mut(&mut self.listings)[rank], self.cut.1[rank]) = (listing, bytes)
+                }
+                _ => is_complete = false,
+            }
+        }
+        Ok(is_complete)
+    }
+
+    fn note_failure(&mut self, error: &Error) {
+        let now_ms = self.member.context.clock.boot_ms();
+        let since_ms = self.failing.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
+        self.failing = Some((since_ms, chain(error)));
+    }
+
+    /// Whether a power loss may have left a rank's directory older than the newest checkpoint.
+    fn is_untrusted(&self) -> bool {
+        let mut listings = self.listings.iter();
+        listings.any(|listing| listing.end == Some(End::Vanished) && listing.entries.is_empty())
+    }
+
     async fn round(&mut self, round: Round) -> Result<()> {
         let context = self.member.context.clone();
-        let (began_ms, wall_ms) = (context.clock.boot_ms(), context.clock.wall_ms());
+        let began_ms = context.clock.boot_ms();
+        self.cut = (Timestamp(context.clock.wall_ms()), vec![0; self.listings.len()]);
         self.scan(round).await?;
-        let scan_ms = wall_ms..context.clock.wall_ms();
-        // Take no checkpoint if a rank's node ended it or rebooted (`Vanished`): unsynced data may be gone.
-        if self.listings.iter().any(|listing| listing.end == Some(End::Vanished)) {
+        if self.is_untrusted() {
             return Ok(());
         }
         self.confirm_order().await;
-        let (mut planner, listings) = (self.planner.take().unwrap_or_default(), self.listings.clone());
         let older = self.older();
-        // Applies only if the cluster version (`level`) supports checkpoint metadata.
-        planner.older = Some(older).filter(|_| context.state().cluster.level >= metadata::VERSION);
-        planner.incomplete = self
-            .newest()
-            .map(|newest| newest.incomplete().to_vec())
-            .unwrap_or_default();
-        let ((plan, mut warning), planner) = context
-            .runtime
-            .blocking(move || {
-                planner.dates.observe(&listings, scan_ms);
-                (planner.plan(&listings, began_ms), planner)
-            })
-            .await;
-        (self.planner, self.scan_ms) = (Some(planner), context.clock.boot_ms() - began_ms);
+        let (mut plan, mut warning) = self.plan(older, began_ms, false).await;
+        self.scan_ms = context.clock.boot_ms() - began_ms;
+        // Nodes of earlier releases take no cuts, and replace no saves.
+        let is_upgraded = self.listings.len() == 1 || context.state().cluster.level >= version::RELEASE_0_4;
+        plan.take_if(|plan| {
+            !is_upgraded
+                && plan
+                    .files
+                    .values()
+                    .flatten()
+                    .any(|entry| entry.saved == Saved::Previous)
+        });
+        let is_due = plan.is_some();
+        if let Some(due) = plan.as_mut().filter(|_| self.automatic && is_upgraded) {
+            if !self.cut(round, due).await? || self.is_untrusted() {
+                self.warn(self.overdue_warning().unwrap_or(self.or_degraded(warning)))
+                    .await;
+                return Ok(());
+            }
+            (plan, warning) = self.plan(older, context.clock.boot_ms(), true).await;
+        }
         let waits = plan.is_none() && self.is_settling();
         self.unsettled = if waits { self.unsettled.wrapping_add(1) } else { 0 };
         match plan {
@@ -226,13 +304,24 @@ impl Coordinator {
                 self.commit(round, &plan, captured?).await?;
                 self.planner.get_or_insert_default().is_partial = older == Older::Omitted;
             }
-            None if self.files_changed && warning.text.is_empty() => return Ok(()),
+            None if self.files_changed && warning.text.is_empty() && !is_due => return Ok(()),
             None => {}
+        }
+        if is_due {
+            self.planner
+                .get_or_insert_default()
+                .mark_taken(&self.listings, began_ms);
         }
         if older == Older::Omitted && self.failures > 0 {
             self.omit_until_ms = context.clock.boot_ms() + OMIT_MS;
         }
         self.failures = 0;
+        self.report(older, warning).await;
+        Ok(())
+    }
+
+    /// Publishes the warning of a round that did not fail.
+    async fn report(&mut self, older: Older, mut warning: Warning) {
         let is_partial = self.planner.as_ref().is_some_and(|planner| planner.is_partial);
         if let Some(error) = self
             .older_error
@@ -244,21 +333,17 @@ impl Coordinator {
         // The job may have deleted the save that failed.
         self.failing.take_if(|_| {
             let mut entries = self.listings.iter().flat_map(|listing| &listing.entries);
-            !entries.any(|entry| {
-                entry.stat.kind == Kind::File
-                    && !entry.incidental
-                    && matches!(entry.saved, Saved::Never | Saved::Outdated)
-            })
+            !entries.any(|entry| entry.stat.kind == Kind::File && entry.saved != Saved::Current)
         });
         let warning = self.or_degraded(warning);
         self.warn(self.overdue_warning().unwrap_or(warning)).await;
-        Ok(())
     }
 
     /// Decides whether the next capture includes older steps. If they have failed, they are omitted from the last
     /// attempt before the tenant is warned, and from every second attempt after that.
     fn older(&self) -> Older {
         match self.failures.checked_sub(FAILURES_MAX - 1) {
+            _ if self.member.context.state().cluster.level < metadata::VERSION => Older::Unsupported,
             _ if self.member.context.clock.boot_ms() < self.omit_until_ms => Older::Omitted,
             _ if self.files_changed && self.failures >= INVALIDATED_CAPTURES_MAX => Older::IfPresent,
             Some(more) if more.is_multiple_of(2) && self.older_error.is_some() => Older::Omitted,
@@ -309,11 +394,7 @@ impl Coordinator {
         match &captured {
             Ok(_) | Err(Error::Invalid(..)) => self.failing = None,
             Err(Error::Changed(_)) => {}
-            Err(error) => {
-                let now_ms = member.context.clock.boot_ms();
-                let since_ms = self.failing.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
-                self.failing = Some((since_ms, chain(error)));
-            }
+            Err(error) => self.note_failure(error),
         }
         captured
     }
@@ -330,14 +411,46 @@ impl Coordinator {
 
     async fn commit(&mut self, round: Round, plan: &Plan, captured: Vec<Captured>) -> Result<()> {
         let (member, context, last) = (&self.member, &self.member.context, self.newest());
-        let dates = plan.saved.into_iter().chain(last.as_ref().map(|last| last.taken));
+        let last_contents = last.as_ref().and_then(|last| last.contents.as_deref());
+        let last_source = last_contents.and_then(|contents| contents.source);
+        // Checkpoints of earlier cluster versions do not say whether they have a save.
+        let had_save =
+            last_source.is_some() || (last.is_some() && last_contents.is_none_or(|all| all.captured.is_none()));
+        // A database looks like a save while it is closed.
+        let is_save_in_use = |last: &ShardedCheckpoint| {
+            let mut changed = plan
+                .files
+                .values()
+                .flatten()
+                .filter(|file| file.saved == Saved::Outdated);
+            changed.any(|file| file.stat.path == last.name && (file.is_in_use() || file.age <= Age::Open))
+        };
+        let step = match plan.step {
+            Step::Same if had_save => Step::Same,
+            Step::Unsaved if last_source.is_some() && !last.as_ref().is_some_and(is_save_in_use) => Step::Same,
+            Step::Same | Step::Unsaved => Step::Next,
+            step => step,
+        };
+        let source = if step == Step::Same { last_source } else { plan.source };
+        // Without a save, a restart continues from the files themselves.
+        let saved = if source.is_some() { plan.saved } else { Some(self.cut.0) };
+        let dates = saved.into_iter().chain(last.as_ref().map(|last| last.taken));
         let taken = dates.fold(self.requested_at, Timestamp::max);
-        let mut checkpoint = build_checkpoint(plan, captured, taken, last.clone());
-        let (mut contents, unshared) = sizes::measure(&checkpoint, last.as_ref(), plan, &self.listings, &self.unshared);
+        let mut checkpoint = build_checkpoint(plan, step, captured, taken, last.clone());
+        let (mut contents, unshared) = sizes::measure(
+            &checkpoint,
+            last.as_ref(),
+            plan,
+            (&self.listings, &self.cut.1),
+            &self.unshared,
+        );
         contents.partial = self
             .planner
             .as_ref()
-            .is_some_and(|planner| planner.older == Some(Older::Omitted));
+            .is_some_and(|planner| planner.older == Older::Omitted);
+        if context.state().cluster.level >= version::RELEASE_0_4 {
+            (contents.captured, contents.source) = (Some(self.cut.0.max(checkpoint.taken)), source);
+        }
         checkpoint.contents = (context.state().cluster.level >= metadata::VERSION).then(|| contents.into());
         let roots = |shards: &[Shard]| shards.iter().map(|shard| shard.root).collect::<Vec<_>>();
         // Also true when an earlier try was accepted and its response lost.
@@ -361,16 +474,15 @@ impl Coordinator {
         }
         let is_on_one_peer =
             |shard: &Shard| shard.holders.len() == 1 && shard.holders.first() != member.nodes.get(shard.rank as usize);
-        self.is_degraded = checkpoint.shards.iter().any(is_on_one_peer);
-        let has_deleted = |listing: &Listing| {
-            listing
-                .entries
-                .last()
-                .is_some_and(|entry| entry.stat.kind == Kind::Deleted)
+        self.degraded = match checkpoint.shards.iter().any(is_on_one_peer) {
+            true => Some("not enough disk space on the job's node"),
+            false => (!replicate::targets(&context.state(), member.lease, 0, &[context.node]).is_empty())
+                .then_some("no other node is reachable")
+                .filter(|_| checkpoint.shards.iter().any(|shard| shard.holders.len() == 1)),
         };
         let notifications = (0..)
             .zip(self.listings.iter())
-            .filter(|(rank, listing)| plan.files.contains_key(rank) || has_deleted(listing))
+            .filter(|(rank, listing)| plan.files.contains_key(rank) || !listing.entries.is_empty())
             .map(|(rank, _)| member.call(rank, MemberRequest::Committed(round)));
         join_all(notifications)
             .await
@@ -405,6 +517,7 @@ impl Coordinator {
 
 fn build_checkpoint(
     plan: &Plan,
+    step: Step,
     captured: Vec<Captured>,
     taken: Timestamp,
     last: Option<ShardedCheckpoint>,
@@ -412,12 +525,12 @@ fn build_checkpoint(
     // A step that is only amended, or that another rank captures again, keeps the digest and size of its `manifest.json`.
     let declared = last
         .as_ref()
-        .filter(|last| [Step::Same, Step::Named(last.step)].contains(&plan.step))
+        .filter(|last| [Step::Same, Step::Named(last.step)].contains(&step))
         .filter(|last| last.shards.iter().all(|shard| shard.root.digest != last.manifest));
     let declared = captured[0]
         .manifest
         .or(declared.map(|last| (last.manifest, last.bytes)));
-    let (step, name, taken) = match (plan.step, last) {
+    let (step, name, taken) = match (step, last) {
         (Step::Named(step), _) => (step, printable(&plan.name), taken),
         // Keep the last step's number and time, because a failover would still resume from that step.
         (Step::Same, Some(last)) => (last.step, last.name, last.taken),

@@ -15,17 +15,19 @@ use holdfast_base::error::chain;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::core::PrepareRequest;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::{checkpoint_path, pause};
 use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::version;
+use holdfast_storage::disk::Open;
 use holdfast_storage::machine::State;
 use holdfast_transfer::runs::{RunPreparer, RunTransfers};
 use holdfast_transfer::threads::Threads;
 
 use crate::context::{Context, Setup, is_ready};
 use crate::coordinator::Coordinator;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::jobs::Jobs;
 use crate::maintenance::{self, Maintenance};
 use crate::member::Member;
@@ -36,7 +38,7 @@ use crate::record::Record;
 use crate::restore::prefetch::Prefetches;
 use crate::stage::Arrivals;
 use crate::wire::{Reply, Request};
-use crate::{exit, lock, restore};
+use crate::{attach, exit, lock, restore};
 
 /// Concurrency and per-node timeout for listing transfers.
 const LIST_CONCURRENCY: usize = 64;
@@ -81,6 +83,7 @@ impl Engine {
     /// Starts the engine. Its tasks end with the runtime.
     pub fn start(setup: Setup) -> Arc<Self> {
         let engine = Self::new(setup);
+        engine.context.runtime.spawn(attach::run(engine.context.clone()));
         // Separate loops, so that a long copy delays none of the others.
         engine.repeat(|engine| {
             let runtime = engine.context.runtime.clone();
@@ -227,7 +230,7 @@ impl Engine {
     }
 
     /// Records a prepared run's checkpoint directory again, because files may have been added or changed owner since
-    /// the restore.
+    /// the restore. Also lets checkpoints pause the run, and gives it fixed paths.
     ///
     /// # Errors
     /// When the record cannot be written.
@@ -236,15 +239,31 @@ impl Engine {
         if self.has_older_format(request.run.lease) {
             return Ok(());
         }
-        let run = request.folder.clone();
+        let (run, is_protected) = (request.folder.clone(), request.work.requested.workload.checkpoints);
         let record = move |context: &Context| {
+            for marker in [checkpoint_path::MARKER_FILE, pause::MARKER_FILE]
+                .iter()
+                .filter(|_| is_protected)
+            {
+                context
+                    .disk
+                    .open(&run.join(marker), Open::Ensure)
+                    .map_err(Error::at(&run))?;
+            }
             let Record {
-                restored, lacks_older, ..
+                restored,
+                finished,
+                lacks_older,
+                ..
             } = Record::load(&*context.disk, &run);
             restore::record(
                 context,
                 &run,
-                restored.into_iter().map(|(path, (_, origin))| (path, origin)).collect(),
+                restored
+                    .iter()
+                    .map(|(path, (_, origin))| (path.clone(), *origin))
+                    .collect(),
+                |path| restored.contains_key(path) && !finished.contains_key(path),
                 lacks_older,
             )
         };

@@ -68,6 +68,16 @@ impl Error {
         }
     }
 
+    /// The error with its causes as text. A lack of room keeps its kind.
+    pub(crate) fn into_io(self) -> io::Error {
+        let kind = if self.is_full() {
+            io::ErrorKind::StorageFull
+        } else {
+            io::ErrorKind::Other
+        };
+        io::Error::new(kind, holdfast_base::error::chain(&self))
+    }
+
     pub(crate) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Disk(path.to_owned(), source)
     }

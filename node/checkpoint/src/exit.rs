@@ -12,12 +12,14 @@ use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
 use crate::context::{CHECK_MS, Context};
-use crate::member::Member;
+use crate::member::{Member, is_synced};
 use crate::platform::End;
 use crate::wire::{MemberRequest, Reply};
 
 /// Longest wait for the last checkpoint, beyond the other ranks' grace period. The lease keeps its GPUs meanwhile.
 const FLUSH_MS: u64 = 15 * 60_000;
+/// The same after a node fault, while the meter runs. The next attempt recovers the rest if it has one node.
+const BILLED_FLUSH_MS: u64 = 3_000;
 /// How long another rank's daemon may be unreachable while its node is still marked ready. Covers a leader election.
 const PEER_TIMEOUT_MS: u64 = 10_000;
 
@@ -38,10 +40,22 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
             .change(member.lease, CheckpointChange::Evict { fence })
             .await;
     }
-    let Some((End::Clean | End::Interrupted | End::Killed, _)) = member.end() else {
-        return;
-    };
     let context = &member.context;
+    let has_all_ranks = |state: &State| member.has_all_ranks(state);
+    if !matches!(member.end(), Some((End::Clean | End::Interrupted | End::Killed, _))) {
+        // The files on the disk may be newer than the checkpoint.
+        let (state, this) = (context.state(), member.clone());
+        let is_free = state.leases.get(&member.lease).is_some_and(|lease| !lease.meter.runs());
+        let is_trusted = move |context: &Context| is_synced(context, &this.run, this.lease, this.rank);
+        if context.blocking(is_trusted).await {
+            let limit_ms = if is_free { FLUSH_MS } else { BILLED_FLUSH_MS };
+            context
+                .runtime
+                .timeout(limit_ms, context.run_while(has_all_ranks, flush(&member)))
+                .await;
+        }
+        return;
+    }
     if context.platform.is_native()
         && let Err(error) = Box::pin(crate::placeholder::upkeep::fill_moved(context, &member.run)).await
     {
@@ -62,7 +76,6 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     }
     // Stop waiting if a peer is lost: no step can be complete without it, and the state machine attributes any failure
     // to that node.
-    let has_all_ranks = |state: &State| member.has_all_ranks(state);
     context.run_while(has_all_ranks, flush(&member)).await;
     if exit.implies_started() && !exit.is_success() && member.nodes.len() > 1 {
         context

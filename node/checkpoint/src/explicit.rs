@@ -7,6 +7,7 @@ use std::{fs, io};
 use holdfast_storage::disk::RealDisk;
 
 use crate::names::COMMIT_MARKER;
+use crate::native;
 use crate::platform::{Kind, Linux, Platform};
 use crate::record::Record;
 
@@ -26,10 +27,7 @@ impl Declared {
         let directory = directory.canonicalize()?;
         let entries = Linux.list(&directory)?;
         if let Some(entry) = entries.iter().find(|entry| entry.kind == Kind::Unsupported) {
-            return Err(io::Error::other(format!(
-                "{} is a special file or not UTF-8",
-                entry.path
-            )));
+            return Err(io::Error::other(format!("{} is a special file", entry.path)));
         }
         if !entries.iter().any(|entry| entry.kind == Kind::File) {
             return Err(io::Error::other("the directory has no files"));
@@ -53,10 +51,11 @@ impl Declared {
             remove(&temporary)?;
             fs::create_dir(&temporary)?;
             for entry in &entries {
+                let path = native::path(&entry.path);
                 match entry.kind {
-                    Kind::Directory => fs::create_dir(temporary.join(&entry.path))?,
-                    Kind::Link => symlink(directory.join(&entry.path).read_link()?, temporary.join(&entry.path))?,
-                    _ => drop(fs::copy(directory.join(&entry.path), temporary.join(&entry.path))?),
+                    Kind::Directory => fs::create_dir(temporary.join(&path))?,
+                    Kind::Link => symlink(directory.join(&path).read_link()?, temporary.join(&path))?,
+                    _ => drop(fs::copy(directory.join(&path), temporary.join(&path))?),
                 }
             }
             fs::write(temporary.join(COMMIT_MARKER), "\n")?;

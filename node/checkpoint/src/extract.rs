@@ -56,7 +56,7 @@ fn extract_pack<'a>(
 }
 
 fn write(disk: &dyn Disk, store: Option<&Store>, paths: &[PathBuf], parts: &[Part], mut data: &[u8]) -> Result<()> {
-    for parts in parts.chunk_by(|a, b| a.file == b.file) {
+    for parts in parts.chunk_by(|a, b| a.file == b.file && a.offset + u64::from(a.chunk.bytes) == b.offset) {
         let (path, offset) = (&paths[parts[0].file], parts[0].offset);
         let chunks: Vec<_> = parts.iter().map(|part| part.chunk).collect();
         let bytes;

@@ -1,8 +1,8 @@
 //! Finds a workload's checkpoints, replicates them to another zone, and restores them.
 //!
 //! Each `member` of a gang lists its checkpoint directory (`scan`). The `coordinator` on rank 0's node evaluates the union of those
-//! listings as if it were one shared directory (`plan`). When something new is complete, every member copies its files into its
-//! chunk `store` (`capture`) and has another node `fetch` them (`replicate`). One log entry then commits all shards.
+//! listings as if it were one shared directory (`plan`). When a save is complete, or a minute has passed, every member lists its files at one moment,
+//! copies them into its chunk `store` (`capture`) and has another node `fetch` them (`replicate`). One log entry then commits all shards.
 //!
 //! A shard is a hash `tree` whose root is in the log, so every byte is verified against the log wherever it is read. [`Engine`] is
 //! the entry point. `holdfast-transfer` serves clusters and checkpoints from before cluster version 10.
@@ -13,6 +13,7 @@
 
 #[doc(hidden)]
 pub mod archive;
+mod attach;
 pub mod bundle;
 mod capture;
 mod context;
@@ -25,12 +26,14 @@ mod extent;
 mod extract;
 mod fetch;
 mod holds;
+mod holes;
 mod jobs;
 mod layout;
 mod maintenance;
 mod member;
 mod metadata;
 mod names;
+mod native;
 pub mod pacing;
 mod placeholder;
 mod plan;

@@ -18,7 +18,7 @@ use crate::placeholder::upkeep;
 use crate::pressure::Pressure;
 use crate::store::Store;
 use crate::wire::Request;
-use crate::{lock, replicate, tree};
+use crate::{attach, lock, replicate, tree};
 
 pub(crate) const EVERY_MS: u64 = 3_000;
 /// How long a node is lost before its replicas are rebuilt, so that failover has the network first.
@@ -165,6 +165,9 @@ impl Maintenance {
             return Ok(());
         }
         let (mut live, mut marked) = (BTreeSet::new(), BTreeMap::new());
+        for root in attach::record(context, &state, &store, tenant)? {
+            live.extend(tree::chunks_below(&store, root).into_iter().flatten());
+        }
         for root in roots {
             let chunks = match tree::chunks_below(&store, root.0) {
                 // A client supplies the root of its upload, which need not be a tree.

@@ -1,7 +1,9 @@
 //! This node's part in one attempt of a lease: it lists and captures its files at the coordinator's request.
 
 mod ahead;
+mod cut;
 mod direct;
+mod durable;
 mod recall;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +13,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::future::BoxFuture;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::checkpoint_path;
 use holdfast_executor::supervisor::open_files::OpenFiles;
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::frame;
@@ -22,16 +25,21 @@ use holdfast_transfer::manifest::digest_of;
 use tokio::sync::Notify;
 
 use self::ahead::Ahead;
+use self::cut::Cuts;
+pub(crate) use self::durable::is_synced;
 use crate::capture::Files;
 use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::platform::End;
 use crate::record::Record;
-use crate::scan::{Entry, Listing, Saved, Scanner};
+use crate::scan::{Entry, Listing, Live, Saved, Scanner};
+use crate::store::Pin;
 use crate::store::claim::Claim;
-use crate::store::total;
 use crate::wire::{Captured, MemberRequest, Reply, Request, Round};
-use crate::{lock, metadata, placeholder, replicate};
+use crate::{lock, placeholder, replicate};
+
+/// Of the last capture: its round, its entries' stamps by path, the paths that it carried, and its root.
+type Stamps = (Round, BTreeMap<String, u64>, Vec<String>, Digest);
 
 pub(crate) struct Member {
     pub(crate) context: Arc<Context>,
@@ -51,8 +59,17 @@ pub(crate) struct Member {
     scanner: Mutex<Option<Scanner>>,
     captured: Mutex<Arc<Files>>,
     ahead: Arc<tokio::sync::Mutex<Ahead>>,
-    /// The stamps of the last capture's entries, by path.
-    stamps: Mutex<Option<(Round, BTreeMap<String, u64>)>>,
+    /// Locked for the whole of a cut, so only on blocking threads.
+    cuts: Mutex<Cuts>,
+    /// The files that the last cut has stored, pinned until its capture.
+    cut_files: Mutex<Option<(Round, Files, Pin)>>,
+    /// How often each file has failed a capture by changing, since the last one that succeeded.
+    changed: Mutex<BTreeMap<String, u32>>,
+    stamps: Mutex<Option<Stamps>>,
+    /// Held while the directory is synced. Whether the last sync has succeeded.
+    syncing: tokio::sync::Mutex<bool>,
+    /// The first sync has begun, or the lease needs none.
+    has_synced: AtomicBool,
     /// On rank 0, wakes the coordinator.
     pub(crate) wake: Notify,
     // On rank 0, the exited ranks whose last checkpoint the coordinator has handled.
@@ -77,7 +94,12 @@ impl Member {
             scanner: Mutex::default(),
             captured: Mutex::default(),
             ahead: Arc::default(),
+            cuts: Mutex::default(),
+            cut_files: Mutex::default(),
+            changed: Mutex::default(),
             stamps: Mutex::default(),
+            syncing: tokio::sync::Mutex::new(true),
+            has_synced: AtomicBool::new(!lease.requested.workload.checkpoints),
             wake: Notify::new(),
             flushed: Mutex::default(),
             flushed_changed: Notify::new(),
@@ -160,11 +182,19 @@ impl Member {
         let (runtime, this) = (&self.context.runtime, self.clone());
         match request {
             MemberRequest::Scan(_, known) => runtime.blocking(move || this.scan(known)).await,
-            MemberRequest::Capture(round, entries) => match Box::pin(self.capture(round, entries)).await {
-                Err(Error::Invalid(directory, reason)) => Ok(Reply::Invalid(directory, reason)),
-                Err(Error::Changed(path)) => Ok(Reply::Changed(path)),
-                captured => captured.map(Reply::Captured),
-            },
+            MemberRequest::Cut(round, unfinished) => runtime.blocking(move || this.cut(round, unfinished)).await,
+            MemberRequest::Capture(round, entries) => {
+                let captured = Box::pin(self.capture(round, entries)).await;
+                let changed = &mut *lock(&self.changed);
+                match captured {
+                    Err(Error::Invalid(directory, reason)) => Ok(Reply::Invalid(directory, reason)),
+                    Err(Error::Changed(path)) => {
+                        *changed.entry(path.clone()).or_default() += 1;
+                        Ok(Reply::Changed(path))
+                    }
+                    captured => captured.inspect(|_| changed.clear()).map(Reply::Captured),
+                }
+            }
             MemberRequest::Committed(round) => runtime
                 .blocking(move || this.committed(round))
                 .await
@@ -190,35 +220,43 @@ impl Member {
         )
     }
 
-    fn scan(self: &Arc<Self>, known: Option<Digest>) -> Result<Reply> {
-        let (context, directory) = (&self.context, self.run.join(CHECKPOINTS_DIR));
-        self.take_end_from(&context.state());
-        // Scan the whole tree once the cluster version (`level`) supports checkpoint metadata.
-        self.with_scanner(|scanner| scanner.whole_tree = context.state().cluster.level >= metadata::VERSION);
-        if context.platform.is_native() && placeholder::has_lost_steps(&self.run) {
-            self.with_scanner(|scanner| scanner.record.lacks_older = true);
+    /// Scans the directory as it is now. Blocks.
+    fn list(self: &Arc<Self>) -> Result<Listing> {
+        let (context, root) = (&self.context, &self.run.join(CHECKPOINTS_DIR));
+        let (disk, platform, state) = (&*context.disk, &*context.platform, context.state());
+        self.take_end_from(&state);
+        let end = self.end().map(|(end, _)| end);
+        // A power loss may have left it older than the newest checkpoint: list nothing.
+        if end == Some(End::Vanished) && !is_synced(context, &self.run, self.lease, self.rank) {
+            let entries = Vec::new();
+            return Ok(Listing { entries, end });
         }
-        self.with_scanner(|scanner| scanner.stopping = self.is_stopping(&context.state()));
-        let listing = self.with_scanner(|scanner| match self.end().map(|(end, _)| end) {
-            // The node ended the workload or rebooted, so unsynced data may be gone: list nothing.
-            end @ Some(End::Vanished) => Ok(Listing {
-                entries: Vec::new(),
-                end,
-            }),
-            end => {
-                scanner.open_files = end
-                    .filter(|_| context.platform.is_native())
-                    .and_then(|_| OpenFiles::load(&self.run));
-                scanner.scan(
-                    &*context.disk,
-                    &*context.platform,
-                    &directory,
-                    context.clock.boot_ms(),
-                    end,
-                )
-            }
-        });
-        let listing = listing.map_err(Error::at(&directory))?;
+        let is_alive = || !platform.is_native() || holdfast_executor::enter::is_running(&self.run);
+        if !self.has_synced.load(Ordering::Relaxed) && end.is_none() && is_alive() {
+            self.has_synced.store(true, Ordering::Relaxed);
+            let is_empty =
+                self.with_scanner(|scanner| scanner.record.restored.is_empty() && scanner.record.committed.is_empty());
+            self.sync(
+                is_empty.then(Vec::new),
+                durable::newest_root(&state, self.lease, self.rank),
+            );
+        }
+        if platform.is_native() {
+            checkpoint_path::reclaim(&self.run).map_err(Error::at(root))?;
+        }
+        self.with_scanner(|scanner| {
+            scanner.record.lacks_older |= platform.is_native() && placeholder::has_lost_steps(&self.run);
+            scanner.stopping = self.is_stopping(&state);
+            scanner.open_files = end
+                .filter(|_| platform.is_native())
+                .and_then(|_| OpenFiles::load(&self.run));
+            let (now_ms, found) = (context.clock.boot_ms(), platform.list(root).map_err(Error::at(root))?);
+            Ok(scanner.scan(found, &Live { disk, platform, root }, now_ms, end))
+        })
+    }
+
+    fn scan(self: &Arc<Self>, known: Option<Digest>) -> Result<Reply> {
+        let listing = self.list()?;
         self.work_ahead(&listing);
         // Rank 0's own listing does not cross the network.
         if self.rank == 0 {
@@ -246,14 +284,19 @@ impl Member {
         let store = context.store(&self.tenant).await?;
         let older = entries.iter().filter(|entry| entry.saved == Saved::Superseded);
         // The state machine does not know the size of older steps, so each node enforces the quota on them.
-        let older_bytes = older.clone().map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
+        let older_bytes = older.map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
         let quota = context.state().storage_quota(&self.tenant).filter(|_| older_bytes > 0);
         if quota.is_some_and(|quota| older_bytes.max(store.bytes()) > quota) {
             return Err(Error::Quota);
         }
-        let older: BTreeSet<_> = older.map(|entry| entry.stat.path.clone()).collect();
-        let _recalled = Box::pin(self.recall(&entries)).await?;
-        let capture = self.plan_capture(&store, entries);
+        let mut capture = self.plan_capture(&store, entries);
+        Box::pin(self.recall(&mut capture)).await?;
+        let cut = lock(&self.cut_files).take().filter(|(of, ..)| *of == round);
+        let _cut_pin = cut.map(|(_, files, pin)| {
+            capture.is_cut = true;
+            Arc::make_mut(&mut capture.previous).extend(files);
+            pin
+        });
         let pin = capture.pin.clone();
         let stored = self.complete(capture).await?;
         let root = stored.root;
@@ -269,21 +312,17 @@ impl Member {
             })
             .await?;
         drop(pin);
-        // Exclude older steps from the billed size, or every checkpoint would count them again.
-        let newest = stored.files.values().filter(|(_, file)| !older.contains(&file.path));
-        let bytes = newest.map(|(_, file)| total(&file.chunks)).sum();
         *lock(&self.captured) = Arc::new(stored.files);
-        *lock(&self.stamps) = Some((round, stored.stamps));
+        *lock(&self.stamps) = Some((round, stored.stamps, stored.carried, root.digest));
         let mut shard = Shard {
             rank,
             root,
-            bytes,
+            bytes: stored.bytes,
             holders: vec![context.node],
         };
         let targets = replicate::targets(&context.state(), lease, rank, &shard.holders);
-        // If all targets are down, commit the final checkpoint with one replica. The second is added when a node
-        // returns.
-        if !targets.is_empty() && (self.end().is_none() || !replicate::are_down(&context.state(), &targets)) {
+        // If all targets are down, commit with one replica. The second is added when a node returns.
+        if !targets.is_empty() && !replicate::are_down(&context.state(), &targets) {
             let request = Request::Replicate {
                 lease,
                 tenant: self.tenant.clone(),
@@ -302,21 +341,31 @@ impl Member {
     fn unless_vanished(&self, captured: Captured) -> Result<Captured> {
         // After a reboot, a scan can come before the executor has reported the loss.
         match self.end() {
-            Some((End::Vanished, _)) => Err(Error::Fenced),
+            Some((End::Vanished, _)) if self.with_scanner(|scanner| scanner.end != Some(End::Vanished)) => {
+                Err(Error::Fenced)
+            }
             _ => Ok(captured),
         }
     }
 
-    fn committed(&self, round: Round) -> Result<()> {
-        let stamps = match lock(&self.stamps).clone() {
-            Some((last, _)) if last > round => return Err(Error::Fenced),
-            Some((last, stamps)) if last == round => stamps,
+    fn committed(self: &Arc<Self>, round: Round) -> Result<()> {
+        let (stamps, carried, root) = match lock(&self.stamps).clone() {
+            Some((last, ..)) if last > round => return Err(Error::Fenced),
+            Some((last, stamps, carried, root)) if last == round => (stamps, carried, root),
             // This rank has no shard in the committed round.
-            _ => BTreeMap::new(),
+            _ => Default::default(),
         };
         self.with_scanner(|scanner| {
-            scanner.commit(stamps);
+            let changed = stamps
+                .iter()
+                .filter(|(path, stamp)| scanner.record.committed.get(*path) != Some(stamp));
+            let changed = changed.map(|(path, _)| path.clone()).collect();
+            scanner.commit(stamps, &carried);
             match scanner.record.save(&*self.context.disk, &self.run) {
+                Ok(()) if self.end().is_none() => {
+                    self.sync(Some(changed), root);
+                    Ok(())
+                }
                 // The checkpoint is committed. The record stays stale, as after a crash at this point.
                 Err(error) if error.is_full() => Ok(()),
                 saved => saved,

@@ -11,15 +11,17 @@ use holdfast_proto::{frame, version};
 use rustix::fs::{XattrFlags, lsetxattr};
 
 use crate::error::{Error, Result};
+use crate::native;
 use crate::platform::{Access, Kind, Platform, is_owners_attribute};
-use crate::scan::{Entry, Saved};
+use crate::scan::{Age, Entry, Saved};
 use crate::tree;
 
 /// The cluster version from which checkpoints have this metadata, and so are whole directory trees.
 pub(crate) const VERSION: u32 = version::ACCOUNTING;
-/// The metadata file's path in a shard. It cannot collide, because workload files with U+FFFD in their names are never
-/// stored.
+/// The metadata file's path in a shard. A workload's entry of that name is never stored.
 pub(crate) const PATH: &str = "\u{fffd}metadata";
+/// An attribute that marks a file which the job kept in use, and had not saved. It is never set on the file.
+const IN_USE: &str = "holdfast.in-use";
 /// Bounds the memory for a shard's extended attributes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 20;
 
@@ -63,13 +65,16 @@ impl Metadata {
             let access = access(&entry.stat.path);
             let attributes =
                 (attribute_bytes <= ATTRIBUTE_BYTES_MAX).then(|| platform.attributes(directory, &entry.stat.path));
+            let is_unsaved = !matches!(entry.saved, Saved::Superseded | Saved::Previous)
+                && (entry.age <= Age::Open || entry.is_in_use());
+            let mark = is_unsaved.then(|| (IN_USE.to_owned(), Vec::new()));
             let row = Row {
                 path: entry.stat.path.clone(),
                 access,
                 link: entry.refers_to.clone().filter(|_| entry.stat.kind == Kind::Link),
                 superseded: entry.saved == Saved::Superseded,
                 hard_link: access.and_then(|_| *inodes.get(&entry.stat.stamp)?),
-                attributes: attributes.unwrap_or_default(),
+                attributes: attributes.into_iter().flatten().chain(mark).collect(),
             };
             attribute_bytes += row.attribute_bytes();
             row
@@ -118,20 +123,26 @@ impl Row {
             .sum()
     }
 
+    pub(crate) fn was_in_use(&self) -> bool {
+        self.attributes.iter().any(|(name, _)| name == IN_USE)
+    }
+
     pub(crate) fn is_file(&self) -> bool {
         self.link.is_none() && !self.path.ends_with('/')
     }
 
     /// Returns the entry's own path if it is a directory, or else its parent.
     pub(crate) fn directory(&self, root: &Path) -> PathBuf {
-        root.join(crate::names::split(&self.path).0)
+        root.join(native::path(crate::names::split(&self.path).0))
     }
 
     /// Creates the entry if it is a symlink, and sets its owner and mode. All directories and files must already exist,
     /// so that a symlink cannot take their place.
     pub(crate) fn apply(&self, root: &Path) -> io::Result<()> {
-        let path = root.join(&self.path);
-        self.link.iter().try_for_each(|target| symlink(target, &path))?;
+        let path = root.join(native::path(&self.path));
+        self.link
+            .iter()
+            .try_for_each(|target| symlink(native::path(target), &path))?;
         for (name, value) in self.attributes.iter().filter(|(name, _)| is_owners_attribute(name)) {
             // A file system that does not support the attribute must not prevent the job from resuming.
             if let Err(error) = lsetxattr(&path, name, value, XattrFlags::empty()) {

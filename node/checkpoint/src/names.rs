@@ -1,4 +1,4 @@
-//! Classifies file names: step numbers, temporary files, logs and pointers.
+//! Classifies file names: step numbers, temporary files, pointers and weights.
 
 /// Written into a directory by `holdfast checkpoint commit`.
 pub(crate) const COMMIT_MARKER: &str = ".holdfast-commit";
@@ -65,31 +65,6 @@ pub(crate) fn final_name(name: &str) -> Option<&str> {
 /// A small file that names the newest checkpoint, such as DeepSpeed's `latest`.
 pub(crate) fn is_pointer(name: &str) -> bool {
     (name.starts_with("latest") || name.starts_with("last_checkpoint")) && matches!(extension(name), "" | "txt")
-}
-
-pub(crate) fn is_log(path: &str) -> bool {
-    let name = split(path).1;
-    name.contains(".tfevents.")
-        || name.ends_with("log.txt")
-        || matches!(extension(path), "log" | "out" | "err" | "wandb" | "lock")
-}
-
-/// Samples and plots.
-pub(crate) fn is_media(path: &str) -> bool {
-    matches!(
-        extension(path),
-        "png" | "jpg" | "jpeg" | "gif" | "svg" | "pdf" | "html" | "mp4" | "wav"
-    )
-}
-
-/// Text that jobs usually append to.
-pub(crate) fn is_table(path: &str) -> bool {
-    matches!(extension(path), "csv" | "tsv" | "jsonl")
-}
-
-/// Configuration and metrics, as opposed to training state.
-pub(crate) fn is_text(path: &str) -> bool {
-    is_table(path) || matches!(extension(path), "json" | "yaml" | "yml" | "toml" | "txt" | "md")
 }
 
 pub(crate) fn is_weights(path: &str) -> bool {

@@ -14,6 +14,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
+use holdfast_base::file::{self, Durability};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::placeholders::{DIR, REQUESTS_DIR, inodes};
 use holdfast_proto::checkpoint::Chunk;
@@ -51,8 +52,7 @@ pub(crate) struct Description {
 }
 
 fn write_atomically(path: &Path, data: &[u8]) -> io::Result<()> {
-    let temporary = path.with_added_extension("tmp");
-    fs::write(&temporary, data).and_then(|()| fs::rename(temporary, path))
+    file::replace(path, data, 0o644, Durability::Volatile)
 }
 
 impl Placeholder {

@@ -7,15 +7,19 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use holdfast_executor::supervisor::placeholders;
-use holdfast_executor::supervisor::record::{self, EXIT_FILE, ExitRecord};
+use holdfast_executor::supervisor::record::{self, CHECKPOINTS_DIR, EXIT_FILE, ExitRecord};
 use holdfast_proto::placement::Exit;
+use holdfast_storage::disk::{Disk, DiskFile, Open};
 use nix::libc;
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
 
 use self::placeholder::Placeholder;
+use crate::native;
+use crate::snapshot::capture::SYNCED_SINGLY_MAX;
+use crate::snapshot::scan;
 
 /// Limits on the entry count and total path length of one node's checkpoint directory: a listing must fit in one
 /// message.
@@ -33,7 +37,7 @@ pub enum Kind {
     File,
     /// A directory; its path ends in `/`.
     Directory,
-    /// A special file, or a name that is not UTF-8.
+    /// A special file, or an ambiguous name.
     Unsupported,
     /// A symlink.
     Link,
@@ -102,7 +106,7 @@ pub trait Platform: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns a symlink's target, if that is UTF-8.
+    /// Returns a symlink's target.
     fn read_link(&self, _root: &Path, _path: &str) -> Option<String> {
         None
     }
@@ -115,6 +119,12 @@ pub trait Platform: Send + Sync + 'static {
     /// Whether paths are the operating system's, so that files can be kept across runs or be placeholders.
     fn is_native(&self) -> bool {
         false
+    }
+
+    /// Makes these files of a run's checkpoint directory durable, or else all. Fails unless the run is alive, because
+    /// a power loss may have damaged them already.
+    fn sync(&self, _run: &Path, _paths: Option<&[String]>) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// The size of this directory's disk, or 0 if it is unknown.
@@ -131,58 +141,80 @@ pub trait Platform: Send + Sync + 'static {
 /// The real machine.
 pub struct Linux;
 
-pub(crate) fn describe(path: String, metadata: &Metadata) -> Stat {
-    let times = [
-        metadata.mtime(),
-        metadata.mtime_nsec(),
-        metadata.ctime(),
-        metadata.ctime_nsec(),
-    ]
-    .map(i64::cast_unsigned);
-    let mut hasher = blake3::Hasher::new();
+/// A fingerprint that changes whenever an entry's content may have. This is a stored format.
+pub(crate) fn stamp_of(stat: &scan::Stat) -> u64 {
+    let scan::Stamp {
+        inode,
+        bytes,
+        modified,
+        changed,
+    } = stat.stamp;
+    let time = |(seconds, ns): scan::Time| [seconds.cast_unsigned(), ns.into()];
     // A directory's entries have stamps of their own.
-    let parts = match metadata.is_dir() {
-        true => [metadata.mode(), metadata.uid(), metadata.gid()]
+    let parts = match stat.kind {
+        FileType::Directory => [stat.mode | libc::S_IFDIR, stat.owner.0, stat.owner.1]
             .map(u64::from)
             .to_vec(),
-        false => [&times[..], &[metadata.ino(), metadata.len()]].concat(),
+        _ => [time(modified), time(changed), [inode, bytes]].concat(),
     };
+    let (mut hasher, mut stamp) = (blake3::Hasher::new(), [0; 8]);
     for part in parts {
         hasher.update(&part.to_le_bytes());
     }
-    let mut stamp = [0; 8];
     hasher.finalize_xof().fill(&mut stamp);
-    let (path, kind) = match metadata {
-        _ if path.contains(char::REPLACEMENT_CHARACTER) => (path, Kind::Unsupported),
-        file if file.is_file() => (path, Kind::File),
-        directory if directory.is_dir() => (path + "/", Kind::Directory),
-        link if link.is_symlink() => (path, Kind::Link),
+    u64::from_le_bytes(stamp)
+}
+
+fn describe_stat(path: String, stat: &scan::Stat) -> Stat {
+    let (path, kind) = match stat.kind {
+        _ if path.contains(native::AMBIGUOUS) || path.starts_with(crate::metadata::PATH) => (path, Kind::Unsupported),
+        FileType::RegularFile => (path, Kind::File),
+        FileType::Directory => (path + "/", Kind::Directory),
+        FileType::Symlink => (path, Kind::Link),
         _ => (path, Kind::Unsupported),
     };
-    let modified = metadata
-        .modified()
-        .ok()
-        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let modified_ns = modified.map_or(0, |time| time.as_nanos() as u64);
+    let (seconds, ns) = stat.stamp.modified;
     Stat {
         path,
         kind,
-        bytes: metadata.len(),
-        modified_ns,
-        stamp: u64::from_le_bytes(stamp),
+        bytes: stat.stamp.bytes,
+        modified_ns: u64::try_from(seconds).map_or(0, |seconds| Duration::new(seconds, ns).as_nanos() as u64),
+        stamp: stamp_of(stat),
     }
 }
 
+pub(crate) fn describe(path: String, metadata: &Metadata) -> Stat {
+    describe_stat(path, &metadata.into())
+}
+
 /// As [`describe`], for an entry of a run's checkpoint directory.
-fn describe_in(root: &Path, path: String, metadata: &Metadata) -> Stat {
-    let stat = describe(path, metadata);
-    let Some(run) = root.parent().filter(|_| stat.kind == Kind::File) else {
+pub(crate) fn describe_scanned(root: &Path, path: String, found: &scan::Stat) -> Stat {
+    let stat = describe_stat(path, found);
+    let is_large = stat.kind == Kind::File && stat.bytes >= crate::tree::LARGE_FILE_BYTES;
+    let Some(run) = root.parent().filter(|_| is_large) else {
         return stat;
     };
     let path = stat.path.clone();
-    placeholder::hide_fill(run, metadata.ino(), stat, || {
+    placeholder::hide_fill(run, found.stamp.inode, stat, || {
         at_entry(root, &path, Path::symlink_metadata)
     })
+}
+
+fn describe_in(root: &Path, path: String, metadata: &Metadata) -> Stat {
+    describe_scanned(root, path, &metadata.into())
+}
+
+/// Whether any process has a file open for writing. The kernel denies a read lease while a writer exists, mappings
+/// included. Without lease support, files count as closed.
+pub(crate) fn has_writer(file: &File) -> bool {
+    // SAFETY: the descriptor is open, and these commands take an integer.
+    let fcntl = |command, argument: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
+    // A writer that arrives during the lease signals us. The default, SIGIO, would kill the daemon; SIGURG is ignored.
+    if fcntl(F_SETSIG, libc::SIGURG) != 0 || fcntl(libc::F_SETLEASE, libc::F_RDLCK) != 0 {
+        return io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock;
+    }
+    fcntl(libc::F_SETLEASE, libc::F_UNLCK);
+    false
 }
 
 /// The placeholder that an open file of a run's checkpoint directory is, if any.
@@ -204,21 +236,39 @@ fn within<T>(root: &Path, directory: &str, work: impl FnOnce(&Path) -> io::Resul
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-    let opened = rustix::fs::openat2(root, format!("./{directory}/."), flags, Mode::empty(), resolve)?;
+    let opened = rustix::fs::openat2(
+        root,
+        native::path(&format!("./{directory}/.")),
+        flags,
+        Mode::empty(),
+        resolve,
+    )?;
     work(format!("/proc/self/fd/{}", opened.as_raw_fd()).as_ref())
 }
 
 /// As [`within`] for an entry, which `work` must not follow.
 pub(crate) fn at_entry<T>(root: &Path, path: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let (directory, name) = crate::names::split(path.trim_end_matches('/'));
-    within(root, directory, |parent| work(&parent.join(name)))
+    within(root, directory, |parent| work(&parent.join(native::path(name))))
 }
 
 pub(crate) fn open_beneath(root: &Path, path: &str) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
-    Ok(rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)?.into())
+    Ok(rustix::fs::openat2(root, native::path(path), flags, Mode::empty(), resolve)?.into())
+}
+
+/// Opens a regular file below `root`, as [`Disk::open_beneath`] does for a UTF-8 path.
+pub(crate) fn open_file(disk: &dyn Disk, root: &Path, path: &str) -> io::Result<Arc<dyn DiskFile>> {
+    if native::path(path).to_str().is_some() {
+        return disk.open_beneath(root, path);
+    }
+    let file = open_beneath(root, path)?;
+    match file.metadata()?.is_file() {
+        true => disk.open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref(), Open::Read),
+        false => Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")),
+    }
 }
 
 /// Whether a file's owner may set this extended attribute. Others belong to the host or, like file capabilities, grant
@@ -257,7 +307,6 @@ impl Platform for Linux {
             return Err(io::Error::other("the checkpoint directory was replaced by a symlink"));
         }
         let (mut found, mut directories, mut path_bytes) = (Vec::new(), vec![String::new()], 0);
-        let has_placeholders = root.with_file_name(placeholders::DIR).exists();
         while let Some(directory) = directories.pop() {
             let entries = within(root, &directory, |path| fs::read_dir(path));
             for entry in unless_deleted(entries)?.into_iter().flatten() {
@@ -265,12 +314,8 @@ impl Platform for Linux {
                 let Some(metadata) = unless_deleted(entry.metadata())? else {
                     continue;
                 };
-                let path = directory.clone() + &entry.file_name().to_string_lossy();
-                let stat = if has_placeholders {
-                    describe_in(root, path, &metadata)
-                } else {
-                    describe(path, &metadata)
-                };
+                let path = directory.clone() + &native::text(entry.file_name().as_encoded_bytes());
+                let stat = describe_in(root, path, &metadata);
                 path_bytes += stat.path.len();
                 if found.len() == ENTRIES_MAX || path_bytes > PATH_BYTES_MAX {
                     let limit = format!("more than {ENTRIES_MAX} files or {} MiB of paths", PATH_BYTES_MAX >> 20);
@@ -302,11 +347,8 @@ impl Platform for Linux {
     }
 
     fn read_link(&self, root: &Path, path: &str) -> Option<String> {
-        at_entry(root, path, Path::read_link)
-            .ok()?
-            .into_os_string()
-            .into_string()
-            .ok()
+        let target = at_entry(root, path, Path::read_link).ok()?;
+        Some(native::text(target.as_os_str().as_encoded_bytes()))
     }
 
     fn hold(&self, root: &Path, stat: &Stat) -> Option<File> {
@@ -319,19 +361,22 @@ impl Platform for Linux {
         true
     }
 
-    /// The kernel denies a read lease while a writer exists, mappings included. Without lease support, files count as closed.
     fn is_open(&self, root: &Path, path: &str) -> bool {
-        let Ok(file) = open_beneath(root, path) else {
-            return false;
-        };
-        // SAFETY: the descriptor is open, and these commands take an integer.
-        let fcntl = |command, argument: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
-        // A writer that arrives during the lease signals us. The default, SIGIO, would kill the daemon; SIGURG is ignored.
-        if fcntl(F_SETSIG, libc::SIGURG) != 0 || fcntl(libc::F_SETLEASE, libc::F_RDLCK) != 0 {
-            return io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock;
+        open_beneath(root, path).is_ok_and(|file| has_writer(&file))
+    }
+
+    fn sync(&self, run: &Path, paths: Option<&[String]>) -> io::Result<()> {
+        if !holdfast_executor::enter::is_running(run) {
+            return Err(io::ErrorKind::NotFound.into());
         }
-        fcntl(libc::F_SETLEASE, libc::F_UNLCK);
-        false
+        let root = run.join(CHECKPOINTS_DIR);
+        match paths.filter(|paths| paths.len() <= SYNCED_SINGLY_MAX) {
+            // A file that cannot be opened has been replaced by a newer one.
+            Some(paths) => {
+                (paths.iter().filter_map(|path| open_beneath(&root, path).ok())).try_for_each(|file| file.sync_data())
+            }
+            None => Ok(rustix::fs::syncfs(File::open(root)?)?),
+        }
     }
 
     fn set_modified(&self, file: &Path, modified_ns: u64) -> io::Result<()> {

@@ -1,11 +1,9 @@
 //! Which of a run's files were restored or committed. Kept beside its checkpoint directory, so that it survives a daemon restart.
-//!
-//! It is not fsynced: after a reboot nothing more is captured from the run.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use holdfast_storage::disk::{Disk, DiskFile, Open};
+use holdfast_storage::disk::{Disk, DiskFile};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
@@ -32,6 +30,9 @@ pub enum Origin {
 pub(crate) struct Record {
     pub(crate) restored: BTreeMap<String, (u64, Origin)>,
     pub(crate) committed: BTreeMap<String, u64>,
+    /// The sizes of those that were finished saves. A smaller version that is still open is an unfinished one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) finished: BTreeMap<String, u64>,
     /// Superseded steps were omitted, because they did not fit on the disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_older: bool,
@@ -54,10 +55,9 @@ impl Record {
     }
 
     pub(crate) fn save(&self, disk: &dyn Disk, run: &Path) -> Result<()> {
-        let (path, temporary) = (run.join(NAME), run.join(NAME).with_extension("tmp"));
-        disk.open(&temporary, Open::Create)
-            .and_then(|file| file.write_at(&serde_json::to_vec(self)?, 0))
-            .and_then(|()| disk.rename(&temporary, &path))
+        let path = run.join(NAME);
+        let text = serde_json::to_vec(self).map_err(Into::into);
+        text.and_then(|text| disk.replace(&path, &text))
             .map_err(Error::at(&path))
     }
 }

@@ -10,6 +10,7 @@
 mod defer;
 mod keep;
 pub(crate) mod prefetch;
+mod recover;
 mod shortcuts;
 
 use std::collections::BTreeMap;
@@ -27,10 +28,12 @@ use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::extract::extract;
 use crate::fetch::Fetcher;
-use crate::layout::Layout;
+use crate::holes::is_hole;
+use crate::layout::{Layout, Part};
+use crate::native;
 use crate::placeholder::fill;
 use crate::record::{Origin, Record};
-use crate::store::Store;
+use crate::store::{Store, total};
 use crate::tree::MergedFile;
 
 /// Attempts, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
@@ -64,6 +67,8 @@ pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence
         fetcher.finish(write(&fetcher, checkpoint, rank, run).await)
     };
     let with_retries = async {
+        crate::attach::wait(context).await;
+        Box::pin(recover::recover(context, lease, fence)).await;
         for _ in 1..RESTORE_ATTEMPTS_MAX {
             match try_once().await {
                 // Transient: a replica may be repaired or come back. `Alone` means that no other node can supply one.
@@ -125,18 +130,32 @@ pub(crate) async fn write(
         Ok::<_, Error>(shortcuts)
     });
     let shortcuts = created.await?;
+    let is_skipped = |part: &Part| context.platform.is_native() && is_hole(&part.chunk);
     batches.retain_mut(|batch| {
-        batch.parts.retain(|part| !shortcuts.covers(&target.1.files[part.file]));
+        batch
+            .parts
+            .retain(|part| !shortcuts.covers(&target.1.files[part.file]) && !is_skipped(part));
         !batch.parts.is_empty()
     });
     fetcher.report(|transfer| transfer.total_bytes = shortcuts.bytes_to_write(&target.1));
-    let paths = target.1.files.iter().map(|merged| target.0.join(&merged.file.path));
+    let paths = target
+        .1
+        .files
+        .iter()
+        .map(|merged| target.0.join(native::path(&merged.file.path)));
     extract(fetcher, paths.collect(), batches).await?;
     let (run, owner) = (run.to_owned(), context.state().sandbox_uid(&fetcher.tenant));
     context
         .blocking(move |context| {
             set_metadata(context, &target.0, &target.1, owner)?;
-            record(context, &run, origins(&target.1, rank, ranks), omitted_superseded)
+            let was_in_use = |path: &str| target.1.rows.get(path).is_some_and(|(_, row)| row.was_in_use());
+            record(
+                context,
+                &run,
+                origins(&target.1, rank, ranks),
+                was_in_use,
+                omitted_superseded,
+            )
         })
         .await
 }
@@ -154,9 +173,15 @@ fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout, b
             .map_err(Error::at(row.path.as_ref()))?;
     }
     for merged in &layout.files {
-        let path = directory.join(&merged.file.path);
+        let path = directory.join(native::path(&merged.file.path));
         disk.create_dir(path.parent().unwrap_or(directory))
             .and_then(|()| disk.open(&path, Open::Create))
+            .and_then(
+                |file| match file.native().filter(|_| merged.file.chunks.last().is_some_and(is_hole)) {
+                    Some(file) => file.set_len(total(&merged.file.chunks)),
+                    None => Ok(()),
+                },
+            )
             .map_err(Error::at(&path))?;
     }
     Ok(())
@@ -166,7 +191,7 @@ fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout, b
 fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: Option<u32>) -> Result<()> {
     let platform = &context.platform;
     for MergedFile { file, .. } in &layout.files {
-        let path = directory.join(&file.path);
+        let path = directory.join(native::path(&file.path));
         platform
             .set_modified(&path, file.modified_ns)
             .map_err(Error::at(&path))?;
@@ -179,9 +204,9 @@ fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: O
         }
     }
     for (original, name) in layout.hard_links() {
-        let path = directory.join(name);
+        let path = directory.join(native::path(name));
         std::fs::remove_file(&path)
-            .and_then(|()| std::fs::hard_link(directory.join(original), &path))
+            .and_then(|()| std::fs::hard_link(directory.join(native::path(original)), &path))
             .map_err(Error::at(&path))?;
     }
     // Children first, because a directory may be read-only.
@@ -216,6 +241,7 @@ pub(crate) fn record(
     context: &Context,
     run: &Path,
     mut origins: BTreeMap<String, Origin>,
+    was_in_use: impl Fn(&str) -> bool,
     omitted_superseded: bool,
 ) -> Result<()> {
     let (mut record, directory) = (Record::default(), run.join(CHECKPOINTS_DIR));
@@ -223,6 +249,9 @@ pub(crate) fn record(
     // The scans report a directory that cannot be listed.
     for stat in context.platform.list(&directory).unwrap_or_default() {
         let origin = origins.remove(&stat.path).unwrap_or(Origin::Shared(0));
+        if stat.kind == crate::platform::Kind::File && !was_in_use(&stat.path) {
+            record.finished.insert(stat.path.clone(), stat.bytes);
+        }
         record.restored.insert(stat.path, (stat.stamp, origin));
     }
     match record.restored.is_empty() {

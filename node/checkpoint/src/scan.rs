@@ -1,35 +1,31 @@
-//! Lists one rank's checkpoint directory, and tracks how long each file has been closed and unchanged.
+//! Watches one rank's checkpoint directory: which entries differ from the newest checkpoint, and how far each file is
+//! from being finished.
 
 mod cadence;
+mod file;
 pub(crate) mod format;
-mod view;
 mod writer;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use holdfast_executor::supervisor::open_files::OpenFiles;
-use holdfast_storage::disk::Disk;
+use holdfast_storage::disk::{Disk, DiskFile};
 
-use self::writer::Writer;
+use self::file::TrackedFile;
 use crate::names;
-use crate::platform::{Access, End, Kind, Platform, Stat, as_placeholder};
+use crate::platform::{Access, End, Kind, Platform, Stat, as_placeholder, open_file};
 use crate::record::{Origin, Record};
 
 /// Far longer than a tick of file timestamps, so that any later write changes the `stamp` (a metadata fingerprint).
 const STABLE_MS: u64 = 100;
 /// How long a plain file must stay closed and unchanged to count as settled.
 pub(crate) const SETTLED_MS: u64 = 3_000;
-/// A small file that has not settled for this long is treated as a progress file, and must not delay checkpoints.
-const PROGRESS_FILE_MS: u64 = 10_000;
 /// Scans pause during a transfer. After a longer gap than this, a write in progress at the end may have gone unseen.
 const SCAN_GAP_MS_MAX: u64 = 2_000;
-/// Like [`PROGRESS_FILE_MS`], for a file of any size that stays open and idle, such as a database, or stays truncated.
-const STUCK_MS: u64 = 60_000;
-/// A job may delete its only checkpoint this long before it writes the next.
-const DELETED_STATE_MS: u64 = 600_000;
-const SMALL_BYTES: u64 = 1 << 20;
+/// A job may delete its only save this long before it begins the next.
+const DELETED_MS: u64 = 60_000;
 
 /// How far a file is from being finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -40,7 +36,7 @@ pub enum Age {
     Open,
     /// Closed, but changed since the last scan.
     Fresh,
-    /// Closed and unchanged in two scans.
+    /// Closed and unchanged in two scans. After the workload's end: its writer may have been killed.
     Stable,
     /// Closed and unchanged for a few seconds.
     Settled,
@@ -57,6 +53,9 @@ pub enum Saved {
     Current,
     /// Used only in plans: a later step replaces the file, whether or not it was saved.
     Superseded,
+    /// Used only in plans, from cluster version 25: the entry belongs to an unfinished save, and keeps the version that
+    /// the newest checkpoint has.
+    Previous,
 }
 
 /// One entry of a listing.
@@ -64,16 +63,23 @@ pub enum Saved {
 pub struct Entry {
     pub(crate) stat: Stat,
     pub(crate) age: Age,
-    /// Whether the file is complete; `None` if its format does not show that.
+    /// Whether the file is complete; `None` if nothing shows that.
     pub(crate) whole: Option<bool>,
     /// The checkpoint that its content names, or the target of a symlink.
     pub(crate) refers_to: Option<String>,
     /// How many ranks write this step, if it is a manifest that says so.
     pub(crate) ranks: Option<u32>,
-    /// A log or progress file: it is included in checkpoints, but neither causes nor delays one.
+    /// The job keeps it open, appends to it or changes it all the time, so it is no part of any save.
     pub(crate) incidental: bool,
     pub(crate) origin: Origin,
     pub(crate) saved: Saved,
+}
+
+impl Entry {
+    /// Whether the job keeps it in use, as opposed to saving it.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.incidental && self.whole != Some(false)
+    }
 }
 
 /// A member's checkpoint directory.
@@ -84,178 +90,44 @@ pub struct Listing {
     pub(crate) end: Option<End>,
 }
 
-struct TrackedFile {
-    entry: Entry,
-    /// When it last changed or was closed.
-    changed_ms: u64,
-    /// When it appeared or was last settled.
-    settled_at_ms: u64,
-    largest: u64,
-    inode: Option<u64>,
-    access: Option<Access>,
-    /// A shorter settle time, for a file that is saved too often to reach [`SETTLED_MS`].
-    settle_ms: Option<u64>,
-    writer: Option<Writer>,
+/// Examines the entries of a listing: in the directory itself, or as a capture has stored them.
+pub(crate) trait Examine {
+    fn is_open(&self, path: &str) -> bool;
+    /// An entry's mode and owner, and its inode number.
+    fn access(&self, path: &str) -> Option<(Access, u64)>;
+    fn link(&self, path: &str) -> Option<String>;
+    fn content(&self, path: &str) -> Option<Arc<dyn DiskFile>>;
 }
 
-impl TrackedFile {
-    fn new(stat: &Stat, now_ms: u64) -> Self {
-        let entry = Entry {
-            stat: stat.clone(),
-            age: Age::Fresh,
-            whole: None,
-            refers_to: None,
-            ranks: None,
-            incidental: false,
-            origin: Origin::Written,
-            saved: Saved::Never,
-        };
-        Self {
-            entry,
-            changed_ms: now_ms,
-            settled_at_ms: now_ms,
-            largest: 0,
-            inode: None,
-            access: None,
-            settle_ms: None,
-            writer: None,
-        }
+/// A checkpoint directory as it is now.
+pub(crate) struct Live<'a> {
+    pub(crate) disk: &'a dyn Disk,
+    pub(crate) platform: &'a dyn Platform,
+    pub(crate) root: &'a Path,
+}
+
+impl Examine for Live<'_> {
+    fn is_open(&self, path: &str) -> bool {
+        self.platform.is_open(self.root, path)
     }
 
-    /// Adapts the file's settle time to the interval between its rewrites.
-    fn rewritten(&mut self, stat: &Stat, inode: Option<u64>, now_ms: u64) {
-        let replaced = std::mem::replace(&mut self.inode, inode) != inode;
-        // One save may reopen a file to append to it, or to update an array in place.
-        let is_update =
-            stat.bytes > self.entry.stat.bytes || matches!(names::extension(&stat.path), "h5" | "hdf5" | "npy");
-        let is_periodic = self.settle_ms.is_some() || now_ms >= self.settled_at_ms + PROGRESS_FILE_MS / 2;
-        let is_save = replaced || self.entry.whole == Some(true) || (is_periodic && !is_update);
-        if self.entry.age > Age::Open && self.entry.stat.stamp != stat.stamp {
-            self.settle_ms = cadence::of_file(now_ms - self.changed_ms, replaced).filter(|_| is_save);
-        }
+    fn access(&self, path: &str) -> Option<(Access, u64)> {
+        self.platform.access(self.root, path)
     }
 
-    fn inspect(&mut self, disk: &dyn Disk, root: &Path) {
-        let entry = &mut self.entry;
-        if format::is_known(&entry.stat.path)
-            && let Ok(opened) = disk.open_beneath(root, &entry.stat.path)
-            && as_placeholder(root, opened.native()).is_none()
-        {
-            (entry.whole, entry.refers_to) = format::inspect(&*opened, &entry.stat);
-            entry.ranks = format::declared_ranks(&*opened, &entry.stat);
-        }
+    fn link(&self, path: &str) -> Option<String> {
+        self.platform.read_link(self.root, path)
     }
 
-    /// Whether it is a file with a set-user-ID or set-group-ID bit.
-    fn is_privileged(&self) -> bool {
-        self.entry.stat.kind == Kind::File && self.access.is_some_and(|access| access.mode & 0o6000 != 0)
-    }
-
-    /// Whether it is a text file, or a small file that is not weights.
-    fn is_minor(&self) -> bool {
-        let path = &self.entry.stat.path;
-        names::is_text(path) || (self.largest < SMALL_BYTES && !names::is_weights(path))
-    }
-
-    /// Whether the job keeps the file open and updates it, like a database. Such a file is never finished, so it is
-    /// copied as it is, as if after a crash.
-    fn is_in_use(&self, now_ms: u64) -> bool {
-        let Entry { stat, age, saved, .. } = &self.entry;
-        let for_ms = if self.is_minor() { PROGRESS_FILE_MS } else { STUCK_MS };
-        self.writer
-            .is_some_and(|writer| *age < Age::Settled && writer.is_in_use(*saved != Saved::Never, for_ms, now_ms))
-            && cadence::step_of(&stat.path).is_none()
-            && names::final_name(&stat.path).is_none()
-    }
-
-    fn listed(&self, now_ms: u64) -> Entry {
-        match self.is_in_use(now_ms) {
-            true => Entry {
-                age: Age::Fresh,
-                incidental: true,
-                ..self.entry.clone()
-            },
-            false => self.entry.clone(),
-        }
-    }
-
-    fn age(&mut self, open: bool, settle_ms: Option<u64>, now_ms: u64) -> Age {
-        if !open && self.entry.age <= Age::Open {
-            self.changed_ms = now_ms;
-        }
-        let may_be_truncated = self.writer.is_some_and(Writer::is_stopped) && self.entry.whole != Some(true);
-        match (open, now_ms.saturating_sub(self.changed_ms)) {
-            (true, ..SETTLED_MS) => Age::Writing,
-            (true, _) => Age::Open,
-            (false, STABLE_MS..) if may_be_truncated => Age::Stable,
-            (false, _) if may_be_truncated => Age::Fresh,
-            (false, unchanged_ms) if settle_ms.is_some_and(|settle_ms| unchanged_ms >= settle_ms) => Age::Settled,
-            (false, ..STABLE_MS) => Age::Fresh,
-            (false, STABLE_MS..SETTLED_MS) => Age::Stable,
-            (false, _) => Age::Settled,
-        }
-    }
-
-    /// The file's age after the workload has exited. Killing a process also closes its files, so a possibly truncated
-    /// file never settles unless its format shows that it is complete.
-    fn final_age(&mut self, end: End, changed: bool, scanned_recently: bool, now_ms: u64) -> Age {
-        let has_died = self
-            .writer
-            .is_some_and(|writer| writer.has_died(end != End::Interrupted, now_ms));
-        let entry = &mut self.entry;
-        let empty_weights = entry.stat.bytes == 0 && names::is_weights(&entry.stat.path);
-        let may_be_truncated = match end {
-            End::Clean => false,
-            _ if has_died => true,
-            End::Interrupted => entry.age <= Age::Open || (changed && (!scanned_recently || entry.stat.bytes == 0)),
-            // Ended by a signal, or by the node or its reboot (`Vanished`).
-            End::Killed | End::Vanished => entry.age <= Age::Open || changed,
-        };
-        if may_be_truncated && empty_weights {
-            entry.whole = Some(false);
-        }
-        if may_be_truncated && entry.whole != Some(true) {
-            Age::Stable
-        } else {
-            Age::Settled
-        }
-    }
-
-    fn classify(&mut self, record: &Record, now_ms: u64) {
-        let Stat { path, stamp, bytes, .. } = &self.entry.stat;
-        let restored = record.restored.get(path);
-        self.entry.origin = restored
-            .filter(|(recorded, _)| recorded == stamp)
-            .map_or(Origin::Written, |(_, origin)| *origin);
-        self.entry.saved = match record.committed.get(path).or(restored.map(|(recorded, _)| recorded)) {
-            None => Saved::Never,
-            Some(recorded) if recorded == stamp => Saved::Current,
-            Some(_) => Saved::Outdated,
-        };
-        if self.entry.origin != Origin::Written {
-            self.entry.age = Age::Settled;
-        }
-        if self.entry.age == Age::Settled {
-            self.settled_at_ms = now_ms;
-        }
-        self.largest = self.largest.max(*bytes);
-        let is_abandoned = match self.entry.age {
-            Age::Open => !names::is_weights(path),
-            age => age == Age::Settled && self.entry.whole == Some(false),
-        };
-        let is_stuck = is_abandoned
-            && self.entry.saved == Saved::Never
-            && now_ms >= self.changed_ms + STUCK_MS
-            && names::final_name(path).is_none();
-        let is_progress_file = is_stuck || (now_ms >= self.settled_at_ms + PROGRESS_FILE_MS && self.is_minor());
-        self.entry.incidental = names::is_log(path) || names::is_media(path) || is_progress_file;
+    fn content(&self, path: &str) -> Option<Arc<dyn DiskFile>> {
+        let file = open_file(self.disk, self.root, path).ok()?;
+        as_placeholder(self.root, file.native()).is_none().then_some(file)
     }
 }
 
-/// A synthetic entry with an empty path, which describes the whole directory.
-fn synthetic_entry(kind: Kind) -> Entry {
+fn entry_without_content(path: &str, kind: Kind) -> Entry {
     let stat = Stat {
-        path: String::new(),
+        path: path.to_owned(),
         kind,
         bytes: 0,
         modified_ns: 0,
@@ -267,24 +139,33 @@ fn synthetic_entry(kind: Kind) -> Entry {
 #[derive(Default)]
 pub(crate) struct Scanner {
     tracked: BTreeMap<String, TrackedFile>,
-    /// The scan after the workload's end has happened, and ages are final.
-    ended: bool,
+    /// How the workload had ended at the last scan. Ages are then final.
+    pub(crate) end: Option<End>,
     /// When the last scan was. Before the first, when watching began.
     scanned_ms: u64,
     pub(crate) record: Record,
-    /// Every node can store symlinks and deletions.
-    pub(crate) whole_tree: bool,
     /// The workload has been signalled to stop.
     pub(crate) stopping: bool,
     /// What the supervisor saw before the workload ended.
     pub(crate) open_files: Option<OpenFiles>,
     steps: cadence::Steps,
-    view: view::View,
-    /// How many recorded paths are gone, and since when.
-    deleted: (usize, u64),
+    /// The recorded paths that are gone, with the time and whether their format showed them to be whole.
+    deleted: BTreeMap<String, (u64, Option<bool>)>,
 }
 
 impl Scanner {
+    /// Scans a real directory.
+    #[cfg(test)]
+    pub(crate) fn scan_directory(&mut self, root: &Path, now_ms: u64, end: Option<End>) -> Listing {
+        let (disk, platform) = (&holdfast_storage::disk::RealDisk, &crate::platform::Linux);
+        self.scan(
+            platform.list(root).unwrap(),
+            &Live { disk, platform, root },
+            now_ms,
+            end,
+        )
+    }
+
     pub(crate) fn new(record: Record, scanned_ms: u64) -> Self {
         Self {
             record,
@@ -293,79 +174,56 @@ impl Scanner {
         }
     }
 
-    pub(crate) fn scan(
-        &mut self,
-        disk: &dyn Disk,
-        platform: &dyn Platform,
-        root: &Path,
-        now_ms: u64,
-        end: Option<End>,
-    ) -> io::Result<Listing> {
-        let found = self.view.list(disk, platform, root)?;
+    /// Compares a directory's entries with the last scan.
+    pub(crate) fn scan(&mut self, found: Vec<Stat>, files: &dyn Examine, now_ms: u64, end: Option<End>) -> Listing {
         let mut before = std::mem::take(&mut self.tracked);
-        // Next to weights, a small file that keeps changing is a progress file. Without weights, it is the job's state.
-        let has_state = before.values().any(|file| !file.is_minor() && !file.entry.incidental);
+        // Next to weights, a file that keeps changing is a progress file. Without weights, it is the job's state.
+        let has_weights = before.values().any(|file| file.is_weights() && !file.entry.is_in_use());
         // A scan can fall between the renames of two files.
         let is_alone = before.values().filter(|file| file.settle_ms == Some(0)).count() <= 1;
         let settle_ms_min = if is_alone { 0 } else { STABLE_MS };
         let scanned_recently = now_ms < self.scanned_ms + SCAN_GAP_MS_MAX;
-        for (mut stat, target) in found {
-            let target = target.filter(|_| stat.kind != Kind::Link || self.whole_tree);
-            if stat.kind == Kind::Link && target.is_none() {
-                stat.kind = Kind::Unsupported;
-            }
+        for stat in found {
             let (known, is_file) = (before.remove(&stat.path), stat.kind == Kind::File);
             let changed = known.as_ref().is_none_or(|known| known.entry.stat.stamp != stat.stamp);
-            if known.is_none() && is_file && self.whole_tree && !self.record.restored.contains_key(&stat.path) {
+            if known.is_none() && is_file && !self.record.restored.contains_key(&stat.path) {
                 self.steps.add(&stat.path, now_ms);
             }
             let mut file = known.unwrap_or_else(|| TrackedFile::new(&stat, now_ms));
             let change = changed.then(|| stat.bytes.cmp(&file.entry.stat.bytes));
             if changed {
-                let found = self.whole_tree.then(|| platform.access(root, &stat.path));
-                let (access, inode) = found.flatten().unzip();
-                file.access = access;
-                if is_file && self.whole_tree {
-                    file.rewritten(&stat, inode, now_ms);
-                }
-                (file.entry.stat, file.changed_ms) = (stat.clone(), now_ms);
-                // A long transfer may have passed since the last scan.
-                if file.entry.age == Age::Settled {
-                    file.settled_at_ms = now_ms;
-                }
+                file.change(&stat, files, now_ms);
             }
-            if changed || (file.entry.age < Age::Settled && !self.ended) {
-                let open = is_file && end.is_none() && platform.is_open(root, &stat.path);
-                file.writer = Writer::observe(file.writer, open, change, self.stopping, now_ms);
-                if is_file && (!open || file.is_in_use(now_ms)) && (changed || file.entry.age < Age::Stable) {
-                    file.inspect(disk, root);
-                }
-                let is_saved = !has_state || !file.is_minor() || names::is_pointer(names::split(&stat.path).1);
-                let settle_ms = file
-                    .settle_ms
-                    .filter(|_| is_saved)
-                    .or_else(|| self.steps.rest_ms(&stat.path));
+            file.compare(&self.record);
+            if file.entry.saved == Saved::Current && (changed || end != self.end) && end == Some(End::Vanished) {
+                file.entry.age = Age::Settled;
+            } else if changed || (file.entry.age < Age::Settled && self.end.is_none()) {
+                let open = is_file && end.is_none() && files.is_open(&stat.path);
+                file.observe_writer(open, change, self.stopping, now_ms);
+                let is_saved = !has_weights || file.is_weights() || names::is_pointer(names::split(&stat.path).1);
+                let settle_ms = file.settle_ms.filter(|_| is_saved);
+                let settle_ms = settle_ms.or_else(|| self.steps.rest_ms(&stat.path)).filter(|_| is_file);
                 file.entry.age = match end {
+                    Some(_) if !is_file => Age::Settled,
                     Some(end) => file.final_age(end, changed && !self.was_closed(&stat), scanned_recently, now_ms),
-                    None => file.age(
-                        open,
-                        settle_ms.filter(|_| is_file).map(|ms| ms.max(settle_ms_min)),
-                        now_ms,
-                    ),
+                    None => file.age(open, settle_ms.map(|ms| ms.max(settle_ms_min)), now_ms),
                 };
             }
-            // An open pointer may be half written.
-            let target = target.filter(|_| file.entry.age > Age::Open);
-            file.entry.refers_to = target.or(file.entry.refers_to);
-            file.classify(&self.record, now_ms);
+            file.was_open = self.was_open(&stat);
+            file.classify(self.record.finished.get(&stat.path).copied(), files, end, now_ms);
             self.tracked.insert(stat.path, file);
         }
-        (self.ended, self.scanned_ms) = (end.is_some(), now_ms);
-        let omission = self.omission();
-        let deletion = self.deletion(now_ms, end);
-        let entries = self.tracked.values().map(|file| file.listed(now_ms));
-        let entries = entries.chain(omission).chain(deletion).collect();
-        Ok(Listing { entries, end })
+        (self.end, self.scanned_ms) = (end, now_ms);
+        let deletions = self.deletions(&before, now_ms);
+        let entries = self.tracked.values().map(|file| file.entry.clone());
+        let entries = entries.chain(self.omission()).chain(deletions).collect();
+        Listing { entries, end }
+    }
+
+    /// Whether the supervisor saw any version of a file open.
+    fn was_open(&self, stat: &Stat) -> bool {
+        let open = self.open_files.as_ref();
+        open.is_some_and(|open| !open.was_closed(names::split(&stat.path).1, 0))
     }
 
     /// Whether the supervisor saw this version of a file closed.
@@ -374,7 +232,7 @@ impl Scanner {
         open.is_some_and(|open| open.was_closed(names::split(&stat.path).1, stat.modified_ns))
     }
 
-    /// A synthetic entry that reports what a restore omits: the older steps, or the set-ID bits of the file in
+    /// An entry without a path that reports what a restore omits: the older steps, or the set-ID bits of the file in
     /// `refers_to`.
     fn omission(&self) -> Option<Entry> {
         let refers_to = match self.record.lacks_older {
@@ -383,30 +241,33 @@ impl Scanner {
         };
         Some(Entry {
             refers_to,
-            ..synthetic_entry(Kind::Unsupported)
+            ..entry_without_content("", Kind::Unsupported)
         })
     }
 
-    /// A synthetic entry that stands for all files deleted since the last checkpoint.
-    fn deletion(&mut self, now_ms: u64, end: Option<End>) -> Option<Entry> {
+    /// The entries of the newest checkpoint that the job has deleted. `gone` are those of the last scan.
+    fn deletions(&mut self, gone: &BTreeMap<String, TrackedFile>, now_ms: u64) -> Vec<Entry> {
         let recorded = self.record.committed.keys().chain(self.record.restored.keys());
-        let mut gone = recorded.filter(|path| self.whole_tree && !self.tracked.contains_key(*path));
-        let count = gone.clone().count();
-        let is_state =
-            |path: &String| !path.ends_with('/') && !names::is_text(path) && cadence::step_of(path).is_none();
-        let wait_ms = if gone.any(is_state) {
-            DELETED_STATE_MS
-        } else {
-            SETTLED_MS
+        let date = |path: &String| {
+            let new = || (now_ms, gone.get(path).and_then(|file| file.entry.whole));
+            (path.clone(), self.deleted.get(path).copied().unwrap_or_else(new))
         };
-        if count != self.deleted.0 {
-            self.deleted = (count, now_ms);
-        }
-        let mut entry = synthetic_entry(Kind::Deleted);
-        if end == Some(End::Clean) || now_ms >= self.deleted.1 + wait_ms {
-            entry.age = Age::Settled;
-        }
-        (count > 0).then_some(entry)
+        self.deleted = recorded
+            .filter(|path| !self.tracked.contains_key(*path))
+            .map(date)
+            .collect();
+        let entry = |(path, (since_ms, whole)): (&String, &(u64, Option<bool>))| Entry {
+            age: match now_ms.saturating_sub(*since_ms) {
+                _ if self.end == Some(End::Clean) => Age::Settled,
+                ..SETTLED_MS => Age::Fresh,
+                SETTLED_MS..DELETED_MS => Age::Stable,
+                _ => Age::Settled,
+            },
+            whole: *whole,
+            saved: Saved::Outdated,
+            ..entry_without_content(path, Kind::Deleted)
+        };
+        self.deleted.iter().map(entry).collect()
     }
 
     /// An entry's mode and owner in the last scan.
@@ -414,9 +275,28 @@ impl Scanner {
         self.tracked.get(path)?.access
     }
 
-    /// Records the stamps of a checkpoint that was planned from the last scan.
-    pub(crate) fn commit(&mut self, stamps: BTreeMap<String, u64>) {
-        self.record.committed = stamps;
-        self.record.restored.retain(|path, _| self.tracked.contains_key(path));
+    /// Records the stamps of a checkpoint that was planned from the last scan. The `carried` paths kept their versions.
+    pub(crate) fn commit(&mut self, mut stamps: BTreeMap<String, u64>, carried: &[String]) {
+        let Record {
+            committed,
+            restored,
+            finished,
+            ..
+        } = &mut self.record;
+        let finished_bytes = |(path, stamp): (&String, &u64)| {
+            let Entry {
+                stat, age, incidental, ..
+            } = &self.tracked.get(path)?.entry;
+            let is_finished = stat.kind == Kind::File && stat.stamp == *stamp && *age >= Age::Stable && !incidental;
+            is_finished.then(|| (path.clone(), stat.bytes))
+        };
+        let mut sizes: BTreeMap<_, _> = stamps.iter().filter_map(finished_bytes).collect();
+        for path in carried {
+            let stamp = committed.get(path).or(restored.get(path).map(|(stamp, _)| stamp));
+            stamps.extend(stamp.map(|stamp| (path.clone(), *stamp)));
+            sizes.extend(finished.remove_entry(path));
+        }
+        (*committed, *finished) = (stamps, sizes);
+        restored.retain(|path, _| self.tracked.contains_key(path));
     }
 }

@@ -3,6 +3,13 @@
 //! A snapshot is a shard whose files `rows/N` are segments of the list of [`Row`]s, in rkyv, and whose file `data` has each
 //! distinct chunk of those rows. So replication, repair and collection treat it like a checkpoint.
 
+#[doc(hidden)]
+pub mod capture;
+#[doc(hidden)]
+pub mod path;
+#[doc(hidden)]
+pub mod scan;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

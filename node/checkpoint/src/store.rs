@@ -4,6 +4,7 @@
 
 pub(crate) mod claim;
 pub(crate) mod direct;
+mod file;
 pub(crate) mod pack;
 pub(crate) mod source;
 
@@ -17,6 +18,7 @@ use holdfast_proto::id::Digest;
 use holdfast_storage::disk::{Disk, Open};
 use holdfast_transfer::manifest::digest_of;
 
+pub(crate) use self::file::StoredFile;
 use self::pack::PackWriter;
 use crate::error::{Error, Result};
 use crate::{lock, reflink};

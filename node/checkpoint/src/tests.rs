@@ -1,5 +1,6 @@
 //! Capture, transfer, restore and collection under faults.
 
+mod moment;
 mod rig;
 
 use std::fs;
@@ -376,8 +377,7 @@ async fn a_step_that_is_deleted_during_a_capture_is_stored_as_scanned_or_fails_i
         let (rig, mut scanner) = (Rig::new(), Scanner::default());
         rig.write("checkpoint-1/w", b"old");
         rig.write("checkpoint-2/w", b"new");
-        scanner.whole_tree = true;
-        let listing = scanner.scan(&RealDisk, &Linux, &rig.path("work"), 0, None).unwrap();
+        let listing = scanner.scan_directory(&rig.path("work"), 0, None);
         let plan = || Capture {
             entries: listing.entries.clone(),
             ..rig.plan()

@@ -58,7 +58,7 @@ pub struct Capture {
 pub struct Captured {
     /// May be unset if it equals the current snapshot.
     pub written: Option<Written>,
-    /// Describes anything that was left out.
+    /// Says why the snapshot is inconsistent, if it is.
     pub warning: Option<String>,
 }
 
@@ -80,6 +80,11 @@ pub trait Directories: Send + Sync + 'static {
 
     /// Stores a directory. Whatever it stores is durable in the directory too.
     fn capture(&self, capture: &Capture, writer: Writer) -> Result<Captured>;
+    /// How long the workload should run before the next capture, because the last one paused it.
+    fn rest_ms(&self, _directory: &Path) -> u64 {
+        0
+    }
+
     /// Replaces a directory with a snapshot, or with an empty volume, for a run.
     fn restore(&self, run: RunKey, directory: PathBuf, snapshot: Option<Arc<Snapshot>>) -> BoxFuture<'_, Result<()>>;
 }

@@ -84,6 +84,9 @@ pub enum MemberRequest {
     Flush(u32),
     /// Has the workload ended?
     Status,
+    /// List the directory at one moment, and store what may change before the capture, except for these files. From
+    /// cluster version 25.
+    Cut(Round, Vec<String>),
 }
 
 /// A member's stored and replicated files.
@@ -97,7 +100,7 @@ pub struct Captured {
 /// The response to anything but a read.
 #[derive(Debug, Clone, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub enum Reply {
-    /// It succeeded, or the listing is unchanged.
+    /// It succeeded, the listing is unchanged, or it is too early for another cut.
     Done,
     /// Still working: repeat the request.
     Pending,
@@ -115,6 +118,8 @@ pub enum Reply {
     Status(Option<(End, u64)>),
     /// Running and recent transfers.
     Transfers(Vec<Transfer>),
+    /// The listing of a cut, and how many bytes of its changed files the last capture had too.
+    Cut(Listing, u64),
 }
 
 impl Request {

@@ -122,10 +122,15 @@ pub fn attach_in(run_dir: &Path, boot_id: &str, timeout: Duration) -> Result<Att
         return Ok(AttachOutcome::Ended(exit));
     }
     let path = run_dir.join(IDENTITY_FILE);
+    let was_written = path.exists();
     let identity: Option<Identity> =
         record::read(run_dir, IDENTITY_FILE).map_err(|error| AttachError::Read(path.clone(), error))?;
     let Some(identity) = identity else {
-        return without_identity(run_dir);
+        // Only a power loss tears a record.
+        return match was_written {
+            true => Ok(AttachOutcome::Lost(LossCause::Reboot)),
+            false => without_identity(run_dir),
+        };
     };
     if !belongs_to(&identity, run_dir) {
         return Err(AttachError::Foreign(path));

@@ -274,6 +274,10 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
             (runc, Vec::new())
         }
         None => {
+            // Without a PID namespace, the guard's mounts are not joined.
+            if identity.namespace != Namespace::None {
+                spec = crate::supervisor::checkpoint_path::as_seen(&spec, run_dir);
+            }
             let mut plain = Command::new(argv.first().ok_or(io::ErrorKind::InvalidInput)?);
             plain
                 .args(&argv[1..])
@@ -316,10 +320,8 @@ fn enter(run_dir: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
             if status.code() == Some(255) && logged.contains("exec failed") {
                 return Ok(if container::is_missing(&logged) { 127 } else { 126 });
             }
-            return Ok(status
-                .code()
-                .or(status.signal().map(|signal| 128 + signal))
-                .unwrap_or(1) as u8);
+            let signalled = status.signal().map(|signal| 128 + signal);
+            return Ok(status.code().or(signalled).unwrap_or(1) as u8);
         }
         if signals.wait()? == Signal::SIGHUP {
             // It may have just exited.

@@ -22,7 +22,6 @@ const RECORD_BYTES_MAX: usize = 64 << 10;
 const COMPACT_BYTES: u64 = 1 << 20;
 /// The journal's name in the executor's directory.
 const FILE: &str = "journal";
-const TEMP_FILE: &str = "journal.new";
 
 /// A journal entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,11 +227,7 @@ fn rewrite(
         }]));
     }
     let write = || {
-        let file = disk.open(&dir.join(TEMP_FILE), Open::Create)?;
-        file.write_at(&bytes, 0)?;
-        file.sync_data()?;
-        disk.rename(&dir.join(TEMP_FILE), &dir.join(FILE))?;
-        disk.sync_dir(dir)?;
+        disk.replace(&dir.join(FILE), &bytes)?;
         disk.open(&dir.join(FILE), Open::Write)
     };
     let file = write().map_err(|error| JournalError::Write(dir.join(FILE), error))?;

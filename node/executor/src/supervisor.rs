@@ -22,7 +22,8 @@ use nix::unistd::{Pid, setsid};
 pub use crate::command::supervise_command;
 
 mod blame;
-pub(crate) mod checkpoint_path;
+#[doc(hidden)]
+pub mod checkpoint_path;
 pub(crate) mod clock;
 pub(crate) mod container;
 pub mod control;
@@ -273,7 +274,7 @@ impl Supervisor {
             self.placeholder_listener.serve(|line| self.streams.report(line));
             self.streams.copy(clock::boot_ms());
             self.tick(clock::boot_ms());
-            self.pause.serve(&self.tree.group, self.lifecycle.phase());
+            self.pause.serve(&self.tree, self.lifecycle.phase());
             self.tick(clock::boot_ms());
             // Frozen before its program executes: the daemon must stop waiting for the launch, because only it can thaw.
             if matches!(self.lifecycle.phase(), Phase::Frozen { .. }) {

@@ -12,6 +12,7 @@ use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::checkpoint_path::RUN_PATH;
 use holdfast_executor::supervisor::record::{self, CLAIM_FILE, WORK_DIR};
 use holdfast_executor::supervisor::setup::{
     Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_MOUNT, WORKSPACE_PATH,
@@ -146,11 +147,13 @@ fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
             {
                 roots.extend([("/".into(), "/".into()), (cwd.clone(), cwd.clone())]);
             }
-            roots.extend(
-                spec.env
-                    .get("HOLDFAST_CHECKPOINT_PATH")
-                    .map(|path| (cwd.join(path), directory.join(CHECKPOINTS_DIR))),
-            );
+            let fixed = |name: &str| (Path::new(RUN_PATH).join(name), directory.join(name));
+            roots.extend([WORK_DIR, CHECKPOINTS_DIR].map(fixed));
+            if let Some(path) = spec.env.get("HOLDFAST_CHECKPOINT_PATH") {
+                let fixed_cwd = spec.cwd.is_none().then(|| fixed(WORK_DIR).0);
+                let mount_points = fixed_cwd.iter().chain([&cwd]).map(|cwd| cwd.join(path));
+                roots.extend(mount_points.map(|mount_point| (mount_point, directory.join(CHECKPOINTS_DIR))));
+            }
             (
                 cwd,
                 None,

@@ -6,9 +6,7 @@
 mod capture;
 mod index;
 mod owners;
-mod path;
 mod restore;
-mod scan;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -35,6 +33,9 @@ use crate::preparation::Preparation;
 use crate::scratch::volumes::OWNERS_FILE;
 use crate::{lock, scratch};
 
+/// A snapshot's top-level directories, in order, with their initial modes. The overlay's work directories lie beside
+/// the first.
+const TOP_DIRS: [(&str, u32); 3] = [("layer/upper", 0o755), ("tmp", 0o1777), ("work", 0o755)];
 /// Holds the boot ID until the restored files are fsynced, so that a reboot before then invalidates them.
 const VOLATILE_FILE: &str = "volatile";
 /// A directory entry takes about this much of the disk.
@@ -93,7 +94,11 @@ impl Directories for Local {
             let run = self.0.upgrade().ok_or(io::ErrorKind::NotFound)?.directory(capture.run);
             capture::run(capture, &run, owners_of(&capture.directory)?, writer)
         };
-        run().map_err(|error| error.downcast().unwrap_or_else(Error::Read))
+        run().map_err(Error::Read)
+    }
+
+    fn rest_ms(&self, directory: &Path) -> u64 {
+        capture::take_rest_ms(directory)
     }
 
     fn restore(
@@ -118,12 +123,10 @@ impl Directories for Local {
             replace(
                 &Preparation::new(context, &tenant, run, 0),
                 &directory,
-                snapshot.clone(),
+                snapshot,
                 unstored,
             )
             .map_err(Error::Read)?;
-            let rows = snapshot.map(|snapshot| snapshot.rows.clone()).unwrap_or_default();
-            index::save(&directory, &(rows, Vec::new()), None).map_err(Error::Read)?;
             scratch::volumes::set_stored(&directory, if unstored > 0 { 0 } else { scratch::usage(&directory) });
             Ok(())
         };

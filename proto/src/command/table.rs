@@ -159,6 +159,7 @@ impl Command {
                 CheckpointChange::Evacuate { .. }
                 | CheckpointChange::KeepOutput { .. }
                 | CheckpointChange::FetchFailed { .. } => Some(crate::version::ACCOUNTING),
+                CheckpointChange::Attach(_) => Some(crate::version::RELEASE_0_4),
                 CheckpointChange::Purge => Some(TENANCY),
                 CheckpointChange::Release { .. } | CheckpointChange::Evict { .. } => Some(crate::version::ACCOUNTING),
                 _ => None,

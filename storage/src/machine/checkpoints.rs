@@ -103,6 +103,21 @@ impl Lease {
 }
 
 impl State {
+    /// Returns the fence under which a lease's only node may commit the files that the previous attempt left on its
+    /// disk: that of the next attempt, until it starts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recovery_fence(&self, lease: LeaseId) -> Option<Fence> {
+        let lease = self.leases.get(&lease).filter(|lease| lease.keeps_placement())?;
+        let placement = lease.placement.as_ref()?;
+        let is_waiting = !placement.attempt_runs() && placement.members.len() == 1;
+        (is_waiting && self.cluster.level >= holdfast_proto::version::RELEASE_0_4).then_some(Fence {
+            token: placement.token,
+            epoch: placement.epoch,
+            attempt: placement.attempt.next(),
+        })
+    }
+
     /// Returns the attempt whose outputs a node may save. Outputs are not restored, so a rank that will restart in
     /// place may still save them.
     #[doc(hidden)]

@@ -112,17 +112,17 @@ def test_a_job_that_expires_without_its_daemon_keeps_only_a_finished_save():
             flags = ["--yes", "--detach", "--checkpoints", "--for=20s"]
             return cluster.ok("lease", "1xh100", *flags, "--", "sh", "-c", script).strip()
 
-        finished, interrupted = submit("echo new >state"), submit("exec 3>state; echo half >&3")
+        finished, interrupted = submit("echo new >state"), submit("exec 3>state; printf n >&3")
         mapped = submit(f"{sys.executable} -c '{STALLS_IN_A_MAPPING}'")
         wait(lambda: all(map(cluster.checkpoints, [finished, interrupted, mapped])), "the first checkpoints")
         node.stop()
         down.touch()
         wait(lambda: not node.workload_pids(), "the expiry")
         node.start()
-        for lease, state in [(finished, "new"), (interrupted, "old"), (mapped, "old")]:
+        for lease, state in [(finished, "new"), (interrupted, "old"), (mapped, "nld")]:
             cluster.reaches(lease, "ended")
             assert download(cluster, lease) == {"state": state}
-        assert "may have been cut short" in warning(cluster, interrupted)
+        assert "state is not protected: it is truncated" in warning(cluster, interrupted)
 
 
 def test_a_late_interruption_notice_moves_a_lease_at_once(cluster):
@@ -140,6 +140,15 @@ def test_retries_resume_and_run_out(cluster):
     result = cluster.run(CD + "printf x >>tries; cat tries; echo; exit 3", "--checkpoints", "--retries", 2)
     assert (result.returncode, result.stdout) == (3, "x\nxx\nxxx\n")
     assert "starting retry 2" in result.stderr
+
+
+def test_any_name_comes_back_and_a_restored_file_outlives_its_unfinished_rewrite(cluster):
+    script = rf"""{CD} odd=$(printf 'caf\351'); case $HOLDFAST_ATTEMPT in
+        1) mkdir $odd; echo kept >$odd/$odd; ln -s $odd/$odd link; echo finished >state; exit 1;;
+        2) exec 3>state; echo torn >&3; sleep 3; kill -9 $$;;
+        3) cat $odd/$odd link state;;
+    esac"""
+    assert cluster.run(script, "--checkpoints", "--retries", 2).stdout == "kept\nkept\nfinished\n"
 
 
 def test_checkpoints_outlive_the_lease_until_deleted_or_expired(cluster):

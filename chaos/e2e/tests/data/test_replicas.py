@@ -152,6 +152,22 @@ def test_an_idle_replica_is_scrubbed_and_repaired(cluster):
     assert download(cluster, lease) == WEIGHTS
 
 
+@pytest.mark.parametrize("damaged", [1, 2])
+def test_a_replica_that_a_download_finds_corrupt_stops_counting(cluster, damaged):
+    add(cluster)
+    lease = save(cluster)
+    for node in cluster.nodes[:damaged]:
+        (pack,) = packs(node)
+        pack.write_bytes(pack.read_bytes().replace(WEIGHTS, WEIGHTS.upper()))
+    if damaged == 1:
+        assert download(cluster, lease) == WEIGHTS
+        wait(lambda: packs(cluster.nodes[0]), "the repair")
+    else:
+        assert cluster.cli("checkpoint", "download", lease).returncode
+        wait(lambda: not cluster.checkpoints(lease), "the loss to be listed")
+        assert "every replica of one shard is corrupt" in cluster.ok("why", lease)
+
+
 def test_migrate_leaves_a_preferred_node(cluster):
     other = add(cluster)
     lease = cluster.lease("echo start $HOLDFAST_EPOCH; sleep 99", "--prefer", "zone:a=1")

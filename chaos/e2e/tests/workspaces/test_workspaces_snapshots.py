@@ -154,3 +154,16 @@ def test_the_end_of_a_pause_does_not_thaw_a_fenced_run(tenant):
     for _ in range(20):
         assert is_frozen(run)
         time.sleep(0.05)
+
+
+def test_a_restore_stops_a_running_workspace_and_evicts_no_snapshot(tenant):
+    dev = start(tenant, "sh", "-c", "touch ready; sleep 600")
+    dev.sh("echo 0 >note")
+    chosen = dev.saved()["snapshot"]["id"]
+    for count in range(1, 5):
+        dev.sh(f"echo {count} >note")
+        dev.saved()
+    dev.do("restore", chosen)
+    assert dev.view()["state"] == "stopped"
+    dev.do("start")
+    assert dev.sh("cat note") == "0\n"

@@ -11,12 +11,13 @@ use holdfast_checkpoint::runtime::Runtime;
 use holdfast_checkpoint::wire::{Reply, Request};
 use holdfast_checkpoint::{Engine, Setup};
 use holdfast_consensus::{Outcome, Propose};
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_net::{Channel, Class, NetError, Transport};
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::placement::Exit;
-use holdfast_storage::disk::Disk as _;
+use holdfast_storage::disk::{Disk as _, Open};
 use holdfast_storage::source::ReadState;
 
 use super::checkpoint_files::EXECUTOR;
@@ -95,6 +96,20 @@ impl Platform for Files {
     }
 
     fn set_modified(&self, _: &Path, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn sync(&self, run: &Path, _: Option<&[String]>) -> io::Result<()> {
+        if !self.1.ran_since_boot(run) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        let root = run.join(CHECKPOINTS_DIR);
+        for stat in self.list(&root)? {
+            let path = root.join(stat.path);
+            self.0.open(&path, Open::Read)?.sync_data()?;
+            let mut directories = path.ancestors().skip(1).take_while(|above| above.starts_with(run));
+            directories.try_for_each(|directory| self.0.sync_dir(directory))?;
+        }
         Ok(())
     }
 

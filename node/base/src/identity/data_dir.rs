@@ -291,13 +291,7 @@ impl DataDir {
 
 /// Replaces a file atomically and durably: after a power loss it has either the old or the new content.
 pub fn write_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut out = file::writing(mode).truncate(true).open(&temporary)?;
-    // An old temporary file keeps its own mode.
-    file::set_mode(&temporary, mode)?;
-    out.write_all(content)?;
-    out.sync_all()?;
-    file::rename_durably(&temporary, path)
+    file::replace(path, content, mode, file::Durability::Durable)
 }
 
 fn create_private_dir(path: &Path) -> io::Result<()> {
@@ -457,8 +451,8 @@ mod tests {
     fn stale_temporary_file_does_not_widen_key_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.key");
-        fs::write(path.with_extension("tmp"), b"old").unwrap();
-        file::set_mode(&path.with_extension("tmp"), 0o644).unwrap();
+        fs::write(path.with_added_extension("tmp"), b"old").unwrap();
+        file::set_mode(&path.with_added_extension("tmp"), 0o644).unwrap();
         write_durably(&path, b"key", 0o600).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
     }

@@ -11,12 +11,13 @@ use crate::scan::{Listing, Saved};
 /// The files that only the newest checkpoint has, by rank and stamp. A restart forgets them, which errs in the tenant's favour.
 pub(super) type Unshared = BTreeSet<(u32, u64)>;
 
-/// Measures `checkpoint`, which was captured from `plan` and follows `last`.
+/// Measures `checkpoint`, which was captured from `plan` and follows `last`. `reused` has, for each rank, the
+/// bytes of its changed files that their earlier versions had too.
 pub(super) fn measure(
     checkpoint: &ShardedCheckpoint,
     last: Option<&ShardedCheckpoint>,
     plan: &Plan,
-    listings: &[Listing],
+    (listings, reused): (&[Listing], &[u64]),
     last_unshared: &Unshared,
 ) -> (Contents, Unshared) {
     // Recommitting a step replaces the last checkpoint in the list.
@@ -26,8 +27,17 @@ pub(super) fn measure(
         let listed = listings[*rank as usize].entries.iter();
         let committed = listed.filter(|entry| entry.saved == Saved::Current && last.is_some());
         let committed: BTreeSet<_> = committed.map(|entry| &entry.stat.path).collect();
-        let (mut total, mut unchanged) = (shard.bytes, 0);
-        for entry in entries.iter().filter(|entry| entry.stat.kind == Kind::File) {
+        let files = entries
+            .iter()
+            .filter(|entry| entry.stat.kind == Kind::File && entry.saved != Saved::Previous);
+        let newest = files.clone().filter(|entry| entry.saved != Saved::Superseded);
+        let carried = shard.bytes.saturating_sub(newest.map(|entry| entry.stat.bytes).sum());
+        let (mut total, mut unchanged) = (
+            shard.bytes,
+            (carried + reused[*rank as usize]) * u64::from(last.is_some()),
+        );
+        contents.shared_bytes += unchanged;
+        for entry in files {
             let (id, bytes, is_unchanged) = (
                 (*rank, entry.stat.stamp),
                 entry.stat.bytes,
@@ -47,6 +57,7 @@ pub(super) fn measure(
     if let Some(earlier) = replaced.and_then(|last| last.contents.as_ref()) {
         contents.shared_bytes = contents.shared_bytes.min(earlier.shared_bytes);
     }
+    contents.shared_bytes = contents.shared_bytes.min(contents.total_bytes);
     contents.incomplete.clone_from(&plan.incomplete);
     (contents, unshared)
 }

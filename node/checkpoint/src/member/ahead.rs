@@ -60,6 +60,8 @@ impl Member {
             pin: store.pin(),
             directory: self.run.join(CHECKPOINTS_DIR),
             entries,
+            carried: Vec::new(),
+            is_cut: false,
             previous: lock(&self.captured).clone(),
             stage: None,
             direct: None,
@@ -118,8 +120,6 @@ impl Member {
         held.recall_access(|path| lock(&self.scanner).as_ref()?.access(path));
         let mut ahead = std::mem::take(&mut *self.ahead.lock().await);
         if !ahead.files.is_empty() {
-            // Reuse only unchanged files. An incidental file can fall back on `previous`, which must not supply a stale
-            // version that no checkpoint included.
             let planned = capture.entries.iter().filter_map(|entry| {
                 ahead
                     .files

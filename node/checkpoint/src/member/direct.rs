@@ -9,7 +9,6 @@ use holdfast_proto::version;
 use super::Member;
 use crate::error::{Error, Result};
 use crate::scan::Entry;
-use crate::store::total;
 use crate::wire::{Captured, Request, Round};
 use crate::{lock, replicate};
 
@@ -23,6 +22,7 @@ impl Member {
         let store = context.store(&self.tenant).await?;
         let mut capture = self.plan_capture(&store, entries);
         capture.direct = Some(store.offer_direct());
+        self.recall(&mut capture).await?;
         // The chunks must stay readable until the transfer ends.
         let _sources = (capture.pin.clone(), capture.direct.clone());
         let (mut held, capture) = capture.open_files().await;
@@ -31,7 +31,7 @@ impl Member {
         let mut shard = Shard {
             rank,
             root: stored.root,
-            bytes: stored.files.values().map(|(_, file)| total(&file.chunks)).sum(),
+            bytes: stored.bytes,
             holders: vec![context.node],
         };
         let send = |shard: Shard| {
@@ -60,9 +60,9 @@ impl Member {
             }
         }
         shard.holders.sort_unstable();
-        // The store lacks these versions, so the next capture must recall those that it may fall back on.
+        // The store lacks these versions.
         *lock(&self.captured) = Arc::default();
-        *lock(&self.stamps) = Some((round, stored.stamps));
+        *lock(&self.stamps) = Some((round, stored.stamps, stored.carried, stored.root.digest));
         self.unless_vanished(Captured {
             shard,
             manifest: stored.manifest,

@@ -1,58 +1,78 @@
-//! Reloads the previous versions of files from the newest checkpoint after a restart. A capture falls back on them when
-//! a file changes while being copied.
+//! Takes entries from the newest checkpoint instead of the directory: the last finished version of an unfinished save.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use super::Member;
-use crate::error::Result;
+use crate::capture::{Capture, Carried};
+use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
 use crate::layout::Layout;
+use crate::metadata::Row;
+use crate::platform::{End, Kind};
 use crate::scan::{Entry, Saved};
-use crate::store::{Pin, total};
-use crate::{lock, names, replicate, tree};
+use crate::store::total;
+use crate::{replicate, tree};
 
 impl Member {
-    /// Before the first capture, fetches the committed versions of progress files, which may change while being copied.
-    pub(super) async fn recall(&self, entries: &[Entry]) -> Result<Option<Pin>> {
-        let changing = entries
-            .iter()
-            .filter(|entry| entry.incidental && entry.saved != Saved::Never && !names::is_log(&entry.stat.path));
-        let paths: BTreeSet<_> = changing.map(|entry| &entry.stat.path).collect();
+    /// Moves the entries that keep their committed version to [`Capture::carried`], and fetches their chunks.
+    pub(super) async fn recall(&self, capture: &mut Capture) -> Result<()> {
+        let has_vanished = self.end().is_some_and(|(end, _)| end == End::Vanished);
+        if !has_vanished && !capture.entries.iter().any(|entry| entry.saved == Saved::Previous) {
+            return Ok(());
+        }
         let state = self.context.state();
-        // An unreachable checkpoint must not keep the job from making a new one.
         let newest = state.checkpoints_of(self.lease).and_then(|set| set.list.last());
-        let newest = newest.filter(|newest| newest.is_held(|node| crate::context::is_ready(&state, node)));
-        let Some(newest) = newest.filter(|_| !paths.is_empty() && lock(&self.captured).is_empty()) else {
-            return Ok(None);
+        let fetcher = Fetcher::new(&self.context, self.lease, &self.tenant, "repair");
+        let fetcher = fetcher.await?.unlisted();
+        let (mut files, mut rows) = (BTreeMap::new(), BTreeMap::new());
+        if let Some(newest) = newest {
+            let layout = Layout::read(&fetcher, newest, self.rank, Some(&self.run)).await?;
+            files.extend(
+                layout
+                    .files
+                    .into_iter()
+                    .map(|merged| (merged.file.path.clone(), merged)),
+            );
+            rows = layout.rows;
+        }
+        // A file that was restored or fetched late may have its size and time on the disk, and not yet its data.
+        let is_carried = |entry: &mut Entry| {
+            let committed = files.get(&entry.stat.path).map(|merged| &merged.file);
+            let committed = committed.map(|file| (file.modified_ns, total(&file.chunks)));
+            entry.saved == Saved::Previous
+                || (has_vanished && committed == Some((entry.stat.modified_ns, entry.stat.bytes)))
         };
-        let fetcher = Fetcher::new(&self.context, self.lease, &self.tenant, "repair")
-            .await?
-            .unlisted();
-        let (pin, mut layout) = (
-            fetcher.store.pin(),
-            Layout::read(&fetcher, newest, self.rank, None).await?,
-        );
-        layout.files.retain(|merged| paths.contains(&merged.file.path));
-        for shard in &newest.shards {
-            let mut missing = Vec::new();
-            for merged in layout.files.iter().filter(|merged| merged.rank == shard.rank) {
-                missing.extend(
-                    tree::extents(merged.file.chunks.clone()).filter(|extent| fetcher.store.needs(&pin, extent.chunk)),
-                );
+        let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for Entry { stat, saved, .. } in Vec::from_iter(capture.entries.extract_if(.., is_carried)) {
+            let (file, row) = (files.remove(&stat.path), rows.remove(&stat.path));
+            // An uploaded file has no committed version. Without a checkpoint, a restart gets it again.
+            if file.is_none() && row.is_none() && stat.kind != Kind::Deleted && newest.is_none() {
+                return Err(Error::Changed(stat.path));
             }
+            if let Some(merged) = &file {
+                let extents = tree::extents(merged.file.chunks.clone());
+                let needed = extents.filter(|extent| fetcher.store.needs(&capture.pin, extent.chunk));
+                missing.entry(merged.rank).or_default().extend(needed);
+            }
+            capture.carried.push(Carried {
+                file: file.map(|merged| merged.file),
+                row: row.map(|(_, row)| Row {
+                    superseded: saved == Saved::Superseded,
+                    // These IDs hold within one shard.
+                    hard_link: None,
+                    ..row
+                }),
+                path: stat.path,
+            });
+        }
+        for shard in newest.iter().flat_map(|newest| &newest.shards) {
+            let missing = missing.remove(&shard.rank).unwrap_or_default();
             let (store, bytes) = (fetcher.store.clone(), total(&tree::chunks_of(&missing)));
             self.context
                 .blocking(move |context| context.check_free_space(&store, &store.directory, bytes))
                 .await?;
             replicate::pull_packs(&fetcher, &[&shard.holders[..], &[self.context.node]].concat(), missing).await?;
         }
-        // No file has this stamp, so each is read again.
-        let files = layout
-            .files
-            .into_iter()
-            .map(|merged| (merged.file.path.clone(), (u64::MAX, merged.file)));
-        *lock(&self.captured) = Arc::new(files.collect());
-        Ok(Some(pin))
+        Ok(())
     }
 }

@@ -6,8 +6,7 @@ use std::ops::Range;
 
 use holdfast_proto::time::Timestamp;
 
-use super::group::{self, Group, Item, Key};
-use crate::names;
+use super::group::{self, Item};
 use crate::scan::Listing;
 
 #[derive(Default)]
@@ -32,18 +31,9 @@ impl WriteTimes {
         self.scanned_ms = scan_ms.start;
     }
 
-    /// Returns when a group's new state was written; `None` if a step has only gained text, such as its evaluation.
-    pub(super) fn of(&self, key: &Key, group: &Group<'_>) -> Option<Timestamp> {
-        let is_state = |file: &Item<'_>| !names::is_text(file.path()) && !names::is_pointer(file.name());
-        let has_state = group
-            .files
-            .iter()
-            .any(|file| is_state(file) && (file.is_new() || key.step.is_some()));
-        let saved = group
-            .files
-            .iter()
-            .filter(|file| file.is_new() && (is_state(file) || !has_state));
-        let dates = saved.filter_map(|file| self.written_ms.get(&(file.rank, file.stat.stamp)));
+    /// Returns when the last of these files was written.
+    pub(super) fn of<'a, 'b: 'a>(&self, files: impl Iterator<Item = &'a Item<'b>>) -> Option<Timestamp> {
+        let dates = files.filter_map(|file| self.written_ms.get(&(file.rank, file.stat.stamp)));
         dates.max().copied().map(Timestamp)
     }
 }

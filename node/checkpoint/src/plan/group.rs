@@ -36,8 +36,31 @@ impl<'a> Item<'a> {
         names::split(self.path()).1
     }
 
+    pub(super) fn id(&self) -> (u32, &'a str) {
+        (self.rank, self.path())
+    }
+
     pub(super) fn is_new(&self) -> bool {
         self.saved != Saved::Current
+    }
+
+    pub(super) fn is_weights(&self) -> bool {
+        names::is_weights(self.path())
+    }
+
+    /// Whether a file outside any step is a part of a save that overwrites its files. Its name alone does not show that.
+    fn is_state(&self, nodes: usize) -> bool {
+        let has_format = self.whole.is_some() && !self.incidental;
+        self.is_weights() && (has_format || self.is_model_or_optimizer() || nodes > 1)
+    }
+
+    fn is_model_or_optimizer(&self) -> bool {
+        ["model.", "optim"].iter().any(|prefix| self.name().starts_with(prefix))
+    }
+
+    /// Whether it is a new file outside any step that no other depends on. It cannot be mixed with an earlier save.
+    pub(super) fn is_apart(&self, key: &Key) -> bool {
+        key.is_loose() && self.saved == Saved::Never && !self.is_model_or_optimizer()
     }
 }
 
@@ -87,16 +110,24 @@ impl Key {
         self.step.is_none() && self.directory.is_none()
     }
 
+    /// The path of its directory, unless that is the top level.
+    pub(super) fn name(&self) -> Option<&str> {
+        self.directory.as_ref()?.strip_suffix('/')
+    }
+
     pub(super) fn parent_and_name(&self) -> Option<(&str, &str)> {
-        Some(names::split(self.directory.as_ref()?.strip_suffix('/')?))
+        Some(names::split(self.name()?))
     }
 }
 
 #[derive(Default)]
 pub(super) struct Group<'a> {
+    /// The files of the save.
     pub(super) files: Vec<Item<'a>>,
-    /// Logs and progress files, which neither trigger nor delay a checkpoint.
-    pub(super) incidental: Vec<Item<'a>>,
+    /// Those of the last checkpoint that the job has deleted.
+    pub(super) deleted: Vec<Item<'a>>,
+    /// Directories, symlinks, and the files that are no part of a save.
+    pub(super) others: Vec<Item<'a>>,
     /// Entries under a temporary name, which will join the group when renamed.
     pub(super) temporary: Vec<Item<'a>>,
     /// Pointer files, such as `latest`, next to the group's directory, regardless of their current target.
@@ -120,6 +151,26 @@ impl Group<'_> {
     pub(super) fn is_new(&self) -> bool {
         self.files.iter().any(Item::is_new)
     }
+
+    pub(super) fn has_weights(&self) -> bool {
+        self.files.iter().any(Item::is_weights)
+    }
+
+    /// Whether it is a new directory without files.
+    pub(super) fn has_only_begun(&self) -> bool {
+        let is_new_directory = |item: &Item<'_>| item.stat.kind == Kind::Directory && item.saved == Saved::Never;
+        [&self.files, &self.deleted, &self.temporary]
+            .iter()
+            .all(|items| items.is_empty())
+            && self.others.iter().all(is_new_directory)
+    }
+}
+
+/// The files that hold a save's training state: its weights, or without any, all but its pointer files.
+pub(super) fn state_files<'a, 'b>(group: &'b Group<'a>) -> impl Iterator<Item = &'b Item<'a>> {
+    let has_weights = group.has_weights();
+    let is_state = move |file: &&Item<'_>| file.is_weights() == has_weights && !names::is_pointer(file.name());
+    group.files.iter().filter(is_state)
 }
 
 pub(super) fn items(listings: &[Listing]) -> impl Iterator<Item = Item<'_>> {
@@ -145,11 +196,7 @@ pub(super) fn distinct(listings: &[Listing]) -> Vec<Item<'_>> {
 /// Directories that look like a step but hold other steps, as in `bert-epoch3/checkpoint-500`.
 fn runs<'a>(items: &[Item<'a>]) -> BTreeSet<&'a str> {
     let mut runs = BTreeSet::new();
-    for path in items
-        .iter()
-        .filter(|item| item.stat.kind == Kind::Directory)
-        .map(Item::path)
-    {
+    for path in items.iter().map(Item::path).filter(|path| path.ends_with('/')) {
         let mut steps = path
             .rmatch_indices('/')
             .filter_map(|(end, _)| Some((&path[..end], names::step(names::split(&path[..end]).1, false)?)));
@@ -209,12 +256,11 @@ fn numbered_by_rank<'a>(items: &[Item<'a>]) -> BTreeSet<&'a str> {
     found.into_keys().collect()
 }
 
-pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
-    let (pointers, others): (Vec<_>, Vec<_>) = distinct(listings)
-        .into_iter()
-        .filter(|item| matches!(item.stat.kind, Kind::File | Kind::Directory))
+pub(super) fn groups<'a>(items: &[Item<'a>], nodes: usize) -> BTreeMap<Key, Group<'a>> {
+    let (pointers, others): (Vec<Item<'a>>, Vec<_>) = items
+        .iter()
         .filter(|item| !item.path().starts_with(names::INCOMPLETE))
-        .partition(|item| names::is_pointer(item.name()));
+        .partition(|item| item.stat.kind == Kind::File && names::is_pointer(item.name()));
     let marked = others
         .iter()
         .filter(|item| marks_directory(item.name()))
@@ -222,7 +268,7 @@ pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
         .collect();
     let (mut groups, mut directories) = (BTreeMap::<Key, Group<'_>>::new(), BTreeMap::new());
     let runs = runs(&others);
-    let by_rank = numbered_by_rank(if listings.len() > 1 { &others } else { &[] });
+    let by_rank = numbered_by_rank(if nodes > 1 { &others } else { &[] });
     for item in others.into_iter().chain(pointers.clone()) {
         let (parent, name) = names::split(item.path());
         let (inside, in_temporary) = directories
@@ -230,9 +276,8 @@ pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
             .or_insert_with(|| enclosing(parent, &marked, &runs))
             .clone();
         let temporary = in_temporary || (inside.is_none() && names::final_name(name).is_some());
-        if item.stat.kind == Kind::Directory && !temporary {
-            continue;
-        }
+        let is_deleted = item.stat.kind == Kind::Deleted;
+        let is_file = item.stat.kind == Kind::File || (is_deleted && !name.is_empty());
         let pointee = || {
             let target = item.refers_to.as_deref().filter(|_| names::is_pointer(name))?;
             let named = |key: &&Key| {
@@ -243,7 +288,7 @@ pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
             groups.keys().find(named).cloned()
         };
         let numbered = || {
-            let step = Some(names::step(name, listings.len() > 1).filter(|_| !by_rank.contains(parent))?);
+            let step = Some(names::step(name, nodes > 1).filter(|_| is_file && !by_rank.contains(parent))?);
             Some(Key {
                 series: format!("{parent}*"),
                 epoch: names::number_after(name, "epoch"),
@@ -252,13 +297,14 @@ pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
             })
         };
         let key = inside.or_else(pointee).or_else(numbered).unwrap_or_default();
-        let incidental = item.incidental
-            && (key.is_loose() || names::is_log(name) || names::is_media(name) || names::is_table(name));
+        let is_loose = key.is_loose();
+        let is_saved = is_file && !item.is_in_use() && (!is_loose || (item.is_state(nodes) && !temporary));
         let group = groups.entry(key).or_default();
-        match (temporary, incidental) {
-            (true, _) => group.temporary.push(item),
-            (false, true) => group.incidental.push(item),
-            (false, false) => group.files.push(item),
+        match (is_saved, is_deleted) {
+            (_, false) if temporary && !is_loose => group.temporary.push(item),
+            (true, false) => group.files.push(item),
+            (true, true) if !temporary => group.deleted.push(item),
+            _ => group.others.push(item),
         }
     }
     let mut beside: BTreeMap<_, Vec<_>> = BTreeMap::new();

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::framework::{self, Proof, declares};
-use super::group::{Group, Item, Key, Order};
+use super::group::{Group, Item, Key, Order, state_files};
 use super::problem::Problem;
 use super::write_order::WriteOrder;
 use crate::names::{self, COMMIT_MARKER};
+use crate::platform::Kind;
 use crate::record::Origin;
-use crate::scan::{Age, SETTLED_MS};
+use crate::scan::{Age, SETTLED_MS, Saved};
 
 /// How long a step may lack an expected file before the job is assumed to have stopped writing it.
 const MISSING_FILE_TIMEOUT_MS: u64 = 60_000;
@@ -27,6 +28,8 @@ pub(super) struct Gang {
     pub(super) reviewed: bool,
     /// Each optimizer that was rewritten before its model also precedes it in the last checkpoint.
     pub(super) order_confirmed: bool,
+    /// A rank may have lost what it had not synced.
+    pub(super) vanished: bool,
     pub(super) now_ms: u64,
 }
 
@@ -49,10 +52,13 @@ pub(super) struct Series {
     processes: usize,
     /// When a step of this attempt was first complete on the ranks known to write.
     first_complete_ms: Option<u64>,
+    /// The file sizes of the last complete step, by name without digits, and the number of its files.
+    last_sizes: BTreeMap<String, u64>,
+    last_files: usize,
     /// Its steps end with a marker, so one without is unfinished.
     pub(super) marked: bool,
     /// The highest step seen committed.
-    pub(super) saved: Order,
+    saved: Order,
 }
 
 impl Series {
@@ -80,6 +86,11 @@ impl Series {
                         .map_or_else(|| found.clone(), |expected| &expected & &found),
                 );
                 (self.saved, self.missing_since_ms) = (key.order(), None);
+                let sizes = group
+                    .files
+                    .iter()
+                    .map(|file| (names::without_digits(file.name()), file.stat.bytes));
+                (self.last_sizes, self.last_files) = (sizes.collect(), group.files.len());
             } else if key.step.is_none() {
                 self.missing_since_ms = None;
             }
@@ -112,11 +123,13 @@ impl Series {
 
     /// Checks that a save has the files that earlier ones had. A job may pause, or be stopped, between saving its model
     /// and its optimizer.
-    fn check_expected_files(&mut self, key: &Key, group: &Group<'_>, gang: Gang) -> Result<(), String> {
+    fn check_expected_files(&mut self, key: &Key, group: &Group<'_>, gang: Gang) -> Result<(), Problem> {
         let absent = self
             .expected_files
             .as_ref()
             .filter(|_| key.order() > self.saved)
+            // Unrelated writers may number their files in one directory.
+            .filter(|expected| key.directory.is_some() || !expected.is_disjoint(&weights(group)))
             .and_then(|expected| expected.difference(&weights(group)).next().cloned());
         let is_stale =
             |file: &&Item<'_>| !file.is_new() && file.name().starts_with("optim") && names::is_weights(file.path());
@@ -142,10 +155,7 @@ impl Series {
                 if waits_indefinitely
                     || gang.now_ms < *self.missing_since_ms.get_or_insert(gang.now_ms) + MISSING_FILE_TIMEOUT_MS =>
             {
-                Err(format!(
-                    "it has no new {}, unlike earlier checkpoints",
-                    names::split(path).1
-                ))
+                Err(format!("it has no new {}, unlike earlier checkpoints", names::split(path).1).into())
             }
             _ => Ok(()),
         }
@@ -158,6 +168,7 @@ impl Series {
         ranks: &BTreeSet<u32>,
         proof: Proof,
         gang: Gang,
+        has_settled: bool,
     ) -> Result<(), String> {
         let declared: BTreeSet<u32> = group
             .files
@@ -180,35 +191,84 @@ impl Series {
         }
         // Only a timeout distinguishes a rank that never writes from a late one. Plain files have already been idle
         // that long.
-        let waited = gang.now_ms >= *self.first_complete_ms.get_or_insert(gang.now_ms) + SETTLED_MS;
+        let waited = has_settled && gang.now_ms >= *self.first_complete_ms.get_or_insert(gang.now_ms) + SETTLED_MS;
         match ranks.len() == gang.nodes || waited || gang.ended || proof == Proof::Plain {
             true => Ok(()),
             false => Err("other ranks may still write it".to_owned()),
         }
     }
 
+    /// Checks each file for evidence that it is unfinished. Returns whether all have reached the `needed` age.
+    fn check_files(&self, key: &Key, group: &Group<'_>, proof: Proof, needed: Age, gang: Gang) -> Result<bool, String> {
+        let mut declarations: Vec<_> = group.files.iter().filter(|file| declares(file)).collect();
+        declarations.sort_by_key(|file| file.stat.modified_ns);
+        let declarations: BTreeMap<_, _> = declarations.into_iter().map(|file| (file.rank, file)).collect();
+        // Nothing ties together the files of a directory that has no weights or marker, once it is committed.
+        let is_committed = group.files.iter().any(|file| file.saved != Saved::Never);
+        let is_independent = proof == Proof::Plain && !group.has_weights() && is_committed;
+        let mut has_settled = true;
+        for file in &group.files {
+            // Lightning's checkpoint is this one file.
+            let self_contained = file.whole == Some(true) && file.path().ends_with(".ckpt");
+            // The previous step shows that a file of this name is saved, and does not stay in use.
+            let last_bytes = self.last_sizes.get(&names::without_digits(file.name()));
+            let last_bytes = last_bytes.filter(|_| key.order() > self.saved);
+            let is_saved = last_bytes.is_some() || (proof > Proof::Plain && file.is_weights());
+            let is_apart = file.is_apart(key);
+            let is_truncated = file.whole == Some(false) && !is_apart && !is_independent;
+            let evidence = match declarations.get(&file.rank) {
+                Some(marker) if marker.name() == COMMIT_MARKER && file.stat.modified_ns > marker.stat.modified_ns => {
+                    match file.saved == Saved::Outdated || file.is_weights() {
+                        true => "changed after `holdfast checkpoint commit`",
+                        false => continue,
+                    }
+                }
+                Some(marker) if marker.age > Age::Open => continue,
+                _ if file.age <= Age::Open && (is_saved || is_truncated) => "is still open for writing",
+                _ if is_truncated => "is truncated",
+                _ if gang.ended && file.age < Age::Settled && Some(&file.stat.bytes) < last_bytes => {
+                    "may have been cut short when the workload stopped"
+                }
+                _ => {
+                    has_settled &= file.age >= needed
+                        || (self_contained && file.age == Age::Stable)
+                        || (is_apart && file.age > Age::Open);
+                    continue;
+                }
+            };
+            return Err(format!("{} {evidence}", file.path()));
+        }
+        Ok(has_settled || gang.ended)
+    }
+
     /// Checks that the group is complete.
     pub(super) fn evaluate(&mut self, key: &Key, group: &Group<'_>, proof: Proof, gang: Gang) -> Result<(), Problem> {
         let ranks: BTreeSet<u32> = group.files.iter().map(|file| file.rank).collect();
-        let is_loose = key.is_loose();
-        let awaited = |item: &&Item<'_>| {
-            (item.age < Age::Settled && !item.incidental) || !(is_loose || ranks.contains(&item.rank))
-        };
-        if let Some(item) = group.temporary.iter().find(awaited) {
-            return Err(Problem::Other(format!("{} has not been renamed", item.path())));
+        let awaited = |item: &&Item<'_>| !item.incidental && (item.age < Age::Settled || !ranks.contains(&item.rank));
+        let is_step = self.marked || self.last_files > 0 || group.temporary.iter().any(Item::is_weights);
+        if let Some(item) = group
+            .temporary
+            .iter()
+            .find(awaited)
+            .filter(|_| is_step || key.directory.is_some())
+        {
+            return Err(format!("{} has not been renamed", item.path()).into());
         }
-        if self.marked && proof == Proof::Plain && !is_loose {
-            return Err(Problem::Other(
-                "it lacks the completion marker that other steps have".to_owned(),
-            ));
+        if self.marked && proof == Proof::Plain && !key.is_loose() {
+            return Err("it lacks the completion marker that other steps have".to_owned().into());
         }
-        let mut needed = Age::Settled;
+        let is_first_directory = key.step.is_some() && key.directory.is_some() && self.last_files == 0;
+        let has_no_evidence = |file: &Item<'_>| file.saved == Saved::Never && file.whole.is_none();
+        if gang.vanished && is_first_directory && proof == Proof::Plain && group.files.iter().all(has_no_evidence) {
+            return Err("nothing shows that it survived its node's fault whole"
+                .to_owned()
+                .into());
+        }
+        let (mut needed, mut processes) = (Age::Settled, None);
         if matches!(proof, Proof::Marker | Proof::Barrier) {
-            let processes = framework::processes(group, gang.nodes)?;
+            processes = framework::processes(group, gang.nodes)?;
             if processes.unwrap_or(0) < self.processes {
-                return Err(Problem::Other(
-                    "fewer processes have written it than earlier steps".to_owned(),
-                ));
+                return Err("fewer processes have written it than earlier steps".to_owned().into());
             }
             // Fewer processes than GPUs is legal, but the rest may also be late.
             let all_processes = processes.is_none_or(|count| count >= gang.devices || count == self.processes);
@@ -221,20 +281,28 @@ impl Series {
             if all_processes && (self.expected_files.is_some() || group.files.iter().any(at_top)) {
                 needed = Age::Stable;
             }
-            check_files(group, needed, gang)?;
-            self.processes = processes.unwrap_or(0);
-        } else {
-            check_files(group, needed, gang)?;
         }
+        let has_settled = self.check_files(key, group, proof, needed, gang)?;
         if key.step.is_none() && !gang.clean {
-            check_rewrites(group)?;
+            check_rewrites(state_files(group))?;
         }
         if proof != Proof::Declared && !gang.clean {
             self.check_expected_files(key, group, gang)?;
         }
-        if proof != Proof::Barrier {
-            self.check_ranks(group, &ranks, proof, gang).map_err(Problem::Other)?;
+        if proof != Proof::Barrier && (key.directory.is_some() || group.has_weights()) {
+            self.check_ranks(group, &ranks, proof, gang, has_settled)?;
         }
+        if !has_settled {
+            // Shards of one name follow each other.
+            let is_growing = key.order() > self.saved && group.files.len() < self.last_files;
+            return Err(
+                match is_growing && group.files.iter().any(|file| file.whole.is_some()) {
+                    true => "it has fewer files than the previous step".to_owned().into(),
+                    false => Problem::Settling,
+                },
+            );
+        }
+        self.processes = processes.unwrap_or(self.processes);
         // If its transfer lasts until the next save, no scan sees this one committed.
         self.learn_order(key, group, proof == Proof::Plain);
         Ok(())
@@ -269,33 +337,10 @@ fn weights(group: &Group<'_>) -> BTreeSet<String> {
         .collect()
 }
 
-fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), Problem> {
-    let mut declarations: Vec<_> = group.files.iter().filter(|file| declares(file)).collect();
-    declarations.sort_by_key(|file| file.stat.modified_ns);
-    let declarations: BTreeMap<_, _> = declarations.into_iter().map(|file| (file.rank, file)).collect();
-    for file in &group.files {
-        // Lightning's checkpoint is this one file.
-        let self_contained = file.whole == Some(true) && file.path().ends_with(".ckpt");
-        let problem = match declarations.get(&file.rank) {
-            Some(marker) if marker.name() == COMMIT_MARKER && file.stat.modified_ns > marker.stat.modified_ns => {
-                "changed after `holdfast checkpoint commit`"
-            }
-            Some(marker) if marker.age > Age::Open => continue,
-            _ if file.age <= Age::Open => "is still open for writing",
-            _ if file.whole == Some(false) => "is truncated",
-            _ if file.age >= needed || (self_contained && file.age == Age::Stable) => continue,
-            _ if gang.ended => "may have been cut short when the workload stopped; `holdfast cp` can still fetch it",
-            _ => return Err(Problem::Unsettled(file.path().to_owned())),
-        };
-        return Err(Problem::Other(format!("{} {problem}", file.path())));
-    }
-    Ok(())
-}
-
 /// Shards that are overwritten in place, such as `rank0.pt` and `rank1.pt`, must all be new or all be old.
-fn check_rewrites(group: &Group<'_>) -> Result<(), String> {
+pub(super) fn check_rewrites<'a, 'b: 'a>(files: impl Iterator<Item = &'a Item<'b>>) -> Result<(), String> {
     let mut shards_by_name: BTreeMap<String, BTreeMap<u32, bool>> = BTreeMap::new();
-    for file in group.files.iter().filter(|file| !names::is_text(file.path())) {
+    for file in files.filter(|file| file.saved != Saved::Never && file.stat.kind == Kind::File) {
         *shards_by_name
             .entry(names::without_digits(file.path()))
             .or_default()

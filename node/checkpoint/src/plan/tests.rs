@@ -1,15 +1,13 @@
 //! Runs the scanner and the planner on real directories, with a fake clock.
 
 mod dates;
-mod interleaved;
+mod snapshots;
 mod undecided;
 mod whole_tree;
 mod write_order;
 
 use std::fs;
 use std::path::PathBuf;
-
-use holdfast_storage::disk::RealDisk;
 
 use super::*;
 use crate::platform::{Linux, Platform};
@@ -28,6 +26,8 @@ struct Job {
     warning: String,
     writes: u64,
     saved: Option<Timestamp>,
+    /// The number, name and source of the last checkpoint.
+    identity: String,
 }
 
 impl Job {
@@ -45,6 +45,7 @@ impl Job {
             warning: String::new(),
             writes: 0,
             saved: None,
+            identity: String::new(),
         }
     }
 
@@ -77,7 +78,8 @@ impl Job {
         }
     }
 
-    /// Scans every 200 ms for `seconds`, and returns the files of the last checkpoint committed meanwhile.
+    /// Scans every 200 ms for `seconds`, and returns the files and symlinks of the last checkpoint committed
+    /// meanwhile. Those that kept their previous version end in `*`.
     fn after(&mut self, seconds: u64) -> String {
         self.scans(seconds * 5)
     }
@@ -87,30 +89,30 @@ impl Job {
         for _ in 0..count {
             self.now_ms += 200;
             let scan = |(rank, scanner): (usize, &mut Scanner)| {
-                scanner
-                    .scan(
-                        &RealDisk,
-                        &Linux,
-                        &self.root.path().join(rank.to_string()),
-                        self.now_ms,
-                        self.end,
-                    )
-                    .unwrap()
+                scanner.scan_directory(&self.root.path().join(rank.to_string()), self.now_ms, self.end)
             };
             let listings: Vec<_> = self.scanners.iter_mut().enumerate().map(scan).collect();
             self.planner.dates.observe(&listings, self.now_ms..self.now_ms);
-            let (plan, warning) = self.planner.plan(&listings, self.now_ms);
+            let (due, warning) = self.planner.plan(&listings, self.now_ms, false);
             self.warning = warning.text;
+            let Some(_) = due else { continue };
+            let plan = self.planner.plan(&listings, self.now_ms, true).0;
+            self.planner.mark_taken(&listings, self.now_ms);
             let Some(plan) = plan else { continue };
             committed.clear();
-            self.saved = plan.saved;
-            self.planner.incomplete = plan.incomplete;
-            for (rank, mut files) in plan.files {
-                // As a capture does.
-                files.retain(|file| !file.incidental || file.whole != Some(false));
-                committed.extend(files.iter().map(|file| format!("{rank}/{}", file.stat.path)));
-                let stamps = files.into_iter().map(|file| (file.stat.path, file.stat.stamp));
-                self.scanners[rank as usize].commit(stamps.collect());
+            self.identity = format!("{:?} {} {:?}", plan.step, plan.name, plan.source);
+            (self.saved, self.planner.incomplete) = (plan.saved, plan.incomplete);
+            for (rank, scanner) in (0..).zip(&mut self.scanners) {
+                let files = plan.files.get(&rank).into_iter().flatten();
+                let (carried, stored): (Vec<_>, Vec<_>) = files.partition(|file| file.saved == Saved::Previous);
+                let paths = [(&carried, "*"), (&stored, "")].into_iter().flat_map(|(files, mark)| {
+                    let files = files.iter().filter(|file| !file.stat.path.ends_with('/'));
+                    files.map(move |file| format!("{rank}/{}{mark}", file.stat.path))
+                });
+                committed.extend(paths);
+                let stamps = stored.iter().map(|file| (file.stat.path.clone(), file.stat.stamp));
+                let carried = Vec::from_iter(carried.iter().map(|file| file.stat.path.clone()));
+                scanner.commit(stamps.collect(), &carried);
             }
         }
         committed.sort();
@@ -188,6 +190,7 @@ fn orbax_commits_when_its_directory_is_renamed() {
 #[test]
 fn a_series_keeps_its_newest_and_best_steps_and_never_an_unmarked_one() {
     let mut job = Job::new(1);
+    job.planner.older = Older::Unsupported;
     job.write("0/checkpoint-1/trainer_state.json<{} 0/checkpoint-2/trainer_state.json<{} 0/checkpoint-11/model.bin");
     job.write(r#"0/checkpoint-10/trainer_state.json<{"best_model_checkpoint":"out/checkpoint-1"} 0/config.json"#);
     assert_eq!(
@@ -230,38 +233,28 @@ fn files_that_are_numbered_by_rank_are_no_steps() {
 #[test]
 fn plain_files_commit_together_once_closed_and_unchanged() {
     let mut job = Job::new(1);
-    job.write("0/model.pt 0/optimizer.pt 0/train.log");
+    job.write("0/model.pt 0/optimizer.pt<PK\x03\x04cut 0/train.log");
     let open = |name| fs::File::options().append(true).open(job.path(name)).unwrap();
     let (writer, _log) = (open("0/optimizer.pt"), open("0/train.log"));
     assert_eq!(job.after(20), "");
     assert!(job.warning.ends_with("optimizer.pt is still open for writing"));
+    job.write("0/optimizer.pt");
     drop(writer);
     assert_eq!(job.after(2), "");
     assert_eq!(job.after(2), "0/model.pt 0/optimizer.pt 0/train.log");
     job.write("0/train.log<more");
-    assert_eq!(job.after(5), "", "a log alone is no checkpoint");
+    assert_eq!(job.after(5), "", "a log alone waits for its minute");
 }
 
 #[test]
-fn a_progress_file_delays_nothing_for_long_but_changing_weights_are_reported() {
-    for (changing, committed, warning) in [
-        ("0/status.json", "0/model.pt 0/status.json", ""),
-        (
-            "0/model.pt",
-            "",
-            "model.pt is not protected: model.pt never stays unchanged for 3 s",
-        ),
-    ] {
-        let mut job = Job::new(1);
-        job.write("0/model.pt");
-        let all: String = (0..12)
-            .map(|_| {
-                job.write(changing);
-                job.after(1)
-            })
-            .collect();
-        assert_eq!((all.as_str(), job.warning.as_str()), (committed, warning));
-    }
+fn a_progress_file_delays_no_save() {
+    let mut job = Job::new(1);
+    job.write("0/model.pt");
+    let change = |_| {
+        job.write("0/status.json");
+        job.after(1)
+    };
+    assert_eq!(String::from_iter((0..12).map(change)), "0/model.pt 0/status.json");
 }
 
 #[test]
@@ -273,7 +266,7 @@ fn a_file_with_a_step_commits_while_later_ones_keep_coming() {
     };
     assert_eq!(
         [1, 2, 3].map(write_next),
-        ["", "0/step-1000.restart", "0/step-1000.restart 0/step-2000.restart"]
+        ["", "0/step-1000.restart 0/step-2000.restart", ""]
     );
 }
 
@@ -379,12 +372,12 @@ fn no_commit_drops_what_is_being_replaced() {
     job.write("0/last.pt 0/checkpoint-1/trainer_state.json<{}");
     assert_ne!(job.after(4), "");
     job.write("0/last.pt<PK\x03\x04cut 0/checkpoint-2/trainer_state.json<{}");
-    assert_eq!(job.after(5), "");
+    assert!(job.after(5).ends_with("0/checkpoint-2/trainer_state.json 0/last.pt*"));
     for step in ["0/checkpoint-1", "0/checkpoint-2"] {
         fs::remove_dir_all(job.path(step)).unwrap();
     }
     job.write("0/last.pt 0/checkpoint-3/training_args.bin");
-    assert_eq!(job.after(5), "");
+    assert_eq!(job.after(5), "0/checkpoint-2/trainer_state.json* 0/last.pt");
 }
 
 #[test]
@@ -400,13 +393,14 @@ fn restored_files_are_kept_once_until_any_rank_rewrites_or_deletes_them() {
 }
 
 #[test]
-fn last_writes_count_unless_they_may_have_been_cut_short() {
+fn last_writes_count_unless_they_are_truncated() {
     let cut_tensors = "0/m.safetensors<\x1c\0\0\0\0\0\0\0{\"w\":{\"data_offsets\":[0,4]}}123";
     for (end, file, commits) in [
         (End::Clean, "0/state<1", true),
         (End::Interrupted, "0/state<1", true),
-        (End::Interrupted, "0/state<", false),
-        (End::Killed, "0/state<1", false),
+        (End::Interrupted, "0/state<", true),
+        (End::Interrupted, "0/state.npy<", false),
+        (End::Killed, "0/state<1", true),
         (End::Killed, "0/model.pt", true),
         (End::Clean, "0/model.pt<PK\x03\x04cut", false),
         (End::Clean, cut_tensors, false),
@@ -427,6 +421,7 @@ fn last_writes_count_unless_they_may_have_been_cut_short() {
 fn symlinks_and_leases_without_the_checkpoints_flag_are_reported() {
     let mut job = Job::new(1);
     job.planner = Planner::new(false, 1);
+    job.planner.older = Older::Unsupported;
     job.write("0/model.pt 0/step-1/manifest.json");
     std::os::unix::fs::symlink(job.path("0/step-1"), job.path("0/link")).unwrap();
     assert_eq!(job.after(1), "0/step-1/manifest.json");
@@ -503,7 +498,7 @@ fn protection_continues_past_other_tags_new_epochs_and_unfinished_side_files() {
             "0/epoch_0_step_9/.holdfast-commit",
             "0/epoch_1_step_1/.holdfast-commit",
             1,
-            "0/epoch_1_step_1/.holdfast-commit",
+            "0/epoch_0_step_9/.holdfast-commit 0/epoch_1_step_1/.holdfast-commit",
         ),
         (
             "0/config.json",
@@ -527,14 +522,18 @@ fn protection_continues_past_other_tags_new_epochs_and_unfinished_side_files() {
 }
 
 #[test]
-fn metrics_and_logs_do_not_displace_weights_that_the_job_has_deleted() {
-    for (side, end) in [("0/metrics.json", None), ("0/train.log", Some(End::Clean))] {
+fn deleted_weights_stay_for_a_minute_or_until_the_job_succeeds() {
+    for (end, committed) in [
+        (None, "0/metrics.json 0/model.pt*"),
+        (Some(End::Clean), "0/metrics.json"),
+    ] {
         let mut job = Job::new(1);
         job.write("0/model.pt");
         assert_eq!(job.after(4), "0/model.pt");
         fs::remove_file(job.path("0/model.pt")).unwrap();
-        job.write(side);
+        job.write("0/metrics.json");
         job.end = end;
-        assert_eq!(job.after(5), "");
+        assert_eq!(job.after(51), committed);
+        assert_eq!(job.after(60), if end.is_none() { "0/metrics.json" } else { "" });
     }
 }

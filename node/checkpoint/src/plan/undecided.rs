@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use super::GroupStatus;
 use super::framework::{self, declares};
-use super::group::{Group, Item, Key};
+use super::group::{Group, Item, Key, state_files};
+use super::problem::Problem;
 use super::series::Gang;
 use crate::names::{self, ORBAX_TEMPORARY};
 use crate::scan::{Age, Saved};
@@ -79,28 +80,16 @@ impl Save {
     }
 }
 
-/// The files that hold training state: all but text and pointer files.
-fn state_files<'a, 'b>(group: &'b Group<'a>) -> impl Iterator<Item = &'b Item<'a>> {
-    group
-        .files
-        .iter()
-        .filter(|file| !names::is_text(file.path()) && !names::is_pointer(file.name()))
-}
-
 fn overwrites(group: &Group<'_>) -> bool {
     state_files(group).any(|file| file.saved == Saved::Outdated)
 }
 
 /// Whether a save's files have all settled. False if the job itself signals the save's status, with a temporary name or
 /// a declaration: those are never overridden.
-fn all_files_settled(key: &Key, group: &Group<'_>) -> bool {
+fn all_files_settled(group: &Group<'_>) -> bool {
     let is_closed =
         |file: &Item<'_>| file.age == Age::Settled && !declares(file) && !file.path().contains(ORBAX_TEMPORARY);
-    group.files.iter().all(is_closed)
-        && group
-            .temporary
-            .iter()
-            .all(|item| key.is_loose() && item.age == Age::Settled)
+    group.files.iter().all(is_closed) && group.temporary.is_empty()
 }
 
 /// When the job began its last complete step.
@@ -168,18 +157,18 @@ impl UndecidedSaves {
                     }
                 }
                 // Otherwise one change to a directory such as `best/` would hold back every later step.
-                Some(problem)
+                Some(Problem::Unfinished(problem))
                     if key.step.is_none()
                         && group.files.iter().any(|file| file.saved != Saved::Never)
                         && is_overtaken(group, last_save_ns, UNDECIDED_MS) =>
                 {
-                    step.disposition = Some((Disposition::Accepted, problem.to_string()));
+                    step.disposition = Some((Disposition::Accepted, problem.clone()));
                 }
-                Some(problem) if all_files_settled(key, group) => {
+                Some(Problem::Unfinished(problem)) if all_files_settled(group) => {
                     let disposition = self.decide(&mut save, key, group, gang);
                     step.disposition = disposition
                         .filter(|disposition| has_space || *disposition == Disposition::Accepted)
-                        .map(|disposition| (disposition, problem.to_string()));
+                        .map(|disposition| (disposition, problem.clone()));
                 }
                 Some(_) => save.unchanged_since = None,
             }

@@ -88,7 +88,8 @@ fn newest<'a>(group: &Group<'a>) -> BTreeMap<RankDirectory, BTreeMap<String, Ite
     let mut files = group.files.clone();
     files.retain(|file| {
         file.origin == Origin::Written
-            && names::is_weights(file.path())
+            && file.whole.is_some()
+            && file.is_weights()
             && !["best", "top"]
                 .iter()
                 .any(|word| file.name().to_lowercase().contains(word))

@@ -11,7 +11,9 @@ use holdfast_proto::checkpoint::ShardedCheckpoint;
 
 use super::{defer, keep};
 use crate::fetch::Fetcher;
+use crate::holes::is_hole;
 use crate::layout::Layout;
+use crate::native;
 use crate::placeholder::{Description, Placeholder};
 use crate::store::{Store, total};
 use crate::tree::MergedFile;
@@ -77,13 +79,15 @@ impl Shortcuts {
         self.0.contains_key(&merged.file.path)
     }
 
-    /// The total size of the files without a shortcut.
+    /// The total size of the files without a shortcut, less their holes.
     pub(super) fn bytes_to_write(&self, layout: &Layout) -> u64 {
         layout
             .files
             .iter()
             .filter(|merged| !self.covers(merged))
-            .map(|merged| total(&merged.file.chunks))
+            .flat_map(|merged| &merged.file.chunks)
+            .filter(|chunk| !is_hole(chunk))
+            .map(|chunk| u64::from(chunk.bytes))
             .sum()
     }
 
@@ -102,7 +106,7 @@ impl Shortcuts {
     /// Applies the shortcuts to a run's empty files. A file that cannot be reused falls back to a normal write. Blocks.
     pub(super) fn apply(&mut self, layout: &Layout, run: &Path) -> io::Result<()> {
         for MergedFile { file, .. } in &layout.files {
-            let target = run.join(CHECKPOINTS_DIR).join(&file.path);
+            let target = run.join(CHECKPOINTS_DIR).join(native::path(&file.path));
             match self.0.get(&file.path) {
                 Some((Shortcut::Defer, description)) => {
                     Placeholder::create(run, &File::create(target)?, description, &file.chunks)?
@@ -110,7 +114,8 @@ impl Shortcuts {
                 Some((Shortcut::Reuse(last, stamp), description)) => {
                     if let Err(error) = keep::take(last, *stamp, &target, description, file) {
                         tracing::debug!(%error, "cannot keep a file of the last run");
-                        fs::remove_file(&target).and_then(|()| File::create_new(&target))?;
+                        fs::remove_file(&target)?;
+                        File::create_new(&target)?.set_len(total(&file.chunks))?;
                         self.0.remove(&file.path);
                     }
                 }

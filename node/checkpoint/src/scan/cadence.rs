@@ -27,7 +27,7 @@ pub(super) fn of_file(interval_ms: u64, replaced: bool) -> Option<u64> {
 #[derive(Default)]
 pub(super) struct Steps(BTreeMap<u64, (u64, usize)>);
 
-pub(super) fn step_of(path: &str) -> Option<u64> {
+fn step_of(path: &str) -> Option<u64> {
     let is_final = path.split('/').all(|name| names::final_name(name).is_none());
     path.rsplit('/')
         .find_map(|name| names::step(name, false))

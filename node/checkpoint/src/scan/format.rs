@@ -1,4 +1,4 @@
-//! Looks inside a closed file: is it truncated, and does it name a checkpoint?
+//! Looks inside a file: is it truncated, and does it name a checkpoint?
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,12 @@ pub(crate) fn safetensors_start(file: &dyn DiskFile) -> Option<u64> {
     (brace == b"{" && length <= JSON_BYTES_MAX).then(|| 8 + length)
 }
 
-/// Whether [`inspect`] can learn anything, which saves opening most files.
+pub(super) fn is_database(file: &dyn DiskFile) -> bool {
+    let header = read_part(file, 0, 16);
+    header == b"SQLite format 3\0" || header.get(8..12) == Some(b"DUCK")
+}
+
+/// Whether [`inspect`] can learn anything.
 pub(super) fn is_known(path: &str) -> bool {
     let name = names::split(path).1;
     matches!(name, names::TRAINER_STATE | MANIFEST_NAME) || names::is_pointer(name) || names::is_weights(name)

@@ -58,10 +58,15 @@ impl Writer {
                     .is_some_and(|(closed_ms, _)| now_ms < closed_ms + EXIT_DETECTION_MS))
     }
 
-    /// Whether the job has kept the file open for updates for `duration_ms`, like a database or a mapped array. A
-    /// save, by contrast, truncates its file and only appends.
-    pub(super) fn is_in_use(self, existed: bool, duration_ms: u64, now_ms: u64) -> bool {
+    /// Whether the job updates the file in place, like a database or a mapped array. A save, by contrast, truncates
+    /// its file and only appends.
+    pub(super) fn is_updated(self) -> bool {
+        self.is_updated && !self.has_shrunk
+    }
+
+    /// How long the file has been open, or was.
+    pub(super) fn open_ms(self, now_ms: u64) -> u64 {
         let until_ms = self.closed.map_or(now_ms, |(closed_ms, _)| closed_ms);
-        until_ms >= self.opened_ms + duration_ms && !self.has_shrunk && (existed || self.is_updated)
+        until_ms.saturating_sub(self.opened_ms)
     }
 }

@@ -12,6 +12,7 @@ use holdfast_proto::checkpoint::Chunk;
 
 use super::Store;
 use crate::lock;
+use crate::platform::open_file;
 
 #[derive(Clone)]
 pub(crate) enum Location {
@@ -44,7 +45,7 @@ impl Store {
             Some(Location::Memory(bytes)) => return Some(bytes),
             Some(Location::Held(file, offset)) => file.read_exact_at(&mut data, offset).ok()?,
             Some(Location::Path(directory, path, offset)) => {
-                let file = self.disk.open_beneath(&directory, &path).ok()?;
+                let file = open_file(&*self.disk, &directory, &path).ok()?;
                 file.read_at(&mut data, offset).ok()?;
             }
         }

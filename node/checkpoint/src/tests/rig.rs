@@ -228,10 +228,7 @@ impl Rig {
     /// Plans all written files.
     pub(super) fn plan(&self) -> Capture {
         let (context, directory) = (self.sender().context.clone(), self.path("work"));
-        let mut entries = Scanner::default()
-            .scan(&RealDisk, &Linux, &directory, 0, None)
-            .unwrap()
-            .entries;
+        let mut entries = Scanner::default().scan_directory(&directory, 0, None).entries;
         entries.retain(|entry| entry.stat.kind == Kind::File);
         let store = context.open_store(&tenant()).unwrap();
         Capture {
@@ -240,6 +237,8 @@ impl Rig {
             store,
             directory,
             entries,
+            carried: Vec::new(),
+            is_cut: false,
             previous: Arc::default(),
             stage: None,
             direct: None,

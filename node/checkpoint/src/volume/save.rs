@@ -72,11 +72,9 @@ impl Volumes {
                 true => Mode::LastResort,
             };
             let Err(error) = self.save(id, copy, mode).await else {
-                // A slow save is followed by a pause.
-                (failures, due_ms) = (
-                    0,
-                    (began_ms + self.interval_ms).max(context.clock.boot_ms() + self.interval_ms / 4),
-                );
+                // A slow save is followed by a rest.
+                let rest_ms = self.directories.rest_ms(&self.directory(id)).max(self.interval_ms / 4);
+                (failures, due_ms) = (0, (began_ms + self.interval_ms).max(context.clock.boot_ms() + rest_ms));
                 continue;
             };
             failures += 1;
@@ -163,15 +161,10 @@ impl Volumes {
                     .map(Some),
                 false => Ok(directories.never_ran(run_of(copy)).then(Captured::default)),
             });
-        let Captured { written, warning } = match (captured.await, current) {
-            (Ok(Some(captured)), _) => captured,
-            (Ok(None), _) if is_live => return Err(Error::at(&self.directory(id))(ErrorKind::NotFound.into())),
-            (Ok(None), _) => return self.report(volume, copy, SaveReport::Lost).await,
-            // A file that is being rewritten keeps its restored version, which the retry then finds here.
-            (Err(error @ Error::Missing(_)), Some(shard)) => {
-                return self.engine.fetch_snapshot(id, &tenant, shard).await.and(Err(error));
-            }
-            (Err(error), _) => return Err(error),
+        let Captured { written, warning } = match captured.await? {
+            Some(captured) => captured,
+            None if is_live => return Err(Error::at(&self.directory(id))(ErrorKind::NotFound.into())),
+            None => return self.report(volume, copy, SaveReport::Lost).await,
         };
         let is_known = |written: &Written| match volume.status.dirty == Some(copy) {
             true => head == Some(written.shard.root),

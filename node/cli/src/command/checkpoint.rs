@@ -98,21 +98,38 @@ pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<
                  replicas,
                  zones,
              }| {
+                let contents = checkpoint.contents.as_deref();
+                let captured = contents.and_then(|all| all.captured).unwrap_or(checkpoint.taken);
                 vec![
                     checkpoint.id.to_string(),
                     checkpoint.step.to_string(),
                     checkpoint.name.clone(),
+                    contents
+                        .and_then(|all| all.source)
+                        .map_or("-".to_owned(), |source| source.to_string()),
                     render::size(checkpoint.total_bytes()),
                     checkpoint.shards.len().to_string(),
                     replicas.to_string(),
                     zones.to_string(),
                     render::timestamp(checkpoint.taken.0, &console.zone),
+                    render::timestamp(captured.0, &console.zone),
                 ]
             },
         );
         render::table(
             console.width,
-            &["id", "number", "name", "size", "shards", "replicas", "zones", "taken"],
+            &[
+                "id",
+                "number",
+                "name",
+                "source",
+                "size",
+                "shards",
+                "replicas",
+                "zones",
+                "taken",
+                "files as of",
+            ],
             rows,
         )
     })?;

@@ -6,7 +6,7 @@ pub(super) mod show;
 use clap::{Args, Subcommand};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::workspace::{
-    RestoreOrder, SnapshotList, VolumeList, VolumeOrder, VolumeView, WorkspaceList,
+    RestoreOrder, SnapshotList, VolumeList, VolumeOrder, VolumeState, VolumeView, WorkspaceList,
 };
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
@@ -54,8 +54,8 @@ pub enum SharedCommand {
     Delete(DeleteArgs),
     /// List the snapshots of the workspace or volume, newest first.
     Snapshots(Target),
-    /// Restore the files from a snapshot or an S3 mirror; no lease may be writing to them. The replaced files remain as
-    /// a snapshot.
+    /// Restore the files from a snapshot or an S3 mirror. A running workspace is stopped first; no job may be writing to a
+    /// volume. The replaced files remain as a snapshot.
     Restore {
         /// The workspace or volume.
         #[command(flatten)]
@@ -217,13 +217,19 @@ impl SharedCommand {
                 yes,
                 ..
             } => {
-                let (name, before) = (&target.name, target.view(kind, client).await?.snapshot);
-                if !yes
-                    && console.is_terminal
-                    && !console.confirm(&format!("replace the files of {name} with snapshot {snapshot}?"))?
-                {
-                    return Err(CliError::Declined);
-                }
+                let name = &target.name;
+                let question = format!("replace the files of {name} with snapshot {snapshot}?");
+                let list: SnapshotList = client.get(&target.path(kind, "/snapshots")).await?.body;
+                // The request below rejects an unknown snapshot, and nothing should be stopped for that.
+                let is_known = list.snapshots.iter().any(|listed| listed.id == snapshot);
+                let before = match is_known {
+                    true => {
+                        prepare_restore(&target, kind, (!yes).then_some(question), client, console)
+                            .await?
+                            .snapshot
+                    }
+                    false => None,
+                };
                 client
                     .command::<Applied>(Method::POST, &target.path(kind, "/restore"), &RestoreOrder { snapshot })
                     .await?;
@@ -267,4 +273,30 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
     }
     let text = format!("volume {name} created; mount it with --volume {name}:/data");
     console.show(&args.target.view(kind, client).await?, |_, _| text)
+}
+
+/// Asks the `question` on a terminal, and stops a workspace that is running.
+async fn prepare_restore(
+    target: &Target,
+    kind: VolumeKind,
+    question: Option<String>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<VolumeView, CliError> {
+    let view = target.view(kind, client).await?;
+    let is_running =
+        kind == VolumeKind::Workspace && !matches!(view.state, VolumeState::Stopped | VolumeState::Unsaved);
+    let prefix = if is_running { "stop the workspace and " } else { "" };
+    if let Some(question) = question.filter(|_| console.is_terminal)
+        && !console.confirm(&format!("{prefix}{question}"))?
+    {
+        return Err(CliError::Declined);
+    }
+    match is_running {
+        true => {
+            console.note(&format!("stopping workspace {}", target.name));
+            super::workspace::stop_and_wait(target, client, console).await
+        }
+        false => Ok(view),
+    }
 }

@@ -371,18 +371,29 @@ async fn launch(
     ))
 }
 
+/// Stops a workspace, and returns it once its files are saved, or cannot be.
+pub(super) async fn stop_and_wait(
+    target: &Target,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<VolumeView, CliError> {
+    let done = client
+        .command::<Applied>(Method::POST, &target.path(KIND, "/stop"), &())
+        .await?;
+    wait::saved(target, done.body.index, client, console).await
+}
+
 async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let (name, before) = (&target.name, target.view(KIND, client).await?);
-    let done: Applied = client
-        .command(Method::POST, &target.path(KIND, "/stop"), &())
-        .await?
-        .body;
     if detach {
+        client
+            .command::<Applied>(Method::POST, &target.path(KIND, "/stop"), &())
+            .await?;
         return console.show(&target.view(KIND, client).await?, |_, view| {
             format!("workspace {name} is {}", render::variant_name(&view.state))
         });
     }
-    let view = wait::saved(target, done.index, client, console).await?;
+    let view = stop_and_wait(target, client, console).await?;
     if let Some(why) = &view.unsaved {
         if view.state == VolumeState::Unsaved {
             console.note(&format!(

@@ -388,12 +388,13 @@ impl Guard<'_> {
         checkpoint_path::attach(self.spec, self.dir, &self.output[1])?;
         let join_files = self.group.open_join_files()?;
         let guard = nix::unistd::getpid();
-        let mut command = Command::new(&self.spec.argv[0]); // A validated spec has a program.
+        let spec = checkpoint_path::as_seen(self.spec, self.dir);
+        let mut command = Command::new(&spec.argv[0]); // A validated spec has a program.
         command
-            .args(&self.spec.argv[1..])
+            .args(&spec.argv[1..])
             .env_clear()
-            .envs(&self.spec.env)
-            .current_dir(process::work_dir(self.spec, self.dir))
+            .envs(&spec.env)
+            .current_dir(process::work_dir(&spec, self.dir))
             .stdout(self.output[0].try_clone()?)
             .stderr(self.output[1].try_clone()?);
         process::demotion(self.spec).before_exec(&mut command);

@@ -10,15 +10,24 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
+use super::checkpoint_path;
 use super::clock::boot_ms;
 use super::lifecycle::Phase;
+use super::process_tree::ProcessTree;
 use super::record::{self, Identity};
 use crate::cgroup::{Group, REFREEZE_MS};
 
 /// A run can be paused if its directory has this file at its launch.
 pub const MARKER_FILE: &str = "pausable";
-/// The supervisor ends a longer pause. Collectives and clients time out much later.
+/// The supervisor ends a pause that is not renewed within this time.
 pub const PAUSE_MS_MAX: u64 = 5_000;
+/// A pause is renewed for this long at most. Collectives time out much later.
+const RENEWED_MS_MAX: u64 = 60_000;
+/// How long the supervisor waits for SIGSTOP to take effect. It must fit in the daemon's response timeout.
+const STOP_WAIT_MS: u64 = 250;
+/// The supervisor's response: it has asked the freezer, or has stopped every process with a signal.
+const FREEZING: u8 = b'1';
+const STOPPED: u8 = b'2';
 const SOCKET_FILE: &str = "pause.sock";
 
 /// Returns the socket's path via `/proc/self/fd`, because a socket path is limited to 107 bytes.
@@ -34,7 +43,11 @@ fn is_open(mut stream: &UnixStream) -> bool {
 
 /// Keeps a workload paused until it is dropped.
 #[derive(Debug)]
-pub struct Pause(UnixStream);
+pub struct Pause {
+    stream: UnixStream,
+    began_ms: u64,
+    renewed_ms: u64,
+}
 
 impl Pause {
     /// Blocks until no process of a run executes.
@@ -43,21 +56,40 @@ impl Pause {
         let mut stream = UnixStream::connect(short_path(&File::open(directory)?))?;
         // The snapshot of another volume may come first.
         stream.set_read_timeout(Some(Duration::from_millis(2 * PAUSE_MS_MAX)))?;
-        stream.read_exact(&mut [0])?;
+        let mut response = [0];
+        stream.read_exact(&mut response)?;
         stream.set_nonblocking(true)?;
-        let deadline_ms = boot_ms() + PAUSE_MS_MAX / 2;
-        while !identity.group.is_frozen() {
-            if boot_ms() > deadline_ms {
+        let began_ms = boot_ms();
+        while response != [STOPPED] && !identity.group.is_frozen() {
+            if boot_ms() > began_ms + PAUSE_MS_MAX / 2 {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        Ok(Self(stream))
+        Ok(Self {
+            stream,
+            began_ms,
+            renewed_ms: began_ms,
+        })
+    }
+
+    /// Keeps the pause from running out. Call it at each step of progress.
+    pub fn renew(&mut self) {
+        // As late as is safe, because a supervisor of an earlier release takes a renewal for the end of the pause.
+        if boot_ms() > self.renewed_ms + PAUSE_MS_MAX * 3 / 5 && self.elapsed_ms() < RENEWED_MS_MAX {
+            self.renewed_ms = boot_ms();
+            let _ = self.stream.write(&[FREEZING]);
+        }
+    }
+
+    /// How long ago the pause began.
+    pub fn elapsed_ms(&self) -> u64 {
+        boot_ms() - self.began_ms
     }
 
     /// Whether the workload has stayed paused since [`Self::begin`].
     pub fn is_held(&self) -> bool {
-        is_open(&self.0)
+        is_open(&self.stream)
     }
 }
 
@@ -71,13 +103,14 @@ pub(super) struct PauseServer {
 }
 
 impl PauseServer {
-    /// Without a freezer there are no pauses: shells would take SIGSTOP for job control.
+    /// Without a freezer, only a job with checkpoints is paused: a workspace's shells would take SIGSTOP for job control.
     pub(super) fn bind(directory: &Path, group: &Group) -> io::Result<Self> {
         let bind = || {
             let listener = UnixListener::bind(short_path(&File::open(directory)?))?;
             listener.set_nonblocking(true).map(|()| listener)
         };
-        let listener = (group.can_freeze() && directory.join(MARKER_FILE).exists())
+        let has = |name| directory.join(name).exists();
+        let listener = (has(MARKER_FILE) && (group.can_freeze() || has(checkpoint_path::MARKER_FILE)))
             .then(bind)
             .transpose()?;
         Ok(Self {
@@ -104,26 +137,39 @@ impl PauseServer {
     }
 
     /// Begins or ends a pause. The caller enforces the run's deadline before and after, as the guard may freeze at any time.
-    pub(super) fn serve(&mut self, group: &Group, phase: Phase) {
-        let is_running = phase == Phase::Running;
-        if let Some((stream, until_ms)) = &self.held {
-            if !is_running || boot_ms() >= *until_ms || !is_open(stream) {
+    pub(super) fn serve(&mut self, tree: &ProcessTree, phase: Phase) {
+        let (group, is_running) = (&tree.group, phase == Phase::Running);
+        if let Some((stream, until_ms)) = &mut self.held {
+            let is_connected = match stream.read(&mut [0]) {
+                Ok(0) => false,
+                Ok(_) => {
+                    *until_ms = boot_ms() + PAUSE_MS_MAX;
+                    true
+                }
+                Err(error) => error.kind() == io::ErrorKind::WouldBlock,
+            };
+            if !is_running || boot_ms() >= *until_ms || !is_connected {
                 self.cancel();
                 if matches!(phase, Phase::Running | Phase::Stopping { .. }) {
-                    let _ = group.thaw();
+                    tree.thaw();
                 }
             } else if self.refreeze_ms.is_some_and(|due_ms| boot_ms() >= due_ms) {
                 self.request_freeze(group);
             }
         } else if let Some(Ok((mut stream, _))) = self.listener.as_ref().map(UnixListener::accept)
             && is_running
-            && stream
-                .set_nonblocking(true)
-                .and_then(|()| stream.write_all(b"1"))
-                .is_ok()
+            && stream.set_nonblocking(true).is_ok()
         {
-            self.request_freeze(group);
-            self.held = Some((stream, boot_ms() + PAUSE_MS_MAX));
+            let response = match group.can_freeze() {
+                true => {
+                    self.request_freeze(group);
+                    Some(FREEZING)
+                }
+                false => tree.freeze(STOP_WAIT_MS).is_ok().then_some(STOPPED),
+            };
+            let is_accepted = response.is_some_and(|response| stream.write_all(&[response]).is_ok());
+            // The next call thaws at once after a failure.
+            self.held = Some((stream, boot_ms() + PAUSE_MS_MAX * u64::from(is_accepted)));
         }
     }
 

@@ -4,9 +4,10 @@
 //! is written atomically and durably, and only after all of the workload's processes are gone.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
+use holdfast_base::file::{self, Durability};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -95,8 +96,7 @@ pub struct ExitRecord {
 
 /// Writes a record atomically, and fsyncs it, its directory and that directory's parent.
 pub fn write_durable<T: Serialize>(dir: &Path, name: &str, record: &T) -> io::Result<()> {
-    write_and_rename(dir, name, record, true)?;
-    File::open(dir)?.sync_all()?;
+    write(dir, name, record, Durability::Durable)?;
     match dir.parent() {
         Some(parent) => File::open(parent)?.sync_all(),
         None => Ok(()),
@@ -105,24 +105,19 @@ pub fn write_durable<T: Serialize>(dir: &Path, name: &str, record: &T) -> io::Re
 
 /// Writes a record atomically but without fsync, for data that is meaningless after a power loss.
 pub fn write_atomic<T: Serialize>(dir: &Path, name: &str, record: &T) -> io::Result<()> {
-    write_and_rename(dir, name, record, false)
+    write(dir, name, record, Durability::Volatile)
 }
 
-fn write_and_rename<T: Serialize>(dir: &Path, name: &str, record: &T, sync: bool) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.tmp"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec_pretty(record).map_err(io::Error::other)?)?;
-    if sync {
-        file.sync_all()?;
-    }
-    drop(file);
-    fs::rename(&temporary, dir.join(name))
+fn write<T: Serialize>(dir: &Path, name: &str, record: &T, durability: Durability) -> io::Result<()> {
+    file::replace(&dir.join(name), &serde_json::to_vec_pretty(record)?, 0o644, durability)
 }
 
-/// Reads a record. A missing file yields `None`, but a malformed one is an error.
+/// Reads a record. Yields `None` if the file is missing, or if a power loss has left it empty or torn. Valid JSON of
+/// another shape is an error.
 pub fn read<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<Option<T>> {
-    match fs::read(dir.join(name)) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(io::Error::other),
+    match fs::read(dir.join(name)).map(|bytes| serde_json::from_slice(&bytes)) {
+        Ok(Err(error)) if error.is_data() => Err(io::Error::other(error)),
+        Ok(parsed) => Ok(parsed.ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }

@@ -4,6 +4,7 @@ use std::iter::repeat_n;
 use std::path::{Component, Path, PathBuf};
 
 use holdfast_executor::assignment::RunKey;
+use holdfast_executor::supervisor::checkpoint_path::RUN_PATH;
 use holdfast_executor::supervisor::record::WORK_DIR;
 
 use crate::oci::WORKSPACE;
@@ -13,12 +14,14 @@ use crate::tree::normal;
 pub(super) fn portable(target: String) -> String {
     let path = Path::new(&target);
     let in_run = path.ancestors().filter(|above| above.has_root()).find_map(|above| {
-        above
-            .file_name()?
-            .to_str()?
-            .strip_prefix("lease-")?
-            .parse::<RunKey>()
-            .ok()?;
+        if above != Path::new(RUN_PATH) {
+            above
+                .file_name()?
+                .to_str()?
+                .strip_prefix("lease-")?
+                .parse::<RunKey>()
+                .ok()?;
+        }
         let rest = path.strip_prefix(above.join(WORK_DIR)).ok()?;
         Some(format!("{WORKSPACE}/{}", rest.display()))
     });

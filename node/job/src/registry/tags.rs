@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use holdfast_base::file::{self, Durability};
 use holdfast_client::job_backend::PinnedImage;
 use holdfast_proto::id::TenantId;
 use serde::{Deserialize, Serialize};
@@ -49,10 +50,8 @@ pub(super) fn store(context: &JobContext, tenant: Option<&TenantId>, key: &str, 
         return;
     }
     let entries: Vec<_> = entry.into_iter().chain(others).take(ENTRIES_MAX).collect();
-    let partial = path.with_extension("partial");
     let written = fs::create_dir_all(context.runs.join(TAGS_DIR))
-        .and_then(|()| fs::write(&partial, serde_json::to_vec(&entries)?))
-        .and_then(|()| fs::rename(partial, path));
+        .and_then(|()| file::replace(&path, &serde_json::to_vec(&entries)?, 0o644, Durability::Volatile));
     if let Err(error) = written {
         tracing::warn!(%error, "cannot store an image's digest");
     }

@@ -1,70 +1,33 @@
 //! The index of a working copy's last capture, which makes the next one incremental. A damaged index counts as empty.
 
-use std::collections::HashMap;
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::Path;
 
-use holdfast_checkpoint::snapshot::Row;
+use holdfast_checkpoint::snapshot::capture::{Index, Rows};
+use holdfast_checkpoint::snapshot::scan::Listing;
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::frame;
-
-use super::scan::{Listing, Stamp};
 
 const INDEX_FILE: &str = "index-1";
 const SUMMARY_FILE: &str = "summary";
 
-/// Rows in list order, and for each the file stamp for which it is known to be valid, if any.
-pub(super) type Rows = (Vec<Row>, Vec<Option<Stamp>>);
-
-#[derive(Default)]
-pub(super) struct Index {
-    pub(super) rows: Vec<Row>,
-    /// The rows are those of a restored snapshot, whose chunks other nodes have.
-    pub(super) is_restored: bool,
-    positions: HashMap<Stamp, usize>,
-}
-
-impl Index {
-    pub(super) fn new((rows, stamps): Rows) -> Self {
-        let is_restored = stamps.is_empty();
-        let positions = stamps
-            .into_iter()
-            .zip(0..)
-            .filter_map(|(stamp, at)| Some((stamp?, at)))
-            .collect();
-        Self {
-            rows,
-            is_restored,
-            positions,
-        }
-    }
-
-    pub(super) fn load(directory: &Path) -> Self {
-        let data = fs::read(directory.join(INDEX_FILE)).unwrap_or_default();
-        let whole = data
-            .split_last_chunk::<32>()
-            .filter(|(rows, digest)| blake3::hash(rows) == **digest);
-        whole
-            .and_then(|(rows, _)| frame::decode_payload(rows).ok())
-            .map(Self::new)
-            .unwrap_or_default()
-    }
-
-    /// Returns the row of an unchanged entry, whatever its path is now.
-    pub(super) fn get(&self, stamp: &Stamp) -> Option<&Row> {
-        self.rows.get(*self.positions.get(stamp)?)
-    }
+pub(super) fn load(directory: &Path) -> Index {
+    let data = fs::read(directory.join(INDEX_FILE)).unwrap_or_default();
+    let whole = data
+        .split_last_chunk::<32>()
+        .filter(|(rows, digest)| blake3::hash(rows) == **digest);
+    whole
+        .and_then(|(rows, _)| frame::decode_payload(rows).ok())
+        .map(Index::new)
+        .unwrap_or_default()
 }
 
 /// Equal summaries mean that a working copy still equals the snapshot with this root.
 pub(super) fn summary(listing: &Listing, root: Chunk) -> String {
     let mut hasher = DefaultHasher::new();
-    listing
-        .entries
-        .iter()
-        .for_each(|entry| entry.stat.stamp.hash(&mut hasher));
+    listing.stamps().for_each(|stamp| stamp.hash(&mut hasher));
     format!("{} {:x}", root.digest, hasher.finish())
 }
 

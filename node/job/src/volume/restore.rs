@@ -8,14 +8,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
+use holdfast_checkpoint::snapshot::path::{Cursor, at, open_directory};
 use holdfast_checkpoint::snapshot::{Content, Row, Snapshot, read_batches};
 use holdfast_executor::supervisor::setup::LAYER_DIR;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use tokio::runtime::Handle;
 
+use super::TOP_DIRS;
 use super::into_io;
 use super::owners::Owners;
-use super::path::{Cursor, TOP_DIRS, at, open_directory};
 
 /// Batches that are fetched and written at once.
 const BATCHES_AT_ONCE: usize = 16;

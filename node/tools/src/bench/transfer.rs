@@ -140,7 +140,8 @@ impl Job {
             .map(|spec| spec.simulate.trim_start_matches("8x"))
             .collect();
         let (shape, scratch) = (format!("1x({})", models.join("|")), cluster.path().to_string_lossy());
-        let script = r#"ln -s "$HOLDFAST_CHECKPOINT_DIR" "$0/epoch-$HOLDFAST_EPOCH"; exec sleep 7200"#;
+        // $HOLDFAST_CHECKPOINT_DIR exists only in the mount namespace of the workload.
+        let script = r#"ln -s "${HOLDFAST_NOTICE_FILE%/*/*}/checkpoints" "$0/epoch-$HOLDFAST_EPOCH"; exec sleep 7200"#;
         cluster
             .json(&[
                 "lease",

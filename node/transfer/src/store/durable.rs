@@ -35,14 +35,9 @@ pub(super) fn remove_dir_all(disk: &dyn Disk, path: &Path) -> Result<(), StoreEr
 
 /// Replaces a small file atomically and durably, through a temporary file.
 pub(super) fn write_atomic(disk: &dyn Disk, directory: &Path, name: &str, content: &[u8]) -> Result<(), StoreError> {
-    let temporary = directory.join(format!("{name}.tmp"));
-    let written = disk.open(&temporary, Open::Create).and_then(|file| {
-        file.write_at(content, 0)?;
-        file.sync_data()
-    });
-    written.map_err(|error| failed("write", &temporary, error))?;
-    rename(disk, &temporary, &directory.join(name))?;
-    sync_dir(disk, directory)
+    let path = directory.join(name);
+    disk.replace(&path, content)
+        .map_err(|error| failed("write", &path, error))
 }
 
 /// Copies up to `bytes_max` bytes to the file `name`, fsyncs it and returns their digest.

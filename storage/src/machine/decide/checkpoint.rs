@@ -1,5 +1,6 @@
 //! Decides sharded checkpoints: commits, their holders, inheritance by a new lease, and deletion.
 
+mod attach;
 mod retention;
 
 use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Chunk, INCOMPLETE_MAX, Shard, ShardedCheckpoint};
@@ -45,8 +46,17 @@ pub(super) fn decide(
             Principal::Node(node),
         ) => {
             check_incarnation(&*draft.node(*node)?, *incarnation)?;
-            check_writer(draft, *node, lease, *fence)?;
-            commit(draft, lease, *fence, *since, checkpoint.clone())
+            let recovery = draft.state().recovery_fence(lease);
+            let valid = recovery.or(draft.lease(lease)?.checkpoint_fence());
+            check_fence(draft, *node, lease, *fence, valid)?;
+            commit(draft, lease, *fence, *since, checkpoint.clone())?;
+            // A placement names the checkpoint that its first attempt resumes from.
+            if recovery.is_some_and(|next| next.attempt.0 == 1) {
+                let (epoch, avoid) = (fence.epoch, Vec::new());
+                draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
+                migrate(draft, lease, "newer files were found on its node's disk");
+            }
+            Ok(())
         }
         (CheckpointChange::Warn { fence, step, text }, Principal::Node(node)) => {
             check_writer(draft, *node, lease, *fence)?;
@@ -62,6 +72,7 @@ pub(super) fn decide(
             check_fence(draft, *node, lease, *fence, draft.state().output_fence(lease, *node))?;
             save_output(draft, lease, *fence, *rank, None)
         }
+        (CheckpointChange::Attach(found), Principal::Node(node)) => attach::decide(draft, *node, lease, found),
         (CheckpointChange::Evacuate { fence }, Principal::Node(node)) => evacuate(draft, *node, lease, *fence),
         (CheckpointChange::AddHolder { root, node }, Principal::Node(holder)) => {
             draft.node(*node)?;

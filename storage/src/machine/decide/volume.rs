@@ -6,6 +6,7 @@ mod snapshot;
 pub(super) mod unpaid;
 
 use holdfast_proto::billing::account::Cause;
+use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::checkpoint::{CheckpointSet, Shard};
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, Name, ProjectId};
@@ -14,8 +15,8 @@ use holdfast_proto::job::split_url;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version;
 use holdfast_proto::volume::{
-    COPIED, NewSnapshot, REQUEST_BYTES_MAX, VOLUMES_MAX, Volume, VolumeAction, VolumeKind, VolumeName, VolumeProblem,
-    VolumeSource, VolumeStatus,
+    COPIED, INCONSISTENT, NewSnapshot, RECOVERED, REQUEST_BYTES_MAX, VOLUMES_MAX, Volume, VolumeAction, VolumeKind,
+    VolumeName, VolumeProblem, VolumeSource, VolumeStatus,
 };
 
 use super::super::State;
@@ -113,6 +114,41 @@ pub(super) fn decide(
             change.replace_head(draft, draft.index());
             change.add(draft, snapshot, COPIED, draft.at());
         }
+    }
+    change.emit(draft);
+    Ok(())
+}
+
+/// Stores the snapshots of an attached disk. `newer` becomes current, unless a lease has written since.
+pub(super) fn attach(
+    draft: &mut Draft,
+    name: &VolumeName,
+    files: CheckpointSet,
+    newer: Option<u64>,
+) -> Result<(), Rejection> {
+    let (state, volume) = (draft.state(), draft.state().volume(name)?);
+    let mut change = Change {
+        files,
+        ..Change::of(volume)
+    };
+    let is_unwritten = volume
+        .status
+        .dirty
+        .is_none_or(|copy| !state.nodes.contains_key(&copy.node));
+    let is_current = |snapshot: &&ShardedCheckpoint| ![RECOVERED, INCONSISTENT].contains(&snapshot.name.as_str());
+    let newest = change
+        .files
+        .list
+        .iter()
+        .filter(is_current)
+        .rfind(|snapshot| Some(snapshot.id) <= newer);
+    if let Some((id, taken)) = newest
+        .filter(|_| is_unwritten)
+        .map(|snapshot| (snapshot.id, snapshot.taken))
+    {
+        change.supersede(draft);
+        change.replace_head(draft, id);
+        change.status.saved = taken.min(draft.at());
     }
     change.emit(draft);
     Ok(())

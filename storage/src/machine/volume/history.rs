@@ -5,12 +5,19 @@
 use std::collections::BTreeSet;
 
 use holdfast_proto::checkpoint::ShardedCheckpoint;
-use holdfast_proto::volume::{PERIODIC, RECOVERED};
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::{FINAL, INCONSISTENT, PERIODIC, RECOVERED};
 
 /// Snapshots that each rule of [`retained`] keeps.
 const KEPT_PER_RULE: usize = 3;
 /// The first snapshot of an hour and of a day are kept longer.
 const PERIODS_MS: [u64; 2] = [3_600_000, 86_400_000];
+
+/// Every snapshot is kept for this long, up to [`RECENT_MAX`] of them.
+const RECENT_MS: u64 = 15 * 60_000;
+const RECENT_MAX: usize = 28;
+/// The length of a period, and for how many of them the last snapshot is kept.
+const AGES: [(u64, usize); 2] = [(3_600_000, 6), (86_400_000, 4)];
 
 /// Returns a snapshot's parent and the bytes that it shares with it.
 fn parent_of(snapshot: &ShardedCheckpoint) -> Option<(u64, u64)> {
@@ -32,7 +39,7 @@ pub(in crate::machine) fn bytes<'a>(list: impl Iterator<Item = &'a ShardedCheckp
     })
 }
 
-/// Returns the snapshots to keep: the newest overall, the newest non-periodic ones, the newest recovered ones, and the
+/// Returns the snapshots to keep before cluster version 25: the newest overall, the newest non-periodic ones, the newest recovered ones, and the
 /// first of each recent hour and day.
 pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> {
     let (recovered, ordinary): (Vec<_>, Vec<_>) = list.iter().partition(|snapshot| snapshot.name == RECOVERED);
@@ -50,6 +57,34 @@ pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> 
         .flat_map(|chosen| chosen.into_iter().rev().take(KEPT_PER_RULE))
         .map(|snapshot| snapshot.id)
         .collect()
+}
+
+/// Returns the snapshots to keep: the recent ones, the last of each earlier hour and day with changes, and the newest of
+/// the stops, the recovered ones and the inconsistent ones.
+///
+/// Age counts up to the newest periodic snapshot, so that no stop or upload evicts one that a user has just seen listed.
+pub(in crate::machine) fn retained_by_age(list: &[ShardedCheckpoint], now: Timestamp) -> BTreeSet<u64> {
+    let named = |name: &'static str| list.iter().rev().filter(move |snapshot| snapshot.name == name);
+    let is_ordinary = |snapshot: &&ShardedCheckpoint| ![RECOVERED, INCONSISTENT].contains(&snapshot.name.as_str());
+    let ordinary: Vec<_> = list.iter().filter(is_ordinary).collect();
+    let since_ms = named(PERIODIC).next().map_or(0, |newest| newest.taken.min(now).0);
+    let is_old = |snapshot: &&&ShardedCheckpoint| snapshot.taken.0 + RECENT_MS < since_ms;
+    let (older, recent) = ordinary.split_at(ordinary.iter().take_while(is_old).count());
+    let mut recent = recent.to_vec();
+    // Of a burst, drop the snapshot that the next one followed soonest.
+    while recent.len() > RECENT_MAX {
+        let lifetime_ms = |at: &usize| recent[at + 1].taken.0.saturating_sub(recent[*at].taken.0);
+        let shortest = (0..recent.len() - 1).min_by_key(lifetime_ms).unwrap_or(0);
+        recent.remove(shortest);
+    }
+    let by_age = AGES.into_iter().flat_map(|(ms, count)| {
+        let periods = older.chunk_by(move |a, b| a.taken.0 / ms == b.taken.0 / ms);
+        periods.rev().take(count).map(|period| period[period.len() - 1])
+    });
+    let by_name = [(FINAL, KEPT_PER_RULE), (RECOVERED, KEPT_PER_RULE), (INCONSISTENT, 1)];
+    let by_name = by_name.into_iter().flat_map(|(name, count)| named(name).take(count));
+    let kept = recent.into_iter().chain(by_age).chain(by_name);
+    kept.map(|snapshot| snapshot.id).collect()
 }
 
 /// Removes snapshots. Each orphan is reparented to the relative that shares the most data, assuming the largest
@@ -83,8 +118,7 @@ pub(in crate::machine) fn prune(list: &mut Vec<ShardedCheckpoint>, is_kept: impl
 mod tests {
     use holdfast_proto::checkpoint::Contents;
     use holdfast_proto::id::Digest;
-    use holdfast_proto::time::Timestamp;
-    use holdfast_proto::volume::FINAL;
+    use holdfast_proto::volume::COPIED;
 
     use super::*;
 
@@ -125,6 +159,40 @@ mod tests {
             ]
         );
         assert_eq!(bytes(list.iter()), 112);
+    }
+
+    fn add_by_age(list: &mut Vec<ShardedCheckpoint>, snapshot: ShardedCheckpoint) -> Vec<u64> {
+        let now = snapshot.taken;
+        list.push(snapshot);
+        let kept = retained_by_age(list, now);
+        prune(list, |id| kept.contains(&id));
+        kept.into_iter().collect()
+    }
+
+    #[test]
+    fn snapshots_are_kept_by_minute_then_by_hour_and_day() {
+        let (mut list, mut kept) = (Vec::new(), Vec::new());
+        for minute in 1..=10_000 {
+            kept = add_by_age(&mut list, snapshot(minute, PERIODIC, (minute - 1, 99, 100)));
+        }
+        let earlier = [5_759, 7_199, 8_639, 9_719, 9_779, 9_839, 9_899, 9_959];
+        assert_eq!(kept, Vec::from_iter(earlier.into_iter().chain(9_984..=10_000)));
+        // A stop, and uploads a week later.
+        for (minute, name) in [(10_001, FINAL), (20_000, COPIED), (20_001, COPIED), (20_002, COPIED)] {
+            kept.push(minute);
+            assert_eq!(add_by_age(&mut list, snapshot(minute, name, (0, 0, 1))), kept);
+        }
+    }
+
+    #[test]
+    fn a_burst_of_uploads_evicts_its_own_snapshots() {
+        let mut list: Vec<_> = (1..=10).map(|minute| snapshot(minute, PERIODIC, (0, 0, 1))).collect();
+        for id in 100..200 {
+            let mut upload = snapshot(id, COPIED, (0, 0, 1));
+            upload.taken = Timestamp(700_000 + id * 1_000);
+            let kept = add_by_age(&mut list, upload);
+            assert!(kept.len() <= RECENT_MAX && kept.starts_with(&[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]));
+        }
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Parses the golden scripts' `change-checkpoints` and `migrate-lease` commands.
 
-use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
+use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Chunk, Shard, ShardedCheckpoint};
 use holdfast_proto::command::Command;
-use holdfast_proto::id::{Digest, Fence, Incarnation, LeaseId};
+use holdfast_proto::id::{Attempt, Digest, Fence, Incarnation, LeaseId};
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
@@ -23,7 +23,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         digest: Digest([step as u8; 32]),
         bytes: rank as u32,
     };
-    let fence = fence_of(&state, lease);
+    let fence = fence_of(&state, lease, words.number("attempt").ok());
     let shard = |world: &mut World, (rank, holders): (u32, &str)| Shard {
         rank,
         root: root(rank.into()),
@@ -44,6 +44,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                 checkpoint: checkpoint(words, step, root(0).digest, shards),
             }
         }
+        "attach" => attach(words, &state, step, shard(world, (0, words.get("node")?)))?,
         "output" => CheckpointChange::Output {
             fence,
             shard: shard(world, (words.number("rank")? as u32, words.get("holders")?)),
@@ -80,6 +81,15 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
     })
 }
 
+fn attach(words: &Words, state: &State, step: u64, shard: Shard) -> Result<CheckpointChange, String> {
+    let mut set = CheckpointSet::new(words.opt("tenant").unwrap_or("blue").parse().unwrap());
+    set.list.push(ShardedCheckpoint {
+        id: words.number_or("id", state.applied.index)?,
+        ..checkpoint(words, step, shard.root.digest, vec![shard])
+    });
+    Ok(CheckpointChange::Attach(Box::new(set)))
+}
+
 fn checkpoint(words: &Words, step: u64, manifest: Digest, shards: Vec<Shard>) -> ShardedCheckpoint {
     ShardedCheckpoint {
         id: 0,
@@ -95,13 +105,13 @@ fn checkpoint(words: &Words, step: u64, manifest: Digest, shards: Vec<Shard>) ->
     }
 }
 
-fn fence_of(state: &State, lease: LeaseId) -> Fence {
+fn fence_of(state: &State, lease: LeaseId, attempt: Option<u64>) -> Fence {
     let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
     placement
         .map(|placed| Fence {
             token: placed.token,
             epoch: placed.epoch,
-            attempt: placed.attempt,
+            attempt: attempt.map_or(placed.attempt, |number| Attempt(number as u32)),
         })
         .unwrap_or_default()
 }

@@ -1,6 +1,5 @@
 //! Tests saves that never satisfy their framework's completion rule.
 
-use super::whole_tree::whole;
 use super::*;
 
 /// `N` stands for the step.
@@ -23,12 +22,12 @@ fn save(job: &mut Job, files: &str, step: u32) -> String {
 #[test]
 fn a_first_save_commits_after_a_minute_and_later_ones_at_once() {
     for files in UNMARKED {
-        let mut job = whole(2);
+        let mut job = Job::new(2);
         let first = save(&mut job, files, 1);
         assert_eq!(job.after(60), "", "{files}");
         assert!(job.after(5).contains(&first), "{files}");
         // The daemon restarts.
-        job.planner = whole(2).planner;
+        job.planner = Job::new(2).planner;
         assert_eq!(job.after(5), "", "{files}");
         let second = save(&mut job, files, 2);
         let committed = job.after(4);
@@ -40,7 +39,7 @@ fn a_first_save_commits_after_a_minute_and_later_ones_at_once() {
 #[test]
 fn saves_that_are_each_replaced_within_the_minute_commit_too() {
     for files in UNMARKED {
-        let mut job = whole(2);
+        let mut job = Job::new(2);
         for step in 1..=4 {
             fs::remove_dir_all(job.path("")).unwrap();
             let file = save(&mut job, files, step);
@@ -52,12 +51,12 @@ fn saves_that_are_each_replaced_within_the_minute_commit_too() {
 #[test]
 fn only_a_clean_exit_skips_the_one_minute_wait() {
     for end in [End::Clean, End::Interrupted, End::Killed] {
-        let mut job = whole(1);
+        let mut job = Job::new(1);
         save(&mut job, UNMARKED[0], 1);
         job.end = Some(end);
         assert_eq!(job.after(1).is_empty(), end != End::Clean);
     }
-    let mut frozen = whole(1);
+    let mut frozen = Job::new(1);
     save(&mut frozen, UNMARKED[0], 1);
     frozen.after(5);
     frozen.now_ms += 600_000;
@@ -67,7 +66,7 @@ fn only_a_clean_exit_skips_the_one_minute_wait() {
 #[test]
 fn after_a_complete_step_a_save_is_set_aside_until_it_is_finished_or_repeated() {
     for next in ["0/checkpoint-2/trainer_state.json<{}", UNMARKED[0]] {
-        let mut job = whole(1);
+        let mut job = Job::new(1);
         save(&mut job, UNMARKED[0], 1);
         job.write("0/checkpoint-1/trainer_state.json<{}");
         job.after(5);
@@ -89,7 +88,7 @@ fn half_an_overwrite_commits_only_when_the_job_repeats_it() {
         ("0/rank0.pt 1/rank1.pt", "0/rank0.pt"),
         ("0/d/__0_0.distcp 1/d/__1_0.distcp 0/d/.metadata", "1/d/__1_0.distcp"),
     ] {
-        let mut job = whole(2);
+        let mut job = Job::new(2);
         job.write(first);
         job.after(5);
         job.write(half);
@@ -102,11 +101,10 @@ fn half_an_overwrite_commits_only_when_the_job_repeats_it() {
 }
 
 #[test]
-fn a_truncated_file_holds_others_back_for_a_minute_and_never_replaces_its_whole_version() {
-    let mut job = whole(1);
+fn a_truncated_file_is_left_out_and_never_replaces_its_whole_version() {
+    let mut job = Job::new(1);
     job.write("0/model.pt 0/side.npz<PK\x03\x04cut");
-    assert_eq!(job.after(59), "");
-    assert!(job.after(3).contains("model.pt"));
+    assert_eq!(job.after(11), "0/model.pt");
     assert_eq!(job.warning, "side.npz is not protected: it is truncated");
     for _ in 0..2 {
         job.write("0/model.pt<PK\x03\x04cut");
@@ -116,7 +114,7 @@ fn a_truncated_file_holds_others_back_for_a_minute_and_never_replaces_its_whole_
 
 #[test]
 fn a_plain_step_without_its_optimizer_is_set_aside() {
-    let mut job = whole(1);
+    let mut job = Job::new(1);
     job.write("0/step_1/model.pt 0/step_1/adam.pt");
     job.after(5);
     job.write("0/step_2/model.pt");
@@ -127,7 +125,7 @@ fn a_plain_step_without_its_optimizer_is_set_aside() {
 #[test]
 fn everything_that_was_set_aside_is_stored_again() {
     let (mut job, aside) = (
-        whole(1),
+        Job::new(1),
         ["0/.incomplete/step-2/model-step2.pt", "0/.incomplete/step-2/train.log"],
     );
     job.write(&format!("0/step-3/model.pt {}", aside.join(" ")));
@@ -138,7 +136,7 @@ fn everything_that_was_set_aside_is_stored_again() {
 #[test]
 fn a_change_to_an_earlier_save_holds_back_no_later_step() {
     for (changed, pause_s) in [("step-1", 0), ("best", 60)] {
-        let mut job = whole(1);
+        let mut job = Job::new(1);
         let save = |job: &mut Job, name: &str| job.write(&format!("0/{name}/model.pt 0/{name}/.holdfast-commit"));
         save(&mut job, changed);
         save(&mut job, "step-2");
@@ -163,7 +161,7 @@ fn a_first_save_pretrained_that_pauses_is_not_a_checkpoint() {
         ["README.md", "adapter_model.bin", "adapter_config.json"],
         ["config.json", "generation_config.json", "pytorch_model.bin"],
     ] {
-        let mut job = whole(1);
+        let mut job = Job::new(1);
         let is_committed = names.map(|name| {
             job.write(&format!("0/checkpoint-1/{name}<{{}}"));
             !job.after(9).is_empty()

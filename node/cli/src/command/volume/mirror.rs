@@ -167,12 +167,8 @@ pub(super) async fn restore(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    if !yes
-        && console.is_terminal
-        && !console.confirm(&format!("replace the files of {} with those in {url}?", target.name))?
-    {
-        return Err(CliError::Declined);
-    }
+    let question = format!("replace the files of {} with those in {url}?", target.name);
+    super::prepare_restore(target, kind, (!yes).then_some(question), client, console).await?;
     import(target, kind, url, false, client, console).await?;
     console.show(&target.view(kind, client).await?, |_, view| {
         format!("{kind} {} restored ({})", view.name, render::size(view.bytes))

@@ -15,7 +15,7 @@ use crate::local::{LocalCluster, LocalSpec};
 const RANKS: u64 = 4;
 /// The workload. After a failover, a rank counts as running once it has read the last byte of its shard.
 const SCRIPT: &str = r#"[ "$HOLDFAST_EPOCH" = 1 ] || tail -c 1 "$HOLDFAST_CHECKPOINT_DIR/step-1/shard-$HOLDFAST_RANK" || exit
-ln -s "$HOLDFAST_CHECKPOINT_DIR" "$0/epoch-$HOLDFAST_EPOCH-$HOLDFAST_RANK"; exec sleep 7200"#;
+ln -s "${HOLDFAST_NOTICE_FILE%/*/*}/checkpoints" "$0/epoch-$HOLDFAST_EPOCH-$HOLDFAST_RANK"; exec sleep 7200"#;
 
 /// Bytes that the running daemons have written, by the kernel's count.
 fn written(cluster: &LocalCluster, lost: usize) -> Result<u64> {

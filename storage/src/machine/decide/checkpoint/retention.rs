@@ -13,10 +13,17 @@ pub(super) fn push(
     is_member: impl Fn(NodeId) -> bool,
 ) {
     // A step that is committed again has gained files or shards, so its earlier version is not a usable fallback.
-    set.list
-        .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
-    set.list.push(checkpoint);
+    // With as many shards it is, and stays if only it has two replicas.
     let is_replicated = |shard: &Shard| shard.holders.iter().filter(|node| is_member(**node)).count() > 1;
+    let is_safer = |last: &ShardedCheckpoint| {
+        cluster_version >= version::RELEASE_0_4
+            && last.shards.len() == checkpoint.shards.len()
+            && last.shards.iter().all(is_replicated)
+            && !checkpoint.shards.iter().all(is_replicated)
+    };
+    set.list
+        .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name) && !is_safer(last));
+    set.list.push(checkpoint);
     let last_replicated = set.list.iter().rposition(|kept| kept.shards.iter().all(is_replicated));
     if cluster_version >= version::RESILIENCE && set.list.len() > KEPT && last_replicated == Some(0) {
         let second_oldest = set.list.get(1).map(|kept| kept.id);
@@ -83,6 +90,11 @@ mod tests {
     #[test]
     fn a_replica_on_a_removed_node_does_not_count() {
         assert_eq!(ids(version::RESILIENCE, &[(1, 9), (2, 1), (3, 1), (4, 1)]), [2, 3, 4]);
+    }
+
+    #[test]
+    fn an_amendment_with_one_replica_keeps_the_version_with_two() {
+        assert_eq!(ids(version::RELEASE_0_4, &[(1, 2), (2, 2), (2, 1), (2, 1)]), [1, 2, 4]);
     }
 
     #[test]

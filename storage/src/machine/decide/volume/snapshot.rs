@@ -11,8 +11,9 @@ use holdfast_proto::lease::EndReason;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::RELEASE_0_4;
 use holdfast_proto::volume::{
-    FINAL, NewSnapshot, PERIODIC, RECOVERED, Rollback, SaveReport, VolumeName, VolumeProblem, WorkingCopy,
+    FINAL, INCONSISTENT, NewSnapshot, PERIODIC, RECOVERED, Rollback, SaveReport, VolumeName, VolumeProblem, WorkingCopy,
 };
 
 use super::{Change, check_quota};
@@ -48,7 +49,11 @@ impl Change {
         (contents.total_bytes, contents.shared_bytes, contents.parent) =
             (bytes, new.shared_bytes.min(bytes), new.parent);
         contents.added_bytes = vec![bytes - contents.shared_bytes];
-        contents.warning = self.status.warning.clone().filter(|_| self.status.head == Some(id));
+        contents.warning = self
+            .status
+            .warning
+            .clone()
+            .filter(|_| self.status.head == Some(id) || name == INCONSISTENT);
         self.files.committed = id;
         self.files.list.push(ShardedCheckpoint {
             id,
@@ -60,7 +65,11 @@ impl Change {
             shards: vec![new.shard.clone()],
             contents: Some(Box::new(contents)),
         });
-        let kept = &history::retained(&self.files.list) | &self.snapshots_in_use(draft.state());
+        let retained = match draft.level() >= RELEASE_0_4 {
+            true => history::retained_by_age(&self.files.list, draft.at()),
+            false => history::retained(&self.files.list),
+        };
+        let kept = &retained | &self.snapshots_in_use(draft.state());
         history::prune(&mut self.files.list, |id| kept.contains(&id));
     }
 
@@ -97,7 +106,11 @@ impl Change {
             .superseded
             .retain(|copy| draft.state().status_of(copy.node) != NodeStatus::Removed);
         let inherited = status.rollback.and(status.rollback_warning.take());
-        status.rollback_warning = status.warning.clone().or(inherited);
+        let warning = match draft.level() >= RELEASE_0_4 {
+            true => status.head.and_then(|head| warning_of(&self.files.list, head)),
+            false => status.warning.clone(),
+        };
+        status.rollback_warning = warning.or(inherited);
         status.rollback = Some(Rollback {
             node: copy.node,
             at: draft.at(),
@@ -149,13 +162,21 @@ pub(super) fn report(
                 .iter()
                 .try_for_each(|new| checkpoint::check_holders(draft, &new.shard))?;
             let (status, taken) = (&mut change.status, draft.at().min(*taken));
+            let name = match (draft.level() >= RELEASE_0_4, is_final, warning) {
+                _ if !is_current => RECOVERED,
+                (true, true, _) => FINAL,
+                (true, false, Some(_)) => INCONSISTENT,
+                _ => PERIODIC,
+            };
             if is_current {
-                (status.saved, status.saved_index) = (taken, draft.index().min(*since));
+                status.saved_index = draft.index().min(*since);
                 (status.failure, status.over_limit, status.warning) = (None, false, warning.clone());
-                status.head = snapshot.as_ref().map(|_| draft.index()).or(status.head);
+            }
+            if is_current && name != INCONSISTENT {
+                (status.saved, status.head) = (taken, snapshot.as_ref().map(|_| draft.index()).or(status.head));
             }
             if let Some(new) = snapshot {
-                change.add(draft, new, if is_current { PERIODIC } else { RECOVERED }, taken);
+                change.add(draft, new, name, taken);
             }
             if is_current && *is_final {
                 (change.status.dirty, change.status.clean_on) = (None, Some(copy.node));

@@ -1,16 +1,14 @@
-//! Which paths belong to a volume, and how to reach them without following a symlink or exceeding `PATH_MAX`.
+//! Reaches the entries of a tree without following a symlink or exceeding `PATH_MAX`.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use holdfast_checkpoint::snapshot::components;
 use rustix::fs::{self, Mode, OFlags};
 
-/// A snapshot's top-level directories, in order, with their initial modes. The overlay's work directories lie beside
-/// the first.
-pub(super) const TOP_DIRS: [(&str, u32); 3] = [("layer/upper", 0o755), ("tmp", 0o1777), ("work", 0o755)];
+use super::components;
 
-pub(super) fn open_directory(parent: impl AsFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
+/// Opens a directory, unless it is a symlink.
+pub fn open_directory(parent: impl AsFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
     fs::openat(
         parent,
         name,
@@ -19,14 +17,17 @@ pub(super) fn open_directory(parent: impl AsFd, name: &[u8]) -> rustix::io::Resu
     )
 }
 
-/// A path as its workload sees it, or relative to the working directory or the volume.
-pub(super) fn display_path(path: &[u8]) -> String {
+/// A path as its workload sees it, or relative to the working directory, the volume or the checkpoint directory.
+pub fn display_path(path: &[u8]) -> String {
     let path = String::from_utf8_lossy(path);
-    let inside = path.strip_prefix("work/").or(path.strip_prefix(TOP_DIRS[0].0));
+    let inside = ["work/", "checkpoints/", "layer/upper"]
+        .into_iter()
+        .find_map(|top| path.strip_prefix(top));
     inside.map_or_else(|| format!("/{path:.200}"), |inside| format!("{inside:.200}"))
 }
 
-pub(super) fn at<E: Into<io::Error>>(path: &[u8]) -> impl Fn(E) -> io::Error {
+/// Adds a path to an error.
+pub fn at<E: Into<io::Error>>(path: &[u8]) -> impl Fn(E) -> io::Error {
     move |error| {
         let error = error.into();
         io::Error::new(error.kind(), format!("{}: {error}", display_path(path)))
@@ -34,13 +35,14 @@ pub(super) fn at<E: Into<io::Error>>(path: &[u8]) -> impl Fn(E) -> io::Error {
 }
 
 /// Keeps the directories of the last path open, so that paths in list order take one step each.
-pub(super) struct Cursor<'a> {
+pub struct Cursor<'a> {
     root: BorrowedFd<'a>,
     open: Vec<(Vec<u8>, OwnedFd)>,
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn new(root: &'a impl AsFd) -> Self {
+    /// Starts at `root`.
+    pub fn new(root: &'a impl AsFd) -> Self {
         Self {
             root: root.as_fd(),
             open: Vec::new(),
@@ -52,7 +54,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Returns the directory that holds a path, and its name there.
-    pub(super) fn parent<'p>(&mut self, path: &'p [u8]) -> rustix::io::Result<(BorrowedFd<'_>, &'p [u8])> {
+    pub fn parent<'p>(&mut self, path: &'p [u8]) -> rustix::io::Result<(BorrowedFd<'_>, &'p [u8])> {
         let mut names: Vec<_> = components(path).collect();
         let name = names.pop().unwrap_or_default();
         let common = self

@@ -1,47 +1,55 @@
-//! Lists a working copy while its workload may be changing it.
+//! Lists a tree as it was at one moment, while its workload may be changing it.
 //!
-//! If no entry has changed since the scan began, by the file system's own clock, the list is the tree as it was at that moment.
+//! An entry that has not changed since the scan began, by the file system's own clock, is listed as it was at that moment.
+//! Files that change all the time are sampled together at that moment instead.
 
+use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
 use std::ops::RangeInclusive;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::time::UNIX_EPOCH;
 
-use holdfast_checkpoint::snapshot::{DEPTH_MAX, ROW_BYTES_MAX, ROWS_MAX};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RawDir};
 use rustix::io::Errno;
 
-use super::path::{Cursor, TOP_DIRS, at, open_directory};
+use super::path::{Cursor, at, open_directory};
+use super::{DEPTH_MAX, ROW_BYTES_MAX, ROWS_MAX};
 
 /// Recently changed files that a scan keeps open, so that the workload may replace or delete them before they are read.
 const HELD_MAX: usize = 256;
+/// A file that changed this recently may change during the next scan.
+const ACTIVE_SECONDS: i64 = 60;
+/// How many `fstat` calls a scan may spend on finding a moment at which no active file changes.
+const SAMPLES_MAX: usize = 200_000;
 /// Entries that a scan may list again because their directory changed meanwhile.
 const RELISTED_MAX: usize = 4_096;
 
 /// Seconds since 1970, and nanoseconds.
-pub(super) type Time = (i64, u32);
+pub type Time = (i64, u32);
 
 /// Changes whenever an entry's content or attributes may have.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
-pub(super) struct Stamp {
-    pub(super) inode: u64,
-    pub(super) bytes: u64,
-    pub(super) modified: Time,
-    pub(super) changed: Time,
+pub struct Stamp {
+    pub(crate) inode: u64,
+    pub(crate) bytes: u64,
+    pub(crate) modified: Time,
+    pub(crate) changed: Time,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stat {
-    pub(super) stamp: Stamp,
-    pub(super) kind: FileType,
-    pub(super) mode: u32,
-    pub(super) owner: (u32, u32),
-    pub(super) has_links: bool,
-    pub(super) disk_bytes: u64,
+pub(crate) struct Stat {
+    pub(crate) stamp: Stamp,
+    pub(crate) kind: FileType,
+    pub(crate) mode: u32,
+    pub(crate) owner: (u32, u32),
+    pub(crate) has_links: bool,
+    pub(crate) disk_bytes: u64,
 }
 
 impl From<fs::Stat> for Stat {
@@ -62,26 +70,80 @@ impl From<fs::Stat> for Stat {
     }
 }
 
-pub(super) struct Entry {
-    pub(super) path: Vec<u8>,
-    pub(super) stat: Stat,
-    /// A symlink's target.
-    pub(super) target: Vec<u8>,
-    /// Keeps a recently changed file readable even if the workload replaces or deletes it.
-    pub(super) held: Option<OwnedFd>,
+impl From<&std::fs::Metadata> for Stat {
+    fn from(found: &std::fs::Metadata) -> Self {
+        Self {
+            stamp: Stamp {
+                inode: found.ino(),
+                bytes: found.len(),
+                modified: (found.mtime(), found.mtime_nsec() as u32),
+                changed: (found.ctime(), found.ctime_nsec() as u32),
+            },
+            kind: FileType::from_raw_mode(found.mode()),
+            mode: found.mode() & 0o7777,
+            owner: (found.uid(), found.gid()),
+            has_links: found.nlink() > 1,
+            disk_bytes: found.blocks() * 512,
+        }
+    }
 }
 
-pub(super) struct Listing {
-    pub(super) entries: Vec<Entry>,
+/// An entry of a [`Listing`].
+pub struct Entry {
+    pub(crate) path: Vec<u8>,
+    pub(crate) stat: Stat,
+    /// A symlink's target.
+    pub(crate) target: Vec<u8>,
+    /// Keeps a recently changed file readable even if the workload replaces or deletes it.
+    pub(super) held: Option<OwnedFd>,
+    /// `stat` was taken when the scan began, and not when it reached the entry.
+    is_sampled: bool,
+}
+
+/// The entries of a tree, in the order of a snapshot's rows.
+pub struct Listing {
+    tops: &'static [&'static str],
+    pub(crate) entries: Vec<Entry>,
     /// An entry that changed in this period may have changed again without a new stamp.
     pub(super) period: RangeInclusive<Time>,
 }
 
 impl Listing {
-    /// Scans again, and holds the files open that have changed since the last scan.
+    /// Lists the directories `tops` of `root`.
+    pub fn of(root: &File, tops: &'static [&'static str]) -> io::Result<Self> {
+        run(root, tops, None, Vec::new())
+    }
+
+    /// The stamps of all entries.
+    pub fn stamps(&self) -> impl Iterator<Item = Stamp> {
+        self.entries.iter().map(|entry| entry.stat.stamp)
+    }
+
+    /// The disk space of all entries.
+    pub fn disk_bytes(&self) -> u64 {
+        self.entries.iter().map(|entry| entry.stat.disk_bytes).sum()
+    }
+
+    /// Scans again. Samples the files that changed last, and holds those open that have changed since the last scan.
     pub(super) fn refresh(&mut self, root: &File) -> io::Result<()> {
-        self.entries = Vec::new();
-        run(root, Some(*self.period.start())).map(|listing| *self = listing)
+        let (began, mut active) = (*self.period.start(), std::mem::take(&mut self.entries));
+        active.retain(|Entry { stat, .. }| {
+            stat.kind == FileType::RegularFile && stat.stamp.changed.0 >= began.0 - ACTIVE_SECONDS
+        });
+        active.sort_by_key(|entry| Reverse(entry.stat.stamp.changed));
+        let mut cursor = Cursor::new(root);
+        let open = |entry: Entry| {
+            let (parent, name) = cursor.parent(&entry.path).ok()?;
+            handle(parent, name).ok()
+        };
+        let active = active.into_iter().take(HELD_MAX).filter_map(open).collect();
+        run(root, self.tops, Some(began), active).map(|listing| *self = listing)
+    }
+
+    /// The entries that may be listed as they were at a later moment than the others.
+    pub(super) fn later(&self) -> impl Iterator<Item = &Entry> {
+        let is_later = |entry: &&Entry| !entry.is_sampled && self.period.contains(&entry.stat.stamp.changed);
+        self.entries.iter().filter(is_later)
     }
 
     pub(super) fn duration_ms(&self) -> u64 {
@@ -93,6 +155,8 @@ impl Listing {
 struct Scanner {
     entries: Vec<Entry>,
     hold_from: Option<Time>,
+    /// The sampled files, by inode.
+    sampled: HashMap<u64, (Stat, OwnedFd)>,
     held: usize,
     relisted: usize,
     path_bytes: u64,
@@ -124,22 +188,49 @@ fn now(root: &File) -> io::Result<Time> {
     Ok(Stat::from(fs::fstat(root)?).stamp.changed)
 }
 
-/// Lists a volume's trees. Files that have changed since `hold_from` are held open.
-pub(super) fn run(root: &File, hold_from: Option<Time>) -> io::Result<Listing> {
+/// Returns the files' metadata at one moment: between two rounds of `fstat` that agree. Empty if none do.
+fn sample(files: Vec<OwnedFd>) -> io::Result<HashMap<u64, (Stat, OwnedFd)>> {
+    let round = || files.iter().map(|file| fs::fstat(file).map(Stat::from)).collect();
+    let mut earlier = Vec::<Stat>::new();
+    for _ in 0..SAMPLES_MAX / files.len().max(1) {
+        let now: rustix::io::Result<Vec<Stat>> = round();
+        let now = now?;
+        if now
+            .iter()
+            .map(|stat| stat.stamp)
+            .eq(earlier.iter().map(|stat| stat.stamp))
+        {
+            let by_inode = |(stat, file): (Stat, OwnedFd)| (stat.stamp.inode, (stat, file));
+            return Ok(now.into_iter().zip(files).map(by_inode).collect());
+        }
+        earlier = now;
+    }
+    Ok(HashMap::new())
+}
+
+/// Lists a tree, and samples the `active` files. Files that have changed since `hold_from` are held open.
+fn run(
+    root: &File,
+    tops: &'static [&'static str],
+    hold_from: Option<Time>,
+    active: Vec<OwnedFd>,
+) -> io::Result<Listing> {
     let (began, mut cursor, buffer) = (now(root)?, Cursor::new(root), vec![MaybeUninit::uninit(); 64 << 10]);
     let mut scanner = Scanner {
         entries: Vec::new(),
         hold_from,
+        sampled: sample(active)?,
         held: 0,
         relisted: 0,
         path_bytes: 0,
         buffer,
     };
-    for (top, _) in TOP_DIRS {
+    for top in tops {
         let (parent, name) = cursor.parent(top.as_bytes())?;
-        scanner.visit(parent, name, top.into(), 2)?;
+        scanner.visit(parent, name, top.as_bytes().to_vec(), 2)?;
     }
     Ok(Listing {
+        tops,
         entries: scanner.entries,
         period: began..=now(root)?,
     })
@@ -156,11 +247,16 @@ impl Scanner {
             stat: found.into(),
             target: Vec::new(),
             held: None,
+            is_sampled: false,
         };
         let is_recent = self.hold_from.is_some_and(|from| entry.stat.stamp.changed >= from);
         let mut directory = None;
         let opened = match entry.stat.kind {
             FileType::Directory => open_directory(parent, name).map(|opened| directory = Some(opened)),
+            FileType::RegularFile if let Some((stat, held)) = self.sampled.remove(&found.st_ino) => {
+                (entry.stat, entry.held, entry.is_sampled) = (stat, Some(held), true);
+                Ok(())
+            }
             FileType::RegularFile if is_recent && self.held < HELD_MAX => {
                 handle(parent, name).map(|held| entry.held = Some(held))
             }
@@ -177,7 +273,7 @@ impl Scanner {
             Err(errno) if is_gone(errno) || errno == Errno::INVAL => return Ok(()),
             opened => opened.map_err(at(&entry.path))?,
         }
-        self.held += usize::from(entry.held.is_some());
+        self.held += usize::from(entry.held.is_some() && !entry.is_sampled);
         self.path_bytes += (entry.path.len() + entry.target.len()) as u64;
         if depth > DEPTH_MAX {
             return Err(at(&entry.path)(over_limit(format!(
@@ -213,7 +309,7 @@ impl Scanner {
             self.held -= self
                 .entries
                 .drain(own + 1..)
-                .filter(|entry| entry.held.is_some())
+                .filter(|entry| entry.held.is_some() && !entry.is_sampled)
                 .count();
             fs::seek(directory, fs::SeekFrom::Start(0))?;
         }

@@ -1,0 +1,296 @@
+//! Lists a checkpoint directory as it was at one moment, with the capture that volumes use.
+//!
+//! That also stores every file that may change afterwards. Large closed files are left to the shard's own capture, which
+//! reads them in parallel and sends them meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_storage::disk::DiskFile;
+use rustix::fs::FileType;
+
+use super::{Member, is_synced};
+use crate::bundle::Writer;
+use crate::capture::{Files, check_size, chunk_bytes};
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::placeholder::Placeholder;
+use crate::platform::{self, Access, End, Kind, Stat};
+use crate::scan::{Age, Examine, Live, Saved};
+use crate::snapshot::capture::{self, Index, Source, Taken};
+use crate::snapshot::{self, Content, Row, scan};
+use crate::store::{Store, StoredFile};
+use crate::tree::{File, LARGE_FILE_BYTES};
+use crate::wire::{Reply, Round};
+use crate::{holes, lock, native};
+
+/// After this many captures in a row have failed because a closed file changed, the cut stores that file too.
+const CHANGES_MAX: u32 = 3;
+/// The wait after a cut that found no consistent moment.
+const TORN_REST_MS: u64 = 10_000;
+/// Reading open files again takes at most a quarter of the time, or else happens once a minute.
+const REST_PER_READ: u64 = 3;
+const READ_REST_MS_MAX: u64 = 40_000;
+
+#[derive(Default)]
+pub(super) struct Cuts {
+    index: Index,
+    /// No cut is taken before this time on the boot clock, unless the workload has ended.
+    due_ms: u64,
+}
+
+struct Directory<'a> {
+    context: &'a Context,
+    store: &'a Store,
+    member: &'a Member,
+    /// The stamps of large closed files, and the paths of unfinished ones.
+    skipped: (HashSet<u64>, BTreeSet<String>),
+    /// The stamps of the placeholders that were skipped. One may be filled before the cut ends.
+    placeholders: Mutex<HashSet<u64>>,
+}
+
+/// An entry's path in the checkpoint directory. `None` for the directory itself.
+fn relative(path: &[u8]) -> Option<String> {
+    Some(native::text(path.get(CHECKPOINTS_DIR.len() + 1..)?))
+}
+
+impl Source for Directory<'_> {
+    // That would delay the checkpoint. They are synced after its commit.
+    const SYNCS: bool = false;
+
+    fn chunk_bytes(&self, bytes: u64) -> usize {
+        chunk_bytes(bytes) as usize
+    }
+
+    fn owner(&self, id: u32) -> u32 {
+        id
+    }
+
+    // The shard's metadata reads them.
+    fn attribute(&self, _: &[u8], _: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    fn skips(&self, scan::Entry { path, stat, .. }: &scan::Entry) -> bool {
+        let is_placeholder = || {
+            let (stamp, mut seen) = (platform::stamp_of(stat), lock(&self.placeholders));
+            let paths = Placeholder::new(&self.member.run, stat.stamp.inode).paths;
+            seen.extend(paths.description.exists().then_some(stamp));
+            seen.contains(&stamp)
+        };
+        let is_sparse = stat.disk_bytes < stat.stamp.bytes / 2;
+        stat.stamp.bytes >= LARGE_FILE_BYTES
+            && (self.skipped.1.contains(&relative(path).unwrap_or_default())
+                || (!is_sparse && self.skipped.0.contains(&platform::stamp_of(stat)))
+                || is_placeholder())
+    }
+
+    fn progress(&self, _: u64) -> io::Result<()> {
+        let directory = self.member.run.join(CHECKPOINTS_DIR);
+        self.context
+            .check_capture(self.store, &directory, 1)
+            .map_err(Error::into_io)
+    }
+}
+
+/// The entries of a cut, by path.
+struct Stored<'a> {
+    entries: BTreeMap<String, (&'a scan::Entry, Option<Arc<StoredFile>>)>,
+    open: &'a HashSet<u64>,
+    live: Live<'a>,
+}
+
+impl Examine for Stored<'_> {
+    fn is_open(&self, path: &str) -> bool {
+        match self.entries.get(path) {
+            Some((entry, Some(_))) => {
+                self.open.contains(&entry.stat.stamp.inode) || self.is_open_as_listed(path, entry)
+            }
+            // An unfinished file that was not read may have been closed since.
+            Some((entry, None)) if !self.is_as_listed(path, entry) => true,
+            _ => self.live.is_open(path),
+        }
+    }
+
+    fn access(&self, path: &str) -> Option<(Access, u64)> {
+        let scan::Stat {
+            mode,
+            owner: (uid, gid),
+            stamp,
+            ..
+        } = self.entries.get(path)?.0.stat;
+        Some((Access { mode, uid, gid }, stamp.inode))
+    }
+
+    fn link(&self, path: &str) -> Option<String> {
+        Some(native::text(&self.entries.get(path)?.0.target))
+    }
+
+    fn content(&self, path: &str) -> Option<Arc<dyn DiskFile>> {
+        match self.entries.get(path)? {
+            (_, Some(stored)) => Some(stored.clone()),
+            (entry, None) => self.live.content(path).filter(|_| self.is_as_listed(path, entry)),
+        }
+    }
+}
+
+impl Stored<'_> {
+    fn is_as_listed(&self, path: &str, entry: &scan::Entry) -> bool {
+        let now = self.live.platform.stat(self.live.root, path);
+        now.is_ok_and(|now| now.stamp == platform::describe_scanned(self.live.root, path.to_owned(), &entry.stat).stamp)
+    }
+
+    fn is_open_as_listed(&self, path: &str, entry: &scan::Entry) -> bool {
+        self.live.is_open(path) && self.is_as_listed(path, entry)
+    }
+}
+
+impl Member {
+    /// Blocks.
+    pub(super) fn cut(self: &Arc<Self>, round: Round, unfinished: Vec<String>) -> Result<Reply> {
+        let (context, mut cuts) = (&self.context, lock(&self.cuts));
+        let began_ms = context.clock.boot_ms();
+        if began_ms < cuts.due_ms && self.end().is_none() {
+            return Ok(Reply::Done);
+        }
+        let (listing, store) = (self.list()?, context.open_store(&self.tenant)?);
+        // A simulated listing takes no time, and a directory that cannot be trusted is listed as empty.
+        if !context.platform.is_native() || (listing.entries.is_empty() && listing.end == Some(End::Vanished)) {
+            return Ok(Reply::Cut(listing, 0));
+        }
+        let is_left = |path: &String| lock(&self.changed).get(path).is_none_or(|count| *count < CHANGES_MAX);
+        let closed = listing
+            .entries
+            .iter()
+            .filter(|entry| entry.age > Age::Open && !entry.incidental);
+        let closed = closed.filter(|entry| is_left(&entry.stat.path));
+        let source = Directory {
+            context,
+            store: &store,
+            member: self,
+            placeholders: Mutex::default(),
+            skipped: (
+                closed.map(|entry| entry.stat.stamp).collect(),
+                unfinished.into_iter().collect(),
+            ),
+        };
+        let mut take = || {
+            let (root, writer) = (
+                std::fs::File::open(&self.run)?,
+                Writer::new(context, &self.tenant, store.clone()),
+            );
+            let (found, index) = (
+                scan::Listing::of(&root, &[CHECKPOINTS_DIR])?,
+                std::mem::take(&mut cuts.index),
+            );
+            capture::run(
+                &source,
+                &root,
+                found,
+                index,
+                writer,
+                listing.end.is_none().then_some(&self.run),
+            )
+        };
+        let mut taken = match take() {
+            // The capture then sends the files straight to other nodes.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(Reply::Cut(listing, 0)),
+            taken => taken.map_err(Error::Read)?,
+        };
+        if listing.end == Some(End::Vanished) && !is_synced(context, &self.run, self.lease, self.rank) {
+            return Ok(Reply::Done);
+        }
+        let now_ms = context.clock.boot_ms();
+        let read_ms = if taken.open.is_empty() { 0 } else { now_ms - began_ms };
+        cuts.due_ms = now_ms + taken.rest_ms.max((read_ms * REST_PER_READ).min(READ_REST_MS_MAX));
+        let result = match taken.torn.first() {
+            Some(path) => {
+                cuts.due_ms = cuts.due_ms.max(now_ms + TORN_REST_MS);
+                Err(Error::Read(io::Error::other(format!(
+                    "{path} keeps changing, and no pause could cover it"
+                ))))
+            }
+            None => self.adopt_cut(&source, &mut taken, listing.end, began_ms),
+        };
+        cuts.index = Index::new(taken.rows);
+        let (files, reply) = result?;
+        *lock(&self.cut_files) = Some((round, files, taken.writer.pin));
+        Ok(reply)
+    }
+
+    /// Returns a cut's files as a shard has them, and its listing.
+    fn adopt_cut(
+        &self,
+        source: &Directory<'_>,
+        taken: &mut Taken,
+        end: Option<End>,
+        at_ms: u64,
+    ) -> Result<(Files, Reply)> {
+        let (context, root) = (&self.context, self.run.join(CHECKPOINTS_DIR));
+        check_size(taken.listing.entries.iter().map(|entry| entry.stat.stamp.bytes))?;
+        let (mut files, mut found, mut entries) = (Files::new(), Vec::<Stat>::new(), BTreeMap::new());
+        for (entry, row) in taken.listing.entries.iter().zip(&taken.rows.0) {
+            let Some(path) = relative(&entry.path) else { continue };
+            let stat = found.push_mut(platform::describe_scanned(&root, path, &entry.stat));
+            let original = match &row.content {
+                Content::HardLink(original) => snapshot::find(&taken.rows.0, original),
+                _ => Some(row),
+            };
+            let is_read = |row: &&Row| {
+                entry.stat.kind == FileType::RegularFile && (!row.extents().is_empty() || !source.skips(entry))
+            };
+            let mut stored = None;
+            if let Some(row) = original.filter(is_read).filter(|_| stat.kind == Kind::File) {
+                let file = File {
+                    path: stat.path.clone(),
+                    modified_ns: stat.modified_ns,
+                    chunks: holes::fill(&mut taken.writer, stat.bytes, row.extents())?,
+                };
+                stored = Some(Arc::new(StoredFile::new(
+                    taken.writer.store.clone(),
+                    file.chunks.clone(),
+                )));
+                files.insert(stat.path.clone(), (stat.stamp, file));
+            }
+            entries.insert(stat.path.clone(), (entry, stored));
+        }
+        taken.writer.flush()?;
+        let live = Live {
+            disk: &*context.disk,
+            platform: &*context.platform,
+            root: &root,
+        };
+        let (stored, last) = (
+            Stored {
+                entries,
+                open: &taken.open,
+                live,
+            },
+            lock(&self.captured).clone(),
+        );
+        let listing = self.with_scanner(|scanner| {
+            // A write through a mapping may leave the stamp as it is.
+            for (path, (stamp, file)) in &files {
+                let is_stale = |(last_stamp, last): &(u64, File)| last_stamp == stamp && last.chunks != file.chunks;
+                if last.get(path).is_some_and(is_stale) {
+                    scanner.record.committed.insert(path.clone(), !stamp);
+                }
+            }
+            scanner.scan(found, &stored, at_ms, end)
+        });
+        let changed = listing.entries.iter().filter(|entry| entry.saved == Saved::Outdated);
+        let shared_bytes = changed
+            .filter_map(|entry| shared_bytes(&last, &files, &entry.stat.path))
+            .sum();
+        Ok((files, Reply::Cut(listing, shared_bytes)))
+    }
+}
+
+/// How much of a file its last version has too.
+fn shared_bytes(last: &Files, files: &Files, path: &str) -> Option<u64> {
+    let earlier: BTreeSet<_> = last.get(path)?.1.chunks.iter().collect();
+    let shared = files.get(path)?.1.chunks.iter().filter(|chunk| earlier.contains(chunk));
+    Some(shared.map(|chunk| u64::from(chunk.bytes)).sum())
+}

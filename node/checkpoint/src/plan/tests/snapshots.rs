@@ -1,0 +1,170 @@
+//! Whatever is no unfinished save is kept as it is, under any name.
+
+use std::io::Write;
+
+use super::*;
+
+/// Names that suggest something about a file.
+const NAMES: [&str; 9] = [
+    "md.xtc",
+    "a.png",
+    "train.log",
+    "table.npy",
+    "model.bin",
+    "data.part",
+    "step_3.dat",
+    "epoch_1/x.pt",
+    "latest",
+];
+
+fn append(job: &Job, name: &str) -> fs::File {
+    let mut file = fs::File::options().append(true).open(job.path("0").join(name)).unwrap();
+    file.write_all(b"more").unwrap();
+    file
+}
+
+#[test]
+fn a_growing_file_is_kept_every_minute_and_at_any_end() {
+    for (name, end) in NAMES
+        .into_iter()
+        .flat_map(|name| [End::Interrupted, End::Killed].map(|end| (name, end)))
+    {
+        let (mut job, path) = (Job::new(1), format!("0/{name}"));
+        job.write(&format!("{path}<first"));
+        for _ in 0..2 {
+            let _open = append(&job, name);
+            assert_eq!(job.after(55), path);
+        }
+        let open = append(&job, name);
+        job.after(1);
+        job.scanners[0].stopping = true;
+        drop(open);
+        job.end = Some(end);
+        assert_eq!((job.after(1), job.warning), (path, String::new()));
+    }
+}
+
+#[test]
+fn a_stream_of_files_is_kept_whole() {
+    for pattern in ["N.png", "N.npy", "step_N.npy", "epoch_1/N.wav"] {
+        let mut job = Job::new(1);
+        let write_next = |number: usize| {
+            job.write(&format!("0/{}<data", pattern.replace('N', &number.to_string())));
+            (number, job.scans(1).split_terminator(' ').count())
+        };
+        let counts: Vec<_> = (1..=275).map(write_next).filter(|(_, kept)| *kept > 0).collect();
+        assert!(
+            !counts.is_empty() && counts.iter().all(|(written, kept)| written == kept),
+            "{pattern}"
+        );
+    }
+}
+
+#[test]
+fn a_save_is_taken_at_once_with_the_open_files_beside_it() {
+    let mut job = Job::new(1);
+    job.write("0/md.xtc<frames");
+    let _trajectory = append(&job, "md.xtc");
+    for (step, source) in [("Next", "None"), ("Next", "Some(Inferred)")] {
+        job.write("0/md.cpt<state");
+        assert_eq!(job.after(6), "0/md.cpt 0/md.xtc");
+        assert_eq!(job.identity, format!("{step} md.cpt {source}"));
+    }
+}
+
+#[test]
+fn an_unfinished_save_holds_back_no_other_file() {
+    for (first, torn, expected) in [
+        ("0/last.pt", "0/last.pt<PK\x03\x04cut", "0/last.pt* 0/result"),
+        ("0/model.pt 0/optim.pt", "0/model.pt", "0/model.pt* 0/optim.pt 0/result"),
+        (
+            "0/checkpoint-1/trainer_state.json<{}",
+            "0/checkpoint-2/training_args.bin",
+            "0/checkpoint-1/trainer_state.json 0/result",
+        ),
+    ] {
+        let mut job = Job::new(1);
+        job.write(first);
+        job.after(5);
+        job.write(&format!("{torn} 0/result<1"));
+        job.end = Some(End::Interrupted);
+        assert_eq!(job.after(1), expected);
+        assert!(job.identity.starts_with("Same"), "{}", job.identity);
+    }
+}
+
+#[test]
+fn a_save_that_is_deleted_first_stays_until_the_next_is_finished() {
+    let mut job = Job::new(1);
+    job.write("0/checkpoint-1/trainer_state.json<{}");
+    job.after(5);
+    fs::remove_dir_all(job.path("0/checkpoint-1")).unwrap();
+    job.write("0/result<1");
+    assert_eq!(job.after(10), "0/checkpoint-1/trainer_state.json* 0/result");
+    job.write("0/checkpoint-2/training_args.bin 0/result<2");
+    assert_eq!(job.after(10), "0/checkpoint-1/trainer_state.json* 0/result");
+    job.write("0/checkpoint-2/trainer_state.json<{}");
+    assert!(!job.after(1).contains("checkpoint-1"));
+    assert_eq!(job.identity, "Named(2) checkpoint-2 Some(Marked)");
+}
+
+#[test]
+fn a_recreated_directory_loses_its_old_files() {
+    let mut job = Job::new(1);
+    job.write("0/out/a.npy<1 0/out/step_1.png<1");
+    job.after(5);
+    fs::remove_dir_all(job.path("0/out")).unwrap();
+    job.write("0/out/b<2");
+    job.end = Some(End::Killed);
+    assert_eq!(job.after(1), "0/out/b");
+}
+
+#[test]
+fn a_database_that_shrinks_is_no_unfinished_save() {
+    for (header, expected) in [
+        ("SQLite format 3\0", "0/db 0/db-wal"),
+        ("another format..", "0/db* 0/db-wal"),
+    ] {
+        let mut job = Job::new(1);
+        job.write("0/db");
+        job.after(5);
+        fs::write(job.path("0/db"), header).unwrap();
+        let _open = append(&job, "db");
+        job.write("0/db-wal<1");
+        assert_eq!(job.after(10), expected);
+    }
+}
+
+#[test]
+fn a_databases_journal_is_never_of_another_moment() {
+    let mut job = Job::new(1);
+    job.write("0/db 0/db-wal<many-frames");
+    fs::write(job.path("0/db"), "SQLite format 3\0").unwrap();
+    job.after(5);
+    job.write("0/db-wal< 0/result<1");
+    let _open = append(&job, "db-wal");
+    assert_eq!(job.after(10), "0/db 0/db-wal 0/result");
+}
+
+#[test]
+fn a_small_file_that_was_closed_shorter_is_kept_at_a_kill() {
+    let mut job = Job::new(1);
+    job.write("0/loss<0.125");
+    job.after(5);
+    job.write("0/loss<0.1");
+    job.end = Some(End::Killed);
+    assert_eq!(job.after(1), "0/loss");
+}
+
+#[test]
+fn after_a_power_loss_new_files_win_unless_they_lost_their_data() {
+    let mut job = Job::new(1);
+    let large = "x".repeat(100_000);
+    job.write(&format!("0/todo<abc 0/weights<{large} 0/step_1/a<1 0/step_1/b<1"));
+    job.after(5);
+    job.write("0/todo<c 0/weights<half 0/1.png<image 0/2.png< 0/step_1/a<2 0/step_1/b<");
+    job.write("0/epoch_1/shard<perhaps-not-all");
+    job.scanners[0] = Scanner::new(std::mem::take(&mut job.scanners[0].record), 0);
+    job.end = Some(End::Vanished);
+    assert_eq!(job.after(1), "0/1.png 0/step_1/a 0/step_1/b* 0/todo 0/weights*");
+}

@@ -1,0 +1,67 @@
+//! Decides what a node has found on a disk that another node wrote.
+
+use holdfast_proto::checkpoint::{CheckpointSet, KEPT, Shard};
+use holdfast_proto::event::Event;
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version;
+use holdfast_proto::volume::SNAPSHOTS_MAX;
+
+use super::{HOLDERS_MAX, set_or_empty, store};
+use crate::machine::decide::settle::migrate;
+use crate::machine::decide::{validate, volume};
+use crate::machine::draft::Draft;
+
+/// Makes `node` a holder of the shards that `found` names it for, and adds the checkpoints that are newer than any that
+/// the log knows. Older ones were deleted or replaced.
+pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &CheckpointSet) -> Result<(), Rejection> {
+    validate::cluster_version(draft.level(), version::RELEASE_0_4, "attaching a disk")?;
+    validate::within("checkpoints", found.list.len(), 0..=2 * SNAPSHOTS_MAX)?;
+    let (mut set, state) = (set_or_empty(draft, lease)?, draft.state());
+    let is_deleted = state.checkpoints_of(lease).is_none() && draft.lease(lease)?.status.is_ended();
+    if set.tenant != found.tenant || is_deleted {
+        return Err(Rejection::CheckpointUnknown { lease });
+    }
+    let newest = |set: &CheckpointSet| state.restorable(set).ok().flatten().map(|checkpoint| checkpoint.id);
+    let (before, last_known) = (newest(&set), set.list.last().map(|last| last.id));
+    let is_newer = |id: u64| id >= set.committed && Some(id) > last_known && id < draft.index();
+    let mut newer = Vec::from_iter(found.list.iter().filter(|checkpoint| is_newer(checkpoint.id)).cloned());
+    newer.sort_by_key(|checkpoint| checkpoint.id);
+    set.committed = newer.last().map_or(set.committed, |last| last.id);
+    set.list.extend(newer);
+    let is_found = |shard: &Shard| {
+        found
+            .shards()
+            .any(|other| other.root == shard.root && other.holders == [node])
+    };
+    let checkpoints = set.list.iter_mut().flat_map(|checkpoint| &mut checkpoint.shards);
+    for shard in checkpoints
+        .chain(&mut set.uploads)
+        .chain(&mut set.outputs)
+        .filter(|shard| is_found(shard))
+    {
+        shard
+            .holders
+            .retain(|holder| *holder != node && state.nodes.contains_key(holder));
+        shard.holders.truncate(HOLDERS_MAX - 1);
+        shard.holders.push(node);
+        shard.holders.sort_unstable();
+    }
+    let after = newest(&set);
+    if let Some(name) = state.volume_by_id(lease).map(|volume| volume.name.clone()) {
+        return volume::attach(draft, &name, set, after.filter(|id| Some(*id) > last_known));
+    }
+    set.list.drain(..set.list.len().saturating_sub(KEPT));
+    store(draft, lease, set);
+    // The lease was placed to start from an older checkpoint, or from none.
+    if let Some(placed) = draft
+        .lease(lease)
+        .ok()
+        .filter(|placed| placed.keeps_placement() && after > before)
+    {
+        let (epoch, avoid) = (placed.epoch, Vec::new());
+        draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
+        migrate(draft, lease, "its checkpoint was found on an attached disk");
+    }
+    Ok(())
+}
