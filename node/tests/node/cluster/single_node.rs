@@ -324,7 +324,7 @@ async fn a_torn_log_tail_is_repaired_but_earlier_corruption_is_fatal() {
     assert_eq!(failure.code, Some(70), "{failure:?}");
     let name = segment.file_name().unwrap().to_string_lossy().into_owned();
     assert!(
-        failure.message.contains(&name) && failure.message.contains("join"),
+        failure.message.contains(&name) && failure.message.contains("keep the data directory"),
         "{failure:?}"
     );
     bytes[middle] ^= 1;
