@@ -21,6 +21,7 @@ use crate::error::{Error, Result};
 use crate::metadata::{self, Metadata};
 use crate::placeholder::Placeholder;
 use crate::placeholder::fill::DAEMON_TIMEOUT_MS;
+use crate::platform::LARGE_FILE_BYTES;
 use crate::platform::{Access, Kind, Stat, as_placeholder, is_intact, open_file};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
@@ -30,7 +31,7 @@ use crate::store::direct::{Direct, Location};
 use crate::store::pack::PackWriter;
 use crate::store::source::Source;
 use crate::store::{PACK_BYTES, PACK_CONCURRENCY, Pin, Store, batches, chunk_of};
-use crate::tree::{self, CHUNK_BYTES_MAX, Extent, File, LARGE_FILE_BYTES};
+use crate::tree::{self, CHUNK_BYTES_MAX, Extent, File};
 use crate::{layout, lock, names};
 
 /// Small chunks deduplicate better. Files above [`LARGE_BYTES`] use the maximum chunk size, to keep the index small.

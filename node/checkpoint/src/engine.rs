@@ -1,7 +1,9 @@
 //! One node's checkpoint engine, as the executor and the API use it.
 
+mod bundle;
 mod serve;
 mod shed;
+mod snapshot;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -29,6 +29,8 @@ mod holds;
 mod holes;
 mod jobs;
 mod layout;
+#[doc(hidden)]
+pub mod listing;
 mod maintenance;
 mod member;
 mod metadata;

@@ -3,6 +3,8 @@
 //! An entry that has not changed since the scan began, by the file system's own clock, is listed as it was at that moment.
 //! Files that change all the time are sampled together at that moment instead.
 
+pub mod path;
+
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::File;
@@ -16,9 +18,14 @@ use std::time::UNIX_EPOCH;
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RawDir};
 use rustix::io::Errno;
 
-use super::path::{Cursor, at, open_directory};
-use super::{DEPTH_MAX, ROW_BYTES_MAX, ROWS_MAX};
+use self::path::{Cursor, at, open_directory};
 
+/// Limits on a snapshot's entry count and total row size. A save holds all rows in memory.
+pub const ROWS_MAX: usize = 4_000_000;
+/// See [`ROWS_MAX`].
+pub const ROW_BYTES_MAX: u64 = 1 << 30;
+/// Maximum path depth. A scan keeps one directory open per level.
+pub const DEPTH_MAX: usize = 256;
 /// Recently changed files that a scan keeps open, so that the workload may replace or delete them before they are read.
 const HELD_MAX: usize = 256;
 /// A file that changed this recently may change during the next scan.

@@ -184,7 +184,14 @@ impl Member {
             MemberRequest::Scan(_, known) => runtime.blocking(move || this.scan(known)).await,
             MemberRequest::Cut(round, unfinished) => runtime.blocking(move || this.cut(round, unfinished)).await,
             MemberRequest::Capture(round, entries) => {
+                let new = entries
+                    .iter()
+                    .filter(|entry| matches!(entry.saved, Saved::Never | Saved::Outdated));
+                let new_bytes = new.map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
                 let captured = Box::pin(self.capture(round, entries)).await;
+                if captured.is_ok() && self.end().is_none() {
+                    self.sync_capture(new_bytes).await;
+                }
                 let changed = &mut *lock(&self.changed);
                 match captured {
                     Err(Error::Invalid(directory, reason)) => Ok(Reply::Invalid(directory, reason)),
@@ -236,10 +243,7 @@ impl Member {
             self.has_synced.store(true, Ordering::Relaxed);
             let is_empty =
                 self.with_scanner(|scanner| scanner.record.restored.is_empty() && scanner.record.committed.is_empty());
-            self.sync(
-                is_empty.then(Vec::new),
-                durable::newest_root(&state, self.lease, self.rank),
-            );
+            self.sync(is_empty.then(Vec::new), None);
         }
         if platform.is_native() {
             checkpoint_path::reclaim(&self.run).map_err(Error::at(root))?;
@@ -349,23 +353,18 @@ impl Member {
     }
 
     fn committed(self: &Arc<Self>, round: Round) -> Result<()> {
-        let (stamps, carried, root) = match lock(&self.stamps).clone() {
+        let (stamps, carried) = match lock(&self.stamps).clone() {
             Some((last, ..)) if last > round => return Err(Error::Fenced),
-            Some((last, stamps, carried, root)) if last == round => (stamps, carried, root),
+            Some((last, stamps, carried, _)) if last == round => (stamps, carried),
             // This rank has no shard in the committed round.
-            _ => Default::default(),
+            _ => {
+                self.sync(Some(Vec::new()), Some(Digest::default()));
+                Default::default()
+            }
         };
         self.with_scanner(|scanner| {
-            let changed = stamps
-                .iter()
-                .filter(|(path, stamp)| scanner.record.committed.get(*path) != Some(stamp));
-            let changed = changed.map(|(path, _)| path.clone()).collect();
             scanner.commit(stamps, &carried);
             match scanner.record.save(&*self.context.disk, &self.run) {
-                Ok(()) if self.end().is_none() => {
-                    self.sync(Some(changed), root);
-                    Ok(())
-                }
                 // The checkpoint is committed. The record stays stale, as after a crash at this point.
                 Err(error) if error.is_full() => Ok(()),
                 saved => saved,

@@ -11,6 +11,7 @@ use holdfast_proto::{frame, version};
 use rustix::fs::{XattrFlags, lsetxattr};
 
 use crate::error::{Error, Result};
+pub(crate) use crate::names::METADATA as PATH;
 use crate::native;
 use crate::platform::{Access, Kind, Platform, is_owners_attribute};
 use crate::scan::{Age, Entry, Saved};
@@ -18,8 +19,6 @@ use crate::tree;
 
 /// The cluster version from which checkpoints have this metadata, and so are whole directory trees.
 pub(crate) const VERSION: u32 = version::ACCOUNTING;
-/// The metadata file's path in a shard. A workload's entry of that name is never stored.
-pub(crate) const PATH: &str = "\u{fffd}metadata";
 /// An attribute that marks a file which the job kept in use, and had not saved. It is never set on the file.
 const IN_USE: &str = "holdfast.in-use";
 /// Bounds the memory for a shard's extended attributes.

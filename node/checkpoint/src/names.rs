@@ -6,6 +6,8 @@ pub(crate) const ORBAX_TEMPORARY: &str = ".orbax-checkpoint-tmp";
 pub(crate) const TRAINER_STATE: &str = "trainer_state.json";
 /// The directory into which possibly incomplete saves are restored. Nothing in it counts as a step.
 pub(crate) const INCOMPLETE: &str = ".incomplete/";
+/// The metadata file's path in a shard. A workload's entry of that name is never stored.
+pub(crate) const METADATA: &str = "\u{fffd}metadata";
 /// Longest name or warning in the log.
 const TEXT_CHARS: usize = 500;
 

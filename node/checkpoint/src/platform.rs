@@ -18,8 +18,7 @@ use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
 
 use self::placeholder::Placeholder;
 use crate::native;
-use crate::snapshot::capture::SYNCED_SINGLY_MAX;
-use crate::snapshot::scan;
+use crate::{listing, names};
 
 /// Limits on the entry count and total path length of one node's checkpoint directory: a listing must fit in one
 /// message.
@@ -27,6 +26,10 @@ const ENTRIES_MAX: usize = 200_000;
 const PATH_BYTES_MAX: usize = 32 << 20;
 /// Checkpoints leave 5 % of the disk free for the Raft log, up to this much.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// Up to this many changed entries are synced one by one. More are cheaper to sync with their whole file system.
+pub(crate) const SYNCED_SINGLY_MAX: usize = 64;
+/// From this size, a file is worth handling by itself: it is sent ahead, and kept or deferred in a restore.
+pub(crate) const LARGE_FILE_BYTES: u64 = 4 << 20;
 /// From `asm-generic/fcntl.h`.
 const F_SETSIG: libc::c_int = 10;
 
@@ -142,14 +145,14 @@ pub trait Platform: Send + Sync + 'static {
 pub struct Linux;
 
 /// A fingerprint that changes whenever an entry's content may have. This is a stored format.
-pub(crate) fn stamp_of(stat: &scan::Stat) -> u64 {
-    let scan::Stamp {
+pub(crate) fn stamp_of(stat: &listing::Stat) -> u64 {
+    let listing::Stamp {
         inode,
         bytes,
         modified,
         changed,
     } = stat.stamp;
-    let time = |(seconds, ns): scan::Time| [seconds.cast_unsigned(), ns.into()];
+    let time = |(seconds, ns): listing::Time| [seconds.cast_unsigned(), ns.into()];
     // A directory's entries have stamps of their own.
     let parts = match stat.kind {
         FileType::Directory => [stat.mode | libc::S_IFDIR, stat.owner.0, stat.owner.1]
@@ -165,9 +168,9 @@ pub(crate) fn stamp_of(stat: &scan::Stat) -> u64 {
     u64::from_le_bytes(stamp)
 }
 
-fn describe_stat(path: String, stat: &scan::Stat) -> Stat {
+fn describe_stat(path: String, stat: &listing::Stat) -> Stat {
     let (path, kind) = match stat.kind {
-        _ if path.contains(native::AMBIGUOUS) || path.starts_with(crate::metadata::PATH) => (path, Kind::Unsupported),
+        _ if path.contains(native::AMBIGUOUS) || path.starts_with(names::METADATA) => (path, Kind::Unsupported),
         FileType::RegularFile => (path, Kind::File),
         FileType::Directory => (path + "/", Kind::Directory),
         FileType::Symlink => (path, Kind::Link),
@@ -188,9 +191,9 @@ pub(crate) fn describe(path: String, metadata: &Metadata) -> Stat {
 }
 
 /// As [`describe`], for an entry of a run's checkpoint directory.
-pub(crate) fn describe_scanned(root: &Path, path: String, found: &scan::Stat) -> Stat {
+pub(crate) fn describe_scanned(root: &Path, path: String, found: &listing::Stat) -> Stat {
     let stat = describe_stat(path, found);
-    let is_large = stat.kind == Kind::File && stat.bytes >= crate::tree::LARGE_FILE_BYTES;
+    let is_large = stat.kind == Kind::File && stat.bytes >= LARGE_FILE_BYTES;
     let Some(run) = root.parent().filter(|_| is_large) else {
         return stat;
     };
@@ -248,7 +251,7 @@ fn within<T>(root: &Path, directory: &str, work: impl FnOnce(&Path) -> io::Resul
 
 /// As [`within`] for an entry, which `work` must not follow.
 pub(crate) fn at_entry<T>(root: &Path, path: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-    let (directory, name) = crate::names::split(path.trim_end_matches('/'));
+    let (directory, name) = names::split(path.trim_end_matches('/'));
     within(root, directory, |parent| work(&parent.join(native::path(name))))
 }
 

@@ -5,42 +5,29 @@
 
 #[doc(hidden)]
 pub mod capture;
-#[doc(hidden)]
-pub mod path;
-#[doc(hidden)]
-pub mod scan;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::frame;
-use holdfast_proto::id::{LeaseId, TenantId};
 
 use crate::bundle::{Writer, read_with_retries};
-use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::fetch::{Fetcher, READ_CONCURRENCY};
+use crate::fetch::Fetcher;
+pub use crate::listing::path::components;
+pub use crate::listing::{DEPTH_MAX, ROW_BYTES_MAX, ROWS_MAX};
 use crate::rdma::READ_BYTES;
-use crate::replicate;
 use crate::store::{Pin, batches, chunk_of, total};
 use crate::tree::{self, CHUNK_BYTES_MAX, File};
 
-/// Limits on a snapshot's entry count and total row size. A save holds all rows in memory.
-pub const ROWS_MAX: usize = 4_000_000;
-/// See [`ROWS_MAX`].
-pub const ROW_BYTES_MAX: u64 = 1 << 30;
-/// Maximum path depth. A scan keeps one directory open per level.
-pub const DEPTH_MAX: usize = 256;
 const _: () = assert!(
     DEPTH_MAX + 2 <= holdfast_base::tree::DEPTH_MAX,
     "a download adds its own directory"
 );
 /// Row data beyond this counts towards the snapshot's size, so that names and attributes cannot serve as free storage.
 const FREE_ROW_BYTES: u64 = 16 << 20;
-const ROWS: &str = "rows/";
+pub(crate) const ROWS: &str = "rows/";
 const DATA: &str = "data";
 
 /// One entry of a tree. In a list, paths ascend by component, so a directory precedes its contents.
@@ -100,11 +87,6 @@ impl Row {
             _ => &[],
         }
     }
-}
-
-/// Splits a path. Lists are sorted by this.
-pub fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
-    path.split(|byte| *byte == b'/')
 }
 
 /// Finds a path in a sorted list.
@@ -191,7 +173,7 @@ pub fn read_batches<T>(items: impl IntoIterator<Item = T>, bytes: impl Fn(&T) ->
 pub struct Written {
     /// Its root and size. Equal chunks count once.
     pub shard: Shard,
-    chunks: BTreeSet<Chunk>,
+    pub(crate) chunks: BTreeSet<Chunk>,
     _pin: Pin,
 }
 
@@ -233,7 +215,7 @@ impl Writer {
     }
 }
 
-fn row_bytes(segments: &[File]) -> Result<u64> {
+pub(crate) fn row_bytes(segments: &[File]) -> Result<u64> {
     Some(segments.iter().map(|file| total(&file.chunks)).sum())
         .filter(|bytes| *bytes <= ROW_BYTES_MAX)
         .ok_or_else(|| Error::Tree(format!("more than {} MiB of names and attributes", ROW_BYTES_MAX >> 20)))
@@ -241,7 +223,7 @@ fn row_bytes(segments: &[File]) -> Result<u64> {
 
 /// A snapshot that is being read from its holders.
 pub struct Snapshot {
-    fetcher: Fetcher,
+    pub(crate) fetcher: Fetcher,
     /// Its root, size and holders.
     pub shard: Shard,
     /// Its entries, validated.
@@ -257,60 +239,6 @@ impl Snapshot {
     /// Marks the transfer as complete. Otherwise it is listed as cancelled.
     pub fn finish(&self) {
         drop(self.fetcher.finish(Ok(())));
-    }
-}
-
-impl Engine {
-    /// Reads the list of a snapshot. The transfer is listed under `lease`.
-    pub async fn read_snapshot(&self, lease: LeaseId, tenant: &TenantId, shard: Shard) -> Result<Arc<Snapshot>> {
-        let fetcher = Fetcher::new(&self.context, lease, tenant, "restore").await?;
-        fetcher.report(|transfer| transfer.total_bytes = shard.bytes);
-        let (mut segments, ..) = fetcher.tree(&shard).await?;
-        segments.retain(|file| file.path.starts_with(ROWS));
-        row_bytes(&segments)?;
-        let chunks: Vec<_> = segments.iter().flat_map(|file| &file.chunks).copied().collect();
-        let mut reads = Vec::new();
-        for batch in read_batches(chunks, |chunk| chunk.bytes) {
-            reads.push(fetcher.read(&shard.holders, batch));
-        }
-        let data: Vec<Bytes> = stream::iter(reads)
-            .buffered(READ_CONCURRENCY)
-            .boxed()
-            .try_collect()
-            .await?;
-        let decoded = self.context.runtime.blocking(move || {
-            let (mut data, mut rows) = (Bytes::from(data.concat()), Vec::new());
-            for segment in segments {
-                rows.extend(decode(&data.split_to(total(&segment.chunks) as usize))?);
-            }
-            validate(&rows).map(|()| rows)
-        });
-        Ok(Arc::new(Snapshot {
-            rows: decoded.await?,
-            fetcher,
-            shard,
-        }))
-    }
-
-    /// Copies a snapshot into the local store, which keeps it for ten minutes, so that another can be built on it.
-    pub async fn fetch_snapshot(&self, volume: LeaseId, tenant: &TenantId, shard: &Shard) -> Result<()> {
-        replicate::hold(&self.context, volume, tenant, shard).await
-    }
-
-    /// Returns the number of bytes that a new snapshot shares with its parent.
-    pub async fn shared_bytes(&self, volume: LeaseId, tenant: &TenantId, new: &Written, parent: &Shard) -> Result<u64> {
-        let fetcher = Fetcher::new(&self.context, volume, tenant, "replicate")
-            .await?
-            .unlisted();
-        let (mut files, ..) = fetcher.tree(parent).await?;
-        let mut data = files.pop().map(|data| data.chunks).unwrap_or_default();
-        let new_data: u64 = new.chunks.iter().map(|chunk| u64::from(chunk.bytes)).sum();
-        let rows = parent
-            .bytes
-            .saturating_sub(total(&data))
-            .min(new.shard.bytes - new_data);
-        data.retain(|chunk| new.chunks.contains(chunk));
-        Ok(total(&data) + rows)
     }
 }
 

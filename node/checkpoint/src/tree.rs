@@ -18,8 +18,6 @@ use crate::store::{Store, chunk_of, total};
 
 const MAGIC: &[u8] = b"HFT1";
 pub(crate) const CHUNK_BYTES_MAX: u32 = 1 << 20;
-/// From this size, a file is worth handling by itself: it is sent ahead, and kept or deferred in a restore.
-pub(crate) const LARGE_FILE_BYTES: u64 = 4 << 20;
 /// Enough for the largest shard in the smallest chunks.
 pub(crate) const LIST_BYTES_MAX: u64 = 1 << 30;
 

@@ -9,10 +9,10 @@ use super::Member;
 use crate::capture::{Capture, Files, StoredShard};
 use crate::error::Result;
 use crate::platform::Kind;
+use crate::platform::LARGE_FILE_BYTES;
 use crate::scan::{Age, Entry, Listing, Saved};
 use crate::stage::Stage;
 use crate::store::{Pin, Store};
-use crate::tree::LARGE_FILE_BYTES;
 use crate::wire::Staging;
 use crate::{lock, metadata, replicate};
 

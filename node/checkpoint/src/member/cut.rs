@@ -16,13 +16,15 @@ use crate::bundle::Writer;
 use crate::capture::{Files, check_size, chunk_bytes};
 use crate::context::Context;
 use crate::error::{Error, Result};
+use crate::listing;
 use crate::placeholder::Placeholder;
+use crate::platform::LARGE_FILE_BYTES;
 use crate::platform::{self, Access, End, Kind, Stat};
 use crate::scan::{Age, Examine, Live, Saved};
 use crate::snapshot::capture::{self, Index, Source, Taken};
-use crate::snapshot::{self, Content, Row, scan};
+use crate::snapshot::{self, Content, Row};
 use crate::store::{Store, StoredFile};
-use crate::tree::{File, LARGE_FILE_BYTES};
+use crate::tree::File;
 use crate::wire::{Reply, Round};
 use crate::{holes, lock, native};
 
@@ -73,7 +75,7 @@ impl Source for Directory<'_> {
         None
     }
 
-    fn skips(&self, scan::Entry { path, stat, .. }: &scan::Entry) -> bool {
+    fn skips(&self, listing::Entry { path, stat, .. }: &listing::Entry) -> bool {
         let is_placeholder = || {
             let (stamp, mut seen) = (platform::stamp_of(stat), lock(&self.placeholders));
             let paths = Placeholder::new(&self.member.run, stat.stamp.inode).paths;
@@ -97,7 +99,7 @@ impl Source for Directory<'_> {
 
 /// The entries of a cut, by path.
 struct Stored<'a> {
-    entries: BTreeMap<String, (&'a scan::Entry, Option<Arc<StoredFile>>)>,
+    entries: BTreeMap<String, (&'a listing::Entry, Option<Arc<StoredFile>>)>,
     open: &'a HashSet<u64>,
     live: Live<'a>,
 }
@@ -115,7 +117,7 @@ impl Examine for Stored<'_> {
     }
 
     fn access(&self, path: &str) -> Option<(Access, u64)> {
-        let scan::Stat {
+        let listing::Stat {
             mode,
             owner: (uid, gid),
             stamp,
@@ -137,12 +139,12 @@ impl Examine for Stored<'_> {
 }
 
 impl Stored<'_> {
-    fn is_as_listed(&self, path: &str, entry: &scan::Entry) -> bool {
+    fn is_as_listed(&self, path: &str, entry: &listing::Entry) -> bool {
         let now = self.live.platform.stat(self.live.root, path);
         now.is_ok_and(|now| now.stamp == platform::describe_scanned(self.live.root, path.to_owned(), &entry.stat).stamp)
     }
 
-    fn is_open_as_listed(&self, path: &str, entry: &scan::Entry) -> bool {
+    fn is_open_as_listed(&self, path: &str, entry: &listing::Entry) -> bool {
         self.live.is_open(path) && self.is_as_listed(path, entry)
     }
 }
@@ -182,7 +184,7 @@ impl Member {
                 Writer::new(context, &self.tenant, store.clone()),
             );
             let (found, index) = (
-                scan::Listing::of(&root, &[CHECKPOINTS_DIR])?,
+                listing::Listing::of(&root, &[CHECKPOINTS_DIR])?,
                 std::mem::take(&mut cuts.index),
             );
             capture::run(

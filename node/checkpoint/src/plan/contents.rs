@@ -105,6 +105,9 @@ fn by_group<'a>(planner: &Planner, all: &[GroupStatus<'a>], items: &[Item<'a>]) 
         let others = group.others.iter();
         by_path.extend(others.map(|item| (item.id(), if is_returning(item) { fate } else { in_use })));
         if fate == Fate::Unfinished {
+            // An earlier version under a temporary name was no more finished than this one.
+            let outdated = group.temporary.iter().filter(|item| item.saved == Saved::Outdated);
+            by_path.extend(outdated.map(|item| (item.id(), if item.is_in_use() { in_use } else { Fate::Omitted })));
             by_path.extend(
                 links
                     .clone()

@@ -49,7 +49,7 @@ impl<'a> Item<'a> {
     }
 
     /// Whether a file outside any step is a part of a save that overwrites its files. Its name alone does not show that.
-    fn is_state(&self, nodes: usize) -> bool {
+    pub(super) fn is_state(&self, nodes: usize) -> bool {
         let has_format = self.whole.is_some() && !self.incidental;
         self.is_weights() && (has_format || self.is_model_or_optimizer() || nodes > 1)
     }

@@ -75,6 +75,7 @@ impl<'a, 'b> Save<'a, 'b> {
                 (
                     weight_of(step, file),
                     step.key.is_loose() && file.saved == Saved::Outdated,
+                    step.key.is_loose() && file.is_state(1),
                 )
             };
             let top = new.clone().map(rank).max()?;

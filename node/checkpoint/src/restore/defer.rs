@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::layout::Layout;
 use crate::names;
+use crate::platform::LARGE_FILE_BYTES;
 use crate::store::total;
-use crate::tree::{LARGE_FILE_BYTES, MergedFile};
+use crate::tree::MergedFile;
 
 pub(super) fn is_large(merged: &MergedFile) -> bool {
     total(&merged.file.chunks) >= LARGE_FILE_BYTES

@@ -16,19 +16,17 @@ use holdfast_executor::supervisor::pause::{PAUSE_MS_MAX, Pause};
 use rustix::fs::{self, FileType};
 
 use self::file::{Change, Reader};
-use super::path::{Cursor, at, display_path};
-use super::scan::{self, Entry, Listing, Stamp, Stat};
 use super::{Content, Row, find};
 use crate::bundle::Writer;
 use crate::error::Error;
-use crate::platform::has_writer;
+use crate::listing::path::{Cursor, at, display_path};
+use crate::listing::{self, Entry, Listing, Stamp, Stat};
+use crate::platform::{SYNCED_SINGLY_MAX, has_writer};
 
 /// The passes before the workload is paused, and the limit on all passes and on pauses.
 const UNPAUSED_PASSES: u32 = 3;
 const PASSES_MAX: u32 = 8;
 const PAUSES_MAX: u32 = 3;
-/// Up to this many changed entries are synced one by one. More are cheaper to sync with their whole file system.
-pub(crate) const SYNCED_SINGLY_MAX: usize = 64;
 /// A pass reads files of this size last, so that the others have less time to change, and if possible after its pause.
 const LARGE_BYTES: u64 = 16 << 20;
 const LARGE_FILES_MAX: usize = 256;
@@ -411,10 +409,10 @@ fn open(cursor: &mut Cursor<'_>, entry: &mut Entry) -> io::Result<Option<File>> 
     let by_path = || {
         cursor
             .parent(&entry.path)
-            .and_then(|(parent, name)| scan::handle(parent, name))
+            .and_then(|(parent, name)| listing::handle(parent, name))
     };
     let handle = match entry.held.take().map_or_else(by_path, Ok) {
-        Err(errno) if scan::is_gone(errno) => return Ok(None),
+        Err(errno) if listing::is_gone(errno) => return Ok(None),
         handle => handle?,
     };
     let stat = Stat::from(fs::fstat(&handle)?);

@@ -7,7 +7,7 @@ use holdfast_proto::checkpoint::Chunk;
 use holdfast_storage::disk::DiskFile;
 
 use super::{Store, total};
-use crate::tree;
+use crate::extent;
 
 pub(crate) struct StoredFile {
     store: Arc<Store>,
@@ -32,11 +32,14 @@ impl DiskFile for StoredFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut extents = Vec::from_iter(tree::extents(self.chunks.clone()));
+        let mut extents = Vec::from_iter(extent::extents(self.chunks.clone()));
         extents.retain(|extent| {
             extent.offset + u64::from(extent.chunk.bytes) > offset && extent.offset < offset + buffer.len() as u64
         });
-        let data = self.store.read(&tree::chunks_of(&extents)).map_err(io::Error::other)?;
+        let data = self
+            .store
+            .read(&extent::chunks_of(&extents))
+            .map_err(io::Error::other)?;
         let skipped = extents.first().map_or(0, |first| offset - first.offset);
         io::Read::read(&mut &data[skipped as usize..], buffer)
     }

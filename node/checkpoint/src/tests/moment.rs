@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::AtomicBool;
 
 use super::*;
+use crate::listing::Listing;
 use crate::snapshot::capture::{self, Index, Source, Taken};
-use crate::snapshot::scan::Listing;
 use crate::snapshot::{Content, find};
 
 struct Plain;

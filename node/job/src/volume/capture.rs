@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use holdfast_checkpoint::bundle::Writer;
+use holdfast_checkpoint::listing::Listing;
 use holdfast_checkpoint::snapshot::capture::{self, Source, Taken};
-use holdfast_checkpoint::snapshot::scan::Listing;
 use holdfast_checkpoint::snapshot::{Content, Row};
 use holdfast_checkpoint::volume::{Capture, Captured};
 use holdfast_executor::supervisor::setup::LAYER_DIR;

@@ -5,8 +5,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::Path;
 
+use holdfast_checkpoint::listing::Listing;
 use holdfast_checkpoint::snapshot::capture::{Index, Rows};
-use holdfast_checkpoint::snapshot::scan::Listing;
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::frame;
 

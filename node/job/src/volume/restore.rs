@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use holdfast_checkpoint::snapshot::path::{Cursor, at, open_directory};
+use holdfast_checkpoint::listing::path::{Cursor, at, open_directory};
 use holdfast_checkpoint::snapshot::{Content, Row, Snapshot, read_batches};
 use holdfast_executor::supervisor::setup::LAYER_DIR;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};

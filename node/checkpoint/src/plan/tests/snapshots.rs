@@ -136,6 +136,21 @@ fn a_database_that_shrinks_is_no_unfinished_save() {
 }
 
 #[test]
+fn a_busy_file_with_the_name_of_weights_delays_no_save() {
+    let mut job = Job::new(1);
+    for _ in 0..2 {
+        job.write("0/model.pt 0/optim.pt");
+        let update = |_| {
+            job.write("0/table.npy<data");
+            drop(append(&job, "table.npy"));
+            job.scans(1)
+        };
+        let mut kept = (0..25).map(update);
+        assert!(kept.any(|kept| kept.starts_with("0/model.pt 0/optim.pt")));
+    }
+}
+
+#[test]
 fn a_databases_journal_is_never_of_another_moment() {
     let mut job = Job::new(1);
     job.write("0/db 0/db-wal<many-frames");

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use super::Source;
 use crate::bundle::Writer;
 use crate::error::Error;
-use crate::snapshot::scan::{self, Entry};
+use crate::listing::{self, Entry};
 use crate::snapshot::{Content, ROW_BYTES_MAX, Row};
 use crate::store::chunk_of;
 use crate::tree::CHUNK_BYTES_MAX;
@@ -72,7 +72,7 @@ impl<'a, S: Source> Reader<'a, S> {
     fn count_bytes(&mut self, bytes: usize) -> io::Result<()> {
         self.row_bytes += bytes as u64;
         match self.row_bytes > ROW_BYTES_MAX / 2 {
-            true => Err(scan::over_limit(format!(
+            true => Err(listing::over_limit(format!(
                 "more than {} MiB of attributes and extents",
                 ROW_BYTES_MAX >> 21
             ))),
