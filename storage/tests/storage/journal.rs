@@ -171,18 +171,13 @@ fn bit_flip_is_repaired_in_the_last_group_and_fatal_elsewhere() {
 }
 
 #[test]
-fn corruption_error_names_file_offset_and_next_step() {
+fn corruption_error_names_file_offset_and_consequence() {
     let disk = MemoryDisk::new(1);
     append(&mut open(&disk, Scan::All).unwrap().0, 1, 60, 2).1.unwrap();
     // The first record's payload, after the 64-byte segment header and the 40-byte record header.
     disk.corrupt(&segment(1), 64 + 41, |bytes| bytes[0] ^= 1);
     let text = open(&disk, Scan::All).unwrap_err().to_string();
-    for part in [
-        "/journal/0000000001.seg",
-        "at byte 64",
-        "checksum",
-        "join the machine again",
-    ] {
+    for part in ["/journal/0000000001.seg", "at byte 64", "checksum", "cannot be trusted"] {
         assert!(text.contains(part), "{part} is not in: {text}");
     }
 }
