@@ -226,8 +226,9 @@ def test_checkpoints_follow_no_symlink_and_can_be_committed_from_inside(tenant, 
     lease = tenant.start(f"{script}; mkdir step-2; ln -s {keys}/ca.key step-2/model.pt", "--checkpoints")
     assert rental.reaches(lease, "ended")["exit_code"] == 0
     tenant.ok("checkpoint", "download", lease, "got")
-    files = [path for path in (tenant.project / "got").rglob("*") if path.is_file()]
+    files = [path for path in (tenant.project / "got").rglob("*") if path.is_file() and not path.is_symlink()]
     assert tenant.project / "got/s/w" in files
+    assert (tenant.project / "got/step-2/model.pt").readlink() == keys / "ca.key"
     assert not [path for path in files if b"KEY" in path.read_bytes()]
 
 
