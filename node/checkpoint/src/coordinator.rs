@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use holdfast_base::error::chain;
-use holdfast_proto::checkpoint::{CheckpointChange, Shard, ShardedCheckpoint};
+use holdfast_proto::checkpoint::{CheckpointChange, SaveSource, Shard, ShardedCheckpoint};
 use holdfast_proto::id::Digest;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
@@ -411,27 +411,7 @@ impl Coordinator {
 
     async fn commit(&mut self, round: Round, plan: &Plan, captured: Vec<Captured>) -> Result<()> {
         let (member, context, last) = (&self.member, &self.member.context, self.newest());
-        let last_contents = last.as_ref().and_then(|last| last.contents.as_deref());
-        let last_source = last_contents.and_then(|contents| contents.source);
-        // Checkpoints of earlier cluster versions do not say whether they have a save.
-        let had_save =
-            last_source.is_some() || (last.is_some() && last_contents.is_none_or(|all| all.captured.is_none()));
-        // A database looks like a save while it is closed.
-        let is_save_in_use = |last: &ShardedCheckpoint| {
-            let mut changed = plan
-                .files
-                .values()
-                .flatten()
-                .filter(|file| file.saved == Saved::Outdated);
-            changed.any(|file| file.stat.path == last.name && (file.is_in_use() || file.age <= Age::Open))
-        };
-        let step = match plan.step {
-            Step::Same if had_save => Step::Same,
-            Step::Unsaved if last_source.is_some() && !last.as_ref().is_some_and(is_save_in_use) => Step::Same,
-            Step::Same | Step::Unsaved => Step::Next,
-            step => step,
-        };
-        let source = if step == Step::Same { last_source } else { plan.source };
+        let (step, source) = step_after(last.as_ref(), plan);
         // Without a save, a restart continues from the files themselves.
         let saved = if source.is_some() { plan.saved } else { Some(self.cut.0) };
         let dates = saved.into_iter().chain(last.as_ref().map(|last| last.taken));
@@ -513,6 +493,30 @@ impl Coordinator {
                 .await;
         }
     }
+}
+
+/// Decides whether a plan has a new save, or still that of the last checkpoint.
+fn step_after(last: Option<&ShardedCheckpoint>, plan: &Plan) -> (Step, Option<SaveSource>) {
+    let last_contents = last.and_then(|last| last.contents.as_deref());
+    let last_source = last_contents.and_then(|contents| contents.source);
+    // Checkpoints of earlier cluster versions do not say whether they have a save.
+    let had_save = last_source.is_some() || (last.is_some() && last_contents.is_none_or(|all| all.captured.is_none()));
+    // A database looks like a save while it is closed.
+    let is_save_in_use = |last: &ShardedCheckpoint| {
+        let mut changed = plan
+            .files
+            .values()
+            .flatten()
+            .filter(|file| file.saved == Saved::Outdated);
+        changed.any(|file| file.stat.path == last.name && (file.is_in_use() || file.age <= Age::Open))
+    };
+    let step = match plan.step {
+        Step::Same if had_save => Step::Same,
+        Step::Unsaved if last_source.is_some() && !last.is_some_and(is_save_in_use) => Step::Same,
+        Step::Same | Step::Unsaved => Step::Next,
+        step => step,
+    };
+    (step, if step == Step::Same { last_source } else { plan.source })
 }
 
 fn build_checkpoint(

@@ -76,7 +76,10 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     }
     // Stop waiting if a peer is lost: no step can be complete without it, and the state machine attributes any failure
     // to that node.
-    context.run_while(has_all_ranks, flush(&member)).await;
+    if context.run_while(has_all_ranks, flush(&member)).await.is_some() {
+        let this = member.clone();
+        context.blocking(move |_| this.close()).await;
+    }
     if exit.implies_started() && !exit.is_success() && member.nodes.len() > 1 {
         context
             .run_while(

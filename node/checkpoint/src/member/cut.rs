@@ -83,10 +83,10 @@ impl Source for Directory<'_> {
             seen.contains(&stamp)
         };
         let is_sparse = stat.disk_bytes < stat.stamp.bytes / 2;
-        stat.stamp.bytes >= LARGE_FILE_BYTES
+        let is_left = stat.stamp.bytes >= LARGE_FILE_BYTES
             && (self.skipped.1.contains(&relative(path).unwrap_or_default())
-                || (!is_sparse && self.skipped.0.contains(&platform::stamp_of(stat)))
-                || is_placeholder())
+                || (!is_sparse && self.skipped.0.contains(&platform::stamp_of(stat))));
+        is_left || (stat.has_links && is_placeholder())
     }
 
     fn progress(&self, _: u64) -> io::Result<()> {

@@ -40,6 +40,12 @@ pub(crate) fn is_synced(context: &Context, run: &Path, lease: LeaseId, rank: u32
 }
 
 impl Member {
+    /// Keeps the next attempt from recovering this directory, because it would not know which files were open. Blocks.
+    pub(crate) fn close(&self) {
+        // The run may have no marker.
+        let _ = self.context.disk.remove(&self.run.join(MARKER_FILE));
+    }
+
     /// Syncs what the last capture has changed.
     pub(super) async fn sync_capture(self: &Arc<Self>, new_bytes: u64) {
         let this = self.clone();
