@@ -257,12 +257,12 @@ impl Series {
         if self.marked && proof == Proof::Plain && !key.is_loose() {
             return Err("it lacks the completion marker that other steps have".to_owned().into());
         }
-        let is_first_directory = key.step.is_some() && key.directory.is_some() && self.last_files == 0;
+        // No earlier step shows whether the job writes manifests, and a power loss may have taken this one's.
+        let is_first_directory =
+            key.directory.as_deref().and_then(names::manifest_step).is_some() && self.last_files == 0;
         let has_no_evidence = |file: &Item<'_>| file.saved == Saved::Never && file.whole.is_none();
         if gang.vanished && is_first_directory && proof == Proof::Plain && group.files.iter().all(has_no_evidence) {
-            return Err("nothing shows that it survived its node's fault whole"
-                .to_owned()
-                .into());
+            return Err("it has no manifest after its node's fault".to_owned().into());
         }
         let (mut needed, mut processes) = (Age::Settled, None);
         if matches!(proof, Proof::Marker | Proof::Barrier) {

@@ -209,7 +209,7 @@ impl TrackedFile {
             (_, true) if is_weights => open_ms >= SAVE_IN_USE_MS,
             (_, true) if end != Some(End::Vanished) => open_ms >= IN_USE_MS || self.is_appended,
             (Some(true), _) => false,
-            _ => self.is_appended || (!is_weights && now_ms >= self.settled_at_ms + IN_USE_MS),
+            _ => self.is_appended || (!(is_weights && is_short) && now_ms >= self.settled_at_ms + IN_USE_MS),
         };
         self.entry.whole = whole;
     }

@@ -151,6 +151,19 @@ fn a_busy_file_with_the_name_of_weights_delays_no_save() {
 }
 
 #[test]
+fn a_committed_file_that_never_settles_delays_no_first_save() {
+    let mut job = Job::new(1);
+    job.write("0/table.npy<data");
+    job.after(5);
+    job.write("0/last.pt");
+    let update = |_| {
+        drop(append(&job, "table.npy"));
+        job.scans(1)
+    };
+    assert!((0..60).map(update).any(|kept| kept == "0/last.pt 0/table.npy"));
+}
+
+#[test]
 fn a_databases_journal_is_never_of_another_moment() {
     let mut job = Job::new(1);
     job.write("0/db 0/db-wal<many-frames");
@@ -178,8 +191,9 @@ fn after_a_power_loss_new_files_win_unless_they_lost_their_data() {
     job.write(&format!("0/todo<abc 0/weights<{large} 0/step_1/a<1 0/step_1/b<1"));
     job.after(5);
     job.write("0/todo<c 0/weights<half 0/1.png<image 0/2.png< 0/step_1/a<2 0/step_1/b<");
-    job.write("0/epoch_1/shard<perhaps-not-all");
+    job.write("0/epoch_1/synced<data 0/step-1/shard<without-its-manifest");
     job.scanners[0] = Scanner::new(std::mem::take(&mut job.scanners[0].record), 0);
     job.end = Some(End::Vanished);
-    assert_eq!(job.after(1), "0/1.png 0/step_1/a 0/step_1/b* 0/todo 0/weights*");
+    let kept = "0/1.png 0/epoch_1/synced 0/step_1/a 0/step_1/b* 0/todo 0/weights*";
+    assert_eq!(job.after(1), kept);
 }
