@@ -123,11 +123,17 @@ class Version:
 
 
 class History:
-    """Every version of every path in one attempt. The restart must be no older than the time `recovery_point`."""
+    """Every version of every path in one attempt.
 
-    def __init__(self, start: Tree, lines: list[Line], recovery_point: float) -> None:
+    The restart must be no older than the time `recovery_point`. A step that is being overwritten is gone from the disk,
+    so its substitute need only be as new as `save_point`: the save that Holdfast reported as protected.
+    """
+
+    def __init__(self, start: Tree, lines: list[Line], recovery_point: float, save_point: float) -> None:
         self.lines, self.tree = lines, dict(start)
-        self.oldest = max(0, sum(line["at"] < recovery_point for line in lines) - 2)
+        self.oldest, self.oldest_save = (
+            max(0, sum(line["at"] < point for line in lines) - 2) for point in (recovery_point, save_point)
+        )
         self.versions: dict[str, list[Version]] = defaultdict(lambda: [Version(0, None)])
         self.versions |= {path: [Version(0, entry)] for path, entry in start.items()}
         self.finished: dict[str, list[Entry]] = defaultdict(list, {path: [entry] for path, entry in start.items()})
@@ -136,7 +142,7 @@ class History:
         self.synced: dict[str, int] = {}
         # A rename can reach the disk before the file's data. These are its versions under the old name, by new name.
         self.unsynced: dict[str, list[Version]] = defaultdict(list)
-        # The paths of the step that is being saved, and what each was before the steps since the recovery point.
+        # The paths of the step that is being saved, and what each was before the steps since the save point.
         self.saving: list[str] = []
         self.before_steps: dict[str, list[Entry | None]] = defaultdict(list)
         for index, line in enumerate(lines):
@@ -183,7 +189,7 @@ class History:
             case "begin":
                 self.saving = line["paths"]
                 for path in self.saving:
-                    earlier = self.before_steps[path] if index > self.oldest else []
+                    earlier = self.before_steps[path] if index > self.oldest_save else []
                     self.before_steps[path] = [*earlier, self.tree.get(path)]
                 return {path: self.tree.get(path) for path in self.saving}
             case "saved":
@@ -237,6 +243,7 @@ class History:
             states_since = range(self.oldest, len(self.lines))
             closest = max(states_since, key=lambda state: (sum(one >> state & 1 for one in matches.values()), state))
             yield f"no state from {self.oldest} to {len(self.lines) - 1} matches; the closest is {closest}"
+            yield f"its last operations were {[(line['op'], line['path']) for line in self.lines[: closest + 1][-4:]]}"
             wrong = [path for path, states in matches.items() if not states >> closest & 1]
             yield from (self.describe(path, found.get(path), closest) for path in wrong)
         yield from self.check_steps(found)

@@ -35,8 +35,8 @@ class Job:
             (self.records / name).mkdir(parents=True)
         flags = ["--checkpoint-dir=out", "--retries=20", f"--prefer=zone:{zone}=1000"]
         self.lease = cluster.lease(["/usr/bin/python3", "-S", WRITER, self.records, seed, style], *flags)
-        # By attempt: the time up to which its writes must survive it, and the directory that it found.
-        self.recovery_points, self.trees, self.checked = {}, {}, 0
+        # By attempt: the times up to which its writes and its saves must survive it, and the directory that it found.
+        self.recovery_points, self.save_points, self.trees, self.checked = {}, {}, {}, 0
 
     def attempts(self):
         return read_attempts(self.records / "journal")
@@ -69,6 +69,7 @@ class Job:
             # Until the attempt has a checkpoint, `show` counts from its start.
             if any(one["taken"] / 1000 > start["at"] for one in listed):
                 points.append(queried_at - lost_ms / 1000)
+                self.save_points[start["attempt"]] = points[-1]
             self.recovery_points[start["attempt"]] = max((at for at in points if at > start["at"]), default=0)
         return self.recovery_points.get(start["attempt"], 0)
 
@@ -92,7 +93,8 @@ class Job:
         """Yields a finding for each new restart that found a wrong directory."""
         attempts = self.attempts()
         for lines, (start, *_) in zip(attempts[self.checked :], attempts[self.checked + 1 :], strict=False):
-            history = History(self.tree(lines[0]), lines, self.recovery_points.get(lines[0]["attempt"], 0))
+            points = (known.get(lines[0]["attempt"], 0) for known in (self.recovery_points, self.save_points))
+            history = History(self.tree(lines[0]), lines, *points)
             is_same_disk = fault in ("power", "early power") and start["node"] == lines[0]["node"]
             problems = [*(history.check_disk if is_same_disk else history.check_snapshot)(self.tree(start))]
             problems += [f"the saved path {path} dangles" for path in start["dangling"]]
@@ -116,12 +118,12 @@ def restart_and_check(cluster, jobs, fault, rng, is_patient=False):
     ((node, _),) = Counter(nodes.values()).most_common(1)
     victims = [job for job in jobs if nodes[job] == node or fault in ("migrate", "retry")]
     time.sleep(rng.uniform(0, 1 if fault == "early power" else 2))
+    for job in victims:
+        job.note_recovery_point()
     if fault in ("migrate", "drain", "retry"):
         for job in victims:
             job.recovery_points[job.start()["attempt"]] = math.inf
     else:
-        for job in victims:
-            job.note_recovery_point()
         node.power_off()
     injected_at = time.time()
     if fault == "drain":
