@@ -203,9 +203,7 @@ impl Series {
         let mut declarations: Vec<_> = group.files.iter().filter(|file| declares(file)).collect();
         declarations.sort_by_key(|file| file.stat.modified_ns);
         let declarations: BTreeMap<_, _> = declarations.into_iter().map(|file| (file.rank, file)).collect();
-        // Nothing ties together the files of a directory that has no weights or marker, once it is committed.
-        let is_committed = group.files.iter().any(|file| file.saved != Saved::Never);
-        let is_independent = proof == Proof::Plain && !group.has_weights() && is_committed;
+        let is_independent = is_independent(key, group, proof);
         let mut has_settled = true;
         for file in &group.files {
             // Lightning's checkpoint is this one file.
@@ -250,7 +248,7 @@ impl Series {
             .temporary
             .iter()
             .find(awaited)
-            .filter(|_| is_step || key.directory.is_some())
+            .filter(|_| (is_step || key.directory.is_some()) && !is_independent(key, group, proof))
         {
             return Err(format!("{} has not been renamed", item.path()).into());
         }
@@ -307,6 +305,13 @@ impl Series {
         self.learn_order(key, group, proof == Proof::Plain);
         Ok(())
     }
+}
+
+/// Whether nothing ties a group's files together: it is committed without a marker, and its weights are not being replaced.
+fn is_independent(key: &Key, group: &Group<'_>, proof: Proof) -> bool {
+    let is_committed = group.files.iter().any(|file| file.saved != Saved::Never);
+    let is_replaced = group.has_weights() && (key.step.is_none() || framework::rewritten(group));
+    proof == Proof::Plain && is_committed && !is_replaced
 }
 
 /// Returns each optimizer file beside a model of the same origin, and whether it was written after the model.

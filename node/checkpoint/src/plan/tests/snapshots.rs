@@ -164,6 +164,18 @@ fn a_committed_file_that_never_settles_delays_no_first_save() {
 }
 
 #[test]
+fn an_unfinished_addition_to_a_committed_step_holds_back_no_other() {
+    for (unfinished, kept) in [("0/step_3/c.npy.tmp", " 0/step_3/c.npy.tmp"), ("0/step_3/c.npy<", "")] {
+        let mut job = Job::new(1);
+        job.write("0/step_3/a.npy");
+        job.after(5);
+        job.write(&format!("0/step_3/b.npy {unfinished}"));
+        job.end = Some(End::Killed);
+        assert_eq!(job.after(1), format!("0/step_3/a.npy 0/step_3/b.npy{kept}"));
+    }
+}
+
+#[test]
 fn a_databases_journal_is_never_of_another_moment() {
     let mut job = Job::new(1);
     job.write("0/db 0/db-wal<many-frames");
