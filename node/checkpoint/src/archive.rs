@@ -20,13 +20,14 @@ use tokio::sync::mpsc;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
+use crate::holes::is_hole;
 use crate::layout::{Batch, Layout};
 use crate::metadata::Row;
 use crate::native;
 use crate::record::{Origin, Record};
 use crate::store::pack::encode_table;
 use crate::store::{chunk_of, total};
-use crate::tree::File;
+use crate::tree::{CHUNK_BYTES_MAX, File};
 
 const BLOCK_BYTES: u64 = 512;
 /// Buffers queued for a slow client.
@@ -206,7 +207,7 @@ async fn send(fetcher: &Fetcher, layout: Layout, batches: Vec<Batch>, sender: &S
     let zeros = |count: u64| Bytes::from(vec![0; count as usize]);
     // Fetch sequentially: a read in flight behind a stalled client would hold a slot that replication needs.
     let mut reads = stream::iter(batches).then(|batch| batch.fetch(fetcher)).boxed();
-    let mut data = Bytes::new();
+    let (mut data, hole) = (Bytes::new(), zeros(CHUNK_BYTES_MAX.into()));
     let modified_ns = layout
         .files
         .iter()
@@ -226,6 +227,10 @@ async fn send(fetcher: &Fetcher, layout: Layout, batches: Vec<Batch>, sender: &S
         let row = layout.rows.get(&file.path).map(|(_, row)| row);
         put(header(&file, row).map_err(Error::at(file.path.as_ref()))?).await?;
         for chunk in &file.chunks {
+            if is_hole(chunk) {
+                put(hole.slice(..chunk.bytes as usize)).await?;
+                continue;
+            }
             // Batches hold whole chunks in this same order, so `data` either starts with this chunk or is empty.
             if data.len() < chunk.bytes as usize {
                 (_, data) = reads.try_next().await?.ok_or(Error::Missing(chunk.digest))?;

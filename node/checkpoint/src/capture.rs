@@ -14,7 +14,7 @@ use holdfast_base::error::chain;
 use holdfast_executor::supervisor::placeholders;
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::Digest;
-use holdfast_transfer::manifest::{self, MANIFEST_NAME, ManifestError};
+use holdfast_transfer::manifest::{self, ManifestError};
 
 use crate::context::Context;
 use crate::error::{Error, Result};
@@ -542,8 +542,7 @@ impl Capture {
     /// number.
     fn new_manifests(&self) -> impl Iterator<Item = (&str, u64)> {
         self.entries.iter().filter_map(|entry| {
-            let (directory, name) = names::split(&entry.stat.path);
-            let step = names::manifest_step(directory).filter(|_| name == MANIFEST_NAME)?;
+            let (directory, step) = (names::split(&entry.stat.path).0, entry.declared_step()?);
             let is_new = |other: &Entry| {
                 other.stat.path.starts_with(directory)
                     && other.origin == Origin::Written

@@ -22,7 +22,7 @@ use crate::names::printable;
 use crate::plan::{Older, Plan, Planner, Step, Warning};
 use crate::platform::{End, Kind};
 use crate::scan::{Age, Listing, Saved};
-use crate::wire::{Captured, MemberRequest, Reply, Round};
+use crate::wire::{Captured, MemberRequest, Reply, Round, Savings};
 use crate::{metadata, replicate};
 
 /// Time between scans: normally, during the grace period, and for a lease without `--checkpoints`.
@@ -67,8 +67,8 @@ pub(crate) struct Coordinator {
     omit_until_ms: u64,
     /// Why the last commit had a shard with one replica.
     degraded: Option<&'static str>,
-    /// When the listings were taken, and for each rank how many bytes of its changed files are not new.
-    cut: (Timestamp, Vec<u64>),
+    /// When the listings were taken, and what each rank has saved on storing its files.
+    cut: (Timestamp, Vec<Savings>),
     /// The files that only the newest checkpoint has, for billing.
     unshared: sizes::Unshared,
 }
@@ -216,6 +216,7 @@ impl Coordinator {
             self.newest().map(|newest| newest.incomplete().to_vec()),
         );
         (planner.older, planner.incomplete) = (older, incomplete.unwrap_or_default());
+        planner.is_stopping = self.member.is_stopping(&context.state());
         let scan_ms = self.cut.0.0..context.clock.wall_ms();
         let plan = move || {
             planner.dates.observe(&listings, scan_ms);
@@ -236,8 +237,8 @@ impl Coordinator {
         self.digests.fill(None);
         for (rank, reply) in replies.into_iter().enumerate() {
             match reply.inspect_err(|error| self.note_failure(error))? {
-                Reply::Cut(listing, bytes) => {
-                    (Arc::make_mut(&mut self.listings)[rank], self.cut.1[rank]) = (listing, bytes)
+                Reply::Cut(listing, savings) => {
+                    (Arc::make_mut(&mut self.listings)[rank], self.cut.1[rank]) = (listing, savings)
                 }
                 _ => is_complete = false,
             }
@@ -260,7 +261,10 @@ impl Coordinator {
     async fn round(&mut self, round: Round) -> Result<()> {
         let context = self.member.context.clone();
         let began_ms = context.clock.boot_ms();
-        self.cut = (Timestamp(context.clock.wall_ms()), vec![0; self.listings.len()]);
+        self.cut = (
+            Timestamp(context.clock.wall_ms()),
+            vec![Savings::default(); self.listings.len()],
+        );
         self.scan(round).await?;
         if self.is_untrusted() {
             return Ok(());

@@ -9,6 +9,7 @@ use holdfast_proto::id::NodeId;
 
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READ_CONCURRENCY};
+use crate::holes::is_hole;
 use crate::metadata::{self, Metadata, Row};
 use crate::names::{INCOMPLETE, is_within};
 use crate::rdma::READ_BYTES;
@@ -193,11 +194,7 @@ impl Layout {
         })
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
-        self.files.iter().map(|merged| total(&merged.file.chunks)).sum()
-    }
-
-    /// Returns the data as batches in file order.
+    /// Returns the data as batches in file order, without holes.
     pub(crate) fn batches(&self, fetcher: &Fetcher, checkpoint: &ShardedCheckpoint) -> Vec<Batch> {
         let mut all = Vec::new();
         for shard in &checkpoint.shards {
@@ -210,7 +207,7 @@ impl Layout {
             {
                 let mut offset = 0;
                 for &chunk in &merged.file.chunks {
-                    parts.push(Part { file, offset, chunk });
+                    parts.extend((!is_hole(&chunk)).then_some(Part { file, offset, chunk }));
                     offset += u64::from(chunk.bytes);
                 }
             }
@@ -223,7 +220,9 @@ impl Layout {
                     }),
             );
         }
-        fetcher.report(|transfer| transfer.total_bytes = self.bytes());
+        let parts = all.iter().flat_map(|batch: &Batch| &batch.parts);
+        let bytes = parts.map(|part| u64::from(part.chunk.bytes)).sum();
+        fetcher.report(|transfer| transfer.total_bytes = bytes);
         all
     }
 }

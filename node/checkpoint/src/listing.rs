@@ -59,6 +59,13 @@ pub(crate) struct Stat {
     pub(crate) disk_bytes: u64,
 }
 
+impl Stat {
+    /// Whether it is mostly holes.
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.disk_bytes < self.stamp.bytes / 2
+    }
+}
+
 impl From<fs::Stat> for Stat {
     fn from(stat: fs::Stat) -> Self {
         Self {

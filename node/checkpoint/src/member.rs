@@ -35,7 +35,7 @@ use crate::record::Record;
 use crate::scan::{Entry, Listing, Live, Saved, Scanner};
 use crate::store::Pin;
 use crate::store::claim::Claim;
-use crate::wire::{Captured, MemberRequest, Reply, Request, Round};
+use crate::wire::{Captured, MemberRequest, Reply, Request, Round, Savings};
 use crate::{lock, placeholder, replicate};
 
 /// Of the last capture: its round, its entries' stamps by path, the paths that it carried, and its root.
@@ -62,7 +62,7 @@ pub(crate) struct Member {
     /// Locked for the whole of a cut, so only on blocking threads.
     cuts: Mutex<Cuts>,
     /// The files that the last cut has stored, pinned until its capture.
-    cut_files: Mutex<Option<(Round, Files, Pin)>>,
+    cut_files: Mutex<Option<(Round, Files, Savings, Pin)>>,
     /// How often each file has failed a capture by changing, since the last one that succeeded.
     changed: Mutex<BTreeMap<String, u32>>,
     stamps: Mutex<Option<Stamps>>,
@@ -286,17 +286,25 @@ impl Member {
     async fn capture_stored(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         let store = context.store(&self.tenant).await?;
+        let cut = lock(&self.cut_files).take().filter(|(of, ..)| *of == round);
+        let holes = |entry: &Entry| {
+            cut.as_ref()
+                .map_or(0, |(_, _, savings, _)| savings.hole_bytes(&entry.stat.path))
+        };
         let older = entries.iter().filter(|entry| entry.saved == Saved::Superseded);
         // The state machine does not know the size of older steps, so each node enforces the quota on them.
-        let older_bytes = older.map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
+        let older_bytes = older
+            .map(|entry| entry.stat.bytes - holes(entry))
+            .fold(0, u64::saturating_add);
         let quota = context.state().storage_quota(&self.tenant).filter(|_| older_bytes > 0);
         if quota.is_some_and(|quota| older_bytes.max(store.bytes()) > quota) {
             return Err(Error::Quota);
         }
         let mut capture = self.plan_capture(&store, entries);
         Box::pin(self.recall(&mut capture)).await?;
-        let cut = lock(&self.cut_files).take().filter(|(of, ..)| *of == round);
-        let _cut_pin = cut.map(|(_, files, pin)| {
+        let newest = capture.entries.iter().filter(|entry| entry.saved != Saved::Superseded);
+        let hole_bytes: u64 = newest.map(holes).sum();
+        let _cut_pin = cut.map(|(_, files, _, pin)| {
             capture.is_cut = true;
             Arc::make_mut(&mut capture.previous).extend(files);
             pin
@@ -321,7 +329,7 @@ impl Member {
         let mut shard = Shard {
             rank,
             root,
-            bytes: stored.bytes,
+            bytes: stored.bytes - hole_bytes,
             holders: vec![context.node],
         };
         let targets = replicate::targets(&context.state(), lease, rank, &shard.holders);

@@ -141,6 +141,8 @@ pub(crate) struct Planner {
     pub(crate) older: Older,
     /// The last checkpoint omits the older steps.
     pub(crate) is_partial: bool,
+    /// The workload has been signalled to stop.
+    pub(crate) is_stopping: bool,
     /// Whether the last checkpoint confirms that the job writes its optimizer first. `None` until the job is stopped.
     pub(crate) order_confirmed: Option<bool>,
 }
@@ -156,6 +158,11 @@ impl Planner {
             devices: devices as usize,
             ..Self::default()
         }
+    }
+
+    /// Whether the job has exited with code 0 by itself.
+    fn has_succeeded(&self, listings: &[Listing]) -> bool {
+        self.automatic && !self.is_stopping && listings.iter().all(|listing| listing.end == Some(End::Clean))
     }
 
     /// Leaves a directory of the last plan out of later ones.

@@ -1,6 +1,6 @@
 //! Which of a run's files were restored or committed. Kept beside its checkpoint directory, so that it survives a daemon restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use holdfast_storage::disk::{Disk, DiskFile};
@@ -33,6 +33,9 @@ pub(crate) struct Record {
     /// The sizes of those that were finished saves. A smaller version that is still open is an unfinished one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) finished: BTreeMap<String, u64>,
+    /// Those that the job was still writing or appending to.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) open: BTreeSet<String>,
     /// Superseded steps were omitted, because they did not fit on the disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_older: bool,

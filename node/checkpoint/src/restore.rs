@@ -29,7 +29,7 @@ use crate::error::{Error, Result};
 use crate::extract::extract;
 use crate::fetch::Fetcher;
 use crate::holes::is_hole;
-use crate::layout::{Layout, Part};
+use crate::layout::Layout;
 use crate::native;
 use crate::placeholder::fill;
 use crate::record::{Origin, Record};
@@ -130,11 +130,8 @@ pub(crate) async fn write(
         Ok::<_, Error>(shortcuts)
     });
     let shortcuts = created.await?;
-    let is_skipped = |part: &Part| context.platform.is_native() && is_hole(&part.chunk);
     batches.retain_mut(|batch| {
-        batch
-            .parts
-            .retain(|part| !shortcuts.covers(&target.1.files[part.file]) && !is_skipped(part));
+        batch.parts.retain(|part| !shortcuts.covers(&target.1.files[part.file]));
         !batch.parts.is_empty()
     });
     fetcher.report(|transfer| transfer.total_bytes = shortcuts.bytes_to_write(&target.1));
@@ -249,7 +246,9 @@ pub(crate) fn record(
     // The scans report a directory that cannot be listed.
     for stat in context.platform.list(&directory).unwrap_or_default() {
         let origin = origins.remove(&stat.path).unwrap_or(Origin::Shared(0));
-        if stat.kind == crate::platform::Kind::File && !was_in_use(&stat.path) {
+        if was_in_use(&stat.path) {
+            record.open.insert(stat.path.clone());
+        } else if stat.kind == crate::platform::Kind::File {
             record.finished.insert(stat.path.clone(), stat.bytes);
         }
         record.restored.insert(stat.path, (stat.stamp, origin));

@@ -2,6 +2,7 @@
 //! from being finished.
 
 mod cadence;
+mod damage;
 mod file;
 pub(crate) mod format;
 mod writer;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 
 use holdfast_executor::supervisor::open_files::OpenFiles;
 use holdfast_storage::disk::{Disk, DiskFile};
+use holdfast_transfer::manifest::MANIFEST_NAME;
 
 use self::file::TrackedFile;
 use crate::names;
@@ -65,7 +67,7 @@ pub struct Entry {
     pub(crate) age: Age,
     /// Whether the file is complete; `None` if nothing shows that.
     pub(crate) whole: Option<bool>,
-    /// The checkpoint that its content names, or the target of a symlink.
+    /// The checkpoint that its content names, or the target of a symlink. Empty for another program's `manifest.json`.
     pub(crate) refers_to: Option<String>,
     /// How many ranks write this step, if it is a manifest that says so.
     pub(crate) ranks: Option<u32>,
@@ -79,6 +81,12 @@ impl Entry {
     /// Whether the job keeps it in use, as opposed to saving it.
     pub(crate) fn is_in_use(&self) -> bool {
         self.incidental && self.whole != Some(false)
+    }
+
+    /// The step that it declares, if it is a manifest.
+    pub(crate) fn declared_step(&self) -> Option<u64> {
+        let (directory, name) = names::split(&self.stat.path);
+        names::manifest_step(directory).filter(|_| name == MANIFEST_NAME && self.refers_to.is_none())
     }
 }
 
@@ -216,7 +224,10 @@ impl Scanner {
         (self.end, self.scanned_ms) = (end, now_ms);
         let deletions = self.deletions(&before, now_ms);
         let entries = self.tracked.values().map(|file| file.entry.clone());
-        let entries = entries.chain(self.omission()).chain(deletions).collect();
+        let mut entries: Vec<_> = entries.chain(self.omission()).chain(deletions).collect();
+        if end == Some(End::Vanished) {
+            self.distrust_after_loss(&mut entries, files);
+        }
         Listing { entries, end }
     }
 
@@ -263,7 +274,7 @@ impl Scanner {
                 SETTLED_MS..DELETED_MS => Age::Stable,
                 _ => Age::Settled,
             },
-            whole: *whole,
+            whole: whole.filter(|is_whole| *is_whole),
             saved: Saved::Outdated,
             ..entry_without_content(path, Kind::Deleted)
         };
@@ -281,6 +292,7 @@ impl Scanner {
             committed,
             restored,
             finished,
+            open,
             ..
         } = &mut self.record;
         let finished_bytes = |(path, stamp): (&String, &u64)| {
@@ -291,6 +303,8 @@ impl Scanner {
             is_finished.then(|| (path.clone(), stat.bytes))
         };
         let mut sizes: BTreeMap<_, _> = stamps.iter().filter_map(finished_bytes).collect();
+        let is_open = |path: &&String| self.tracked.get(*path).is_some_and(TrackedFile::is_open_or_appended);
+        *open = stamps.keys().filter(is_open).cloned().collect();
         for path in carried {
             let stamp = committed.get(path).or(restored.get(path).map(|(stamp, _)| stamp));
             stamps.extend(stamp.map(|stamp| (path.clone(), *stamp)));

@@ -3,6 +3,8 @@
 // rkyv leaves the fields of archived variants undocumented.
 #![allow(missing_docs)]
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use holdfast_proto::checkpoint::{Chunk, Shard, Transfer};
 use holdfast_proto::frame::{self, FrameError};
@@ -118,8 +120,23 @@ pub enum Reply {
     Status(Option<(End, u64)>),
     /// Running and recent transfers.
     Transfers(Vec<Transfer>),
-    /// The listing of a cut, and how many bytes of its changed files the last capture had too.
-    Cut(Listing, u64),
+    /// The listing of a cut.
+    Cut(Listing, Savings),
+}
+
+/// The parts of a cut's files that take no new space.
+#[derive(Debug, Clone, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Savings {
+    /// How much data of its changed files the last capture had too.
+    pub(crate) shared_bytes: u64,
+    /// The size of the holes in each file that has any, by path.
+    pub(crate) holes: BTreeMap<String, u64>,
+}
+
+impl Savings {
+    pub(crate) fn hole_bytes(&self, path: &str) -> u64 {
+        self.holes.get(path).copied().unwrap_or(0)
+    }
 }
 
 impl Request {

@@ -138,6 +138,7 @@ class History:
         self.versions |= {path: [Version(0, entry)] for path, entry in start.items()}
         self.finished: dict[str, list[Entry]] = defaultdict(list, {path: [entry] for path, entry in start.items()})
         self.finished_series = set(map(series_of, start))
+        self.renamed: dict[str, list[Entry]] = defaultdict(list)
         self.opened_at: dict[str, float] = {}
         self.synced: dict[str, int] = {}
         # A rename can reach the disk before the file's data. These are its versions under the old name, by new name.
@@ -165,6 +166,7 @@ class History:
             case "rename":
                 if index > self.oldest:
                     self.unsynced[line["to"]] += [one for one in self.versions_on_disk(path) if one.entry]
+                self.renamed[line["to"]].append(old)
                 return {path: None, line["to"]: old}
             case "chmod":
                 return {path: replace(old, mode=line["mode"])}
@@ -252,10 +254,27 @@ class History:
         """After a power cut, each page may be of any state since the recovery point and its file's last fsync."""
         for path in sorted({*self.versions, *found}):
             oldest = max(self.oldest, self.synced.get(path, 0))
+            if self.is_rolled_back(path, found.get(path)):
+                continue
             if not could_survive(found.get(path), self.versions_on_disk(path), self.unsynced[path]):
                 reason = "its last fsync" if oldest > self.oldest else "the recovery point"
                 yield f"{self.describe(path, found.get(path), oldest)}, at {reason}"
         yield from self.check_steps(found)
+
+    def is_rolled_back(self, path: str, found: Entry | None) -> bool:
+        """A closed or deleted file may be as in the snapshot if it changed after a write that the cut could lose."""
+        was_closed = found in self.finished[path] + self.renamed[path]
+        if not found or found.kind != "file" or (path in self.tree and not was_closed):
+            return False
+        versions = self.versions_since(path, self.oldest)
+        earlier = enumerate(self.lines[: None if path not in self.tree else versions[-1].since + 1])
+        unsynced = (
+            index
+            for index, line in earlier
+            if line["op"] in ("open", "write", "commit") and self.synced.get(line["path"], 0) < index
+        )
+        is_recent = any(found in (version.entry, *version.substitutes) for version in versions)
+        return is_recent and max(unsynced, default=-1) >= self.oldest
 
     def check_steps(self, found: Tree) -> Iterator[str]:
         """A step is found whole or not at all, unless the job has begun to delete it."""

@@ -6,24 +6,26 @@ use holdfast_proto::checkpoint::{Contents, ShardedCheckpoint};
 
 use crate::plan::Plan;
 use crate::platform::Kind;
-use crate::scan::{Listing, Saved};
+use crate::scan::{Entry, Listing, Saved};
+use crate::wire::Savings;
 
 /// The files that only the newest checkpoint has, by rank and stamp. A restart forgets them, which errs in the tenant's favour.
 pub(super) type Unshared = BTreeSet<(u32, u64)>;
 
-/// Measures `checkpoint`, which was captured from `plan` and follows `last`. `reused` has, for each rank, the
-/// bytes of its changed files that their earlier versions had too.
+/// Measures `checkpoint`, which was captured from `plan` and follows `last`. `savings` are by rank.
 pub(super) fn measure(
     checkpoint: &ShardedCheckpoint,
     last: Option<&ShardedCheckpoint>,
     plan: &Plan,
-    (listings, reused): (&[Listing], &[u64]),
+    (listings, savings): (&[Listing], &[Savings]),
     last_unshared: &Unshared,
 ) -> (Contents, Unshared) {
     // Recommitting a step replaces the last checkpoint in the list.
     let replaced = last.filter(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
     let (mut contents, mut unshared) = (Contents::default(), Unshared::new());
     for ((rank, entries), shard) in plan.files.iter().zip(&checkpoint.shards) {
+        let savings = &savings[*rank as usize];
+        let size = |entry: &Entry| entry.stat.bytes.saturating_sub(savings.hole_bytes(&entry.stat.path));
         let listed = listings[*rank as usize].entries.iter();
         let committed = listed.filter(|entry| entry.saved == Saved::Current && last.is_some());
         let committed: BTreeSet<_> = committed.map(|entry| &entry.stat.path).collect();
@@ -31,16 +33,16 @@ pub(super) fn measure(
             .iter()
             .filter(|entry| entry.stat.kind == Kind::File && entry.saved != Saved::Previous);
         let newest = files.clone().filter(|entry| entry.saved != Saved::Superseded);
-        let carried = shard.bytes.saturating_sub(newest.map(|entry| entry.stat.bytes).sum());
+        let carried = shard.bytes.saturating_sub(newest.map(size).sum());
         let (mut total, mut unchanged) = (
             shard.bytes,
-            (carried + reused[*rank as usize]) * u64::from(last.is_some()),
+            (carried + savings.shared_bytes) * u64::from(last.is_some()),
         );
         contents.shared_bytes += unchanged;
         for entry in files {
             let (id, bytes, is_unchanged) = (
                 (*rank, entry.stat.stamp),
-                entry.stat.bytes,
+                size(entry),
                 committed.contains(&entry.stat.path),
             );
             total += bytes * u64::from(entry.saved == Saved::Superseded);

@@ -7,6 +7,7 @@ use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 
 use super::Member;
 use crate::capture::{Capture, Files, StoredShard};
+use crate::context::Context;
 use crate::error::Result;
 use crate::platform::Kind;
 use crate::platform::LARGE_FILE_BYTES;
@@ -14,7 +15,7 @@ use crate::scan::{Age, Entry, Listing, Saved};
 use crate::stage::Stage;
 use crate::store::{Pin, Store};
 use crate::wire::Staging;
-use crate::{lock, metadata, replicate};
+use crate::{listing, lock, metadata, replicate};
 
 /// Files stored ahead of the next capture.
 #[derive(Default)]
@@ -137,6 +138,12 @@ impl Member {
     }
 
     async fn store_ahead(&self, ahead: &mut Ahead, entry: Entry) -> Result<()> {
+        let (root, stat) = (self.run.join(CHECKPOINTS_DIR), entry.stat.clone());
+        let metadata = move |context: &Context| context.platform.hold(&root, &stat)?.metadata().ok();
+        // Only a cut skips holes.
+        if (self.context.blocking(metadata).await).is_some_and(|found| listing::Stat::from(&found).is_sparse()) {
+            return Ok(());
+        }
         let mut capture = self.plan_capture(&self.context.store(&self.tenant).await?, vec![entry]);
         let pin = capture.pin.clone();
         self.stage(ahead, &mut capture);

@@ -20,12 +20,12 @@ use crate::listing;
 use crate::placeholder::Placeholder;
 use crate::platform::LARGE_FILE_BYTES;
 use crate::platform::{self, Access, End, Kind, Stat};
-use crate::scan::{Age, Examine, Live, Saved};
+use crate::scan::{Age, Examine, Listing, Live, Saved};
 use crate::snapshot::capture::{self, Index, Source, Taken};
 use crate::snapshot::{self, Content, Row};
 use crate::store::{Store, StoredFile};
 use crate::tree::File;
-use crate::wire::{Reply, Round};
+use crate::wire::{Reply, Round, Savings};
 use crate::{holes, lock, native};
 
 /// After this many captures in a row have failed because a closed file changed, the cut stores that file too.
@@ -82,10 +82,9 @@ impl Source for Directory<'_> {
             seen.extend(paths.description.exists().then_some(stamp));
             seen.contains(&stamp)
         };
-        let is_sparse = stat.disk_bytes < stat.stamp.bytes / 2;
         let is_left = stat.stamp.bytes >= LARGE_FILE_BYTES
             && (self.skipped.1.contains(&relative(path).unwrap_or_default())
-                || (!is_sparse && self.skipped.0.contains(&platform::stamp_of(stat))));
+                || (!stat.is_sparse() && self.skipped.0.contains(&platform::stamp_of(stat))));
         is_left || (stat.has_links && is_placeholder())
     }
 
@@ -160,7 +159,7 @@ impl Member {
         let (listing, store) = (self.list()?, context.open_store(&self.tenant)?);
         // A simulated listing takes no time, and a directory that cannot be trusted is listed as empty.
         if !context.platform.is_native() || (listing.entries.is_empty() && listing.end == Some(End::Vanished)) {
-            return Ok(Reply::Cut(listing, 0));
+            return Ok(Reply::Cut(listing, Savings::default()));
         }
         let is_left = |path: &String| lock(&self.changed).get(path).is_none_or(|count| *count < CHANGES_MAX);
         let closed = listing
@@ -198,7 +197,9 @@ impl Member {
         };
         let mut taken = match take() {
             // The capture then sends the files straight to other nodes.
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(Reply::Cut(listing, 0)),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                return Ok(Reply::Cut(listing, Savings::default()));
+            }
             taken => taken.map_err(Error::Read)?,
         };
         if listing.end == Some(End::Vanished) && !is_synced(context, &self.run, self.lease, self.rank) {
@@ -217,9 +218,9 @@ impl Member {
             None => self.adopt_cut(&source, &mut taken, listing.end, began_ms),
         };
         cuts.index = Index::new(taken.rows);
-        let (files, reply) = result?;
-        *lock(&self.cut_files) = Some((round, files, taken.writer.pin));
-        Ok(reply)
+        let (files, listing, savings) = result?;
+        *lock(&self.cut_files) = Some((round, files, savings.clone(), taken.writer.pin));
+        Ok(Reply::Cut(listing, savings))
     }
 
     /// Returns a cut's files as a shard has them, and its listing.
@@ -229,10 +230,11 @@ impl Member {
         taken: &mut Taken,
         end: Option<End>,
         at_ms: u64,
-    ) -> Result<(Files, Reply)> {
+    ) -> Result<(Files, Listing, Savings)> {
         let (context, root) = (&self.context, self.run.join(CHECKPOINTS_DIR));
         check_size(taken.listing.entries.iter().map(|entry| entry.stat.stamp.bytes))?;
         let (mut files, mut found, mut entries) = (Files::new(), Vec::<Stat>::new(), BTreeMap::new());
+        let mut savings = Savings::default();
         for (entry, row) in taken.listing.entries.iter().zip(&taken.rows.0) {
             let Some(path) = relative(&entry.path) else { continue };
             let stat = found.push_mut(platform::describe_scanned(&root, path, &entry.stat));
@@ -250,6 +252,10 @@ impl Member {
                     modified_ns: stat.modified_ns,
                     chunks: holes::fill(&mut taken.writer, stat.bytes, row.extents())?,
                 };
+                let data_bytes: u64 = row.extents().iter().map(|(_, chunk)| u64::from(chunk.bytes)).sum();
+                if data_bytes < stat.bytes {
+                    savings.holes.insert(stat.path.clone(), stat.bytes - data_bytes);
+                }
                 stored = Some(Arc::new(StoredFile::new(
                     taken.writer.store.clone(),
                     file.chunks.clone(),
@@ -283,10 +289,9 @@ impl Member {
             scanner.scan(found, &stored, at_ms, end)
         });
         let changed = listing.entries.iter().filter(|entry| entry.saved == Saved::Outdated);
-        let shared_bytes = changed
-            .filter_map(|entry| shared_bytes(&last, &files, &entry.stat.path))
-            .sum();
-        Ok((files, Reply::Cut(listing, shared_bytes)))
+        let shared = |path: &str| Some(shared_bytes(&last, &files, path)?.saturating_sub(savings.hole_bytes(path)));
+        savings.shared_bytes = changed.filter_map(|entry| shared(&entry.stat.path)).sum();
+        Ok((files, listing, savings))
     }
 }
 

@@ -124,19 +124,28 @@ impl<'a> Contents<'a> {
     pub(super) fn new(planner: &Planner, all: &[GroupStatus<'a>], items: &[Item<'a>], scanned: &[Listing]) -> Self {
         let by_path = by_group(planner, all, items);
         let default = if planner.automatic { Fate::Kept } else { Fate::Omitted };
-        let mut directories = BTreeSet::new();
+        let (mut directories, has_succeeded) = (BTreeSet::new(), planner.has_succeeded(scanned));
+        // `--resume-from` would take an unfinished step for a finished one, but none of these.
+        let stepless = all.iter().filter(|_| has_succeeded).flat_map(|step| {
+            let loose = step.group.files.iter().filter(|_| step.key.is_loose());
+            step.group.temporary.iter().chain(loose).map(Item::id)
+        });
+        let stepless: BTreeSet<_> = stepless.collect();
         let decide = |item: &Item<'a>| {
             let is_file = item.stat.kind == Kind::File;
+            // A job that has succeeded does not resume, and the file replaces nothing.
+            let is_result = has_succeeded && item.saved == Saved::Never;
             let fate = match by_path.get(&item.id()).copied().unwrap_or(default) {
                 _ if planner.older == Older::Unsupported && !is_file && item.stat.kind != Kind::Deleted => {
                     Fate::Omitted
                 }
                 _ if item.stat.kind == Kind::Link && item.refers_to.is_none() => Fate::Omitted,
-                Fate::Kept | Fate::Superseded if is_file && item.whole == Some(false) => Fate::Unfinished,
+                Fate::Kept | Fate::Superseded if item.whole == Some(false) && !is_result => Fate::Unfinished,
                 Fate::Superseded if matches!(planner.older, Older::Omitted | Older::Unsupported) => Fate::Omitted,
                 fate => fate,
             };
             let fate = match (fate, item.saved) {
+                (Fate::Unfinished, _) if is_result && stepless.contains(&item.id()) => Fate::Kept,
                 (Fate::Unfinished, Saved::Current) => Fate::Kept,
                 (Fate::Unfinished, _) if item.stat.kind == Kind::Deleted && !planner.automatic => Fate::Kept,
                 _ => fate,

@@ -4,8 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_transfer::manifest::MANIFEST_NAME;
-
 use super::group::{Group, Item, Key};
 use crate::names::{self, COMMIT_MARKER, ORBAX_TEMPORARY, TRAINER_STATE};
 use crate::scan::{Age, Saved};
@@ -40,8 +38,7 @@ pub(super) fn marks_directory(name: &str) -> bool {
 
 /// Whether this file is its rank's declaration that the group is complete.
 pub(super) fn declares(file: &Item<'_>) -> bool {
-    let (directory, name) = names::split(file.path());
-    name == COMMIT_MARKER || (name == MANIFEST_NAME && names::manifest_step(directory).is_some())
+    file.name() == COMMIT_MARKER || file.declared_step().is_some()
 }
 
 fn require(present: bool, what: &str) -> Result<(), String> {

@@ -57,7 +57,12 @@ impl Job {
     /// Writes `path` or `path<content`, for each word.
     fn write(&mut self, files: &str) {
         for file in files.split(' ') {
-            let (path, content) = file.split_once('<').unwrap_or((file, ZIP));
+            let default = if file.ends_with("/manifest.json") {
+                r#"{"step":1,"files":[]}"#
+            } else {
+                ZIP
+            };
+            let (path, content) = file.split_once('<').unwrap_or((file, default));
             let path = self.path(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, content).unwrap();
@@ -408,7 +413,7 @@ fn last_writes_count_unless_they_are_truncated() {
     ] {
         let mut job = Job::new(1);
         job.write(file);
-        job.end = Some(end);
+        (job.end, job.planner.is_stopping) = (Some(end), true);
         assert_eq!(
             (!job.after(1).is_empty(), job.warning.is_empty()),
             (commits, commits),

@@ -115,6 +115,10 @@ impl TrackedFile {
         self.entry.stat.kind == Kind::File && self.access.is_some_and(|access| access.mode & 0o6000 != 0)
     }
 
+    pub(super) fn is_open_or_appended(&self) -> bool {
+        self.entry.age <= Age::Open || self.is_appended
+    }
+
     pub(super) fn is_weights(&self) -> bool {
         names::is_weights(&self.entry.stat.path)
     }
@@ -195,13 +199,8 @@ impl TrackedFile {
                 *bytes == 0 && (had_content || is_weights || names::is_pointer(names::split(path).1))
             }
         };
-        // A database and its journal, whose name extends the database's, may shrink. They must be of one moment.
-        let is_database = || {
-            let stem = path.rsplit_once(['-', '.']).map(|(stem, _)| stem);
-            let mut found = stem.into_iter().chain([&**path]).filter_map(|path| files.content(path));
-            found.any(|file| format::is_database(&*file))
-        };
-        let is_truncated = is_unclosed && is_short && open_ms < SAVE_IN_USE_MS && !is_database();
+        // A database and its journal may shrink. They must be of one moment.
+        let is_truncated = is_unclosed && is_short && open_ms < SAVE_IN_USE_MS && !format::is_in_database(path, files);
         let whole = self.format_whole.or(is_truncated.then_some(false));
         self.entry.incidental = match (whole, is_unclosed) {
             (Some(false), _) => is_weights && *bytes > 0 && self.format_whole.is_none(),

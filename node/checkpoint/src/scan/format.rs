@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use holdfast_storage::disk::DiskFile;
-use holdfast_transfer::manifest::{MANIFEST_BYTES_MAX, MANIFEST_NAME};
+use holdfast_transfer::manifest::{MANIFEST_BYTES_MAX, MANIFEST_NAME, Manifest};
 use memchr::memmem::{find_iter, rfind};
 use serde::Deserialize;
 
+use super::Examine;
 use crate::names;
 use crate::platform::Stat;
 use crate::record::read_part;
@@ -37,9 +38,12 @@ pub(crate) fn safetensors_start(file: &dyn DiskFile) -> Option<u64> {
     (brace == b"{" && length <= JSON_BYTES_MAX).then(|| 8 + length)
 }
 
-pub(super) fn is_database(file: &dyn DiskFile) -> bool {
-    let header = read_part(file, 0, 16);
-    header == b"SQLite format 3\0" || header.get(8..12) == Some(b"DUCK")
+/// Whether a file is a database, or its journal, whose name extends the database's.
+pub(super) fn is_in_database(path: &str, files: &dyn Examine) -> bool {
+    let stem = path.rsplit_once(['-', '.']).map(|(stem, _)| stem);
+    let found = stem.into_iter().chain([path]).filter_map(|path| files.content(path));
+    let mut headers = found.map(|file| read_part(&*file, 0, 16));
+    headers.any(|header| header == b"SQLite format 3\0" || header.get(8..12) == Some(b"DUCK"))
 }
 
 /// Whether [`inspect`] can learn anything.
@@ -67,6 +71,14 @@ pub(super) fn inspect(file: &dyn DiskFile, stat: &Stat) -> (Option<bool>, Option
             Ok(state) => (Some(true), state.best_model_checkpoint.as_deref().map(last_component)),
             Err(_) => (Some(false), None),
         };
+    }
+    if name == MANIFEST_NAME {
+        // With one of these keys it is meant for Holdfast, and an error in it is reported.
+        let text = read_part(file, 0, MANIFEST_BYTES_MAX);
+        let has = |key: &&[u8]| rfind(&text, key).is_some();
+        let is_foreign =
+            ![&b"\"blake3\""[..], b"\"holdfast_ranks\""].iter().any(has) && Manifest::parse(&text).is_err();
+        return (None, is_foreign.then(String::new));
     }
     if names::is_pointer(name) && stat.bytes <= POINTER_BYTES_MAX {
         return (
@@ -138,16 +150,12 @@ fn opcodes(mut pickle: &[u8]) -> impl Iterator<Item = u8> {
 /// The optional `holdfast_ranks` of a manifest.
 pub(super) fn declared_ranks(file: &dyn DiskFile, stat: &Stat) -> Option<u32> {
     #[derive(Deserialize)]
-    struct Manifest {
+    struct Ranks {
         holdfast_ranks: u32,
     }
     let text = stat
         .path
         .ends_with(MANIFEST_NAME)
         .then(|| read_part(file, 0, MANIFEST_BYTES_MAX))?;
-    Some(
-        holdfast_base::document::from_json::<Manifest>(&text)
-            .ok()?
-            .holdfast_ranks,
-    )
+    Some(holdfast_base::document::from_json::<Ranks>(&text).ok()?.holdfast_ranks)
 }

@@ -23,6 +23,11 @@ fn append(job: &Job, name: &str) -> fs::File {
     file
 }
 
+fn lose_power(job: &mut Job) {
+    job.scanners[0] = Scanner::new(std::mem::take(&mut job.scanners[0].record), 0);
+    job.end = Some(End::Vanished);
+}
+
 #[test]
 fn a_growing_file_is_kept_every_minute_and_at_any_end() {
     for (name, end) in NAMES
@@ -202,10 +207,56 @@ fn after_a_power_loss_new_files_win_unless_they_lost_their_data() {
     let large = "x".repeat(100_000);
     job.write(&format!("0/todo<abc 0/weights<{large} 0/step_1/a<1 0/step_1/b<1"));
     job.after(5);
-    job.write("0/todo<c 0/weights<half 0/1.png<image 0/2.png< 0/step_1/a<2 0/step_1/b<");
+    job.write("0/todo<c 0/step_1/a<2 0/weights<half 0/1.png<image 0/2.png< 0/step_1/b<");
     job.write("0/epoch_1/synced<data 0/step-1/shard<without-its-manifest");
-    job.scanners[0] = Scanner::new(std::mem::take(&mut job.scanners[0].record), 0);
-    job.end = Some(End::Vanished);
+    lose_power(&mut job);
     let kept = "0/1.png 0/epoch_1/synced 0/step_1/a 0/step_1/b* 0/todo 0/weights*";
     assert_eq!(job.after(1), kept);
+}
+
+#[test]
+fn after_a_power_loss_nothing_that_followed_a_lost_write_replaces_a_finished_file() {
+    for (second, expected) in [
+        ("state", "0/count 0/done/1.ok 0/done/2.ok 0/new 0/restart.2"),
+        ("", "0/count* 0/done/1.ok 0/new 0/restart.1*"),
+    ] {
+        let mut job = Job::new(1);
+        job.write("0/restart.1<state 0/count<1 0/done/1.ok<");
+        job.after(5);
+        job.write(&format!("0/restart.2<{second} 0/count<2 0/done/2.ok< 0/new<synced"));
+        fs::remove_file(job.path("0/restart.1")).unwrap();
+        lose_power(&mut job);
+        assert_eq!(job.after(1), expected);
+    }
+}
+
+#[test]
+fn after_a_power_loss_a_database_stays_with_its_journal() {
+    let mut job = Job::new(1);
+    job.write("0/db-journal<old");
+    fs::write(job.path("0/db"), "SQLite format 3\0").unwrap();
+    job.after(5);
+    job.write("0/lost< 0/db-wal<frames");
+    fs::write(job.path("0/db"), "SQLite format 3\0 and more").unwrap();
+    fs::remove_file(job.path("0/db-journal")).unwrap();
+    lose_power(&mut job);
+    assert_eq!(job.after(1), "0/db 0/db-wal");
+}
+
+#[test]
+fn another_programs_manifest_declares_nothing() {
+    let mut job = Job::new(1);
+    job.write(r#"0/step-1/manifest.json<{"step":1,"files":["a"]} 0/step-1/a"#);
+    assert_eq!(job.after(5), "0/step-1/a 0/step-1/manifest.json");
+    assert_eq!(job.identity, "Named(1) step-1 Some(Inferred)");
+}
+
+#[test]
+fn a_job_that_succeeds_keeps_files_that_look_unfinished() {
+    for (is_stopping, expected) in [(false, "0/a 0/b.bin 0/step-3.tmp/c"), (true, "0/a")] {
+        let mut job = Job::new(1);
+        job.write("0/a<1 0/b.bin<PK\x03\x04 0/step-3.tmp/c");
+        (job.end, job.planner.is_stopping) = (Some(End::Clean), is_stopping);
+        assert_eq!(job.after(1), expected);
+    }
 }
