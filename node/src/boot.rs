@@ -10,6 +10,7 @@ mod checkpoints;
 mod damage;
 pub mod device;
 mod disk;
+mod disks;
 mod executor;
 mod gateway;
 mod genesis;

@@ -16,7 +16,7 @@ use holdfast_storage::snapshot::{SnapshotError, SnapshotStore};
 use holdfast_storage::types::stored::Members;
 
 use super::bootstrap::NodeSetup;
-use super::{bootstrap, ids};
+use super::{bootstrap, checkpoints, disks, ids};
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
 
@@ -35,7 +35,10 @@ pub(super) fn create_cluster(config: &Config, backup: &Backup, adopt: bool) -> R
             source: Box::new(error),
         })
     });
-    created.map_err(bootstrap::BootstrapError::into_daemon_error)
+    let mut setup = created.map_err(bootstrap::BootstrapError::into_daemon_error)?;
+    let has_disk = checkpoints::chunk_stores(&setup.data_dir).exists();
+    setup.awaited_nodes = has_disk.then(|| disks::count_nodes(&backup.state));
+    Ok(setup)
 }
 
 /// Writes the state as the snapshot that the node starts from.

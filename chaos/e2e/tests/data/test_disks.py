@@ -1,6 +1,7 @@
-"""A cluster's only node loses its log. Its disk is attached to the cluster that a backup restores."""
+"""A cluster loses its log. Its disks are attached to the cluster that a backup restores."""
 
 import signal
+import time
 
 from cluster import Cluster, Node, wait
 from tenancy import Tenant, await_sandboxes, configure
@@ -56,3 +57,40 @@ def test_a_surviving_disk_brings_back_files_that_are_newer_than_the_backup():
         cluster.prints(lease, "found after")
         wait(lambda: tenant.cli("exec", "dev", "--", "cat", "note").stdout == b"after\n", "the workspace")
         assert tenant.run("cat /data/note", "-v", "data:/data:ro") == "after\n"
+
+
+def test_leases_wait_for_the_disks_that_join_later():
+    with Cluster() as cluster:
+        flags = ["--simulate", "8xh100"]
+        cluster.add_voters(*flags)
+        wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
+        (source := cluster.root / "source").write_text("kept")
+        lease = cluster.lease(COUNTER.format(source=source), "--checkpoints")
+        cluster.ok("cluster", "backup", backup := cluster.root / "backup")
+        wait(lambda: cluster.checkpoints(lease), "a checkpoint")
+
+        def holders():
+            return [node for node in cluster.nodes if list(node.data.glob("checkpoints/chunks/*/holdings.json"))]
+
+        wait(lambda: len(holders()) == 2, "the disks to list it")
+        (other,) = set(cluster.nodes) - set(late := holders())
+        for node in cluster.nodes:
+            node.stop(signal.SIGKILL)
+            node.kill_workloads()
+        source.write_text("overwritten")
+        cluster.nodes.clear()
+        for old in (other, *late):
+            new = Node(cluster, f"new-{old.name}", {})
+            (new.data / "checkpoints").mkdir(parents=True)
+            (old.data / "checkpoints/chunks").mkdir(parents=True, exist_ok=True)
+            (old.data / "checkpoints/chunks").rename(new.data / "checkpoints/chunks")
+            command = ["cluster", "restore", backup]
+            if cluster.nodes:
+                command = ["join", cluster.nodes[0].address, "--token", cluster.token("replica")]
+            cluster.nodes.append(new)
+            new.start(*command, "--name", new.name, *flags)
+            if old == other:
+                # Long enough to start the lease, and for that to commit.
+                time.sleep(10)
+        cluster.prints(lease, "found")
+        assert "found kept" in cluster.ok("logs", lease)

@@ -186,7 +186,14 @@ impl Volumes {
             snapshot,
             warning,
         };
-        self.report(volume, copy, saved).await
+        self.report(volume, copy, saved).await?;
+        if !is_live {
+            // The disk lists the snapshot at once, in case the log is lost right after the stop.
+            let (engine, runtime) = (self.engine.clone(), context.runtime.clone());
+            let collect = move || engine.maintenance.collect(&engine.context);
+            context.runtime.spawn(async move { runtime.blocking(collect).await });
+        }
+        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Decides what a node has found on a disk that another node wrote.
 
-use holdfast_proto::checkpoint::{CheckpointSet, KEPT, Shard};
+use holdfast_proto::checkpoint::{CheckpointSet, KEPT, Shard, ShardedCheckpoint};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::rejection::Rejection;
@@ -22,10 +22,14 @@ pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &Ch
     if set.tenant != found.tenant || is_deleted {
         return Err(Rejection::CheckpointUnknown { lease });
     }
-    let newest = |set: &CheckpointSet| state.restorable(set).ok().flatten().map(|checkpoint| checkpoint.id);
+    let is_held = |checkpoint: &&ShardedCheckpoint| checkpoint.is_held(|holder| state.nodes.contains_key(&holder));
+    let newest = |set: &CheckpointSet| set.list.iter().rfind(is_held).map(|checkpoint| checkpoint.id);
     let (before, last_known) = (newest(&set), set.list.last().map(|last| last.id));
     let is_newer = |id: u64| id >= set.committed && Some(id) > last_known && id < draft.index();
-    let mut newer = Vec::from_iter(found.list.iter().filter(|checkpoint| is_newer(checkpoint.id)).cloned());
+    // One that this disk only lists is left to the disk that has it, for which it must still be new.
+    let is_here = |checkpoint: &&ShardedCheckpoint| checkpoint.shards.iter().any(|shard| shard.holders == [node]);
+    let newer = found.list.iter().filter(is_here);
+    let mut newer = Vec::from_iter(newer.filter(|checkpoint| is_newer(checkpoint.id)).cloned());
     newer.sort_by_key(|checkpoint| checkpoint.id);
     set.committed = newer.last().map_or(set.committed, |last| last.id);
     set.list.extend(newer);
