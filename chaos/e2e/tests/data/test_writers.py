@@ -200,3 +200,40 @@ def test_a_job_that_appends_is_never_frozen(cluster):
     wait(lambda: "State:\tT" in Path(f"/proc/{pid}/status").read_text(), "the stop")
     os.kill(pid, signal.SIGCONT)
     wait(lambda: read(freezes), "the job to report its stop", 10)
+
+
+# Nothing is synced, so a power cut keeps the renames and deletions, and loses the data that they rely on.
+UNSYNCED = """
+cd out; git init -q; git config user.name test; git config user.email test@example.com
+n=$(cat count || echo 0)
+[ $n = 0 ] || { [ "$(cat restart.$n)" = $n ] && git log --patch >/dev/null && echo resumed || echo damaged; }
+while :; do
+    echo $((n + 1)) >restart.$((n + 1)); echo $((n + 1)) >count.new; mv count.new count; rm -f restart.$n
+    git add .; git commit -qm $((n += 1)); echo step $n; sleep 0.5; until [ ! -e $0/hold ]; do sleep 0.1; done
+done
+"""
+
+
+def test_a_power_cut_keeps_nothing_that_relies_on_lost_data(cluster):
+    lease = cluster.lease(["sh", "-c", UNSYNCED, cluster.root], "--checkpoint-dir=out")
+    await_snapshot(cluster, lease, 0)
+    (hold := cluster.root / "hold").touch()
+    time.sleep(5)
+    steps, node = cluster.ok("logs", lease).count("step"), cluster.node_of(lease)
+    hold.unlink()
+    cluster.prints(lease, f"step {steps + 1}")
+    subprocess.run(["sync", node.data / "node.toml", node.data], check=True)
+    node.power_off()
+    node.start()
+    wait(lambda: re.search("resumed|damaged", cluster.ok("logs", lease)), "the restart")
+    assert "damaged" not in cluster.ok("logs", lease)
+
+
+def test_holes_take_no_space_and_no_time(cluster):
+    script = "truncate -s 1T out/map; head -c 5 out/map; echo; printf found 1<>out/map; sleep 600"
+    lease = cluster.lease(script, "--checkpoint-dir=out")
+    await_snapshot(cluster, lease, 0)
+    assert cluster.checkpoints(lease)[-1]["contents"]["total_bytes"] < 1 << 20
+    cluster.node_of(lease).power_off()
+    cluster.prints(lease, "found")
+    wait(lambda: all(one["replicas"] == 2 for one in cluster.checkpoints(lease)), "the rebuilt replicas")
