@@ -128,11 +128,13 @@ def test_without_pausing_appends_are_consistent_and_a_torn_snapshot_has_a_warnin
     # CPU throttling can stall the writer for a whole scan of the files. That snapshot is consistent, so try again.
     for count in range(50):
         dev.do("fork", name := f"torn{count}")
-        if "snapshot has" in str(Workspace(dev.tenant, name).view()["warnings"]):
+        # A fork gets the last consistent snapshot, which may be older than the mapping.
+        dev.tenant.ok("cp", f"{name}:.", name)
+        if (dev.tenant.project / name / "ready").exists() and (dev.tenant.project / name / "map").exists():
+            words = memoryview((dev.tenant.project / name / "map").read_bytes()).cast("Q")
+            assert words[0] - words[-1] in (0, 1)
+        if "snapshot is inconsistent" in str(dev.view()["warnings"]):
             return
-        dev.tenant.ok("cp", f"{name}:map", "map")
-        words = memoryview((dev.tenant.project / "map").read_bytes()).cast("Q")
-        assert words[0] - words[-1] in (0, 1)
     pytest.fail("no snapshot had a warning")
 
 
