@@ -5,9 +5,10 @@ use std::time::Duration;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{FromRequestParts, Path, Query, Request, State};
 use axum::http::StatusCode;
-use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, UPGRADE};
+use axum::http::header::{ACCEPT_ENCODING, CONNECTION, SEC_WEBSOCKET_ACCEPT, UPGRADE};
 use axum::response::{IntoResponse, Response};
 use futures_util::{SinkExt, StreamExt};
+use holdfast_base::zeros;
 use holdfast_client::wire::job::{Control, Frame, NOT_STARTED};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::rejection::status_name;
@@ -75,6 +76,7 @@ fn check_running(state: &holdfast_storage::machine::State, lease: &Lease) -> Res
 /// The client's first message is JSON text: `{"exec": {"command": […], "terminal": ["xterm", {"rows": 24, "columns": 80}]}}`,
 /// `"stdin"`, `{"port": 8888}` or `{"put": "PATH"}`. A binary message is a stream number (0 input, 1 output, 2 errors) followed by
 /// data; no data ends the stream. The client may send `{"resize": {…}}`. The server ends with `{"exit": 0}` or `{"error": "…"}`.
+/// If the response has `Accept-Encoding: holdfast-zeros`, the number 3 and a little-endian u32 stand for up to 1 MiB of zeros as input.
 #[utoipa::path(get, path = "/v1/leases/{lease}/connect", tag = "leases", operation_id = "connect",
     params(("lease" = String, Path, description = "Lease ID"),
         ("rank" = Option<u32>, Query, description = "Node rank (default 0)")),
@@ -116,17 +118,18 @@ pub(crate) async fn accept<F: Future<Output = Result<u8, Failure>> + Send + 'sta
     let upgrade = upgrade
         .max_message_size(MESSAGE_BYTES_MAX)
         .max_frame_size(MESSAGE_BYTES_MAX);
-    Ok(upgrade.on_upgrade(move |socket| async move {
+    let response = upgrade.on_upgrade(move |socket| async move {
         serve(&api, &caller, &subject, socket, session).await;
         drop(slot);
-    }))
+    });
+    Ok(([(ACCEPT_ENCODING, zeros::CODING)], response).into_response())
 }
 
 /// Splices the client's connection to another node, which checks the caller's rights itself.
 pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::Response, slot: Slot) -> Response {
     let (subject, client) = (Subject::of(&request), hyper::upgrade::on(request));
     let mut response = peer.status().into_response();
-    for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT] {
+    for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT, ACCEPT_ENCODING] {
         response
             .headers_mut()
             .extend(peer.headers().get(&name).map(|value| (name, value.clone())));

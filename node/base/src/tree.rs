@@ -13,7 +13,7 @@ mod windows_rules;
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
@@ -26,6 +26,8 @@ pub use self::platform::{Dir, local_path, mode_of, remote_path};
 /// Bounds the recursion and the open directories of a walk. It exceeds the depth of a checkpoint or a snapshot, so that both can be
 /// downloaded.
 pub const DEPTH_MAX: usize = 260;
+/// The unit in which zeros become holes.
+const HOLE_BYTES: usize = 64 << 10;
 
 /// A file, directory or symlink.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,24 +111,15 @@ impl Dir {
             .try_fold(self.child(".".as_ref())?, |dir, name| dir.child(name))
     }
 
-    /// Creates an entry. A file replaces an existing one only once it is complete.
+    /// Creates an entry. A file replaces an existing one only once it is complete, and its runs of zeros become holes.
     pub fn write(&self, entry: &Entry, content: &mut dyn Read) -> io::Result<()> {
-        self.write_with(entry, content, |from, to| io::copy(from, to).map(drop))
-    }
-
-    fn write_with(
-        &self,
-        entry: &Entry,
-        content: &mut dyn Read,
-        copy: fn(&mut dyn Read, &mut File) -> io::Result<()>,
-    ) -> io::Result<()> {
         let written = match &entry.kind {
             Kind::Directory if entry.path.file_name().is_none() => names(&entry.path).map(drop),
             Kind::Directory => self.create(&entry.path).and_then(|dir| dir.set_mode(entry.mode)),
             Kind::File(bytes) => self.replace(&entry.path, |parent, name| {
                 let mut file = parent.create_file(name, entry.mode)?;
                 platform::set_mode(&file, entry.mode)?;
-                copy(&mut ExactReader(content.take(*bytes)), &mut file)?;
+                copy_sparse(&mut ExactReader(content.take(*bytes)), &mut file)?;
                 let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.modified_s));
                 file.set_modified(modified.unwrap_or(UNIX_EPOCH))
             }),
@@ -226,6 +219,19 @@ pub fn entry_of(member: &tar::Entry<'_, impl Read>, top: Option<&Path>) -> io::R
         modified_s: header.mtime()?,
         kind,
     })
+}
+
+fn copy_sparse(from: &mut dyn Read, to: &mut File) -> io::Result<()> {
+    let (mut data, mut offset) = (Vec::with_capacity(HOLE_BYTES), 0);
+    while from.take(HOLE_BYTES as u64).read_to_end(&mut data)? > 0 {
+        if !is_hole(&data) {
+            to.seek(io::SeekFrom::Start(offset))?;
+            to.write_all(&data)?;
+        }
+        offset += data.len() as u64;
+        data.clear();
+    }
+    to.set_len(offset)
 }
 
 /// Whether data is all zeros.

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
+use holdfast_base::zeros;
 use holdfast_proto::id::LeaseId;
 use reqwest::Method;
+use reqwest::header::ACCEPT_ENCODING;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
@@ -17,7 +19,10 @@ use crate::{Call, Client, ClientError, TimeoutScope};
 type Socket = WebSocketStream<reqwest::Upgraded>;
 
 /// The sending half of a connection.
-pub struct Sender(SplitSink<Socket, Message>);
+pub struct Sender {
+    sink: SplitSink<Socket, Message>,
+    accepts_zeros: bool,
+}
 
 /// The receiving half of a connection.
 pub struct Receiver {
@@ -28,7 +33,9 @@ pub struct Receiver {
 impl Sender {
     /// Sends a frame. Returns false once the connection is closed; the receiver reports the cause.
     pub async fn send(&mut self, frame: Frame) -> bool {
-        self.0.send(frame.encode()).await.is_ok()
+        let zeros = self.accepts_zeros.then(|| frame.encode_zeros()).flatten();
+        let message = zeros.map_or_else(|| frame.encode(), Message::from);
+        self.sink.send(message).await.is_ok()
     }
 }
 
@@ -60,6 +67,7 @@ impl Receiver {
 /// Turns a node's response to a WebSocket handshake into a connection.
 #[doc(hidden)]
 pub async fn upgrade(address: String, response: reqwest::Response) -> Result<(Sender, Receiver), ClientError> {
+    let accepts_zeros = (response.headers().get(ACCEPT_ENCODING)).is_some_and(|coding| coding == zeros::CODING);
     let upgraded = response.upgrade().await.map_err(|error| ClientError::Garbled {
         address: address.clone(),
         reason: error.to_string(),
@@ -67,7 +75,7 @@ pub async fn upgrade(address: String, response: reqwest::Response) -> Result<(Se
     let (sink, socket) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None)
         .await
         .split();
-    Ok((Sender(sink), Receiver { socket, address }))
+    Ok((Sender { sink, accepts_zeros }, Receiver { socket, address }))
 }
 
 impl Client {

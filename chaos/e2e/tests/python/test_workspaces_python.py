@@ -2,6 +2,7 @@
 
 import os
 import re
+import ssl
 from decimal import Decimal
 from pathlib import Path
 
@@ -145,3 +146,20 @@ def test_bad_arguments_create_nothing(client):
     with pytest.raises(TypeError, match="unknown option 'nodes'"):
         client.workspaces.create("dev", "2xh100", nodes=2)
     assert client.workspaces.list() == []
+
+
+def test_holes_are_neither_sent_nor_written(client, monkeypatch):
+    traffic = []
+    for name, count in (("send", int), ("recv", len)):
+
+        def counted(*args, call=getattr(ssl.SSLSocket, name), count=count):
+            traffic.append(count(result := call(*args)))
+            return result
+
+        monkeypatch.setattr(ssl.SSLSocket, name, counted)
+    Path("map").write_bytes(content := bytes(16 << 20) + b"middle" + bytes(16 << 20))
+    client.volumes.create("holes")
+    client.volumes.upload("holes", "map")
+    copy = client.volumes.download("holes", "map", "got")
+    assert 0 < sum(traffic) < 4 << 20 and copy.stat().st_blocks < 2048
+    assert copy.read_bytes() == content

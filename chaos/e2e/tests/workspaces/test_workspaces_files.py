@@ -213,3 +213,21 @@ def test_the_workspace_path_of_a_plain_job_is_its_working_directory(cluster):
     wait(lambda: user.cli("exec", lease, "--", "true").returncode == 0, "the job to start")
     copy_through_workspace_path(user, lease)
     user.ok("release", lease)
+
+
+def test_an_upload_sends_and_writes_no_holes(tenant):
+    def traffic():
+        return int(Path("/sys/class/net/lo/statistics/tx_bytes").read_text())
+
+    tenant.cluster.prints(lease := tenant.start("echo ready; exec sleep 600"), "ready")
+    with (tenant.project / "map").open("wb") as file:
+        file.seek(1 << 29)
+        file.write(b"middle")
+        file.truncate(1 << 30)
+    before = traffic()
+    for place in ("@data", lease):
+        tenant.ok("cp", "map", f"{place}:")
+        copy = fetch(tenant, f"{place}:map")
+        subprocess.run(["cmp", copy, tenant.project / "map"], check=True)
+    assert traffic() - before < 256 << 20
+    assert int(tenant.ok("exec", lease, "--", "du", "-k", "map").split()[0]) < 1024

@@ -3,14 +3,12 @@
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 
-use super::{Dir, Entry, Kind, entry_of, is_hole, local_path, names, partial_name, remote_path, renamed, with_path};
-
-/// The unit in which zeros become holes.
-const HOLE_BYTES: usize = 64 << 10;
+use super::{
+    Dir, Entry, Kind, copy_sparse, entry_of, local_path, names, partial_name, remote_path, renamed, with_path,
+};
 
 /// Whether the disk finds an entry under a name, which need not be the entry's own spelling.
 pub(super) type Finds = fn(&Dir, &OsStr) -> bool;
@@ -57,7 +55,7 @@ impl Dir {
                 // Windows needs the type of a symlink's target, which may come later.
                 Kind::Link(_) if cfg!(windows) => links.push(entry),
                 Kind::Link(_) => download.symlink(&entry)?,
-                _ if download.admits(&entry.path) => self.write_with(&entry, &mut member, copy_sparse)?,
+                _ if download.admits(&entry.path) => self.write(&entry, &mut member)?,
                 _ => {}
             }
             Ok(())
@@ -163,17 +161,4 @@ impl Download<'_> {
         });
         linked.map_err(with_path(path))
     }
-}
-
-fn copy_sparse(from: &mut dyn Read, to: &mut File) -> io::Result<()> {
-    let (mut data, mut offset) = (Vec::with_capacity(HOLE_BYTES), 0);
-    while from.take(HOLE_BYTES as u64).read_to_end(&mut data)? > 0 {
-        if !is_hole(&data) {
-            to.seek(io::SeekFrom::Start(offset))?;
-            to.write_all(&data)?;
-        }
-        offset += data.len() as u64;
-        data.clear();
-    }
-    to.set_len(offset)
 }

@@ -144,7 +144,22 @@ pub enum Frame {
     Control(Control),
 }
 
+/// The stream number of a message that stands for input which is all zeros. Their count follows.
+const ZEROS_STREAM: u8 = 3;
+/// The most zeros in such a message, which is the most data in any other.
+const ZEROS_MAX: usize = 1 << 20;
+
 impl Frame {
+    /// Returns the short message for input that is all zeros, as the holes of a sparse file are.
+    pub(crate) fn encode_zeros(&self) -> Option<Vec<u8>> {
+        match self {
+            Self::Stdin(data) if data.len() <= ZEROS_MAX && holdfast_base::tree::is_hole(data) => {
+                Some([&[ZEROS_STREAM], &(data.len() as u32).to_le_bytes()[..]].concat())
+            }
+            _ => None,
+        }
+    }
+
     /// Parses a WebSocket message.
     pub fn decode(message: Bytes, is_text: bool) -> Option<Self> {
         match message.first()? {
@@ -152,6 +167,10 @@ impl Frame {
             0 => Some(Self::Stdin(message.slice(1..))),
             1 => Some(Self::Stdout(message.slice(1..))),
             2 => Some(Self::Stderr(message.slice(1..))),
+            &ZEROS_STREAM => {
+                let count = u32::from_le_bytes(message[1..].try_into().ok()?) as usize;
+                (count <= ZEROS_MAX).then(|| Self::Stdin(vec![0; count].into()))
+            }
             _ => None,
         }
     }

@@ -3,7 +3,6 @@
 import io
 import json
 import os
-import shutil
 import tarfile
 import warnings
 from collections.abc import Iterator
@@ -14,7 +13,7 @@ from typing import Any
 
 import httpx
 
-from . import _platform
+from . import _platform, _zeros
 from ._errors import TransferError, UnavailableError
 from ._staging import Staging
 from ._transport import Params, Transport
@@ -67,7 +66,7 @@ def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, staged: Path) -> N
         raise TransferError(f"{member.name!r} is not a file, directory or symlink")
     staged.touch(mode=member.mode & 0o777 | 0o600)
     with staged.open("wb") as file:
-        shutil.copyfileobj(content, file)
+        _zeros.copy_sparse(content, file)
     with suppress(OverflowError, OSError):
         os.utime(staged, (member.mtime, member.mtime))
 
@@ -156,7 +155,9 @@ def fetch(
         response = transport.send("GET", url, params, media_type="application/x-tar", timeout=READ_TIMEOUT, stream=True)
         with suppress(httpx.RequestError), closing(response):
             root.mkdir(parents=True, exist_ok=True)
-            unpack(response.iter_bytes(), root, top, contents)
+            is_coded = response.headers.get("content-encoding") == _zeros.CODING
+            chunks = response.iter_bytes()
+            unpack(_zeros.decode(io.BufferedReader(_Reader(chunks))) if is_coded else chunks, root, top, contents)
             return _platform.plain(root if contents else root / _platform.local_name(top))
         transport.demote(response)
     raise UnavailableError(f"the download was cut short {ATTEMPTS} times; no file was changed")

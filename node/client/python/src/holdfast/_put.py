@@ -14,7 +14,7 @@ import httpcore
 from wsproto.connection import CLIENT, Connection
 from wsproto.events import BytesMessage, CloseConnection, TextMessage
 
-from . import _platform
+from . import _platform, _zeros
 from ._errors import TransferError
 from ._transport import TIMEOUT, Params, Transport
 
@@ -25,14 +25,14 @@ WRITE_TIMEOUT = 600.0
 # Seconds between two checks for an early error, after which a node discards what it gets.
 ERROR_CHECK_INTERVAL = 0.5
 # The first byte of a binary message is its stream number.
-STDIN = b"\0"
+STDIN, ZEROS = b"\0", b"\3"
 
 
 class _Socket(io.RawIOBase):
     """A writable file over the stdin stream of a WebSocket connection."""
 
-    def __init__(self, stream: httpcore.NetworkStream) -> None:
-        self._stream, self._protocol = stream, Connection(CLIENT)
+    def __init__(self, stream: httpcore.NetworkStream, accepts_zeros: bool) -> None:
+        self._stream, self._protocol, self._accepts_zeros = stream, Connection(CLIENT), accepts_zeros
         self._text, self._checked = "", time.monotonic()
         self.is_done = False
 
@@ -40,7 +40,9 @@ class _Socket(io.RawIOBase):
         self._stream.write(self._protocol.send(TextMessage(json.dumps(message))), WRITE_TIMEOUT)
 
     def write(self, data: Any) -> int:
-        self._stream.write(self._protocol.send(BytesMessage(STDIN + data)), WRITE_TIMEOUT)
+        is_short = self._accepts_zeros and _zeros.is_hole(data)
+        message = ZEROS + len(data).to_bytes(4, "little") if is_short else STDIN + data
+        self._stream.write(self._protocol.send(BytesMessage(message)), WRITE_TIMEOUT)
         if time.monotonic() > self._checked + ERROR_CHECK_INTERVAL:
             self._checked = time.monotonic()
             with suppress(httpcore.ReadTimeout):
@@ -96,7 +98,7 @@ def put(transport: Transport, url: str, params: Params, local: str, to: str, *, 
     is_contents = local.replace("\\", "/").rstrip("/").rpartition("/")[2] in ("", ".", "..")
     source, top = _platform.resolve(source, strict=True), "." if is_contents else _platform.remote_name(source.name)
     with closing(transport.send("GET", url, params, timeout=TIMEOUT, stream=True, websocket=True)) as response:
-        socket = _Socket(response.extensions["network_stream"])
+        socket = _Socket(response.extensions["network_stream"], response.headers.get("accept-encoding") == _zeros.CODING)
         try:
             socket.control(put=f"{to or '.'}/")
             _pack(source, top, socket)

@@ -13,6 +13,7 @@ from typing import Any
 
 import httpx
 
+from . import _zeros
 from ._credentials import Credentials, parse_address
 from ._errors import CertificateError, ConfigError, OutcomeUnknownError, ProblemError, UnavailableError, problem_error
 from ._trust import CONNECT_TIMEOUT
@@ -153,6 +154,7 @@ class Transport:
         query = {name: value for name, value in (params or {}).items() if value is not None}
         headers = {"accept" if content is None else "content-type": media_type}
         headers |= {"holdfast-request-id": request_id} if request_id else {}
+        headers |= {"accept-encoding": _zeros.CODING} if media_type == "application/x-tar" else {}
         headers |= _upgrade_headers() if websocket else {}
         deadline = time.monotonic() + self.retry_for
         limit = timeout or (FIRST_TIMEOUT if len(self.addresses) > 1 else TIMEOUT)
