@@ -10,7 +10,6 @@ mod checkpoints;
 mod damage;
 pub mod device;
 mod disk;
-mod disks;
 mod executor;
 mod gateway;
 mod genesis;

@@ -282,6 +282,10 @@ fields! {
     quorum_since: Timestamp = version::RESILIENCE;
     /// Lease: its latest outages, oldest first.
     outages: Vec<Outage> = version::RESILIENCE;
+    /// Cluster: how many more nodes of a restored backup may join with a surviving disk.
+    awaited_disks: u32 = version::RELEASE_0_4;
+    /// Cluster: no lease is placed before this time, because a disk with its files may still be attached.
+    disks_until: Timestamp = version::RELEASE_0_4;
 }
 
 impl Fields {

@@ -12,6 +12,7 @@ mod claim;
 mod cpu_only;
 mod customer;
 mod decide;
+mod disk_wait;
 pub mod download;
 mod draft;
 mod encode;

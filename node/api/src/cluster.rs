@@ -11,7 +11,7 @@ use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::preemption::Preemption;
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::Role;
-use holdfast_proto::time::Span;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_scheduler::replicas;
 use holdfast_storage::machine::state::State as Machine;
 
@@ -36,6 +36,7 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
         status.warnings.extend(drained_quorum_warning(&reading.state));
         status.warnings.extend(backup_warning(&reading.state));
         status.warnings.extend(restart_warning(&reading.state));
+        status.warnings.extend(disk_wait_warning(&reading.state, reading.now));
     }
     status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
     Ok(reading.respond(&status))
@@ -103,6 +104,18 @@ fn restart_warning(state: &Machine) -> Option<ClusterWarning> {
     Some(ClusterWarning {
         code: "nodes-restarting".to_owned(),
         message: format!("the daemon is stopped or restarting on {nodes}, which stays `ready` for up to two minutes"),
+    })
+}
+
+fn disk_wait_warning(state: &Machine, now: Timestamp) -> Option<ClusterWarning> {
+    let (nodes, until) = state.disk_wait(now)?;
+    let seconds = until.since(now).0.div_ceil(1000);
+    Some(ClusterWarning {
+        code: "awaiting-disks".to_owned(),
+        message: match nodes {
+            0 => format!("disks are being attached; leases start in {seconds} s"),
+            _ => format!("leases start once {nodes} more of the backup's nodes have joined, or in {seconds} s"),
+        },
     })
 }
 

@@ -491,7 +491,7 @@ impl Capture {
             .filter(|carried| carried.row.as_ref().is_none_or(|row| !row.superseded));
         let newest = newest.filter_map(|entry| Some(&files.get(&entry.stat.path)?.1));
         let newest = newest.chain(carried.filter_map(|carried| carried.file.as_ref()));
-        let bytes = newest.map(|file| crate::store::total(&file.chunks)).sum();
+        let bytes = newest.map(|file| crate::holes::data_bytes(&file.chunks)).sum();
         Ok(StoredShard {
             root,
             files,

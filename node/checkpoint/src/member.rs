@@ -302,8 +302,6 @@ impl Member {
         }
         let mut capture = self.plan_capture(&store, entries);
         Box::pin(self.recall(&mut capture)).await?;
-        let newest = capture.entries.iter().filter(|entry| entry.saved != Saved::Superseded);
-        let hole_bytes: u64 = newest.map(holes).sum();
         let _cut_pin = cut.map(|(_, files, _, pin)| {
             capture.is_cut = true;
             Arc::make_mut(&mut capture.previous).extend(files);
@@ -329,7 +327,7 @@ impl Member {
         let mut shard = Shard {
             rank,
             root,
-            bytes: stored.bytes - hole_bytes,
+            bytes: stored.bytes,
             holders: vec![context.node],
         };
         let targets = replicate::targets(&context.state(), lease, rank, &shard.holders);

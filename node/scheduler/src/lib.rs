@@ -289,7 +289,7 @@ impl Scheduler {
             self.backlog = Backlog::default();
             return Vec::new();
         }
-        if !(state.reservations.is_empty() && state.displaced.is_empty()) {
+        if !(state.reservations.is_empty() && state.displaced.is_empty()) || state.disk_wait(stamp).is_some() {
             self.replan_at(now_ms + REPLAN_MS);
         }
         let pending = (&self.placing, std::mem::take(&mut self.stale));

@@ -112,6 +112,11 @@ pub(crate) fn ready<'a>(
             nodes: running.map(|member| node_name(member.allocation.node)).collect(),
         });
     }
+    if state.disk_wait(now).is_some() {
+        return Err(Reason::everywhere(
+            "the restored cluster is waiting for its surviving disks".to_owned(),
+        ));
+    }
     if let Some(holders) = unreachable_holders(state, lease) {
         return Err(Reason::StateAway {
             holders: holders.into_iter().map(node_name).collect(),

@@ -31,8 +31,6 @@ pub(super) struct NodeSetup {
     pub(super) sockets: Sockets,
     /// Whether this node bootstraps the cluster by writing its first log entry.
     pub(super) bootstraps: bool,
-    /// In a restore with a surviving disk, how many nodes the backup has.
-    pub(super) awaited_nodes: Option<usize>,
     /// Initial contents of the address book.
     pub(super) peers: Vec<Peer>,
     pub(super) simulate: Option<SimSpec>,
@@ -99,7 +97,6 @@ pub(super) fn create_cluster_with(
         role: NodeRole::Replica,
         sockets,
         bootstraps: true,
-        awaited_nodes: None,
         peers: Vec::new(),
         simulate,
         script,
@@ -132,7 +129,6 @@ pub(super) fn resume(config: &Config) -> Result<NodeSetup, DaemonError> {
         role: stored.role,
         sockets,
         bootstraps: stored.founds && !file.established,
-        awaited_nodes: None,
         peers: stored.peers,
         simulate,
         script,

@@ -76,7 +76,6 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
         role: token.role,
         sockets,
         bootstraps: false,
-        awaited_nodes: None,
         peers: admission.nodes,
         simulate,
         script,

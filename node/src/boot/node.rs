@@ -144,7 +144,7 @@ async fn serve(
     let data = setup.data_dir.root().to_owned();
     general.spawn(super::damage::follow(shared.state.clone(), shared.me, data));
     let devices = components.devices.announce(&config).await;
-    if setup.bootstraps && !config.node.hold_upgrade && setup.awaited_nodes.is_none() {
+    if setup.bootstraps && !config.node.hold_upgrade {
         genesis::wait_latest_version(&shared).await;
     }
     let summary = genesis::startup_summary(&shared, &setup, operator, devices).await?;
@@ -203,14 +203,8 @@ impl Components {
         shared.host.send_modify(|host| host.takes_backups = takes_backups);
         host::report(labels.map(|(key, value)| Label { key, value }).collect(), shared);
         let logs = Arc::downgrade(&jobs);
-        let (leader, awaited_nodes) = (shared.clone(), setup.awaited_nodes);
-        tokio::spawn(async move {
-            if let Some(expected) = awaited_nodes {
-                super::disks::await_attached(&leader, expected).await;
-            }
-            scheduler::start_with(&leader, move |node| {
-                logs.upgrade().is_none_or(|jobs| jobs.hand_over_logs(node))
-            });
+        scheduler::start_with(shared, move |node| {
+            logs.upgrade().is_none_or(|jobs| jobs.hand_over_logs(node))
         });
         if let Some(path) = &config.devices.model_hosts {
             let started =

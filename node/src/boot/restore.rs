@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
-use holdfast_base::env::{Entropy, OsEntropy};
+use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
 use holdfast_base::identity::IdentityError;
 use holdfast_proto::id::{ClusterId, NodeId};
 use holdfast_proto::node::NodeAddress;
+use holdfast_proto::time::Timestamp;
 use holdfast_storage::backup::Backup;
 use holdfast_storage::disk::RealDisk;
 use holdfast_storage::machine::State;
@@ -16,7 +17,7 @@ use holdfast_storage::snapshot::{SnapshotError, SnapshotStore};
 use holdfast_storage::types::stored::Members;
 
 use super::bootstrap::NodeSetup;
-use super::{bootstrap, checkpoints, disks, ids};
+use super::{bootstrap, checkpoints, ids};
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
 
@@ -27,18 +28,19 @@ pub(super) fn create_cluster(config: &Config, backup: &Backup, adopt: bool) -> R
         cluster = ClusterId::default();
         OsEntropy.fill(&mut cluster.0);
     }
-    let state = backup.state.restored();
     let created = bootstrap::create_cluster_with(config, cluster, |directory, me, address| {
+        // Attaching needs the newest cluster version.
+        let state = match checkpoints::chunk_stores(directory).exists() && !config.node.hold_upgrade {
+            true => backup.state.restored_with_disks(Timestamp(OsClock.wall_ms())),
+            false => backup.state.restored(),
+        };
         let path = directory.part("snapshots");
         write_snapshot(state, &path, me, address).map_err(|error| IdentityError::Prepare {
             path,
             source: Box::new(error),
         })
     });
-    let mut setup = created.map_err(bootstrap::BootstrapError::into_daemon_error)?;
-    let has_disk = checkpoints::chunk_stores(&setup.data_dir).exists();
-    setup.awaited_nodes = has_disk.then(|| disks::count_nodes(&backup.state));
-    Ok(setup)
+    created.map_err(bootstrap::BootstrapError::into_daemon_error)
 }
 
 /// Writes the state as the snapshot that the node starts from.

@@ -80,3 +80,14 @@ fn unrelated_file_is_reported_as_not_a_backup() {
         assert!(message.starts_with("not a holdfast backup"), "{message}");
     }
 }
+
+#[test]
+fn a_restore_with_disks_waits_for_a_limited_time() {
+    let (before, now) = (state(), holdfast_proto::time::Timestamp(1 << 41));
+    assert_eq!(before.restored().disk_wait(now), None);
+    let restored = before.restored_with_disks(now);
+    assert_eq!(invariant::check(&restored), []);
+    let (nodes, until) = restored.disk_wait(now).unwrap();
+    assert_eq!((nodes, until.since(now).0), (0, 20_000));
+    assert_eq!(restored.disk_wait(until), None);
+}

@@ -59,21 +59,38 @@ def test_a_surviving_disk_brings_back_files_that_are_newer_than_the_backup():
         assert tenant.run("cat /data/note", "-v", "data:/data:ro") == "after\n"
 
 
-def test_leases_wait_for_the_disks_that_join_later():
+def test_leases_wait_for_the_disks_that_join_later_and_no_checkpoint_is_lost():
     with Cluster() as cluster:
         flags = ["--simulate", "8xh100"]
         cluster.add_voters(*flags)
         wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
-        (source := cluster.root / "source").write_text("kept")
+        (source := cluster.root / "source").write_text("first")
         lease = cluster.lease(COUNTER.format(source=source), "--checkpoints")
         cluster.ok("cluster", "backup", backup := cluster.root / "backup")
-        wait(lambda: cluster.checkpoints(lease), "a checkpoint")
 
-        def holders():
-            return [node for node in cluster.nodes if list(node.data.glob("checkpoints/chunks/*/holdings.json"))]
+        def holders(checkpoint):
+            def lists(node):
+                files = node.data.glob("checkpoints/chunks/*/holdings.json")
+                return any(f'"id":{checkpoint},' in path.read_text() for path in files)
 
-        wait(lambda: len(holders()) == 2, "the disks to list it")
-        (other,) = set(cluster.nodes) - set(late := holders())
+            return list(filter(lists, cluster.nodes))
+
+        def ids():
+            return {one["id"] for one in cluster.checkpoints(lease)}
+
+        (first,) = wait(ids, "a checkpoint")
+        wait(lambda: len(holders(first)) == 2, "the disks to list it")
+        # This disk is attached first, with the second checkpoint alone.
+        (other,) = set(cluster.nodes) - set(late := holders(first))
+        for node in late:
+            cluster.ok("node", "cordon", node.name)
+        cluster.ok("lease", "migrate", lease)
+        cluster.prints(lease, "found first")
+        for node in late:
+            cluster.ok("node", "uncordon", node.name)
+        source.write_text("kept")
+        (second,) = wait(lambda: ids() - {first}, "another checkpoint")
+        wait(lambda: other in holders(second), "its disk to list it")
         for node in cluster.nodes:
             node.stop(signal.SIGKILL)
             node.kill_workloads()
@@ -82,7 +99,6 @@ def test_leases_wait_for_the_disks_that_join_later():
         for old in (other, *late):
             new = Node(cluster, f"new-{old.name}", {})
             (new.data / "checkpoints").mkdir(parents=True)
-            (old.data / "checkpoints/chunks").mkdir(parents=True, exist_ok=True)
             (old.data / "checkpoints/chunks").rename(new.data / "checkpoints/chunks")
             command = ["cluster", "restore", backup]
             if cluster.nodes:
@@ -90,7 +106,11 @@ def test_leases_wait_for_the_disks_that_join_later():
             cluster.nodes.append(new)
             new.start(*command, "--name", new.name, *flags)
             if old == other:
+                new.stop()
+                new.start()
                 # Long enough to start the lease, and for that to commit.
                 time.sleep(10)
-        cluster.prints(lease, "found")
-        assert "found kept" in cluster.ok("logs", lease)
+                assert "2 more of the backup's nodes" in cluster.ok("cluster", "status")
+                assert "surviving disks" in cluster.ok("show", lease)
+        cluster.prints(lease, "found kept")
+        assert {first, second} <= ids()

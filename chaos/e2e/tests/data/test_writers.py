@@ -237,3 +237,4 @@ def test_holes_take_no_space_and_no_time(cluster):
     cluster.node_of(lease).power_off()
     cluster.prints(lease, "found")
     wait(lambda: all(one["replicas"] == 2 for one in cluster.checkpoints(lease)), "the rebuilt replicas")
+    assert all(one["contents"]["total_bytes"] <= 1 << 20 for one in cluster.checkpoints(lease))

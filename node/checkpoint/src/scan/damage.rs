@@ -19,9 +19,12 @@ impl Scanner {
     /// Marks the entries that must keep their committed version as not whole.
     pub(super) fn distrust_after_loss(&self, entries: &mut [Entry], files: &dyn Examine) {
         let Record { finished, open, .. } = &self.record;
-        // An empty file has lost its data, unless the job is known to write such files as markers.
-        let markers = finished.iter().filter(|(_, bytes)| **bytes == 0);
-        let markers: BTreeSet<_> = markers.map(|(path, _)| family(path)).collect();
+        // An empty file has lost its data, unless all of its family in the checkpoint are empty too.
+        let families = |is_empty: bool| {
+            let files = finished.iter().filter(|(_, bytes)| (**bytes == 0) == is_empty);
+            BTreeSet::from_iter(files.map(|(path, _)| family(path)))
+        };
+        let markers = &families(true) - &families(false);
         let is_marker = |Entry { stat, saved, .. }: &Entry| {
             stat.bytes == 0 && *saved == Saved::Never && markers.contains(&family(&stat.path))
         };

@@ -208,7 +208,10 @@ impl TrackedFile {
             (_, true) if is_weights => open_ms >= SAVE_IN_USE_MS,
             (_, true) if end != Some(End::Vanished) => open_ms >= IN_USE_MS || self.is_appended,
             (Some(true), _) => false,
-            _ => self.is_appended || (!(is_weights && is_short) && now_ms >= self.settled_at_ms + IN_USE_MS),
+            _ if self.is_appended => true,
+            // One long write is a save, however long ago it began.
+            _ if is_weights => !is_short && now_ms >= self.settled_at_ms + IN_USE_MS + open_ms,
+            _ => now_ms >= self.settled_at_ms + IN_USE_MS,
         };
         self.entry.whole = whole;
     }

@@ -46,6 +46,9 @@ pub(super) fn describe(set: &FieldsSet, node: Option<String>) -> String {
         }
         Entity::Reservation(id) if fields.waive_fee.is_some() => format!("the cancellation fee of {id} was waived"),
         Entity::Reservation(id) => format!("{id} is a commitment for {} months", fields.months.unwrap_or(0)),
+        Entity::Cluster if let Some(nodes) = fields.awaited_disks => {
+            format!("leases wait for surviving disks; nodes yet to join: {nodes}")
+        }
         Entity::Cluster => match fields.maintenance.as_deref() {
             Some(run) => {
                 let done = run.steps.iter().filter(|step| step.phase == StepPhase::Done).count();

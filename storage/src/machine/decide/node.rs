@@ -148,6 +148,7 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
         spec: spec.clone(),
         token: Some(token),
     });
+    crate::machine::disk_wait::prolong(draft, 1);
     if let Some((used, _)) = token_uses {
         let mut count = Fields::default();
         count.used = Some(used + 1);

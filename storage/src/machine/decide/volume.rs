@@ -119,36 +119,26 @@ pub(super) fn decide(
     Ok(())
 }
 
-/// Stores the snapshots of an attached disk. `newer` becomes current, unless a lease has written since.
-pub(super) fn attach(
-    draft: &mut Draft,
-    name: &VolumeName,
-    files: CheckpointSet,
-    newer: Option<u64>,
-) -> Result<(), Rejection> {
+/// Stores the snapshots of an attached disk. The newest that a node holds becomes current, unless a lease has written since.
+pub(super) fn attach(draft: &mut Draft, name: &VolumeName, files: CheckpointSet) -> Result<(), Rejection> {
     let (state, volume) = (draft.state(), draft.state().volume(name)?);
     let mut change = Change {
         files,
         ..Change::of(volume)
     };
-    let is_unwritten = volume
-        .status
-        .dirty
-        .is_none_or(|copy| !state.nodes.contains_key(&copy.node));
-    let is_current = |snapshot: &&ShardedCheckpoint| ![RECOVERED, INCONSISTENT].contains(&snapshot.name.as_str());
-    let newest = change
-        .files
-        .list
-        .iter()
-        .filter(is_current)
-        .rfind(|snapshot| Some(snapshot.id) <= newer);
-    if let Some((id, taken)) = newest
-        .filter(|_| is_unwritten)
-        .map(|snapshot| (snapshot.id, snapshot.taken))
-    {
+    let status = volume.status;
+    let is_unwritten = status.dirty.is_none_or(|copy| !state.nodes.contains_key(&copy.node));
+    // A snapshot's ID is a log index. One from before `saved_index` was undone by a restore.
+    let is_current = |snapshot: &&ShardedCheckpoint| {
+        Some(snapshot.id) > status.head.max(Some(status.saved_index))
+            && snapshot.is_held(|holder| state.nodes.contains_key(&holder))
+            && ![RECOVERED, INCONSISTENT].contains(&snapshot.name.as_str())
+    };
+    if let Some(newest) = change.files.list.iter().rfind(is_current).filter(|_| is_unwritten) {
+        let (id, taken) = (newest.id, newest.taken);
         change.supersede(draft);
         change.replace_head(draft, id);
-        change.status.saved = taken.min(draft.at());
+        (change.status.saved, change.status.saved_index) = (taken.min(draft.at()), id);
     }
     change.emit(draft);
     Ok(())

@@ -248,6 +248,7 @@ impl Rewind {
         );
         back(&mut fields.extended_until, self.by);
         back(&mut fields.leaving_until, self.by);
+        back(&mut fields.disks_until, self.by);
         self.clamp(&mut fields.quorum_since);
         self.clamp(fields.last_heard.iter_mut().chain(&mut fields.idle_warned));
         self.clamp(fields.stall.iter_mut().flat_map(|stall| &mut stall.since));

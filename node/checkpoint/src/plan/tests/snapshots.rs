@@ -181,6 +181,37 @@ fn an_unfinished_addition_to_a_committed_step_holds_back_no_other() {
 }
 
 #[test]
+fn slowly_written_weights_wait_for_their_optimizer() {
+    let mut job = Job::new(1);
+    job.write("0/model.h5<1 0/optimizer.h5<1");
+    job.after(60);
+    let mut model = fs::File::create(job.path("0/model.h5")).unwrap();
+    for _ in 0..12 {
+        model.write_all(b"2").unwrap();
+        assert_eq!(job.after(1), "");
+    }
+    drop(model);
+    let optimizer = fs::File::create(job.path("0/optimizer.h5")).unwrap();
+    for _ in 0..8 {
+        assert_eq!(job.after(1), "");
+    }
+    job.write("0/optimizer.h5<2");
+    drop(optimizer);
+    assert_eq!(job.after(5), "0/model.h5 0/optimizer.h5");
+}
+
+#[test]
+fn after_a_power_loss_an_empty_file_makes_no_marker_of_its_neighbours() {
+    let mut job = Job::new(1);
+    job.write("0/started< 0/state_1<state");
+    job.after(5);
+    job.write("0/state_2< 0/new<synced");
+    fs::remove_file(job.path("0/state_1")).unwrap();
+    lose_power(&mut job);
+    assert_eq!(job.after(1), "0/new 0/started 0/state_1*");
+}
+
+#[test]
 fn a_databases_journal_is_never_of_another_moment() {
     let mut job = Job::new(1);
     job.write("0/db 0/db-wal<many-frames");

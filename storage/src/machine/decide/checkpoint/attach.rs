@@ -10,6 +10,7 @@ use holdfast_proto::volume::SNAPSHOTS_MAX;
 use super::{HOLDERS_MAX, set_or_empty, store};
 use crate::machine::decide::settle::migrate;
 use crate::machine::decide::{validate, volume};
+use crate::machine::disk_wait;
 use crate::machine::draft::Draft;
 
 /// Makes `node` a holder of the shards that `found` names it for, and adds the checkpoints that are newer than any that
@@ -17,6 +18,7 @@ use crate::machine::draft::Draft;
 pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &CheckpointSet) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), version::RELEASE_0_4, "attaching a disk")?;
     validate::within("checkpoints", found.list.len(), 0..=2 * SNAPSHOTS_MAX)?;
+    disk_wait::prolong(draft, 0);
     let (mut set, state) = (set_or_empty(draft, lease)?, draft.state());
     let is_deleted = state.checkpoints_of(lease).is_none() && draft.lease(lease)?.status.is_ended();
     if set.tenant != found.tenant || is_deleted {
@@ -26,10 +28,8 @@ pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &Ch
     let newest = |set: &CheckpointSet| set.list.iter().rfind(is_held).map(|checkpoint| checkpoint.id);
     let (before, last_known) = (newest(&set), set.list.last().map(|last| last.id));
     let is_newer = |id: u64| id >= set.committed && Some(id) > last_known && id < draft.index();
-    // One that this disk only lists is left to the disk that has it, for which it must still be new.
-    let is_here = |checkpoint: &&ShardedCheckpoint| checkpoint.shards.iter().any(|shard| shard.holders == [node]);
-    let newer = found.list.iter().filter(is_here);
-    let mut newer = Vec::from_iter(newer.filter(|checkpoint| is_newer(checkpoint.id)).cloned());
+    // Those that this disk only lists are added too, so that the disk that has them can become their holder.
+    let mut newer = Vec::from_iter(found.list.iter().filter(|checkpoint| is_newer(checkpoint.id)).cloned());
     newer.sort_by_key(|checkpoint| checkpoint.id);
     set.committed = newer.last().map_or(set.committed, |last| last.id);
     set.list.extend(newer);
@@ -53,7 +53,7 @@ pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &Ch
     }
     let after = newest(&set);
     if let Some(name) = state.volume_by_id(lease).map(|volume| volume.name.clone()) {
-        return volume::attach(draft, &name, set, after.filter(|id| Some(*id) > last_known));
+        return volume::attach(draft, &name, set);
     }
     set.list.drain(..set.list.len().saturating_sub(KEPT));
     store(draft, lease, set);
