@@ -301,7 +301,7 @@ impl Member {
             return Err(Error::Quota);
         }
         let mut capture = self.plan_capture(&store, entries);
-        Box::pin(self.recall(&mut capture)).await?;
+        Box::pin(self.recall(round, &mut capture)).await?;
         let _cut_pin = cut.map(|(_, files, _, pin)| {
             capture.is_cut = true;
             Arc::make_mut(&mut capture.previous).extend(files);

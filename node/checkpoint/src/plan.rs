@@ -343,7 +343,7 @@ fn supersede(statuses: &mut [GroupStatus<'_>]) {
 fn keep_last_save(series: &mut [GroupStatus<'_>], is_marked: bool) {
     let is_intact = |step: &GroupStatus<'_>| {
         let has_lost_files = !step.key.is_loose() && !step.group.deleted.is_empty() && !step.group.is_new();
-        !step.has_evidence() && !step.group.files.is_empty() && !has_lost_files
+        !step.has_evidence() && !step.superseded && !step.group.files.is_empty() && !has_lost_files
     };
     if series.iter().any(is_intact) {
         return;

@@ -254,7 +254,7 @@ class History:
         """After a power cut, each page may be of any state since the recovery point and its file's last fsync."""
         for path in sorted({*self.versions, *found}):
             oldest = max(self.oldest, self.synced.get(path, 0))
-            if self.is_rolled_back(path, found.get(path)):
+            if self.is_rolled_back(path, found.get(path)) or (path not in found and self.is_in_first_save(path)):
                 continue
             if not could_survive(found.get(path), self.versions_on_disk(path), self.unsynced[path]):
                 reason = "its last fsync" if oldest > self.oldest else "the recovery point"
@@ -276,10 +276,25 @@ class History:
         is_recent = any(found in (version.entry, *version.substitutes) for version in versions)
         return is_recent and max(unsynced, default=-1) >= self.oldest
 
+    def is_in_first_save(self, path: str) -> bool:
+        """A step with weights that no checkpoint has is dropped whole if the cut damages one of its files."""
+        step = re.match(r".*(step_|checkpoint-|epoch=)\d+", path)
+        if not step or self.versions_since(path, self.oldest)[0].entry:
+            return False
+        files = [other for other in self.tree if other.startswith(step[0]) and self.tree[other].kind == "file"]
+        is_exposed = any(self.synced.get(other, 0) < self.versions[other][-1].since for other in files)
+        return is_exposed and any(other.endswith(WEIGHTS) for other in files)
+
     def check_steps(self, found: Tree) -> Iterator[str]:
-        """A step is found whole or not at all, unless the job has begun to delete it."""
+        """A step is found whole or not at all, unless the job has begun to delete it.
+
+        One that overwrites another can only be replaced once some version of it is in a checkpoint.
+        """
         removed = {line["path"] for line in self.lines if line["op"] == "remove"}
         for whole in (line["whole"] for line in self.lines if line["op"] == "begin"):
+            is_overwritten = any(len(self.finished[path]) > 1 for path in whole)
+            if is_overwritten and not self.oldest_save and not any(self.versions[path][0].entry for path in whole):
+                continue
             present = [path for path in whole if path in found and found[path].pages == paged(generate(whole[path]))]
             if 0 < len(present) < len(whole) and removed.isdisjoint(whole):
                 yield f"of the step {list(whole)}, only {present} is there"

@@ -22,7 +22,7 @@ impl Member {
         let store = context.store(&self.tenant).await?;
         let mut capture = self.plan_capture(&store, entries);
         capture.direct = Some(store.offer_direct());
-        self.recall(&mut capture).await?;
+        self.recall(round, &mut capture).await?;
         // The chunks must stay readable until the transfer ends.
         let _sources = (capture.pin.clone(), capture.direct.clone());
         let (mut held, capture) = capture.open_files().await;

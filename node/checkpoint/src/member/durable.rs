@@ -21,7 +21,7 @@ const MARKER_FILE: &str = "checkpoints.synced";
 /// A commit of at most this many new bytes waits this long for their sync, so that the marker is never behind. A larger
 /// one does not wait.
 const AWAITED_BYTES_MAX: u64 = 16 << 20;
-const AWAITED_MS_MAX: u64 = 2_000;
+const AWAITED_MS_MAX: u64 = 10_000;
 
 /// Identifies a rank's shard in the newest checkpoint, or the lack of one.
 fn newest_root(state: &State, lease: LeaseId, rank: u32) -> Digest {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_storage::machine::State;
+
 use super::Member;
 use crate::capture::{Capture, Carried};
 use crate::error::{Error, Result};
@@ -11,14 +13,25 @@ use crate::metadata::Row;
 use crate::platform::{End, Kind};
 use crate::scan::{Entry, Saved};
 use crate::store::total;
+use crate::wire::Round;
 use crate::{replicate, tree};
+
+const CATCH_UP_MS: u64 = 5_000;
 
 impl Member {
     /// Moves the entries that keep their committed version to [`Capture::carried`], and fetches their chunks.
-    pub(super) async fn recall(&self, capture: &mut Capture) -> Result<()> {
+    pub(super) async fn recall(&self, round: Round, capture: &mut Capture) -> Result<()> {
         let has_vanished = self.end().is_some_and(|(end, _)| end == End::Vanished);
         if !has_vanished && !capture.entries.iter().any(|entry| entry.saved == Saved::Previous) {
             return Ok(());
+        }
+        // A replica that lags would take an older checkpoint for the newest.
+        let (lags, timeout) = (
+            |state: &State| state.applied.index < round.since,
+            self.context.runtime.sleep(CATCH_UP_MS),
+        );
+        if self.context.run_while(lags, timeout).await.is_some() {
+            return Err(Error::Alone);
         }
         let state = self.context.state();
         let newest = state.checkpoints_of(self.lease).and_then(|set| set.list.last());

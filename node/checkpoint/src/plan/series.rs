@@ -57,6 +57,8 @@ pub(super) struct Series {
     last_files: usize,
     /// Its steps end with a marker, so one without is unfinished.
     pub(super) marked: bool,
+    /// A whole committed step has no marker.
+    is_plain: bool,
     /// The highest step seen committed.
     saved: Order,
 }
@@ -77,6 +79,7 @@ impl Series {
         }
         self.marked |= proof.as_ref().is_ok_and(|proof| *proof > Proof::Plain);
         if !group.files.is_empty() && !group.is_new() {
+            self.is_plain |= *proof == Ok(Proof::Plain) && group.deleted.is_empty();
             self.learn_order(key, group, *proof == Ok(Proof::Plain));
             if key.order() > self.saved {
                 let found = weights(group);
@@ -203,7 +206,9 @@ impl Series {
         let mut declarations: Vec<_> = group.files.iter().filter(|file| declares(file)).collect();
         declarations.sort_by_key(|file| file.stat.modified_ns);
         let declarations: BTreeMap<_, _> = declarations.into_iter().map(|file| (file.rank, file)).collect();
-        let is_independent = is_independent(key, group, proof);
+        // Nothing but its name shows a first directory without weights to be a save.
+        let is_save = self.marked || self.last_files > 0 || proof > Proof::Plain || group.has_weights();
+        let is_independent = is_independent(key, group, proof) || (gang.vanished && !is_save);
         let mut has_settled = true;
         for file in &group.files {
             // Lightning's checkpoint is this one file.
@@ -256,10 +261,9 @@ impl Series {
             return Err("it lacks the completion marker that other steps have".to_owned().into());
         }
         // No earlier step shows whether the job writes manifests, and a power loss may have taken this one's.
-        let is_first_directory =
-            key.directory.as_deref().and_then(names::manifest_step).is_some() && self.last_files == 0;
+        let may_be_declared = key.directory.as_deref().and_then(names::manifest_step).is_some() && !self.is_plain;
         let has_no_evidence = |file: &Item<'_>| file.saved == Saved::Never && file.whole.is_none();
-        if gang.vanished && is_first_directory && proof == Proof::Plain && group.files.iter().all(has_no_evidence) {
+        if gang.vanished && may_be_declared && proof == Proof::Plain && group.files.iter().all(has_no_evidence) {
             return Err("it has no manifest after its node's fault".to_owned().into());
         }
         let (mut needed, mut processes) = (Age::Settled, None);

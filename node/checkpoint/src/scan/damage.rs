@@ -43,7 +43,11 @@ impl Scanner {
                 }
                 _ if entry.saved != Saved::Outdated => false,
                 Kind::Link => is_later,
-                Kind::File => is_later && !open.contains(path) && !format::is_in_database(path, files),
+                Kind::File if open.contains(path) => {
+                    entry.incidental |= entry.whole != Some(false);
+                    continue;
+                }
+                Kind::File => is_later && !format::is_in_database(path, files),
                 // A deletion has no time.
                 Kind::Deleted => lost_ns.is_some() && !format::is_in_database(path, files) && !self.is_taken(path),
                 Kind::Directory | Kind::Unsupported => false,

@@ -191,11 +191,11 @@ fn slowly_written_weights_wait_for_their_optimizer() {
         assert_eq!(job.after(1), "");
     }
     drop(model);
-    let optimizer = fs::File::create(job.path("0/optimizer.h5")).unwrap();
+    let mut optimizer = fs::File::create(job.path("0/optimizer.h5")).unwrap();
     for _ in 0..8 {
         assert_eq!(job.after(1), "");
     }
-    job.write("0/optimizer.h5<2");
+    optimizer.write_all(b"2").unwrap();
     drop(optimizer);
     assert_eq!(job.after(5), "0/model.h5 0/optimizer.h5");
 }
@@ -262,6 +262,31 @@ fn after_a_power_loss_nothing_that_followed_a_lost_write_replaces_a_finished_fil
 }
 
 #[test]
+fn after_a_power_loss_a_half_deleted_step_returns_unless_a_later_one_is_whole() {
+    for others in [
+        "0/step-3/shard",
+        "0/step-1/shard 0/step-1/manifest.json 0/step-3.tmp/shard",
+    ] {
+        let mut job = Job::new(1);
+        job.write("0/step-2/shard<data 0/step-2/vocabulary<data 0/step-2/manifest.json");
+        job.after(5);
+        job.write(&format!("{} 0/new", others.replace("shard", "shard<data")));
+        let gone = if others.contains("step-1") {
+            "shard"
+        } else {
+            "manifest.json"
+        };
+        fs::remove_file(job.path(&format!("0/step-2/{gone}"))).unwrap();
+        lose_power(&mut job);
+        let kept = job.after(1);
+        assert!(
+            kept.contains(&format!("step-2/{gone}*")) && !kept.contains("step-3"),
+            "{kept}"
+        );
+    }
+}
+
+#[test]
 fn after_a_power_loss_a_database_stays_with_its_journal() {
     let mut job = Job::new(1);
     job.write("0/db-journal<old");
@@ -289,5 +314,27 @@ fn a_job_that_succeeds_keeps_files_that_look_unfinished() {
         job.write("0/a<1 0/b.bin<PK\x03\x04 0/step-3.tmp/c");
         (job.end, job.planner.is_stopping) = (Some(End::Clean), is_stopping);
         assert_eq!(job.after(1), expected);
+    }
+}
+
+#[test]
+fn after_a_power_loss_files_in_use_and_independent_files_stay_as_on_the_disk() {
+    for name in ["tmp-a/log_000000.part~", "log.txt", "checkpoint-7/table.pt"] {
+        let mut job = Job::new(1);
+        job.write(&format!("0/{name}<data 0/checkpoint-7/last<1"));
+        let mut file = append(&job, name);
+        for _ in 0..130 {
+            file.write_all(b"more").unwrap();
+            job.after(1);
+        }
+        job.write("0/checkpoint-7/last< 0/step_3/synced<data 0/step_3/lost<");
+        file.write_all(b"more").unwrap();
+        lose_power(&mut job);
+        let kept = job.after(1);
+        assert!(
+            kept.split(' ').any(|path| path == format!("0/{name}")),
+            "{name}: {kept}"
+        );
+        assert!(kept.contains("0/step_3/synced"), "{kept}");
     }
 }
