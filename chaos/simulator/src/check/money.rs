@@ -52,6 +52,8 @@ struct Run {
     /// Log time of the stop request.
     stopped_ms: Option<u64>,
     last_report_ms: u64,
+    /// Log time of its last checkpoint.
+    committed_ms: u64,
     billed_ms: u64,
     /// Billed time as of the last charge based on node reports.
     reported_ms: u64,
@@ -290,6 +292,9 @@ impl Money {
             Event::AllocationStarted { lease, epoch, .. } if let Some(run) = self.latest_run(*lease, *epoch) => {
                 run.started_ms.get_or_insert(at_ms);
             }
+            Event::CheckpointCommitted { lease, fence, .. } if let Some(run) = self.latest_run(*lease, fence.epoch) => {
+                run.committed_ms = at_ms;
+            }
             Event::AllocationExited {
                 lease,
                 epoch,
@@ -403,8 +408,13 @@ impl Money {
             .unwrap_or(0)
             + run.refunded_ms
             + slack_ms;
-        if run.reported_ms > billable_ms_max + DETECTION_DELAY_MS * run.freezes
-            || run.billed_ms > billable_ms_max + DETECTION_DELAY_MS * (run.freezes + 2)
+        // After a job's own exit, the wait for its last checkpoint is billed.
+        let lived_ms = ranks().map(|rank| rank.changed_ms - first_ms).max().unwrap_or(0);
+        let committed_ms = run.committed_ms.min(run.stopped_ms.unwrap_or(u64::MAX));
+        let flush_ms = committed_ms.saturating_sub(run.accepted_ms + lived_ms);
+        let faults = run.freezes.max(run.partitioned.into());
+        if run.reported_ms > billable_ms_max + DETECTION_DELAY_MS * faults
+            || run.billed_ms > billable_ms_max + flush_ms + DETECTION_DELAY_MS * (run.freezes + 2)
         {
             return Err(format!("ran {longest_ms} ms and is billed {} ms", run.billed_ms));
         }
