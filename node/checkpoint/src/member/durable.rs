@@ -15,7 +15,7 @@ use super::Member;
 use crate::context::Context;
 use crate::lock;
 use crate::platform::SYNCED_SINGLY_MAX;
-use crate::record::read_part;
+use crate::record::{Record, read_part};
 
 const MARKER_FILE: &str = "checkpoints.synced";
 /// A commit of at most this many new bytes waits this long for their sync, so that the marker is never behind. A larger
@@ -52,7 +52,12 @@ impl Member {
         let start = move || {
             let (_, stamps, _, root) = lock(&this.stamps).clone()?;
             let changed: Vec<_> = this.with_scanner(|scanner| {
-                let is_changed = |(path, stamp): &(String, u64)| scanner.record.committed.get(path) != Some(stamp);
+                // The first sync of a run covers its restored files.
+                let Record {
+                    committed, restored, ..
+                } = &scanner.record;
+                let synced = |path: &str| committed.get(path).or(restored.get(path).map(|(stamp, _)| stamp));
+                let is_changed = |(path, stamp): &(String, u64)| synced(path) != Some(stamp);
                 stamps.into_iter().filter(is_changed).map(|(path, _)| path).collect()
             });
             let is_small = new_bytes <= AWAITED_BYTES_MAX && changed.len() <= SYNCED_SINGLY_MAX;

@@ -44,7 +44,8 @@ impl Scanner {
                 _ if entry.saved != Saved::Outdated => false,
                 Kind::Link => is_later,
                 Kind::File if open.contains(path) => {
-                    entry.incidental |= entry.whole != Some(false);
+                    // It is still in use, unless its format shows it to be a save.
+                    entry.incidental |= entry.whole.is_none();
                     continue;
                 }
                 Kind::File => is_later && !format::is_in_database(path, files),

@@ -115,9 +115,8 @@ impl TrackedFile {
         self.entry.stat.kind == Kind::File && self.access.is_some_and(|access| access.mode & 0o6000 != 0)
     }
 
-    /// Whether the job is writing it or appends to it, and it is not the weights of a save.
-    pub(super) fn is_kept_open(&self) -> bool {
-        (self.entry.age <= Age::Open || self.is_appended) && (self.entry.incidental || !self.is_weights())
+    pub(super) fn is_open_or_appended(&self) -> bool {
+        self.entry.age <= Age::Open || self.is_appended
     }
 
     pub(super) fn is_weights(&self) -> bool {
