@@ -2,7 +2,7 @@
 
 usage: HOLDFAST=target/release/holdfast chaos/e2e/python.sh chaos/e2e/bench/bench_protection.py
 
-The job is jobs/stepper.py, on one of two nodes. The runs follow each other, so that none suffers from another's protection.
+The job is jobs/stepper.py, on one of two nodes. The runs follow each other, so that none disturbs another.
 """
 
 import json

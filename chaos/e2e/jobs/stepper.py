@@ -2,8 +2,8 @@
 
 usage: stepper.py SECONDS WRITES
 
-Each step waits 10 ms and appends to two logs, and weights of 128 MiB are saved every 30 s. If WRITES is `updates`, each step
-also changes a mapped array of 64 MiB, and every tenth commits to SQLite.
+Each step waits 10 ms and appends to two logs, and weights of 128 MiB are saved every 30 s. If WRITES is `updates`,
+each step also changes a mapped array of 64 MiB, and every tenth commits to SQLite.
 """
 
 import mmap

@@ -20,7 +20,7 @@ STYLES = ("renamed", "pair", "linked", "trainer", "rotated")
 WRITER = Path(__file__).parents[2] / "jobs/writer.py"
 # Seconds until a snapshot must have a job's steps, and until it must have any other change: "about once a minute".
 STEP_DELAY_MAX, CHANGE_DELAY_MAX = 35, 75
-# For this many seconds after its capture, a checkpoint may be newer than the disk, and so win over it after a power cut.
+# For this many seconds, a checkpoint may be newer than the disk, and so win over it after a power cut.
 SYNC_DELAY_MAX = 10
 
 

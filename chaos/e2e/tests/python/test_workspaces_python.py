@@ -150,9 +150,9 @@ def test_bad_arguments_create_nothing(client):
 
 def test_holes_are_neither_sent_nor_written(client, monkeypatch):
     traffic = []
-    for name, count in (("send", int), ("recv", len)):
+    for name, count, call in (("send", int, ssl.SSLSocket.send), ("recv", len, ssl.SSLSocket.recv)):
 
-        def counted(*args, call=getattr(ssl.SSLSocket, name), count=count):
+        def counted(*args, call=call, count=count):
             traffic.append(count(result := call(*args)))
             return result
 

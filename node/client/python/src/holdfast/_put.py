@@ -98,7 +98,9 @@ def put(transport: Transport, url: str, params: Params, local: str, to: str, *, 
     is_contents = local.replace("\\", "/").rstrip("/").rpartition("/")[2] in ("", ".", "..")
     source, top = _platform.resolve(source, strict=True), "." if is_contents else _platform.remote_name(source.name)
     with closing(transport.send("GET", url, params, timeout=TIMEOUT, stream=True, websocket=True)) as response:
-        socket = _Socket(response.extensions["network_stream"], response.headers.get("accept-encoding") == _zeros.CODING)
+        socket = _Socket(
+            response.extensions["network_stream"], response.headers.get("accept-encoding") == _zeros.CODING
+        )
         try:
             socket.control(put=f"{to or '.'}/")
             _pack(source, top, socket)
