@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::framework::Proof;
 use super::group::{self, Item};
 use super::{Files, GroupStatus, Planner};
 use crate::names;
@@ -63,8 +64,10 @@ pub(super) struct Contents<'a> {
 /// Returns the fate of a group's entries, and of those that the job has in use there.
 fn fates(planner: &Planner, step: &GroupStatus<'_>, referred: &BTreeSet<&str>) -> (Fate, Fate) {
     let GroupStatus { key, group, .. } = step;
-    // Frameworks delete old steps from rank 0 alone, as on a shared file system.
-    let is_deleted = planner.on_rank0.contains(key) && !group.files.iter().any(|file| file.rank == 0);
+    // Frameworks delete old steps from rank 0 alone, as on a shared file system. If no scan saw one there, the lack of
+    // its marker shows that.
+    let lacks_marker = planner.series[&key.series].marked && step.proof == Proof::Plain && !group.files.is_empty();
+    let is_deleted = (planner.on_rank0.contains(key) || lacks_marker) && !group.files.iter().any(|file| file.rank == 0);
     let is_referred = key.parent_and_name().is_some_and(|(_, name)| referred.contains(name));
     let fate = match step.superseded {
         _ if step.has_evidence() && !planner.automatic => Fate::Unfinished,

@@ -300,6 +300,15 @@ fn after_a_power_loss_a_database_stays_with_its_journal() {
 }
 
 #[test]
+fn a_step_that_rank_0_deleted_between_two_scans_is_deleted_on_all_ranks() {
+    let mut job = Job::new(2);
+    job.write("1/checkpoint-6/rng_state_1.pth 1/checkpoint-9/rng_state_1.pth 0/checkpoint-9/rng_state_0.pth");
+    job.write("0/checkpoint-9/trainer_state.json<{}");
+    let kept = "0/checkpoint-9/rng_state_0.pth 0/checkpoint-9/trainer_state.json 1/checkpoint-9/rng_state_1.pth";
+    assert_eq!(job.after(5), kept);
+}
+
+#[test]
 fn another_programs_manifest_declares_nothing() {
     let mut job = Job::new(1);
     job.write(r#"0/step-1/manifest.json<{"step":1,"files":["a"]} 0/step-1/a"#);
