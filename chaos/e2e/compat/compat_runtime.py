@@ -30,6 +30,8 @@ def normalized(cluster: Cluster, name: str, value: str) -> str:
     """Masks what differs between two runs of one binary: directories, IDs, ports and log indexes."""
     if name.endswith(("PORT", "FENCING_TOKEN")):
         return re.sub(r"\d+", "#", value)
+    # A release named this directory after the node and the attempt, so programs could only learn it from a variable.
+    value = re.sub(r"^(/run/holdfast-job|/.*/executor/lease-[^/]+)/(?=(checkpoints|work)$)", "RUN/", value)
     return re.sub(r"(?<=lease-)[\d-]+|(?<=/n)\d|[0-9a-f-]{16,}", "#", value.replace(str(cluster.root), "ROOT"))
 
 
