@@ -20,14 +20,13 @@ use tokio::sync::mpsc;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
-use crate::holes::is_hole;
 use crate::layout::{Batch, Layout};
 use crate::metadata::Row;
 use crate::native;
 use crate::record::{Origin, Record};
 use crate::store::pack::encode_table;
 use crate::store::{chunk_of, total};
-use crate::tree::{CHUNK_BYTES_MAX, File};
+use crate::tree::{CHUNK_BYTES_MAX, File, is_hole};
 
 const BLOCK_BYTES: u64 = 512;
 /// Buffers queued for a slow client.

@@ -31,11 +31,9 @@ use crate::store::direct::{Direct, Location};
 use crate::store::pack::PackWriter;
 use crate::store::source::Source;
 use crate::store::{PACK_BYTES, PACK_CONCURRENCY, Pin, Store, batches, chunk_of};
-use crate::tree::{self, CHUNK_BYTES_MAX, Extent, File};
+use crate::tree::{self, CHUNK_BYTES, CHUNK_BYTES_MAX, Extent, File};
 use crate::{layout, lock, names};
 
-/// Small chunks deduplicate better. Files above [`LARGE_BYTES`] use the maximum chunk size, to keep the index small.
-const CHUNK_BYTES: u32 = 256 << 10;
 const LARGE_BYTES: u64 = 2 << 30;
 /// Bounds the memory for chunk lists, which a sparse file could otherwise make as large as it likes.
 const SHARD_BYTES_MAX: u64 = 4 << 40;
@@ -491,7 +489,7 @@ impl Capture {
             .filter(|carried| carried.row.as_ref().is_none_or(|row| !row.superseded));
         let newest = newest.filter_map(|entry| Some(&files.get(&entry.stat.path)?.1));
         let newest = newest.chain(carried.filter_map(|carried| carried.file.as_ref()));
-        let bytes = newest.map(|file| crate::holes::data_bytes(&file.chunks)).sum();
+        let bytes = newest.map(|file| tree::data_bytes(&file.chunks)).sum();
         Ok(StoredShard {
             root,
             files,

@@ -9,12 +9,11 @@ use holdfast_proto::id::NodeId;
 
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READ_CONCURRENCY};
-use crate::holes::is_hole;
 use crate::metadata::{self, Metadata, Row};
 use crate::names::{INCOMPLETE, is_within};
 use crate::rdma::READ_BYTES;
 use crate::store::{batches, total};
-use crate::tree::{self, File, MergedFile};
+use crate::tree::{self, File, MergedFile, is_hole};
 
 /// A chunk and where it belongs.
 #[derive(Clone)]

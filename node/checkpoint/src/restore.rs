@@ -28,13 +28,12 @@ use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::extract::extract;
 use crate::fetch::Fetcher;
-use crate::holes::is_hole;
 use crate::layout::Layout;
 use crate::native;
 use crate::placeholder::fill;
 use crate::record::{Origin, Record};
 use crate::store::{Store, total};
-use crate::tree::MergedFile;
+use crate::tree::{MergedFile, is_hole};
 
 /// Attempts, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
 const RESTORE_ATTEMPTS_MAX: u32 = 15;

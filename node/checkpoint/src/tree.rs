@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::frame;
@@ -17,6 +17,8 @@ use crate::store::pack::{decode_table, encode_table};
 use crate::store::{Store, chunk_of, total};
 
 const MAGIC: &[u8] = b"HFT1";
+/// Small chunks deduplicate better. Large files use the maximum chunk size, to keep the index small.
+pub(crate) const CHUNK_BYTES: u32 = 256 << 10;
 pub(crate) const CHUNK_BYTES_MAX: u32 = 1 << 20;
 /// Enough for the largest shard in the smallest chunks.
 pub(crate) const LIST_BYTES_MAX: u64 = 1 << 30;
@@ -132,4 +134,26 @@ pub(crate) fn union(shards: Vec<(u32, Vec<File>)>, own: u32) -> Vec<MergedFile> 
     // Each shard's files together, so that requests can be batched.
     merged.sort_by_key(|merged| merged.rank);
     merged
+}
+
+/// Whether this is a full chunk of zeros.
+pub(crate) fn is_hole(chunk: &Chunk) -> bool {
+    static HOLES: LazyLock<[Chunk; 2]> =
+        LazyLock::new(|| [CHUNK_BYTES, CHUNK_BYTES_MAX].map(|bytes| chunk_of(&vec![0; bytes as usize])));
+    HOLES.contains(chunk)
+}
+
+/// The size of a file without its holes, including those that fill only part of a chunk.
+pub(crate) fn data_bytes(chunks: &[Chunk]) -> u64 {
+    /// File systems make holes of whole blocks.
+    const BLOCK_BYTES: usize = 4096;
+    static ZEROS: [OnceLock<Chunk>; CHUNK_BYTES_MAX as usize / BLOCK_BYTES + 1] = [const { OnceLock::new() }; _];
+    let is_data = |chunk: &&Chunk| {
+        let bytes = chunk.bytes as usize;
+        let zeros = ZEROS
+            .get(bytes / BLOCK_BYTES)
+            .filter(|_| bytes.is_multiple_of(BLOCK_BYTES));
+        zeros.is_none_or(|zeros| zeros.get_or_init(|| chunk_of(&vec![0; bytes])) != *chunk)
+    };
+    chunks.iter().filter(is_data).map(|chunk| u64::from(chunk.bytes)).sum()
 }

@@ -252,7 +252,7 @@ impl Member {
                     modified_ns: stat.modified_ns,
                     chunks: holes::fill(&mut taken.writer, stat.bytes, row.extents())?,
                 };
-                let data_bytes = holes::data_bytes(&file.chunks);
+                let data_bytes = crate::tree::data_bytes(&file.chunks);
                 if data_bytes < stat.bytes {
                     savings.holes.insert(stat.path.clone(), stat.bytes - data_bytes);
                 }

@@ -11,12 +11,11 @@ use holdfast_proto::checkpoint::ShardedCheckpoint;
 
 use super::{defer, keep};
 use crate::fetch::Fetcher;
-use crate::holes::is_hole;
 use crate::layout::Layout;
 use crate::native;
 use crate::placeholder::{Description, Placeholder};
 use crate::store::{Store, total};
-use crate::tree::MergedFile;
+use crate::tree::{MergedFile, is_hole};
 
 /// A way to restore a large file without writing its data now.
 enum Shortcut {
