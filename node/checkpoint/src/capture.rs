@@ -120,6 +120,8 @@ pub(crate) struct StoredShard {
     pub(crate) carried: Vec<String>,
     /// The size of its files, without older steps, or every checkpoint would count those again.
     pub(crate) bytes: u64,
+    /// What each file lacks of its length, by path, if anything.
+    pub(crate) holes: BTreeMap<String, u64>,
     /// See [`crate::wire::Captured`].
     pub(crate) manifest: Option<(Digest, u64)>,
 }
@@ -490,8 +492,12 @@ impl Capture {
         let newest = newest.filter_map(|entry| Some(&files.get(&entry.stat.path)?.1));
         let newest = newest.chain(carried.filter_map(|carried| carried.file.as_ref()));
         let bytes = newest.map(|file| tree::data_bytes(&file.chunks)).sum();
+        let hole_bytes = |file: &File| crate::store::total(&file.chunks) - tree::data_bytes(&file.chunks);
+        let holes = files.iter().map(|(path, (_, file))| (path, hole_bytes(file)));
+        let holes = holes.filter(|(_, bytes)| *bytes > 0);
         Ok(StoredShard {
             root,
+            holes: holes.map(|(path, bytes)| (path.clone(), bytes)).collect(),
             files,
             stamps,
             carried: self.carried.iter().map(|carried| carried.path.clone()).collect(),

@@ -389,6 +389,11 @@ impl Coordinator {
         let captured: Result<_> = replies
             .map(|(reply, rank)| match reply? {
                 Reply::Captured(captured) => Ok(captured),
+                // A cut does not read every file.
+                Reply::Sparse(captured, holes) => {
+                    self.cut.1[*rank as usize].holes = holes;
+                    Ok(captured)
+                }
                 Reply::Changed(path) => Err(Error::Changed(path)),
                 Reply::Invalid(directory, reason) => Err(Error::Invalid(directory, reason)),
                 _ => Err(member.context.unexpected(member.nodes[*rank as usize])),

@@ -12,7 +12,7 @@ use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
 use crate::context::{CHECK_MS, Context};
-use crate::member::{Member, is_synced};
+use crate::member::Member;
 use crate::platform::End;
 use crate::wire::{MemberRequest, Reply};
 
@@ -46,8 +46,7 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
         // The files on the disk may be newer than the checkpoint.
         let (state, this) = (context.state(), member.clone());
         let is_free = state.leases.get(&member.lease).is_some_and(|lease| !lease.meter.runs());
-        let is_trusted = move |context: &Context| is_synced(context, &this.run, this.lease, this.rank);
-        if context.blocking(is_trusted).await {
+        if context.runtime.blocking(move || this.is_synced()).await {
             let limit_ms = if is_free { FLUSH_MS } else { BILLED_FLUSH_MS };
             context
                 .runtime

@@ -16,9 +16,9 @@ use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::checkpoint_path;
 use holdfast_executor::supervisor::open_files::OpenFiles;
 use holdfast_proto::checkpoint::Shard;
-use holdfast_proto::frame;
 use holdfast_proto::id::{Digest, Fence, LeaseId, NodeId, TenantId};
 use holdfast_proto::placement::Exit;
+use holdfast_proto::{frame, version};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{self, Lease, Run};
 use holdfast_transfer::manifest::digest_of;
@@ -26,11 +26,11 @@ use tokio::sync::Notify;
 
 use self::ahead::Ahead;
 use self::cut::Cuts;
-pub(crate) use self::durable::is_synced;
 use crate::capture::Files;
 use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::platform::End;
+use crate::platform::flusher::{self, journal};
 use crate::record::Record;
 use crate::scan::{Entry, Listing, Live, Saved, Scanner};
 use crate::store::Pin;
@@ -70,6 +70,7 @@ pub(crate) struct Member {
     syncing: tokio::sync::Mutex<bool>,
     /// The first sync has begun, or the lease needs none.
     has_synced: AtomicBool,
+    flusher: OnceLock<flusher::Handle>,
     /// On rank 0, wakes the coordinator.
     pub(crate) wake: Notify,
     // On rank 0, the exited ranks whose last checkpoint the coordinator has handled.
@@ -100,6 +101,7 @@ impl Member {
             stamps: Mutex::default(),
             syncing: tokio::sync::Mutex::new(true),
             has_synced: AtomicBool::new(!lease.requested.workload.checkpoints),
+            flusher: OnceLock::new(),
             wake: Notify::new(),
             flushed: Mutex::default(),
             flushed_changed: Notify::new(),
@@ -184,13 +186,9 @@ impl Member {
             MemberRequest::Scan(_, known) => runtime.blocking(move || this.scan(known)).await,
             MemberRequest::Cut(round, unfinished) => runtime.blocking(move || this.cut(round, unfinished)).await,
             MemberRequest::Capture(round, entries) => {
-                let new = entries
-                    .iter()
-                    .filter(|entry| matches!(entry.saved, Saved::Never | Saved::Outdated));
-                let new_bytes = new.map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
                 let captured = Box::pin(self.capture(round, entries)).await;
                 if captured.is_ok() && self.end().is_none() {
-                    self.sync_capture(new_bytes).await;
+                    self.sync_capture().await;
                 }
                 let changed = &mut *lock(&self.changed);
                 match captured {
@@ -199,7 +197,7 @@ impl Member {
                         *changed.entry(path.clone()).or_default() += 1;
                         Ok(Reply::Changed(path))
                     }
-                    captured => captured.inspect(|_| changed.clear()).map(Reply::Captured),
+                    captured => captured.inspect(|_| changed.clear()),
                 }
             }
             MemberRequest::Committed(round) => runtime
@@ -234,16 +232,14 @@ impl Member {
         self.take_end_from(&state);
         let end = self.end().map(|(end, _)| end);
         // A power loss may have left it older than the newest checkpoint: list nothing.
-        if end == Some(End::Vanished) && !is_synced(context, &self.run, self.lease, self.rank) {
+        if end == Some(End::Vanished) && !self.is_synced() {
             let entries = Vec::new();
             return Ok(Listing { entries, end });
         }
         let is_alive = || !platform.is_native() || holdfast_executor::enter::is_running(&self.run);
         if !self.has_synced.load(Ordering::Relaxed) && end.is_none() && is_alive() {
             self.has_synced.store(true, Ordering::Relaxed);
-            let is_empty =
-                self.with_scanner(|scanner| scanner.record.restored.is_empty() && scanner.record.committed.is_empty());
-            self.sync(is_empty.then(Vec::new), None);
+            self.begin_syncing();
         }
         if platform.is_native() {
             checkpoint_path::reclaim(&self.run).map_err(Error::at(root))?;
@@ -255,13 +251,23 @@ impl Member {
                 .filter(|_| platform.is_native())
                 .and_then(|_| OpenFiles::load(&self.run));
             let (now_ms, found) = (context.clock.boot_ms(), platform.list(root).map_err(Error::at(root))?);
-            Ok(scanner.scan(found, &Live { disk, platform, root }, now_ms, end))
+            if end == Some(End::Vanished) && scanner.end != end && platform.is_native() {
+                scanner.flushed = journal::verdicts(&self.run, found.iter());
+                scanner.safe_deletions = journal::Deletions::load(&self.run);
+            }
+            let mut listing = scanner.scan(found, &Live { disk, platform, root }, now_ms, end);
+            // An empty directory has lost nothing, and must not pass for one that cannot be trusted.
+            if listing.entries.is_empty() && end == Some(End::Vanished) {
+                listing.end = Some(End::Killed);
+            }
+            Ok(listing)
         })
     }
 
     fn scan(self: &Arc<Self>, known: Option<Digest>) -> Result<Reply> {
         let listing = self.list()?;
         self.work_ahead(&listing);
+        self.flush_changed(&listing);
         // Rank 0's own listing does not cross the network.
         if self.rank == 0 {
             return Ok(Reply::Listing(listing, Digest([0; 32])));
@@ -272,7 +278,7 @@ impl Member {
         }
     }
 
-    async fn capture(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
+    async fn capture(&self, round: Round, entries: Vec<Entry>) -> Result<Reply> {
         // With older steps, the coordinator first retries without them.
         let has_older = entries
             .iter()
@@ -283,7 +289,7 @@ impl Member {
         }
     }
 
-    async fn capture_stored(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
+    async fn capture_stored(&self, round: Round, entries: Vec<Entry>) -> Result<Reply> {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         let store = context.store(&self.tenant).await?;
         let cut = lock(&self.cut_files).take().filter(|(of, ..)| *of == round);
@@ -342,19 +348,19 @@ impl Member {
             shard.holders.push(replicate::to_any(context, targets, request).await?);
             shard.holders.sort_unstable();
         }
-        self.unless_vanished(Captured {
-            shard,
-            manifest: stored.manifest,
-        })
+        let manifest = stored.manifest;
+        self.reply(Captured { shard, manifest }, stored.holes)
     }
 
-    fn unless_vanished(&self, captured: Captured) -> Result<Captured> {
+    fn reply(&self, captured: Captured, holes: BTreeMap<String, u64>) -> Result<Reply> {
+        let is_understood = self.rank == 0 || self.context.state().cluster.level >= version::RELEASE_0_4;
         // After a reboot, a scan can come before the executor has reported the loss.
         match self.end() {
             Some((End::Vanished, _)) if self.with_scanner(|scanner| scanner.end != Some(End::Vanished)) => {
                 Err(Error::Fenced)
             }
-            _ => Ok(captured),
+            _ if is_understood && !holes.is_empty() => Ok(Reply::Sparse(captured, holes)),
+            _ => Ok(Reply::Captured(captured)),
         }
     }
 

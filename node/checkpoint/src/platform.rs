@@ -1,5 +1,6 @@
 //! The OS operations that checkpoints need beyond reading and writing. The simulator has its own implementation.
 
+pub(crate) mod flusher;
 pub(crate) mod placeholder;
 
 use std::fs::{self, File, Metadata};

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-const NAME: &str = "checkpoints.json";
+pub(crate) const NAME: &str = "checkpoints.json";
 /// Twice the largest listing.
 const BYTES_MAX: u64 = 128 << 20;
 

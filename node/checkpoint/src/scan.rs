@@ -7,7 +7,7 @@ mod file;
 pub(crate) mod format;
 mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use holdfast_transfer::manifest::MANIFEST_NAME;
 
 use self::file::TrackedFile;
 use crate::names;
+use crate::platform::flusher::journal::{Deletions, Flush};
 use crate::platform::{Access, End, Kind, Platform, Stat, as_placeholder, open_file};
 use crate::record::{Origin, Record};
 
@@ -156,6 +157,9 @@ pub(crate) struct Scanner {
     pub(crate) stopping: bool,
     /// What the supervisor saw before the workload ended.
     pub(crate) open_files: Option<OpenFiles>,
+    /// After a power loss, what the flusher's journal proves, by stamp.
+    pub(crate) flushed: HashMap<u64, Flush>,
+    pub(crate) safe_deletions: Deletions,
     steps: cadence::Steps,
     /// The recorded paths that are gone, with the time and whether their format showed them to be whole.
     deleted: BTreeMap<String, (u64, Option<bool>)>,
@@ -203,7 +207,7 @@ impl Scanner {
                 file.change(&stat, files, now_ms);
             }
             file.compare(&self.record);
-            if file.entry.saved == Saved::Current && (changed || end != self.end) && end == Some(End::Vanished) {
+            if end == Some(End::Vanished) && (changed || end != self.end) && self.is_intact(&file.entry) {
                 file.entry.age = Age::Settled;
             } else if changed || (file.entry.age < Age::Settled && self.end.is_none()) {
                 let open = is_file && end.is_none() && files.is_open(&stat.path);

@@ -122,6 +122,8 @@ pub enum Reply {
     Transfers(Vec<Transfer>),
     /// The listing of a cut.
     Cut(Listing, Savings),
+    /// From cluster version 25: a shard whose files have holes or chunks of zeros, and the size of those by path.
+    Sparse(Captured, BTreeMap<String, u64>),
 }
 
 /// The parts of a cut's files that take no new space.

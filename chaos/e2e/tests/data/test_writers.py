@@ -8,12 +8,13 @@ import signal
 import sqlite3
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from cluster import LARGE_DISK_MIB, Cluster, read, wait
+from cluster import LARGE_DISK_MIB, Cluster, Node, read, wait
 
 JOBS = Path(__file__).parents[2] / "jobs"
 FAULTS = ("power", "loss", "drain")
@@ -238,3 +239,40 @@ def test_holes_take_no_space_and_no_time(cluster):
     cluster.prints(lease, "found")
     wait(lambda: all(one["replicas"] == 2 for one in cluster.checkpoints(lease)), "the rebuilt replicas")
     assert all(one["contents"]["total_bytes"] <= 1 << 20 for one in cluster.checkpoints(lease))
+
+
+def test_a_file_of_zeros_does_not_offset_new_data(cluster):
+    save = "head -c 6000000 /dev/urandom >out/state"
+    lease = cluster.lease(
+        f"head -c 32M /dev/zero >out/pad; {save}; until [ -e {cluster.root}/again ]; do sleep 0.1; done; {save}",
+        "--checkpoint-dir=out",
+    )
+    await_snapshot(cluster, lease, 0)
+    (cluster.root / "again").touch()
+    cluster.reaches(lease, "ended")
+    contents = cluster.checkpoints(lease)[-1]["contents"]
+    assert (contents["total_bytes"], contents["added_bytes"], contents["shared_bytes"]) == (6000000, [6000000], 0)
+
+
+# Only rank 0 writes. A new file that is never synced precedes a shorter state and an empty marker.
+SYNCED = """
+cd out; [ $HOLDFAST_RANK = 0 ] || exec sleep 600
+[ ! -e state ] || { echo found $(wc -c <state) $(ls); exec sleep 600; }
+head -c 200000 /dev/urandom >state; until [ -e $0/again ]; do sleep 0.1; done
+exec 3>lost; echo data >&3
+head -c 100000 /dev/urandom >new; sync new; mv new state; : >DONE; sync DONE .; sleep 1; touch $0/saved; sleep 600
+"""
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_synced_files_win_after_the_whole_cluster_loses_power(cluster, nodes):
+    flags = ["--checkpoint-dir=out", f"--nodes={nodes}", "--failover-after=1m"]
+    lease = cluster.lease(["sh", "-c", SYNCED, cluster.root], *flags, gpus=f"{nodes}xh100")
+    await_snapshot(cluster, lease, 0)
+    (cluster.root / "again").touch()
+    wait((cluster.root / "saved").exists, "the save")
+    with ThreadPoolExecutor() as pool:
+        for action in (Node.power_off, Node.start):
+            list(pool.map(action, cluster.nodes))
+    cluster.prints(lease, "found")
+    assert "found 100000 DONE" in cluster.ok("logs", lease)

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import pairwise, zip_longest
+from os.path import dirname
 from pathlib import Path
 from typing import Any
 
@@ -114,6 +115,10 @@ def series_of(path: str) -> str:
     return re.sub(r"\d", "", path)
 
 
+def final_name(path: str) -> str:
+    return path.removesuffix(".tmp").removesuffix("~")
+
+
 @dataclass
 class Version:
     since: int
@@ -138,7 +143,6 @@ class History:
         self.versions |= {path: [Version(0, entry)] for path, entry in start.items()}
         self.finished: dict[str, list[Entry]] = defaultdict(list, {path: [entry] for path, entry in start.items()})
         self.finished_series = set(map(series_of, start))
-        self.renamed: dict[str, list[Entry]] = defaultdict(list)
         self.opened_at: dict[str, float] = {}
         self.synced: dict[str, int] = {}
         # A rename can reach the disk before the file's data. These are its versions under the old name, by new name.
@@ -146,11 +150,16 @@ class History:
         # The paths of the step that is being saved, and what each was before the steps since the save point.
         self.saving: list[str] = []
         self.before_steps: dict[str, list[Entry | None]] = defaultdict(list)
+        # The open saves whose predecessors the job has all deleted, and by directory, the states that have one.
+        self.only_saves: set[str] = set()
+        self.without_save: dict[str, int] = defaultdict(int)
         for index, line in enumerate(lines):
             for path, entry in self.apply(index, line).items():
                 self.tree.pop(path, None)
                 self.tree.update({path: entry} if entry else {})
                 self.versions[path].append(Version(index, entry, self.substitutes(path, line["at"])))
+            for path in self.only_saves:
+                self.without_save[dirname(path)] |= (None in self.substitutes(path, line["at"])) << index
 
     def apply(self, index: int, line: Line) -> dict[str, Entry | None]:
         """Returns the paths that an operation changes."""
@@ -166,7 +175,6 @@ class History:
             case "rename":
                 if index > self.oldest:
                     self.unsynced[line["to"]] += [one for one in self.versions_on_disk(path) if one.entry]
-                self.renamed[line["to"]].append(old)
                 return {path: None, line["to"]: old}
             case "chmod":
                 return {path: replace(old, mode=line["mode"])}
@@ -174,6 +182,8 @@ class History:
                 return {path: replace(old, owner=line["owner"])}
             case "open":
                 self.opened_at[path] = line["at"]
+                if series_of(final_name(path)) not in map(series_of, self.tree):
+                    self.only_saves.add(path)
                 return {path: replace(old, pages=()) if line["truncate"] else old}
             case "write":
                 return {path: old.written(line["offset"], generate(line["content"]))}
@@ -181,6 +191,7 @@ class History:
                 return {path: old.written(old.size, bytes(line["size"] - old.size))}
             case "close":
                 del self.opened_at[path]
+                self.only_saves.discard(path)
                 self.finished[path].append(old)
                 self.finished_series.add(series_of(path))
                 return {path: old}
@@ -228,6 +239,9 @@ class History:
                 later.entry and self.lines[later.since]["op"] == "write" and is_torn(found, version.entry, later.entry)
             ):
                 states |= 1 << later.since
+            elif not version.entry and path == final_name(path) and any(found == one.entry for one in self.versions[path]):
+                # The last finished save replaces the unfinished one, although the job has deleted it.
+                states |= (1 << later.since) - (1 << max(version.since, self.oldest)) & self.without_save[dirname(path)]
         return states
 
     def describe(self, path: str, found: Entry | None, state: int) -> str:
@@ -254,36 +268,10 @@ class History:
         """After a power cut, each page may be of any state since the recovery point and its file's last fsync."""
         for path in sorted({*self.versions, *found}):
             oldest = max(self.oldest, self.synced.get(path, 0))
-            if self.is_rolled_back(path, found.get(path)) or (path not in found and self.is_in_first_save(path)):
-                continue
             if not could_survive(found.get(path), self.versions_on_disk(path), self.unsynced[path]):
                 reason = "its last fsync" if oldest > self.oldest else "the recovery point"
                 yield f"{self.describe(path, found.get(path), oldest)}, at {reason}"
         yield from self.check_steps(found)
-
-    def is_rolled_back(self, path: str, found: Entry | None) -> bool:
-        """A closed or deleted file may be as in the snapshot if it changed after a write that the cut could lose."""
-        was_closed = found in self.finished[path] + self.renamed[path]
-        if not found or found.kind != "file" or (path in self.tree and not was_closed):
-            return False
-        versions = self.versions_since(path, self.oldest)
-        earlier = enumerate(self.lines[: None if path not in self.tree else versions[-1].since + 1])
-        unsynced = (
-            index
-            for index, line in earlier
-            if line["op"] in ("open", "write", "commit") and self.synced.get(line["path"], 0) < index
-        )
-        is_recent = any(found in (version.entry, *version.substitutes) for version in versions)
-        return is_recent and max(unsynced, default=-1) >= self.oldest
-
-    def is_in_first_save(self, path: str) -> bool:
-        """A step with weights that no checkpoint has is dropped whole if the cut damages one of its files."""
-        step = re.match(r".*(step_|checkpoint-|epoch=)\d+", path)
-        if not step or self.versions_since(path, self.oldest)[0].entry:
-            return False
-        files = [other for other in self.tree if other.startswith(step[0]) and self.tree[other].kind == "file"]
-        is_exposed = any(self.synced.get(other, 0) < self.versions[other][-1].since for other in files)
-        return is_exposed and any(other.endswith(WEIGHTS) for other in files)
 
     def check_steps(self, found: Tree) -> Iterator[str]:
         """A step is found whole or not at all, unless the job has begun to delete it.

@@ -20,8 +20,6 @@ STYLES = ("renamed", "pair", "linked", "trainer", "rotated")
 WRITER = Path(__file__).parents[2] / "jobs/writer.py"
 # Seconds until a snapshot must have a job's steps, and until it must have any other change: "about once a minute".
 STEP_DELAY_MAX, CHANGE_DELAY_MAX = 35, 75
-# For this many seconds, a checkpoint may be newer than the disk, and so win over it after a power cut.
-SYNC_DELAY_MAX = 10
 
 
 def read_attempts(journal):
@@ -99,9 +97,6 @@ class Job:
             history = History(self.tree(lines[0]), lines, point, saved)
             is_same_disk = fault in ("power", "early power") and start["node"] == lines[0]["node"]
             problems = [*(history.check_disk if is_same_disk else history.check_snapshot)(self.tree(start))]
-            if problems and is_same_disk:
-                recent = History(self.tree(lines[0]), lines, max(point, lines[-1]["at"] - SYNC_DELAY_MAX), saved)
-                problems = problems if any(recent.check_snapshot(self.tree(start))) else []
             problems += [f"the saved path {path} dangles" for path in start["dangling"]]
             if problems:
                 restart = f"{self.records.name} after {fault}, from {lines[0]['attempt']} to {start['attempt']}"

@@ -11,7 +11,7 @@ use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_storage::disk::DiskFile;
 use rustix::fs::FileType;
 
-use super::{Member, is_synced};
+use super::Member;
 use crate::bundle::Writer;
 use crate::capture::{Files, check_size, chunk_bytes};
 use crate::context::Context;
@@ -158,7 +158,8 @@ impl Member {
         }
         let (listing, store) = (self.list()?, context.open_store(&self.tenant)?);
         // A simulated listing takes no time, and a directory that cannot be trusted is listed as empty.
-        if !context.platform.is_native() || (listing.entries.is_empty() && listing.end == Some(End::Vanished)) {
+        let has_vanished = self.end().is_some_and(|(end, _)| end == End::Vanished);
+        if !context.platform.is_native() || (listing.entries.is_empty() && has_vanished) {
             return Ok(Reply::Cut(listing, Savings::default()));
         }
         let is_left = |path: &String| lock(&self.changed).get(path).is_none_or(|count| *count < CHANGES_MAX);
@@ -202,7 +203,7 @@ impl Member {
             }
             taken => taken.map_err(Error::Read)?,
         };
-        if listing.end == Some(End::Vanished) && !is_synced(context, &self.run, self.lease, self.rank) {
+        if listing.end == Some(End::Vanished) && !self.is_synced() {
             return Ok(Reply::Done);
         }
         let now_ms = context.clock.boot_ms();

@@ -9,12 +9,12 @@ use holdfast_proto::version;
 use super::Member;
 use crate::error::{Error, Result};
 use crate::scan::Entry;
-use crate::wire::{Captured, Request, Round};
+use crate::wire::{Captured, Reply, Request, Round};
 use crate::{lock, replicate};
 
 impl Member {
     /// Gives the shard to two other nodes, or else to one. Fails with `full` if too few accept it.
-    pub(super) async fn capture_direct(&self, round: Round, entries: Vec<Entry>, full: Error) -> Result<Captured> {
+    pub(super) async fn capture_direct(&self, round: Round, entries: Vec<Entry>, full: Error) -> Result<Reply> {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         if replicate::targets(&context.state(), lease, rank, &[context.node]).is_empty() {
             return Err(full);
@@ -63,9 +63,7 @@ impl Member {
         // The store lacks these versions.
         *lock(&self.captured) = Arc::default();
         *lock(&self.stamps) = Some((round, stored.stamps, stored.carried, stored.root.digest));
-        self.unless_vanished(Captured {
-            shard,
-            manifest: stored.manifest,
-        })
+        let manifest = stored.manifest;
+        self.reply(Captured { shard, manifest }, stored.holes)
     }
 }

@@ -3,55 +3,98 @@
 //! A marker beside the directory names the shards up to which it is synced. Without a current marker, a restart uses the
 //! checkpoint.
 
-use std::path::Path;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
-use holdfast_proto::id::{Digest, LeaseId};
-use holdfast_storage::machine::State;
+use holdfast_proto::id::Digest;
 use tokio::sync::oneshot;
 
 use super::Member;
 use crate::context::Context;
 use crate::lock;
-use crate::platform::SYNCED_SINGLY_MAX;
+use crate::names;
+use crate::platform::flusher::Flusher;
+use crate::platform::flusher::journal::{self, Flush};
+use crate::platform::{Kind, SYNCED_SINGLY_MAX};
 use crate::record::{Record, read_part};
+use crate::scan::{Age, Listing, Saved};
 
 const MARKER_FILE: &str = "checkpoints.synced";
-/// A commit of at most this many new bytes waits this long for their sync, so that the marker is never behind. A larger
-/// one does not wait.
-const AWAITED_BYTES_MAX: u64 = 16 << 20;
-const AWAITED_MS_MAX: u64 = 10_000;
-
-/// Identifies a rank's shard in the newest checkpoint, or the lack of one.
-fn newest_root(state: &State, lease: LeaseId, rank: u32) -> Digest {
-    let newest = state.checkpoints_of(lease).and_then(|set| set.list.last());
-    let shard = newest.and_then(|newest| newest.shards.iter().find(|shard| shard.rank == rank));
-    shard.map(|shard| shard.root.digest).unwrap_or_default()
-}
-
-/// Whether the disk has everything of a run's directory that the newest checkpoint has. Blocks.
-pub(crate) fn is_synced(context: &Context, run: &Path, lease: LeaseId, rank: u32) -> bool {
-    let marker = context.disk.open_beneath(run, MARKER_FILE);
-    let newest = newest_root(&context.state(), lease, rank).0;
-    marker.is_ok_and(|marker| read_part(&*marker, 0, 64).as_chunks().0.contains(&newest))
-        // Disk pressure may have evicted it.
-        && context.disk.list(&run.join(CHECKPOINTS_DIR)).is_ok()
-}
+/// Two roots, the rank and the number of ranks.
+const MARKER_BYTES: u64 = 72;
+/// A commit waits for its files' sync, so that the marker is never behind. A disk that takes longer must not keep a
+/// replicated checkpoint from counting.
+const AWAITED_MS_MAX: u64 = 30_000;
 
 impl Member {
+    /// Ends the marker. One rank's directory cannot stand for a gang that has shrunk to that node.
+    fn place(&self) -> Vec<u8> {
+        [self.rank, self.nodes.len() as u32].map(u32::to_le_bytes).concat()
+    }
+
+    /// Whether the disk has everything of this rank's directory that the newest checkpoint has. Blocks.
+    pub(crate) fn is_synced(&self) -> bool {
+        let (disk, newest) = (&self.context.disk, self.newest_root());
+        let is_current = |marker: Vec<u8>| {
+            let (roots, place) = marker.as_chunks();
+            roots.contains(&newest.0) && place == self.place()
+        };
+        let marker = disk.open_beneath(&self.run, MARKER_FILE);
+        marker.is_ok_and(|marker| is_current(read_part(&*marker, 0, MARKER_BYTES)))
+            // Disk pressure may have evicted it.
+            && disk.list(&self.run.join(CHECKPOINTS_DIR)).is_ok()
+    }
+
+    /// Identifies this rank's shard in the newest checkpoint, or the lack of one.
+    fn newest_root(&self) -> Digest {
+        let state = self.context.state();
+        let newest = state.checkpoints_of(self.lease).and_then(|set| set.list.last());
+        let shard = newest.and_then(|newest| newest.shards.iter().find(|shard| shard.rank == self.rank));
+        shard.map(|shard| shard.root.digest).unwrap_or_default()
+    }
+
     /// Keeps the next attempt from recovering this directory, because it would not know which files were open. Blocks.
     pub(crate) fn close(&self) {
         // The run may have no marker.
         let _ = self.context.disk.remove(&self.run.join(MARKER_FILE));
     }
 
+    /// Syncs the files that the run already has, and from then on each one as it is closed. Blocks.
+    pub(super) fn begin_syncing(self: &Arc<Self>) {
+        let recorded: HashSet<_> = self.with_scanner(|scanner| {
+            let restored = scanner.record.restored.values().map(|(stamp, _)| stamp);
+            restored.chain(scanner.record.committed.values()).copied().collect()
+        });
+        self.sync(recorded.is_empty().then(Vec::new), None);
+        if self.context.platform.is_native() {
+            match Flusher::new(&self.run, recorded).and_then(Flusher::spawn) {
+                Ok(handle) => _ = self.flusher.set(handle),
+                Err(error) => tracing::warn!(lease = %self.lease, %error, "cannot sync files as they are closed"),
+            }
+        }
+    }
+
+    /// Shows the flusher where the job is writing.
+    pub(super) fn flush_changed(&self, listing: &Listing) {
+        let changed = listing
+            .entries
+            .iter()
+            .filter(|entry| entry.stat.kind == Kind::File && entry.saved != Saved::Current && entry.age < Age::Settled);
+        let directories = changed.map(|entry| names::split(&entry.stat.path).0.to_owned());
+        // If it is busy, a later scan repeats this.
+        let _ = self
+            .flusher
+            .get()
+            .map(|flusher| flusher.try_send(directories.collect()));
+    }
+
     /// Syncs what the last capture has changed.
-    pub(super) async fn sync_capture(self: &Arc<Self>, new_bytes: u64) {
+    pub(super) async fn sync_capture(self: &Arc<Self>) {
         let this = self.clone();
         let start = move || {
             let (_, stamps, _, root) = lock(&this.stamps).clone()?;
-            let changed: Vec<_> = this.with_scanner(|scanner| {
+            let mut changed: Vec<_> = this.with_scanner(|scanner| {
                 // The first sync of a run covers its restored files.
                 let Record {
                     committed, restored, ..
@@ -60,8 +103,17 @@ impl Member {
                 let is_changed = |(path, stamp): &(String, u64)| synced(path) != Some(stamp);
                 stamps.into_iter().filter(is_changed).map(|(path, _)| path).collect()
             });
-            let is_small = new_bytes <= AWAITED_BYTES_MAX && changed.len() <= SYNCED_SINGLY_MAX;
-            Some(this.sync(Some(changed), Some(root))).filter(|_| is_small)
+            // Many files are synced with their whole file system, which waits for other tenants' data too.
+            if changed.len() > SYNCED_SINGLY_MAX && this.context.platform.is_native() {
+                let (platform, root) = (&this.context.platform, this.run.join(CHECKPOINTS_DIR));
+                let found = Vec::from_iter(changed.iter().filter_map(|path| platform.stat(&root, path).ok()));
+                let verdicts = journal::verdicts(&this.run, found.iter());
+                let unsynced = found
+                    .into_iter()
+                    .filter(|stat| verdicts.get(&stat.stamp) < Some(&Flush::Closed));
+                changed = unsynced.map(|stat| stat.path).collect();
+            }
+            Some(this.sync(Some(changed), Some(root)))
         };
         if let Some(done) = self.context.runtime.blocking(start).await {
             self.context.runtime.timeout(AWAITED_MS_MAX, done).await;
@@ -72,15 +124,15 @@ impl Member {
     /// and to the shard that is about to follow it.
     pub(super) fn sync(self: &Arc<Self>, paths: Option<Vec<String>>, next: Option<Digest>) -> oneshot::Receiver<()> {
         let (this, (sender, done)) = (self.clone(), oneshot::channel());
-        let newest = newest_root(&self.context.state(), self.lease, self.rank);
+        let newest = self.newest_root();
         self.context.runtime.spawn(async move {
             // In order, because each covers only the changes since the one before.
             let mut is_intact = this.syncing.lock().await;
             let (run, paths) = (this.run.clone(), paths.filter(|_| *is_intact));
+            let marker = [&newest.0[..], &next.unwrap_or(newest).0, &this.place()].concat();
             let sync = move |context: &Context| {
                 context.platform.sync(&run, paths.as_deref())?;
-                let roots = [newest.0, next.unwrap_or(newest).0];
-                context.disk.replace(&run.join(MARKER_FILE), roots.as_flattened())
+                context.disk.replace(&run.join(MARKER_FILE), &marker)
             };
             *is_intact = this.context.blocking(sync).await.is_ok();
             drop(sender);

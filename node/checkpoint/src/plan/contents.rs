@@ -105,7 +105,9 @@ fn by_group<'a>(planner: &Planner, all: &[GroupStatus<'a>], items: &[Item<'a>]) 
         let is_apart = |item: &Item<'_>| item.is_apart(&step.key) && planner.automatic;
         by_path.extend(saved.filter(|item| !is_apart(item)).map(|item| (item.id(), fate)));
         let is_returning = |item: &Item<'_>| item.stat.kind == Kind::Deleted && !step.key.is_loose();
-        let others = group.others.iter();
+        // What had a temporary name was no part of the last finished save.
+        let is_leftover = |item: &Item<'_>| item.stat.kind == Kind::Deleted && names::final_name(item.name()).is_some();
+        let others = group.others.iter().filter(|item| !is_leftover(item));
         by_path.extend(others.map(|item| (item.id(), if is_returning(item) { fate } else { in_use })));
         if fate == Fate::Unfinished {
             // An earlier version under a temporary name was no more finished than this one.

@@ -59,6 +59,8 @@ pub(super) struct Series {
     pub(super) marked: bool,
     /// A whole committed step has no marker.
     is_plain: bool,
+    /// The job has deleted a whole step.
+    rotates: bool,
     /// The highest step seen committed.
     saved: Order,
 }
@@ -78,6 +80,7 @@ impl Series {
             );
         }
         self.marked |= proof.as_ref().is_ok_and(|proof| *proof > Proof::Plain);
+        self.rotates |= group.files.is_empty() && !group.deleted.is_empty() && key.directory.is_some();
         if !group.files.is_empty() && !group.is_new() {
             self.is_plain |= *proof == Ok(Proof::Plain) && group.deleted.is_empty();
             self.learn_order(key, group, *proof == Ok(Proof::Plain));
@@ -207,7 +210,7 @@ impl Series {
         declarations.sort_by_key(|file| file.stat.modified_ns);
         let declarations: BTreeMap<_, _> = declarations.into_iter().map(|file| (file.rank, file)).collect();
         // Nothing but its name shows a first directory without weights to be a save.
-        let is_save = self.marked || self.last_files > 0 || proof > Proof::Plain || group.has_weights();
+        let is_save = self.marked || self.rotates || self.last_files > 0 || proof > Proof::Plain || group.has_weights();
         let is_independent = is_independent(key, group, proof) || (gang.vanished && !is_save);
         let mut has_settled = true;
         for file in &group.files {
@@ -263,7 +266,8 @@ impl Series {
         // No earlier step shows whether the job writes manifests, and a power loss may have taken this one's.
         let may_be_declared = key.directory.as_deref().and_then(names::manifest_step).is_some() && !self.is_plain;
         let has_no_evidence = |file: &Item<'_>| file.saved == Saved::Never && file.whole.is_none();
-        if gang.vanished && may_be_declared && proof == Proof::Plain && group.files.iter().all(has_no_evidence) {
+        let is_exposed = gang.vanished && group.files.iter().any(|file| file.age < Age::Settled);
+        if is_exposed && may_be_declared && proof == Proof::Plain && group.files.iter().all(has_no_evidence) {
             return Err("it has no manifest after its node's fault".to_owned().into());
         }
         let (mut needed, mut processes) = (Age::Settled, None);

@@ -9,9 +9,9 @@ use holdfast_proto::placement::Exit;
 
 use crate::context::{CHECK_MS, Context};
 use crate::coordinator::Coordinator;
-use crate::member::{Member, is_synced};
+use crate::member::Member;
 
-/// The directory of the attempt before this one, if it ran here and can be trusted. Blocks.
+/// The directory of the attempt before this one, if it ran here. Blocks.
 fn previous_run(context: &Context, lease: LeaseId, fence: Fence) -> Option<PathBuf> {
     let runs = context.disk.list(&context.runs).ok()?.into_iter().filter_map(|name| {
         let key: RunKey = name.strip_prefix("lease-")?.parse().ok()?;
@@ -21,9 +21,7 @@ fn previous_run(context: &Context, lease: LeaseId, fence: Fence) -> Option<PathB
         };
         (key.lease == lease && precedes).then(|| (key, context.runs.join(name)))
     });
-    runs.max()
-        .map(|(_, run)| run)
-        .filter(|run| is_synced(context, run, lease, 0))
+    runs.max().map(|(_, run)| run)
 }
 
 /// If there is nothing newer, or it cannot be committed, the attempt starts from the checkpoint that the lease has.
@@ -45,6 +43,11 @@ pub(super) async fn recover(context: &Arc<Context>, lease: LeaseId, fence: Fence
     else {
         return;
     };
+    let member = Arc::new(Member::new(context.clone(), found, fence, 0, run.clone()));
+    let this = member.clone();
+    if !context.runtime.blocking(move || this.is_synced()).await {
+        return;
+    }
     // The executor is about to kill a workload that was frozen while its node was cut off.
     let is_running = || {
         let run = run.clone();
@@ -53,7 +56,6 @@ pub(super) async fn recover(context: &Arc<Context>, lease: LeaseId, fence: Fence
     while is_running().await {
         context.runtime.sleep(CHECK_MS).await;
     }
-    let member = Arc::new(Member::new(context.clone(), found, fence, 0, run));
     member.set_end(&Exit::Vanished);
     Coordinator::new(member, found).run_once().await;
 }

@@ -1,56 +1,55 @@
 //! Judges a directory after a power loss, which keeps renames and deletions but may lose the data written before them.
 //!
-//! A job may have removed or advanced any file because of data that is now lost, as when it rotates saves, or counts
-//! its results. From the first lost write on, closed and deleted files therefore keep the checkpoint's version.
+//! Every whole file on the disk wins. But a job may have deleted a file because of data that is now lost, as when it
+//! rotates saves, so if anything is lost, the files return whose deletion the flusher had not yet passed.
 
 use std::collections::BTreeSet;
 
 use super::{Entry, Examine, Saved, Scanner, format};
 use crate::names;
 use crate::platform::Kind;
-use crate::record::Record;
-
-/// What files that serve one purpose have in common: the directory without its digits, and the extension.
-fn family(path: &str) -> (String, &str) {
-    (names::without_digits(names::split(path).0), names::extension(path))
-}
+use crate::platform::flusher::journal::Flush;
 
 impl Scanner {
+    /// Whether a file is known to be as the job finished it.
+    pub(super) fn is_intact(&self, entry: &Entry) -> bool {
+        // One save may close and open its file many times, so only a rename can vouch for a replacement.
+        let needed = match entry.saved {
+            Saved::Current => return true,
+            Saved::Never => Flush::Closed,
+            _ => Flush::Renamed,
+        };
+        self.flushed.get(&entry.stat.stamp) >= Some(&needed) && !self.was_open(&entry.stat)
+    }
+
     /// Marks the entries that must keep their committed version as not whole.
     pub(super) fn distrust_after_loss(&self, entries: &mut [Entry], files: &dyn Examine) {
-        let Record { finished, open, .. } = &self.record;
-        // An empty file has lost its data, unless all of its family in the checkpoint are empty too.
-        let families = |is_empty: bool| {
-            let files = finished.iter().filter(|(_, bytes)| (**bytes == 0) == is_empty);
-            BTreeSet::from_iter(files.map(|(path, _)| family(path)))
-        };
-        let markers = &families(true) - &families(false);
-        let is_marker = |Entry { stat, saved, .. }: &Entry| {
-            stat.bytes == 0 && *saved == Saved::Never && markers.contains(&family(&stat.path))
-        };
+        for entry in entries.iter_mut().filter(|entry| entry.saved != Saved::Current) {
+            // What a job keeps in use has parts that were synced earlier.
+            let is_in_use = |path| self.record.open.contains(path) || format::is_in_database(path, files);
+            if self.flushed.get(&entry.stat.stamp) == Some(&Flush::Incomplete) && !is_in_use(&entry.stat.path) {
+                (entry.whole, entry.incidental) = (Some(false), false);
+            }
+        }
+        let name = |path: &str| names::split(path).1.to_owned();
         let is_lost = |entry: &&Entry| {
-            let is_changed = entry.stat.kind == Kind::File && entry.saved != Saved::Current;
-            is_changed && entry.whole == Some(false) && !is_marker(entry)
+            entry.stat.kind == Kind::File && entry.saved != Saved::Current && entry.whole == Some(false)
         };
-        let lost_ns = entries.iter().filter(is_lost).map(|entry| entry.stat.modified_ns).min();
-        for entry in entries {
+        let lost = BTreeSet::from_iter(entries.iter().filter(is_lost).map(|entry| name(&entry.stat.path)));
+        for entry in entries.iter_mut().filter(|entry| entry.saved == Saved::Outdated) {
             let path = &entry.stat.path;
-            let is_later = lost_ns.is_some_and(|lost_ns| entry.stat.modified_ns >= lost_ns);
             let is_distrusted = match entry.stat.kind {
-                Kind::File if is_marker(entry) => {
-                    entry.whole = is_later.then_some(false);
-                    continue;
+                Kind::Link => entry
+                    .refers_to
+                    .as_ref()
+                    .is_some_and(|target| lost.contains(&name(target))),
+                Kind::Deleted if self.safe_deletions.covers(path) => false,
+                Kind::Deleted => !lost.is_empty() && !format::is_in_database(path, files) && !self.is_taken(path),
+                // It is still in use, unless its format shows it to be a save.
+                Kind::File => {
+                    entry.incidental |= self.record.open.contains(path) && entry.whole.is_none();
+                    false
                 }
-                _ if entry.saved != Saved::Outdated => false,
-                Kind::Link => is_later,
-                Kind::File if open.contains(path) => {
-                    // It is still in use, unless its format shows it to be a save.
-                    entry.incidental |= entry.whole.is_none();
-                    continue;
-                }
-                Kind::File => is_later && !format::is_in_database(path, files),
-                // A deletion has no time.
-                Kind::Deleted => lost_ns.is_some() && !format::is_in_database(path, files) && !self.is_taken(path),
                 Kind::Directory | Kind::Unsupported => false,
             };
             if is_distrusted {

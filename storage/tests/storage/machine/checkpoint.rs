@@ -44,7 +44,10 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                 checkpoint: checkpoint(words, step, root(0).digest, shards),
             }
         }
-        "attach" => attach(words, &state, step, shard(world, (0, words.get("node")?)))?,
+        "attach" => {
+            let holders = words.opt("holders").map_or_else(|| words.get("node"), Ok)?;
+            attach(words, &state, step, shard(world, (0, holders)))?
+        }
         "output" => CheckpointChange::Output {
             fence,
             shard: shard(world, (words.number("rank")? as u32, words.get("holders")?)),

@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use super::*;
+use crate::platform::flusher::journal::Flush;
 
 /// Names that suggest something about a file.
 const NAMES: [&str; 9] = [
@@ -212,6 +213,19 @@ fn after_a_power_loss_an_empty_file_makes_no_marker_of_its_neighbours() {
 }
 
 #[test]
+fn a_deleted_save_returns_without_its_temporary_files() {
+    let mut job = Job::new(1);
+    job.write("0/step_3_a.pt 0/step_3_b.pt.tmp");
+    assert_eq!(job.after(60), "0/step_3_a.pt 0/step_3_b.pt.tmp");
+    for name in ["0/step_3_a.pt", "0/step_3_b.pt.tmp"] {
+        fs::remove_file(job.path(name)).unwrap();
+    }
+    job.write("0/step_3_c.pt.tmp 0/new");
+    job.end = Some(End::Killed);
+    assert_eq!(job.after(1), "0/new 0/step_3_a.pt*");
+}
+
+#[test]
 fn a_databases_journal_is_never_of_another_moment() {
     let mut job = Job::new(1);
     job.write("0/db 0/db-wal<many-frames");
@@ -246,19 +260,56 @@ fn after_a_power_loss_new_files_win_unless_they_lost_their_data() {
 }
 
 #[test]
-fn after_a_power_loss_nothing_that_followed_a_lost_write_replaces_a_finished_file() {
+fn after_a_power_loss_whole_files_win_and_a_lost_write_brings_deleted_ones_back() {
     for (second, expected) in [
-        ("state", "0/count 0/done/1.ok 0/done/2.ok 0/new 0/restart.2"),
-        ("", "0/count* 0/done/1.ok 0/new 0/restart.1*"),
+        ("state", "0/count 0/latest 0/new 0/restart.2"),
+        ("", "0/count 0/latest* 0/new 0/restart.1*"),
     ] {
         let mut job = Job::new(1);
-        job.write("0/restart.1<state 0/count<1 0/done/1.ok<");
+        job.write("0/restart.1<state 0/count<1");
+        std::os::unix::fs::symlink("restart.1", job.path("0/latest")).unwrap();
         job.after(5);
-        job.write(&format!("0/restart.2<{second} 0/count<2 0/done/2.ok< 0/new<synced"));
-        fs::remove_file(job.path("0/restart.1")).unwrap();
+        job.write(&format!("0/restart.2<{second} 0/count<2 0/new<synced"));
+        for name in ["0/restart.1", "0/latest"] {
+            fs::remove_file(job.path(name)).unwrap();
+        }
+        std::os::unix::fs::symlink("restart.2", job.path("0/latest")).unwrap();
         lose_power(&mut job);
         assert_eq!(job.after(1), expected);
     }
+}
+
+#[test]
+fn after_a_power_loss_the_flushers_verdicts_override_appearances() {
+    for (verdict, expected) in [
+        (Flush::Renamed, "0/DONE 0/queue 0/restart.2 0/step-1/shard"),
+        (Flush::Closed, "0/DONE 0/queue* 0/restart.1* 0/restart.2 0/step-1/shard"),
+        (Flush::Incomplete, "0/kept 0/queue* 0/restart.1*"),
+    ] {
+        let mut job = Job::new(1);
+        job.write(&format!("0/restart.1<state 0/queue<{}", "x".repeat(100_000)));
+        job.after(5);
+        job.write("0/queue<shorter 0/DONE< 0/step-1/shard<data 0/restart.2<state");
+        fs::remove_file(job.path("0/restart.1")).unwrap();
+        lose_power(&mut job);
+        let found = Linux.list(&job.path("0")).unwrap();
+        job.scanners[0].flushed = found.iter().map(|stat| (stat.stamp, verdict)).collect();
+        if verdict == Flush::Incomplete {
+            job.write("0/kept<data");
+        }
+        assert_eq!(job.after(1), expected);
+    }
+}
+
+#[test]
+fn after_a_power_loss_a_damaged_step_gives_way_to_the_one_that_it_replaced() {
+    let mut job = Job::new(1);
+    job.write("0/step_1/a.dat<data 0/step_1/b.dat<data");
+    job.after(5);
+    job.write("0/step_2/a.dat<data 0/step_2/b.dat< 0/new<synced");
+    fs::remove_dir_all(job.path("0/step_1")).unwrap();
+    lose_power(&mut job);
+    assert_eq!(job.after(1), "0/new 0/step_1/a.dat* 0/step_1/b.dat*");
 }
 
 #[test]

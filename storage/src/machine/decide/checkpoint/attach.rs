@@ -14,7 +14,7 @@ use crate::machine::disk_wait;
 use crate::machine::draft::Draft;
 
 /// Makes `node` a holder of the shards that `found` names it for, and adds the checkpoints that are newer than any that
-/// the log knows. Older ones were deleted or replaced.
+/// the log knows. Older ones were deleted or replaced, and are added only while the lease has none that it can use.
 pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &CheckpointSet) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), version::RELEASE_0_4, "attaching a disk")?;
     validate::within("checkpoints", found.list.len(), 0..=2 * SNAPSHOTS_MAX)?;
@@ -32,7 +32,16 @@ pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &Ch
     let mut newer = Vec::from_iter(found.list.iter().filter(|checkpoint| is_newer(checkpoint.id)).cloned());
     newer.sort_by_key(|checkpoint| checkpoint.id);
     set.committed = newer.last().map_or(set.committed, |last| last.id);
-    set.list.extend(newer);
+    let first_known = set.list.first().filter(|_| before.is_none()).map(|first| first.id);
+    let mut older = Vec::from_iter(
+        found
+            .list
+            .iter()
+            .filter(|checkpoint| Some(checkpoint.id) < first_known)
+            .cloned(),
+    );
+    older.sort_by_key(|checkpoint| checkpoint.id);
+    set.list = [older, set.list, newer].concat();
     let is_found = |shard: &Shard| {
         found
             .shards()
@@ -55,7 +64,9 @@ pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &Ch
     if let Some(name) = state.volume_by_id(lease).map(|volume| volume.name.clone()) {
         return volume::attach(draft, &name, set);
     }
-    set.list.drain(..set.list.len().saturating_sub(KEPT));
+    while set.list.len() > KEPT {
+        set.list.remove(usize::from(Some(set.list[0].id) == after));
+    }
     store(draft, lease, set);
     // The lease was placed to start from an older checkpoint, or from none.
     if let Some(placed) = draft
