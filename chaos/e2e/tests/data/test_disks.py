@@ -29,6 +29,9 @@ def test_a_surviving_disk_brings_back_files_that_are_newer_than_the_backup():
         (first,) = wait(lambda: cluster.checkpoints(lease), "a checkpoint")
         cluster.ok("cluster", "backup", backup := cluster.root / "backup")
 
+        # The restored cluster rejects this one's data.
+        tenant.ok("volume", "create", "unknown")
+        tenant.run("echo after >/data/note", "-v", "unknown:/data")
         source.write_text("after")
         dev.sh("echo after >note")
         dev.do("stop")

@@ -18,7 +18,6 @@ use crate::machine::draft::Draft;
 pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &CheckpointSet) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), version::RELEASE_0_4, "attaching a disk")?;
     validate::within("checkpoints", found.list.len(), 0..=2 * SNAPSHOTS_MAX)?;
-    disk_wait::prolong(draft, 0);
     let (mut set, state) = (set_or_empty(draft, lease)?, draft.state());
     let is_deleted = state.checkpoints_of(lease).is_none() && draft.lease(lease)?.status.is_ended();
     if set.tenant != found.tenant || is_deleted {
@@ -62,8 +61,11 @@ pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &Ch
     }
     let after = newest(&set);
     if let Some(name) = state.volume_by_id(lease).map(|volume| volume.name.clone()) {
-        return volume::attach(draft, &name, set);
+        volume::attach(draft, &name, set)?;
+        disk_wait::prolong(draft, 0);
+        return Ok(());
     }
+    disk_wait::prolong(draft, 0);
     while set.list.len() > KEPT {
         set.list.remove(usize::from(Some(set.list[0].id) == after));
     }
