@@ -417,9 +417,19 @@ fn evict(context: &JobContext, bytes: u64) {
         let exit = path.join(EXIT_FILE).metadata().or_else(|_| path.metadata());
         exit.and_then(|found| found.modified()).ok()
     });
-    let files = ended
-        .iter()
-        .flat_map(|(_, run)| WRITTEN_DIRS.map(|name| run.join(name)));
+    // After a warning, a run may have the only copy of files that its last checkpoint lacks.
+    let state = (context.state)();
+    let has_warning = |run: &RunKey| {
+        state
+            .lease_fields(run.lease)
+            .checkpoint_warning
+            .as_ref()
+            .is_some_and(|text| !text.is_empty())
+    };
+    let files = |is_unprotected: bool| {
+        let runs = ended.iter().filter(move |(run, _)| has_warning(run) == is_unprotected);
+        runs.flat_map(|(_, run)| WRITTEN_DIRS.map(|name| run.join(name)))
+    };
     let needs_space = || Disk::of(context).is_under_pressure() || context.check_room(bytes).is_err();
     let remove = |path: PathBuf| {
         if volumes::discard_saved(context, &path) {
@@ -432,12 +442,21 @@ fn evict(context: &JobContext, bytes: u64) {
     logs::evict(context, needs_space);
     oldest_first(children(&context.runs.join(DOWNLOADS_DIR)))
         .into_iter()
-        .chain(files)
+        .chain(files(false))
         .chain(volumes::directories(context))
         .chain(images_and_caches(context))
         .filter(|path| path.exists())
         .take_while(|_| needs_space())
         .for_each(remove);
+    if needs_space() {
+        let mut bytes: u64 = files(true).map(|path| storage::size_of(context, &path)).sum();
+        for path in files(true).filter(|path| path.exists()) {
+            if bytes > Disk::of(context).free && needs_space() {
+                bytes = bytes.saturating_sub(storage::size_of(context, &path));
+                remove(path);
+            }
+        }
+    }
     // A client may still be reading the output of the run that ended last.
     ended.pop();
     logs::evict_recent(context, ended, needs_space);

@@ -149,3 +149,21 @@ def test_a_job_fails_over_when_other_data_fills_the_disk(cluster, nodes):
     full.touch()
     assert cluster.reaches(lease, "ended")["exit_code"] == 0
     assert "has filled the disk of node n0" in cluster.ok("why", lease)
+
+
+def test_files_that_no_checkpoint_has_outlast_a_disk_that_others_fill(cluster):
+    again = cluster.root / "again"
+    script = f"until [ -e {again} ]; do sleep 0.1; done; echo kept >out/result; exit 1"
+    lease = cluster.lease(script, "--checkpoint-dir=out")
+    cluster.reaches(lease, "active")
+    (foreign := cluster.nodes[0].data / "foreign").write_bytes(bytes((free_mib(cluster) - 5) * MIB))
+    again.touch()
+    cluster.reaches(lease, "ended")
+    assert not cluster.checkpoints(lease)
+    # This shows that an eviction has run since.
+    later = cluster.nodes[0].data / "executor/downloads/unused"
+    later.mkdir(parents=True)
+    wait(lambda: not later.exists(), "an eviction")
+    foreign.unlink()
+    cluster.ok("cp", f"{lease}:out/result", cluster.root / "result")
+    assert (cluster.root / "result").read_text() == "kept\n"
