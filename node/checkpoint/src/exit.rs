@@ -44,14 +44,14 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
     let has_all_ranks = |state: &State| member.has_all_ranks(state);
     if !matches!(member.end(), Some((End::Clean | End::Interrupted | End::Killed, _))) {
         // The files on the disk may be newer than the checkpoint.
-        let (state, this) = (context.state(), member.clone());
-        let is_free = state.leases.get(&member.lease).is_some_and(|lease| !lease.meter.runs());
+        let this = member.clone();
+        let is_free = |state: &State| state.leases.get(&member.lease).is_some_and(|lease| !lease.meter.runs());
         if context.runtime.blocking(move || this.is_synced()).await {
-            let limit_ms = if is_free { FLUSH_MS } else { BILLED_FLUSH_MS };
-            context
-                .runtime
-                .timeout(limit_ms, context.run_while(has_all_ranks, flush(&member)))
-                .await;
+            let mut flushing = Box::pin(context.runtime.timeout(FLUSH_MS, flush_after_fault(&member)));
+            let mut billed_ms = 0;
+            while billed_ms < BILLED_FLUSH_MS && context.runtime.timeout(CHECK_MS, &mut flushing).await.is_none() {
+                billed_ms += if is_free(&context.state()) { 0 } else { CHECK_MS };
+            }
         }
         return;
     }
@@ -86,6 +86,15 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
                 await_peers(&member),
             )
             .await;
+    }
+}
+
+/// Nodes that lost power together boot at different times, so this waits for them while the lease keeps its placement.
+async fn flush_after_fault(member: &Arc<Member>) {
+    let (context, has_all_ranks) = (&member.context, |state: &State| member.has_all_ranks(state));
+    let is_awaited = |state: &State| member.is_current(state) && !member.is_stopping(state) && !has_all_ranks(state);
+    while context.run_while(has_all_ranks, flush(member)).await.is_none() && is_awaited(&context.state()) {
+        context.run_while(is_awaited, std::future::pending::<()>()).await;
     }
 }
 

@@ -271,8 +271,12 @@ def test_synced_files_win_after_the_whole_cluster_loses_power(cluster, nodes):
     await_snapshot(cluster, lease, 0)
     (cluster.root / "again").touch()
     wait((cluster.root / "saved").exists, "the save")
+    # The other two have a quorum without the last rank's node.
+    late = cluster.node_of(lease, nodes - 1)
     with ThreadPoolExecutor() as pool:
-        for action in (Node.power_off, Node.start):
-            list(pool.map(action, cluster.nodes))
+        list(pool.map(Node.power_off, cluster.nodes))
+        list(pool.map(Node.start, [node for node in cluster.nodes if node != late]))
+    cluster.reaches(lease, "frozen")
+    late.start()
     cluster.prints(lease, "found")
     assert "found 100000 DONE" in cluster.ok("logs", lease)

@@ -100,20 +100,25 @@ impl Flusher {
         Ok(handle)
     }
 
-    /// Syncs the next files, and returns those that are closed and unchanged, and the deletions among them.
+    /// Syncs the next files, and returns those that are unchanged since, and the deletions among them.
     fn flush_batch(&mut self) -> Vec<(Version, Flush)> {
         self.read_events();
         let (mut files, mut gone) = (BTreeMap::new(), Vec::new());
-        while files.len() < BATCH_FILES_MAX
-            && let Some((path, event)) = self.queue.pop_front()
-        {
-            if event.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
-                gone.push((Version::gone(&path), Flush::Gone));
-            // The job may remove any entry meanwhile.
-            } else if let Ok(Some((version, file))) = self.visit(path, event) {
-                let (_, flush) = files.entry(version).or_insert((file, Flush::Closed));
-                if event.contains(ReadFlags::MOVED_TO) {
-                    *flush = Flush::Renamed;
+        while files.len() < BATCH_FILES_MAX && !self.queue.is_empty() {
+            let mut events = BTreeMap::<String, ReadFlags>::new();
+            for (path, event) in self.queue.drain(..self.queue.len().min(BATCH_FILES_MAX)) {
+                *events.entry(path).or_insert(event) |= event;
+            }
+            for (path, event) in events {
+                if event.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
+                    gone.push((Version::gone(&path), Flush::Gone));
+                }
+                // The job may remove any entry meanwhile.
+                if let Ok(Some((version, file))) = self.visit(path, event) {
+                    let (_, flush) = files.entry(version).or_insert((file, Flush::Closed));
+                    if event.contains(ReadFlags::MOVED_TO) {
+                        *flush = Flush::Renamed;
+                    }
                 }
             }
         }
@@ -124,7 +129,7 @@ impl Flusher {
             files.values().for_each(|(file, _)| write_back(file, flags));
         }
         files.retain(|_, (file, _)| file.sync_all().is_ok());
-        files.retain(|version, (file, _)| !has_writer(file) && Version::of(file).is_ok_and(|now| now == *version));
+        files.retain(|version, (file, _)| Version::of(file).is_ok_and(|now| now == *version));
         files
             .into_iter()
             .map(|(version, (_, flush))| (version, flush))
@@ -144,8 +149,9 @@ impl Flusher {
         }
         let file = open_beneath(&self.root, &path)?;
         let version = Version::of(&file)?;
-        // The kernel reports a close before the writer stops counting.
-        Ok((event.contains(ReadFlags::CLOSE_WRITE) || !has_writer(&file)).then_some((version, file)))
+        // Asking the kernel fails a job's non-blocking open at that instant, so an event is trusted instead.
+        let is_closed = event.intersects(ReadFlags::CLOSE_WRITE | ReadFlags::MOVED_TO) || !has_writer(&file);
+        Ok(is_closed.then_some((version, file)))
     }
 
     fn read_events(&mut self) {

@@ -104,7 +104,10 @@ pub(super) fn inspect(file: &dyn DiskFile, stat: &Stat) -> (Option<bool>, Option
         }
         // A pickle ends with STOP. Protocol 2 may be torch.save's old format, which appends raw data.
         [0x80, 3..=5, ..] if names::extension(name) == "pkl" => {
-            Some(read_part(file, stat.bytes.saturating_sub(1), 1) == b".")
+            // A file to which the job appends one pickle after another is usable wherever it ends.
+            let head = read_part(file, 0, PICKLE_BYTES_MAX);
+            let is_stream = rfind(&head, &[b".", &head[..head.len().min(3)]].concat()).is_some();
+            (!is_stream).then(|| read_part(file, stat.bytes.saturating_sub(1), 1) == b".")
         }
         _ => None,
     };

@@ -226,6 +226,16 @@ fn a_deleted_save_returns_without_its_temporary_files() {
 }
 
 #[test]
+fn a_stream_of_pickles_is_kept_wherever_it_ends() {
+    let mut job = Job::new(1);
+    job.write("0/new");
+    fs::write(job.path("0/stream.pkl"), b"\x80\x04\x95first.\x80\x04\x95sec").unwrap();
+    fs::write(job.path("0/single.pkl"), b"\x80\x04\x95fir").unwrap();
+    job.end = Some(End::Killed);
+    assert_eq!(job.after(1), "0/new 0/stream.pkl");
+}
+
+#[test]
 fn a_databases_journal_is_never_of_another_moment() {
     let mut job = Job::new(1);
     job.write("0/db 0/db-wal<many-frames");
