@@ -132,6 +132,8 @@ pub(super) struct Group<'a> {
     pub(super) temporary: Vec<Item<'a>>,
     /// Pointer files, such as `latest`, next to the group's directory, regardless of their current target.
     pub(super) pointers: Vec<Item<'a>>,
+    /// Stored, because it is needed for each of the files.
+    has_weights: bool,
 }
 
 impl Group<'_> {
@@ -153,7 +155,7 @@ impl Group<'_> {
     }
 
     pub(super) fn has_weights(&self) -> bool {
-        self.files.iter().any(Item::is_weights)
+        self.has_weights
     }
 
     /// Whether it is a new directory without files.
@@ -312,6 +314,7 @@ pub(super) fn groups<'a>(items: &[Item<'a>], nodes: usize) -> BTreeMap<Key, Grou
         .into_iter()
         .for_each(|pointer| beside.entry(names::split(pointer.path()).0).or_default().push(pointer));
     for (key, group) in &mut groups {
+        group.has_weights = group.files.iter().any(Item::is_weights);
         group.pointers.extend(
             key.parent_and_name()
                 .and_then(|(parent, _)| beside.get(parent))
