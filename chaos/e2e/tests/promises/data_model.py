@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from itertools import pairwise, zip_longest
-from os.path import dirname
 from pathlib import Path
 from typing import Any
 
@@ -152,14 +151,14 @@ class History:
         self.before_steps: dict[str, list[Entry | None]] = defaultdict(list)
         # The open saves whose predecessors the job has all deleted, and by directory, the states that have one.
         self.only_saves: set[str] = set()
-        self.without_save: dict[str, int] = defaultdict(int)
+        self.without_save: dict[Path, int] = defaultdict(int)
         for index, line in enumerate(lines):
             for path, entry in self.apply(index, line).items():
                 self.tree.pop(path, None)
                 self.tree.update({path: entry} if entry else {})
                 self.versions[path].append(Version(index, entry, self.substitutes(path, line["at"])))
             for path in self.only_saves:
-                self.without_save[dirname(path)] |= (None in self.substitutes(path, line["at"])) << index
+                self.without_save[Path(path).parent] |= (None in self.substitutes(path, line["at"])) << index
 
     def apply(self, index: int, line: Line) -> dict[str, Entry | None]:
         """Returns the paths that an operation changes."""
@@ -239,9 +238,14 @@ class History:
                 later.entry and self.lines[later.since]["op"] == "write" and is_torn(found, version.entry, later.entry)
             ):
                 states |= 1 << later.since
-            elif not version.entry and path == final_name(path) and any(found == one.entry for one in self.versions[path]):
+            elif (
+                not version.entry
+                and path == final_name(path)
+                and any(found == one.entry for one in self.versions[path])
+            ):
                 # The last finished save replaces the unfinished one, although the job has deleted it.
-                states |= (1 << later.since) - (1 << max(version.since, self.oldest)) & self.without_save[dirname(path)]
+                absent = (1 << later.since) - (1 << max(version.since, self.oldest))
+                states |= absent & self.without_save[Path(path).parent]
         return states
 
     def describe(self, path: str, found: Entry | None, state: int) -> str:
