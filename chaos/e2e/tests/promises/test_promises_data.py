@@ -120,12 +120,13 @@ def restart_and_check(cluster, jobs, fault, rng, is_patient=False):
     time.sleep(rng.uniform(0, 1 if fault == "early power" else 2))
     for job in victims:
         job.note_recovery_point()
+    # A failover can be over before the disk is mounted again.
+    injected_at = time.time()
     if fault in ("migrate", "drain", "retry"):
         for job in victims:
             job.recovery_points[job.start()["attempt"]] = math.inf
     else:
         node.power_off()
-    injected_at = time.time()
     if fault == "drain":
         cluster.spawn("node", "drain", node.name)
     elif fault in ("power", "early power"):
