@@ -44,10 +44,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                 checkpoint: checkpoint(words, step, root(0).digest, shards),
             }
         }
-        "attach" => {
-            let holders = words.opt("holders").map_or_else(|| words.get("node"), Ok)?;
-            attach(words, &state, step, shard(world, (0, holders)))?
-        }
+        "attach" => attach(words, &state, step, shard(world, (0, holders_of(words)?)))?,
         "output" => CheckpointChange::Output {
             fence,
             shard: shard(world, (words.number("rank")? as u32, words.get("holders")?)),
@@ -82,6 +79,10 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         lease,
         change: Box::new(change),
     })
+}
+
+fn holders_of(words: &Words) -> Result<&str, String> {
+    words.get("holders").or_else(|_| words.get("node"))
 }
 
 fn attach(words: &Words, state: &State, step: u64, shard: Shard) -> Result<CheckpointChange, String> {
