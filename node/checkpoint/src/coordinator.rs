@@ -392,7 +392,7 @@ impl Coordinator {
                 // A cut does not read every file.
                 Reply::Sparse(captured, holes) => {
                     self.cut.1[*rank as usize].holes = holes;
-                    Ok(captured)
+                    Ok(*captured)
                 }
                 Reply::Changed(path) => Err(Error::Changed(path)),
                 Reply::Invalid(directory, reason) => Err(Error::Invalid(directory, reason)),

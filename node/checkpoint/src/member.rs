@@ -359,7 +359,7 @@ impl Member {
             Some((End::Vanished, _)) if self.with_scanner(|scanner| scanner.end != Some(End::Vanished)) => {
                 Err(Error::Fenced)
             }
-            _ if is_understood && !holes.is_empty() => Ok(Reply::Sparse(captured, holes)),
+            _ if is_understood && !holes.is_empty() => Ok(Reply::Sparse(captured.into(), holes)),
             _ => Ok(Reply::Captured(captured)),
         }
     }

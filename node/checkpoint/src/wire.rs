@@ -123,7 +123,7 @@ pub enum Reply {
     /// The listing of a cut.
     Cut(Listing, Savings),
     /// From cluster version 25: a shard whose files have holes or chunks of zeros, and the size of those by path.
-    Sparse(Captured, BTreeMap<String, u64>),
+    Sparse(Box<Captured>, BTreeMap<String, u64>),
 }
 
 /// The parts of a cut's files that take no new space.
@@ -134,6 +134,9 @@ pub struct Savings {
     /// The size of the holes in each file that has any, by path.
     pub(crate) holes: BTreeMap<String, u64>,
 }
+
+// rkyv finds a message by its size, so a larger variant would break every response to an earlier release.
+const _: () = assert!(size_of::<ArchivedReply>() == 112);
 
 impl Savings {
     pub(crate) fn hole_bytes(&self, path: &str) -> u64 {
