@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
+use holdfast_base::env::{Clock, OsClock};
 use holdfast_executor::supervisor::record::CHECKPOINTS_DIR;
 use nix::libc;
 use rustix::fs::SeekFrom;
@@ -53,7 +53,7 @@ impl Version {
     /// Stands for a path that is gone at this time.
     pub(super) fn gone(path: &str) -> Self {
         Self {
-            modified_ns: UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
+            modified_ns: OsClock.wall_ms() * 1_000_000,
             inode: hash(path),
             bytes: 0,
         }

@@ -1,5 +1,7 @@
 use std::os::unix::fs::FileExt;
 
+use holdfast_base::env::{Clock, OsClock};
+
 use super::*;
 use crate::platform::{Linux, Platform};
 
@@ -122,8 +124,10 @@ fn a_deletion_is_safe_once_it_is_flushed_until_the_next_commit() {
     run.flush("");
     fs::remove_file(run.path("before")).unwrap();
     run.flush("");
-    let record = File::create(run.directory.path().join(crate::record::NAME)).unwrap();
-    record.set_modified(std::time::SystemTime::now()).unwrap();
+    let (record, committed_ms) = (run.directory.path().join(crate::record::NAME), OsClock.wall_ms() + 1);
+    File::create(&record).unwrap();
+    Linux.set_modified(&record, committed_ms * 1_000_000).unwrap();
+    while OsClock.wall_ms() < committed_ms {}
     fs::remove_file(run.path("deleted")).unwrap();
     fs::rename(run.path("moved"), run.path("elsewhere")).unwrap();
     run.flush("");
