@@ -59,8 +59,6 @@ struct Account {
     /// Total billed time.
     paid_ms: u64,
     paid_until_ms: u64,
-    /// The part of the last line that was not billed. A reported grace period may lie within it.
-    last_unpaid_ms: u64,
     grace_ms: u64,
     discount_ppm: u128,
     minimum_ms: u64,
@@ -108,11 +106,10 @@ impl Account {
         // The money checker compares what nodes report with what ran.
         let is_priced = u128::from(line.amount_micros) == price(paid_ms, line.micros_per_hour.into());
         let is_reported = reports && is_priced && line.until.0 <= at_ms;
-        let overlap_ms = line.until.0.min(self.paid_until_ms).saturating_sub(line.from.0);
         // `meter` is the kind of time that the line bills.
         match line.meter.as_str() {
             "reported-time" if is_reported => {}
-            "grace-time" if is_reported && overlap_ms <= self.last_unpaid_ms && paid_ms <= self.grace_ms => {}
+            "grace-time" if is_reported && line.from.0 >= self.paid_until_ms && paid_ms <= self.grace_ms => {}
             "device-time" => self.check_running_time(line, at_ms)?,
             // Without a node's report, the first 10 s of a grace period are free.
             "grace-time"
@@ -124,7 +121,7 @@ impl Account {
         }
         self.paid_ms += paid_ms;
         if line.meter.as_str() != "reported-time" {
-            (self.paid_until_ms, self.last_unpaid_ms) = (self.paid_until_ms.max(line.until.0), line.unpaid.0);
+            self.paid_until_ms = line.until.0;
         }
         self.paid += u128::from(line.amount_micros);
         match self.cap.filter(|cap| self.paid > *cap) {
@@ -412,7 +409,6 @@ impl Ledger {
             paid: 0,
             paid_ms: 0,
             paid_until_ms: 0,
-            last_unpaid_ms: 0,
             grace_ms: requested.terms.grace.0,
             discount_ppm: policy.map_or(0, |policy| policy.discount_of(&requested.tenant).into()),
             minimum_ms: policy.map_or(0, |policy| policy.minimum.0),
