@@ -281,13 +281,20 @@ impl Unsettled {
         if running == Span(0) && stopping == Span(0) {
             return;
         }
-        let lines = lease
+        let holds_gpus = lease.holds_gpus_on(self.epoch, self.node);
+        if holds_gpus && self.tab.is_over() {
+            settle::charge(draft, &lease);
+            self.tab.billed = billed;
+        }
+        // The grace line follows every other line, including the one just posted.
+        let posted = draft.state().leases.get(&self.lease);
+        let posted = posted.filter(|_| draft.level() >= RELEASE_0_4).unwrap_or(&lease);
+        let lines = posted
             .meter
             .lines
             .iter()
             .filter(|line| line.meter.as_str() != REPORTED_TIME);
         let grace_from = lines.map(|line| line.until).fold(stopping_from, Timestamp::max);
-        let holds_gpus = lease.holds_gpus_on(self.epoch, self.node);
         if !holds_gpus {
             // Later lines may exist, and only reported time can overlap them.
             running.0 += std::mem::take(&mut stopping).0;
@@ -295,10 +302,6 @@ impl Unsettled {
             // The last line extends to the node's report, so it overlaps the first part of the stop.
             let after_lines = stopping.min(draft.at().since(grace_from));
             running.0 += std::mem::replace(&mut stopping, after_lines).0 - after_lines.0;
-        }
-        if holds_gpus && self.tab.is_over() {
-            settle::charge(draft, &lease);
-            self.tab.billed = billed;
         }
         let from = self.tab.gap.or(self.tab.started).unwrap_or(self.tab.accepted);
         self.charge(
