@@ -14,7 +14,7 @@ use crate::machine::disk_wait;
 use crate::machine::draft::Draft;
 
 /// Makes `node` a holder of the shards that `found` names it for, and adds the checkpoints that are newer than any that
-/// the log knows. Older ones were deleted or replaced, and are added only while the lease has none that it can use.
+/// the log knows. Older ones were deleted or replaced, and are added only if the lease can use no later one.
 pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &CheckpointSet) -> Result<(), Rejection> {
     validate::cluster_version(draft.level(), version::RELEASE_0_4, "attaching a disk")?;
     validate::within("checkpoints", found.list.len(), 0..=2 * SNAPSHOTS_MAX)?;
@@ -27,20 +27,24 @@ pub(super) fn decide(draft: &mut Draft, node: NodeId, lease: LeaseId, found: &Ch
     let newest = |set: &CheckpointSet| set.list.iter().rfind(is_held).map(|checkpoint| checkpoint.id);
     let (before, last_known) = (newest(&set), set.list.last().map(|last| last.id));
     let is_newer = |id: u64| id >= set.committed && Some(id) > last_known && id < draft.index();
+    let is_fallback =
+        |id: u64| Some(id) > before && Some(id) < last_known && set.list.iter().all(|known| known.id != id);
     // Those that this disk only lists are added too, so that the disk that has them can become their holder.
-    let mut newer = Vec::from_iter(found.list.iter().filter(|checkpoint| is_newer(checkpoint.id)).cloned());
-    newer.sort_by_key(|checkpoint| checkpoint.id);
-    set.committed = newer.last().map_or(set.committed, |last| last.id);
-    let first_known = set.list.first().filter(|_| before.is_none()).map(|first| first.id);
-    let mut older = Vec::from_iter(
+    let added = Vec::from_iter(
         found
             .list
             .iter()
-            .filter(|checkpoint| Some(checkpoint.id) < first_known)
+            .filter(|found| is_newer(found.id) || is_fallback(found.id))
             .cloned(),
     );
-    older.sort_by_key(|checkpoint| checkpoint.id);
-    set.list = [older, set.list, newer].concat();
+    set.committed = added
+        .iter()
+        .map(|added| added.id)
+        .filter(|id| is_newer(*id))
+        .max()
+        .unwrap_or(set.committed);
+    set.list.extend(added);
+    set.list.sort_by_key(|checkpoint| checkpoint.id);
     let is_found = |shard: &Shard| {
         found
             .shards()
