@@ -449,10 +449,12 @@ fn evict(context: &JobContext, bytes: u64) {
         .take_while(|_| needs_space())
         .for_each(remove);
     if needs_space() {
-        let mut bytes: u64 = files(true).map(|path| storage::size_of(context, &path)).sum();
+        let mut held: u64 = files(true).map(|path| storage::size_of(context, &path)).sum();
         for path in files(true).filter(|path| path.exists()) {
-            if bytes > Disk::of(context).free && needs_space() {
-                bytes = bytes.saturating_sub(storage::size_of(context, &path));
+            let room = Linux.room(&context.runs);
+            let blocks_request = (room..room.saturating_add(held)).contains(&bytes) && bytes > 0;
+            if (held > Disk::of(context).free || blocks_request) && needs_space() {
+                held = held.saturating_sub(storage::size_of(context, &path));
                 remove(path);
             }
         }
