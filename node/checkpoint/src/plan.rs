@@ -44,7 +44,7 @@ use crate::scan::{Age, Entry, Listing, Saved};
 const QUIET_INTERVAL_MS: u64 = 5_000;
 /// Files that never settle are taken this often. With the capture itself, that makes one checkpoint a minute.
 const INTERVAL_MS: u64 = 40_000;
-/// How much longer that checkpoint waits for a save in progress.
+/// How long a checkpoint that is due may wait for a save in progress.
 const SAVE_WAIT_MS: u64 = 10_000;
 
 #[derive(Debug)]
@@ -133,6 +133,10 @@ pub(crate) struct Planner {
     /// When the last checkpoint was taken, or else planning began, and how many ranks had ended then.
     taken: Option<(u64, usize)>,
     has_taken: bool,
+    /// Since the last checkpoint, when each in-place save was first seen finished.
+    uncaptured: BTreeMap<Key, u64>,
+    /// The last plan was put off until one of those has been overwritten completely.
+    is_deferred: bool,
     warnings: Warnings,
     undecided: UndecidedSaves,
     pub(crate) dates: WriteTimes,
@@ -173,7 +177,10 @@ impl Planner {
 
     /// Notes that the newest checkpoint has all that it can have of these listings.
     pub(crate) fn mark_taken(&mut self, listings: &[Listing], now_ms: u64) {
-        (self.taken, self.has_taken) = (Some((now_ms, ended_ranks(listings))), true);
+        if !self.is_deferred {
+            (self.taken, self.has_taken) = (Some((now_ms, ended_ranks(listings))), true);
+            self.uncaptured.clear();
+        }
     }
 
     /// Plans a checkpoint if one is due, or with `is_forced` if anything has changed. `listings` must be in rank order.
@@ -200,7 +207,8 @@ impl Planner {
             true => contents.has_changes,
             false => self.is_due(listings, &statuses, &contents, save.as_ref(), now_ms),
         };
-        let plan = (is_due && conflict.is_none()).then(|| {
+        self.is_deferred = self.is_losing_save(&statuses, now_ms) && ended_ranks(listings) == 0;
+        let plan = (is_due && !self.is_deferred && conflict.is_none()).then(|| {
             let (step, name, source) = Save::identify(save.as_ref(), &statuses, &contents);
             Plan {
                 name: name.to_owned(),
@@ -216,6 +224,20 @@ impl Planner {
         });
         let problems = warning::problems(self, &statuses, &contents, listings, conflict, gang);
         (plan, self.warnings.update(problems, now_ms))
+    }
+
+    /// Whether the job is overwriting a save that no checkpoint has. One of this moment would have neither of the two.
+    fn is_losing_save(&mut self, statuses: &[GroupStatus<'_>], now_ms: u64) -> bool {
+        let in_place = statuses
+            .iter()
+            .filter(|step| step.key.step.is_none() && step.group.has_weights() && step.group.is_new());
+        for step in in_place.clone().filter(|step| !step.has_evidence()) {
+            self.uncaptured.entry(step.key.clone()).or_insert(now_ms);
+        }
+        let mut finished_ms = in_place
+            .filter(|step| step.has_evidence())
+            .filter_map(|step| self.uncaptured.get(&step.key));
+        finished_ms.any(|finished_ms| now_ms < finished_ms + SAVE_WAIT_MS)
     }
 
     fn is_due(

@@ -43,8 +43,8 @@ pub(super) struct Series {
     expected_files: Option<BTreeSet<String>>,
     /// Whether every complete in-place save of this attempt wrote the optimizer after the model.
     optimizer_last: Option<bool>,
-    /// The same for the restored save, whose files keep their modification times.
-    restored_optimizer_last: Option<bool>,
+    /// The same for the restored save, whose files keep their modification times, or else for the job's first save.
+    initial_optimizer_last: Option<bool>,
     write_order: WriteOrder,
     /// Since when steps have lacked an expected file.
     missing_since_ms: Option<u64>,
@@ -81,6 +81,11 @@ impl Series {
         }
         self.marked |= proof.as_ref().is_ok_and(|proof| *proof > Proof::Plain);
         self.rotates |= group.files.is_empty() && !group.deleted.is_empty() && key.directory.is_some();
+        let is_first = || group.files.iter().all(|file| file.saved == Saved::Never);
+        if key.step.is_none() && self.initial_optimizer_last.is_none() && is_first() {
+            let orders = optimizers(group).map(|(_, is_last)| is_last);
+            self.initial_optimizer_last = orders.reduce(|all, is_last| all && is_last);
+        }
         if !group.files.is_empty() && !group.is_new() {
             self.is_plain |= *proof == Ok(Proof::Plain) && group.deleted.is_empty();
             self.learn_order(key, group, *proof == Ok(Proof::Plain));
@@ -118,7 +123,7 @@ impl Series {
         for (file, is_last) in optimizers(group) {
             let order = match file.origin {
                 Origin::Written => &mut self.optimizer_last,
-                _ => &mut self.restored_optimizer_last,
+                _ => &mut self.initial_optimizer_last,
             };
             *order.get_or_insert(true) &= is_last;
         }
@@ -141,7 +146,7 @@ impl Series {
             |file: &&Item<'_>| !file.is_new() && file.name().starts_with("optim") && names::is_weights(file.path());
         // After a save that was never committed, both files are new although they are of different saves. If the
         // order is unknown, a stopped job keeps its previous checkpoint instead of a pair that may be mixed.
-        let known_order = self.optimizer_last.or(self.restored_optimizer_last);
+        let known_order = self.optimizer_last.or(self.initial_optimizer_last);
         let expected_last = known_order.unwrap_or(gang.ended && key.step.is_none() && !gang.order_confirmed);
         let early_optimizer = optimizers(group).find(|(_, is_last)| !is_last && expected_last);
         let stale = group
@@ -149,7 +154,9 @@ impl Series {
             .iter()
             .find(is_stale)
             .or(early_optimizer.map(|(file, _)| file))
-            .filter(|_| framework::rewritten(group));
+            .filter(|file| {
+                framework::rewritten(group) || (file.is_new() && key.step.is_none() && known_order.is_some())
+            });
         // Numbered files cannot be set aside, and overwrite nothing.
         let waits_indefinitely = gang.ended || (gang.reviewed && (key.directory.is_some() || stale.is_some()));
         match absent

@@ -29,6 +29,47 @@ fn the_order_is_learned_while_transfers_overlap_saves() {
 }
 
 #[test]
+fn the_first_save_shows_the_order_before_it_is_committed() {
+    for (save, half) in [(PAIR, "0/model.pt"), ("0/optim.pt 0/model.pt", "")] {
+        let mut job = Job::new(1);
+        job.write(save);
+        assert_eq!(job.after(1), "");
+        if !half.is_empty() {
+            job.write(half);
+            assert_eq!(job.after(5), "");
+        }
+        job.write(save);
+        assert_eq!(job.after(5), PAIR);
+    }
+}
+
+#[test]
+fn a_model_that_was_saved_alone_shows_no_order() {
+    let mut job = Job::new(1);
+    save_without_a_later_scan(&mut job, "0/model.pt");
+    job.write("0/optim.pt");
+    job.after(1);
+    job.write("0/model.pt");
+    assert_eq!(job.after(5), PAIR);
+}
+
+#[test]
+fn a_checkpoint_waits_while_the_only_finished_save_is_overwritten() {
+    for (rest, committed) in [
+        (" 0/optim.pt", "0/model.pt 0/optim.pt 0/step_1.pt"),
+        ("", "0/step_1.pt"),
+    ] {
+        let mut job = Job::new(1);
+        job.write(&format!("0/step_1.pt {PAIR}"));
+        assert_eq!(job.after(2), "");
+        job.write("0/model.pt");
+        assert_eq!(job.after(5), "");
+        job.write(&format!("0/model.pt{rest}"));
+        assert_eq!(job.after(5), committed);
+    }
+}
+
+#[test]
 fn restored_files_show_the_order() {
     for (restored, committed) in [(["model.pt", "optim.pt"], ""), (["optim.pt", "model.pt"], PAIR)] {
         for end in [None, Some(End::Interrupted)] {
