@@ -242,6 +242,12 @@ impl Engine {
             return Ok(());
         }
         let (run, is_protected) = (request.folder.clone(), request.work.requested.workload.checkpoints);
+        let state = self.context.state();
+        let member = state.leases.get(&request.run.lease).and_then(|lease| {
+            let rank = lease.placement.as_ref()?.member(self.context.node)?.allocation.rank;
+            is_protected.then(|| Member::new(self.context.clone(), lease, request.fence, rank, run.clone()))
+        });
+        drop(state);
         let record = move |context: &Context| {
             for marker in [checkpoint_path::MARKER_FILE, pause::MARKER_FILE]
                 .iter()
@@ -267,7 +273,10 @@ impl Engine {
                     .collect(),
                 |path| restored.contains_key(path) && !finished.contains_key(path),
                 lacks_older,
-            )
+            )?;
+            let is_empty = || (context.disk.list(&run.join(CHECKPOINTS_DIR))).is_ok_and(|names| names.is_empty());
+            let empty = member.filter(|_| is_empty());
+            empty.map_or(Ok(()), |member| member.mark_empty().map_err(Error::at(&run)))
         };
         self.context.blocking(record).await
     }

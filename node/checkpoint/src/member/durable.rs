@@ -4,6 +4,7 @@
 //! checkpoint.
 
 use std::collections::HashSet;
+use std::io;
 use std::sync::Arc;
 
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
@@ -31,6 +32,16 @@ impl Member {
     /// Ends the marker. One rank's directory cannot stand for a gang that has shrunk to that node.
     fn place(&self) -> Vec<u8> {
         [self.rank, self.nodes.len() as u32].map(u32::to_le_bytes).concat()
+    }
+
+    fn marker(&self, newest: Digest, next: Digest) -> Vec<u8> {
+        [&newest.0[..], &next.0, &self.place()].concat()
+    }
+
+    /// Marks a directory that starts empty, and so needs no sync to win from the job's first write on. Blocks.
+    pub(crate) fn mark_empty(&self) -> io::Result<()> {
+        let marker = self.marker(self.newest_root(), self.newest_root());
+        self.context.disk.replace(&self.run.join(MARKER_FILE), &marker)
     }
 
     /// Whether the disk has everything of this rank's directory that the newest checkpoint has. Blocks.
@@ -129,7 +140,7 @@ impl Member {
             // In order, because each covers only the changes since the one before.
             let mut is_intact = this.syncing.lock().await;
             let (run, paths) = (this.run.clone(), paths.filter(|_| *is_intact));
-            let marker = [&newest.0[..], &next.unwrap_or(newest).0, &this.place()].concat();
+            let marker = this.marker(newest, next.unwrap_or(newest));
             let sync = move |context: &Context| {
                 context.platform.sync(&run, paths.as_deref())?;
                 context.disk.replace(&run.join(MARKER_FILE), &marker)
