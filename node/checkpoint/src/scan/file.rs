@@ -29,6 +29,8 @@ pub(super) struct TrackedFile {
     writer: Option<Writer>,
     /// Whether its format shows it to be whole.
     format_whole: Option<bool>,
+    /// It is a stream of records, and ends within one.
+    ends_in_record: bool,
     tail: Vec<u8>,
     /// Its last change added data to a closed file.
     is_appended: bool,
@@ -57,6 +59,7 @@ impl TrackedFile {
             settle_ms: None,
             writer: None,
             format_whole: None,
+            ends_in_record: false,
             tail: Vec::new(),
             is_appended: false,
             was_open: false,
@@ -100,6 +103,7 @@ impl TrackedFile {
         };
         if format::is_known(&entry.stat.path) {
             (self.format_whole, entry.refers_to) = format::inspect(&*content, &entry.stat);
+            self.ends_in_record = self.format_whole.take_if(|_| format::is_stream(&*content)) == Some(false);
             entry.ranks = format::declared_ranks(&*content, &entry.stat);
             return;
         }
@@ -200,7 +204,8 @@ impl TrackedFile {
             }
         };
         // A database and its journal may shrink. They must be of one moment.
-        let is_truncated = is_unclosed && is_short && open_ms < SAVE_IN_USE_MS && !format::is_in_database(path, files);
+        let is_partial = is_short && (is_unclosed || self.ends_in_record);
+        let is_truncated = is_partial && open_ms < SAVE_IN_USE_MS && !format::is_in_database(path, files);
         let whole = self.format_whole.or(is_truncated.then_some(false));
         self.entry.incidental = match (whole, is_unclosed) {
             (Some(false), _) => is_weights && *bytes > 0 && self.format_whole.is_none(),

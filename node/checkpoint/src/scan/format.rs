@@ -104,14 +104,17 @@ pub(super) fn inspect(file: &dyn DiskFile, stat: &Stat) -> (Option<bool>, Option
         }
         // A pickle ends with STOP. Protocol 2 may be torch.save's old format, which appends raw data.
         [0x80, 3..=5, ..] if names::extension(name) == "pkl" => {
-            // A file to which the job appends one pickle after another is usable wherever it ends.
-            let head = read_part(file, 0, PICKLE_BYTES_MAX);
-            let is_stream = rfind(&head, &[b".", &head[..head.len().min(3)]].concat()).is_some();
-            (!is_stream).then(|| read_part(file, stat.bytes.saturating_sub(1), 1) == b".")
+            Some(read_part(file, stat.bytes.saturating_sub(1), 1) == b".")
         }
         _ => None,
     };
     (whole, None)
+}
+
+/// Whether a file has one pickle after another. A job that appends them can use it wherever it ends.
+pub(super) fn is_stream(file: &dyn DiskFile) -> bool {
+    let start = read_part(file, 0, 3);
+    start.first() == Some(&0x80) && rfind(&read_part(file, 0, PICKLE_BYTES_MAX), &[b".", &start[..]].concat()).is_some()
 }
 
 /// An exception in `torch.save`, such as `sys.exit` in a SIGTERM handler, still leaves a valid zip file. Its storages are named

@@ -236,6 +236,18 @@ fn a_stream_of_pickles_is_kept_wherever_it_ends() {
 }
 
 #[test]
+fn a_save_of_several_pickles_that_is_cut_short_keeps_its_last_version() {
+    let mut job = Job::new(1);
+    job.write("0/old");
+    fs::write(job.path("0/save.pkl"), b"\x80\x04\x95first.\x80\x04\x95second.").unwrap();
+    assert_eq!(job.after(5), "0/old 0/save.pkl");
+    job.write("0/new");
+    fs::write(job.path("0/save.pkl"), b"\x80\x04\x95first.\x80\x04\x95sec").unwrap();
+    (job.end, job.planner.is_stopping) = (Some(End::Clean), true);
+    assert_eq!(job.after(1), "0/new 0/old 0/save.pkl*");
+}
+
+#[test]
 fn a_databases_journal_is_never_of_another_moment() {
     let mut job = Job::new(1);
     job.write("0/db 0/db-wal<many-frames");
