@@ -110,9 +110,10 @@ impl Flusher {
                 *events.entry(path).or_insert(event) |= event;
             }
             for (path, event) in events {
-                if event.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
-                    gone.push((Version::gone(&path), Flush::Gone));
-                }
+                let is_deleted = event.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM);
+                // A path that is gone again has its own event, which follows the files closed before it.
+                let exists = || !is_deleted || at_entry(&self.root, &path, Path::symlink_metadata).is_ok();
+                gone.extend(self.journal.note(&path, is_deleted, exists));
                 // The job may remove any entry meanwhile.
                 if let Ok(Some((version, file))) = self.visit(path, event) {
                     let (_, flush) = files.entry(version).or_insert((file, Flush::Closed));

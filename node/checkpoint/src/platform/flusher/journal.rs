@@ -30,6 +30,8 @@ pub(crate) enum Flush {
     Renamed = 3,
     /// The path was deleted or renamed, and every file that was closed before is synced.
     Gone = 4,
+    /// A path that was gone exists again.
+    Back = 5,
 }
 
 /// Identifies a version of a file, also after a rename.
@@ -50,8 +52,8 @@ impl Version {
         })
     }
 
-    /// Stands for a path that is gone at this time.
-    pub(super) fn gone(path: &str) -> Self {
+    /// Stands for a path as it is at this time.
+    pub(super) fn of_path(path: &str) -> Self {
         Self {
             modified_ns: OsClock.wall_ms() * 1_000_000,
             inode: hash(path),
@@ -73,9 +75,16 @@ impl Deletions {
     pub(crate) fn load(run: &Path) -> Self {
         let record = open_beneath(run, record::NAME).and_then(|file| Version::of(&file));
         let since_ns = record.map_or(u64::MAX, |record| record.modified_ns);
-        let gone = load(run).into_iter().filter(|(_, flush)| *flush == Flush::Gone);
-        let recent = gone.filter(|(version, _)| version.modified_ns >= since_ns);
-        Self(recent.map(|(version, _)| version.inode).collect())
+        let recent = load(run)
+            .into_iter()
+            .filter(|(version, flush)| *flush >= Flush::Gone && version.modified_ns >= since_ns);
+        let latest: HashMap<_, _> = recent.map(|(version, flush)| (version.inode, flush)).collect();
+        Self(
+            latest
+                .into_iter()
+                .filter_map(|(path, flush)| (flush == Flush::Gone).then_some(path))
+                .collect(),
+        )
     }
 
     /// Whether it has this path or one of its directories.
@@ -88,6 +97,8 @@ impl Deletions {
 pub(super) struct Journal {
     file: File,
     written: u64,
+    /// The paths that its entries call gone.
+    gone: HashSet<u64>,
 }
 
 impl Journal {
@@ -98,7 +109,22 @@ impl Journal {
             .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
             .open(run.join(FILE))?;
         let written = file.metadata()?.len() / SLOT_BYTES;
-        Ok(Self { file, written })
+        let gone = Deletions::load(run).0;
+        Ok(Self { file, written, gone })
+    }
+
+    /// Returns the entry for a path that has been deleted or created, if it needs one.
+    pub(super) fn note(&mut self, path: &str, is_deleted: bool, exists: impl Fn() -> bool) -> Option<(Version, Flush)> {
+        if self.gone.len() as u64 > SLOTS {
+            self.gone.clear();
+        }
+        let flush = match (is_deleted, self.gone.remove(&hash(path))) {
+            (false, false) => return None,
+            _ if exists() => Flush::Back,
+            _ => Flush::Gone,
+        };
+        self.gone.extend((flush == Flush::Gone).then(|| hash(path)));
+        Some((Version::of_path(path), flush))
     }
 
     /// An error only leaves files without a verdict.
@@ -126,7 +152,14 @@ fn load(run: &Path) -> BTreeMap<Version, Flush> {
             inode,
             bytes,
         };
-        let mut kinds = [Flush::Incomplete, Flush::Closed, Flush::Renamed, Flush::Gone].into_iter();
+        let mut kinds = [
+            Flush::Incomplete,
+            Flush::Closed,
+            Flush::Renamed,
+            Flush::Gone,
+            Flush::Back,
+        ]
+        .into_iter();
         if let Some(flush) = kinds.find(|kind| *kind as u64 == flush) {
             let known = entries.entry(version).or_insert(flush);
             *known = flush.max(*known);
@@ -159,7 +192,7 @@ pub(crate) fn verdicts<'a>(run: &Path, listed: impl Iterator<Item = &'a Stat>) -
             // Blocks that were allocated and never written read as a hole.
             Flush::Incomplete => rustix::fs::seek(&file, SeekFrom::Hole(0)).unwrap_or(0) < version.bytes,
             Flush::Closed | Flush::Renamed => *version == found,
-            Flush::Gone => false,
+            Flush::Gone | Flush::Back => false,
         };
         verdict.then_some((stat.stamp, *flush))
     };

@@ -118,7 +118,7 @@ fn a_directory_in_use_gets_a_watch_among_any_number() {
 #[test]
 fn a_deletion_is_safe_once_it_is_flushed_until_the_next_commit() {
     let mut run = Run::new();
-    for path in ["before", "deleted", "moved/file", "late"] {
+    for path in ["before", "deleted", "moved/file", "late", "again"] {
         run.write(path, "data");
     }
     run.flush("");
@@ -130,9 +130,13 @@ fn a_deletion_is_safe_once_it_is_flushed_until_the_next_commit() {
     while OsClock.wall_ms() < committed_ms {}
     fs::remove_file(run.path("deleted")).unwrap();
     fs::rename(run.path("moved"), run.path("elsewhere")).unwrap();
+    fs::remove_file(run.path("again")).unwrap();
     run.flush("");
+    run.write("again", "data");
+    run.flush("");
+    fs::remove_file(run.path("again")).unwrap();
     fs::remove_file(run.path("late")).unwrap();
     let safe = journal::Deletions::load(run.directory.path());
-    let covered = ["before", "deleted", "moved/", "moved/file", "late"].map(|path| safe.covers(path));
-    assert_eq!(covered, [false, true, true, true, false]);
+    let covered = ["before", "deleted", "moved/", "moved/file", "late", "again"].map(|path| safe.covers(path));
+    assert_eq!(covered, [false, true, true, true, false, false]);
 }
