@@ -11,7 +11,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
-use crate::context::{CHECK_MS, Context};
+use crate::context::{CHECK_MS, Context, is_ready};
 use crate::member::Member;
 use crate::platform::End;
 use crate::wire::{MemberRequest, Reply};
@@ -92,7 +92,12 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
 /// Nodes that lost power together boot at different times, so this waits for them while the lease keeps its placement.
 async fn flush_after_fault(member: &Arc<Member>) {
     let (context, has_all_ranks) = (&member.context, |state: &State| member.has_all_ranks(state));
-    let is_awaited = |state: &State| member.is_current(state) && !member.is_stopping(state) && !has_all_ranks(state);
+    let is_awaited = |state: &State| {
+        let lease = state.leases.get(&member.lease);
+        let mut absent = member.nodes.iter().filter(|node| !is_ready(state, **node));
+        let awaits_node = absent.any(|node| lease.is_some_and(|lease| lease.awaits(*node)));
+        member.is_current(state) && !member.is_stopping(state) && !has_all_ranks(state) && awaits_node
+    };
     while context.run_while(has_all_ranks, flush(member)).await.is_none() && is_awaited(&context.state()) {
         context.run_while(is_awaited, std::future::pending::<()>()).await;
     }
