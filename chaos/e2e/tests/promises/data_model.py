@@ -114,6 +114,10 @@ def series_of(path: str) -> str:
     return re.sub(r"\d", "", path)
 
 
+def final_name(path: str) -> str:
+    return path.removesuffix(".tmp").removesuffix("~")
+
+
 @dataclass
 class Version:
     since: int
@@ -145,11 +149,16 @@ class History:
         # The paths of the step that is being saved, and what each was before the steps since the save point.
         self.saving: list[str] = []
         self.before_steps: dict[str, list[Entry | None]] = defaultdict(list)
+        # The open saves whose predecessors the job has all deleted, and by directory, the states that have one.
+        self.only_saves: set[str] = set()
+        self.without_save: dict[Path, int] = defaultdict(int)
         for index, line in enumerate(lines):
             for path, entry in self.apply(index, line).items():
                 self.tree.pop(path, None)
                 self.tree.update({path: entry} if entry else {})
                 self.versions[path].append(Version(index, entry, self.substitutes(path, line["at"])))
+            for path in self.only_saves:
+                self.without_save[Path(path).parent] |= (None in self.substitutes(path, line["at"])) << index
 
     def apply(self, index: int, line: Line) -> dict[str, Entry | None]:
         """Returns the paths that an operation changes."""
@@ -172,6 +181,8 @@ class History:
                 return {path: replace(old, owner=line["owner"])}
             case "open":
                 self.opened_at[path] = line["at"]
+                if series_of(final_name(path)) not in map(series_of, self.tree):
+                    self.only_saves.add(path)
                 return {path: replace(old, pages=()) if line["truncate"] else old}
             case "write":
                 return {path: old.written(line["offset"], generate(line["content"]))}
@@ -179,6 +190,7 @@ class History:
                 return {path: old.written(old.size, bytes(line["size"] - old.size))}
             case "close":
                 del self.opened_at[path]
+                self.only_saves.discard(path)
                 self.finished[path].append(old)
                 self.finished_series.add(series_of(path))
                 return {path: old}
@@ -226,6 +238,14 @@ class History:
                 later.entry and self.lines[later.since]["op"] == "write" and is_torn(found, version.entry, later.entry)
             ):
                 states |= 1 << later.since
+            elif (
+                not version.entry
+                and path == final_name(path)
+                and any(found == one.entry for one in self.versions[path])
+            ):
+                # The last finished save replaces the unfinished one, although the job has deleted it.
+                absent = (1 << later.since) - (1 << max(version.since, self.oldest))
+                states |= absent & self.without_save[Path(path).parent]
         return states
 
     def describe(self, path: str, found: Entry | None, state: int) -> str:
