@@ -9,6 +9,7 @@ use holdfast_client::credentials::context::Contexts;
 use holdfast_client::ssh::key::{Key, KeyPair};
 use holdfast_client::ssh::{self, split_address};
 use holdfast_client::wire::job::Frame;
+use holdfast_client::wire::session::Session;
 use holdfast_client::wire::ssh::{SshKeyList, SshView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::{Name, TenantId};
@@ -22,6 +23,8 @@ use crate::command::terminal::Console;
 use crate::command::{exec, render};
 
 const READ_BYTES: usize = 64 << 10;
+/// Ends a host name that somebody else chose. It is no top-level domain, so the entry cannot capture another machine.
+const OTHERS_SUFFIX: &str = ".holdfast";
 
 /// Arguments of `holdfast ssh-config`.
 #[derive(Debug, Args)]
@@ -46,10 +49,16 @@ pub struct ConfigArgs {
     config_directory: Option<String>,
 }
 
-async fn names(given: Option<LeaseRef>, tenant: &TenantId, client: &Client) -> Result<Vec<String>, CliError> {
+/// Returns each entry's target, and the suffix of its host name.
+async fn names(
+    given: Option<LeaseRef>,
+    tenant: &TenantId,
+    client: &Client,
+) -> Result<Vec<(String, &'static str)>, CliError> {
     #[derive(Deserialize)]
     struct ListEntry {
         name: Name,
+        owner: Option<String>,
     }
     #[derive(Deserialize)]
     struct List {
@@ -59,16 +68,28 @@ async fn names(given: Option<LeaseRef>, tenant: &TenantId, client: &Client) -> R
         .get(&format!("/v1/workspaces?tenant={}", segment(tenant.as_str())))
         .await?
         .body;
-    let all: Vec<_> = list.workspaces.iter().map(|listed| listed.name.to_string()).collect();
-    match given {
-        Some(task) if task.as_task().is_some() => Ok(vec![task.find(client).await?.to_string()]),
-        Some(which) if all.contains(&which.to_string()) => Ok(vec![which.to_string()]),
-        Some(which) => which.find(client).await.map(|_| vec![which.to_string()]),
-        None if all.is_empty() => Err(CliError::NotTaken(format!(
-            "tenant {tenant} has no workspaces; name a lease"
-        ))),
-        None => Ok(all),
-    }
+    let is_workspace = |name: String| list.workspaces.iter().any(|listed| listed.name.as_str() == name);
+    let target = match given {
+        Some(task) if task.as_task().is_some() => task.find(client).await?.to_string(),
+        Some(which) if is_workspace(which.to_string()) => which.to_string(),
+        Some(which) => which.find(client).await.map(|_| which.to_string())?,
+        None if list.workspaces.is_empty() => {
+            let problem = format!("tenant {tenant} has no workspaces; name a lease");
+            return Err(CliError::NotTaken(problem));
+        }
+        None => {
+            let session: Session = client.get("/v1/session").await?.body;
+            let is_own_tenant = session.tenant.as_ref().map_or("default", Name::as_str) == tenant.as_str();
+            let mut all = Vec::from_iter(list.workspaces.iter().map(|listed| {
+                let is_own = is_own_tenant && listed.owner == session.user;
+                (listed.name.to_string(), if is_own { "" } else { OTHERS_SUFFIX })
+            }));
+            // ssh uses the first entry that matches.
+            all.sort_by_key(|(_, suffix)| *suffix);
+            return Ok(all);
+        }
+    };
+    Ok(vec![(target, "")])
 }
 
 /// Replaces a file with one that only the user can read.
@@ -210,9 +231,9 @@ pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Conso
     })?;
     let proxy = proxy_command(&view.addresses, console)?;
     let rank = |separator| args.rank.map(|rank| format!("{separator}{rank}")).unwrap_or_default();
-    let entries = names.iter().map(|name| {
+    let entries = names.iter().map(|(name, suffix)| {
         [
-            format!("Host {name}{}", rank('-')),
+            format!("Host {name}{suffix}{}", rank('-')),
             format!("HostName {host}"),
             format!("Port {port}"),
             format!("User {name}+{tenant}{}", rank('+')),
