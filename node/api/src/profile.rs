@@ -32,7 +32,9 @@ pub(crate) async fn show(caller: Caller, reading: Reading) -> Response {
     // List tenants only for a sign-in session: a token that the person created may have been given to someone else.
     let signed_in_person = person.filter(|_| state.parent_of(caller.token).is_none());
     reading.respond(&Profile {
-        tenants: signed_in_person.map_or_else(Vec::new, |person| tenants(state, person, contact.email.as_deref())),
+        tenants: signed_in_person.map_or_else(Vec::new, |person| {
+            tenants(state, &caller, person, contact.email.as_deref())
+        }),
         email: contact.email,
         language: contact.language,
         email_enabled: state.storefront().is_some_and(|settings| settings.email),
@@ -51,16 +53,22 @@ pub(crate) async fn set(
     storefront::apply(&api, &caller, request, CustomerAction::SetLanguage(order.language)).await
 }
 
-fn tenants(state: &Machine, person: &str, email: Option<&str>) -> Vec<ProfileTenant> {
+fn tenants(state: &Machine, caller: &Caller, person: &str, email: Option<&str>) -> Vec<ProfileTenant> {
     let is_own = |name: &str| is_same_name(name, person) || email.is_some_and(|email| is_same_name(name, email));
     // Another tenant may know the person under another name, with the same verified address.
     let has_address =
         |user: &str| email.is_some() && state.contact_of(user).and_then(|contact| contact.email.as_deref()) == email;
+    let current = caller
+        .tenant
+        .as_ref()
+        .and_then(|tenant| state.membership(tenant, person));
+    let account = current.and_then(|member| member.subject.as_ref());
     // `seats` yields the memberships of all tenants.
-    let mut memberships =
-        Vec::from_iter(seats(state).filter(|membership| {
-            (is_own(membership.user) || has_address(membership.user)) && membership.is_open(state)
-        }));
+    let mut memberships = Vec::from_iter(seats(state).filter(|membership| {
+        let by_account = account.and_then(|account| membership.member.belongs_to(account));
+        by_account.unwrap_or_else(|| is_own(membership.user) || has_address(membership.user))
+            && membership.is_open(state)
+    }));
     // Only one identity provider mapping rule applies to a person at a time, so keep the membership of the latest
     // sign-in.
     let latest = memberships

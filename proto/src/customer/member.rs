@@ -72,6 +72,17 @@ named! {
     }
 }
 
+impl Membership {
+    /// Whether it belongs to the account with this [`Self::subject`]. `None` before its first sign-in and after a change
+    /// of identity provider, when only the name can be matched.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn belongs_to(&self, (issuer, account): &(String, String)) -> Option<bool> {
+        let (own_issuer, own) = self.subject.as_ref()?;
+        (own_issuer == issuer).then_some(own == account)
+    }
+}
+
 /// Returns the name under which a member's secret is stored, so that each member can have an `HF_TOKEN`.
 #[must_use]
 pub fn personal_secret(name: &str, user: &str) -> String {

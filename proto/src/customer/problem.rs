@@ -44,6 +44,9 @@ named! {
         /// The member's GPU quota would be exceeded: the GPUs requested, and the quota remaining.
         #[error("the request is for {0} GPUs, and its owner's limit leaves {1}; release a lease, or ask an administrator")]
         MemberQuota(u32, u32),
+        /// A promotion would revoke the only tokens with which the user can work.
+        #[error("an administrator needs single sign-on, which this user has not used or may not use; have them sign in first, or give them a token from `holdfast token create --role tenant`")]
+        SignInRequired,
     }
 }
 
@@ -66,6 +69,7 @@ impl CustomerProblem {
             Self::OwnerOnly => "owner-only",
             Self::NoEmail => "no-email",
             Self::MemberQuota(..) => "member-quota",
+            Self::SignInRequired => "member-needs-sign-in",
         }
     }
 }

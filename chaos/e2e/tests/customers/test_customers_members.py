@@ -259,6 +259,28 @@ def test_a_shared_workspace_stays_its_owners(team):
     assert CONTENT not in bob.http("GET", "/v1/events" + QUERIES["/v1/events"])[1]
 
 
+def test_others_workspaces_claim_no_host_name(team):
+    admin, ann, bob = team
+    for member, name in [(ann, "git.example.test"), (bob, "own")]:
+        member.ok("workspace", "create", name, "1xh100", "--yes")
+    ann.ok("share", "workspace", "git.example.test")
+    for who, names, hosts in [
+        (admin, [], ["git.example.test.holdfast", "own.holdfast"]),
+        (bob, [], ["own", "git.example.test.holdfast"]),
+        (bob, ["git.example.test"], ["git.example.test"]),
+    ]:
+        assert re.findall("^Host (.*)", who.ok("ssh-config", *names), re.MULTILINE) == hosts
+
+
+def test_sharing_grants_no_deletion(cluster, team):
+    _, ann, bob = team
+    cluster.reaches(lease := ann.start("echo 42 >result", "--output", "result"), "ended")
+    ann.ok("share", "lease", lease)
+    assert "only its owner" in bob.fails("storage", "delete", lease)[1]
+    bob.ok("cp", f"{lease}:result", ".")
+    assert read(ann, "storage", "delete", lease)["leases"] == [lease]
+
+
 def test_limits_bind_one_member_and_usage_names_them(cluster, team):
     admin, ann, bob = team
     admin.ok("member", "set", "Ann@Example.com", "--gpus", 2, "--budget", 500)

@@ -72,7 +72,9 @@ def test_a_sign_up_creates_one_restricted_tenant(shop):
     assert (tenant["trusted"], tenant["devices_max"]) == (False, 2)
     # Another account at the provider, with the same address.
     with fails("member-unknown"):
-        shop.sign_up("blue@example.com")
+        shop.sign_in("blue@example.com", tenant=founder.tenant)
+    other = shop.sign_up("blue@example.com")
+    assert other.tenant != founder.tenant and (other.session["user"], other.balance()) == ("blue@example.com#2", 0)
     enrol(shop, "Blue@example.com", email="blue@example.com")
     assert shop.sign_up("Blue@example.com").tenant == shop.sign_in("Blue@example.com").tenant == founder.tenant
     assert founder.balance() == TRIAL
@@ -167,6 +169,42 @@ def test_a_rule_grants_access_only_while_the_person_is_in_its_group(shop):
     enrol(shop, "Leaver", "other")
     with fails("member-unknown"):
         shop.sign_in("Leaver", tenant="blue")
+
+
+@pytest.mark.parametrize("way", ["rule", "invitation", "sign-up"])
+def test_a_member_is_an_account_and_not_an_address(shop, way):
+    address, groups = f"{way}@example.org", ["blue"] * (way == "rule")
+    first, second, options = f"first-{way}", f"second-{way}", {}
+    enrol(shop, first, *groups, email=address)
+    if way == "invitation":
+        host = shop.sign_up("inviter@example.org")
+        host.ok("PUT", f"/v1/members/{address}", {})
+        options = {"tenant": host.tenant}
+
+    def enter(account):
+        return shop.sign_up(account) if way == "sign-up" else shop.sign_in(account, **options)
+
+    owner = enter(first)
+    owner.ok("POST", "/v1/volumes", {"name": "drafts"})
+    enrol(shop, first, *groups, email=f"new-{address}")
+    enrol(shop, second, *groups, email=address)
+    if way == "invitation":
+        with fails("member-unknown"):
+            enter(second)
+    else:
+        for _ in range(2):
+            other = enter(second)
+            assert other.session["user"] == f"{address}#2"
+            assert other.ok("GET", "/v1/volumes")["volumes"] == []
+            assert len(other.ok("GET", "/v1/profile")["tenants"]) == 1
+    renamed = enter(first)
+    assert (renamed.tenant, renamed.session["user"]) == (owner.tenant, address)
+    assert renamed.ok("GET", "/v1/volumes/drafts")["owner"] == address
+    assert renamed.ok("GET", "/v1/profile")["email"] == f"new-{address}"
+    if way == "rule":
+        shop.cluster.ok("member", "remove", address, "--tenant", "blue")
+        with fails("member-unknown"):
+            enter(first)
 
 
 def test_an_unverified_address_counts_for_nothing(shop):

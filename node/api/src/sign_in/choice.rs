@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config::Rule;
 use super::error::SignInError;
-use super::identity::Identity;
+use super::identity::{Identity, is_same_name};
 
 /// Options chosen at the start of a sign-in.
 #[derive(Default, Serialize, Deserialize)]
@@ -73,12 +73,15 @@ pub(super) fn choose<'a>(state: &'a State, identity: &'a Identity, intent: &Inte
     {
         return Ok(Choice::Rule(rule));
     }
-    // A tenant's creator keeps access when their email address changes or becomes verified.
+    // A tenant's creator is known by their application until their first sign-in.
     let created = Vec::from_iter(applications(state, identity).map(|(person, own)| (&own.tenant, person)));
     let is_creator = |seat: &Seat<'_>| created.contains(&(seat.tenant, seat.user));
-    let mut memberships = Vec::from_iter(
-        seats(state).filter(|seat| !seat.member.is_mapped && (identity.has_name(seat.user) || is_creator(seat))),
-    );
+    let account = identity.account();
+    let is_own = |seat: &Seat<'_>| {
+        let by_name = || identity.has_name(seat.user) || is_creator(seat);
+        seat.member.belongs_to(&account).unwrap_or_else(by_name)
+    };
+    let mut memberships = Vec::from_iter(seats(state).filter(|seat| !seat.member.is_mapped && is_own(seat)));
     memberships.sort_by_key(|seat| {
         (
             seat.is_open(state),
@@ -112,9 +115,35 @@ pub(super) fn choose<'a>(state: &'a State, identity: &'a Identity, intent: &Inte
     })
 }
 
+/// Returns the user as whom a rule signs a person in. In a tenant, that is the member with their account, even a removed
+/// one, so that files, limits and removal outlast a change of address.
+pub(super) fn user_under(rule: &Rule, state: &State, identity: &Identity) -> String {
+    let account = identity.account();
+    let tenant = rule
+        .tenant
+        .iter()
+        .filter(|_| matches!(rule.role, Role::Tenant | Role::Member));
+    let members = Vec::from_iter(tenant.flat_map(|tenant| state.members_of(tenant)));
+    let is_named = |user: &str, name: &str| match rule.role {
+        Role::Member => is_same_name(user, name),
+        _ => user == name,
+    };
+    let own = members.iter().filter(|(user, member)| {
+        member
+            .belongs_to(&account)
+            .unwrap_or_else(|| is_named(user, &identity.person))
+    });
+    match own.max_by_key(|(user, member)| (member.belongs_to(&account), member.signed_in, *user == identity.person)) {
+        Some((user, _)) => (*user).to_owned(),
+        None => identity.free_name(|name| members.iter().any(|(user, _)| is_named(user, name))),
+    }
+}
+
 fn applications<'a>(state: &'a State, identity: &'a Identity) -> impl Iterator<Item = (&'a str, &'a Application)> {
+    let account = identity.account();
     state.applications().filter(move |(person, application)| {
-        identity.has_name(person) || application.identities.contains(&identity.subject)
+        let founder = || state.membership(&application.tenant, person)?.belongs_to(&account);
+        application.identities.contains(&identity.subject) || (identity.has_name(person) && founder() != Some(false))
     })
 }
 

@@ -38,6 +38,7 @@ pub(super) fn identify(settings: &Settings, sources: &[&Value]) -> Result<Identi
         },
         email: text("email").ok().filter(is_address),
         nickname: nickname.unwrap_or_default().to_owned(),
+        issuer: hash("holdfast issuer", settings.issuer.as_str()),
         person,
         subject,
     })

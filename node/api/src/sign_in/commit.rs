@@ -16,7 +16,7 @@ use holdfast_storage::machine::{Machine, State};
 
 use super::choice::{self, Choice, Intent};
 use super::error::SignInError;
-use super::identity::{Identity, hash, is_same_name};
+use super::identity::{Identity, is_same_name};
 use crate::Api;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
@@ -40,8 +40,9 @@ pub(super) async fn session(
         language,
     };
     if choice::must_apply(&reading.state, identity, intent) {
+        let state = &reading.state;
         let action = CustomerAction::SignUp(
-            identity.person.clone(),
+            identity.free_name(|name| state.applications().any(|(person, _)| is_same_name(person, name))),
             identity.application(parts.entropy.as_ref()),
             contact.clone(),
         );
@@ -52,14 +53,7 @@ pub(super) async fn session(
     let is_mapped = matches!(choice, Choice::Rule(_));
     let (person, role, tenant, project) = match choice {
         Choice::Rule(rule) => {
-            // Reuse a membership whose name differs only in case, so that its limits or removal still apply.
-            let tenants = rule.tenant.iter().filter(|tenant| {
-                rule.role == Role::Member && reading.state.membership(tenant, &identity.person).is_none()
-            });
-            let known = tenants
-                .flat_map(|tenant| reading.state.members_of(tenant))
-                .find(|(user, _)| is_same_name(user, &identity.person));
-            let person = known.map_or(identity.person.as_str(), |(user, _)| user).to_owned();
+            let person = choice::user_under(rule, &reading.state, identity);
             (person, rule.role, rule.tenant.clone(), rule.project.clone())
         }
         Choice::Seat(seat) => (seat.user.to_owned(), seat.role(), Some(seat.tenant.clone()), None),
@@ -82,12 +76,7 @@ pub(super) async fn session(
             person,
             is_mapped,
             contact,
-            subject: api.oidc.as_ref().map(|provider| {
-                (
-                    hash("holdfast issuer", provider.settings.issuer.as_str()),
-                    identity.subject.clone(),
-                )
-            }),
+            subject: Some(identity.account()),
         })),
         false => Setting::SignIn { token, person },
     };

@@ -17,6 +17,8 @@ pub(super) struct Identity {
     pub person: String,
     /// A hash of the OIDC issuer and subject, which is stable when the email address changes.
     pub subject: String,
+    /// A hash of the issuer alone.
+    pub issuer: String,
     /// An address that the provider has verified, or that the operator trusts.
     pub email: Option<String>,
     /// Possibly user-chosen, so it is used only to make the generated tenant name readable.
@@ -26,6 +28,21 @@ pub(super) struct Identity {
 }
 
 impl Identity {
+    /// Their account, as a membership stores it.
+    pub(super) fn account(&self) -> (String, String) {
+        (self.issuer.clone(), self.subject.clone())
+    }
+
+    /// Returns their name, or if another account has that, the first free one of `NAME#2`, `NAME#3` and so on.
+    pub(super) fn free_name(&self, is_taken: impl Fn(&str) -> bool) -> String {
+        let (mut name, mut number) = (self.person.clone(), 1);
+        while is_taken(&name) {
+            number += 1;
+            name = format!("{}#{number}", self.person);
+        }
+        name
+    }
+
     /// Whether an invitation or a sign-up under this name is theirs.
     pub(super) fn has_name(&self, name: &str) -> bool {
         self.email

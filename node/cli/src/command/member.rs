@@ -260,11 +260,17 @@ async fn set(change: Change, client: &Client, console: &mut Console<'_>) -> Resu
         .members
         .iter()
         .filter(|member| only_removes_limits || member.status != MembershipStatus::Removed);
-    if !present.any(|member| member.user == *name || (name.contains('@') && member.user.eq_ignore_ascii_case(name))) {
+    let Some(member) =
+        present.find(|member| member.user == *name || (name.contains('@') && member.user.eq_ignore_ascii_case(name)))
+    else {
         return Err(CliError::NotTaken(format!(
             "no member is named {}; see `holdfast member list`",
             plain(name)
         )));
+    };
+    let applied = change.apply(client).await?;
+    if request.role.is_some_and(|role| role != member.role) && member.status == MembershipStatus::Active {
+        console.note("their tokens for the earlier role are revoked; they must sign in again, and replace those of their scripts");
     }
-    console.show(&change.apply(client).await?, |_, _| format!("{} updated", plain(name)))
+    console.show(&applied, |_, _| format!("{} updated", plain(name)))
 }

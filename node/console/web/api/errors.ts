@@ -54,6 +54,7 @@ const MESSAGES: Record<string, Text> = {
   "owner-only": "Only its owner or an administrator may do this.",
   "last-administrator": "Another administrator must have signed in first.",
   "member-unknown": "This person is not a member of the tenant.",
+  "member-needs-sign-in": "This person must use single sign-on before they can become an administrator.",
   "role-mapped": "This person’s role comes from their group at the identity provider.",
   "invitations-off": "The operator does not let this tenant invite people through single sign-on.",
   "no-email": "Email is turned off, or you have no verified address.",

@@ -10,6 +10,7 @@ use holdfast_proto::limits::CAP_MICROS_MAX;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::ServiceKeyChanged;
 use holdfast_proto::tenant::{AccessToken, Principal, Role};
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::super::State;
 use super::super::draft::Draft;
@@ -61,14 +62,10 @@ pub(super) fn enter(
     let (state, tenant) = (draft.state(), tenant.ok_or(CustomerProblem::MemberUnknown)?);
     let (existing, is_admin) = (state.membership(tenant, person), token.role == Role::Tenant);
     let mut member = existing.cloned().unwrap_or_default();
-    // After a change of identity provider, only the name can be matched.
-    let is_other_identity = member
-        .subject
-        .as_ref()
-        .zip(subject)
-        .is_some_and(|(old, new)| old.0 == new.0 && old.1 != new.1);
+    let is_other_identity = subject.and_then(|account| member.belongs_to(account)) == Some(false);
     let is_invited = existing.is_some() && !is_other_identity && !member.is_mapped && member.is_admin == is_admin;
-    if member.status == MembershipStatus::Removed || !(is_mapped || is_invited) {
+    let is_granted = is_mapped && !(is_other_identity && draft.level() >= RELEASE_0_4);
+    if member.status == MembershipStatus::Removed || !(is_granted || is_invited) {
         return Err(CustomerProblem::MemberUnknown.into());
     }
     if !is_mapped && !state.may_invite(tenant) {
@@ -116,8 +113,9 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
         if member.is_mapped {
             return Err(CustomerProblem::RoleMapped.into());
         }
-        if !is_admin {
-            check_other_admin_remains(state, tenant, user)?;
+        match is_admin {
+            true => check_access_remains(draft, tenant, user, &member)?,
+            false => check_other_admin_remains(state, tenant, user)?,
         }
         member.is_admin = is_admin;
     }
@@ -143,6 +141,17 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
     revoke_other_role(draft, tenant, user, member.is_admin);
     store(draft, tenant, user, member);
     Ok(())
+}
+
+/// Checks that a user who works with tokens can sign in once a promotion has revoked them.
+fn check_access_remains(draft: &Draft, tenant: &TenantId, user: &str, member: &Membership) -> Result<(), Rejection> {
+    let state = draft.state();
+    let can_sign_in = member.signed_in.is_some() && state.may_invite(tenant);
+    let has_token = valid_tokens(draft, tenant).any(|token| state.user_of(token.token) == Some(user));
+    match has_token && !can_sign_in && draft.level() >= RELEASE_0_4 {
+        true => Err(CustomerProblem::SignInRequired.into()),
+        false => Ok(()),
+    }
 }
 
 /// Checks that a self-service tenant keeps an active administrator, because it has no operator-issued token to fall
@@ -243,22 +252,20 @@ fn revoke_other_role(draft: &mut Draft, tenant: &TenantId, user: &str, is_admin:
 /// Revokes a user's tokens. With `with_issued`, also revokes those that the user issued for others and may have copied.
 fn revoke(draft: &mut Draft, tenant: &TenantId, user: &str, has_role: impl Fn(Role) -> bool, with_issued: bool) {
     let state = draft.state();
-    let valid = state
-        .access_tokens
-        .values()
-        .filter(|access| !access.revoked)
-        .map(|access| &access.token);
-    let revoked = valid.filter(|token| {
-        let is_chosen = match state.user_of(token.token) == Some(user) {
-            true => has_role(token.role),
-            false => with_issued && state.parent_of(token.token).and_then(|parent| state.user_of(parent)) == Some(user),
-        };
-        is_chosen
-            && token.tenant.as_ref() == Some(tenant)
-            && token.role != Role::Operator
-            && token.expires.is_none_or(|at| at > draft.at())
+    let revoked = valid_tokens(draft, tenant).filter(|token| match state.user_of(token.token) == Some(user) {
+        true => has_role(token.role),
+        false => with_issued && state.parent_of(token.token).and_then(|parent| state.user_of(parent)) == Some(user),
     });
     for token in Vec::from_iter(revoked.map(|token| token.token)) {
         draft.emit(Event::TokenRevoked { token });
     }
+}
+
+fn valid_tokens<'a>(draft: &'a Draft, tenant: &'a TenantId) -> impl Iterator<Item = &'a AccessToken> {
+    let unrevoked = draft.state().access_tokens.values().filter(|access| !access.revoked);
+    unrevoked.map(|access| &access.token).filter(move |token| {
+        token.tenant.as_ref() == Some(tenant)
+            && token.role != Role::Operator
+            && token.expires.is_none_or(|at| at > draft.at())
+    })
 }

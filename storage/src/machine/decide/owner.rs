@@ -2,6 +2,7 @@
 //!
 //! `draft.level()` is the cluster version, and `books` is the billing state.
 
+use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::command::{Command, CreateLease, Envelope};
 use holdfast_proto::customer::member::{Resource, split_secret};
 use holdfast_proto::customer::{CustomerAction, CustomerProblem};
@@ -13,7 +14,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::{ServiceAction, ServiceName};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::tenant::{Principal, Role};
-use holdfast_proto::version::SELF_SERVICE;
+use holdfast_proto::version::{RELEASE_0_4, SELF_SERVICE};
 use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName};
 
 use super::super::State;
@@ -42,7 +43,11 @@ pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Re
             .zip(user)
             .filter(|(tenant, user)| state.is_member(tenant, user) && state.is_restricted(tenant, user));
         let (tenant, user) = known.ok_or(CustomerProblem::MemberUnknown)?;
-        Member { state, tenant, user }.may_issue(command, fields, owner)?;
+        let member = Member { state, tenant, user };
+        member.may_issue(command, fields, owner)?;
+        if let Some(entity) = deleted_from(state, command, user).filter(|_| draft.level() >= RELEASE_0_4) {
+            member.owns(&entity)?;
+        }
     }
     draft.owner = owner.map(str::to_owned);
     Ok(())
@@ -57,6 +62,29 @@ fn user_of<'a>(state: &'a State, principal: &Principal) -> Option<&'a str> {
 
 fn service_entity(service: &ServiceName) -> Entity {
     Entity::Service(service.tenant.clone(), service.name.clone())
+}
+
+/// Returns the resource that a user's command deletes, wholly or in part. Sharing never grants that.
+fn deleted_from(state: &State, command: &Command, user: &str) -> Option<Entity> {
+    match command {
+        Command::ChangeCheckpoints { lease, change } => {
+            matches!(**change, CheckpointChange::Delete { .. } | CheckpointChange::Purge)
+                .then_some(Entity::Lease(*lease))
+        }
+        Command::Service { service, action } => {
+            let entity = service_entity(service);
+            let mut key_owners = state.fields_of(&entity).key_owners.iter().flatten();
+            let deletes = match **action {
+                ServiceAction::RevokeKey(key) => !key_owners.any(|(id, owner)| *id == key && owner == user),
+                ref other => matches!(other, ServiceAction::Delete),
+            };
+            deletes.then_some(entity)
+        }
+        Command::Set { setting } if let Setting::Volume(name, action) = &**setting => {
+            matches!(**action, VolumeAction::DeleteSnapshots(_)).then(|| Entity::Volume(name.clone()))
+        }
+        _ => None,
+    }
 }
 
 /// Returns the existing service, array or workspace whose owner a command's leases inherit.
