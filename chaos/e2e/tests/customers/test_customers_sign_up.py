@@ -205,6 +205,20 @@ def test_a_member_is_an_account_and_not_an_address(shop, way):
         shop.cluster.ok("member", "remove", address, "--tenant", "blue")
         with fails("member-unknown"):
             enter(first)
+        # An administrator hands the place to the other account.
+        shop.cluster.ok("member", "remove", f"{address}#2", "--tenant", "blue")
+        shop.operator.ok("PUT", f"/v1/members/{address}?tenant=blue", {})
+        assert enter(second).ok("GET", "/v1/volumes/drafts")["owner"] == address
+
+
+def test_an_account_does_not_share_a_contact_with_its_namesake_in_another_tenant(shop):
+    enrol(shop, "earlier", email=(address := "namesake@example.org"))
+    founder = shop.sign_up("earlier")
+    enrol(shop, "earlier", email="moved@example.org")
+    shop.sign_in("earlier")
+    enrol(shop, "later", "blue", email=address)
+    assert shop.sign_in("later").session["user"] == f"{address}#2"
+    assert founder.ok("GET", "/v1/profile")["email"] == "moved@example.org"
 
 
 def test_an_unverified_address_counts_for_nothing(shop):

@@ -128,15 +128,36 @@ pub(super) fn user_under(rule: &Rule, state: &State, identity: &Identity) -> Str
         Role::Member => is_same_name(user, name),
         _ => user == name,
     };
-    let own = members.iter().filter(|(user, member)| {
-        member
-            .belongs_to(&account)
-            .unwrap_or_else(|| is_named(user, &identity.person))
-    });
-    match own.max_by_key(|(user, member)| (member.belongs_to(&account), member.signed_in, *user == identity.person)) {
+    let own = members
+        .iter()
+        .filter(|(_, member)| member.belongs_to(&account) == Some(true))
+        .max_by_key(|(_, member)| member.signed_in);
+    let named = members
+        .iter()
+        .filter(|(user, member)| member.belongs_to(&account).is_none() && is_named(user, &identity.person))
+        .max_by_key(|(user, _)| *user == identity.person);
+    let chosen = match own.zip(named).map(|(own, named)| (own.1.status, named.1.status)) {
+        Some((MembershipStatus::Removed, MembershipStatus::Invited)) => named,
+        _ => own.or(named),
+    };
+    let is_member = |name: &str| members.iter().any(|(user, _)| is_named(user, name));
+    match chosen {
         Some((user, _)) => (*user).to_owned(),
-        None => identity.free_name(|name| members.iter().any(|(user, _)| is_named(user, name))),
+        None => identity.free_name(|name| is_member(name) || is_anothers(state, identity, name)),
     }
+}
+
+/// Returns the name under which a person signs up.
+pub(super) fn applicant(state: &State, identity: &Identity) -> String {
+    let has_applied = |name: &str| state.applications().any(|(person, _)| is_same_name(person, name));
+    identity.free_name(|name| has_applied(name) || is_anothers(state, identity, name))
+}
+
+/// Whether another account has this name in any tenant. A person's contact is stored under their name alone.
+fn is_anothers(state: &State, identity: &Identity, name: &str) -> bool {
+    let account = identity.account();
+    let mut memberships = state.tenants.keys().filter_map(|tenant| state.membership(tenant, name));
+    memberships.any(|member| member.belongs_to(&account) == Some(false))
 }
 
 fn applications<'a>(state: &'a State, identity: &'a Identity) -> impl Iterator<Item = (&'a str, &'a Application)> {

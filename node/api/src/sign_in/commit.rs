@@ -16,7 +16,7 @@ use holdfast_storage::machine::{Machine, State};
 
 use super::choice::{self, Choice, Intent};
 use super::error::SignInError;
-use super::identity::{Identity, is_same_name};
+use super::identity::Identity;
 use crate::Api;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
@@ -40,9 +40,8 @@ pub(super) async fn session(
         language,
     };
     if choice::must_apply(&reading.state, identity, intent) {
-        let state = &reading.state;
         let action = CustomerAction::SignUp(
-            identity.free_name(|name| state.applications().any(|(person, _)| is_same_name(person, name))),
+            choice::applicant(&reading.state, identity),
             identity.application(parts.entropy.as_ref()),
             contact.clone(),
         );

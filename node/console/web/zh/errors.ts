@@ -40,7 +40,8 @@ export const errors = {
   "Only its owner or an administrator may do this.": "只有所有者或管理员可以执行此操作。",
   "Another administrator must have signed in first.": "需要先有另一位已登录过的管理员。",
   "This person is not a member of the tenant.": "此用户不是该租户的成员。",
-  "This person must use single sign-on before they can become an administrator.": "此用户须先通过单点登录，才能成为管理员。",
+  "This person must use single sign-on before they can become an administrator.":
+    "此用户须先通过单点登录，才能成为管理员。",
   "This person’s role comes from their group at the identity provider.": "此用户的角色由其在身份提供商中的用户组决定。",
   "The operator does not let this tenant invite people through single sign-on.":
     "运营方未允许此租户通过单点登录邀请成员。",

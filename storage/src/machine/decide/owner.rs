@@ -81,7 +81,12 @@ fn deleted_from(state: &State, command: &Command, user: &str) -> Option<Entity> 
             deletes.then_some(entity)
         }
         Command::Set { setting } if let Setting::Volume(name, action) = &**setting => {
-            matches!(**action, VolumeAction::DeleteSnapshots(_)).then(|| Entity::Volume(name.clone()))
+            let deletes = match **action {
+                // This discards a working copy that cannot be saved.
+                VolumeAction::Restore(_) => state.volume(name).is_ok_and(|volume| volume.status.over_limit),
+                ref other => matches!(other, VolumeAction::DeleteSnapshots(_)),
+            };
+            deletes.then(|| Entity::Volume(name.clone()))
         }
         _ => None,
     }

@@ -68,6 +68,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         ),
         "restore-archive" => VolumeAction::RestoreArchive(snapshot.unwrap().shard),
         "fail" => report(SaveReport::Failed("disk full".to_owned())),
+        "over-limit" => report(SaveReport::OverLimit("too deep".to_owned())),
         verb @ ("save" | "save-last") => report(SaveReport::Saved {
             since: words.number_or("since", state.applied.index)?,
             taken: Timestamp(u64::MAX),
