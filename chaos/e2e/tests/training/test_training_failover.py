@@ -78,11 +78,7 @@ def test_a_job_survives_the_loss_of_two_nodes(job):
             until(lambda shown: shown["epoch"] > epoch, "the failover")
             victim.start()
 
-        # Both runs rest at the same steps. Otherwise rank 0 can write and delete one between two scans.
-        limit.write_text("0")
         lease = submit()
-        reach(3, first)
-        reach(6, second)
         expected_weights, expected_entries = finish()
 
         limit.write_text("0")
