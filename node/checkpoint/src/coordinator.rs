@@ -218,7 +218,9 @@ impl Coordinator {
         (planner.older, planner.incomplete) = (older, incomplete.unwrap_or_default());
         planner.is_stopping = self.member.is_stopping(&context.state());
         let scan_ms = self.cut.0.0..context.clock.wall_ms();
+        let member = self.member.clone();
         let plan = move || {
+            planner.note_deleted(&member.deleted_steps());
             planner.dates.observe(&listings, scan_ms);
             (planner.plan(&listings, began_ms, is_forced), planner)
         };

@@ -169,6 +169,11 @@ impl Planner {
         self.automatic && !self.is_stopping && listings.iter().all(|listing| listing.end == Some(End::Clean))
     }
 
+    /// Notes what rank 0 has deleted, which may have existed only between two scans.
+    pub(crate) fn note_deleted(&mut self, paths: &[String]) {
+        self.on_rank0.extend(paths.iter().filter_map(|path| Key::of_step(path)));
+    }
+
     /// Leaves a directory of the last plan out of later ones.
     pub(crate) fn reject(&mut self, directory: &str, reason: &str) {
         let key = self.seen.keys().find(|key| key.directory.as_deref() == Some(directory));

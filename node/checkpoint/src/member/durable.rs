@@ -97,7 +97,13 @@ impl Member {
         let _ = self
             .flusher
             .get()
-            .map(|flusher| flusher.try_send(directories.collect()));
+            .map(|flusher| flusher.changed.try_send(directories.collect()));
+    }
+
+    /// The steps that this rank of a gang may have deleted lately. Blocks.
+    pub(crate) fn deleted_steps(&self) -> Vec<String> {
+        let flusher = self.flusher.get().filter(|_| self.nodes.len() > 1);
+        flusher.map_or_else(Vec::new, |flusher| flusher.deleted(self.end().is_some()))
     }
 
     /// Syncs what the last capture has changed.

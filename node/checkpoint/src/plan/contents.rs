@@ -64,8 +64,8 @@ pub(super) struct Contents<'a> {
 /// Returns the fate of a group's entries, and of those that the job has in use there.
 fn fates(planner: &Planner, step: &GroupStatus<'_>, referred: &BTreeSet<&str>) -> (Fate, Fate) {
     let GroupStatus { key, group, .. } = step;
-    // Frameworks delete old steps from rank 0 alone, as on a shared file system. If no scan saw one there, the lack of
-    // its marker shows that.
+    // Frameworks delete old steps from rank 0 alone, as on a shared file system. If nothing watched rank 0 then, the
+    // lack of the step's marker shows that.
     let lacks_marker = planner.series[&key.series].marked && step.proof == Proof::Plain && !group.files.is_empty();
     let is_deleted = (planner.on_rank0.contains(key) || lacks_marker) && !group.files.iter().any(|file| file.rank == 0);
     let is_referred = key.parent_and_name().is_some_and(|(_, name)| referred.contains(name));

@@ -100,6 +100,24 @@ impl Key {
         }
     }
 
+    fn of_file(parent: &str, name: &str, maybe_rank: bool) -> Option<Self> {
+        Some(Self {
+            series: format!("{parent}*"),
+            epoch: names::number_after(name, "epoch"),
+            step: Some(names::step(name, maybe_rank)?),
+            directory: None,
+        })
+    }
+
+    /// The group that a gang's directory or numbered file would form.
+    pub(super) fn of_step(path: &str) -> Option<Self> {
+        let (parent, name) = names::split(path.trim_end_matches('/'));
+        match path.ends_with('/') {
+            true => Some(Self::of_directory(parent, name)),
+            false => Self::of_file(parent, name, true),
+        }
+    }
+
     /// Its position in its series.
     pub(super) fn order(&self) -> Order {
         self.step.map(|step| (self.epoch, step))
@@ -289,15 +307,7 @@ pub(super) fn groups<'a>(items: &[Item<'a>], nodes: usize) -> BTreeMap<Key, Grou
             };
             groups.keys().find(named).cloned()
         };
-        let numbered = || {
-            let step = Some(names::step(name, nodes > 1).filter(|_| is_file && !by_rank.contains(parent))?);
-            Some(Key {
-                series: format!("{parent}*"),
-                epoch: names::number_after(name, "epoch"),
-                step,
-                directory: None,
-            })
-        };
+        let numbered = || Key::of_file(parent, name, nodes > 1).filter(|_| is_file && !by_rank.contains(parent));
         let key = inside.or_else(pointee).or_else(numbered).unwrap_or_default();
         let is_loose = key.is_loose();
         let is_saved = is_file && !item.is_in_use() && (!is_loose || (item.is_state(nodes) && !temporary));

@@ -382,6 +382,15 @@ fn a_step_that_rank_0_deleted_between_two_scans_is_deleted_on_all_ranks() {
 }
 
 #[test]
+fn an_unmarked_step_is_deleted_on_all_ranks_only_if_rank_0_deleted_it() {
+    let mut job = Job::new(2);
+    job.write("1/checkpoint_0/rng_1.pkl 1/checkpoint_1/rng_1.pkl 1/checkpoint_2/rng_1.pkl 0/checkpoint_2/rng_0.pkl");
+    job.planner.note_deleted(&["checkpoint_0/".to_owned()]);
+    let kept = "0/checkpoint_2/rng_0.pkl 1/checkpoint_1/rng_1.pkl 1/checkpoint_2/rng_1.pkl";
+    assert_eq!(job.after(5), kept);
+}
+
+#[test]
 fn another_programs_manifest_declares_nothing() {
     let mut job = Job::new(1);
     job.write(r#"0/step-1/manifest.json<{"step":1,"files":["a"]} 0/step-1/a"#);

@@ -1,3 +1,4 @@
+use std::fs;
 use std::os::unix::fs::FileExt;
 
 use holdfast_base::env::{Clock, OsClock};
@@ -29,7 +30,7 @@ impl Run {
 
     /// Flushes after a scan that has found changes in `directory`.
     fn flush(&mut self, directory: &str) {
-        self.flusher.watch_missing([directory.to_owned()].into());
+        lock(&self.flusher.watches).watch_missing([directory.to_owned()].into());
         let flushed = self.flusher.flush_batch();
         self.flusher.journal.record(flushed.into_iter());
     }
@@ -78,7 +79,7 @@ fn a_large_file_whose_sync_was_cut_short_is_incomplete_only_if_it_lacks_data() {
     for name in ["short", "whole", "zeros"] {
         run.write(name, &data);
     }
-    run.flusher.watch_missing([String::new()].into());
+    lock(&run.flusher.watches).watch_missing([String::new()].into());
     assert_eq!(run.flusher.flush_batch().len(), 3);
     for name in ["short", "zeros"] {
         let file = File::options().write(true).open(run.path(name)).unwrap();
@@ -99,8 +100,9 @@ fn a_directory_in_use_gets_a_watch_among_any_number() {
         fs::create_dir(run.path(&number.to_string())).unwrap();
     }
     run.flush("");
-    assert_eq!(run.flusher.watches.len(), WATCHES_MAX);
-    let watched = BTreeSet::from_iter(run.flusher.watches.values().map(|(directory, _)| directory.clone()));
+    let watches = lock(&run.flusher.watches).watches.clone();
+    assert_eq!(watches.len(), WATCHES_MAX);
+    let watched = BTreeSet::from_iter(watches.values().map(|(directory, _)| directory.clone()));
     let idle = (0..)
         .map(|number| format!("{number}/"))
         .find(|name| !watched.contains(name))
@@ -139,4 +141,23 @@ fn a_deletion_is_safe_once_it_is_flushed_until_the_next_commit() {
     let safe = journal::Deletions::load(run.directory.path());
     let covered = ["before", "deleted", "moved/", "moved/file", "late", "again"].map(|path| safe.covers(path));
     assert_eq!(covered, [false, true, true, true, false, false]);
+}
+
+#[test]
+fn steps_are_reported_as_deleted_although_no_scan_saw_them() {
+    let mut run = Run::new();
+    run.write("saves/early", "");
+    run.flush("");
+    for path in ["saves/checkpoint_0/model", "saves/step-1.pt", "saves/log"] {
+        run.write(path, "data");
+    }
+    fs::remove_dir_all(run.path("saves/checkpoint_0")).unwrap();
+    for path in ["saves/step-1.pt", "saves/log"] {
+        fs::remove_file(run.path(path)).unwrap();
+    }
+    let handle = Handle {
+        changed: mpsc::sync_channel(1).0,
+        watches: run.flusher.watches.clone(),
+    };
+    assert_eq!(handle.deleted(true), ["saves/step-1.pt", "saves/checkpoint_0/"]);
 }
