@@ -52,6 +52,27 @@ const DURATION: InputType<number> = {
   // `duration` drops small units, which would hide a change.
   show: (ms) => (/^\d+[dhms]$/.test(spellDuration(ms)) ? duration(ms) : spellDuration(ms)),
 };
+/** The largest quota, which stands for no limit. */
+const STORAGE_MAX = Number.MAX_SAFE_INTEGER;
+/** Largest first. */
+const SIZE_UNITS = Object.entries({ TiB: 2 ** 40, TB: 1e12, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, B: 1 });
+const STORAGE: InputType<number> = {
+  text(bytes) {
+    if (bytes === 0 || bytes === STORAGE_MAX) return bytes ? "none" : "0";
+    const [unit, size] = SIZE_UNITS.find(([, size]) => bytes % size === 0) ?? ["B", 1];
+    return `${bytes / size}${unit}`;
+  },
+  parse(typed) {
+    const text = typed.normalize("NFKC").toLowerCase();
+    if (/^(none|any|unlimited|不限)$/.test(text)) return STORAGE_MAX;
+    const [, count, prefix = "", binary] = /^(\d*\.?\d+)\s*(?:b|([kmgt])(i?)b?)$/.exec(text) ?? [];
+    const bytes =
+      text === "0" ? 0 : Number(count) * (binary ? 1024 : 1000) ** (prefix ? "kmgt".indexOf(prefix) + 1 : 0);
+    if (!(bytes <= STORAGE_MAX)) throw new Error(t("Enter a size with its unit, such as 500GB or 2TiB, or none."));
+    return Math.round(bytes);
+  },
+  show: (bytes) => (bytes === STORAGE_MAX ? t("No limit") : STORAGE.text(bytes)),
+};
 const FLAG: InputType<boolean> = {
   text: (on) => (on ? "on" : ""),
   parse: Boolean,
@@ -118,6 +139,13 @@ export const GROUPS: [Text, Setting[]][] = [
         hint: "0 for prepaid. Those who sign up are always prepaid.",
       },
       { path: "new_tenant_devices_max", label: "GPU quota of new tenants", kind: COUNT, unset: "No limit" },
+      {
+        path: "new_tenant_storage_bytes_max",
+        label: "Storage quota of new tenants",
+        kind: STORAGE,
+        unset: "4 TiB if sandboxed",
+        hint: "Such as 500GB, or none for no limit.",
+      },
       {
         path: "trial_credit_micros",
         label: "Trial credit",

@@ -4,6 +4,7 @@ import { t } from "../text";
 const [SECOND, MINUTE, HOUR, DAY] = [1_000, 60_000, 3_600_000, 86_400_000];
 const DURATION_MAX = 400 * DAY;
 const AMOUNT_MAX = 1e15;
+const TOKENS_MAX = 1e15;
 
 const UNITS: [RegExp, number][] = [
   [/^(ms|msecs?|milliseconds?|毫秒)$/, 1],
@@ -89,5 +90,14 @@ export function parseAmount(text: string, currency: string): number {
 export function parseCount(text: string, most: number): number {
   const count = /^\d+$/.test(normalize(text)) ? Number(normalize(text)) : 0;
   if (count < 1 || count > most) throw new Error(t("Use a whole number from 1 to {most}.", { most }));
+  return count;
+}
+
+/** Reads `200000`, `5,000,000` or `1.5M`. */
+export function parseTokenCount(text: string): number {
+  const [, digits = "", unit = ""] = /^(\d{1,3}(?:,\d{3})+|\d*\.?\d+)\s*([kmb万亿]?)$/i.exec(normalize(text)) ?? [];
+  const scale = { k: 1e3, m: 1e6, b: 1e9, 万: 1e4, 亿: 1e8 }[unit.toLowerCase()] ?? 1;
+  const count = Math.round(Number(digits.replaceAll(",", "")) * scale);
+  if (count < 1 || count >= TOKENS_MAX) throw new Error(t("Use a number of tokens, such as 200000 or 5M."));
   return count;
 }

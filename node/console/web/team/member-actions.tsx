@@ -10,6 +10,7 @@ import { parseCount } from "../leases/parse";
 import { t } from "../text";
 import { DialogButton, Field, PLAIN } from "../ui/form";
 import { Copyable } from "../ui/layout";
+import { Holdings } from "./holdings";
 
 export type Member = Schemas["TenantMember"];
 
@@ -107,8 +108,11 @@ export function MemberActions({ member, ...props }: Props & { member: Member }):
     await api.DELETE("/v1/members/{user}", { params: { path: { user }, query: { tenant: team.tenant } } });
     done();
   };
+  const holdings = <Holdings team={team} user={user} done={done} />;
+  if (member.status === "removed") return <div class="row end">{holdings}</div>;
   return (
     <div class="row end">
+      {holdings}
       {member.role === "member" && !team.sign_in_url && (
         <DialogButton label={t("Create token")} title={user} look="small" submit={() => issueToken(props, user)}>
           <p>{t("Whoever has the token acts as this member.")}</p>

@@ -19,6 +19,7 @@ function List({ team, done }: { team: Schemas["MemberList"]; done: () => void })
   const person = (member: Member): JSX.Element => (
     <div class="fingerprint">
       {member.user} {member.status === "invited" && <Badge tone="busy">{t("invited")}</Badge>}
+      {member.status === "removed" && <Badge tone="plain">removed</Badge>}
       <div class="muted">{roleName(member.role)}</div>
       <div class="narrow muted">{spent(member)}</div>
     </div>
@@ -26,7 +27,9 @@ function List({ team, done }: { team: Schemas["MemberList"]; done: () => void })
   return (
     <PagedTable
       label={t("Members")}
-      rows={team.members.filter(({ status }) => status !== "removed")}
+      rows={team.members.toSorted(
+        (one, other) => Number(one.status === "removed") - Number(other.status === "removed"),
+      )}
       rowKey={({ user }) => user}
       filters={team.tenant}
       empty={t("No members yet.")}

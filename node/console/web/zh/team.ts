@@ -39,5 +39,12 @@ export const team = {
   Administrators: "管理员",
   "shared with team": "已共享",
   "Ask an administrator to top up.": "请联系管理员充值。",
+  Resources: "资源",
+  "They own nothing.": "该成员没有任何资源。",
+  "Transfer all": "全部转移",
+  "New owner": "新的所有者",
+  "Secrets are not transferred.": "密钥不会被转移。",
+  lease: "租约",
+  secret: "密钥",
   Owner: "所有者",
 };
