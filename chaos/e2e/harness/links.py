@@ -7,6 +7,8 @@ with links.browser(node) as context:
     assert links.run_cell(page, "6 * 7") == "42"
 """
 
+from __future__ import annotations
+
 import os
 import shutil
 import socket
@@ -15,14 +17,16 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPMessage, HTTPResponse
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from playwright.sync_api import BrowserContext, Page, expect
-
-from browser import chromium
 from cluster import HOST, TIMEOUT, Arg, Cluster, Node, wait
 from services import call
 from tenancy import Tenant
+
+# Suites without a browser use links too, and have no Playwright.
+if TYPE_CHECKING:
+    from playwright.sync_api import BrowserContext, Page
 
 DOMAIN = "apps.example.test"
 # Milliseconds for a first start, which installs the program.
@@ -65,6 +69,8 @@ def origin(url: str) -> str:
 @contextmanager
 def browser(node: Node) -> Iterator[BrowserContext]:
     """Chromium, in which every link leads to this node and no other name resolves."""
+    from browser import chromium
+
     with chromium(f"--host-resolver-rules=MAP *.{DOMAIN} {gateway(node)}, MAP * ~NOTFOUND, EXCLUDE {HOST}") as started:
         context = started.new_context(ignore_https_errors=True, locale="en-US")
         context.set_default_timeout(TIMEOUT * 1000)
@@ -79,6 +85,8 @@ def visit(context: BrowserContext, url: str) -> Page:
 
 def run_cell(page: Page, code: str) -> str:
     """Waits for JupyterLab, runs code in a new notebook, and returns its first output."""
+    from playwright.sync_api import expect
+
     page.locator("#jupyter-config-data").wait_for(state="attached", timeout=INSTALL_TIMEOUT)
     # Without the tabs of an earlier visit.
     page.goto(f"{origin(page.url)}/lab?reset")

@@ -2,7 +2,7 @@
 # Seeded scenarios on real daemons, checked against what workloads and marker servers recorded. Needs root.
 # HOLDFAST_PROMISES names the seeds: a count, or FIRST-LAST.
 
-need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static python3 libfaketime
+need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static python3 libfaketime openssh-client openssl
 need_venv containers pytest boto3
 tools_ready
 
