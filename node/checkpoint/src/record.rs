@@ -33,6 +33,9 @@ pub(crate) struct Record {
     /// The sizes of those that were finished saves. A smaller version that is still open is an unfinished one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) finished: BTreeMap<String, u64>,
+    /// A hash of the end of each of those. A longer version that still has it was appended to.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) tails: BTreeMap<String, u64>,
     /// Those that the job was still writing or appending to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) open: BTreeSet<String>,

@@ -296,6 +296,7 @@ impl Scanner {
             committed,
             restored,
             finished,
+            tails,
             open,
             ..
         } = &mut self.record;
@@ -310,12 +311,14 @@ impl Scanner {
         let is_open = |path: &&String| self.tracked.get(*path).is_some_and(TrackedFile::is_open_or_appended);
         let still_open = carried.iter().filter(|path| open.contains(*path));
         *open = stamps.keys().filter(is_open).chain(still_open).cloned().collect();
+        let mut ends = BTreeMap::from_iter(sizes.keys().map(|path| (path.clone(), self.tracked[path].tail)));
         for path in carried {
+            ends.extend(tails.remove_entry(path));
             let stamp = committed.get(path).or(restored.get(path).map(|(stamp, _)| stamp));
             stamps.extend(stamp.map(|stamp| (path.clone(), *stamp)));
             sizes.extend(finished.remove_entry(path));
         }
-        (*committed, *finished) = (stamps, sizes);
+        (*committed, *finished, *tails) = (stamps, sizes, ends);
         restored.retain(|path, _| self.tracked.contains_key(path));
     }
 }

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use super::file::tail_of;
 use super::{Entry, Examine, Saved, Scanner, format};
 use crate::names;
-use crate::platform::Kind;
 use crate::platform::flusher::journal::Flush;
+use crate::platform::{Kind, Stat};
 
 impl Scanner {
     /// Whether a file is known to be as the job finished it.
@@ -26,7 +27,11 @@ impl Scanner {
     pub(super) fn distrust_after_loss(&self, entries: &mut [Entry], files: &dyn Examine) {
         for entry in entries.iter_mut().filter(|entry| entry.saved != Saved::Current) {
             // What a job keeps in use has parts that were synced earlier.
-            let is_in_use = |path| self.record.open.contains(path) || format::is_in_database(path, files);
+            let is_in_use = |path| {
+                self.record.open.contains(path)
+                    || format::is_in_database(path, files)
+                    || self.has_grown(&entry.stat, files)
+            };
             if self.flushed.get(&entry.stat.stamp) == Some(&Flush::Incomplete) && !is_in_use(&entry.stat.path) {
                 (entry.whole, entry.incidental) = (Some(false), false);
             }
@@ -56,6 +61,13 @@ impl Scanner {
                 (entry.whole, entry.incidental) = (Some(false), false);
             }
         }
+    }
+
+    /// Whether a file is its committed version with data appended.
+    fn has_grown(&self, Stat { path, bytes, .. }: &Stat, files: &dyn Examine) -> bool {
+        let committed = self.record.finished.get(path).filter(|size| (1..*bytes).contains(size));
+        let found = committed.and_then(|size| Some(tail_of(&*files.content(path)?, *size)));
+        found.is_some() && found.as_ref() == self.record.tails.get(path)
     }
 
     /// Whether an entry of another type now has the place of a deleted one, or of one of its directories.

@@ -2,6 +2,8 @@
 
 use std::cmp::Ordering;
 
+use holdfast_storage::disk::DiskFile;
+
 use super::writer::Writer;
 use super::{Age, Entry, Examine, SETTLED_MS, STABLE_MS, Saved, cadence, format};
 use crate::names;
@@ -15,6 +17,12 @@ const SAVE_IN_USE_MS: u64 = 60_000;
 const ONE_WRITE_BYTES: u64 = 64 << 10;
 /// So much of a file's end is compared to recognise an append.
 const TAIL_BYTES: u64 = 32;
+
+/// Returns a hash of what precedes the offset `end`.
+pub(super) fn tail_of(file: &dyn DiskFile, end: u64) -> u64 {
+    let tail = read_part(file, end.saturating_sub(TAIL_BYTES), end.min(TAIL_BYTES));
+    u64::from_le_bytes(blake3::hash(&tail).as_bytes().as_chunks().0[0])
+}
 
 pub(super) struct TrackedFile {
     pub(super) entry: Entry,
@@ -31,7 +39,7 @@ pub(super) struct TrackedFile {
     format_whole: Option<bool>,
     /// It is a stream of records, and ends within one.
     ends_in_record: bool,
-    tail: Vec<u8>,
+    pub(super) tail: u64,
     /// Its last change added data to a closed file.
     is_appended: bool,
     /// The supervisor saw it open before the workload ended.
@@ -60,7 +68,7 @@ impl TrackedFile {
             writer: None,
             format_whole: None,
             ends_in_record: false,
-            tail: Vec::new(),
+            tail: 0,
             is_appended: false,
             was_open: false,
         }
@@ -101,17 +109,17 @@ impl TrackedFile {
         let Some(content) = files.content(&entry.stat.path) else {
             return;
         };
+        let earlier_tail = std::mem::replace(&mut self.tail, tail_of(&*content, entry.stat.bytes));
         if format::is_known(&entry.stat.path) {
             (self.format_whole, entry.refers_to) = format::inspect(&*content, &entry.stat);
             self.ends_in_record = self.format_whole.take_if(|_| format::is_stream(&*content)) == Some(false);
             entry.ranks = format::declared_ranks(&*content, &entry.stat);
             return;
         }
-        let tail = |bytes: u64| read_part(&*content, bytes.saturating_sub(TAIL_BYTES), bytes.min(TAIL_BYTES));
         let may_be_appended = !replaced && (self.is_appended || entry.age > Age::Open);
-        self.is_appended =
-            may_be_appended && (1..entry.stat.bytes).contains(&earlier.bytes) && tail(earlier.bytes) == self.tail;
-        self.tail = tail(entry.stat.bytes);
+        self.is_appended = may_be_appended
+            && (1..entry.stat.bytes).contains(&earlier.bytes)
+            && tail_of(&*content, earlier.bytes) == earlier_tail;
     }
 
     /// Whether it is a file with a set-user-ID or set-group-ID bit.

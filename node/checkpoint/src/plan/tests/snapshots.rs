@@ -324,6 +324,18 @@ fn after_a_power_loss_the_flushers_verdicts_override_appearances() {
 }
 
 #[test]
+fn a_power_loss_during_the_sync_of_an_append_keeps_what_was_appended() {
+    let mut job = Job::new(1);
+    job.write("0/grown.npy<first 0/rewritten.npy<first");
+    job.after(5);
+    job.write("0/grown.npy<first,second 0/rewritten.npy<other,second");
+    lose_power(&mut job);
+    let found = Linux.list(&job.path("0")).unwrap();
+    job.scanners[0].flushed = found.iter().map(|stat| (stat.stamp, Flush::Incomplete)).collect();
+    assert_eq!(job.after(1), "0/grown.npy 0/rewritten.npy*");
+}
+
+#[test]
 fn after_a_power_loss_a_damaged_step_gives_way_to_the_one_that_it_replaced() {
     let mut job = Job::new(1);
     job.write("0/step_1/a.dat<data 0/step_1/b.dat<data");
