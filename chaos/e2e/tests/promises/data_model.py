@@ -181,6 +181,9 @@ class History:
                 return {path: replace(old, owner=line["owner"])}
             case "open":
                 self.opened_at[path] = line["at"]
+                # The job itself discards what it had synced. A truncated file gives way to its checkpoint.
+                if line["truncate"]:
+                    self.synced.pop(path, None)
                 if series_of(final_name(path)) not in map(series_of, self.tree):
                     self.only_saves.add(path)
                 return {path: replace(old, pages=()) if line["truncate"] else old}
