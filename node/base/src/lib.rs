@@ -27,6 +27,8 @@ pub mod moment;
 pub mod money;
 #[cfg(test)]
 mod properties;
+#[doc(hidden)]
+pub mod share;
 pub mod size;
 #[doc(hidden)]
 pub mod testing;

@@ -2,6 +2,7 @@
 //!
 //! Every step is relative to an open directory and rejects symlinks, so no path leads out of the tree. Symlinks are copied as such.
 
+pub mod cost;
 mod download;
 #[cfg(target_os = "linux")]
 mod linux;
@@ -158,7 +159,7 @@ impl Dir {
         };
         visit(entry, file)?;
         let Some(dir) = dir else { return Ok(()) };
-        let mut children = dir.children()?;
+        let (mut children, _memory) = dir.children()?;
         children.sort_unstable();
         children
             .iter()

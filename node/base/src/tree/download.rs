@@ -85,7 +85,7 @@ impl Download<'_> {
         for name in names(path).ok()? {
             let listing = match self.listings.entry(above.clone()) {
                 Occupied(listing) => listing.into_mut(),
-                Vacant(place) => place.insert(dir.children().ok()?.into_iter().collect()),
+                Vacant(place) => place.insert(dir.children().ok()?.0.into_iter().collect()),
             };
             if !listing.contains(name) {
                 if (self.finds)(&dir, name) {

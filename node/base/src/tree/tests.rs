@@ -148,6 +148,7 @@ fn a_download_to_a_disk_that_ignores_case_names_what_it_lacks() {
     let ignoring_case = |dir: &Dir, name: &OsStr| {
         dir.children()
             .unwrap()
+            .0
             .iter()
             .any(|child| child.eq_ignore_ascii_case(name))
     };

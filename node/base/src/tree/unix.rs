@@ -8,11 +8,17 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, RawMode, Uid};
 use rustix::io::Errno;
 
+use super::cost::Cost;
 use super::{Entry, Kind, Opened, names, not_a_directory, with_path};
+use crate::share::{LIST_MEMORY, Party, Share};
+
+/// The memory that a name takes in a list, beside its text.
+const NAME_MEMORY_BYTES: u64 = 48;
 
 /// An open directory.
 #[derive(Debug)]
@@ -20,6 +26,20 @@ pub struct Dir {
     pub(super) fd: OwnedFd,
     /// The owner of entries created below it.
     owner: Option<u32>,
+    meter: Option<Arc<Meter>>,
+}
+
+/// Counts what is done below a [`Dir`] for a tenant.
+struct Meter {
+    party: Party,
+    created: Mutex<Cost>,
+    check: Box<dyn Fn(Cost) -> io::Result<()> + Send + Sync>,
+}
+
+impl std::fmt::Debug for Meter {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.party.fmt(out)
+    }
 }
 
 /// Converts a path in the cluster to one on this machine.
@@ -53,7 +73,24 @@ impl Dir {
         Ok(Self {
             fd: fd.map_err(io::Error::from).map_err(with_path(path))?,
             owner,
+            meter: None,
         })
+    }
+
+    /// Takes the memory of walks from a party's share. After each new entry, also an implied directory, `check` gets
+    /// the cost of all so far without their data, and may end the operation.
+    #[must_use]
+    pub fn metered(self, party: Party, check: impl Fn(Cost) -> io::Result<()> + Send + Sync + 'static) -> Self {
+        let (created, check) = (Mutex::default(), Box::new(check));
+        let meter = Some(Arc::new(Meter { party, created, check }));
+        Self { meter, ..self }
+    }
+
+    fn count(&self, text_bytes: usize) -> io::Result<()> {
+        let Some(meter) = &self.meter else { return Ok(()) };
+        let mut created = meter.created.lock().unwrap_or_else(PoisonError::into_inner);
+        created.add(text_bytes, 0, 0);
+        (meter.check)(*created)
     }
 
     pub(super) fn child(&self, name: &OsStr) -> io::Result<Self> {
@@ -63,7 +100,11 @@ impl Dir {
             OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
             Mode::empty(),
         ) {
-            Ok(fd) => Ok(Self { fd, owner: self.owner }),
+            Ok(fd) => Ok(Self {
+                fd,
+                owner: self.owner,
+                meter: self.meter.clone(),
+            }),
             Err(Errno::NOTDIR | Errno::LOOP) => Err(not_a_directory(name)),
             Err(errno) => Err(errno.into()),
         }
@@ -81,7 +122,8 @@ impl Dir {
             .into_iter()
             .try_fold(self.child(".".as_ref())?, |dir, name| {
                 match fs::mkdirat(&dir.fd, name, Mode::from_raw_mode(0o755)) {
-                    Ok(()) | Err(Errno::EXIST) => {}
+                    Ok(()) => self.count(name.len())?,
+                    Err(Errno::EXIST) => {}
                     Err(errno) => return Err(errno.into()),
                 }
                 let child = dir.child(name)?;
@@ -95,6 +137,7 @@ impl Dir {
     pub(super) fn create_file(&self, name: &OsStr, mode: u32) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let fd = fs::openat(&self.fd, name, flags, mode_bits(mode))?;
+        self.count(name.len())?;
         self.chown(&fd).map(|()| fd.into())
     }
 
@@ -123,6 +166,7 @@ impl Dir {
 
     pub(super) fn symlink(&self, target: &Path, name: &OsStr) -> io::Result<()> {
         fs::symlinkat(target, &self.fd, name)?;
+        self.count(name.len() + target.as_os_str().len())?;
         let (uid, gid) = (self.owner.map(Uid::from_raw), self.owner.map(Gid::from_raw));
         Ok(fs::chownat(&self.fd, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?)
     }
@@ -144,12 +188,17 @@ impl Dir {
         Ok(fs::statat(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW).map(drop)?)
     }
 
-    pub(super) fn children(&self) -> io::Result<Vec<OsString>> {
-        let listed =
-            fs::Dir::read_from(&self.fd)?.map(|child| Ok(OsStr::from_bytes(child?.file_name().to_bytes()).to_owned()));
-        let mut children = listed.collect::<io::Result<Vec<OsString>>>()?;
+    /// Returns its entries' names, and the memory that they take.
+    pub(super) fn children(&self) -> io::Result<(Vec<OsString>, Option<Share>)> {
+        let mut memory = self.meter.as_ref().map(|meter| LIST_MEMORY.empty(&meter.party));
+        let (mut children, mut bytes) = (Vec::new(), 0);
+        for child in fs::Dir::read_from(&self.fd)? {
+            let name = children.push_mut(OsStr::from_bytes(child?.file_name().to_bytes()).to_owned());
+            bytes += name.len() as u64 + NAME_MEMORY_BYTES;
+            memory.iter_mut().try_for_each(|memory| memory.cover(bytes))?;
+        }
         children.retain(|child| child != "." && child != "..");
-        Ok(children)
+        Ok((children, memory))
     }
 
     pub(super) fn describe(&self, name: &OsStr, path: &Path) -> io::Result<Option<Opened>> {

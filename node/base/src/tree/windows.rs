@@ -116,8 +116,9 @@ impl Dir {
         self.path.join(name).symlink_metadata().map(drop)
     }
 
-    pub(super) fn children(&self) -> io::Result<Vec<OsString>> {
-        self.path.read_dir()?.map(|child| Ok(child?.file_name())).collect()
+    pub(super) fn children(&self) -> io::Result<(Vec<OsString>, Option<crate::share::Share>)> {
+        let names = self.path.read_dir()?.map(|child| Ok(child?.file_name()));
+        Ok((names.collect::<io::Result<_>>()?, None))
     }
 
     pub(super) fn describe(&self, name: &OsStr, path: &Path) -> io::Result<Option<Opened>> {
