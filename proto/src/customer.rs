@@ -79,4 +79,6 @@ pub enum CustomerAction {
     },
     /// A voter has delivered these messages, or has stopped retrying them.
     MailDone(Vec<MailId>),
+    /// An administrator makes a user the owner of a resource.
+    Transfer(TenantId, Resource, String),
 }

@@ -29,7 +29,7 @@ use crate::json_archive::{self, archive_as_json};
 use crate::link::{Port, Template};
 use crate::node_lease::LeaseTiming;
 use crate::outage::Outage;
-use crate::service_options::ServiceOptions;
+use crate::service_options::{KeyLimits, ServiceOptions};
 use crate::setting::Sealed;
 use crate::ssh::SshKey;
 use crate::stall::{QuietRanks, Stall};
@@ -286,6 +286,8 @@ fields! {
     awaited_disks: u32 = version::RELEASE_0_4;
     /// Cluster: no lease is placed before this time, because a disk with its files may still be attached.
     disks_until: Timestamp = version::RELEASE_0_4;
+    /// Service: the limits of its API keys. The creation of a key: its own.
+    key_limits: Vec<(TokenId, KeyLimits)> = version::RELEASE_0_4;
 }
 
 impl Fields {
@@ -325,7 +327,9 @@ impl Fields {
         let rdma = self.host.iter().flat_map(|host| &host.rdma_problem);
         let ssh = self.host.iter().flat_map(|host| &host.ssh);
         let disk = self.host.iter().filter(|host| host.disk_full || host.takes_backups);
+        let deaths = self.host.iter().flat_map(|host| &host.died_handling);
         versions
+            .chain(deaths.map(|_| version::RELEASE_0_4))
             .chain(self.job.as_deref().map(Job::level))
             .chain(network.map(|_| version::TENANCY))
             .chain(rdma.map(|_| version::ACCOUNTING))

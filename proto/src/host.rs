@@ -50,7 +50,14 @@ pub struct HostReport {
     /// It takes scheduled backups; from cluster version [`crate::version::RESILIENCE`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_backups: bool,
+    /// The leases whose files its daemon was preparing or saving when it died in the last day; from cluster version
+    /// [`crate::version::RELEASE_0_4`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub died_handling: Vec<crate::id::LeaseId>,
 }
+
+/// The most leases in [`HostReport::died_handling`].
+pub const DIED_HANDLING_MAX: usize = 256;
 
 /// Something that a node may offer to containers.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -137,6 +137,7 @@ fn allowed_for_customer(action: &CustomerAction) -> Allowed<'_> {
         Action::SetMember(tenant, ..)
         | Action::RemoveMember(tenant, _)
         | Action::Share(tenant, ..)
+        | Action::Transfer(tenant, ..)
         | Action::SetAddress(tenant, _) => Allowed::TenantOf(tenant),
         Action::MemberToken(_, token) => token.tenant.as_ref().map_or(Allowed::Operator, Allowed::TenantOf),
         Action::SetLanguage(_) => Allowed::Bearer,

@@ -30,6 +30,7 @@ use crate::fields::Fields;
 use crate::id::{Digest, Fence, LeaseId, Name, ProjectId, ReservationId, TenantId, TokenId, ZoneId};
 use crate::json_archive::{self, archive_as_json};
 use crate::lease::CreateLease;
+pub use crate::service_options::KeyLimits;
 pub use crate::service_options::{Access, ORIGINS_MAX, ScalingSignal, ServiceOptions};
 use crate::time::{Span, Timestamp};
 

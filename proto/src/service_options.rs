@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::time::Span;
+use crate::time::Timestamp;
 
 /// Maximum origins that one service lists; gateways search them for each request from a browser.
 pub const ORIGINS_MAX: usize = 32;
@@ -75,4 +76,20 @@ impl ServiceOptions {
     pub fn probation(&self) -> Span {
         self.probation_ms.map_or(PROBATION_DEFAULT, Span)
     }
+}
+
+/// The limits of an API key. Each is unset for no limit.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyLimits {
+    /// When it stops working.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<Timestamp>,
+    /// Its request rate through all gateways together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests_per_minute: Option<u32>,
+    /// The prompt tokens and generated tokens that it may use in all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tokens_max: Option<u64>,
 }

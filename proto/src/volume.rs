@@ -181,6 +181,9 @@ pub struct VolumeStatus {
     /// The warning of the snapshot used by that rollback. Later snapshots inherit the damage, but not the warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_warning: Option<String>,
+    /// If that rollback discarded a working copy that could not be saved: why it could not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_cause: Option<String>,
     /// Why the last attempt to save the dirty working copy failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,

@@ -34,6 +34,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             report.rdma_problem.take_if(|_| !supports(version::ACCOUNTING));
             report.disk_full &= supports(version::RESILIENCE);
             report.takes_backups &= supports(version::RESILIENCE);
+            report.died_handling.retain(|_| supports(version::RELEASE_0_4));
             for gpu in &mut report.gpus {
                 (gpu.minor, gpu.mig_instance) = (None, None);
             }
@@ -51,7 +52,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && applied_state.labels_of(node) != labels);
-            let supports_all_fields = supports(version::RESILIENCE);
+            let supports_all_fields = supports(version::RELEASE_0_4);
             // Holding a state across the wait would pin its copy of every map.
             drop(applied_state);
             if due {

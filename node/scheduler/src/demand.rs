@@ -85,6 +85,14 @@ impl<'a> Demand<'a> {
             let text = format!("the disk of {} is too full to start workloads", node.spec.label);
             self.unfit.entry(node.spec.node).or_insert(text);
         }
+        if let Some(died) = lease.placement.as_ref().and_then(|_| state.quarantine(lease.id())) {
+            let is_exposed = |node: NodeId| died.contains(&node) || lease.nodes().any(|member| member == node);
+            for node in state.present_nodes().filter(|node| !is_exposed(node.spec.node)) {
+                let (name, deaths) = (&node.spec.label, died.len());
+                let text = format!("{name} is withheld, because {deaths} daemons died while handling this lease");
+                self.unfit.entry(node.spec.node).or_insert(text);
+            }
+        }
         if state.launch_backoff(lease).is_some_and(|until| now < until) {
             for node in lease.failed_on.iter().filter_map(|node| state.nodes.get(node)) {
                 let failure = lease.launch_failures().find(|(failed, _)| *failed == node.spec.node);

@@ -143,6 +143,9 @@ pub struct Policy {
     /// The credit that a person gets for signing up.
     #[serde(skip_serializing_if = "is_default")]
     pub trial_credit_micros: Option<u64>,
+    /// The storage quota of a tenant that is created without one; unset for 4 TiB in a sandbox.
+    #[serde(skip_serializing_if = "is_default")]
+    pub new_tenant_storage_bytes_max: Option<u64>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -212,6 +215,7 @@ impl Default for Policy {
             cpu: CpuTerms::default(),
             keep_unpaid: None,
             trial_credit_micros: None,
+            new_tenant_storage_bytes_max: None,
         }
     }
 }
@@ -272,13 +276,16 @@ impl Policy {
         named! {
             tax_included sla_objective_ppm sla_tiers lost_work_max new_tenant_credit_limit_micros
             new_tenant_devices_max time_zone utc_offsets language first_invoice_number seller_tax_id tenant_tax_ids
-            due_days credit_notes gpu_hours csv_bom cpu keep_unpaid trial_credit_micros
+            due_days credit_notes gpu_hours csv_bom cpu keep_unpaid trial_credit_micros new_tenant_storage_bytes_max
         }
     }
 
     /// Returns the cluster version that can decode it.
     #[must_use]
     pub fn version(&self) -> u32 {
+        if self.new_tenant_storage_bytes_max.is_some() {
+            return crate::version::RELEASE_0_4;
+        }
         if self.trial_credit_micros.is_some() {
             return crate::version::SELF_SERVICE;
         }

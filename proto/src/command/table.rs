@@ -217,6 +217,9 @@ fn setting_version(setting: &Setting) -> Option<u32> {
             Some(crate::version::RESILIENCE)
         }
         Setting::Gate(_) => Some(crate::version::ARRAYS),
+        Setting::Customer(action) if matches!(**action, CustomerAction::Transfer(..)) => {
+            Some(crate::version::RELEASE_0_4)
+        }
         Setting::Customer(_) => Some(SELF_SERVICE),
         Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => Some(SELF_SERVICE),
         Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => json_name_version(name),

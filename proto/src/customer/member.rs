@@ -43,6 +43,10 @@ named! {
         /// that is reassigned to another person gives no access.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub subject: Option<(String, String)>,
+        /// While a rule gives them their role: whether the invitation that they had accepted before, and return to
+        /// when they leave the group, was an administrator's.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub invited_as_admin: Option<bool>,
     }
 
     /// Changes to a user. Unset fields keep their values, and the type's maximum value removes a limit.
@@ -80,6 +84,16 @@ impl Membership {
     pub fn belongs_to(&self, (issuer, account): &(String, String)) -> Option<bool> {
         let (own_issuer, own) = self.subject.as_ref()?;
         (own_issuer == issuer).then_some(own == account)
+    }
+
+    /// Whether they are an administrator by invitation. `None` if only a rule admits them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_admin_by_invitation(&self) -> Option<bool> {
+        match self.is_mapped {
+            true => self.invited_as_admin,
+            false => Some(self.is_admin),
+        }
     }
 }
 

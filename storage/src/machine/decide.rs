@@ -50,6 +50,7 @@ mod subscription;
 mod tariff;
 mod tenant;
 mod token;
+mod transfer;
 mod validate;
 mod volume;
 mod webhook;

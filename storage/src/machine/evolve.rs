@@ -129,7 +129,10 @@ impl State {
             | Event::ServiceKeyChanged(_)
             | Event::ServiceMetered(_)
             | Event::ServiceDeleted(_) => service::fold(self, record),
-            Event::FieldsSet(set) => self.set_fields(set),
+            Event::FieldsSet(set) => {
+                owner::transfer(self, set, record.cursor.index, record.at);
+                self.set_fields(set);
+            }
             // These change only the billing state.
             Event::ReservationCharged(_)
             | Event::LedgerPosted(_)

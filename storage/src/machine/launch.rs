@@ -5,7 +5,7 @@
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::host::HostFeature;
-use holdfast_proto::id::{Attempt, NodeId, ReservationId};
+use holdfast_proto::id::{Attempt, LeaseId, NodeId, ReservationId};
 use holdfast_proto::limits::NODE_LAUNCH_FAILURES_MAX;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::{Span, Timestamp};
@@ -47,6 +47,20 @@ impl State {
         let held = first.map_or(Span(0), |placed| lease.since.since(placed.granted));
         let backoff = Span((BACKOFF_MS << doublings).max(held.0).min(BACKOFF_MS_MAX));
         applies.then(|| lease.since.plus(backoff))
+    }
+
+    /// Returns the nodes whose daemons died while handling a lease, if there are several. No other node gets it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn quarantine(&self, lease: LeaseId) -> Option<Vec<NodeId>> {
+        let died = |node: &NodeId| {
+            self.host_of(*node)
+                .is_some_and(|host| host.died_handling.contains(&lease))
+        };
+        Some(Vec::from_iter(
+            self.present_nodes().map(|node| node.spec.node).filter(died),
+        ))
+        .filter(|nodes| nodes.len() > 1)
     }
 
     /// Whether a node has failed several launches in a row.

@@ -4,7 +4,9 @@ use holdfast_proto::command::{Command, CreateLease};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Digest, TokenId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
-use holdfast_proto::service::{HealthCheck, InstanceTemplate, ServiceAction, ServiceName, ServiceSettings, TERM_MIN};
+use holdfast_proto::service::{
+    HealthCheck, InstanceTemplate, KeyLimits, ServiceAction, ServiceName, ServiceSettings, TERM_MIN,
+};
 
 use super::setup;
 
@@ -59,6 +61,11 @@ pub(super) fn command(number: u64, mut lease: CreateLease) -> Command {
     let mut fields = Fields::default();
     if digit(1) <= 5 && digit(4) % 2 == 0 {
         fields.service_options.get_or_insert_default().probation_ms = Some(500 * digit(3));
+    }
+    if digit(1) == 7 && digit(4) % 2 == 0 {
+        let mut limits = KeyLimits::default();
+        (limits.requests_per_minute, limits.tokens_max) = (Some(digit(2) as u32), Some(number));
+        fields.key_limits = Some(vec![(key, limits)]);
     }
     action
         .on(ServiceName {

@@ -122,6 +122,11 @@ fn next_command(state: &State, node: NodeId, rng: &mut Stream) -> Option<Envelop
             },
         },
         8 => CustomerAction::MailDone(state.outbox_of(&tenant).map(|(id, _)| id.clone()).collect()),
+        9 => {
+            let leases = Vec::from_iter(state.live_leases().filter(|lease| lease.requested.tenant == tenant));
+            let lease = Resource::Lease(rng.pick(&leases)?.id());
+            return by_operator(CustomerAction::Transfer(tenant, lease, user));
+        }
         _ => return as_member(state, node, user, rng),
     };
     Some(setup::of_node(node, action.into()))

@@ -7,7 +7,7 @@ use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::command::{Command, CreateLease};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
-use holdfast_proto::host::HostReport;
+use holdfast_proto::host::{DIED_HANDLING_MAX, HostReport};
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId};
 use holdfast_proto::lease::{LeaseKind, Plan};
 use holdfast_proto::limits::{NODE_DEVICES_MAX, STORAGE_BYTES_MAX};
@@ -101,6 +101,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         {
             &["service_options"]
         }
+        Command::Service { action, .. } if matches!(**action, ServiceAction::CreateKey { .. }) => &["key_limits"],
         Command::Billing { action } if matches!(**action, Action::Post(_)) => &["tax_ppm"],
         _ => target(draft, base).map_or(&[][..], |(_, accepted)| accepted),
     };
@@ -205,6 +206,7 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
         let mut texts = problems.chain(paths).chain([&containers.architecture]);
         texts.try_for_each(|text| validate::text("containers", text))?;
     }
+    validate::within("died_handling", host.died_handling.len(), 0..=DIED_HANDLING_MAX)?;
     validate::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
     validate::within(
         "unenforced_limits",

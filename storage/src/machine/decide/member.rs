@@ -61,9 +61,16 @@ pub(super) fn enter(
         .filter(|_| matches!(token.role, Role::Tenant | Role::Member));
     let (state, tenant) = (draft.state(), tenant.ok_or(CustomerProblem::MemberUnknown)?);
     let (existing, is_admin) = (state.membership(tenant, person), token.role == Role::Tenant);
+    let taken_over = subject
+        .filter(|_| existing.is_none() && draft.level() >= RELEASE_0_4)
+        .and_then(|account| reissued_invitation(state, tenant, person, account));
     let mut member = existing.cloned().unwrap_or_default();
+    if let Some((_, earlier)) = &taken_over {
+        (member.is_admin, member.devices_max) = (earlier.is_admin, earlier.devices_max);
+    }
     let is_other_identity = subject.and_then(|account| member.belongs_to(account)) == Some(false);
-    let is_invited = existing.is_some() && !is_other_identity && !member.is_mapped && member.is_admin == is_admin;
+    let is_known = existing.is_some() || taken_over.is_some();
+    let is_invited = is_known && !is_other_identity && member.is_admin_by_invitation() == Some(is_admin);
     let is_granted = is_mapped && !(is_other_identity && draft.level() >= RELEASE_0_4);
     if member.status == MembershipStatus::Removed || !(is_granted || is_invited) {
         return Err(CustomerProblem::MemberUnknown.into());
@@ -75,6 +82,21 @@ pub(super) fn enter(
     let language = state.contact_of(person).unwrap_or(contact).language;
     token::sign_in(draft, token, person)?;
     revoke_other_role(draft, tenant, person, is_admin);
+    if let Some((user, mut earlier)) = taken_over {
+        let mut account = Box::new((*draft.state().books.account(tenant)).clone());
+        if let Some(budget) = account.members.get(user).copied() {
+            account.members.insert(person.to_owned(), budget);
+            let tenant = tenant.clone();
+            draft.emit(Event::AccountSet { tenant, account });
+        }
+        earlier.status = MembershipStatus::Removed;
+        store(draft, tenant, user, earlier);
+        revoke(draft, tenant, user, |_| true, true);
+    }
+    let has_accepted = member.status == MembershipStatus::Active && draft.level() >= RELEASE_0_4;
+    // Leaving a group never raises a role.
+    let returns_as_admin = member.is_admin_by_invitation().map(|was_admin| was_admin && is_admin);
+    member.invited_as_admin = returns_as_admin.filter(|_| is_mapped && has_accepted);
     (member.status, member.signed_in) = (MembershipStatus::Active, Some(draft.at()));
     (member.is_admin, member.is_mapped) = (is_admin, is_mapped);
     member.subject = subject.cloned();
@@ -82,6 +104,20 @@ pub(super) fn enter(
     let email = contact.email.clone();
     mail::set_contact(draft, Entity::Person(person.to_owned()), Contact { email, language });
     Ok(())
+}
+
+/// Returns the removed user, invited again, whose name `person` repeats as `NAME#2` because another account has it. The
+/// invitation then passes to that account, and the user's files do not.
+fn reissued_invitation<'a>(
+    state: &State,
+    tenant: &TenantId,
+    person: &'a str,
+    account: &(String, String),
+) -> Option<(&'a str, Membership)> {
+    let (user, _) = person.rsplit_once('#')?;
+    let earlier = state.membership(tenant, user)?;
+    (earlier.status == MembershipStatus::Invited && earlier.belongs_to(account) == Some(false))
+        .then(|| (user, earlier.clone()))
 }
 
 pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &MemberChange) -> Result<(), Rejection> {
@@ -106,8 +142,10 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
         (None, Some(u32::MAX), None | Some(u64::MAX)) | (None, None, Some(u64::MAX))
     );
     if member.status == MembershipStatus::Removed && !only_lifts_limits {
-        // Re-invite the user: reset the membership, but keep its GPU limit.
-        member.devices_max = std::mem::take(&mut member).devices_max;
+        // Re-invite the user: reset the membership, but keep its GPU limit and its account.
+        let removed = std::mem::take(&mut member);
+        member.devices_max = removed.devices_max;
+        member.subject = removed.subject.filter(|_| draft.level() >= RELEASE_0_4);
     }
     if let Some(is_admin) = change.is_admin.filter(|is_admin| *is_admin != member.is_admin) {
         if member.is_mapped {

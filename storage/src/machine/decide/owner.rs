@@ -296,17 +296,13 @@ fn not_found(entity: &Entity) -> Rejection {
     }
 }
 
-pub(super) fn share(
-    draft: &mut Draft,
-    tenant: &TenantId,
-    resource: &Resource,
-    is_shared: bool,
-) -> Result<(), Rejection> {
+/// Returns the entity of a resource that has its own owner. `verb` says what is done to it.
+pub(super) fn owned(state: &State, tenant: &TenantId, resource: &Resource, verb: &str) -> Result<Entity, Rejection> {
     let resource = match resource {
-        Resource::Lease(id) if let Some(array) = draft.state().array(*id) => &Resource::Lease(array.id),
+        Resource::Lease(id) if let Some(array) = state.array(*id) => &Resource::Lease(array.id),
         other => other,
     };
-    let (state, entity) = (draft.state(), entity_of(tenant, resource));
+    let entity = entity_of(tenant, resource);
     let exists = match resource {
         Resource::Lease(id) => tenant_of(state, *id) == Some(tenant),
         Resource::Service(_) => state.has_entity(&entity),
@@ -318,13 +314,24 @@ pub(super) fn share(
     if let Resource::Lease(id) = resource
         && state.parent_resource(*id).is_some()
     {
-        let allowed = state.task_id(*id).map_or(
-            "shared through its workspace or service",
-            |_| "shared through its array",
-        );
-        return Err(validate::out_of_range("lease", id, allowed));
+        let parent = state.task_id(*id).map_or("workspace or service", |_| "array");
+        return Err(validate::out_of_range(
+            "lease",
+            id,
+            &format!("{verb} through its {parent}"),
+        ));
     }
-    if state.ownership(&entity).is_shared != is_shared {
+    Ok(entity)
+}
+
+pub(super) fn share(
+    draft: &mut Draft,
+    tenant: &TenantId,
+    resource: &Resource,
+    is_shared: bool,
+) -> Result<(), Rejection> {
+    let entity = owned(draft.state(), tenant, resource, "shared")?;
+    if draft.state().ownership(&entity).is_shared != is_shared {
         let mut fields = Fields::default();
         fields.shared = Some(is_shared);
         draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_proto::event::Event;
-use holdfast_proto::fields::Fields;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Fence, LeaseId, NodeId, ProjectId, TokenId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::{
@@ -94,6 +94,7 @@ pub(super) fn decide(
             check::key(draft.state(), *key, note)?;
             validate::within("number of API keys", subject.service.keys.len() + 1, 0..=KEYS_MAX)?;
             let (secret, note, created) = (*secret, note.clone(), draft.at());
+            subject.limit_key(draft, *key, fields)?;
             subject.set_key(draft, *key, Some(ApiKey { secret, note, created }));
         }
     }
@@ -315,6 +316,24 @@ impl Subject<'_> {
             ..self.service.status.clone()
         };
         set_status(draft, self.name, status, reason.to_owned());
+    }
+
+    /// Stores the limits of a new key, and drops those of revoked ones.
+    fn limit_key(&self, draft: &mut Draft, id: TokenId, fields: &Fields) -> Result<(), Rejection> {
+        let entity = Entity::Service(self.name.tenant.clone(), self.name.name.clone());
+        let mut all = draft.state().fields_of(&entity).key_limits.clone().unwrap_or_default();
+        let own = fields.key_limits.iter().flatten().find(|(key, _)| *key == id);
+        if let Some((_, limits)) = own {
+            let rate = limits.requests_per_minute.unwrap_or(1);
+            validate::within("requests per minute", rate, 1..=u32::MAX)?;
+            validate::within("token budget", limits.tokens_max.unwrap_or(1), 1..=u64::MAX)?;
+        } else if all.is_empty() {
+            return Ok(());
+        }
+        all.retain(|(key, _)| self.service.keys.contains_key(key));
+        all.extend(own);
+        super::fields::change(draft, entity, |fields| fields.key_limits = Some(all));
+        Ok(())
     }
 
     fn set_key(&self, draft: &mut Draft, id: TokenId, key: Option<ApiKey>) {

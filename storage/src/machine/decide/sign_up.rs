@@ -155,6 +155,7 @@ fn approve(draft: &mut Draft, person: &str, application: &mut Application, is_tr
         (fields.fractions, fields.founder) = (Some(false), Some(person.to_owned()));
         fields.trial_micros = trial.as_ref().map(|entry| entry.amount_micros.unsigned_abs());
     });
+    super::tenant::set_initial_storage(draft, &tenant);
     let (mut account, mut founder) = (Box::<Account>::default(), Membership::default());
     account.credit_limit_micros = Some(0);
     draft.emit(Event::AccountSet {

@@ -120,6 +120,8 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
         policy.trial_credit_micros.unwrap_or(0),
         0..=CAP_MICROS_MAX,
     )?;
+    let storage = policy.new_tenant_storage_bytes_max.unwrap_or(0);
+    validate::within("storage quota", storage, 0..=holdfast_proto::limits::STORAGE_BYTES_MAX)?;
     let limit = policy.new_tenant_credit_limit_micros.unwrap_or(0);
     validate::within("credit limit in micro-units", limit, 0..=CAP_MICROS_MAX)?;
     for price in [policy.cpu.core_micros_per_hour, policy.cpu.gib_micros_per_hour] {

@@ -7,7 +7,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::event::Event;
-use holdfast_proto::fields::Fields;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::limits::{CAP_MICROS_MAX, TENANT_LIMITS_MAX};
 use holdfast_proto::rejection::Rejection;
@@ -42,6 +42,9 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
                 tenant: tenant.clone(),
                 quota: *quota,
             });
+            if is_new && fields.storage_bytes_max.is_none() {
+                set_initial_storage(draft, tenant);
+            }
             match draft.state().current_policy().new_tenant_credit_limit_micros {
                 Some(limit) if is_new => account::set(draft, tenant, &AccountChange::CreditLimit(Some(limit))),
                 _ => Ok(()),
@@ -59,6 +62,14 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             Ok(())
         }
         _ => unreachable!("decide.rs routes tenant commands only"),
+    }
+}
+
+pub(super) fn set_initial_storage(draft: &mut Draft, tenant: &TenantId) {
+    if let Some(bytes) = draft.state().current_policy().new_tenant_storage_bytes_max {
+        super::fields::change(draft, Entity::Tenant(tenant.clone()), |fields| {
+            fields.storage_bytes_max = Some(bytes)
+        });
     }
 }
 

@@ -10,6 +10,7 @@ use holdfast_proto::billing::month::Month;
 use holdfast_proto::fields::{Entity, FieldsSet};
 use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::RELEASE_0_4;
 
 use super::super::billing::{Owner, update};
 use super::super::map::Map;
@@ -27,6 +28,42 @@ pub(super) fn fold(state: &mut State, set: &FieldsSet) {
             is_shared: shared.unwrap_or(existing.is_some_and(|existing| existing.is_shared)),
         };
         state.books.owners.insert(index, Arc::new(owner));
+    }
+}
+
+/// Makes a transferred lease's GPUs count towards its new owner's fair share, and leaves what a resource has cost so far in
+/// the earlier owner's spending. Call it before [`fold`].
+pub(super) fn transfer(state: &mut State, set: &FieldsSet, entry_index: u64, at: Timestamp) {
+    let (Some(user), Some((index, tenant))) = (&set.fields.owner, subject(state, &set.entity)) else {
+        return;
+    };
+    // A resource has the index of the entry that creates it, and sets its first owner.
+    if state.cluster.level < RELEASE_0_4 || index >= entry_index || state.owner_of(index) == Some(user) {
+        return;
+    }
+    let (tenant, earlier) = (tenant.clone(), state.owner_of(index).map(str::to_owned));
+    // These will be posted for the new owner.
+    let accruals = state.accruals(at, &|other| *other == tenant).into_iter();
+    for entry in accruals.filter(|entry| entry.item.subject.index() == Some(index)) {
+        let amount = entry.amount_micros;
+        for (user, amount) in earlier
+            .iter()
+            .map(|earlier| (earlier, amount))
+            .chain([(user, amount.saturating_neg())])
+        {
+            let key = (tenant.clone(), user.clone(), entry.item.currency.clone());
+            update(&mut state.books.user_spend, key, |sum| {
+                *sum = sum.saturating_add(amount)
+            });
+        }
+    }
+    let Entity::Lease(id) = set.entity else { return };
+    let lease = state.leases.get(&id).filter(|lease| !lease.status.is_ended());
+    if let Some(devices) = lease.and_then(|lease| Some(lease.placement.as_ref()?.devices())) {
+        count_devices(state, id, devices, 0, at);
+        update(&mut state.books.user_usage, (tenant, user.clone()), |usage| {
+            usage.change(0, devices, at)
+        });
     }
 }
 

@@ -42,6 +42,7 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
         "token" => json!({ "member-token": [subject, token] }),
         "remove" => json!({ "remove-member": [tenant, subject] }),
         "share" => json!({ "share": [tenant, value, subject == "on"] }),
+        "transfer" => json!({ "transfer": [tenant, value, subject] }),
         "pay" => json!({ "pay": [subject, { "tenant": tenant, "micros": micros, "currency": currency, "note": "" }] }),
         "take" | "return" => {
             json!({ "reverse": { "payment": or("of", "pi"), "reference": subject, "reversal": { "micros": micros,
@@ -128,6 +129,29 @@ fn a_colleagues_spending_does_not_shorten_a_members_budget() {
             .0,
         3_600_000
     );
+}
+
+#[test]
+fn a_transfer_leaves_past_spending_with_the_earlier_owner() {
+    let mut sim = TestCluster::new(100_000, "8xh100", "h100:36", 25);
+    sim.apply("customer enter a");
+    sim.apply("customer enter b");
+    let lease = sim.start("devices=1 grace=1 as=@a", "n1:0");
+    let spent = |sim: &TestCluster| {
+        let state = sim.state();
+        Vec::from_iter(
+            state
+                .spent_by_user(&name("blue").unwrap(), state.applied.stamp)
+                .into_values(),
+        )
+    };
+    sim.apply("t=103 tick");
+    let before = spent(&sim);
+    assert!(before[0] > 0 && before[1] == 0, "{before:?}");
+    sim.apply(&format!("customer transfer b value={{'lease':'{lease}'}}"));
+    assert_eq!(spent(&sim), before);
+    sim.apply("t=105 tick");
+    assert_eq!(spent(&sim), [before[0], 20_000]);
 }
 
 #[test]

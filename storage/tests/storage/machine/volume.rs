@@ -67,6 +67,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
             chosen.ok_or("denied".to_owned()),
         ),
         "restore-archive" => VolumeAction::RestoreArchive(snapshot.unwrap().shard),
+        "discard" => report(SaveReport::Lost),
         "fail" => report(SaveReport::Failed("disk full".to_owned())),
         "over-limit" => report(SaveReport::OverLimit("too deep".to_owned())),
         verb @ ("save" | "save-last") => report(SaveReport::Saved {

@@ -1,6 +1,6 @@
 //! Launch failures and their backoff.
 
-use holdfast_proto::version::{ACCOUNTING, RESILIENCE};
+use holdfast_proto::version::{ACCOUNTING, RELEASE_0_4, RESILIENCE};
 
 use super::*;
 
@@ -141,4 +141,35 @@ fn a_lease_tries_a_full_disk_once_and_then_waits_for_space() {
     assert_eq!(failures(&cluster), 0);
     cluster.tick(&mut scheduler);
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
+}
+
+#[test]
+fn a_lease_that_two_daemons_died_handling_reaches_no_third() {
+    let report_death = |cluster: &mut Cluster, node: NodeId, leases: &[LeaseId]| {
+        let report = Command::ReportLabels {
+            node,
+            incarnation: Incarnation(node.0),
+            labels: Vec::new(),
+        };
+        let host = serde_json::json!({"host": {"died_handling": leases}});
+        let report = report.with_fields(serde_json::from_value(host).unwrap());
+        cluster.apply(Principal::Node(node), report).unwrap();
+    };
+    for deaths in [1, 2] {
+        let (mut cluster, mut scheduler) = (Cluster::at_version(&[(1, "a100"); 3], RELEASE_0_4), Scheduler::new());
+        let lease = cluster.request(1, None);
+        let mut tried = std::collections::BTreeSet::new();
+        for _ in 0..30 {
+            cluster.now_ms += 1_000;
+            cluster.settle(&mut scheduler);
+            if cluster.status(lease) == LeaseStatus::Placed {
+                let node = NodeId(cluster.nodes_of(lease)[0]);
+                if tried.insert(node) && tried.len() <= deaths {
+                    report_death(&mut cluster, node, &[lease]);
+                }
+                cluster.fail_launch(lease);
+            }
+        }
+        assert_eq!(tried.len(), if deaths == 1 { 3 } else { 2 });
+    }
 }

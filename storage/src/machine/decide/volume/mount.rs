@@ -132,10 +132,13 @@ fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, fiel
     if !fields.is_gated() {
         check_no_writer(state, volume)?;
     }
+    let owner = |volume: &VolumeRef<'_>| state.owner_of(volume.id().index);
     let blocks = |other: &VolumeRef<'_>| {
-        other.status.over_limit && other.name.tenant == create.tenant && !volume.status.over_limit
+        let is_colleagues =
+            state.cluster.level >= holdfast_proto::version::RELEASE_0_4 && owner(other) != owner(&volume);
+        other.status.over_limit && other.name.tenant == create.tenant && !volume.status.over_limit && !is_colleagues
     };
-    // An over-limit volume blocks the tenant's other writers, except a lease that mounts it writable to repair it.
+    // An over-limit volume blocks its owner's other writers, except a lease that mounts it writable to repair it.
     if let Some(other) = state.volumes().filter(blocks).find(|other| {
         fields
             .mounts

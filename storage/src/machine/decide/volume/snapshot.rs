@@ -116,7 +116,7 @@ impl Change {
             at: draft.at(),
             files_from: status.saved,
         });
-        (status.failure, status.over_limit) = (None, false);
+        (status.failure, status.over_limit, status.rollback_cause) = (None, false, None);
     }
 }
 
@@ -142,7 +142,9 @@ pub(super) fn report(
             change.status.over_limit = matches!(report, SaveReport::OverLimit(_));
         }
         SaveReport::Lost if is_current => {
+            let cause = change.status.failure.clone().filter(|_| draft.level() >= RELEASE_0_4);
             change.supersede(draft);
+            change.status.rollback_cause = cause;
             change.status.superseded.retain(|other| *other != copy);
         }
         SaveReport::Lost => {}
