@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
+use holdfast_base::tree::cost::Cost;
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::id::{NodeId, TenantId};
 use holdfast_proto::job::{CHUNK_BYTES, FileEntry, UPLOAD_BYTES_MAX};
@@ -155,8 +156,15 @@ impl Writer {
         Ok(())
     }
 
-    /// Stores a bundle's file list and returns the bundle as a shard. The inner error lists the chunks that this store
-    /// lacks.
+    /// Whether the store has this file list already.
+    #[doc(hidden)]
+    pub fn has_list(&self, entries: &[FileEntry]) -> bool {
+        let has = |list: Vec<u8>| list.chunks(CHUNK_BYTES).all(|part| self.store.has(&[chunk_of(part)]));
+        serde_json::to_vec(entries).is_ok_and(has)
+    }
+
+    /// Stores a bundle's file list and returns the bundle as a shard, whose size is the tree's [`Cost`]. The inner error
+    /// lists the chunks that this store lacks.
     pub fn finish(mut self, entries: &[FileEntry]) -> Result<Result<Shard, Vec<Chunk>>> {
         self.flush()?;
         let data: Vec<Chunk> = entries.iter().flat_map(|entry| &entry.chunks).copied().collect();
@@ -173,8 +181,14 @@ impl Writer {
         }
         let (list, bytes) = (
             serde_json::to_vec(entries).map_err(|error| Error::Tree(error.to_string()))?,
-            total(&data),
+            Cost::of(entries).bytes(),
         );
+        if list.len() as u64 > LIST_BYTES_MAX {
+            return Err(Error::Tree(format!("more than {} MiB of names", LIST_BYTES_MAX >> 20)));
+        }
+        if !self.is_cache && !self.has_list(entries) {
+            self.hold(&[], list.len() as u64);
+        }
         let file = |path: &str, chunks| File {
             path: path.to_owned(),
             modified_ns: 0,
@@ -228,6 +242,11 @@ impl Reader {
             shard,
             entries,
         })
+    }
+
+    /// Returns the entries, and marks the transfer as complete.
+    pub(crate) fn into_entries(self) -> Result<Vec<FileEntry>> {
+        self.fetcher.finish(Ok(())).map(|()| self.entries)
     }
 
     /// Returns the entries, and their contents back to back.

@@ -3,6 +3,8 @@
 //! A member's cut has stored the files that are small or in use. This reads the others while the workload keeps running.
 //! They are held open, so it may replace or delete them meanwhile. An in-place write invalidates the capture.
 
+mod size;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -16,6 +18,8 @@ use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::Digest;
 use holdfast_transfer::manifest::{self, ManifestError};
 
+use self::size::hole_sizes;
+pub(crate) use self::size::{check_size, chunk_bytes};
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::metadata::{self, Metadata};
@@ -33,28 +37,6 @@ use crate::store::source::Source;
 use crate::store::{PACK_BYTES, PACK_CONCURRENCY, Pin, Store, batches, chunk_of};
 use crate::tree::{self, CHUNK_BYTES, CHUNK_BYTES_MAX, Extent, File};
 use crate::{layout, lock, names};
-
-const LARGE_BYTES: u64 = 2 << 30;
-/// Bounds the memory for chunk lists, which a sparse file could otherwise make as large as it likes.
-const SHARD_BYTES_MAX: u64 = 4 << 40;
-
-pub(crate) fn chunk_bytes(file_bytes: u64) -> u32 {
-    if file_bytes > LARGE_BYTES {
-        CHUNK_BYTES_MAX
-    } else {
-        CHUNK_BYTES
-    }
-}
-
-pub(crate) fn check_size(sizes: impl Iterator<Item = u64>) -> Result<()> {
-    match sizes.fold(0, u64::saturating_add) > SHARD_BYTES_MAX {
-        true => Err(Error::Tree(format!(
-            "more than {} TiB on one node",
-            SHARD_BYTES_MAX >> 40
-        ))),
-        false => Ok(()),
-    }
-}
 
 /// Maximum files that a capture holds open, largest first. The remaining files must not be replaced or deleted during
 /// the capture.
@@ -122,6 +104,8 @@ pub(crate) struct StoredShard {
     pub(crate) bytes: u64,
     /// What each file lacks of its length, by path, if anything.
     pub(crate) holes: BTreeMap<String, u64>,
+    /// The size of the extended attributes of each entry that has any, by path.
+    pub(crate) attributes: BTreeMap<String, u64>,
     /// See [`crate::wire::Captured`].
     pub(crate) manifest: Option<(Digest, u64)>,
 }
@@ -483,6 +467,7 @@ impl Capture {
             .map(|(path, (stamp, _))| (path.clone(), *stamp))
             .chain(others.map(|stat| (stat.path.clone(), stat.stamp)))
             .collect();
+        let attributes = metadata.as_ref().map(Metadata::attribute_sizes).unwrap_or_default();
         let root = self.store_list(&files, metadata)?;
         let newest = self.entries.iter().filter(|entry| entry.saved != Saved::Superseded);
         let carried = self
@@ -492,12 +477,10 @@ impl Capture {
         let newest = newest.filter_map(|entry| Some(&files.get(&entry.stat.path)?.1));
         let newest = newest.chain(carried.filter_map(|carried| carried.file.as_ref()));
         let bytes = newest.map(|file| tree::data_bytes(&file.chunks)).sum();
-        let hole_bytes = |file: &File| crate::store::total(&file.chunks) - tree::data_bytes(&file.chunks);
-        let holes = files.iter().map(|(path, (_, file))| (path, hole_bytes(file)));
-        let holes = holes.filter(|(_, bytes)| *bytes > 0);
         Ok(StoredShard {
             root,
-            holes: holes.map(|(path, bytes)| (path.clone(), bytes)).collect(),
+            attributes,
+            holes: hole_sizes(&files),
             files,
             stamps,
             carried: self.carried.iter().map(|carried| carried.path.clone()).collect(),

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::Bytes;
 use holdfast_base::env::Clock;
+use holdfast_base::share::Pool;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_executor::assignment::RunKey;
 use holdfast_net::{Class, NetError, Transport};
@@ -94,6 +95,9 @@ pub(crate) struct Context {
     /// Reads in flight in each direction. Each holds up to 2 MiB, so these bound memory.
     pub(crate) receiving: Semaphore,
     pub(crate) sending: Arc<Semaphore>,
+    /// The threads that list checkpoint directories, and those that read them, which takes longer.
+    pub(crate) scans: Pool,
+    pub(crate) cuts: Pool,
     /// Running and recent transfers, oldest first.
     pub(crate) transfers: Mutex<Vec<Arc<Mutex<Transfer>>>>,
     pub(crate) free_space: OnceLock<Box<FreeSpace>>,
@@ -142,6 +146,8 @@ impl Context {
             round_trips: Mutex::default(),
             receiving: Semaphore::new(READS_MAX),
             sending: Arc::new(Semaphore::new(READS_MAX)),
+            scans: Pool::new("threads for scans", 48, 16),
+            cuts: Pool::new("threads for checkpoints", 96, 32),
             transfers: Mutex::default(),
         })
     }

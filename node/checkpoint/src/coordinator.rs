@@ -392,8 +392,9 @@ impl Coordinator {
             .map(|(reply, rank)| match reply? {
                 Reply::Captured(captured) => Ok(captured),
                 // A cut does not read every file.
-                Reply::Sparse(captured, holes) => {
-                    self.cut.1[*rank as usize].holes = holes;
+                Reply::Sparse(captured, holes, attributes) => {
+                    let savings = &mut self.cut.1[*rank as usize];
+                    (savings.holes, savings.attributes) = (holes, attributes);
                     Ok(*captured)
                 }
                 Reply::Changed(path) => Err(Error::Changed(path)),

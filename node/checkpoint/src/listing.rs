@@ -15,13 +15,15 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::time::UNIX_EPOCH;
 
+use holdfast_base::share::{LIST_MEMORY, Party, Share};
+use holdfast_base::tree::cost::{Cost, ENTRIES_MAX};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RawDir};
 use rustix::io::Errno;
 
 use self::path::{Cursor, at, open_directory};
 
-/// Limits on a snapshot's entry count and total row size. A save holds all rows in memory.
-pub const ROWS_MAX: usize = 4_000_000;
+/// Limits on a stored snapshot's entry count and total row size. A reader holds all rows in memory.
+pub const ROWS_MAX: usize = ENTRIES_MAX as usize;
 /// See [`ROWS_MAX`].
 pub const ROW_BYTES_MAX: u64 = 1 << 30;
 /// Maximum path depth. A scan keeps one directory open per level.
@@ -34,6 +36,9 @@ const ACTIVE_SECONDS: i64 = 60;
 const SAMPLES_MAX: usize = 200_000;
 /// Entries that a scan may list again because their directory changed meanwhile.
 const RELISTED_MAX: usize = 4_096;
+
+/// The memory that a capture needs for an entry, beside its text: in its listing, its index and the store.
+const ENTRY_MEMORY_BYTES: u64 = 400;
 
 /// Seconds since 1970, and nanoseconds.
 pub type Time = (i64, u32);
@@ -120,12 +125,13 @@ pub struct Listing {
     pub(crate) entries: Vec<Entry>,
     /// An entry that changed in this period may have changed again without a new stamp.
     pub(super) period: RangeInclusive<Time>,
+    pub(super) memory: Share,
 }
 
 impl Listing {
-    /// Lists the directories `tops` of `root`.
-    pub fn of(root: &File, tops: &'static [&'static str]) -> io::Result<Self> {
-        run(root, tops, None, Vec::new())
+    /// Lists the directories `tops` of `root`, in memory of a party's share.
+    pub fn of(root: &File, tops: &'static [&'static str], party: &Party) -> io::Result<Self> {
+        run(root, tops, None, Vec::new(), LIST_MEMORY.empty(party))
     }
 
     /// The stamps of all entries.
@@ -151,7 +157,9 @@ impl Listing {
             handle(parent, name).ok()
         };
         let active = active.into_iter().take(HELD_MAX).filter_map(open).collect();
-        run(root, self.tops, Some(began), active).map(|listing| *self = listing)
+        let none = LIST_MEMORY.empty(self.memory.party());
+        let memory = std::mem::replace(&mut self.memory, none);
+        run(root, self.tops, Some(began), active, memory).map(|listing| *self = listing)
     }
 
     /// The entries that may be listed as they were at a later moment than the others.
@@ -173,7 +181,10 @@ struct Scanner {
     sampled: HashMap<u64, (Stat, OwnedFd)>,
     held: usize,
     relisted: usize,
-    path_bytes: u64,
+    cost: Cost,
+    /// The names that have been read from their directories.
+    named: Cost,
+    memory: Share,
     buffer: Vec<MaybeUninit<u8>>,
 }
 
@@ -228,6 +239,7 @@ fn run(
     tops: &'static [&'static str],
     hold_from: Option<Time>,
     active: Vec<OwnedFd>,
+    memory: Share,
 ) -> io::Result<Listing> {
     let (began, mut cursor, buffer) = (now(root)?, Cursor::new(root), vec![MaybeUninit::uninit(); 64 << 10]);
     let mut scanner = Scanner {
@@ -236,7 +248,9 @@ fn run(
         sampled: sample(active)?,
         held: 0,
         relisted: 0,
-        path_bytes: 0,
+        cost: Cost::default(),
+        named: Cost::default(),
+        memory,
         buffer,
     };
     for top in tops {
@@ -247,6 +261,7 @@ fn run(
         tops,
         entries: scanner.entries,
         period: began..=now(root)?,
+        memory: scanner.memory,
     })
 }
 
@@ -288,21 +303,24 @@ impl Scanner {
             opened => opened.map_err(at(&entry.path))?,
         }
         self.held += usize::from(entry.held.is_some() && !entry.is_sampled);
-        self.path_bytes += (entry.path.len() + entry.target.len()) as u64;
+        self.cost.add(entry.path.len() + entry.target.len(), 0, 0);
         if depth > DEPTH_MAX {
             return Err(at(&entry.path)(over_limit(format!(
                 "nested more than {} levels deep",
                 DEPTH_MAX - 2
             ))));
         }
-        if self.entries.len() + 1 >= ROWS_MAX || self.path_bytes > ROW_BYTES_MAX / 2 {
-            return Err(over_limit(format!(
-                "more than {ROWS_MAX} files, or {} MiB of names",
-                ROW_BYTES_MAX >> 21
-            )));
-        }
+        self.check_size()?;
         self.entries.push(entry);
         directory.map_or(Ok(()), |directory| self.descend(&directory, depth))
+    }
+
+    fn check_size(&mut self) -> io::Result<()> {
+        self.cost.check().and(self.named.check())?;
+        let text_bytes = self.cost.text_bytes + self.named.text_bytes;
+        Ok(self
+            .memory
+            .cover(self.named.entries * ENTRY_MEMORY_BYTES + text_bytes)?)
     }
 
     /// Lists the contents of the last entry.
@@ -330,15 +348,20 @@ impl Scanner {
     }
 
     fn names(&mut self, directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
-        let (mut names, mut listed) = (Vec::new(), RawDir::new(directory, &mut self.buffer));
+        let (mut names, mut buffer) = (Vec::new(), std::mem::take(&mut self.buffer));
+        let mut listed = RawDir::new(directory, &mut buffer);
         while let Some(entry) = listed.next() {
-            match entry {
+            let name = match entry {
                 Err(errno) if is_gone(errno) => break,
-                _ if names.len() > ROWS_MAX => return Err(over_limit(format!("more than {ROWS_MAX} files"))),
-                entry => names.push(entry?.file_name().to_bytes().to_vec()),
+                entry => entry?.file_name().to_bytes().to_vec(),
+            };
+            if name != b"." && name != b".." {
+                self.named.add(name.len(), 0, 0);
+                self.check_size()?;
+                names.push(name);
             }
         }
-        names.retain(|name| name != b"." && name != b"..");
+        self.buffer = buffer;
         names.sort_unstable();
         names.dedup();
         Ok(names)

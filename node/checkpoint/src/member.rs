@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::future::BoxFuture;
+use holdfast_base::share::Party;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::checkpoint_path;
 use holdfast_executor::supervisor::open_files::OpenFiles;
@@ -183,8 +184,14 @@ impl Member {
     pub(crate) async fn handle(self: &Arc<Self>, request: MemberRequest) -> Result<Reply> {
         let (runtime, this) = (&self.context.runtime, self.clone());
         match request {
-            MemberRequest::Scan(_, known) => runtime.blocking(move || this.scan(known)).await,
-            MemberRequest::Cut(round, unfinished) => runtime.blocking(move || this.cut(round, unfinished)).await,
+            MemberRequest::Scan(_, known) => {
+                let _thread = self.context.scans.wait(&Party::Tenant(self.tenant.clone()), 1).await;
+                runtime.blocking(move || this.scan(known)).await
+            }
+            MemberRequest::Cut(round, unfinished) => {
+                let _thread = self.context.cuts.wait(&Party::Tenant(self.tenant.clone()), 1).await;
+                runtime.blocking(move || this.cut(round, unfinished)).await
+            }
             MemberRequest::Capture(round, entries) => {
                 let captured = Box::pin(self.capture(round, entries)).await;
                 if captured.is_ok() && self.end().is_none() {
@@ -349,17 +356,24 @@ impl Member {
             shard.holders.sort_unstable();
         }
         let manifest = stored.manifest;
-        self.reply(Captured { shard, manifest }, stored.holes)
+        self.reply(Captured { shard, manifest }, stored.holes, stored.attributes)
     }
 
-    fn reply(&self, captured: Captured, holes: BTreeMap<String, u64>) -> Result<Reply> {
+    fn reply(
+        &self,
+        captured: Captured,
+        holes: BTreeMap<String, u64>,
+        attributes: BTreeMap<String, u64>,
+    ) -> Result<Reply> {
         let is_understood = self.rank == 0 || self.context.state().cluster.level >= version::RELEASE_0_4;
         // After a reboot, a scan can come before the executor has reported the loss.
         match self.end() {
             Some((End::Vanished, _)) if self.with_scanner(|scanner| scanner.end != Some(End::Vanished)) => {
                 Err(Error::Fenced)
             }
-            _ if is_understood && !holes.is_empty() => Ok(Reply::Sparse(captured.into(), holes)),
+            _ if is_understood && holes.len() + attributes.len() > 0 => {
+                Ok(Reply::Sparse(captured.into(), holes, attributes))
+            }
             _ => Ok(Reply::Captured(captured)),
         }
     }

@@ -85,6 +85,16 @@ impl Metadata {
         }
     }
 
+    /// The size of the job's own attributes of each entry that has any.
+    pub(crate) fn attribute_sizes(&self) -> BTreeMap<String, u64> {
+        let rows = self
+            .rows
+            .iter()
+            .filter(|row| row.attributes.iter().any(|(name, _)| name != IN_USE));
+        rows.map(|row| (row.path.clone(), row.attribute_bytes() as u64))
+            .collect()
+    }
+
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         if self.rows.iter().map(Row::attribute_bytes).sum::<usize>() > ATTRIBUTE_BYTES_MAX {
             return Err(Error::Tree(format!(

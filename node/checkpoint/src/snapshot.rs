@@ -9,6 +9,8 @@ pub mod capture;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use holdfast_base::share::Share;
+use holdfast_base::tree::cost::Cost;
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::frame;
 
@@ -25,10 +27,11 @@ const _: () = assert!(
     DEPTH_MAX + 2 <= holdfast_base::tree::DEPTH_MAX,
     "a download adds its own directory"
 );
-/// Row data beyond this counts towards the snapshot's size, so that names and attributes cannot serve as free storage.
-const FREE_ROW_BYTES: u64 = 16 << 20;
 pub(crate) const ROWS: &str = "rows/";
 const DATA: &str = "data";
+/// These bound the memory for encoding a segment. Chance reaches the first once in ten million segments.
+const SEGMENT_ROWS_MAX: u64 = 4_096;
+const SEGMENT_TEXT_BYTES_MAX: u64 = 16 << 20;
 
 /// One entry of a tree. In a list, paths ascend by component, so a directory precedes its contents.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -87,6 +90,31 @@ impl Row {
             _ => &[],
         }
     }
+
+    /// Adds it to a tree's cost, with this much of its data.
+    #[doc(hidden)]
+    pub fn count(&self, cost: &mut Cost, data_bytes: u64) {
+        let attributes = self.attributes.iter().map(|(name, value)| name.len() + value.len());
+        let target_bytes = match &self.content {
+            Content::Symlink(target) | Content::HardLink(target) => target.len(),
+            _ => 0,
+        };
+        let text_bytes = self.path.len() + target_bytes + attributes.sum::<usize>();
+        cost.add(text_bytes, data_bytes, self.extents().len());
+    }
+}
+
+/// The cost of rows on a disk, where repeated data takes space each time.
+#[doc(hidden)]
+pub fn cost_of(rows: &[Row]) -> Cost {
+    let mut cost = Cost::default();
+    for row in rows {
+        row.count(
+            &mut cost,
+            row.extents().iter().map(|(_, chunk)| u64::from(chunk.bytes)).sum(),
+        );
+    }
+    cost
 }
 
 /// Finds a path in a sorted list.
@@ -99,16 +127,35 @@ pub fn find<'a>(rows: &'a [Row], path: &[u8]) -> Option<&'a Row> {
 
 /// Checks that rows form a tree, in which no path leads through a symlink or out of the root. A bucket may have supplied them.
 pub fn validate(rows: &[Row]) -> Result<()> {
-    let mut directories: Vec<&[u8]> = Vec::new();
-    for (at, row) in rows.iter().enumerate() {
+    let mut validator = Validator::default();
+    rows.iter().enumerate().try_for_each(|(at, row)| {
+        let is_file =
+            |original: &[u8]| find(&rows[..at], original).is_some_and(|row| matches!(row.content, Content::File(..)));
+        validator.check(row, is_file)
+    })
+}
+
+/// Checks rows one after another.
+#[derive(Default)]
+struct Validator {
+    last: Vec<u8>,
+    /// The lengths of the prefixes of `last` that are directories.
+    directories: Vec<usize>,
+    rows: usize,
+}
+
+impl Validator {
+    fn check(&mut self, row: &Row, is_file: impl Fn(&[u8]) -> bool) -> Result<()> {
         let mut ends = row.path.rsplitn(2, |byte| *byte == b'/');
         let (name, parent) = (ends.next().unwrap_or_default(), ends.next());
-        while directories.pop_if(|last| Some(*last) != parent).is_some() {}
-        let is_in_order = directories.last().copied() == parent
-            && directories.len() < DEPTH_MAX
-            && rows[..at]
-                .last()
-                .is_none_or(|last| components(&last.path).lt(components(&row.path)));
+        while self
+            .directories
+            .pop_if(|end| Some(&self.last[..*end]) != parent)
+            .is_some()
+        {}
+        let is_in_order = self.directories.is_empty() == parent.is_none()
+            && self.directories.len() < DEPTH_MAX
+            && (self.rows == 0 || components(&self.last).lt(components(&row.path)));
         let is_content_valid = match &row.content {
             Content::File(bytes, extents) => {
                 let end = extents.iter().try_fold(0, |end, (offset, chunk)| {
@@ -118,35 +165,42 @@ pub fn validate(rows: &[Row]) -> Result<()> {
                 });
                 end.is_some_and(|end| end <= *bytes)
             }
-            Content::HardLink(original) => {
-                find(&rows[..at], original).is_some_and(|row| matches!(row.content, Content::File(..)))
-            }
+            Content::HardLink(original) => is_file(original),
             _ => true,
         };
         if !is_in_order
             || !is_content_valid
             || matches!(name, b"" | b"." | b"..")
             || name.contains(&0)
-            || at >= ROWS_MAX
+            || self.rows >= ROWS_MAX
         {
             return Err(Error::Tree(format!(
                 "entry {:.200} is malformed or misplaced",
                 row.path.escape_ascii().to_string()
             )));
         }
-        directories.extend((row.content == Content::Directory).then_some(&row.path[..]));
+        self.directories
+            .extend((row.content == Content::Directory).then_some(row.path.len()));
+        self.last.clone_from(&row.path);
+        self.rows += 1;
+        Ok(())
     }
-    Ok(())
+}
+
+fn ends_segment(row: &Row) -> bool {
+    chunk_of(&row.path).digest.0[0] == 0
+}
+
+fn encode_segment(segment: Vec<Row>) -> Result<Vec<u8>> {
+    let encoded = rkyv::to_bytes::<rkyv::rancor::Error>(&segment);
+    Ok(encoded.map_err(|error| Error::Tree(error.to_string()))?.into_vec())
 }
 
 /// Splits a list into segments of about 256 rows and encodes them. Boundaries depend only on paths, so a change leaves
 /// most segments intact.
 pub fn encode(rows: &[Row]) -> impl Iterator<Item = Result<Vec<u8>>> {
-    rows.split_inclusive(|row| chunk_of(&row.path).digest.0[0] == 0)
-        .map(|segment| {
-            let encoded = rkyv::to_bytes::<rkyv::rancor::Error>(&segment.to_vec());
-            Ok(encoded.map_err(|error| Error::Tree(error.to_string()))?.into_vec())
-        })
+    rows.split_inclusive(ends_segment)
+        .map(|segment| encode_segment(segment.to_vec()))
 }
 
 /// Decodes one segment. The whole list still needs [`validate`].
@@ -171,30 +225,52 @@ pub fn read_batches<T>(items: impl IntoIterator<Item = T>, bytes: impl Fn(&T) ->
 
 /// A snapshot in the local store, pinned until this value is dropped.
 pub struct Written {
-    /// Its root and size. Equal chunks count once.
+    /// Its root and its [`Cost`]. Equal chunks count once.
     pub shard: Shard,
     pub(crate) chunks: BTreeSet<Chunk>,
+    /// The chunks of its list.
+    pub(crate) rows: Vec<Chunk>,
     _pin: Pin,
 }
 
 impl Writer {
     /// Stores a list whose chunks this writer has added or kept, or that the store has.
-    pub fn finish_snapshot(mut self, rows: &[Row]) -> Result<Written> {
+    pub fn finish_snapshot(self, rows: &[Row]) -> Result<Written> {
         validate(rows)?;
+        self.finish_captured(rows.iter().cloned())
+    }
+
+    /// As [`Self::finish_snapshot`], for rows whose hard links are known to be valid. It holds one segment at a time.
+    #[doc(hidden)]
+    pub fn finish_captured(mut self, rows: impl Iterator<Item = Row>) -> Result<Written> {
         let file = |path: String, chunks| File {
             path,
             modified_ns: 0,
             chunks,
         };
-        let mut files = Vec::new();
-        for (number, segment) in encode(rows).enumerate() {
-            files.push(file(format!("{ROWS}{number}"), self.add(&segment?[..])?));
+        let (mut files, mut chunks, mut data) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let (mut rows, mut validator, mut cost) = (rows.peekable(), Validator::default(), Cost::default());
+        let (mut segment, mut stored) = (Vec::new(), Cost::default());
+        while let Some(row) = rows.next() {
+            validator.check(&row, |_| true)?;
+            let (before, own) = (data.len(), row.extents().iter().map(|(_, chunk)| *chunk));
+            data.extend(own.filter(|chunk| chunks.insert(*chunk)));
+            row.count(&mut cost, total(&data[before..]));
+            // Names can be chosen so that none ends a segment.
+            let is_full = cost.entries - stored.entries >= SEGMENT_ROWS_MAX
+                || cost.text_bytes - stored.text_bytes >= SEGMENT_TEXT_BYTES_MAX;
+            if ends_segment(segment.push_mut(row)) || is_full || rows.peek().is_none() {
+                let encoded = encode_segment(std::mem::take(&mut segment))?;
+                files.push(file(format!("{ROWS}{}", files.len()), self.add(&encoded[..])?));
+                stored = cost;
+            }
         }
-        let row_bytes = row_bytes(&files)?;
-        let mut chunks = BTreeSet::new();
-        let all = rows.iter().flat_map(Row::extents).map(|(_, chunk)| *chunk);
-        let data: Vec<_> = all.filter(|chunk| chunks.insert(*chunk)).collect();
-        let bytes = total(&data) + row_bytes.saturating_sub(FREE_ROW_BYTES);
+        drop(rows);
+        row_bytes(&files)?;
+        let (bytes, rows) = (
+            cost.bytes(),
+            Vec::from_iter(files.iter().flat_map(|file| file.chunks.clone())),
+        );
         files.push(file(DATA.to_owned(), data));
         let root = tree::encode(&files, |chunk, data| self.put(chunk, data))?;
         self.flush()?;
@@ -210,6 +286,7 @@ impl Writer {
         Ok(Written {
             shard,
             chunks,
+            rows,
             _pin: self.pin,
         })
     }
@@ -228,12 +305,19 @@ pub struct Snapshot {
     pub shard: Shard,
     /// Its entries, validated.
     pub rows: Vec<Row>,
+    pub(crate) memory: Share,
 }
 
 impl Snapshot {
     /// Returns the verified data of one of [`read_batches`], back to back.
     pub async fn read(&self, chunks: Vec<Chunk>) -> Result<Bytes> {
         read_with_retries(&self.fetcher, &self.shard.holders, chunks).await
+    }
+
+    /// Counts its list towards the memory for copies, before a client may hold it.
+    #[doc(hidden)]
+    pub fn admit_copy(&mut self) -> std::io::Result<()> {
+        Ok(self.memory.move_to(&holdfast_base::share::COPY_MEMORY)?)
     }
 
     /// Marks the transfer as complete. Otherwise it is listed as cancelled.

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
+use holdfast_base::share::{Party, Pool, Share};
 use holdfast_executor::assignment::RunKey;
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::volume::WorkingCopy;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::volume::VolumeRef;
-use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
+use tokio::sync::{Notify, OwnedMutexGuard};
 
 use crate::bundle::Writer;
 use crate::engine::Engine;
@@ -33,8 +34,8 @@ const EXIT_WAIT_MS: u64 = 30 * 60_000;
 /// a host shutdown.
 const STOP_WAIT_MS: u64 = 90_000;
 /// Maximum concurrent captures and restores, per node and per tenant. Each holds its file list in memory.
-const CONCURRENCY_MAX: usize = 24;
-const TENANT_CONCURRENCY_MAX: usize = 4;
+const CONCURRENCY_MAX: u64 = 32;
+const TENANT_CONCURRENCY_MAX: u64 = 4;
 const EXIT_POLL_MS: u64 = 20;
 /// How often the replicated state is scanned for unsaved working copies that have no save task.
 const RESCAN_MS: u64 = 2_000;
@@ -107,8 +108,7 @@ pub struct Volumes {
     directories: Arc<dyn Directories>,
     interval_ms: u64,
     locals: Mutex<BTreeMap<LeaseId, Arc<LocalVolume>>>,
-    permits: Semaphore,
-    tenant_permits: Mutex<BTreeMap<TenantId, Arc<Semaphore>>>,
+    permits: Pool,
 }
 
 fn run_of(copy: WorkingCopy) -> RunKey {
@@ -144,8 +144,7 @@ impl Volumes {
             directories,
             interval_ms,
             locals: Mutex::default(),
-            permits: Semaphore::new(CONCURRENCY_MAX),
-            tenant_permits: Mutex::default(),
+            permits: Pool::new("threads for snapshots", CONCURRENCY_MAX, TENANT_CONCURRENCY_MAX),
         });
         let this = volumes.clone();
         volumes.engine.context.runtime.spawn(async move {
@@ -175,12 +174,8 @@ impl Volumes {
         lock(&self.locals).entry(volume).or_default().clone()
     }
 
-    async fn acquire_permits(&self, tenant: &TenantId) -> impl Send {
-        let own = lock(&self.tenant_permits)
-            .entry(tenant.clone())
-            .or_insert_with(|| Arc::new(Semaphore::new(TENANT_CONCURRENCY_MAX)))
-            .clone();
-        (own.acquire_owned().await, self.permits.acquire().await)
+    async fn acquire_permits(&self, tenant: &TenantId) -> Share {
+        self.permits.wait(&Party::Tenant(tenant.clone()), 1).await
     }
 
     /// Wakes or starts the volume's save task, if this node has unsaved changes.
@@ -314,14 +309,25 @@ impl Volumes {
 
     /// Locks a directory for deletion, unless it is unsaved or a lease on this node writes it. Also returns whether it is current.
     pub fn lock_unused(&self, id: LeaseId) -> Option<(OwnedMutexGuard<()>, bool)> {
-        let exclusive = self.local(id).exclusive.clone().try_lock_owned().ok()?;
-        let (state, node) = (self.engine.context.caught_up()?, self.engine.context.node);
+        let exclusive = self.lock_unwritten(id)?;
+        let (state, node) = (self.engine.context.state(), self.engine.context.node);
         let Some(volume) = state.volume_by_id(id) else {
             return Some((exclusive, false));
         };
-        let is_placed = state
-            .writer_of(volume)
-            .is_some_and(|lease| lease.nodes().any(|member| member == node));
-        (!is_placed && volume.unsaved_on(node).is_none()).then_some((exclusive, volume.status.clean_on == Some(node)))
+        volume
+            .unsaved_on(node)
+            .is_none()
+            .then_some((exclusive, volume.status.clean_on == Some(node)))
+    }
+
+    /// Locks a directory, even an unsaved one, unless a lease on this node writes it.
+    #[doc(hidden)]
+    pub fn lock_unwritten(&self, id: LeaseId) -> Option<OwnedMutexGuard<()>> {
+        let exclusive = self.local(id).exclusive.clone().try_lock_owned().ok()?;
+        let (state, node) = (self.engine.context.caught_up()?, self.engine.context.node);
+        let writer = state.volume_by_id(id).and_then(|volume| state.writer_of(volume));
+        writer
+            .is_none_or(|lease| lease.nodes().all(|member| member != node))
+            .then_some(exclusive)
     }
 }

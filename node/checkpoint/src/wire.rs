@@ -122,17 +122,19 @@ pub enum Reply {
     Transfers(Vec<Transfer>),
     /// The listing of a cut.
     Cut(Listing, Savings),
-    /// From cluster version 25: a shard whose files have holes or chunks of zeros, and the size of those by path.
-    Sparse(Box<Captured>, BTreeMap<String, u64>),
+    /// From cluster version 25: a shard whose files have holes or attributes, and the sizes of those by path.
+    Sparse(Box<Captured>, BTreeMap<String, u64>, BTreeMap<String, u64>),
 }
 
-/// The parts of a cut's files that take no new space.
+/// How the space that a cut's files take differs from their sizes.
 #[derive(Debug, Clone, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Savings {
     /// How much data of its changed files the last capture had too.
     pub(crate) shared_bytes: u64,
     /// The size of the holes in each file that has any, by path.
     pub(crate) holes: BTreeMap<String, u64>,
+    /// The same for extended attributes.
+    pub(crate) attributes: BTreeMap<String, u64>,
 }
 
 // rkyv finds a message by its size, so a larger variant would break every response to an earlier release.

@@ -7,11 +7,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream;
+use holdfast_base::share::{Pool, Share, tenants_memory_mib};
 use holdfast_client::wire::job::{Control, Frame, Size};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
@@ -21,14 +21,20 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::{oneshot, watch};
-use tokio_util::io::{StreamReader, SyncIoBridge};
 
+use crate::admission::{Input, Work};
 use crate::context::JobContext;
 use crate::tree::Kind;
 use crate::{failed, files, lock};
 
 /// Maximum concurrent exec sessions per workload. Each needs processes outside the workload's cgroup.
 const COMMANDS_MAX: usize = 64;
+/// The memory of those processes.
+const COMMAND_MIB: u64 = 9;
+static COMMANDS: LazyLock<Pool> = LazyLock::new(|| {
+    let capacity = tenants_memory_mib() / COMMAND_MIB;
+    Pool::new("shells and commands", 2 * capacity, capacity)
+});
 const READ_BYTES: usize = 64 << 10;
 /// After a command has exited, output is read until it pauses this long: a background process may keep the pipe open.
 const LINGER: Duration = Duration::from_millis(200);
@@ -44,12 +50,12 @@ pub(crate) struct Commands {
 }
 
 impl Commands {
-    fn admit(&self, lease: LeaseId) -> io::Result<Arc<()>> {
+    fn admit(&self, context: &JobContext, lease: LeaseId) -> io::Result<(Arc<()>, Share)> {
         let mut all = lock(&self.counts);
         all.retain(|_, count| Arc::strong_count(count) > 1);
         let slot = all.entry(lease).or_default().clone();
         match Arc::strong_count(&slot) - 1 {
-            ..=COMMANDS_MAX => Ok(slot),
+            ..=COMMANDS_MAX => Ok((slot, COMMANDS.take(&context.party_of(lease))?)),
             _ => Err(io::Error::other(format!(
                 "{lease} already runs {COMMANDS_MAX} commands"
             ))),
@@ -68,7 +74,10 @@ pub(crate) async fn connect(
         .await
         .ok()
         .flatten();
-    let run = context.blocking(move |context| files::last_run(context, lease)).await?;
+    let request = || Work::Request(context.party_of(lease));
+    let run = context
+        .blocking(request(), move |context| files::last_run(context, lease))
+        .await?;
     let directory = context.directory(run);
     match first {
         Some(Frame::Control(Control::Stdin)) => match enter::stdin(&directory) {
@@ -89,7 +98,7 @@ pub(crate) async fn connect(
         }
         Some(Frame::Control(Control::Port(port))) => {
             let connected = context
-                .blocking(move |context| match ssh::inspect(context, run)? {
+                .blocking(request(), move |context| match ssh::inspect(context, run)? {
                     // The host's own services share its loopback interface.
                     (_, false) if !enter::serves(&directory, port)? => {
                         Err(io::Error::other("the workload does not listen on it"))
@@ -105,7 +114,9 @@ pub(crate) async fn connect(
             .await
         }
         Some(Frame::Control(Control::Put(path))) => context
-            .blocking(move |context| put(context, run, &path, input))
+            .blocking(Work::Transfer(context.party_of(lease)), move |context| {
+                put(context, run, &path, input)
+            })
             .await
             .map(|()| 0),
         _ => Err(io::Error::other(
@@ -124,9 +135,11 @@ async fn start(
     input: Receiver<Frame>,
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
-    let (slot, (name, size)) = (commands.admit(run.lease)?, terminal.unzip());
+    let (slot, (name, size)) = (commands.admit(context, run.lease)?, terminal.unzip());
     let command = context
-        .blocking(move |context| enter::command(&context.program, &context.directory(run), name.as_deref(), &argv))
+        .blocking(Work::Request(context.party_of(run.lease)), move |context| {
+            enter::command(&context.program, &context.directory(run), name.as_deref(), &argv)
+        })
         .await?;
     exec(command, size, slot, input, output).await
 }
@@ -200,7 +213,7 @@ fn open_terminal(size: Size) -> io::Result<(OwnedFd, OwnedFd)> {
 async fn exec(
     mut command: std::process::Command,
     size: Option<Size>,
-    slot: Arc<()>,
+    slot: impl Send + 'static,
     input: Receiver<Frame>,
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
@@ -278,15 +291,14 @@ async fn forward(socket: std::net::TcpStream, input: Receiver<Frame>, output: &S
 }
 
 /// Unpacks into `path` if that is a directory, and otherwise as `path`. Blocks.
-fn put(context: &JobContext, run: RunKey, path: &str, mut input: Receiver<Frame>) -> io::Result<()> {
+fn put(context: &JobContext, run: RunKey, path: &str, input: Receiver<Frame>) -> io::Result<()> {
     let (root, rest) = files::locate(context, run, path)?;
-    let data = stream::poll_fn(move |cx| {
-        input.poll_recv(cx).map(|frame| match frame {
-            Some(Frame::Stdin(data)) => (!data.is_empty()).then_some(Ok(data)),
-            _ => Some(Err(io::Error::other("the upload was cut short"))),
-        })
-    });
-    let archive = SyncIoBridge::new_with_handle(StreamReader::new(data), context.runtime.clone());
+    // Volumes have the storage quota instead of the scratch limit.
+    let has_volumes = (context.state)().mounted_by(run.lease).any(|(mount, _)| mount.writable);
+    let root = match has_volumes {
+        true => root.metered(context.party_of(run.lease), |created| created.check()),
+        false => crate::scratch::limited(context, run.lease, root),
+    };
     let (into, top): (_, Option<&Path>) = match root.descend(&rest) {
         Ok(existing) => (existing, None),
         Err(_) if path.ends_with('/') => (root.create(&rest)?, None),
@@ -300,13 +312,9 @@ fn put(context: &JobContext, run: RunKey, path: &str, mut input: Receiver<Frame>
             run.lease
         ))),
     };
-    into.unpack(archive, top, |entry| {
+    into.unpack(Input::new(context, input), top, |entry| {
         check_running()?;
-        if let Kind::File(bytes) = entry.kind {
-            context.check_room(bytes)
-        } else {
-            Ok(())
-        }
+        context.check_room(if let Kind::File(bytes) = entry.kind { bytes } else { 0 })
     })?;
     check_running()
 }

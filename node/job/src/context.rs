@@ -185,19 +185,6 @@ impl JobContext {
         runs
     }
 
-    pub(crate) async fn blocking<T: Send + 'static>(
-        self: &Arc<Self>,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
-    ) -> T {
-        let context = self.clone();
-        match self.runtime.spawn_blocking(move || work(&context)).await {
-            Ok(done) => done,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The runtime is shutting down and will drop this task.
-            Err(_) => std::future::pending().await,
-        }
-    }
-
     /// Reports progress to the tenant through the Raft log. Blocks.
     pub(crate) fn report(&self, run: RunKey, text: &str) {
         let text = printable(text);

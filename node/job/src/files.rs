@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_base::share::Party;
 use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
@@ -52,6 +53,7 @@ pub(crate) enum Layers {
 struct View {
     cwd: PathBuf,
     owner: Option<u32>,
+    party: Party,
     /// Each mount point, with its location on the node if its files may be copied.
     roots: Vec<(PathBuf, Option<HostLocation>)>,
     /// The mount points of inputs outside `/workspace`.
@@ -176,6 +178,7 @@ fn view(context: &JobContext, run: RunKey, layers: Layers) -> io::Result<View> {
         .map(|(mount_point, _)| normal(mount_point))
         .collect();
     Ok(View {
+        party: context.party_of(run.lease),
         workspace_alias: workspace_alias(&directory, &cwd).filter(|_| setup.container.is_none()),
         cwd,
         owner,
@@ -248,6 +251,7 @@ impl View {
             io::Error::new(io::ErrorKind::NotFound, text)
         };
         let root = Dir::open(root, self.owner).map_err(evicted)?;
+        let root = root.metered(self.party.clone(), |created| created.check());
         Ok((root, below.components().chain(rest.components()).collect()))
     }
 }

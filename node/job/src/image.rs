@@ -8,9 +8,11 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Component, Path, PathBuf};
+use std::sync::LazyLock;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use holdfast_base::share::{Party, Pool};
 use holdfast_base::tool::Tool;
 use holdfast_executor::supervisor::setup::IdMap;
 use holdfast_proto::id::TenantId;
@@ -26,13 +28,12 @@ use crate::preparation::Preparation;
 use crate::registry::{self, Registry};
 use crate::scratch::{self, storage};
 use crate::secret::Values;
-use crate::slots::Slots;
 use crate::{failed, lock, tool, upload};
 
 /// Images that a run is pulling now. Others wait for it.
 static PULLING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-/// Concurrent pulls: 32 on a node, and 4 for one tenant.
-static PULLS: Slots = Slots::new(32, 4);
+/// Concurrent pulls.
+static PULLS: LazyLock<Pool> = LazyLock::new(|| Pool::new("image pulls", 36, 4));
 const WAIT: Duration = Duration::from_millis(50);
 /// In an image's directory: its files.
 const ROOT_DIR: &str = "rootfs";
@@ -107,7 +108,9 @@ fn pull_once(preparation: &Preparation<'_>, image: &Image, secrets: &Values, dir
         preparation.progress(|| format!("Waiting for other pulls before {}", image.name));
         preparation.check(0)
     };
-    let _slot = (!directory.exists()).then(|| PULLS.take(tenant, waiting)).transpose()?;
+    let _slot = (!directory.exists())
+        .then(|| PULLS.block(&Party::Tenant(tenant.clone()), waiting))
+        .transpose()?;
     while !lock(&PULLING).insert(directory.to_owned()) {
         preparation.check(0)?;
         preparation.progress(|| format!("Waiting for another lease's pull of {}", image.name));

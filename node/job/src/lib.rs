@@ -16,6 +16,8 @@
 //!
 //! `volume_files` copies files to and from a volume's snapshots, and `mirror` keeps the current one in a bucket.
 //!
+//! Whatever a tenant makes this crate do takes a thread of its share through `admission`.
+//!
 //! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
 //! Programs that read their images run under [`confine`].
 //!
@@ -25,6 +27,7 @@
 mod compat;
 
 mod access;
+mod admission;
 pub mod boards;
 mod bucket;
 mod cache_scope;
@@ -38,6 +41,7 @@ mod download;
 mod download_cache;
 mod files;
 mod fpga;
+mod handling;
 mod image;
 mod lease_input;
 mod manifest;
@@ -55,7 +59,6 @@ mod registry_watch;
 mod scratch;
 mod secret;
 mod service;
-mod slots;
 mod standby;
 mod tool;
 mod trial;
@@ -66,6 +69,8 @@ pub mod voter;
 
 pub use bucket::Bucket;
 pub use context::{Config, JobContext};
+#[doc(hidden)]
+pub use handling::forget_handling;
 use holdfast_base::archive;
 pub use holdfast_base::tree;
 #[doc(hidden)]

@@ -7,7 +7,7 @@ mod remote;
 pub(crate) mod restore;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use holdfast_consensus::poll::aligned;
@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 
 pub(crate) use self::push::check;
 use self::remote::Tables;
+use crate::admission::Work;
 use crate::context::{JobContext, printable};
 
 const POLL: Duration = Duration::from_secs(1);
@@ -99,12 +100,14 @@ pub(crate) async fn run(context: Weak<JobContext>) {
                     .get(&id)
                     .is_none_or(|last| now_ms >= last.ended_ms + last.backoff_ms)
             {
-                let (context, copy_state) = (Arc::clone(&context), idle.remove(&id).unwrap_or_default());
+                let copy_state = idle.remove(&id).unwrap_or_default();
                 running.insert(
                     id,
                     (
                         tenant.clone(),
-                        tokio::task::spawn_blocking(move || attempt(&context, id, copy_state)),
+                        context.spawn(Work::Transfer(context.party_of(id)), move |context| {
+                            attempt(context, id, copy_state)
+                        }),
                     ),
                 );
             }

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use holdfast_base::share::LIST_MEMORY;
+use holdfast_base::tree::cost::Cost;
 use holdfast_checkpoint::bundle;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::record;
@@ -23,6 +25,7 @@ use holdfast_proto::time::Span;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
+use crate::admission::Work;
 use crate::bucket::{Bucket, Dialect, Writer, key_name, summary};
 use crate::context::{JobContext, PUBLIC_DIR};
 use crate::files::VisitRun;
@@ -172,7 +175,11 @@ impl OutputSaver {
             let Some(saver) = saver.upgrade().filter(|saver| saver.deadline_ms.get().is_none()) else {
                 return;
             };
-            failing = saver.context.clone().blocking(move |_| saver.sync_once(failing)).await;
+            failing = saver
+                .context
+                .clone()
+                .blocking(Work::Save(saver.run.lease), move |_| saver.sync_once(failing))
+                .await;
         }
     }
 
@@ -207,7 +214,7 @@ impl OutputSaver {
         let saver = self.clone();
         *self
             .saved
-            .get_or_init(|| self.context.blocking(move |_| saver.save()))
+            .get_or_init(|| self.context.blocking(Work::Save(self.run.lease), move |_| saver.save()))
             .await
     }
 
@@ -311,6 +318,10 @@ impl OutputSaver {
 
     /// Adds this rank's part of an output to a bundle. Returns whether the output exists.
     fn store(&self, output: &Output, writer: &mut bundle::Writer, entries: &mut Vec<FileEntry>) -> io::Result<bool> {
+        let (mut cost, mut memory) = (
+            Cost::of(entries),
+            LIST_MEMORY.empty(&self.context.party_of(self.run.lease)),
+        );
         let baseline = Baseline::read(&self.context, self.run, &self.path_of(output))?;
         let (mut exists, mut path_warnings) = (false, PathWarnings::default());
         self.walk(output, &mut |mut entry, file| {
@@ -332,11 +343,12 @@ impl OutputSaver {
                 entry.path = path_warnings.name(&entry.path).into();
             }
             entry.mode |= mode_flag(provenance);
-            entries.push(stored_as(
-                &entry,
-                chunks.map_err(|error| failed("cannot replicate the outputs", &error))?,
-            ));
-            Ok(())
+            let chunks = chunks.map_err(|error| failed("cannot replicate the outputs", &error))?;
+            cost.add_stored(entries.push_mut(stored_as(&entry, chunks)));
+            cost.check()
+                .map_err(|error| failed("cannot replicate the outputs", &error))?;
+            // The list is held as entries, and twice as text.
+            Ok(memory.cover(3 * cost.text_bytes)?)
         })?;
         if !path_warnings.renamed.is_empty() {
             self.warn_of(

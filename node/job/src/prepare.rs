@@ -380,7 +380,7 @@ impl RunRequirements {
     ) -> io::Result<()> {
         let (context, directory) = (preparation.context, &self.request.folder);
         let run_dir = Dir::open(directory, owner)?;
-        let work_dir = run_dir.create(WORK_DIR.as_ref())?;
+        let work_dir = crate::scratch::limited(context, self.request.run.lease, run_dir.create(WORK_DIR.as_ref())?);
         let checkpoint_owner = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());
         if owner.is_some_and(|uid| Some(uid) != checkpoint_owner) {
             // The checkpoint was written as another user, or has no owners.

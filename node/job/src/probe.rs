@@ -11,6 +11,7 @@ use holdfast_base::tool::Tool;
 use holdfast_proto::host::{Containers, HostReport};
 use tokio::sync::{Notify, watch};
 
+use crate::admission::Work;
 use crate::cdi::Edits;
 use crate::confine::{self, Role};
 use crate::context::{JobContext, printable};
@@ -38,7 +39,7 @@ pub(crate) async fn run(
             update(context, &devices, &host, &mut trials);
             trials
         };
-        trials = context.blocking(probe).await;
+        trials = context.blocking(Work::Own, probe).await;
         tokio::select! {
             () = launch_failed.notified() => trials.0.retain(|_, outcome| outcome.problem.is_some()),
             _ = tokio::time::timeout(CHECK_EVERY, changes.changed()) => {}

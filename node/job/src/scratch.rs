@@ -2,10 +2,13 @@
 //!
 //! Measuring and deleting go through `du` and `rm`, which follow no symlink and cope with trees of any depth.
 
+mod disk;
+pub(crate) mod filler;
 mod logs;
 mod pressure;
 pub(crate) mod quota;
 pub(crate) mod storage;
+mod unsaved;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
@@ -33,11 +36,13 @@ use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, TenantId};
 use tokio::sync::watch::Sender;
 
+pub(crate) use self::disk::Disk;
 pub(crate) use self::pressure::{is_disk_to_blame, is_filled_by_others, watch};
 use crate::context::{
     CACHE_LINK, CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGE_LINK, IMAGES_DIR, JobContext, MOUNTS_DIR, TMP_DIR, size,
 };
 use crate::lock;
+use crate::tree::Dir;
 
 /// Polling intervals for free space, with and without running workloads.
 const BUSY_TICK: Duration = Duration::from_millis(50);
@@ -54,91 +59,6 @@ const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
 static EVICTABLE: AtomicU64 = AtomicU64::new(0);
 /// When disk pressure last evicted a file, on the boot clock.
 static LAST_EVICTED_MS: Mutex<Option<u64>> = Mutex::new(None);
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Disk {
-    pub(crate) total: u64,
-    pub(crate) free: u64,
-    /// While inodes are scarcer than blocks, each counts as this many bytes; otherwise 0.
-    inode_bytes: u64,
-}
-
-impl Disk {
-    pub(crate) fn of(context: &JobContext) -> Self {
-        let unknown = Self {
-            total: u64::MAX,
-            free: u64::MAX,
-            inode_bytes: 0,
-        };
-        rustix::fs::statvfs(&context.runs).map_or(unknown, |disk| {
-            let (total, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
-            // Some file systems have no fixed number of inodes, and report 0.
-            let bytes_per_inode = total
-                .checked_div(disk.f_files)
-                .filter(|bytes_per_inode| *bytes_per_inode > 0 && bytes_per_inode * disk.f_favail < free);
-            Self {
-                total,
-                free: bytes_per_inode.map_or(free, |bytes_per_inode| bytes_per_inode * disk.f_favail),
-                inode_bytes: bytes_per_inode.unwrap_or(0),
-            }
-        })
-    }
-
-    /// A directory's usage of bytes or inodes, whichever runs out first, scaled to bytes.
-    pub(crate) fn usage(self, directory: &Path) -> u64 {
-        match self.inode_bytes {
-            0 => usage(directory),
-            bytes_per_inode => usage(directory).max(du("--inodes", directory) * bytes_per_inode),
-        }
-    }
-
-    /// The scratch limit of one run.
-    pub(crate) fn limit(self, context: &JobContext) -> u64 {
-        self.configured(context.config.scratch_mib)
-    }
-
-    pub(crate) fn image_limit(self, context: &JobContext) -> u64 {
-        self.configured(context.config.image_mib)
-    }
-
-    fn configured(self, mib: Option<u64>) -> u64 {
-        mib.map_or(self.total / 2, |mib| mib.saturating_mul(1 << 20))
-    }
-
-    /// Below 20 % free, or 20 GiB on a large disk, old files are evicted.
-    pub(crate) fn is_under_pressure(self) -> bool {
-        self.free < (self.total / 5).min(20 << 30)
-    }
-
-    /// Fails if free inodes are below the hard threshold.
-    fn check_inodes(self) -> io::Result<()> {
-        match self.inode_bytes > 0 && self.free < self.hard_threshold() {
-            true => Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                "the node's disk has too few inodes left",
-            )),
-            false => Ok(()),
-        }
-    }
-
-    /// Whether `bytes` more fit without triggering eviction.
-    pub(crate) fn can_cache(mut self, bytes: u64) -> bool {
-        self.free = self.free.saturating_sub(bytes);
-        !self.is_under_pressure()
-    }
-
-    /// Soft free-space threshold: below it, a sandboxed tenant over its fair share may write no more. Leaves time to
-    /// stop a fast writer.
-    fn soft_threshold(self) -> u64 {
-        (self.total / 10).min(4 << 30)
-    }
-
-    /// Hard free-space threshold: below it, a workload is killed. Lies within the reserve that checkpoints and uploads
-    /// leave free.
-    fn hard_threshold(self) -> u64 {
-        (self.total / 25).min(800 << 20)
-    }
-}
 
 impl JobContext {
     /// Fails if writing this much would use the space or inodes reserved for the Raft log.
@@ -492,15 +412,27 @@ pub(crate) fn discard_unused(context: &JobContext, path: &Path) -> bool {
 
 /// Evicts until a run can write `bytes` more. A size over the scratch limit fails without evicting.
 pub(crate) fn make_room(context: &JobContext, tenant: &TenantId, bytes: u64) -> io::Result<()> {
-    let limit = Disk::of(context).limit(context);
-    if bytes > limit {
-        return Err(io::Error::other(format!(
+    check_limit(bytes, Disk::of(context).limit(context))?;
+    free_up(context, tenant, bytes, bytes)
+}
+
+fn check_limit(bytes: u64, limit: u64) -> io::Result<()> {
+    let excess = || {
+        io::Error::other(format!(
             "it has {}, and the scratch limit is {}",
             size(bytes),
             size(limit)
-        )));
-    }
-    free_up(context, tenant, bytes, bytes)
+        ))
+    };
+    (bytes <= limit).then_some(()).ok_or_else(excess)
+}
+
+/// Holds the entries that are created below a lease's directory to the scratch limit, whatever creates them.
+pub(crate) fn limited(context: &JobContext, lease: LeaseId, directory: Dir) -> Dir {
+    let (disk, limit) = (Disk::of(context), Disk::of(context).limit(context));
+    directory.metered(context.party_of(lease), move |created| {
+        check_limit(disk.space_for(created), limit)
+    })
 }
 
 /// Fails unless the disk has room for an upload. The client's stated size is untrusted, so eviction stops once disk
@@ -546,6 +478,7 @@ fn free_up(context: &JobContext, tenant: &TenantId, bytes: u64, evicted: u64) ->
 /// Reports whether the disk is too full to start workloads, even after eviction.
 fn report_full(context: &JobContext, host: &Sender<HostReport>) {
     let is_full = context.check_room(0).is_err();
+    filler::update(context, is_full);
     if host.send_if_modified(|host| std::mem::replace(&mut host.disk_full, is_full) != is_full) {
         match is_full {
             true => tracing::warn!("the disk of {} is too full to start workloads", context.data.display()),
@@ -557,6 +490,7 @@ fn report_full(context: &JobContext, host: &Sender<HostReport>) {
 /// Housekeeping and eviction, on a thread of their own because deleting can take minutes. Ends with the node.
 pub(crate) fn collect(context: &Weak<JobContext>, host: &Sender<HostReport>) {
     let (mut next_housekeeping_ms, mut free_after_eviction, mut unswept) = (0, u64::MAX, Vec::new());
+    let mut had_room_ms = None;
     while let Some(context) = context.upgrade() {
         let (disk, due) = (Disk::of(&context), context.clock.boot_ms() >= next_housekeeping_ms);
         // A disk that stays full of other data is not searched at every tick.
@@ -566,7 +500,10 @@ pub(crate) fn collect(context: &Weak<JobContext>, host: &Sender<HostReport>) {
             free_after_eviction = Disk::of(&context).free;
         }
         if due {
+            let deaths = crate::handling::deaths(&context);
+            host.send_if_modified(|host| std::mem::replace(&mut host.died_handling, deaths.clone()) != deaths);
             storage::enforce_quotas(&context);
+            unsaved::evict(&context, &mut had_room_ms);
             logs::sweep(&context, &mut unswept);
             collect_garbage(&context);
             report_full(&context, host);

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use holdfast_base::share::Party;
 use holdfast_checkpoint::volume::Volumes;
 use holdfast_client::job_backend::listing::Selection;
 use holdfast_client::job_backend::{
@@ -29,6 +30,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::{Notify, watch};
 
 use crate::access::{self, Commands};
+use crate::admission::Work;
 use crate::context::JobContext;
 use crate::devices::Devices;
 use crate::output::OutputSaver;
@@ -134,24 +136,25 @@ impl Jobs {
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
     pub async fn prepare(&self, request: &PrepareRequest) -> Result<(), String> {
         let requirements = RunRequirements::of(&(self.context.state)(), request, self.devices.clone());
-        let request = request.clone();
+        let (work, request) = (Work::Preparation(request.run.lease), request.clone());
         let prepare = move |context: &JobContext| {
             fpga::claim(context, request.run, &request.work.allocation.devices)?;
             requirements?.map_or(Ok(()), |requirements| requirements.prepare(context))?;
             crate::defaults::write(&(context.state)(), &request)
         };
-        let prepared = self.context.blocking(prepare).await;
+        let prepared = self.context.blocking(work, prepare).await;
         prepared.map_err(|error| format!("cannot prepare the workload: {error}"))
     }
 
     /// Runs blocking work, and reports any error to the tenant as an invalid request.
     fn serve<T: Send + 'static>(
         self: Arc<Self>,
-        work: impl FnOnce(&JobContext) -> io::Result<T> + Send + 'static,
+        work: Work,
+        task: impl FnOnce(&JobContext) -> io::Result<T> + Send + 'static,
     ) -> JobFuture<T> {
         Box::pin(async move {
             self.context
-                .blocking(work)
+                .blocking(work, task)
                 .await
                 .map_err(|error| JobError::Invalid(error.to_string()))
         })
@@ -196,7 +199,9 @@ impl Jobs {
             if let Command::ReportExited { exit, .. } = &mut report {
                 // After a failure or a run that left no exit record (`Vanished`), check whether the node is at fault.
                 if matches!(exit, Exit::Code(1..) | Exit::Vanished | Exit::LaunchFailed(_))
-                    && let Some(fault) = context.blocking(move |context| trial::node_fault(context, run)).await
+                    && let Some(fault) = context
+                        .blocking(Work::Own, move |context| trial::node_fault(context, run))
+                        .await
                 {
                     *exit = fault;
                 }
@@ -223,7 +228,7 @@ impl job_backend::Jobs for Jobs {
         let request = Request::Seal { tenant, name, value };
         Box::pin(async move {
             self.context
-                .blocking(move |context| voter::call_any(context, &request))
+                .blocking(request.work(), move |context| voter::call_any(context, &request))
                 .await
         })
     }
@@ -244,7 +249,7 @@ impl job_backend::Jobs for Jobs {
         };
         Box::pin(async move {
             self.context
-                .blocking(move |context| voter::call_any(context, &request))
+                .blocking(request.work(), move |context| voter::call_any(context, &request))
                 .await
         })
     }
@@ -264,6 +269,16 @@ impl job_backend::Jobs for Jobs {
         ))
     }
 
+    fn disk_filler(self: Arc<Self>, node: NodeId) -> BoxFuture<'static, Option<String>> {
+        Box::pin(async move {
+            if node == self.context.node {
+                return scratch::filler::describe();
+            }
+            let response = voter::call(&self.context, node, 0, &Request::DiskFiller).await;
+            response.ok()?.as_str().map(crate::context::printable)
+        })
+    }
+
     fn logs_copied(&self, node: NodeId) -> bool {
         voter::logs::are_copied(&self.context, node)
     }
@@ -281,6 +296,7 @@ impl job_backend::Jobs for Jobs {
     }
 
     fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()> {
+        let work = Work::Request(Party::Tenant(tenant.clone()));
         let store = move |context: &JobContext| {
             storage::check_quota(context, &tenant, "upload", chunks.len() as u64)?;
             let stored = context
@@ -289,7 +305,7 @@ impl job_backend::Jobs for Jobs {
                 .and_then(|bundle| bundle.receive(&chunks));
             stored.map_err(upload::not_stored)
         };
-        Box::pin(async move { self.context.blocking(store).await })
+        Box::pin(async move { self.context.blocking(work, store).await })
     }
 
     fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8> {
@@ -300,9 +316,11 @@ impl job_backend::Jobs for Jobs {
     }
 
     fn read_volume(self: Arc<Self>, path: VolumePath) -> JobFuture<Archive> {
-        Box::pin(files::download::streamed(self.context.clone(), move |context, out| {
-            volume_files::download::write(context, &path, out)
-        }))
+        Box::pin(files::download::streamed(
+            self.context.clone(),
+            path.volume,
+            move |context, out| volume_files::download::write(context, &path, out),
+        ))
     }
 
     fn write_volume(
@@ -312,15 +330,24 @@ impl job_backend::Jobs for Jobs {
         input: Receiver<Frame>,
         output: Sender<Frame>,
     ) -> JobFuture<()> {
-        self.serve(move |context| volume_files::upload::run(context, volume, bytes, input, &output))
+        let work = Work::Import(self.context.party_of(volume));
+        self.serve(work, move |context| {
+            volume_files::upload::run(context, volume, bytes, input, &output)
+        })
     }
 
     fn check_mirror(self: Arc<Self>, volume: VolumeName, user: Option<String>, url: String) -> JobFuture<()> {
-        self.serve(move |context| mirror::check(context, &volume, user.as_deref(), &url))
+        let work = Work::Request(Party::of(&volume.tenant, user.as_deref()));
+        self.serve(work, move |context| {
+            mirror::check(context, &volume, user.as_deref(), &url)
+        })
     }
 
     fn describe_mirror(self: Arc<Self>, tenant: TenantId, user: Option<String>, url: String) -> JobFuture<MirrorCopy> {
-        self.serve(move |context| mirror::restore::describe(context, &tenant, user.as_deref(), &url))
+        let work = Work::Request(Party::of(&tenant, user.as_deref()));
+        self.serve(work, move |context| {
+            mirror::restore::describe(context, &tenant, user.as_deref(), &url)
+        })
     }
 
     fn fetch_mirror(
@@ -330,7 +357,10 @@ impl job_backend::Jobs for Jobs {
         url: String,
         progress: Sender<Frame>,
     ) -> JobFuture<(NewSnapshot, Option<Shard>)> {
-        self.serve(move |context| mirror::restore::fetch(context, &volume, user.as_deref(), &url, &progress))
+        let work = Work::Import(Party::of(&volume.tenant, user.as_deref()));
+        self.serve(work, move |context| {
+            mirror::restore::fetch(context, &volume, user.as_deref(), &url, &progress)
+        })
     }
 
     fn scratch(self: Arc<Self>, lease: LeaseId, path: String, selection: Selection) -> JobFuture<Archive> {

@@ -8,6 +8,7 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_proto::id::{Attempt, LeaseId};
 use holdfast_storage::machine::State;
 
+use crate::admission::Work;
 use crate::context::JobContext;
 use crate::preparation::Preparation;
 use crate::{image, lock, voter};
@@ -22,9 +23,8 @@ impl Standby {
         let leases = Vec::from_iter(state.standby_on(context.node).into_iter().map(|(lease, _)| lease));
         let known = std::mem::replace(&mut *lock(&self.0), leases.clone());
         for lease in leases.into_iter().filter(|lease| !known.contains(lease)) {
-            let shared = context.clone();
-            context.runtime.spawn_blocking(move || {
-                if let Err(error) = pull(&shared, lease) {
+            context.spawn(Work::Preparation(lease), move |context| {
+                if let Err(error) = pull(context, lease) {
                     tracing::info!(%lease, %error, "image not prefetched for a failover");
                 }
             });

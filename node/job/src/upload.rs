@@ -12,6 +12,8 @@ use futures_util::future::{BoxFuture, Shared};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, TryStreamExt};
 use holdfast_base::error::chain;
+use holdfast_base::share::Party;
+use holdfast_base::tree::cost::Cost;
 use holdfast_checkpoint::bundle::Reader;
 use holdfast_client::job_backend::JobError;
 use holdfast_client::wire::job::UploadStatus;
@@ -21,6 +23,7 @@ use holdfast_proto::job::FileEntry;
 use holdfast_proto::node::NodeStatus;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
+use crate::admission::Work;
 use crate::context::JobContext;
 use crate::preparation::Preparation;
 use crate::scratch::{self, storage};
@@ -88,16 +91,25 @@ impl Uploads {
         entries: Vec<FileEntry>,
     ) -> Result<UploadStatus, JobError> {
         let owner = tenant.clone();
-        let stored = context
-            .blocking(move |context| context.engine.write_bundle(&owner)?.finish(&entries))
-            .await;
-        let shard = match stored.map_err(not_stored)? {
-            Ok(shard) => shard,
-            Err(missing) => {
-                let bytes = missing.iter().map(|chunk| u64::from(chunk.bytes)).sum();
-                context.blocking(move |context| admit(context, &tenant, bytes)).await?;
-                return Ok(UploadStatus { missing, upload: None });
+        let store = move |context: &JobContext| {
+            let writer = context.engine.write_bundle(&owner).map_err(not_stored)?;
+            let overhead = Cost::of(&entries).overhead_bytes();
+            if !writer.has_list(&entries) {
+                admit(context, &owner, overhead)?;
             }
+            let stored = writer.finish(&entries).map_err(not_stored)?;
+            if let Err(missing) = &stored {
+                let bytes: u64 = missing.iter().map(|chunk| u64::from(chunk.bytes)).sum();
+                admit(context, &owner, overhead + bytes)?;
+            }
+            Ok::<_, JobError>(stored)
+        };
+        let shard = match context
+            .blocking(Work::Request(Party::Tenant(tenant.clone())), store)
+            .await?
+        {
+            Ok(shard) => shard,
+            Err(missing) => return Ok(UploadStatus { missing, upload: None }),
         };
         self.remember(shard.root, shard.bytes);
         let (key, engine) = ((tenant.clone(), shard.root), context.engine.clone());
@@ -185,7 +197,7 @@ fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io:
         .block_on(context.engine.read_bundle(lease, tenant, shard));
     let bundle = bundle.map_err(|error| failed("cannot read the upload", &error))?;
     preparation
-        .check(bundle.entries.iter().map(FileEntry::bytes).sum())
+        .check(scratch::Disk::of(context).space_for(Cost::of(&bundle.entries)))
         .map(|()| bundle)
 }
 

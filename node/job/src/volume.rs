@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, Weak};
 use futures_util::future::BoxFuture;
 use holdfast_checkpoint::Error;
 use holdfast_checkpoint::bundle::Writer;
-use holdfast_checkpoint::snapshot::{Row, Snapshot};
+use holdfast_checkpoint::snapshot::{Snapshot, cost_of};
 use holdfast_checkpoint::volume::{Capture, Captured, Directories, VOLUMES_DIR};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::record;
@@ -28,7 +28,9 @@ use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::volume::VolumeRef;
 
 use self::owners::Owners;
+use crate::admission::Work;
 use crate::context::{JobContext, size};
+use crate::handling::Handling;
 use crate::preparation::Preparation;
 use crate::scratch::volumes::OWNERS_FILE;
 use crate::{lock, scratch};
@@ -38,8 +40,6 @@ use crate::{lock, scratch};
 const TOP_DIRS: [(&str, u32); 3] = [("layer/upper", 0o755), ("tmp", 0o1777), ("work", 0o755)];
 /// Holds the boot ID until the restored files are fsynced, so that a reboot before then invalidates them.
 const VOLATILE_FILE: &str = "volatile";
-/// A directory entry takes about this much of the disk.
-const ENTRY_BYTES: u64 = 4 << 10;
 
 /// A lock for each read-only copy that a run is restoring or waiting for.
 static RESTORING: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
@@ -91,7 +91,12 @@ impl Directories for Local {
                 rustix::fs::syncfs(&directory)?;
                 fs::remove_file(volatile).and_then(|()| directory.sync_all())?;
             }
-            let run = self.0.upgrade().ok_or(io::ErrorKind::NotFound)?.directory(capture.run);
+            let context = self.0.upgrade().ok_or(io::ErrorKind::NotFound)?;
+            let (run, _handling) = (
+                context.directory(capture.run),
+                Handling::begin(&context, capture.run.lease),
+            );
+            scratch::storage::invalidate_size(&capture.directory);
             capture::run(capture, &run, owners_of(&capture.directory)?, writer)
         };
         run().map_err(Error::Read)
@@ -130,7 +135,13 @@ impl Directories for Local {
             scratch::volumes::set_stored(&directory, if unstored > 0 { 0 } else { scratch::usage(&directory) });
             Ok(())
         };
-        Box::pin(async move { self.0.upgrade().ok_or(Error::Fenced)?.blocking(restore).await })
+        Box::pin(async move {
+            self.0
+                .upgrade()
+                .ok_or(Error::Fenced)?
+                .blocking(Work::Own, restore)
+                .await
+        })
     }
 }
 
@@ -166,12 +177,11 @@ pub(crate) fn extract_snapshot(
         snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.rows),
         Owners::of(context, tenant),
     );
-    let bytes: u64 = rows
-        .iter()
-        .flat_map(Row::extents)
-        .map(|(_, chunk)| u64::from(chunk.bytes))
-        .sum();
-    let needed = bytes + extra_bytes + rows.len() as u64 * ENTRY_BYTES;
+    let cost = cost_of(rows);
+    let (bytes, needed) = (
+        cost.data_bytes,
+        scratch::Disk::of(context).needed_for(cost) + extra_bytes,
+    );
     scratch::ensure_store_space(context, tenant, needed)
         .map_err(|error| io::Error::other(format!("its files need {}, and {error}", size(needed))))?;
     if let Some(snapshot) = &snapshot {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
+use holdfast_base::share::Party;
 use holdfast_client::job_backend::JobError;
 use holdfast_client::wire::storage::NodeFiles;
 use holdfast_net::{Class, Refusal, Service};
@@ -21,6 +22,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::admission::Work;
 use crate::context::JobContext;
 use crate::download_cache::{self, Key};
 use crate::mpi::KEY_VARIABLE;
@@ -76,6 +78,22 @@ pub(crate) enum Request {
     HandOverLogs,
     /// Stores or finds copies of logs.
     Logs(logs::Message),
+    /// Returns a description of the tenant that fills the node's disk, if one does.
+    DiskFiller,
+}
+
+impl Request {
+    /// Other requests are steps of work that another node has admitted.
+    pub(crate) fn work(&self) -> Work {
+        match self {
+            Self::Resolve { tenant, user, .. } => Work::Request(Party::of(tenant, user.as_deref())),
+            Self::Seal { tenant, .. }
+            | Self::HasImage(tenant, _)
+            | Self::Storage(tenant)
+            | Self::Delete(tenant, ..) => Work::Request(Party::Tenant(tenant.clone())),
+            _ => Work::Own,
+        }
+    }
 }
 
 /// A voter's response. Earlier releases read the first two as a `Result`.
@@ -100,7 +118,7 @@ impl Service for Server {
             let (index, request) = parsed.ok_or_else(|| Refusal("malformed request".to_owned()))?;
             let is_handover = matches!(request, Request::HandOverLogs);
             let result = match context
-                .blocking(move |context| handle(context, from, index, request))
+                .blocking(request.work(), move |context| handle(context, from, index, request))
                 .await
             {
                 Err(JobError::Unavailable(why)) => return Err(Refusal(why)),
@@ -167,6 +185,7 @@ fn handle(context: &JobContext, from: NodeId, index: u64, request: Request) -> R
         Request::Logs(message) => {
             logs::respond(context, &state, from, message).map_err(|error| JobError::Invalid(error.to_string()))
         }
+        Request::DiskFiller => Ok(json!(crate::scratch::filler::describe())),
         Request::Storage(tenant) => Ok(json!(storage::tenant_usage(context, &tenant, true))),
         Request::Delete(tenant, files, lease) if state.may_vote(from) => {
             Ok(json!(storage::delete(context, &tenant, files, lease)))
@@ -281,7 +300,7 @@ pub(crate) async fn call_all<T: DeserializeOwned>(
         let response = if node == context.node {
             let request = request.clone();
             context
-                .blocking(move |context| handle(context, node, index, request))
+                .blocking(request.work(), move |context| handle(context, node, index, request))
                 .await
                 .ok()
         } else if status == NodeStatus::Ready {

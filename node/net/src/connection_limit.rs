@@ -79,7 +79,10 @@ impl Drop for ConnectionPermit {
     }
 }
 
-fn source_of(address: IpAddr) -> IpAddr {
+/// The address, or the IPv6 prefix, under which a client is counted.
+#[doc(hidden)]
+#[must_use]
+pub fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let bits = address.to_bits() >> (128 - V6_PREFIX_BITS) << (128 - V6_PREFIX_BITS);

@@ -67,6 +67,7 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
     learners.shutdown_background();
     general.shutdown_timeout(Duration::from_secs(2));
     consensus.shutdown_timeout(Duration::from_secs(2));
+    holdfast_job::forget_handling(&runs);
     if result
         .as_ref()
         .is_err_and(|error| error.reason.contains(departure::REMOVED))
@@ -77,6 +78,9 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
     result
 }
 
+/// Tenants' shares of all kinds of work add up to about 850 threads. The rest is for the daemon's own.
+const BLOCKING_THREADS_MAX: usize = 1_536;
+
 /// Builds a runtime with named threads.
 ///
 /// Raft and its connections get one dedicated thread. A message passes through about six tasks, and waking another
@@ -85,7 +89,12 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
 fn runtime(name: &str, workers: usize) -> Result<Runtime, DaemonError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     super::memory::release_when_idle(&mut builder);
-    let built = builder.worker_threads(workers).thread_name(name).enable_all().build();
+    let built = builder
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .worker_threads(workers)
+        .thread_name(name)
+        .enable_all()
+        .build();
     built.map_err(|error| DaemonError::failed(&error))
 }
 

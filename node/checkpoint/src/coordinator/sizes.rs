@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_base::tree::cost::Cost;
 use holdfast_proto::checkpoint::{Contents, ShardedCheckpoint};
 
 use crate::plan::Plan;
@@ -38,6 +39,21 @@ pub(super) fn measure(
             shard.bytes,
             (carried + savings.shared_bytes) * u64::from(last.is_some()),
         );
+        let overhead = |is_counted: &dyn Fn(&Entry) -> bool| {
+            let mut cost = Cost::default();
+            for entry in entries.iter().filter(|entry| is_counted(entry)) {
+                let target = entry.refers_to.as_ref().filter(|_| entry.stat.kind == Kind::Link);
+                let attribute_bytes = savings.attributes.get(&entry.stat.path).copied().unwrap_or(0);
+                cost.add(
+                    entry.stat.path.len() + target.map_or(0, String::len) + attribute_bytes as usize,
+                    0,
+                    0,
+                );
+            }
+            cost.overhead_bytes()
+        };
+        total += overhead(&|_| true);
+        unchanged += overhead(&|entry| committed.contains(&entry.stat.path));
         contents.shared_bytes += unchanged;
         for entry in files {
             let (id, bytes, is_unchanged) = (

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use holdfast_base::tree::cost::Cost;
 use holdfast_proto::checkpoint::{CheckpointChange, Shard};
 use holdfast_proto::id::{Fence, LeaseId, TenantId};
-use holdfast_proto::job::CHUNK_BYTES;
 
 use super::Engine;
 use crate::bundle::{Cache, Reader, Writer};
 use crate::error::Result;
 use crate::fetch::Fetcher;
-use crate::store::{Store, total};
+use crate::store::Store;
 use crate::wire::Request;
 use crate::{lock, replicate};
 
@@ -72,16 +72,13 @@ impl Engine {
         store.map(|store| self.context.holds.release(&store, tenant)).is_ok()
     }
 
-    /// Returns a bundle's size as stored by its holders, excluding the first 1 MiB of its file list.
+    /// Returns a bundle's cost, from the list that its holders have.
     pub async fn bundle_bytes(&self, tenant: &TenantId, shard: &Shard) -> Result<u64> {
-        let fetcher = Fetcher::new(&self.context, NO_LEASE, tenant, "download").await?;
-        let (files, ..) = fetcher.tree(shard).await?;
-        let list = files
-            .iter()
-            .find(|file| file.path == "entries")
-            .map_or(0, |list| total(&list.chunks));
-        let bytes: u64 = files.iter().map(|file| total(&file.chunks)).sum();
-        fetcher.finish(Ok(())).map(|()| bytes - list.min(CHUNK_BYTES as u64))
+        let entries = self
+            .read_bundle(NO_LEASE, tenant, shard.clone())
+            .await?
+            .into_entries()?;
+        Ok(self.context.runtime.blocking(move || Cost::of(&entries).bytes()).await)
     }
 
     /// Copies a bundle to another node, in another zone if there is one. A cluster of one node keeps one copy.

@@ -1,18 +1,25 @@
 //! The engine's operations on the snapshots of volumes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::BytesMut;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_base::share::{LIST_MEMORY, Party};
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{LeaseId, TenantId};
 
 use super::Engine;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READ_CONCURRENCY};
 use crate::replicate;
 use crate::snapshot::{ROWS, Snapshot, Written, decode, read_batches, row_bytes, validate};
 use crate::store::total;
+
+/// Decoded rows take up to this many times their stored size.
+const DECODED_GROWTH: u64 = 2;
+/// How long a read waits for the tenant's other lists to leave memory.
+const MEMORY_WAIT_MS: u64 = 300_000;
 
 impl Engine {
     /// Reads the list of a snapshot. The transfer is listed under `lease`.
@@ -21,21 +28,35 @@ impl Engine {
         fetcher.report(|transfer| transfer.total_bytes = shard.bytes);
         let (mut segments, ..) = fetcher.tree(&shard).await?;
         segments.retain(|file| file.path.starts_with(ROWS));
-        row_bytes(&segments)?;
+        let (party, mib) = (
+            Party::Tenant(tenant.clone()),
+            (DECODED_GROWTH * row_bytes(&segments)?) >> 20,
+        );
+        let waited = self
+            .context
+            .runtime
+            .timeout(MEMORY_WAIT_MS, LIST_MEMORY.wait(&party, mib));
+        let mut memory = waited.await.unwrap_or_else(|| LIST_MEMORY.empty(&party));
+        memory.grow_to(mib).map_err(|error| Error::Read(error.into()))?;
         let chunks: Vec<_> = segments.iter().flat_map(|file| &file.chunks).copied().collect();
         let mut reads = Vec::new();
         for batch in read_batches(chunks, |chunk| chunk.bytes) {
             reads.push(fetcher.read(&shard.holders, batch));
         }
-        let data: Vec<Bytes> = stream::iter(reads)
-            .buffered(READ_CONCURRENCY)
-            .boxed()
-            .try_collect()
-            .await?;
+        let mut reads = stream::iter(reads).buffered(READ_CONCURRENCY).boxed();
+        let (mut data, mut encoded) = (BytesMut::new(), Vec::new());
+        for segment in &segments {
+            let bytes = total(&segment.chunks) as usize;
+            while data.len() < bytes {
+                data.extend_from_slice(&reads.try_next().await?.ok_or(Error::Missing(shard.root.digest))?);
+            }
+            encoded.push(data.split_to(bytes).to_vec());
+        }
+        drop(reads);
         let decoded = self.context.runtime.blocking(move || {
-            let (mut data, mut rows) = (Bytes::from(data.concat()), Vec::new());
-            for segment in segments {
-                rows.extend(decode(&data.split_to(total(&segment.chunks) as usize))?);
+            let mut rows = Vec::new();
+            for segment in encoded {
+                rows.extend(decode(&segment)?);
             }
             validate(&rows).map(|()| rows)
         });
@@ -43,6 +64,7 @@ impl Engine {
             rows: decoded.await?,
             fetcher,
             shard,
+            memory,
         }))
     }
 
@@ -59,10 +81,11 @@ impl Engine {
         let (mut files, ..) = fetcher.tree(parent).await?;
         let mut data = files.pop().map(|data| data.chunks).unwrap_or_default();
         let new_data: u64 = new.chunks.iter().map(|chunk| u64::from(chunk.bytes)).sum();
-        let rows = parent
-            .bytes
-            .saturating_sub(total(&data))
-            .min(new.shard.bytes - new_data);
+        // The two have the cost of their entries in common, apart from the segments of the list that differ.
+        let known = BTreeSet::from_iter(files.iter().flat_map(|file| &file.chunks));
+        let changed = new.rows.iter().filter(|chunk| !known.contains(chunk));
+        let overhead = (new.shard.bytes - new_data).saturating_sub(changed.map(|chunk| u64::from(chunk.bytes)).sum());
+        let rows = parent.bytes.saturating_sub(total(&data)).min(overhead);
         data.retain(|chunk| new.chunks.contains(chunk));
         Ok(total(&data) + rows)
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use holdfast_base::share::Party;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_storage::disk::DiskFile;
 use rustix::fs::FileType;
@@ -22,7 +23,6 @@ use crate::platform::LARGE_FILE_BYTES;
 use crate::platform::{self, Access, End, Kind, Stat};
 use crate::scan::{Age, Examine, Listing, Live, Saved};
 use crate::snapshot::capture::{self, Index, Source, Taken};
-use crate::snapshot::{self, Content, Row};
 use crate::store::{Store, StoredFile};
 use crate::tree::File;
 use crate::wire::{Reply, Round, Savings};
@@ -184,7 +184,7 @@ impl Member {
                 Writer::new(context, &self.tenant, store.clone()),
             );
             let (found, index) = (
-                listing::Listing::of(&root, &[CHECKPOINTS_DIR])?,
+                listing::Listing::of(&root, &[CHECKPOINTS_DIR], &Party::Tenant(self.tenant.clone()))?,
                 std::mem::take(&mut cuts.index),
             );
             capture::run(
@@ -218,7 +218,7 @@ impl Member {
             }
             None => self.adopt_cut(&source, &mut taken, listing.end, began_ms),
         };
-        cuts.index = Index::new(taken.rows);
+        cuts.index = taken.tree.into_index();
         let (files, listing, savings) = result?;
         *lock(&self.cut_files) = Some((round, files, savings.clone(), taken.writer.pin));
         Ok(Reply::Cut(listing, savings))
@@ -233,25 +233,23 @@ impl Member {
         at_ms: u64,
     ) -> Result<(Files, Listing, Savings)> {
         let (context, root) = (&self.context, self.run.join(CHECKPOINTS_DIR));
-        check_size(taken.listing.entries.iter().map(|entry| entry.stat.stamp.bytes))?;
+        check_size(taken.tree.listing.entries.iter().map(|entry| entry.stat.stamp.bytes))?;
         let (mut files, mut found, mut entries) = (Files::new(), Vec::<Stat>::new(), BTreeMap::new());
         let mut savings = Savings::default();
-        for (entry, row) in taken.listing.entries.iter().zip(&taken.rows.0) {
+        for (position, entry) in taken.tree.listing.entries.iter().enumerate() {
             let Some(path) = relative(&entry.path) else { continue };
             let stat = found.push_mut(platform::describe_scanned(&root, path, &entry.stat));
-            let original = match &row.content {
-                Content::HardLink(original) => snapshot::find(&taken.rows.0, original),
-                _ => Some(row),
-            };
-            let is_read = |row: &&Row| {
-                entry.stat.kind == FileType::RegularFile && (!row.extents().is_empty() || !source.skips(entry))
-            };
+            let is_read = entry.stat.kind == FileType::RegularFile && stat.kind == Kind::File;
+            let body = taken
+                .tree
+                .body(position)
+                .filter(|body| is_read && (!body.extents.is_empty() || !source.skips(entry)));
             let mut stored = None;
-            if let Some(row) = original.filter(is_read).filter(|_| stat.kind == Kind::File) {
+            if let Some(body) = body {
                 let file = File {
                     path: stat.path.clone(),
                     modified_ns: stat.modified_ns,
-                    chunks: holes::fill(&mut taken.writer, stat.bytes, row.extents())?,
+                    chunks: holes::fill(&mut taken.writer, stat.bytes, &body.extents)?,
                 };
                 let data_bytes = crate::tree::data_bytes(&file.chunks);
                 if data_bytes < stat.bytes {

@@ -64,6 +64,6 @@ impl Member {
         *lock(&self.captured) = Arc::default();
         *lock(&self.stamps) = Some((round, stored.stamps, stored.carried, stored.root.digest));
         let manifest = stored.manifest;
-        self.reply(Captured { shard, manifest }, stored.holes)
+        self.reply(Captured { shard, manifest }, stored.holes, stored.attributes)
     }
 }

@@ -5,6 +5,8 @@
 //! meanwhile still has that content as its prefix. If the passes do not converge, the workload is paused for one.
 
 mod file;
+mod index;
+mod tree;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -12,11 +14,14 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
+use holdfast_base::share::LIST_MEMORY;
 use holdfast_executor::supervisor::pause::{PAUSE_MS_MAX, Pause};
 use rustix::fs::{self, FileType};
 
 use self::file::{Change, Reader};
-use super::{Content, Row, find};
+use self::index::{Body, Read};
+pub use self::index::{Index, Record};
+pub use self::tree::Tree;
 use crate::bundle::Writer;
 use crate::error::Error;
 use crate::listing::path::{Cursor, at, display_path};
@@ -58,39 +63,11 @@ pub trait Source {
     fn progress(&self, stored_bytes: u64) -> io::Result<()>;
 }
 
-/// Rows in list order, and for each the file stamp for which it is known to be valid, if any.
-pub type Rows = (Vec<Row>, Vec<Option<Stamp>>);
-
-/// The rows of the last capture or pass, which make the next one incremental.
-#[derive(Default)]
-pub struct Index {
-    rows: Vec<Row>,
-    positions: HashMap<Stamp, usize>,
-}
-
-impl Index {
-    /// Indexes rows by their stamps.
-    pub fn new((rows, stamps): Rows) -> Self {
-        let positions = stamps.into_iter().zip(0..).filter_map(|(stamp, at)| Some((stamp?, at)));
-        Self {
-            rows,
-            positions: positions.collect(),
-        }
-    }
-
-    /// Returns the row of an unchanged entry, whatever its path is now.
-    fn get(&self, stamp: &Stamp) -> Option<&Row> {
-        self.rows.get(*self.positions.get(stamp)?)
-    }
-}
-
 /// The result of a capture.
 #[non_exhaustive]
 pub struct Taken {
-    /// The last pass's listing. If the capture is consistent, it has an entry for each row.
-    pub listing: Listing,
-    /// The rows. A stamp is missing where the next capture must read the entry again.
-    pub rows: Rows,
+    /// The entries and their chunks.
+    pub tree: Tree,
     /// Has flushed and pinned the rows' chunks.
     pub writer: Writer,
     /// The entries that kept changing. The capture is consistent if there are none.
@@ -105,8 +82,8 @@ pub struct Taken {
 
 /// A file that a pass reads last.
 struct Deferred {
-    /// The positions of its entry and of its row.
-    at: (usize, usize),
+    /// The position of its entry.
+    position: usize,
     file: File,
     /// `file` is a reflink, which the workload cannot change.
     is_clone: bool,
@@ -114,7 +91,8 @@ struct Deferred {
 
 #[derive(Default)]
 struct Pass {
-    rows: Rows,
+    /// One for each entry of the listing.
+    read: Vec<Read>,
     /// One `syncfs` replaces the fsync of each file.
     syncs_all: bool,
     /// Files read during a pause. They are fsynced afterwards, to keep the pause short.
@@ -130,7 +108,7 @@ struct Capturer<'a, S> {
     reader: Reader<'a, S>,
     index: Index,
     is_live: bool,
-    /// How each file that has been read, by inode, had changed meanwhile.
+    /// How the files that have been read had changed meanwhile, by inode. Small files that had not are left out.
     changes: HashMap<u64, Change>,
     pass: Pass,
     paused_ms: u64,
@@ -147,7 +125,7 @@ pub fn run<S: Source>(
 ) -> io::Result<Taken> {
     let mut capturer = Capturer {
         root,
-        reader: Reader::new(source, writer),
+        reader: Reader::new(source, writer, LIST_MEMORY.empty(listing.memory.party())),
         index,
         is_live: run.is_some(),
         changes: HashMap::new(),
@@ -160,16 +138,22 @@ pub fn run<S: Source>(
     }
     let (mut pass, paused_ms) = (capturer.pass, capturer.paused_ms);
     let recent = listing.period.start().0 - WRITE_SECONDS_MAX..=listing.period.end().0;
-    for stamp in &mut pass.rows.1 {
-        let is_in_doubt = |stamp: &mut Stamp| {
-            let was_open = capturer.changes.get(&stamp.inode) == Some(&Change::Unconfirmed);
-            (was_open || pass.open.contains(&stamp.inode)) && recent.contains(&stamp.changed.0)
-        };
-        pass.is_unsettled |= stamp.take_if(is_in_doubt).is_some();
+    for (Entry { stat, .. }, read) in listing.entries.iter().zip(&mut pass.read) {
+        let Stamp { inode, changed, .. } = stat.stamp;
+        let was_open = capturer.changes.get(&inode) == Some(&Change::Unconfirmed) || pass.open.contains(&inode);
+        if let Read::Body(_, is_valid @ true) = read
+            && was_open
+            && recent.contains(&changed.0)
+        {
+            (*is_valid, pass.is_unsettled) = (false, true);
+        }
     }
     Ok(Taken {
-        listing,
-        rows: pass.rows,
+        tree: Tree {
+            listing,
+            read: pass.read,
+            memory: capturer.reader.memory,
+        },
         writer: capturer.reader.writer,
         is_settled: !pass.is_unsettled && pass.torn.is_empty(),
         torn: pass.torn,
@@ -195,7 +179,7 @@ impl<S: Source> Capturer<'_, S> {
             if pauses > 0 && self.reader.has_overrun {
                 break;
             }
-            self.index = Index::new(std::mem::take(&mut self.pass.rows));
+            self.index = tree::index_of(listing, std::mem::take(&mut self.pass.read));
             if passes >= UNPAUSED_PASSES && listing.duration_ms() < PAUSE_MS_MAX {
                 self.reader.pause = Pause::begin(run).ok();
                 pauses += u32::from(self.reader.pause.is_some());
@@ -208,58 +192,63 @@ impl<S: Source> Capturer<'_, S> {
     /// Makes one pass. A pause ends before the deferred files are read.
     fn read_all(&mut self, listing: &mut Listing) -> io::Result<()> {
         let (source, is_paused) = (self.reader.source, self.reader.pause.is_some());
-        let is_stored = |row: &Row| row.extents().iter().all(|(_, chunk)| self.reader.writer.keep(*chunk));
-        let is_known = |entry: &Entry| self.index.get(&entry.stat.stamp).is_some_and(is_stored);
-        let known: Vec<_> = listing.entries.iter().map(is_known).collect();
-        let stored = listing.entries.iter().zip(&known).filter(|(_, known)| **known);
-        let unknown = known.len() - stored.clone().count();
-        self.reader.begin(stored.map(|(entry, _)| entry.stat.disk_bytes).sum());
+        let is_stored = |body: &Body| body.extents.iter().all(|(_, chunk)| self.reader.writer.keep(*chunk));
+        let mut known = |entry: &Entry| self.index.take(entry.stat.stamp, is_stored);
         self.pass = Pass::default();
+        self.pass.read = Vec::from_iter(
+            listing
+                .entries
+                .iter()
+                .map(|entry| known(entry).map_or(Read::Gone, |body| Read::Body(body, true))),
+        );
+        self.index.shrink();
+        let stored = listing
+            .entries
+            .iter()
+            .zip(&self.pass.read)
+            .filter(|(_, read)| matches!(read, Read::Body(..)));
+        let unknown = listing.entries.len() - stored.clone().count();
+        self.reader.begin(stored.map(|(entry, _)| entry.stat.disk_bytes).sum());
         if self.is_live && !is_paused {
             self.pass.torn = listing.later().map(|entry| display_path(&entry.path)).collect();
         }
         // After a crash, the tree must not be older than its snapshot.
         self.pass.syncs_all = S::SYNCS && unknown > SYNCED_SINGLY_MAX && (is_paused || fs::syncfs(self.root).is_ok());
-        let (mut cursor, mut originals) = (Cursor::new(self.root), HashMap::<_, usize>::new());
-        for (position, (entry, is_known)) in listing.entries.iter_mut().zip(known).enumerate() {
+        let (mut cursor, mut originals) = (Cursor::new(self.root), HashMap::new());
+        for (position, entry) in listing.entries.iter_mut().enumerate() {
             let (stamp, is_file) = (entry.stat.stamp, entry.stat.kind == FileType::RegularFile);
             let is_recent = listing.period.contains(&stamp.changed);
-            let read = match (originals.get(&stamp), self.index.get(&stamp).filter(|_| is_known)) {
-                (Some(original), _) => {
-                    let content = Content::HardLink(self.pass.rows.0[*original].path.clone());
-                    Some((self.reader.row(entry, content), false))
-                }
-                (None, Some(row)) => {
-                    let path = entry.path.clone();
-                    Some((Row { path, ..row.clone() }, true))
-                }
-                _ if is_file && source.skips(entry) => {
-                    Some((self.reader.row(entry, Content::File(stamp.bytes, Vec::new())), false))
-                }
+            if let Some(&(original, path_bytes)) = originals.get(&stamp) {
+                self.reader.count(entry.path.len() + path_bytes, &Body::default())?;
+                self.pass.read[position] = Read::Link(original);
+                continue;
+            }
+            let read = match std::mem::take(&mut self.pass.read[position]) {
+                Read::Body(body, is_valid) => Some((body, is_valid)),
+                _ if is_file && source.skips(entry) => Some((Body::default(), false)),
                 _ => self
                     .read(&mut cursor, entry, position, is_recent)
                     .map_err(at(&entry.path))?,
             };
-            let Some((row, is_valid)) = read else {
+            let Some((body, is_valid)) = read else {
                 self.pass.torn.push(display_path(&entry.path));
                 continue;
             };
-            self.reader.count(&row, is_known)?;
+            self.reader.count(entry.path.len() + entry.target.len(), &body)?;
             if is_file && entry.stat.has_links {
-                originals.entry(stamp).or_insert(self.pass.rows.0.len());
+                originals.insert(stamp, (position, entry.path.len()));
             }
-            self.pass.rows.1.push((is_valid && !is_recent).then_some(stamp));
-            self.pass.rows.0.push(row);
+            self.pass.read[position] = Read::Body(body, is_valid && !is_recent);
             self.pass.is_unsettled |= is_recent && self.is_live;
         }
-        self.resume()?;
+        self.resume(listing)?;
         self.read_deferred(listing)?;
         self.reader.writer.flush().map_err(Error::into_io)?;
         source.progress(listing.disk_bytes())
     }
 
     /// Ends the pause, if there is one.
-    fn resume(&mut self) -> io::Result<()> {
+    fn resume(&mut self, listing: &Listing) -> io::Result<()> {
         let Some(pause) = self.reader.pause.take() else {
             return Ok(());
         };
@@ -267,12 +256,12 @@ impl<S: Source> Capturer<'_, S> {
         self.reader.has_overrun = !pause.is_held();
         drop(pause);
         if self.reader.has_overrun {
-            let rows = self.pass.rows.0.iter().zip(&self.pass.rows.1);
-            let read = rows.filter(|(_, stamp)| stamp.is_none()).map(|(row, _)| row);
-            let largest = read.max_by_key(|row| row.extents().len());
+            let entries = listing.entries.iter().zip(&self.pass.read);
+            let read = entries.filter(|(_, read)| matches!(read, Read::Body(_, false)));
+            let largest = read.map(|(entry, _)| entry).max_by_key(|entry| entry.stat.disk_bytes);
             self.pass
                 .torn
-                .push(largest.map(|row| display_path(&row.path)).unwrap_or_default());
+                .push(largest.map(|entry| display_path(&entry.path)).unwrap_or_default());
         }
         // Until a file is synced, a write through a mapping may leave its stamp as it is.
         self.pass.is_unsettled = true;
@@ -284,60 +273,51 @@ impl<S: Source> Capturer<'_, S> {
 
     fn read_deferred(&mut self, listing: &Listing) -> io::Result<()> {
         for Deferred {
-            at: (position, row),
+            position,
             file,
             is_clone,
         } in std::mem::take(&mut self.pass.deferred)
         {
             let entry = &listing.entries[position];
             let (stamp, is_recent) = (entry.stat.stamp, listing.period.contains(&entry.stat.stamp.changed));
-            let earlier = find(&self.index.rows, &entry.path).filter(|_| self.changes.contains_key(&stamp.inode));
+            let earlier = self
+                .index
+                .earlier(stamp.inode)
+                .filter(|_| self.changes.contains_key(&stamp.inode));
             // The pass has failed already, and an earlier one has stored most of this file.
-            let content = match earlier.filter(|_| !self.pass.torn.is_empty()) {
-                Some(earlier) if matches!(earlier.content, Content::File(..)) => earlier.content.clone(),
-                _ if is_clone => self.reader.store(&file, stamp.bytes).map_err(at(&entry.path))?,
-                _ => {
-                    let (content, is_valid) = self.read_file(&file, entry, is_recent).map_err(at(&entry.path))?;
-                    self.pass.rows.1[row] = is_valid.then_some(stamp);
-                    content
-                }
+            let (body, is_valid) = match earlier.filter(|_| !self.pass.torn.is_empty()) {
+                Some(earlier) => (earlier.clone(), false),
+                _ if is_clone => (self.reader.store(&file, stamp.bytes).map_err(at(&entry.path))?, false),
+                _ => self.read_file(&file, entry, is_recent).map_err(at(&entry.path))?,
             };
-            self.pass.rows.0[row].content = content;
+            if let Read::Body(stored, stored_is_valid) = &mut self.pass.read[position] {
+                (stored.bytes, stored.extents, *stored_is_valid) = (body.bytes, body.extents, is_valid);
+            }
         }
         Ok(())
     }
 
-    /// Reads an entry, or returns `None` if it is gone. Also returns whether the row is valid for the entry's stamp.
+    /// Reads an entry, or returns `None` if it is gone. Also returns whether the body is valid for the entry's stamp.
     fn read(
         &mut self,
         cursor: &mut Cursor<'_>,
         entry: &mut Entry,
         position: usize,
         is_recent: bool,
-    ) -> io::Result<Option<(Row, bool)>> {
-        let content = match entry.stat.kind {
-            FileType::RegularFile => Content::File(entry.stat.stamp.bytes, Vec::new()),
-            FileType::Directory => Content::Directory,
-            FileType::Symlink => Content::Symlink(entry.target.clone()),
-            FileType::Fifo => Content::Fifo,
-            _ => Content::Whiteout,
-        };
-        let mut row = self.reader.row(entry, content);
-        if !matches!(row.content, Content::File(..) | Content::Directory) {
-            return Ok(Some((row, true)));
+    ) -> io::Result<Option<(Body, bool)>> {
+        let is_file = entry.stat.kind == FileType::RegularFile;
+        let (mut body, mut is_valid) = (Body::default(), !is_file);
+        if is_file || entry.stat.kind == FileType::Directory {
+            let Some(file) = open(cursor, entry)? else {
+                return Ok(None);
+            };
+            let attributes = self.reader.attributes(&file)?;
+            if is_file && let Some(file) = self.defer(file, entry, position)? {
+                (body, is_valid) = self.read_file(&file, entry, is_recent)?;
+            }
+            body.attributes = attributes.into();
         }
-        let Some(file) = open(cursor, entry)? else {
-            return Ok(None);
-        };
-        row.attributes = self.reader.attributes(&file)?;
-        if row.content == Content::Directory {
-            return Ok(Some((row, true)));
-        }
-        let mut is_valid = false;
-        if let Some(file) = self.defer(file, entry, position)? {
-            (row.content, is_valid) = self.read_file(&file, entry, is_recent)?;
-        }
-        Ok(Some((row, is_valid)))
+        Ok(Some((body, is_valid)))
     }
 
     /// Leaves a large file for the end of the pass. Returns the file if it must be read now.
@@ -351,7 +331,7 @@ impl<S: Source> Capturer<'_, S> {
             Some(change) => *change > Change::Appended,
             None => has_writer(&file),
         };
-        let (at, is_clone) = ((position, self.pass.rows.0.len()), is_paused && may_be_rewritten);
+        let is_clone = is_paused && may_be_rewritten;
         let file = match is_clone.then(|| self.reader.reflink(&file)) {
             None => file,
             Some(Some(clone)) => {
@@ -361,12 +341,16 @@ impl<S: Source> Capturer<'_, S> {
             }
             Some(None) => return Ok(Some(file)),
         };
-        self.pass.deferred.push(Deferred { at, file, is_clone });
+        self.pass.deferred.push(Deferred {
+            position,
+            file,
+            is_clone,
+        });
         Ok(None)
     }
 
     /// Stores a file up to its listed size. Also returns whether that content is valid for the listed stamp.
-    fn read_file(&mut self, file: &File, entry: &Entry, is_recent: bool) -> io::Result<(Content, bool)> {
+    fn read_file(&mut self, file: &File, entry: &Entry, is_recent: bool) -> io::Result<(Body, bool)> {
         let (listed, is_open) = (entry.stat.stamp, self.is_live && has_writer(file));
         self.pass.open.extend(is_open.then_some(listed.inode));
         if self.reader.pause.is_some() {
@@ -385,7 +369,7 @@ impl<S: Source> Capturer<'_, S> {
         }
         let after = Stat::from(fs::fstat(file)?).stamp;
         let is_unchanged = !is_recent && (after.bytes, after.modified) == (listed.bytes, listed.modified);
-        let earlier = find(&self.index.rows, &entry.path);
+        let earlier = self.index.earlier(listed.inode);
         let change = match is_unchanged {
             true if !is_open => Change::None,
             _ if earlier.is_some_and(|earlier| self.reader.extends(file, &content, earlier, after.bytes)) => {
@@ -395,7 +379,10 @@ impl<S: Source> Capturer<'_, S> {
             true => Change::Unconfirmed,
             false => Change::Rewritten,
         };
-        self.changes.insert(listed.inode, change);
+        match change == Change::None && listed.bytes < LARGE_BYTES {
+            true => self.changes.remove(&listed.inode),
+            false => self.changes.insert(listed.inode, change),
+        };
         self.pass.is_unsettled |= !is_unchanged;
         self.pass
             .torn

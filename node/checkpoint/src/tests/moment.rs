@@ -7,7 +7,6 @@ use std::sync::atomic::AtomicBool;
 use super::*;
 use crate::listing::Listing;
 use crate::snapshot::capture::{self, Index, Source, Taken};
-use crate::snapshot::{Content, find};
 
 struct Plain;
 
@@ -39,7 +38,7 @@ fn capture_during(rig: &Rig, mut write: impl FnMut(u64) + Send) -> Vec<Taken> {
         scope.spawn(|| (2..).take_while(|_| !is_done.load(SeqCst)).for_each(write));
         let take = |_| {
             let (listing, writer) = (
-                Listing::of(&root, &["work"])?,
+                Listing::of(&root, &["work"], &holdfast_base::share::Party::Node)?,
                 rig.sender().write_bundle(&tenant()).unwrap(),
             );
             capture::run(&Plain, &root, listing, Index::default(), writer, Some(rig.root.path()))
@@ -51,10 +50,12 @@ fn capture_during(rig: &Rig, mut write: impl FnMut(u64) + Send) -> Vec<Taken> {
 }
 
 fn content(taken: &Taken, name: &str) -> Vec<u8> {
-    let row = find(&taken.rows.0, format!("work/{name}").as_bytes()).unwrap();
-    let chunks: Vec<_> = row.extents().iter().map(|(_, chunk)| *chunk).collect();
+    let mut entries = taken.tree.listing.entries.iter();
+    let position = entries.position(|entry| entry.path == format!("work/{name}").as_bytes());
+    let body = taken.tree.body(position.unwrap()).unwrap();
+    let chunks: Vec<_> = body.extents.iter().map(|(_, chunk)| *chunk).collect();
     let data = taken.writer.store.read_verified(&chunks).unwrap();
-    assert!(matches!(row.content, Content::File(bytes, _) if bytes == data.len() as u64));
+    assert_eq!(body.bytes, data.len() as u64);
     data
 }
 

@@ -21,6 +21,9 @@ pub(super) const FINAL_SAVE_ATTEMPTS_MAX: u32 = 4;
 const FIRST_SAVE_MS: u64 = 5_000;
 /// The first backoff after a failure.
 const RETRY_MS: u64 = 250;
+/// A final save waits this long for memory, this often, before that counts as a failure.
+const BUSY_WAIT_MS: u64 = 5_000;
+const BUSY_WAITS_MAX: u32 = 60;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -40,7 +43,7 @@ impl Volumes {
     pub(super) async fn save_until_clean(&self, id: LeaseId, local: &LocalVolume) {
         let context = &self.engine.context;
         let mut due_ms = context.clock.boot_ms() + FIRST_SAVE_MS.min(self.interval_ms);
-        let (mut failures, mut last_cause) = (0, None);
+        let (mut failures, mut waits, mut last_cause) = (0, 0, None);
         loop {
             let exclusive = local.exclusive.lock().await;
             let Some(state) = context.caught_up() else { return };
@@ -55,7 +58,7 @@ impl Volumes {
             let cause = (is_final || request.is_some()).then_some((copy, request.filter(|_| !is_final)));
             // A new exit or snapshot request triggers an immediate save; retries back off.
             if cause.is_some() && std::mem::replace(&mut last_cause, cause) != cause {
-                (failures, due_ms) = (0, 0);
+                (failures, waits, due_ms) = (0, 0, 0);
             }
             let began_ms = context.clock.boot_ms();
             if began_ms < due_ms || (has_ended && !is_final) {
@@ -77,6 +80,14 @@ impl Volumes {
                 (failures, due_ms) = (0, (began_ms + self.interval_ms).max(context.clock.boot_ms() + rest_ms));
                 continue;
             };
+            // The tenant's other saves have its memory, and will end.
+            if is_final
+                && matches!(&error, Error::Read(cause) if cause.kind() == ErrorKind::ResourceBusy)
+                && waits < BUSY_WAITS_MAX
+            {
+                (waits, due_ms) = (waits + 1, context.clock.boot_ms() + BUSY_WAIT_MS);
+                continue;
+            }
             failures += 1;
             self.report_failure(volume, copy, &error, failures).await;
             due_ms = context.clock.boot_ms() + (RETRY_MS << failures.min(16)).min(self.interval_ms);

@@ -16,6 +16,7 @@ use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use super::{Commands, forward, start};
+use crate::admission::Work;
 use crate::context::JobContext;
 use crate::oci::tools;
 use crate::{failed, lock};
@@ -58,7 +59,11 @@ pub(super) async fn serve(
     input: Receiver<Frame>,
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
-    let (program, owns_loopback) = context.blocking(move |context| inspect(context, run)).await?;
+    let (program, owns_loopback) = context
+        .blocking(Work::Request(context.party_of(run.lease)), move |context| {
+            inspect(context, run)
+        })
+        .await?;
     let tool = |before: &[&str], after: &[&str]| -> Vec<String> {
         let program: Vec<_> = program.iter().map(String::as_str).collect();
         [before, &program, &[TOOL_COMMAND], after]
@@ -76,7 +81,9 @@ pub(super) async fn serve(
         // The usual case needs no process.
         SshRequest::Connect(host, port) if owns_loopback && ["localhost", "127.0.0.1", "::1"].contains(&&*host) => {
             let socket = context
-                .blocking(move |context| enter::connect(&context.directory(run), port))
+                .blocking(Work::Request(context.party_of(run.lease)), move |context| {
+                    enter::connect(&context.directory(run), port)
+                })
                 .await?;
             // A zero byte reports that the connection is open.
             drop(output.send(Frame::Stdout(Bytes::from_static(&[0]))).await);
@@ -109,9 +116,11 @@ async fn listen(
     port: u16,
     output: &Sender<Frame>,
 ) -> io::Result<u8> {
-    let _slot = commands.admit(run.lease)?;
+    let _slot = commands.admit(context, run.lease)?;
     let bound = context
-        .blocking(move |context| enter::listen(&context.directory(run), port))
+        .blocking(Work::Request(context.party_of(run.lease)), move |context| {
+            enter::listen(&context.directory(run), port)
+        })
         .await;
     let listener = bound.map_err(|error| failed(format!("cannot listen on port {port}"), &error))?;
     listener.set_nonblocking(true)?;

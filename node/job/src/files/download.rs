@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 
 use super::provenance::{Baseline, stored_version, version_of};
 use super::{LINKS_MAX, Layers, last_run, view, walk};
+use crate::admission::Work;
 use crate::bucket::key_name;
 use crate::context::JobContext;
 use crate::tree::{self, Entry, Kind, normal};
@@ -44,18 +45,27 @@ impl Write for Pieces {
     }
 }
 
-/// Streams what a blocking function writes. An error before its first byte is returned, and a later one breaks the stream.
+/// Streams what a blocking function writes of a lease or a volume. An error before its first byte is returned, and a later one breaks the stream.
 pub(crate) async fn streamed(
     context: Arc<JobContext>,
+    source: LeaseId,
     write: impl FnOnce(&JobContext, &mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<Archive, JobError> {
     let (sender, mut receiver) = mpsc::channel(4);
-    context.runtime.clone().spawn_blocking(move || {
+    let client = sender.clone();
+    let stream = move |context: &JobContext| {
         let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces(sender));
-        let written = write(&context, &mut out).and_then(|()| out.flush());
+        let written = write(context, &mut out).and_then(|()| out.flush());
         if let (Err(error), (Pieces(sender), _)) = (written, out.into_parts()) {
             // The client may be gone.
             let _ = sender.blocking_send(Err(error));
+        }
+    };
+    context.runtime.clone().spawn(async move {
+        // A client that has gone no longer waits for a thread.
+        tokio::select! {
+            () = context.blocking(Work::Download(context.party_of(source)), stream) => {}
+            () = client.closed() => {}
         }
     });
     let first = receiver.recv().await.transpose().map_err(|error| match error.kind() {
@@ -130,7 +140,7 @@ pub(crate) async fn scratch(
     path: String,
     selection: Selection,
 ) -> Result<Archive, JobError> {
-    streamed(context, move |context, out| {
+    streamed(context, lease, move |context, out| {
         let (run, top) = (last_run(context, lease)?, tree::top_name(path.as_ref()));
         // A path that is an output is copied as it would be saved.
         let state = (context.state)();
@@ -212,7 +222,7 @@ pub(crate) async fn output(
             "{path} is not among the outputs of {lease}"
         )));
     }
-    streamed(context, move |context, out| {
+    streamed(context, lease, move |context, out| {
         upload::read(context, bundle, |mut entry, content| {
             let rest = entry.path.strip_prefix(&wanted).map_err(io::Error::other)?;
             entry.path = tree::top_name(path.as_ref())

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io;
+use std::sync::LazyLock;
 use std::sync::Mutex;
 
+use holdfast_base::share::{Party, Pool, Share};
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::TenantId;
 use object_store::path::Path as Key;
@@ -14,7 +16,6 @@ use crate::bucket::{Bucket, in_parallel};
 use crate::context::JobContext;
 use crate::lock;
 use crate::secret::{Owner, Values};
-use crate::slots::{Slot, Slots};
 use crate::voter::{self, Request};
 
 /// Each pack's table of contents: its chunks, in stored order.
@@ -23,10 +24,10 @@ pub(super) type Tables = BTreeMap<PackName, Vec<Chunk>>;
 pub(super) type Permit<'a> = &'a (dyn Fn() -> io::Result<()> + Sync);
 
 /// Limits concurrent bucket checks. A slow server ties up a thread for each, even after the request has timed out.
-static CHECKS: Slots = Slots::new(32, 4);
+static CHECKS: LazyLock<Pool> = LazyLock::new(|| Pool::new("bucket checks", 36, 4));
 
-pub(super) fn admit_check(tenant: &TenantId) -> io::Result<Slot<'static>> {
-    CHECKS.take(tenant, || {
+pub(super) fn admit_check(tenant: &TenantId) -> io::Result<Share> {
+    CHECKS.block(&Party::Tenant(tenant.clone()), || {
         Err(io::Error::other("too many requests are waiting for buckets; try again"))
     })
 }

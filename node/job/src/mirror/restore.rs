@@ -23,7 +23,7 @@ use crate::context::{JobContext, size};
 use crate::lock;
 use crate::secret::Owner;
 use crate::volume::into_io;
-use crate::volume_files::{acquire_import_slot, admit, admit_list};
+use crate::volume_files::{admit, admit_list};
 
 /// Ample for the chunks of the largest upload.
 const ARCHIVE_LIST_BYTES_MAX: u64 = 4 << 20;
@@ -197,7 +197,7 @@ pub(crate) fn fetch(
             .then_some(())
             .ok_or(io::ErrorKind::BrokenPipe.into())
     };
-    let (_slot, (remote, manifest, _)) = (acquire_import_slot(tenant, permit)?, open(context, tenant, user, url)?);
+    let (remote, manifest, _) = open(context, tenant, user, url)?;
     let table_bytes: u64 = manifest.packs.iter().map(|pack| pack.table_bytes() as u64).sum();
     let _memory = admit_list(
         tenant,
@@ -214,7 +214,8 @@ pub(crate) fn fetch(
         .collect();
     let (volume, mut writer) = (state.volume(name).ok(), engine.write_bundle(tenant).map_err(into_io)?);
     let head = volume.and_then(VolumeRef::head).filter(|head| state.is_stored(head));
-    let added_bytes_min = packed_bytes(&wanted).saturating_sub(head.map_or(0, |head| head.bytes));
+    let cost = packed_bytes(&wanted) + holdfast_checkpoint::snapshot::cost_of(&rows).overhead_bytes();
+    let added_bytes_min = cost.saturating_sub(head.map_or(0, |head| head.bytes));
     wanted.retain(|chunk| !writer.keep(*chunk));
     let (bytes, mut done) = (packed_bytes(&wanted), 0);
     admit(context, tenant, added_bytes_min, bytes)?;

@@ -70,9 +70,10 @@ impl RunRequirements {
     }
 
     /// Classifies a failed restore as a node fault, which reschedules the lease, unless the lease has never run and
-    /// has already failed on this node.
+    /// has already failed on this node, or its tenant's share of the node stayed in use.
     fn classify_restore_error(&self, context: &JobContext, error: &io::Error) -> io::Error {
-        let kind = if self.is_first_start && self.has_failed_on_this_node(context) {
+        let is_busy = error.kind() == io::ErrorKind::ResourceBusy;
+        let kind = if is_busy || (self.is_first_start && self.has_failed_on_this_node(context)) {
             io::ErrorKind::Other
         } else {
             NODE_FAULT

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::LazyLock;
 
+use holdfast_base::share::{Party, Pool};
 use holdfast_client::job_backend::{JobError, PinnedImage};
 use holdfast_net::egress::EgressPolicy;
 use serde_json::Value;
@@ -12,7 +14,6 @@ use super::{AUTH_FILE, DEFAULT_HOST, HUB_HOSTS, Registry, Source, tags};
 use crate::context::IMAGES_DIR;
 use crate::oci::config::{Config, architecture};
 use crate::secret::{Owner, REGISTRY_AUTH};
-use crate::slots::Slots;
 use crate::tool;
 
 /// Timeout of each of the two requests that pin an image, so that both fit in a client's timeout.
@@ -20,7 +21,7 @@ const INSPECT_TIMEOUT: &str = "--command-timeout=6s";
 /// Timeout of a whole lookup, whatever skopeo does. A node that forwards it to a Raft voter waits a little longer.
 const LOOKUP_MS_MAX: u64 = 12_500;
 /// Limits concurrent lookups. Each is a process of about 50 MiB.
-static LOOKUPS: Slots = Slots::new(32, 8);
+static LOOKUPS: LazyLock<Pool> = LazyLock::new(|| Pool::new("image lookups", 36, 8));
 /// How long a lookup waits for a free slot. Clients retry after that.
 const LOOKUP_WAIT_MS: u64 = 2_000;
 /// Backoff for a registry that is down, or whose digest lookups count as pulls.
@@ -74,8 +75,8 @@ impl Registry<'_> {
         known: Option<PinnedImage>,
     ) -> Result<(Head, Result<PinnedImage, JobError>), JobError> {
         let check_deadline = self.deadline_check(LOOKUP_MS_MAX, "the registry did not respond in time");
-        let slot = LOOKUPS.take(
-            owner.tenant,
+        let slot = LOOKUPS.block(
+            &Party::Tenant(owner.tenant.clone()),
             self.deadline_check(LOOKUP_WAIT_MS, "too many image lookups are running; try again"),
         );
         let _slot = slot.map_err(|error| JobError::Busy(error.to_string()))?;

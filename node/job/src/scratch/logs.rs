@@ -227,6 +227,8 @@ mod tests {
                 total,
                 free: 0,
                 inode_bytes: 0,
+                bytes_per_inode: 0,
+                free_inodes: 0,
             };
             let expected: Vec<PathBuf> = expected.into_iter().map(PathBuf::from).collect();
             assert_eq!(eviction_order(logs.into(), disk), expected);

@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex, Weak};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::supervisor::setup::SETUP_FILE;
-use holdfast_proto::billing::account::Cause;
 use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::State;
 
 use self::procfs::{unlinked, written};
 use super::volumes::{self, MountUsage};
 use super::{BUSY_TICK, Disk, IDLE_TICK, children, storage};
+use crate::admission::Work;
 use crate::context::{CACHE_LINK, IMAGE_LINK, JobContext, size};
 use crate::lock;
 
@@ -28,7 +28,7 @@ const MEASURE_EVERY_MS: u64 = 60_000;
 const EVICTION_GRACE_MS: u64 = 15_000;
 /// How long a request for room waits for a killed workload to end.
 const END_WAIT_MS: u64 = 5_000;
-/// How much a run may add to its volumes between two snapshots while its tenant is over the quota.
+/// How far a tenant's unsaved changes to its volumes may exceed its quota.
 const OVER_QUOTA_BYTES: u64 = 128 << 20;
 /// The denominator of GPU shares, which are in parts per million.
 const FULL_SHARE: u64 = 1_000_000;
@@ -243,6 +243,14 @@ pub(crate) fn is_filled_by_others(context: &JobContext, run: RunKey) -> bool {
     measure(context, disk, true).values().any(is_victim)
 }
 
+/// Returns what each tenant's running workloads take of the disk. Blocks.
+pub(super) fn running_usage(context: &JobContext) -> BTreeMap<TenantId, u64> {
+    let tenants = measure(context, Disk::of(context), false).into_iter();
+    tenants
+        .map(|(tenant, usage)| (tenant, usage.runs.values().sum()))
+        .collect()
+}
+
 fn has_other_nodes(context: &JobContext) -> bool {
     let state = (context.state)();
     state
@@ -442,17 +450,20 @@ impl Meter {
         }
         let (state, mut headroom) = ((context.state)(), available.saturating_sub(needed) / 4);
         // The state machine would notice only at the next snapshot.
-        let over_quota = tenants
-            .iter()
-            .filter(|(tenant, _)| state.holds_of(tenant).contains(&Cause::Storage));
-        for (bytes, run) in over_quota.flat_map(|(_, usage)| &usage.volumes).map(growth) {
-            headroom = headroom.min(OVER_QUOTA_BYTES);
-            if bytes > OVER_QUOTA_BYTES {
-                kill_and_report(
+        for (tenant, usage) in tenants {
+            let (Some(quota), Some((_, run))) = (state.storage_quota(tenant), usage.volumes.iter().map(growth).max())
+            else {
+                continue;
+            };
+            // Copies of what is stored already add nothing to the quota, so all of it is allowed.
+            let allowed = quota.saturating_add(OVER_QUOTA_BYTES);
+            match allowed.checked_sub(usage.volumes.iter().map(|mounted| growth(mounted).0).sum()) {
+                Some(left) => headroom = headroom.min(left),
+                None => kill_and_report(
                     context,
                     run,
-                    "killed: its volumes are growing, and the storage quota is used up; the files are kept",
-                );
+                    "killed: the unsaved changes to its volumes exceed the storage quota; the files are kept",
+                ),
             }
         }
         headroom
@@ -551,8 +562,8 @@ fn empty_cache(cache: &Path) {
 
 /// Empties a cache now. Ordinary eviction waits for the run's exit to commit, and another writer could be killed
 /// meanwhile.
-fn evict_cache(context: &JobContext, cache: PathBuf) {
-    let emptying = context.runtime.spawn_blocking(move || empty_cache(&cache));
+fn evict_cache(context: &Arc<JobContext>, cache: PathBuf) {
+    let emptying = context.spawn(Work::Own, move |_| empty_cache(&cache));
     // Wait, or the next check would find the disk still full. Stop waiting if free space is about to run out.
     let (deadline_ms, disk) = (context.clock.boot_ms() + END_WAIT_MS, Disk::of(context));
     while (disk.hard_threshold() / 16..disk.soft_threshold()).contains(&Disk::of(context).free)
@@ -584,8 +595,8 @@ fn any_unmeasured(context: &JobContext, is_known: impl Fn(&RunKey) -> bool, volu
 
 /// Kills a run and reports why asynchronously through the Raft log, because the disk may have no room for its output.
 fn kill_and_report(context: &Arc<JobContext>, run: RunKey, reason: &str) {
-    let (reporter, text) = (context.clone(), format!("The workload was {reason}"));
-    context.runtime.spawn_blocking(move || reporter.report(run, &text));
+    let text = format!("The workload was {reason}");
+    context.spawn(Work::Own, move |context| context.report(run, &text));
     kill(run, &context.directory(run), reason);
 }
 

@@ -38,7 +38,7 @@ fn is_cache_in_use(context: &JobContext, path: &Path) -> bool {
 /// Measures a directory's disk usage in bytes, and records it in `SIZES`. Blocks.
 fn measure(context: &JobContext, path: &Path) -> u64 {
     let at_ms = is_cache_in_use(context, path).then(|| context.clock.boot_ms());
-    let bytes = scratch::usage(path);
+    let bytes = scratch::Disk::of(context).usage(path);
     lock(&SIZES).insert(path.to_owned(), (bytes, at_ms));
     bytes
 }
@@ -144,6 +144,11 @@ pub(crate) fn tenant_usage(context: &JobContext, tenant: &TenantId, exact: bool)
         .map(|node| node.spec.label.to_string())
         .unwrap_or_default();
     storage.unused_upload_bytes = context.engine.unused_upload_bytes(tenant);
+    let state = (context.state)();
+    storage.unsaved_bytes = super::unsaved::copies(context, &state, Some(tenant))
+        .iter()
+        .map(|(_, bytes)| bytes)
+        .sum();
     for (kind, path) in files_by_tenant(context).remove(tenant).unwrap_or_default() {
         match kind {
             NodeFiles::Cache if exact => storage.cache_bytes += measure(context, &path),

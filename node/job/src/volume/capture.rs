@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use holdfast_base::share::Party;
 use holdfast_checkpoint::bundle::Writer;
 use holdfast_checkpoint::listing::Listing;
 use holdfast_checkpoint::snapshot::capture::{self, Source, Taken};
@@ -56,18 +57,15 @@ impl Source for WorkingCopy<'_> {
 
 pub(super) fn run(request: &Capture, run: &Path, owners: Owners, writer: Writer) -> io::Result<Captured> {
     let (directory, root) = (&request.directory, &File::open(&request.directory)?);
-    let listing = Listing::of(root, &TOPS)?;
-    if request
-        .head
-        .is_some_and(|head| index::has_summary(directory, &index::summary(&listing, head)))
-    {
+    let listing = Listing::of(root, &TOPS, &Party::Tenant(request.tenant.clone()))?;
+    let is_head = |head| index::has_summary(directory, &index::summary(index::fingerprint(&listing), head));
+    if request.head.is_some_and(is_head) {
         set_stored(directory, listing.disk_bytes());
         return Ok(Captured::default());
     }
     let (source, run) = (WorkingCopy { directory, owners }, request.is_live.then_some(run));
     let Taken {
-        listing,
-        mut rows,
+        tree,
         writer,
         torn,
         is_settled,
@@ -75,11 +73,14 @@ pub(super) fn run(request: &Capture, run: &Path, owners: Owners, writer: Writer)
         ..
     } = capture::run(&source, root, listing, index::load(directory), writer, run)?;
     lock(&REST_MS).extend((rest_ms > 0).then(|| (directory.clone(), rest_ms)));
-    rows.0.insert(0, Row::new(LAYER_DIR, Content::Directory, 0o755));
-    rows.1.insert(0, None);
-    let written = writer.finish_snapshot(&rows.0).map_err(into_io)?;
-    let summary = is_settled.then(|| index::summary(&listing, written.shard.root));
-    if let Err(error) = index::save(directory, &rows, summary) {
+    let (fingerprint, indexed) = (
+        index::fingerprint(&tree.listing),
+        index::save(directory, tree.records()),
+    );
+    let rows = std::iter::once(Row::new(LAYER_DIR, Content::Directory, 0o755)).chain(tree.into_rows(&source));
+    let written = writer.finish_captured(rows).map_err(into_io)?;
+    let summary = is_settled.then(|| index::summary(fingerprint, written.shard.root));
+    if let Err(error) = index::save_summary(directory, summary).and(indexed) {
         tracing::warn!(%error, "cannot index a volume; its next snapshot will read every file");
     }
     let warning = (!torn.is_empty()).then(|| {

@@ -25,7 +25,6 @@ const BATCHES_AT_ONCE: usize = 16;
 type ExtentRef = (usize, usize);
 
 struct Target {
-    snapshot: Arc<Snapshot>,
     root: File,
     owners: Owners,
 }
@@ -50,46 +49,20 @@ pub(super) fn run(
     progress: &dyn Fn(u64) -> io::Result<()>,
 ) -> io::Result<()> {
     let rows = &snapshot.rows;
-    if let Some(row) = rows.iter().find(|row| {
-        !is_in_top_directory(row) && (row.path != LAYER_DIR.as_bytes() || row.content != Content::Directory)
-    }) {
-        return Err(at(&row.path)(io::Error::other(
-            "the snapshot has an entry outside its volume",
-        )));
-    }
-    let target = Arc::new(Target {
-        snapshot: snapshot.clone(),
-        root: File::open(directory)?,
-        owners,
-    });
-    let (mut cursor, directories) = (
-        Cursor::new(&target.root),
-        rows.iter().filter(|row| row.content == Content::Directory),
-    );
-    for row in directories.clone() {
-        let made = cursor
-            .parent(&row.path)
-            .and_then(|(parent, name)| fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)));
-        made.map_err(at(&row.path))?;
-    }
+    let target = Arc::new(Target::begin(rows, directory, owners)?);
     let pieces = rows
         .iter()
         .enumerate()
         .flat_map(|(at, row)| (0..row.extents().len()).map(move |extent| (at, extent)));
     let batches = read_batches(pieces, |(row, extent)| rows[*row].extents()[*extent].1.bytes);
-    let tasks = stream::iter(interleave(batches)).map(|pieces| runtime.spawn(target.clone().fetch(pieces)));
+    let tasks =
+        stream::iter(interleave(batches)).map(|pieces| runtime.spawn(target.clone().fetch(snapshot.clone(), pieces)));
     let (mut tasks, mut done) = (tasks.buffer_unordered(BATCHES_AT_ONCE), 0);
     while let Some(bytes) = runtime.block_on(tasks.next()) {
         done += bytes??;
         progress(done)?;
     }
-    // Directories come last and children first, because writing into one changes its time, and it may be read-only.
-    let others = rows
-        .iter()
-        .filter(|row| row.content != Content::Directory && row.extents().len() != 1);
-    for row in others.chain(directories.rev().filter(|row| is_in_top_directory(row))) {
-        target.finish(&mut cursor, row).map_err(at(&row.path))?;
-    }
+    target.end(rows)?;
     snapshot.finish();
     Ok(())
 }
@@ -133,16 +106,49 @@ fn times(row: &Row) -> Timestamps {
 }
 
 impl Target {
-    async fn fetch(self: Arc<Self>, pieces: Vec<ExtentRef>) -> io::Result<u64> {
+    /// Creates the directories.
+    fn begin(rows: &[Row], directory: &Path, owners: Owners) -> io::Result<Self> {
+        if let Some(row) = rows.iter().find(|row| {
+            !is_in_top_directory(row) && (row.path != LAYER_DIR.as_bytes() || row.content != Content::Directory)
+        }) {
+            return Err(at(&row.path)(io::Error::other(
+                "the snapshot has an entry outside its volume",
+            )));
+        }
+        let root = File::open(directory)?;
+        let mut cursor = Cursor::new(&root);
+        for row in rows.iter().filter(|row| row.content == Content::Directory) {
+            let made = cursor
+                .parent(&row.path)
+                .and_then(|(parent, name)| fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)));
+            made.map_err(at(&row.path))?;
+        }
+        drop(cursor);
+        Ok(Self { root, owners })
+    }
+
+    /// Creates the rest, once all extents are written.
+    fn end(&self, rows: &[Row]) -> io::Result<()> {
+        let mut cursor = Cursor::new(&self.root);
+        let is_directory = |row: &&Row| row.content == Content::Directory;
+        let others = rows.iter().filter(|row| !is_directory(row) && row.extents().len() != 1);
+        // Directories come last and children first, because writing into one changes its time, and it may be read-only.
+        let directories = rows.iter().rev().filter(is_directory);
+        others
+            .chain(directories.filter(|row| is_in_top_directory(row)))
+            .try_for_each(|row| self.finish(&mut cursor, row).map_err(at(&row.path)))
+    }
+
+    async fn fetch(self: Arc<Self>, snapshot: Arc<Snapshot>, pieces: Vec<ExtentRef>) -> io::Result<u64> {
         let chunks = pieces
             .iter()
-            .map(|(row, extent)| self.snapshot.rows[*row].extents()[*extent].1)
+            .map(|(row, extent)| snapshot.rows[*row].extents()[*extent].1)
             .collect();
-        let data = self.snapshot.read(chunks).await.map_err(into_io)?;
+        let data = snapshot.read(chunks).await.map_err(into_io)?;
         let write = move || {
             let (mut cursor, mut rest) = (Cursor::new(&self.root), data.clone());
             for (row, extent) in pieces {
-                let row = &self.snapshot.rows[row];
+                let row = &snapshot.rows[row];
                 let (offset, chunk) = row.extents()[extent];
                 self.write(&mut cursor, row, offset, &rest.split_to(chunk.bytes as usize))
                     .map_err(at(&row.path))?;
@@ -223,3 +229,6 @@ impl Target {
         Ok(fs::futimens(&file, &times(row))?)
     }
 }
+
+#[cfg(test)]
+mod tests;

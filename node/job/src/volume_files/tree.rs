@@ -6,7 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use holdfast_checkpoint::snapshot::{self, Content, DEPTH_MAX, ROWS_MAX, Row};
+use holdfast_base::tree::cost::Cost;
+use holdfast_checkpoint::snapshot::{self, Content, DEPTH_MAX, Row};
 use holdfast_proto::volume::VolumeKind;
 use holdfast_storage::machine::volume::VolumeRef;
 
@@ -21,8 +22,6 @@ pub(super) const LAYER: &str = "layer/upper";
 /// Linux's limits. A snapshot that exceeded them could not be restored.
 const NAME_BYTES_MAX: usize = 255;
 const PATH_BYTES_MAX: usize = 4_095;
-/// Bounds the memory of one copy's paths and symlink targets.
-const TEXT_BYTES_MAX: usize = 256 << 20;
 
 pub(super) fn path_of(bytes: &[u8]) -> &Path {
     OsStr::from_bytes(bytes).as_ref()
@@ -132,6 +131,12 @@ fn has_valid_names(row: &Row) -> bool {
             .all(|(depth, name)| depth < DEPTH_MAX && fits(name, NAME_BYTES_MAX))
 }
 
+fn check_names(row: &Row) -> Result<(), String> {
+    (has_valid_names(row) && row.path.len() <= PATH_BYTES_MAX).then_some(()).ok_or_else(|| {
+        format!("a name must have 1 to {NAME_BYTES_MAX} bytes, and a path 1 to {PATH_BYTES_MAX} bytes in fewer than {DEPTH_MAX} levels")
+    })
+}
+
 /// Whether a working copy can have this row.
 pub(crate) fn is_restorable(row: &Row) -> bool {
     let path = path_of(&row.path);
@@ -151,7 +156,6 @@ pub(super) struct Merge {
     rows: BTreeMap<PathBuf, Row>,
     /// The snapshot's files that were overwritten. Their other names keep the old content.
     replaced: BTreeMap<Vec<u8>, Content>,
-    text_bytes: usize,
 }
 
 impl Merge {
@@ -160,16 +164,20 @@ impl Merge {
         Self {
             rows: rows.collect(),
             replaced: BTreeMap::new(),
-            text_bytes: 0,
         }
     }
 
     /// Adds a row and its missing parents. It gets the owner of the file that it replaces, or else that of its directory.
-    pub(super) fn add(&mut self, mut row: Row) -> io::Result<()> {
+    pub(super) fn add(&mut self, mut row: Row, cost: &mut Cost) -> io::Result<()> {
         let path = path_of(&row.path).to_owned();
         let shown: PathBuf = path.iter().skip(1 + usize::from(path.starts_with(LAYER))).collect();
         let invalid = |why: &str| io::Error::other(format!("{:.200}: {why}", shown.to_string_lossy()));
-        self.check(&row).map_err(|why| invalid(&why))?;
+        check_names(&row).map_err(|why| invalid(&why))?;
+        row.count(
+            cost,
+            row.extents().iter().map(|(_, chunk)| u64::from(chunk.bytes)).sum(),
+        );
+        cost.check().map_err(|error| invalid(&error.to_string()))?;
         if let Some(parent) = path.parent().filter(|parent| *parent != Path::new("")) {
             if self
                 .rows
@@ -177,10 +185,13 @@ impl Merge {
                 .is_none_or(|parent| parent.content != Content::Directory)
             {
                 let mode = if parent == Path::new(TMP) { 0o1777 } else { 0o755 };
-                self.add(Row {
-                    modified: row.modified,
-                    ..Row::new(bytes_of(parent), Content::Directory, mode)
-                })?;
+                self.add(
+                    Row {
+                        modified: row.modified,
+                        ..Row::new(bytes_of(parent), Content::Directory, mode)
+                    },
+                    cost,
+                )?;
             }
             (row.uid, row.gid) = (self.rows[parent].uid, self.rows[parent].gid);
         }
@@ -203,26 +214,9 @@ impl Merge {
                 }
             }
         }
-        self.rows.insert(path, row);
+        // The text of a replaced row stays counted, because the copy keeps it in memory.
+        cost.entries -= u64::from(self.rows.insert(path, row).is_some());
         Ok(())
-    }
-
-    fn check(&mut self, row: &Row) -> Result<(), String> {
-        let target = if let Content::Symlink(target) = &row.content {
-            Some(target)
-        } else {
-            None
-        };
-        self.text_bytes += row.path.len() + target.map_or(0, Vec::len);
-        if self.rows.len() >= ROWS_MAX || self.text_bytes > TEXT_BYTES_MAX {
-            return Err(format!(
-                "a volume is limited to {ROWS_MAX} entries, and a copy to {} MiB of paths",
-                TEXT_BYTES_MAX >> 20
-            ));
-        }
-        (has_valid_names(row) && row.path.len() <= PATH_BYTES_MAX).then_some(()).ok_or_else(|| {
-            format!("a name must have 1 to {NAME_BYTES_MAX} bytes, and a path 1 to {PATH_BYTES_MAX} bytes in fewer than {DEPTH_MAX} levels")
-        })
     }
 
     pub(super) fn finish(mut self) -> Vec<Row> {
@@ -241,6 +235,9 @@ impl Merge {
         self.rows.into_values().map(relink).collect()
     }
 }
+
+#[cfg(test)]
+mod properties;
 
 #[cfg(test)]
 mod tests {
@@ -266,7 +263,9 @@ mod tests {
 
     fn merged(old: &str, new: &str) -> io::Result<Vec<Row>> {
         let mut merge = Merge::new(&rows(old));
-        rows(new).into_iter().try_for_each(|row| merge.add(row))?;
+        rows(new)
+            .into_iter()
+            .try_for_each(|row| merge.add(row, &mut Cost::default()))?;
         Ok(merge.finish()).inspect(|rows| snapshot::validate(rows).unwrap())
     }
 

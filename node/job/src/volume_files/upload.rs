@@ -8,9 +8,10 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
+use holdfast_base::share::Share;
+use holdfast_base::tree::cost::Cost;
 use holdfast_checkpoint::bundle::Writer;
-use holdfast_checkpoint::snapshot::{Content, ROWS_MAX, Row};
+use holdfast_checkpoint::snapshot::{Content, Row, cost_of};
 use holdfast_client::wire::job::{Control, Frame};
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::{LeaseId, TenantId};
@@ -19,46 +20,19 @@ use holdfast_storage::machine::volume::VolumeRef;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use super::tree::{Layout, Merge, bytes_of};
-use super::{acquire_import_slot, admit, find};
+use super::{admit, admit_list, find};
+use crate::admission::{Input, cut_short};
 use crate::context::JobContext;
 use crate::tree::{self, Kind};
 use crate::volume::into_io;
 
-/// Idle timeout for a client.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+/// A merge holds each row about three times, and this much beside its text.
+const ROW_COPIES: u64 = 3;
+const ROW_MEMORY_BYTES: u64 = 150;
 /// New data between two checks of the quota and the disk.
 const CHECK_BYTES: u64 = 64 << 20;
 /// Gives this node's replica time to apply the other writer's commit.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-
-/// The client's frames. Reading yields the archive, which ends only once the client has confirmed that it is complete.
-struct Input<'a> {
-    context: &'a JobContext,
-    frames: Receiver<Frame>,
-    rest: Bytes,
-    is_confirmed: bool,
-}
-
-impl Input<'_> {
-    fn next(&mut self) -> Option<Frame> {
-        self.context
-            .runtime
-            .block_on(async { tokio::time::timeout(IDLE_MAX, self.frames.recv()).await.ok()? })
-    }
-}
-
-impl Read for Input<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.rest.is_empty() && !self.is_confirmed {
-            match self.next() {
-                Some(Frame::Stdin(data)) => self.rest = data,
-                Some(Frame::Control(Control::Exit(0))) => self.is_confirmed = true,
-                _ => return Err(io::Error::other("the upload was cut short")),
-            }
-        }
-        (&self.rest.split_to(buffer.len().min(self.rest.len()))[..]).read(buffer)
-    }
-}
 
 /// Stores the contents of files.
 struct Store<'a> {
@@ -68,57 +42,81 @@ struct Store<'a> {
     /// Chunks that are already stored, and so add nothing to the quota.
     known: BTreeSet<Chunk>,
     added_bytes: u64,
+    /// The cost of the snapshot's rows and the new ones, and how much of its overhead the snapshot had already.
+    cost: Cost,
+    overhead_before: u64,
+    /// What had been added at the last check.
+    admitted_bytes: u64,
+    /// The rows in memory, with those that replace others.
+    rows: u64,
+    memory: Share,
 }
 
 impl Store<'_> {
+    /// Checks the quota, the disk and the tenant's memory once `step` more bytes have been added.
+    fn admit(&mut self, step: u64) -> io::Result<()> {
+        self.memory
+            .cover(ROW_COPIES * (self.rows * ROW_MEMORY_BYTES + self.cost.text_bytes))?;
+        let added = self.added_bytes + self.cost.overhead_bytes() - self.overhead_before;
+        if added < self.admitted_bytes + step {
+            return Ok(());
+        }
+        self.admitted_bytes = added;
+        admit(self.context, self.tenant, added, 0)
+    }
+
     fn file(&mut self, bytes: u64, content: &mut dyn Read) -> io::Result<Content> {
         let (mut extents, mut data) = (Vec::new(), Vec::new());
         for offset in (0..bytes).step_by(CHUNK_BYTES) {
             data.resize((bytes - offset).min(CHUNK_BYTES as u64) as usize, 0);
-            content
-                .read_exact(&mut data)
-                .map_err(|_| io::Error::other("the upload was cut short"))?;
+            content.read_exact(&mut data).map_err(|error| {
+                if error.kind() == io::ErrorKind::UnexpectedEof {
+                    cut_short()
+                } else {
+                    error
+                }
+            })?;
             if tree::is_hole(&data) {
                 continue;
             }
-            let (chunk, checks) = (
-                self.writer.add_chunk(&data).map_err(into_io)?,
-                self.added_bytes / CHECK_BYTES,
-            );
+            let chunk = self.writer.add_chunk(&data).map_err(into_io)?;
             extents.push((offset, chunk));
             self.added_bytes += if self.known.insert(chunk) {
                 chunk.bytes.into()
             } else {
                 0
             };
-            if self.added_bytes / CHECK_BYTES > checks {
-                admit(self.context, self.tenant, self.added_bytes, 0)?;
-            }
+            self.admit(CHECK_BYTES)?;
         }
         Ok(Content::File(bytes, extents))
     }
 }
 
 /// Stores the archive and returns its rows. A dry-run merge of each row ends the upload at the first conflict.
-fn receive(input: &mut Input<'_>, volume: VolumeRef<'_>, path: &str) -> io::Result<(Writer, Vec<Row>)> {
-    let (context, tenant) = (input.context, &volume.name.tenant);
+fn receive<'a>(
+    context: &'a JobContext,
+    input: &mut Input<'_>,
+    volume: VolumeRef<'a>,
+    path: &str,
+) -> io::Result<(Store<'a>, Vec<Row>)> {
+    let tenant = &volume.name.tenant;
     let base = super::open(context, volume, volume.status.head)?.inspect(|base| base.finish());
     let rows = base.as_ref().map_or(&[][..], |base| &base.rows);
-    let _memory = super::admit_list(tenant, super::list_bytes(rows))?;
-    let (destination, is_inside) = Layout::of(volume).destination(rows, path)?;
-    let known = rows.iter().flat_map(Row::extents).map(|(_, chunk)| *chunk).collect();
-    let writer = context.engine.write_bundle(tenant).map_err(into_io)?;
-    let (mut store, mut dry_run, mut added) = (
-        Store {
-            context,
-            tenant,
-            writer,
-            known,
-            added_bytes: 0,
-        },
-        Merge::new(rows),
-        Vec::new(),
-    );
+    let ((destination, is_inside), cost) = (Layout::of(volume).destination(rows, path)?, cost_of(rows));
+    let mut store = Store {
+        context,
+        tenant,
+        writer: context.engine.write_bundle(tenant).map_err(into_io)?,
+        known: rows.iter().flat_map(Row::extents).map(|(_, chunk)| *chunk).collect(),
+        added_bytes: 0,
+        cost,
+        overhead_before: cost.overhead_bytes(),
+        admitted_bytes: 0,
+        rows: cost.entries,
+        memory: admit_list(tenant, 0)?,
+    };
+    store.admit(CHECK_BYTES)?;
+    let (mut dry_run, mut added) = (Merge::new(rows), Vec::new());
     let exists = holdfast_checkpoint::snapshot::find(rows, bytes_of(&destination)).is_some()
         || super::tree::is_top(&destination);
     drop(base);
@@ -134,19 +132,18 @@ fn receive(input: &mut Input<'_>, volume: VolumeRef<'_>, path: &str) -> io::Resu
         let content = match entry.kind {
             // `SOURCE/.` leaves the directory itself as it is.
             _ if is_inside && exists && stored == destination => return Ok(()),
-            _ if added.len() >= ROWS_MAX => {
-                return Err(io::Error::other(format!("a copy is limited to {ROWS_MAX} entries")));
-            }
             Kind::File(bytes) => store.file(bytes, &mut member)?,
             Kind::Directory => Content::Directory,
             Kind::Link(target) => Content::Symlink(bytes_of(&target).to_vec()),
         };
         let mut row = Row::new(bytes_of(&stored), content, entry.mode & 0o777);
         row.modified.0 = entry.modified_s.try_into().unwrap_or(0);
-        dry_run.add(row.clone()).map(|()| added.push(row))
+        dry_run.add(row.clone(), &mut store.cost)?;
+        store.rows = store.cost.entries.max(added.len() as u64);
+        store.admit(CHECK_BYTES).map(|()| added.push(row))
     })?;
     io::copy(input, &mut io::sink())?;
-    admit(context, tenant, store.added_bytes, 0).map(|()| (store.writer, added))
+    store.admit(0).map(|()| (store, added))
 }
 
 /// Returns the current snapshot's rows with the new ones, once its data is in the local store.
@@ -161,7 +158,7 @@ fn merged(context: &JobContext, volume: VolumeRef<'_>, added: &[Row]) -> io::Res
     let mut merge = base.map_or_else(|| Merge::new(&[]), |base| Merge::new(&base.rows));
     added
         .iter()
-        .try_for_each(|row| merge.add(row.clone()))
+        .try_for_each(|row| merge.add(row.clone(), &mut Cost::default()))
         .map(|()| merge.finish())
 }
 
@@ -173,22 +170,12 @@ pub(crate) fn run(
     frames: Receiver<Frame>,
     output: &Sender<Frame>,
 ) -> io::Result<()> {
-    let mut input = Input {
-        context,
-        frames,
-        rest: Bytes::new(),
-        is_confirmed: false,
-    };
-    let Some(Frame::Control(Control::Put(path))) = input.next() else {
+    let mut input = Input::confirmed(context, frames);
+    let Frame::Control(Control::Put(path)) = input.next()? else {
         return Err(io::Error::other("the first message must be `put`"));
     };
     let tenant = find(&(context.state)(), id)?.name.tenant.clone();
-    let is_wanted = || {
-        (!output.is_closed())
-            .then_some(())
-            .ok_or(io::ErrorKind::BrokenPipe.into())
-    };
-    let (_import_slot, state) = (acquire_import_slot(&tenant, is_wanted)?, (context.state)());
+    let state = (context.state)();
     let volume = find(&state, id)?;
     // A lower bound on the new data, assuming that the upload duplicates everything in the volume.
     let added_bytes_min = bytes.saturating_sub(volume.head().map_or(0, |head| head.bytes));
@@ -197,7 +184,14 @@ pub(crate) fn run(
         .filter(|head| !head.holders.contains(&context.node))
         .map_or(0, |head| head.bytes);
     admit(context, &tenant, added_bytes_min, added_bytes_min + unfetched)?;
-    let (mut writer, added) = receive(&mut input, volume, &path)?;
+    let (
+        Store {
+            mut writer,
+            memory: _memory,
+            ..
+        },
+        added,
+    ) = receive(context, &mut input, volume, &path)?;
     let mut _pinned;
     loop {
         let state = (context.state)();
@@ -205,7 +199,9 @@ pub(crate) fn run(
         let written = writer
             .finish_snapshot(&merged(context, volume, &added)?)
             .map_err(into_io)?;
-        is_wanted()?;
+        if output.is_closed() {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
         let snapshot = context
             .runtime
             .block_on(context.engine.replicate_snapshot(volume, &written, false))
@@ -214,7 +210,7 @@ pub(crate) fn run(
         if output
             .blocking_send(Frame::Stdout(serde_json::to_vec(&snapshot)?.into()))
             .is_err()
-            || input.next().is_none()
+            || input.next().is_err()
         {
             return Ok(());
         }

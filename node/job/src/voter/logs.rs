@@ -29,6 +29,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{Request, call, call_all};
+use crate::admission::Work;
 use crate::context::JobContext;
 use crate::lock;
 use crate::scratch::{Disk, discard};
@@ -136,7 +137,9 @@ async fn poll(context: Arc<JobContext>, node: NodeId, drain: Timestamp) {
 }
 
 async fn copy(context: Arc<JobContext>, drain: Timestamp) {
-    let copied = context.blocking(move |context| copy_all(context, drain)).await;
+    let copied = context
+        .blocking(Work::Own, move |context| copy_all(context, drain))
+        .await;
     if let Err(error) = &copied {
         tracing::warn!(%error, "cannot copy workload logs to another node");
     }

@@ -4,16 +4,17 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use holdfast_base::share::Share;
+use holdfast_base::tree::cost::Cost;
 use holdfast_executor::supervisor::pause::Pause;
 use holdfast_proto::checkpoint::Chunk;
 use rustix::fs::{self, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
 use super::Source;
+use super::index::Body;
 use crate::bundle::Writer;
 use crate::error::Error;
-use crate::listing::{self, Entry};
-use crate::snapshot::{Content, ROW_BYTES_MAX, Row};
 use crate::store::chunk_of;
 use crate::tree::CHUNK_BYTES_MAX;
 
@@ -38,11 +39,15 @@ pub(super) struct Reader<'a, S> {
     pub(super) has_overrun: bool,
     buffer: Vec<u8>,
     stored_bytes: u64,
-    row_bytes: u64,
+    /// The cost of the rows of this pass so far.
+    cost: Cost,
+    /// The size of their extents and attributes.
+    body_bytes: u64,
+    pub(super) memory: Share,
 }
 
 impl<'a, S: Source> Reader<'a, S> {
-    pub(super) fn new(source: &'a S, writer: Writer) -> Self {
+    pub(super) fn new(source: &'a S, writer: Writer, memory: Share) -> Self {
         Self {
             source,
             writer,
@@ -50,43 +55,27 @@ impl<'a, S: Source> Reader<'a, S> {
             has_overrun: false,
             buffer: vec![0; CHUNK_BYTES_MAX as usize],
             stored_bytes: 0,
-            row_bytes: 0,
+            cost: Cost::default(),
+            body_bytes: 0,
+            memory,
         }
     }
 
     /// Starts a pass, for which `stored_bytes` need not be read.
     pub(super) fn begin(&mut self, stored_bytes: u64) {
-        (self.stored_bytes, self.row_bytes) = (stored_bytes, 0);
+        (self.stored_bytes, self.cost, self.body_bytes) = (stored_bytes, Cost::default(), 0);
         if self.pause.is_some() {
             self.writer.postpone_syncs();
         }
     }
 
-    /// Counts a row towards the limit on their size. Extents that this pass has read are counted already.
-    pub(super) fn count(&mut self, row: &Row, with_extents: bool) -> io::Result<()> {
-        let attributes = row.attributes.iter();
-        let attributes = attributes.map(|pair| size_of_val(pair) + pair.0.len() + pair.1.len());
-        self.count_bytes(attributes.sum::<usize>() + if with_extents { size_of_val(row.extents()) } else { 0 })
-    }
-
-    fn count_bytes(&mut self, bytes: usize) -> io::Result<()> {
-        self.row_bytes += bytes as u64;
-        match self.row_bytes > ROW_BYTES_MAX / 2 {
-            true => Err(listing::over_limit(format!(
-                "more than {} MiB of attributes and extents",
-                ROW_BYTES_MAX >> 21
-            ))),
-            false => Ok(()),
-        }
-    }
-
-    pub(super) fn row(&self, Entry { path, stat, .. }: &Entry, content: Content) -> Row {
-        Row {
-            uid: self.source.owner(stat.owner.0),
-            gid: self.source.owner(stat.owner.1),
-            modified: stat.stamp.modified,
-            ..Row::new(path.clone(), content, stat.mode)
-        }
+    /// Counts a row with this much of path and link target towards the limits of a tree and the tenant's memory.
+    pub(super) fn count(&mut self, text_bytes: usize, body: &Body) -> io::Result<()> {
+        self.cost
+            .add(text_bytes + body.attribute_bytes(), body.bytes, body.extents.len());
+        self.body_bytes += (body.attribute_bytes() + size_of_val(&*body.extents)) as u64;
+        self.cost.check()?;
+        Ok(self.memory.cover(self.body_bytes)?)
     }
 
     /// Returns a nameless copy that shares a file's blocks, if the file system can make one. It lies beside the store,
@@ -98,13 +87,13 @@ impl<'a, S: Source> Reader<'a, S> {
     }
 
     /// Whether the file, which was read as `content` and now has `size` bytes, is `earlier` with data appended.
-    pub(super) fn extends(&mut self, file: &File, content: &Content, earlier: &Row, size: u64) -> bool {
-        let (Content::File(bytes, extents), Content::File(earlier_bytes, earlier)) = (content, &earlier.content) else {
-            return false;
-        };
+    pub(super) fn extends(&mut self, file: &File, content: &Body, earlier: &Body, size: u64) -> bool {
         // An empty file shows nothing about how it is written.
-        earlier.split_last().is_some_and(|(last, others)| {
-            earlier_bytes <= bytes && *earlier_bytes < size && extents.starts_with(others) && self.has(file, *last)
+        earlier.extents.split_last().is_some_and(|(last, others)| {
+            earlier.bytes <= content.bytes
+                && earlier.bytes < size
+                && content.extents.starts_with(others)
+                && self.has(file, *last)
         })
     }
 
@@ -115,12 +104,12 @@ impl<'a, S: Source> Reader<'a, S> {
     }
 
     /// Stores a file's data up to `size`, without its holes.
-    pub(super) fn store(&mut self, file: &File, size: u64) -> io::Result<Content> {
+    pub(super) fn store(&mut self, file: &File, size: u64) -> io::Result<Body> {
         let seek = |to| match fs::seek(file, to) {
             Err(Errno::NXIO) => Ok(size),
             found => found.map(|offset| offset.min(size)),
         };
-        let (mut extents, mut offset, mut end) = (Vec::new(), 0, 0);
+        let (mut extents, mut offset, mut end) = (Vec::with_capacity(size.min(1) as usize), 0, 0);
         let chunk_bytes = self.source.chunk_bytes(size) as u64;
         while offset < size {
             if offset >= end {
@@ -136,10 +125,16 @@ impl<'a, S: Source> Reader<'a, S> {
             offset += read as u64;
             self.stored_bytes += read as u64;
             self.source.progress(self.stored_bytes)?;
-            self.count_bytes(size_of::<(u64, Chunk)>())?;
+            self.memory.cover(self.body_bytes + size_of_val(&extents[..]) as u64)?;
             self.pause.iter_mut().for_each(Pause::renew);
         }
-        Ok(Content::File(size, extents))
+        // A deferred file is read after its row was counted. Any other's extents then count twice.
+        self.body_bytes += size_of_val(&extents[..]) as u64;
+        Ok(Body {
+            bytes: size,
+            extents: extents.into(),
+            attributes: Box::default(),
+        })
     }
 
     pub(super) fn attributes(&mut self, file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {

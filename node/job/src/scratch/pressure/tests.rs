@@ -29,6 +29,8 @@ fn disk(free: u64, inode_bytes: u64) -> Disk {
         total: 1_000,
         free,
         inode_bytes,
+        bytes_per_inode: inode_bytes,
+        free_inodes: 0,
     }
 }
 
