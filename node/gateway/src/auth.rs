@@ -4,7 +4,7 @@ use holdfast_base::bearer::BearerToken;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{TenantId, TokenId};
-use holdfast_proto::service::ServiceName;
+use holdfast_proto::service::{KeyLimits, ServiceName};
 use holdfast_proto::tenant::{AccessToken, Role};
 use holdfast_proxy::headers::API_KEY;
 use holdfast_storage::machine::State;
@@ -124,6 +124,14 @@ pub(crate) fn suspended_keys(state: &State, service: &ServiceName) -> Vec<TokenI
         .filter(|(_, user)| is_denied(user))
         .map(|(key, _)| *key)
         .collect()
+}
+
+pub(crate) fn key_limits<'a>(state: &'a State, service: &ServiceName) -> &'a [(TokenId, KeyLimits)] {
+    state
+        .fields_of(&entity_of(service))
+        .key_limits
+        .as_deref()
+        .unwrap_or_default()
 }
 
 /// Returns an access token that is neither revoked nor expired.

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 use holdfast_base::env::OsClock;
 use holdfast_client::history::wording;
 use holdfast_proto::id::{LeaseId, NodeId, TokenId};
-use holdfast_proto::service::{Access, LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket};
+use holdfast_proto::service::{
+    Access, KeyLimits, LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket,
+};
 use holdfast_proto::time::Timestamp;
 use hyper::{Method, StatusCode};
 use tokio::sync::Notify;
@@ -16,6 +18,7 @@ use crate::auth::Principal;
 use crate::autoscale::{Load, Report, Timing};
 use crate::balance::{Balancer, Prefixes, REQUEST_WORK};
 use crate::error::Error;
+use crate::key_limits::KeyMeter;
 use crate::upstream::Local;
 use crate::{anonymous, host_name, lock};
 
@@ -86,6 +89,8 @@ pub(crate) struct EndpointState {
     pub(crate) callers: HashMap<TokenId, CancellationToken>,
     /// The same for signed-in browsers and, under `None`, anonymous requests. A stricter access mode ends these too.
     visitors: HashMap<Option<TokenId>, CancellationToken>,
+    /// The keys that have limits.
+    meters: HashMap<TokenId, KeyMeter>,
     /// Since the last rollup.
     pub(crate) usage: HashMap<TokenId, RequestCounts>,
     pub(crate) latency: [u64; LATENCY_BOUNDS_MS.len() + 1],
@@ -114,6 +119,24 @@ impl EndpointState {
         // The mode may have changed while the body arrived.
         self.enforce_access();
         revoked
+    }
+
+    /// Returns a key's committed usage, and what the gateway on `node` has metered since.
+    fn used(&self, key: TokenId, node: NodeId) -> RequestCounts {
+        let traffic = &self.service.traffic;
+        let proposed = self
+            .unconfirmed
+            .iter()
+            .filter(|rollup| traffic.serials.get(&node) < Some(&rollup.serial));
+        let proposed = proposed
+            .flat_map(|rollup| &rollup.usage)
+            .filter(|usage| usage.key == key);
+        let mut used = traffic.by_key.get(&key).copied().unwrap_or_default();
+        proposed
+            .map(|usage| &usage.counts)
+            .chain(self.usage.get(&key))
+            .for_each(|counts| used.add(counts));
+        used
     }
 
     fn enforce_access(&mut self) {
@@ -174,6 +197,7 @@ impl Endpoint {
             untimed_before: 0,
             callers: HashMap::new(),
             visitors: HashMap::new(),
+            meters: HashMap::new(),
             usage: HashMap::new(),
             latency: Default::default(),
             unconfirmed: None,
@@ -207,6 +231,29 @@ impl Endpoint {
             live.enforce_access();
             self.changed.notify_waiters();
         }
+    }
+
+    /// Brings the meters of the keys that have limits up to the service's committed usage.
+    pub(crate) fn limit_keys(&self, limits: &[(TokenId, KeyLimits)], node: NodeId) {
+        let (mut live, now_ms) = (lock(&self.live), OsClock.boot_us() / 1_000);
+        live.meters
+            .retain(|key, _| limits.iter().any(|(limited, _)| limited == key));
+        for &(key, limits) in limits {
+            let used = live.used(key, node);
+            let meter = live
+                .meters
+                .entry(key)
+                .or_insert_with(|| KeyMeter::new(limits, &used, now_ms));
+            meter.observe(&used, now_ms);
+        }
+    }
+
+    /// Holds a key to its limits. A [`Ticket`] must follow.
+    pub(crate) fn admit_key(&self, key: TokenId, node: NodeId) -> Result<(), Error> {
+        let mut live = lock(&self.live);
+        let used = live.meters.contains_key(&key).then(|| live.used(key, node));
+        let admit = |(meter, used): (&mut KeyMeter, _)| meter.admit(&used, OsClock.boot_us() / 1_000);
+        live.meters.get_mut(&key).zip(used).map_or(Ok(()), admit)
     }
 
     /// Returns the load since the last call.
@@ -450,6 +497,9 @@ impl Drop for Ticket {
             .entry(self.principal.id().unwrap_or(NO_KEY))
             .or_default()
             .add(&self.counts);
+        if let Some(meter) = self.principal.id().and_then(|id| live.meters.get_mut(&id)) {
+            meter.open = meter.open.saturating_sub(1);
+        }
         live.totals.counts.add(&self.counts);
         if unassign(&mut live, self.assigned).is_some() && live.waiting > 0 {
             self.endpoint.changed.notify_one();

@@ -41,6 +41,11 @@ pub(crate) enum Error {
     Overloaded,
     #[error("this gateway has too many open requests without a key; retry, or send an API key")]
     AnonymousLimit,
+    /// The rate, and the seconds until the next request is admitted.
+    #[error("this API key is limited to {0} requests a minute; retry in {1} s")]
+    KeyRate(u32, u16),
+    #[error("this API key has used its budget of {0} tokens")]
+    KeyBudget(u64),
     #[error("no instance is ready, and the queue is full")]
     QueueFull,
     #[error("no instance became ready in time; see `holdfast service show NAME`")]
@@ -69,6 +74,8 @@ impl Error {
             Self::SpoolFull => (StatusCode::SERVICE_UNAVAILABLE, "gateway_full", Some(5)),
             Self::Stale => (StatusCode::SERVICE_UNAVAILABLE, "gateway_stale", Some(1)),
             Self::Overloaded | Self::AnonymousLimit => (StatusCode::TOO_MANY_REQUESTS, "overloaded", Some(1)),
+            Self::KeyRate(_, seconds) => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded", Some(*seconds)),
+            Self::KeyBudget(_) => (StatusCode::TOO_MANY_REQUESTS, "insufficient_quota", None),
             Self::QueueFull => (StatusCode::SERVICE_UNAVAILABLE, "queue_full", Some(5)),
             Self::QueueTimeout => (StatusCode::SERVICE_UNAVAILABLE, "queue_timeout", Some(5)),
             Self::NotRunning(_) => (StatusCode::SERVICE_UNAVAILABLE, "service_not_running", Some(60)),

@@ -16,6 +16,7 @@ mod endpoint;
 mod error;
 mod health;
 mod host_name;
+mod key_limits;
 mod lifecycle;
 #[doc(hidden)]
 pub mod link;

@@ -22,6 +22,8 @@ pub(crate) async fn run(context: Arc<Context>) {
     loop {
         tokio::time::sleep(ROLLUP_INTERVAL).await;
         commit(&context).await;
+        // Keys' limits need the committed usage, and a rollup wakes no watcher.
+        context.refresh();
     }
 }
 

@@ -136,11 +136,14 @@ async fn forward(
 ) -> Result<(Response<Body>, Option<LeaseId>), Error> {
     // The body may have taken minutes to arrive.
     if let Some(id) = principal.id()
-        && !context.routes().keys.contains_key(&id)
+        && context.routes().key(id).is_none()
         && !auth::may_use_service(&context.parts.source.state(), id, &endpoint.name)
     {
         return Err(auth::INVALID);
     }
+    principal
+        .id()
+        .map_or(Ok(()), |id| endpoint.admit_key(id, context.parts.node))?;
     let upgrade = head.extensions.remove::<OnUpgrade>();
     let mut ticket = Ticket::open(endpoint.clone(), principal, payload.bytes / BYTES_PER_TOKEN);
     ticket.affinity = affinity;
@@ -223,7 +226,7 @@ async fn catch_up(context: &Context) -> bool {
 }
 
 fn identify(context: &Context, routes: &Routes, bearer: &BearerToken) -> Result<Caller, Error> {
-    match routes.keys.get(&bearer.id) {
+    match routes.key(bearer.id) {
         Some((secret, service)) if bearer.matches_digest(secret) => Ok(Caller {
             key: bearer.id,
             scope: Scope::Service(service.clone()),

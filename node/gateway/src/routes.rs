@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::id::{Digest, LeaseId, NodeId, TokenId};
 use holdfast_proto::service::{Service, ServiceName};
+use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::Phase;
 
-use crate::auth::suspended_keys;
+use crate::auth::{key_limits, suspended_keys};
 use crate::endpoint::{Endpoint, Target};
 use crate::upstream::{Connect, Dial, Local};
 
@@ -21,7 +23,8 @@ pub(crate) struct Routes {
     pub(crate) endpoints: BTreeMap<String, Arc<Endpoint>>,
     /// By the first label of the host name.
     pub(crate) hosts: HashMap<String, Arc<Endpoint>>,
-    pub(crate) keys: HashMap<TokenId, (Digest, ServiceName)>,
+    /// With their expiry.
+    keys: HashMap<TokenId, (Digest, ServiceName, Option<Timestamp>)>,
     /// One ready instance of each service that has any.
     pub(crate) first_targets: BTreeMap<ServiceName, Target>,
     /// Instances whose rank 0 runs on this node.
@@ -103,8 +106,11 @@ impl Routes {
             endpoint.update(service.clone(), targets);
             let suspended = suspended_keys(state, name);
             let keys = service.keys.iter().filter(|(id, _)| !suspended.contains(id));
+            let limits = key_limits(state, name);
+            let expiry = |id: &TokenId| limits.iter().find(|(key, _)| key == id)?.1.expires;
             next.keys
-                .extend(keys.map(|(id, key)| (*id, (key.secret, name.clone()))));
+                .extend(keys.map(|(id, key)| (*id, (key.secret, name.clone(), expiry(id)))));
+            endpoint.limit_keys(limits, node);
             next.hosts.insert(endpoint.label.clone(), endpoint.clone());
             next.endpoints.insert(path, endpoint);
         }
@@ -120,6 +126,14 @@ impl Routes {
             }
         }
         next
+    }
+
+    /// Returns the digest and the service of an API key that has not expired.
+    pub(crate) fn key(&self, id: TokenId) -> Option<(&Digest, &ServiceName)> {
+        let (secret, service, expires) = self.keys.get(&id)?;
+        expires
+            .is_none_or(|at| at.0 > OsClock.wall_ms())
+            .then_some((secret, service))
     }
 
     /// Returns a tenant's services.

@@ -64,7 +64,7 @@ fn end_revoked(context: &Context) {
         lock(&endpoint.live).callers.retain(|key, revoked| {
             // Read the routes and state under the lock, so that they are at least as new as those that admitted any
             // listed caller.
-            let is_valid = context.routes().keys.contains_key(key)
+            let is_valid = context.routes().key(*key).is_some()
                 || may_use_service(&context.parts.source.state(), *key, &endpoint.name);
             if !is_valid {
                 revoked.cancel();
