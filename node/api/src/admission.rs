@@ -1,36 +1,46 @@
-//! Admission control: how much of a node's API each tenant may use.
+//! Admission control: how much of a node's API each tenant, member and anonymous address may use.
 //!
-//! Limits are per node and apply to tokens that are bound to a tenant. Requests without a token share one such
-//! allowance. 12.5 % of the node's capacity is reserved for operators and health probes.
+//! Limits are per node, and [`holdfast_base::share`] divides them. [`crate::auth::require`] admits every request and its
+//! connection, and [`delivery`] every response that is not small.
 
+pub(crate) mod delivery;
 mod queued;
+pub(crate) mod rate;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use axum::http::StatusCode;
+pub(crate) use holdfast_base::share::Party;
+use holdfast_base::share::{Exhausted, Pool, Share};
 use holdfast_client::wire::problem::code;
 use holdfast_proto::billing::account::{Cause, Status};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tenant::Role;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::RequestName;
 use serde::Deserialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::queued::QueuedBytes;
-use crate::Api;
-use crate::middleware::busy;
+use self::rate::Rates;
+use crate::auth::Caller;
 use crate::problem::Failure;
 use crate::read::fresh;
+use crate::{Api, Limits};
 
-/// Divisor for the share of the node's requests and streams that tenants cannot use.
-const RESERVE_DIVISOR: usize = 8;
-/// Per-tenant limit on concurrent uploads, and separately on downloads: half of the node's limit.
-const TRANSFERS_MAX: usize = crate::DOWNLOADS_MAX / 2;
-/// A tenant may send this many seconds' worth of requests at once.
-const BURST_SECONDS: u64 = 10;
+/// Concurrent transfers on a node, and for one tenant. Each buffers several MiB.
+const DOWNLOADS_MAX: (u64, u64) = (128, 16);
+const UPLOADS_MAX: (u64, u64) = (48, 8);
+/// The memory for complete responses that are waiting for their clients, in MiB.
+const BUFFERS_MIB_MAX: (u64, u64) = (2_048, 512);
+/// Connections that a tenant may keep beside those of its requests and streams.
+const IDLE_CONNECTIONS_MAX: u64 = 1_024;
+/// How long a client may leave a response unread. A person may pause a stream, for example in a pager.
+const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(120);
+pub(crate) const STREAM_IDLE_MAX: Duration = Duration::from_secs(3_600);
 
 /// One tenant's limits on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -61,113 +71,79 @@ impl Default for TenantLimits {
     }
 }
 
-/// The party whose allowance a request uses.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
-    /// An operator, or a token that an operator issued for all tenants. Only the node's capacity limits it.
-    Operator,
-    Tenant(TenantId),
-    /// A readiness check, which may use the reserve.
-    Probe,
-    Anonymous,
+/// A share of the node, which is in use until the last clone is dropped. A handler that takes one before it builds a
+/// streamed response adds it to the response's extensions, for [`delivery`].
+#[derive(Debug, Clone)]
+pub(crate) struct Permit {
+    share: Arc<Share>,
+    /// How long the client may leave its data unread.
+    pub(crate) idle_max: Duration,
 }
 
-/// Capacity that is in use until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Slot {
-    node: OwnedSemaphorePermit,
-    _party: Option<OwnedSemaphorePermit>,
-}
+impl Permit {
+    fn new(share: Share, idle_max: Duration) -> Self {
+        let share = Arc::new(share);
+        Self { share, idle_max }
+    }
 
-impl Slot {
-    /// Returns the number of requests that the slot admits.
+    /// Returns the number of requests that it admits.
     pub(crate) fn count(&self) -> usize {
-        self.node.num_permits()
+        self.share.units() as usize
     }
 }
 
-/// A token bucket, counted in thousandths of a request so that every millisecond adds a whole number.
-#[derive(Debug, Default)]
-pub(crate) struct Bucket {
-    /// Tokens taken and not yet refilled, as of `at_ms`. Zero is a full bucket.
-    spent: u64,
-    at_ms: u64,
-}
-
-impl Bucket {
-    /// Takes up to `wanted` requests; returns how many.
-    pub(crate) fn take(&mut self, now_ms: u64, per_second: u64, wanted: usize) -> usize {
-        let refill = now_ms.saturating_sub(self.at_ms).saturating_mul(per_second);
-        (self.spent, self.at_ms) = (self.spent.saturating_sub(refill), now_ms.max(self.at_ms));
-        let left = per_second * BURST_SECONDS - self.spent.div_ceil(1_000);
-        let taken = wanted.min(usize::try_from(left).unwrap_or(usize::MAX));
-        self.spent += taken as u64 * 1_000;
-        taken
-    }
-}
-
+/// The API's resources, and their use.
 #[derive(Debug)]
-struct Usage {
-    requests: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
-    uploads: Arc<Semaphore>,
-    downloads: Arc<Semaphore>,
-    rate: Bucket,
-    queued: QueuedBytes,
-}
-
-/// The usage of every party. Only operators create tenants, which bounds its size.
-#[derive(Debug, Default)]
-pub(crate) struct Accounts {
+pub(crate) struct Admission {
     limits: TenantLimits,
-    accounts: Mutex<BTreeMap<Party, Usage>>,
+    pub(crate) connections: Pool,
+    pub(crate) requests: Pool,
+    pub(crate) streams: Pool,
+    uploads: Pool,
+    downloads: Pool,
+    buffers: Pool,
+    rates: Rates,
+    queued: Mutex<BTreeMap<TenantId, QueuedBytes>>,
 }
 
-impl Accounts {
-    pub(crate) fn new(limits: TenantLimits) -> Self {
-        let accounts = Mutex::default();
-        Self { limits, accounts }
-    }
+/// The descriptors that clients with a token may hold. The rest are for other clients, files and other nodes.
+fn descriptors_max() -> u64 {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    limit.map_or(u64::MAX, |files| files / 2)
+}
 
-    /// Runs `action` on a party's usage. Returns `None` for operators, whose usage is not tracked.
-    fn with<T>(&self, party: &Party, action: impl FnOnce(&mut Usage) -> T) -> Option<T> {
-        let new_usage = || Usage {
-            requests: Arc::new(Semaphore::new(self.limits.in_flight_max.into())),
-            streams: Arc::new(Semaphore::new(self.limits.streams_max.into())),
-            uploads: Arc::new(Semaphore::new(TRANSFERS_MAX)),
-            downloads: Arc::new(Semaphore::new(TRANSFERS_MAX)),
-            rate: Bucket { spent: 0, at_ms: 0 },
-            queued: QueuedBytes::default(),
+impl Admission {
+    pub(crate) fn new(node: &Limits, limits: TenantLimits) -> Self {
+        let (requests, streams) = (u64::from(limits.in_flight_max), u64::from(limits.streams_max));
+        let pool = |unit, (capacity, tenant_max)| Pool::new(unit, capacity, tenant_max);
+        let connections = descriptors_max();
+        Self {
+            limits,
+            connections: Pool::new(
+                "connections",
+                connections,
+                (requests + streams + IDLE_CONNECTIONS_MAX).min(connections / 2),
+            ),
+            requests: Pool::new("open requests", node.in_flight_max as u64, requests),
+            streams: Pool::new("open streams", node.streams_max as u64, streams),
+            uploads: pool("uploads", UPLOADS_MAX),
+            downloads: pool("downloads", DOWNLOADS_MAX),
+            buffers: pool("MiB of unread responses", BUFFERS_MIB_MAX),
+            rates: Rates::default(),
+            queued: Mutex::default(),
+        }
+    }
+}
+
+impl From<Exhausted> for Failure {
+    /// Both responses have the code `busy`, which every client retries.
+    fn from(exhausted: Exhausted) -> Self {
+        let status = match exhausted {
+            Exhausted::Share(..) => StatusCode::TOO_MANY_REQUESTS,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
         };
-        (*party != Party::Operator).then(|| {
-            let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
-            action(accounts.entry(party.clone()).or_insert_with(new_usage))
-        })
+        Self::new(status, code::BUSY, exhausted.to_string())
     }
-}
-
-/// Takes at least one and up to `wanted` permits, leaving `reserve`.
-fn take(pool: &Arc<Semaphore>, wanted: usize, reserve: usize) -> Option<OwnedSemaphorePermit> {
-    let count = pool.available_permits().saturating_sub(reserve).min(wanted);
-    let count = u32::try_from(count).ok().filter(|count| *count > 0)?;
-    pool.clone().try_acquire_many_owned(count).ok()
-}
-
-fn reserve(party: &Party, capacity: usize) -> usize {
-    match party {
-        Party::Operator | Party::Probe => 0,
-        Party::Tenant(_) | Party::Anonymous => capacity / RESERVE_DIVISOR,
-    }
-}
-
-/// Builds a 429 response with the code `busy`, which every client already retries.
-fn over_limit(party: &Party, limit: &str) -> Failure {
-    let who = match party {
-        Party::Tenant(tenant) => format!("tenant {tenant}"),
-        _ => "clients without a token".to_owned(),
-    };
-    let detail = format!("{who} reached this node's limit of {limit}; retry later");
-    Failure::new(StatusCode::TOO_MANY_REQUESTS, code::BUSY, detail)
 }
 
 /// Rejects a suspended or closed tenant before the node stores or fetches anything for it.
@@ -188,92 +164,78 @@ pub(crate) async fn require_active(api: &Api, tenant: &TenantId) -> Result<(), F
 }
 
 impl Api {
+    /// The party whose share a caller uses. An operator's token, or one for all tenants, uses the node's.
+    pub(crate) fn party(&self, caller: &Caller) -> Party {
+        match &caller.tenant {
+            Some(tenant) if caller.is_member() => Party::of(tenant, self.parts.committed.state().user_of(caller.token)),
+            Some(tenant) if caller.role != Role::Operator => Party::Tenant(tenant.clone()),
+            _ => Party::Node,
+        }
+    }
+
     /// Admits at least one and up to `wanted` requests.
-    pub(crate) fn admit_requests(&self, party: &Party, wanted: usize) -> Result<Slot, Failure> {
-        let limits = self.accounts.limits;
-        let party_permit = self.accounts.with(party, |usage| {
-            let permits = take(&usage.requests, wanted, 0);
-            let mut permits = permits.ok_or_else(|| format!("{} open requests", limits.in_flight_max))?;
-            let (now_ms, rate) = (self.parts.clock.boot_ms(), limits.requests_per_second);
-            let allowed = usage.rate.take(now_ms, rate.into(), permits.num_permits());
-            let allowed = permits.split(allowed).filter(|_| allowed > 0);
-            allowed.ok_or_else(|| format!("{rate} requests per second"))
-        });
-        let party_permit = party_permit.transpose().map_err(|limit| over_limit(party, &limit))?;
-        let wanted = party_permit.as_ref().map_or(wanted, OwnedSemaphorePermit::num_permits);
-        let node = take(&self.in_flight, wanted, reserve(party, self.limits().in_flight_max)).ok_or_else(busy)?;
-        Ok(Slot {
-            node,
-            _party: party_permit,
-        })
+    pub(crate) fn admit_requests(&self, party: &Party, wanted: usize) -> Result<Permit, Failure> {
+        let mut share = self.admission.requests.take_up_to(party, wanted as u64)?;
+        let rate = self.admission.limits.requests_per_second.into();
+        let rated = match party {
+            Party::Node => return Ok(Permit::new(share, TRANSFER_IDLE_MAX)),
+            Party::Member(tenant, _) => &Party::Tenant(tenant.clone()),
+            other => other,
+        };
+        share.shrink_to(
+            self.admission
+                .rates
+                .take(rated, self.parts.clock.boot_ms(), rate, share.units()),
+        );
+        match share.units() {
+            0 => Err(Exhausted::Share(rated.clone(), rate, "requests per second").into()),
+            _ => Ok(Permit::new(share, TRANSFER_IDLE_MAX)),
+        }
     }
 
     /// Admits a stream or a session.
-    pub(crate) fn admit_stream(&self, party: &Party) -> Result<Slot, Failure> {
-        let full = || over_limit(party, &format!("{} open streams", self.accounts.limits.streams_max));
-        let party_permit = self.accounts.with(party, |usage| take(&usage.streams, 1, 0));
-        let party_permit = party_permit
-            .map(|party_permit| party_permit.ok_or_else(full))
-            .transpose()?;
-        let node = take(&self.streams, 1, reserve(party, self.limits().streams_max)).ok_or_else(|| {
-            let detail = "too many open streams on this node; try another node";
-            Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
-        })?;
-        Ok(Slot {
-            node,
-            _party: party_permit,
-        })
+    pub(crate) fn admit_stream(&self, party: &Party) -> Result<Permit, Failure> {
+        Ok(Permit::new(self.admission.streams.take(party)?, STREAM_IDLE_MAX))
     }
 
-    pub(crate) fn admit_download(&self, party: &Party) -> Result<Slot, Failure> {
-        let full = || over_limit(party, &format!("{TRANSFERS_MAX} downloads"));
-        let party_permit = self.accounts.with(party, |usage| take(&usage.downloads, 1, 0));
-        let party_permit = party_permit
-            .map(|party_permit| party_permit.ok_or_else(full))
-            .transpose()?;
-        let node = take(&self.downloads, 1, 0).ok_or_else(|| {
-            let detail = "too many downloads on this node";
-            Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
-        })?;
-        Ok(Slot {
-            node,
-            _party: party_permit,
-        })
+    pub(crate) fn admit_download(&self, party: &Party) -> Result<Permit, Failure> {
+        Ok(Permit::new(self.admission.downloads.take(party)?, TRANSFER_IDLE_MAX))
     }
 
-    /// Waits for a free upload slot.
-    pub(crate) async fn admit_upload(&self, party: &Party) -> Result<Slot, Failure> {
-        let party_permit = match self.accounts.with(party, |usage| usage.uploads.clone()) {
-            Some(pool) => Some(pool.acquire_owned().await.map_err(|_| busy())?),
-            None => None,
-        };
-        let node = self.uploads.clone().acquire_owned().await.map_err(|_| busy())?;
-        Ok(Slot {
-            node,
-            _party: party_permit,
-        })
+    /// Waits until an upload may begin.
+    pub(crate) async fn admit_upload(&self, party: &Party) -> Permit {
+        Permit::new(self.admission.uploads.wait(party, 1).await, TRANSFER_IDLE_MAX)
+    }
+
+    /// Admits a complete response of this size. However large, one fits in a member's share.
+    fn admit_buffer(&self, party: &Party, bytes: u64) -> Result<Permit, Failure> {
+        let mut share = self.admission.buffers.empty(party);
+        share.grow_to(bytes.div_ceil(1 << 20).min(BUFFERS_MIB_MAX.1 / 2))?;
+        Ok(Permit::new(share, TRANSFER_IDLE_MAX))
     }
 
     /// Rejects a new lease of a tenant whose queue is full. Requests already in flight may overshoot the limit.
     pub(crate) fn admit_lease(&self, party: &Party, request: &RequestName, command: &Command) -> Result<(), Failure> {
-        let (Some(bytes), Party::Tenant(tenant)) = (queued::of_command(command), party) else {
+        let (Some(bytes), Party::Tenant(tenant) | Party::Member(tenant, _)) = (queued::of_command(command), party)
+        else {
             return Ok(());
         };
-        let (state, limits) = (self.parts.committed.state(), self.accounts.limits);
+        let (state, limits) = (self.parts.committed.state(), self.admission.limits);
         let (leases_max, mib) = (limits.queued_leases_max, limits.queued_mib_max);
         // A retry must get its stored outcome.
         if state.requests.contains_key(request) {
             return Ok(());
         }
-        let fits = |usage: &mut Usage| {
+        let fits = || {
             let count = || queued::of_tenant(&state, tenant);
-            usage
-                .queued
+            let mut all = self.admission.queued.lock().unwrap_or_else(PoisonError::into_inner);
+            all.entry(tenant.clone())
+                .or_default()
                 .admit(self.parts.clock.boot_ms(), bytes, u64::from(mib) << 20, count)
         };
         let queued = if state.has_queued(tenant, leases_max) {
             format!("{leases_max} queued leases")
-        } else if self.accounts.with(party, fits) == Some(false) {
+        } else if !fits() {
             format!("{mib} MiB of commands and variables in queued leases")
         } else {
             return Ok(());

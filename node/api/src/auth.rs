@@ -17,6 +17,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use holdfast_base::bearer::BearerToken;
+use holdfast_base::share::Party;
 use holdfast_client::wire::problem::code;
 use holdfast_consensus::stamp::JUMP_MS_MAX;
 use holdfast_proto::id::{ProjectId, TenantId, TokenId};
@@ -25,7 +26,6 @@ use holdfast_proto::tenant::{Principal, Role};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::state::{Access, Lease, State as Machine};
 
-use crate::admission::Party;
 use crate::problem::Failure;
 use crate::unauthenticated::ConnectionAuth;
 use crate::{Api, worker};
@@ -106,13 +106,6 @@ impl Caller {
             .ok_or_else(|| Failure::rejected(Rejection::LeaseUnknown { lease }, None))
     }
 
-    pub(crate) fn party(&self) -> Party {
-        match &self.tenant {
-            Some(tenant) if self.role != Role::Operator => Party::Tenant(tenant.clone()),
-            _ => Party::Operator,
-        }
-    }
-
     pub(crate) fn check(&self, policy: AuthPolicy) -> Result<(), Failure> {
         match self.satisfies(policy) {
             true => Ok(()),
@@ -153,11 +146,11 @@ pub async fn require(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
+    let connection = request.extensions().get::<ConnectionAuth>().cloned();
     let mut party = match request.uri().path() {
-        // Liveness checks return immediately, so they can bypass the allowance that anonymous clients could exhaust.
-        "/healthz" => Party::Operator,
-        "/readyz" => Party::Probe,
-        _ => Party::Anonymous,
+        // Health checks return immediately, so they can use the reserve.
+        "/healthz" | "/readyz" => Party::Node,
+        _ => connection.as_ref().map_or(Party::Anonymous, ConnectionAuth::source),
     };
     if policy != AuthPolicy::Nothing {
         cookie::copy_to_bearer(&api, &mut request)?;
@@ -166,18 +159,24 @@ pub async fn require(
             None => authenticate(&api, &bearer_token(request.headers())?).await?,
         };
         caller.check(policy)?;
-        if let Some(connection) = request.extensions().get::<ConnectionAuth>() {
-            connection.mark_authenticated();
+        party = api.party(&caller);
+        if let Some(connection) = connection {
+            connection.assign(&api.admission.connections, &party)?;
         }
-        party = caller.party();
         request.extensions_mut().insert(caller);
     }
-    let _slot = api.admit_requests(&party, 1)?;
+    let permit = api.admit_requests(&party, 1)?;
+    request.extensions_mut().insert(party);
     // Starting a session only sets a cookie, which must work without a leader.
     if policy != AuthPolicy::Nothing && request.uri().path() != "/v1/session" && worker::must_relay(&api, &request) {
         return worker::relay(&api, request).await;
     }
-    Ok(next.run(request).await)
+    let mut response = next.run(request).await;
+    // HTTP/2 counts the request as open until its client has read the response.
+    if axum::body::HttpBody::size_hint(response.body()).exact().is_some() {
+        response.extensions_mut().insert(permit);
+    }
+    Ok(response)
 }
 
 /// Parses the bearer token in the `Authorization` header.

@@ -211,7 +211,7 @@ pub(crate) async fn download(
         .iter()
         .rfind(|one| query.id.is_none_or(|id| id == one.id))
         .ok_or_else(unknown)?;
-    let slot = api.admit_download(&caller.party())?;
+    let slot = api.admit_download(&api.party(&caller))?;
     let opened = api.checkpoints.as_ref().ok_or_else(unknown)?.archive(
         lease,
         set.tenant.clone(),
@@ -227,10 +227,8 @@ pub(crate) async fn download(
         )
     })?;
     let report = query.report.then(|| Ok(CopyReport::new(differing).to_trailer()));
-    let body = Body::from_stream(archive.chain(stream::iter(report)).inspect(move |_| {
-        let _held = &slot;
-    }));
-    Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
+    let body = Body::from_stream(archive.chain(stream::iter(report)));
+    Ok((axum::Extension(slot), [(CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 
 /// Rejects unknown parameters, so that a misspelled `id` cannot delete every checkpoint.

@@ -32,7 +32,8 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
     if caller.role == Role::Operator {
         status.warnings.extend(replica_warnings(&reading.state));
         status.warnings.extend(launch_warning(&reading.state));
-        status.warnings.extend(disk_warning(&reading.state));
+        status.warnings.extend(disk_warning(&api, &reading.state).await);
+        status.warnings.extend(quarantine_warning(&reading.state));
         status.warnings.extend(drained_quorum_warning(&reading.state));
         status.warnings.extend(backup_warning(&reading.state));
         status.warnings.extend(restart_warning(&reading.state));
@@ -59,6 +60,8 @@ pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
 
 /// Leases or nodes named in one message.
 const NAMED_MAX: usize = 5;
+/// A node with a full disk may be slow, and must not hold up the status.
+const FILLER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Names the first few and counts the rest. `None` if there are none.
 fn abbreviated_list(all: impl IntoIterator<Item: ToString>) -> Option<String> {
@@ -158,12 +161,42 @@ fn backup_warning(state: &Machine) -> Option<ClusterWarning> {
     })
 }
 
-fn disk_warning(state: &Machine) -> Option<ClusterWarning> {
-    let full = state.present_nodes().filter(|node| state.is_disk_full(node.spec.node));
-    let nodes = abbreviated_list(full.map(|node| &node.spec.label))?;
+async fn disk_warning(api: &Api, state: &Machine) -> Option<ClusterWarning> {
+    let full = Vec::from_iter(state.present_nodes().filter(|node| state.is_disk_full(node.spec.node)));
+    let nodes = abbreviated_list(full.iter().map(|node| &node.spec.label))?;
+    let mut asked = Vec::new();
+    for node in full.iter().take(NAMED_MAX) {
+        asked.push(async move {
+            let filler = api.jobs().ok()?.clone().disk_filler(node.spec.node);
+            let filler = tokio::time::timeout(FILLER_TIMEOUT, filler).await.ok()??;
+            Some(format!("; on {}, {filler}", node.spec.label))
+        });
+    }
+    let fillers = String::from_iter(futures_util::future::join_all(asked).await.into_iter().flatten());
     Some(ClusterWarning {
         code: "disk-full".to_owned(),
-        message: format!("the disk is too full to start workloads on {nodes}; free space there"),
+        message: format!("the disk is too full to start workloads on {nodes}; free space there{fillers}"),
+    })
+}
+
+fn quarantine_warning(state: &Machine) -> Option<ClusterWarning> {
+    let hosts = state.present_nodes().filter_map(|node| state.host_of(node.spec.node));
+    let reported = std::collections::BTreeSet::from_iter(hosts.flat_map(|host| &host.died_handling));
+    let describe = |id: &holdfast_proto::id::LeaseId| {
+        let (lease, nodes) = state
+            .leases
+            .get(id)
+            .filter(|lease| !lease.status.is_ended())
+            .zip(state.quarantine(*id))?;
+        let nodes = abbreviated_list(nodes.iter().filter_map(|node| Some(&state.nodes.get(node)?.spec.label)))?;
+        Some(format!("{id} of tenant {} (on {nodes})", lease.requested.tenant))
+    };
+    Some(ClusterWarning {
+        code: "lease-quarantined".to_owned(),
+        message: format!(
+            "daemons died while handling {}, so no other node gets it; release it, or restart those daemons if it is not the cause",
+            abbreviated_list(reported.into_iter().filter_map(describe))?
+        ),
     })
 }
 

@@ -224,7 +224,7 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
     }
     if let Some(id) = request {
         let principal = caller.token.0;
-        api.admit_lease(&caller.party(), &RequestName { id, principal }, &envelope.command)?;
+        api.admit_lease(&api.party(caller), &RequestName { id, principal }, &envelope.command)?;
     }
     // Compare cluster versions (`level`): an older replica would halt at a command that it does not know.
     let (needed, present) = (envelope.command.level(), api.parts().committed.state().cluster.level);

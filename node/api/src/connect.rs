@@ -18,12 +18,13 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 
 use crate::account::notice::cause_suffix;
-use crate::admission::Slot;
+use crate::admission::Permit;
 use crate::auth::Caller;
 use crate::forward::{node_of, relay};
 use crate::problem::Failure;
 use crate::read::Reading;
 use crate::revocation::Subject;
+use crate::unauthenticated::ConnectionAuth;
 use crate::{Api, revocation};
 
 /// Time between two pings.
@@ -93,7 +94,7 @@ pub(crate) async fn connect(
     let lease = caller.lease(&reading.state, &id)?;
     check_running(&reading.state, lease)?;
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());
-    let slot = api.admit_stream(&caller.party())?;
+    let slot = api.admit_stream(&api.party(&caller))?;
     if node != api.parts().node {
         let peer = relay(&api, node, lease, request.uri(), request.headers()).await?;
         return Ok(splice(api, caller, request, peer, slot));
@@ -104,15 +105,20 @@ pub(crate) async fn connect(
     accept(api, caller, request, slot, session).await
 }
 
+/// Keeps a connection counted after its upgrade.
+fn connection_of(request: &Request) -> Option<ConnectionAuth> {
+    request.extensions().get().cloned()
+}
+
 /// Upgrades a request, and has `session` exchange frames until it returns an exit code.
 pub(crate) async fn accept<F: Future<Output = Result<u8, Failure>> + Send + 'static>(
     api: Api,
     caller: Caller,
     request: Request,
-    slot: Slot,
+    slot: Permit,
     session: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F + Send + 'static,
 ) -> Result<Response, Failure> {
-    let subject = Subject::of(&request);
+    let (subject, connection) = (Subject::of(&request), connection_of(&request));
     let upgrade = WebSocketUpgrade::from_request_parts(&mut request.into_parts().0, &api).await;
     let upgrade = upgrade.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
     let upgrade = upgrade
@@ -120,14 +126,15 @@ pub(crate) async fn accept<F: Future<Output = Result<u8, Failure>> + Send + 'sta
         .max_frame_size(MESSAGE_BYTES_MAX);
     let response = upgrade.on_upgrade(move |socket| async move {
         serve(&api, &caller, &subject, socket, session).await;
-        drop(slot);
+        drop((slot, connection));
     });
     Ok(([(ACCEPT_ENCODING, zeros::CODING)], response).into_response())
 }
 
 /// Splices the client's connection to another node, which checks the caller's rights itself.
-pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::Response, slot: Slot) -> Response {
-    let (subject, client) = (Subject::of(&request), hyper::upgrade::on(request));
+pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::Response, slot: Permit) -> Response {
+    let (subject, connection) = (Subject::of(&request), connection_of(&request));
+    let client = hyper::upgrade::on(request);
     let mut response = peer.status().into_response();
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT, ACCEPT_ENCODING] {
         response
@@ -149,7 +156,7 @@ pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::
                 () = revoked => {}
             }
         }
-        drop(slot);
+        drop((slot, connection));
     });
     response
 }
@@ -198,7 +205,13 @@ async fn serve<F: Future<Output = Result<u8, Failure>>>(
             }
         }
     };
+    // The reason for a revocation may never reach a client that has stopped reading.
+    let revoked = async {
+        revocation::ended(api, caller, subject).await;
+        tokio::time::sleep(2 * revocation::CHECK_INTERVAL).await;
+    };
     tokio::select! {
+        () = revoked => {}
         () = read => {}
         () = write => {}
         () = async { session.await; std::future::pending().await } => {}

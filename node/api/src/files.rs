@@ -57,7 +57,11 @@ pub(crate) async fn download(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    let slot = api.admit_download(&caller.party())?;
+    let mut slot = api.admit_download(&api.party(&caller))?;
+    if query.select.is_some() {
+        // A merge reads the ranks in turn.
+        slot.idle_max = crate::admission::STREAM_IDLE_MAX;
+    }
     let (lease, rank, is_forwarded) = (id.parse()?, query.rank.unwrap_or(0), headers.contains_key(FORWARDED));
     crate::array::require_workload(&state, &caller, lease)?;
     // Nodes of earlier releases cannot list their files.
@@ -87,10 +91,8 @@ pub(crate) async fn download(
     } else {
         download.read_rank(&caller, &state, rank).await?
     };
-    let body = Body::from_stream(archive.inspect(move |_| {
-        let _held = &slot;
-    }));
-    Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
+    let body = Body::from_stream(archive);
+    Ok((axum::Extension(slot), [(CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 
 /// A request for one path of a lease.

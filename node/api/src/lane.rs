@@ -75,7 +75,7 @@ impl LaneService {
                 drop(self.runtime.clone().spawn(self.subscribe(caller, query, channel)).await);
             }
             None => {
-                let _slot = match self.api.admit_stream(&caller.party()) {
+                let _slot = match self.api.admit_stream(&self.api.party(&caller)) {
                     Ok(slot) => slot,
                     Err(failure) => return reject(&mut channel, &failure).await,
                 };
@@ -183,7 +183,7 @@ impl LaneService {
         bytes: usize,
     ) -> impl Future<Output = Vec<CommandResult>> + Send {
         let admitted = caller.and_then(|caller| {
-            let slot = self.api.admit_requests(&caller.party(), requests.len())?;
+            let slot = self.api.admit_requests(&self.api.party(&caller), requests.len())?;
             Ok((caller, slot))
         });
         async move {

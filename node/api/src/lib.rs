@@ -126,7 +126,7 @@ use holdfast_net::connection_limit::ConnectionLimit;
 use holdfast_proto::id::NodeId;
 use tokio::sync::Semaphore;
 
-use self::admission::Accounts;
+use self::admission::Admission;
 pub use self::admission::TenantLimits;
 use self::backend::{
     Admit, Checkpoints, CommittedState, ConsensusStatus, Footprint, JobError, Jobs, Logs, MetricSource, Signing,
@@ -137,9 +137,6 @@ use self::gzip::Compressors;
 use self::metrics::Requests;
 use self::read::past::ReplayCache;
 use crate::delivery::WebhookSender;
-
-/// Downloads served at once, and as many uploads; each buffers several MiB.
-const DOWNLOADS_MAX: usize = 16;
 
 /// The API's concurrency limits, size limits and timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -234,11 +231,8 @@ pub struct Parts {
 #[derive(Clone)]
 pub struct Api {
     parts: Arc<Parts>,
-    in_flight: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
     unauthenticated: Arc<ConnectionLimit>,
-    /// Each tenant's usage, for admission control.
-    accounts: Arc<Accounts>,
+    admission: Arc<Admission>,
     /// Limits the large chunks queued for event readers that are catching up.
     catch_up_permits: Arc<Semaphore>,
     ring: Arc<Ring>,
@@ -255,8 +249,6 @@ pub struct Api {
     requests: Arc<Requests>,
     histograms: Arc<metrics::histograms::Histograms>,
     compressors: Arc<Compressors>,
-    downloads: Arc<Semaphore>,
-    uploads: Arc<Semaphore>,
     /// Held from planning a reservation until it is decided, so that two requests do not plan the same GPUs.
     booking: Arc<tokio::sync::Mutex<()>>,
     checkpoints: Option<Arc<dyn Checkpoints>>,
@@ -276,8 +268,6 @@ impl Api {
     /// Creates the API.
     pub fn new(parts: Parts) -> Self {
         Self {
-            in_flight: Arc::new(Semaphore::new(parts.limits.in_flight_max)),
-            streams: Arc::new(Semaphore::new(parts.limits.streams_max)),
             unauthenticated: ConnectionLimit::new(parts.limits.strangers_max),
             catch_up_permits: Arc::new(Semaphore::new(event::stream::CATCH_UP_CHUNKS_MAX)),
             ring: Arc::default(),
@@ -293,10 +283,8 @@ impl Api {
             mail: Arc::default(),
             requests: Arc::default(),
             histograms: Arc::default(),
-            accounts: Arc::default(),
+            admission: Arc::new(Admission::new(&parts.limits, TenantLimits::default())),
             compressors: Arc::default(),
-            downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
-            uploads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             checkpoints: None,
             jobs: None,
             backups: Arc::default(),
@@ -314,7 +302,7 @@ impl Api {
     #[must_use]
     pub fn with_tenant_limits(self, limits: TenantLimits) -> Self {
         Self {
-            accounts: Arc::new(Accounts::new(limits)),
+            admission: Arc::new(Admission::new(&self.parts.limits, limits)),
             ..self
         }
     }

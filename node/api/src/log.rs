@@ -105,7 +105,7 @@ pub async fn logs(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let places = query.after.as_deref().map(parse_positions).transpose()?;
-    let permit = api.admit_stream(&caller.party())?;
+    let permit = api.admit_stream(&api.party(&caller))?;
     let forwarded = headers.contains_key(FORWARDED);
     // The forwarding node has already looked up the lease, so a stale read is enough if it finds the lease.
     let mut reading = if forwarded {
@@ -156,6 +156,7 @@ pub async fn logs(
         authorization: headers.get(AUTHORIZATION).cloned(),
         out,
     };
+    let delivery = axum::Extension(permit.clone());
     if forwarded {
         tokio::spawn(async move {
             follow.stream_local(rank, epoch, query.follow, options.raw).await;
@@ -171,8 +172,8 @@ pub async fn logs(
             drop(permit);
         });
     }
-    let heartbeat_interval = api.limits().bookmark_every;
-    Ok(respond(&reading, is_ndjson, query.raw, lines, heartbeat_interval))
+    let response = respond(&reading, is_ndjson, query.raw, lines, api.limits().bookmark_every);
+    Ok((delivery, response).into_response())
 }
 
 /// Returns a visible lease's maximum GPU count, and whether it records stdout and stderr separately. The lease may be

@@ -1,5 +1,7 @@
 //! `/v1/members` and `/v1/shares`: a tenant's users, and what they share.
 
+pub(crate) mod holdings;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::{Path, Query, Request, State};
@@ -223,16 +225,21 @@ pub(crate) async fn share(
         &caller,
         of.tenant.or(requested.map(|requested| requested.tenant.clone())),
     )?;
-    let resource = match kind {
+    let own = (kind == ShareKind::Secret).then(|| own_secret(&state, &caller, &tenant, &name));
+    let resource = resource(kind, own.flatten().unwrap_or(name))?;
+    let action = CustomerAction::Share(tenant, resource, shared);
+    Ok(issue(&api, &caller, request, command(action)).await?.applied())
+}
+
+fn resource(kind: ShareKind, name: String) -> Result<Resource, Failure> {
+    Ok(match kind {
         ShareKind::Lease => Resource::Lease(name.parse()?),
         ShareKind::Workspace => Resource::Volume(VolumeKind::Workspace, name.parse()?),
         ShareKind::Volume => Resource::Volume(VolumeKind::Volume, name.parse()?),
         ShareKind::Image => Resource::Volume(VolumeKind::Image, name.parse()?),
         ShareKind::Service => Resource::Service(name.parse()?),
-        ShareKind::Secret => Resource::Secret(own_secret(&state, &caller, &tenant, &name).unwrap_or(name)),
-    };
-    let action = CustomerAction::Share(tenant, resource, shared);
-    Ok(issue(&api, &caller, request, command(action)).await?.applied())
+        ShareKind::Secret => Resource::Secret(name),
+    })
 }
 
 /// Returns the stored name of the caller's personal secret, if they have one of this name.

@@ -89,12 +89,9 @@ pub(crate) async fn text(api: &Api) -> String {
     write_clock(&mut out, api);
     api.requests.write(&mut out);
 
-    let busy = parts
-        .limits
-        .in_flight_max
-        .saturating_sub(api.in_flight.available_permits());
+    let busy = api.admission.requests.taken();
     out.gauge("holdfast_http_in_flight", "HTTP requests in flight.", busy);
-    let open = parts.limits.streams_max.saturating_sub(api.streams.available_permits());
+    let open = api.admission.streams.taken();
     out.gauge("holdfast_http_streams", "Open event and log streams.", open);
 
     let metric = "holdfast_connections_without_token";

@@ -1,15 +1,13 @@
-//! Ends open streams when their token is revoked or expires, or when sharing ends.
+//! Ends open streams when their token is revoked or expires, when sharing ends, or when their tenant is suspended.
 
-use std::io;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody};
-use axum::extract::{RawPathParams, Request, State};
-use axum::middleware::Next;
-use axum::response::Response;
-use futures_util::{StreamExt, stream};
+use axum::extract::{RawPathParams, Request};
+use holdfast_proto::billing::account::Status;
 use holdfast_proto::fields::Entity;
+use holdfast_proto::tenant::Role;
 use holdfast_proto::volume::VolumeName;
+use holdfast_storage::machine::State;
 
 use crate::Api;
 use crate::auth::{Caller, remaining_validity, token_time};
@@ -18,36 +16,58 @@ use crate::volume::kind_in;
 /// How often an idle stream checks its token. Waking every stream for every commit would cost more.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lease or volume that a member's request accesses. The request is aborted once the resource is no longer shared.
+/// What a request's access depends on, beside its token.
 #[derive(Clone, Default)]
-pub(crate) struct Subject(Option<Entity>);
+pub(crate) struct Subject {
+    /// The lease or volume that a member accesses. The request is aborted once that is no longer shared.
+    entity: Option<Entity>,
+    /// Its tenant was active when it began. A suspended tenant can still fetch its files.
+    was_active: bool,
+}
+
+fn is_active(state: &State, caller: &Caller) -> bool {
+    let tenant = caller.tenant.as_ref().filter(|_| caller.role != Role::Operator);
+    tenant.is_none_or(|tenant| state.books.account(tenant).status == Status::Active)
+}
 
 impl Subject {
+    /// The subject of a request that only an active tenant may make.
+    pub(crate) const ACTIVE: Self = Self {
+        entity: None,
+        was_active: true,
+    };
+
     pub(crate) fn of(request: &Request) -> Self {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
-    fn parse(request: &Request, parameters: &RawPathParams) -> Option<Self> {
-        let member = request
-            .extensions()
-            .get::<Caller>()
-            .filter(|caller| caller.is_member())?;
-        Some(Self(Some(match parameters.iter().next()? {
-            ("lease", id) => Entity::Lease(id.parse().ok()?),
+    pub(crate) fn parse(api: &Api, request: &Request, parameters: &RawPathParams) -> Self {
+        let caller = request.extensions().get::<Caller>();
+        let entity = |member: &Caller| match parameters.iter().next()? {
+            ("lease", id) => Some(Entity::Lease(id.parse().ok()?)),
             (_, name) => {
                 let kind = kind_in(request.uri().path())?;
-                Entity::Volume(VolumeName::new(member.tenant.as_ref()?, kind, &name.parse().ok()?))
+                Some(Entity::Volume(VolumeName::new(
+                    member.tenant.as_ref()?,
+                    kind,
+                    &name.parse().ok()?,
+                )))
             }
-        })))
+        };
+        Self {
+            entity: caller.filter(|caller| caller.is_member()).and_then(entity),
+            was_active: caller.is_some_and(|caller| is_active(&api.parts().committed.state(), caller)),
+        }
     }
 }
 
 pub(crate) const UNSHARED: &str = "it is no longer shared with you";
 
-fn check(api: &Api, caller: &Caller, subject: &Subject) -> Result<(), &'static str> {
+pub(crate) fn check(api: &Api, caller: &Caller, subject: &Subject) -> Result<(), &'static str> {
     let state = api.parts().committed.state();
     remaining_validity(&state, caller, token_time(api)).ok_or("the token was revoked or has expired")?;
-    match &subject.0 {
+    match &subject.entity {
+        _ if subject.was_active && !is_active(&state, caller) => Err("the tenant was suspended or closed"),
         // An import may be about to create the volume.
         Some(Entity::Volume(name)) if state.volume(name).is_err() => Ok(()),
         Some(entity) if !caller.is_admitted(&state, entity) => Err(UNSHARED),
@@ -63,37 +83,4 @@ pub(crate) async fn ended(api: &Api, caller: &Caller, subject: &Subject) -> &'st
             Err(reason) => return reason,
         }
     }
-}
-
-/// Aborts a streamed response, such as logs or a download, when the caller loses access. A clean end would look like a
-/// complete response.
-pub(crate) async fn guard(State(api): State<Api>, path: RawPathParams, mut request: Request, next: Next) -> Response {
-    let subject = Subject::parse(&request, &path).unwrap_or_default();
-    request.extensions_mut().insert(subject.clone());
-    // An event stream ends by itself, with a final message that gives the reason.
-    let is_events = request.uri().path() == "/v1/events";
-    let caller = request.extensions().get::<Caller>().filter(|_| !is_events).cloned();
-    let response = next.run(request).await;
-    let Some(caller) = caller.filter(|_| response.body().size_hint().exact().is_none()) else {
-        return response;
-    };
-    response.map(|body| {
-        let state = (body.into_data_stream(), api, caller, subject);
-        Body::from_stream(stream::try_unfold(
-            state,
-            |(mut data, api, caller, subject)| async move {
-                let next = tokio::select! {
-                    biased;
-                    next = data.next() => Ok(next),
-                    reason = ended(&api, &caller, &subject) => Err(reason),
-                };
-                let denied = |reason| axum::Error::new(io::Error::other(reason));
-                let Some(bytes) = next.map_err(denied)? else {
-                    return Ok(None);
-                };
-                check(&api, &caller, &subject).map_err(denied)?;
-                Ok::<_, axum::Error>(Some((bytes?, (data, api, caller, subject))))
-            },
-        ))
-    })
 }

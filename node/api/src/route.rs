@@ -135,6 +135,8 @@ fn member_routes() -> Vec<Route> {
         route::<member::__path_set, _, _>(AuthPolicy::Leases, member::set),
         route::<member::__path_remove, _, _>(AuthPolicy::Leases, member::remove),
         route::<member::__path_create_token, _, _>(AuthPolicy::Leases, member::create_token),
+        route::<member::holdings::__path_list, _, _>(AuthPolicy::Reads, member::holdings::list),
+        route::<member::holdings::__path_transfer, _, _>(AuthPolicy::Leases, member::holdings::transfer),
         route::<member::__path_share, _, _>(AuthPolicy::Leases, member::share),
     ]
 }
@@ -374,7 +376,7 @@ pub fn router(api: &Api) -> Router {
         let guarded = serve
             .route_layer(from_fn_with_state(allows_members, members::guard))
             .route_layer(from_fn_with_state((api.clone(), parameters), parameter::check))
-            .route_layer(from_fn_with_state(api.clone(), crate::revocation::guard))
+            .route_layer(from_fn_with_state(api.clone(), crate::admission::delivery::deliver))
             .layer(from_fn_with_state((api.clone(), route.needs), require));
         router = router.route(&route.path, guarded);
     }

@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tower_layer::Layer;
 
 use crate::Api;
+use crate::admission::STREAM_IDLE_MAX;
 use crate::unauthenticated::ConnectionAuth;
 
 /// Time for open requests to finish at shutdown, after which streams are closed.
@@ -87,9 +88,12 @@ pub async fn serve_with(
         };
         // Nagle's algorithm would delay a terminal's echo.
         let _ = stream.set_nodelay(true);
+        // This also ends a connection whose client reads nothing, whatever it was upgraded to.
+        let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(STREAM_IDLE_MAX));
         let handshake = acceptor.accept(Lingering::Open(stream), router.clone());
         let (http, mut stopped) = (http.clone(), stopped.clone());
-        connections.spawn(async move {
+        let closed = permit.closed();
+        let serving = async move {
             let Ok((stream, router)) = handshake.await else { return };
             if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
                 return http2::serve(stream, router, permit, limits, stopped).await;
@@ -102,6 +106,12 @@ pub async fn serve_with(
                 _ = stopped.changed() => connection.as_mut().graceful_shutdown(),
             }
             drop(connection.await);
+        };
+        connections.spawn(async move {
+            tokio::select! {
+                () = serving => {}
+                () = closed => {}
+            }
         });
     }
     drop((listener, stopping));

@@ -11,7 +11,7 @@ use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::options::{ServiceRequestOptions, WithOptions};
 use holdfast_client::wire::service::{
-    KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceOrder, ServiceUpdate, ServiceView,
+    KeyCreated, KeyRequest, RollbackOrder, ServiceList, ServiceOrder, ServiceUpdate, ServiceView,
 };
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TenantId;
@@ -221,7 +221,7 @@ pub(crate) async fn delete(
 }
 
 /// Creates an API key, which may call this service and do nothing else.
-#[utoipa::path(post, path = "/v1/services/{service}/keys", tag = "services", operation_id = "create_service_key", request_body = KeyOrder,
+#[utoipa::path(post, path = "/v1/services/{service}/keys", tag = "services", operation_id = "create_service_key", request_body = KeyRequest,
     params(("service" = String, Path, description = "Service name"),
         ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
     responses((status = 201, description = "Key created", body = KeyCreated)))]
@@ -231,19 +231,31 @@ pub(crate) async fn create_key(
     IdempotencyKey(request): IdempotencyKey,
     Path(name): Path<String>,
     Query(query): Query<OfTenant>,
-    JsonBody(KeyOrder { note }): JsonBody<KeyOrder>,
+    JsonBody(order): JsonBody<KeyRequest>,
 ) -> Result<Response, Failure> {
     let bearer = BearerToken::generate(&*api.parts().entropy);
+    let (mut limits, mut fields) = (
+        holdfast_proto::service::KeyLimits::default(),
+        holdfast_proto::fields::Fields::default(),
+    );
+    if order.life_ms == Some(0) {
+        return Err(Failure::bad_request("invalid field `life_ms`: expected at least 1"));
+    }
+    limits.expires = order
+        .life_ms
+        .map(|ms| crate::auth::token_time(&api).plus(holdfast_proto::time::Span(ms)));
+    (limits.requests_per_minute, limits.tokens_max) = (order.requests_per_minute, order.tokens_max);
+    fields.key_limits = (limits != Default::default()).then(|| vec![(bearer.id, limits)]);
     let action = ServiceAction::CreateKey {
         key: bearer.id,
         secret: bearer.digest(),
-        note,
+        note: order.note,
     };
     let done = issue(
         &api,
         &caller,
         request,
-        action.on(name_of(&caller, query.tenant, &name)?),
+        action.on(name_of(&caller, query.tenant, &name)?).with_fields(fields),
     )
     .await?;
     if done.events.is_empty() {

@@ -84,6 +84,7 @@ pub async fn start_device(State(api): State<Api>, request: Request) -> Result<Re
         return relay::to_voter(&api, request).await;
     }
     let seed = Seed::generate(api.parts().entropy.as_ref());
+    provider(&api)?.admit(request.extensions().get())?;
     Ok(Json(provider(&api)?.start_device(&seed).await?).into_response())
 }
 
@@ -100,8 +101,13 @@ pub async fn poll_device(State(api): State<Api>, request: Request) -> Result<Res
         sign_up: false,
         ..intent(&request)?
     };
+    let (provider, party) = (provider(&api)?, request.extensions().get().cloned());
     let poll: DevicePoll = body::parse(&body::read(&api, request).await?)?;
-    let (token, slow_down) = match provider(&api)?.poll_device(&poll.device_code).await {
+    let polling = async {
+        provider.admit(party.as_ref())?;
+        provider.poll_device(&poll.device_code).await
+    };
+    let (token, slow_down) = match polling.await {
         Err(SignInError::Rejected { code, .. }) if code == "authorization_pending" => (None, false),
         Err(SignInError::Rejected { code, .. }) if code == "slow_down" => (None, true),
         Err(SignInError::Busy) => (None, true),
@@ -147,6 +153,7 @@ async fn finish_in_browser(api: &Api, request: Request) -> Result<Response, Fail
     let description = callback.error_description;
     let identity = match callback.error {
         Some(code) => Err(SignInError::Rejected { code, description }),
+        None if let Err(busy) = provider.admit(request.extensions().get()) => Err(busy),
         None => provider.exchange_code(&seed, &callback.code, &redirect_uri).await,
     };
     let (bearer, expires) = issue(api, identity, &seed.intent().unwrap_or_default()).await?;

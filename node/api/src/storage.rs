@@ -51,7 +51,6 @@ pub(crate) async fn show(
 ) -> Result<Response, Failure> {
     let reading = fresh(&api).await?;
     let (state, tenant) = (&reading.state, known_tenant(&reading.state, &caller, query)?);
-    let _slot = api.admit_download(&caller.party())?;
     let mut view = StorageView::default();
     for (node, files) in api.jobs()?.clone().node_storage(tenant.clone()).await {
         match files {
@@ -127,7 +126,6 @@ pub(crate) async fn delete_lease(
     Path(lease): Path<String>,
 ) -> Result<Response, Failure> {
     let (lease, change) = (lease.parse()?, Box::new(CheckpointChange::Purge));
-    let _slot = api.admit_download(&caller.party())?;
     // Read the state first, because the lease's record may be pruned right after the command.
     let before = fresh(&api).await?.state;
     let array = before
@@ -178,7 +176,6 @@ pub(crate) async fn delete_files(
 ) -> Result<Json<StorageDeleted>, Failure> {
     let state = fresh(&api).await?.state;
     let tenant = known_tenant(&state, &caller, query)?;
-    let _slot = api.admit_download(&caller.party())?;
     Ok(Json(delete_on_nodes(&api, &state, tenant, files, None).await?))
 }
 

@@ -566,7 +566,7 @@ impl World {
     /// Returns the number of open streams.
     pub fn open_streams(&self) -> usize {
         let api = self.api.get().unwrap();
-        self.limits.streams_max - api.streams.available_permits()
+        api.admission.streams.taken() as usize
     }
 
     /// Advances the wall clock.

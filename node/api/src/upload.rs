@@ -12,9 +12,10 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version;
 
 use crate::Api;
-use crate::admission::{Slot, require_active};
+use crate::admission::{Permit, require_active};
 use crate::auth::{Caller, OfTenant, tenant_of};
 use crate::problem::Failure;
+use crate::revocation::{self, Subject};
 
 /// Maximum size of the file list. Fits `FILES_MAX` files with 200-byte paths.
 const LIST_BYTES_MAX: usize = 40 << 20;
@@ -30,7 +31,7 @@ async fn read(
     query: OfTenant,
     body: Body,
     limit: usize,
-) -> Result<(TenantId, Bytes, Slot), Failure> {
+) -> Result<(TenantId, Bytes, Permit), Failure> {
     let (tenant, state) = (tenant_of(caller, query.tenant)?, api.parts().committed.state());
     if state.cluster.level < version::JOBS {
         let detail = format!(
@@ -44,8 +45,14 @@ async fn read(
     }
     drop(state);
     require_active(api, &tenant).await?;
-    let slot = api.admit_upload(&caller.party()).await?;
-    let body = axum::body::to_bytes(body, limit).await;
+    let receive = async {
+        let slot = api.admit_upload(&api.party(caller)).await;
+        (slot, axum::body::to_bytes(body, limit).await)
+    };
+    let (slot, body) = tokio::select! {
+        received = receive => received,
+        reason = revocation::ended(api, caller, &Subject::ACTIVE) => return Err(Failure::not_allowed(reason)),
+    };
     let body = body.map_err(|_| too_large(format!("request body is truncated or exceeds {} MiB", limit >> 20)))?;
     Ok((tenant, body, slot))
 }
@@ -65,12 +72,21 @@ pub(crate) async fn measure(api: &Api, tenant: &TenantId, job: &mut Job) -> Resu
     Ok(())
 }
 
+#[derive(serde::Deserialize)]
+struct Count {
+    entries: Vec<serde::de::IgnoredAny>,
+}
+
+fn over_limit() -> Failure {
+    too_large(format!(
+        "an upload is limited to {FILES_MAX} files and {} GiB",
+        UPLOAD_BYTES_MAX >> 30
+    ))
+}
+
 fn check(entries: &[FileEntry]) -> Result<(), Failure> {
     if entries.len() > FILES_MAX || entries.iter().map(FileEntry::bytes).sum::<u64>() > UPLOAD_BYTES_MAX {
-        return Err(too_large(format!(
-            "an upload is limited to {FILES_MAX} files and {} GiB",
-            UPLOAD_BYTES_MAX >> 30
-        )));
+        return Err(over_limit());
     }
     for FileEntry { path, chunks, .. } in entries {
         if relative_parts(path).is_none_or(|parts| parts.is_empty()) {
@@ -102,6 +118,10 @@ pub(crate) async fn stage(
     body: Body,
 ) -> Result<Json<UploadStatus>, Failure> {
     let (tenant, body, _slot) = read(&api, &caller, query, body, LIST_BYTES_MAX).await?;
+    // Count the entries before building them, which takes many times their size.
+    if serde_json::from_slice::<Count>(&body).is_ok_and(|count| count.entries.len() > FILES_MAX) {
+        return Err(over_limit());
+    }
     let UploadOrder { entries } = crate::body::parse(&body)?;
     check(&entries)?;
     Ok(Json(api.jobs()?.clone().stage(tenant, entries).await?))

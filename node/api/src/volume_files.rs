@@ -9,7 +9,6 @@ use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use futures_util::StreamExt as _;
 use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::problem::code;
 use holdfast_proto::checkpoint::{Chunk, Shard};
@@ -59,7 +58,7 @@ pub(crate) async fn download(
     Query(query): Query<FileQuery>,
 ) -> Result<Response, Failure> {
     let (slot, volume) = (
-        api.admit_download(&caller.party())?,
+        api.admit_download(&api.party(&caller))?,
         find_for(&reading.state, &caller, &name)?,
     );
     if let Some(id) = query.snapshot.filter(|id| volume.snapshot(*id).is_none()) {
@@ -74,10 +73,8 @@ pub(crate) async fn download(
         path: query.path,
         hard_links: query.hard_links,
     };
-    let body = Body::from_stream(api.jobs()?.clone().read_volume(path).await?.inspect(move |_| {
-        let _held = &slot;
-    }));
-    Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
+    let body = Body::from_stream(api.jobs()?.clone().read_volume(path).await?);
+    Ok((axum::Extension(slot), [(CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 
 #[derive(Deserialize)]
@@ -109,7 +106,7 @@ pub(crate) async fn import(
     Query(query): Query<ImportQuery>,
     mut request: Request,
 ) -> Result<Response, Failure> {
-    let (slot, state, bytes) = (api.admit_stream(&caller.party())?, &reading.state, query.bytes);
+    let (slot, state, bytes) = (api.admit_stream(&api.party(&caller))?, &reading.state, query.bytes);
     if grant::is_present(request.headers()) {
         // A forwarded import. The client-facing node addresses the volume by ID, and commits the snapshot that this
         // node builds.

@@ -115,6 +115,12 @@ pub trait Jobs: Send + Sync + 'static {
     /// Deletes files on each node, and returns whether all are gone. With `lease`, no other lease's scratch is deleted.
     fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles, lease: Option<LeaseId>) -> FromNodes<bool>;
 
+    /// Describes the tenant that fills a node's disk, if one does.
+    #[doc(hidden)]
+    fn disk_filler(self: Arc<Self>, _node: NodeId) -> BoxFuture<'static, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// Whether a node's current drain is known to have copied all its logs.
     fn logs_copied(&self, node: NodeId) -> bool;
 

@@ -20,6 +20,11 @@ pub trait Cluster: Send + Sync {
 
 /// An authenticated connection. Its errors are sentences for the user.
 pub trait Login: Send + Sync {
+    /// What to print before a session, such as whose workload the user name has selected.
+    fn notice(&self) -> Option<String> {
+        None
+    }
+
     /// Serves one connection to the workload, and returns its exit code.
     fn connect(&self, input: Receiver<Frame>, output: Sender<Frame>) -> BoxFuture<'_, Result<u8, String>>;
     /// Completes, with the reason, when the key no longer works.

@@ -114,8 +114,13 @@ pub(crate) async fn session(login: Arc<dyn Login>, channel: Channel<Msg>) {
             None => return,
         }
     };
+    let notice = login.notice();
     let Connection { input, mut output } = Connection::open(login, request);
     let respond = async {
+        if let Some(notice) = notice {
+            to.extended_data_bytes(STDERR, format!("holdfast: {notice}\r\n"))
+                .await?;
+        }
         loop {
             match output.recv().await {
                 Some(Frame::Stdout(data)) => to.data_bytes(data).await?,

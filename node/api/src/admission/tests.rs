@@ -4,11 +4,8 @@ use axum::response::IntoResponse;
 use holdfast_base::env::Clock;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_proto::id::{RequestId, TokenId};
-use holdfast_proto::tenant::Role;
 
 use super::*;
-use crate::Limits;
-use crate::auth::Caller;
 use crate::command::issue;
 use crate::testing::{World, name};
 
@@ -20,15 +17,6 @@ fn status<T>(admitted: Result<T, Failure>) -> u16 {
     admitted.map_or_else(|failure| failure.problem().status, |_| 200)
 }
 
-#[test]
-fn a_bucket_allows_a_burst_and_then_the_rate() {
-    let mut bucket = Bucket { spent: 0, at_ms: 0 };
-    assert_eq!(bucket.take(5_000, 3, 100), 30);
-    assert_eq!(bucket.take(5_333, 3, 1), 0);
-    assert_eq!(bucket.take(5_334, 3, 9), 1);
-    assert_eq!(bucket.take(9_000_000, 3, 100), 30);
-}
-
 #[tokio::test]
 async fn tenants_leave_room_for_each_other_and_for_operators() {
     let world = World::start().await;
@@ -37,19 +25,17 @@ async fn tenants_leave_room_for_each_other_and_for_operators() {
     assert_eq!(held[0].count(), 256);
     assert_eq!(status(api.admit_requests(&tenant("t0"), 1)), 429);
     held.extend(["t1", "t2", "t3"].map(|other| api.admit_requests(&tenant(other), 1_030).unwrap()));
-    // The fourth tenant gets only what is left above the reserve.
-    assert_eq!(held[3].count(), 128);
-    for (party, expected) in [
-        (tenant("t4"), 503),
-        (Party::Anonymous, 503),
-        (Party::Probe, 200),
-        (Party::Operator, 200),
-    ] {
+    assert_eq!(Vec::from_iter(held.iter().map(Permit::count)), [256, 256, 192, 96]);
+    for party in [tenant("t4"), Party::Anonymous, Party::Node] {
+        assert_eq!(status(api.admit_requests(&party, 1)), 200, "{party:?}");
+    }
+    held.extend((5..20).filter_map(|other| api.admit_requests(&tenant(&format!("t{other}")), 1_030).ok()));
+    for (party, expected) in [(tenant("t4"), 503), (Party::Anonymous, 503), (Party::Node, 200)] {
         assert_eq!(status(api.admit_requests(&party, 1)), expected, "{party:?}");
     }
     held.clear();
     assert_eq!(status(api.admit_requests(&tenant("t0"), 1)), 200);
-    assert_eq!(api.in_flight.available_permits(), Limits::default().in_flight_max);
+    assert_eq!(api.admission.requests.taken(), 0);
 }
 
 #[tokio::test]
@@ -70,17 +56,17 @@ async fn streams_and_queued_leases_are_limited_per_tenant() {
         project: None,
     };
     let (limited, operator) = (caller(Role::Tenant), caller(Role::Operator));
-    let _open = api.admit_stream(&limited.party()).unwrap();
+    let _open = api.admit_stream(&api.party(&limited)).unwrap();
     let second_token = Caller {
         token: TokenId(1),
         ..limited.clone()
     };
-    assert_eq!(status(api.admit_stream(&second_token.party())), 429);
-    assert_eq!(status(api.admit_stream(&operator.party())), 200);
+    assert_eq!(status(api.admit_stream(&api.party(&second_token))), 429);
+    assert_eq!(status(api.admit_stream(&api.party(&operator))), 200);
 
-    let _downloads = [(); TRANSFERS_MAX].map(|()| api.admit_download(&limited.party()).unwrap());
-    assert_eq!(status(api.admit_download(&limited.party())), 429);
-    assert_eq!(status(api.admit_download(&operator.party())), 200);
+    let _downloads = [(); DOWNLOADS_MAX.1 as usize].map(|()| api.admit_download(&api.party(&limited)).unwrap());
+    assert_eq!(status(api.admit_download(&api.party(&limited))), 429);
+    assert_eq!(status(api.admit_download(&api.party(&operator))), 200);
 
     let client_ms = world.wall_ms();
     let create = async |caller: &Caller, random| {

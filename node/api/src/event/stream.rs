@@ -31,6 +31,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::ring::CachedEvent;
 use super::{Filter, catch_up, member};
 use crate::Api;
+use crate::admission::delivery::EndsItself;
 use crate::auth::{remaining_validity, token_time};
 use crate::backend::HistoryError;
 use crate::problem::Failure;
@@ -76,14 +77,14 @@ pub fn open(api: &Api, filter: Filter, format: StreamFormat, after: Cursor) -> R
         StreamFormat::Lines => "application/x-ndjson",
         StreamFormat::Frames => "application/octet-stream",
     };
-    let mut response = ([(CONTENT_TYPE, kind)], body(chunks)).into_response();
+    let mut response = (axum::Extension(EndsItself), [(CONTENT_TYPE, kind)], body(chunks)).into_response();
     stale(api).add_headers(&mut response);
     Ok(response)
 }
 
 /// Spawns a task that reads events strictly after a position, and returns its chunks in order.
 pub fn feed(api: &Api, filter: Filter, format: StreamFormat, after: Cursor) -> Result<Receiver<StreamChunk>, Failure> {
-    let permit = api.admit_stream(&filter.caller().party())?;
+    let permit = api.admit_stream(&api.party(filter.caller()))?;
     // The extra slot is reserved for the final note.
     let (sender, receiver) = channel(api.limits().queue_batches.saturating_add(1));
     let feed = Feed {
@@ -112,7 +113,7 @@ struct Feed {
     /// Whether the last read stopped short of the end of the log.
     catching_up: bool,
     sender: Sender<StreamChunk>,
-    _permit: crate::admission::Slot,
+    _permit: crate::admission::Permit,
 }
 
 /// Why a feed stops.

@@ -195,6 +195,8 @@ fn service_rules() -> Vec<Rule> {
         ("HealthCheck", "path", json!({ "pattern": "^/[!-~]*$", "maxLength": TEXT_BYTES_MAX })),
         ("HealthCheck", "start_timeout_ms", range(1_000, TIMEOUT_MAX)),
         ("KeyOrder", "note", text()),
+        ("KeyOrder", "requests_per_minute", range(1, u32::MAX)),
+        ("KeyOrder", "life_ms tokens_max", json!({ "minimum": 1 })),
     ]
 }
 
@@ -214,6 +216,7 @@ fn link_rules() -> Vec<Rule> {
 #[rustfmt::skip]
 fn customer_rules() -> Vec<Rule> {
     vec![
+        ("BillingPolicy", "new_tenant_storage_bytes_max", range(0, holdfast_proto::limits::STORAGE_BYTES_MAX)),
         ("BillingPolicy", "trial_credit_micros", range(0, CAP_MICROS_MAX)),
         ("Storefront", "sign_ups_per_hour", range(1, u32::MAX)),
         ("Storefront", "name", json!({ "pattern": r"^\s*[^\x00-\x1f\x7f-\x9f]{0,80}\s*$" })),

@@ -25,6 +25,7 @@ use tokio::sync::watch;
 
 use super::{HEAD_BYTES_MAX, STOP_GRACE};
 use crate::Limits;
+use crate::admission::Permit;
 use crate::middleware::busy;
 use crate::unauthenticated::ConnectionAuth;
 
@@ -89,7 +90,8 @@ async fn respond(
     }
     use_http1_headers(&mut request);
     request.extensions_mut().insert(auth.clone());
-    let response = TowerToHyperService::new(router).call(request).await?;
+    let mut response = TowerToHyperService::new(router).call(request).await?;
+    open.request = response.extensions_mut().remove();
     open.permit.take_if(|_| auth.has_token());
     let open = Arc::new(open);
     Ok(response.map(|body| Body::new(TrackedBody { body, open })))
@@ -119,6 +121,7 @@ struct OpenRequest {
     /// This is the only open request, so it uses the connection's own slot.
     is_first: bool,
     permit: Option<ConnectionPermit>,
+    request: Option<Permit>,
 }
 
 impl OpenRequest {
@@ -128,6 +131,7 @@ impl OpenRequest {
             count: count.clone(),
             is_first: *count.borrow() == 1,
             permit: None,
+            request: None,
         }
     }
 }

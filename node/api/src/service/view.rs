@@ -114,7 +114,9 @@ fn decisions(service: &Service) -> Vec<DecisionView> {
 
 fn keys(state: &State, entity: &Entity, service: &Service) -> Vec<KeyView> {
     let owners = state.fields_of(entity).key_owners.as_deref().unwrap_or_default();
+    let limits = state.fields_of(entity).key_limits.as_deref().unwrap_or_default();
     let keys = service.keys.iter().map(|(id, key)| KeyView {
+        limits: limits.iter().find(|(of, _)| of == id).map(|(_, limits)| *limits),
         owner: owners.iter().find(|(of, _)| of == id).map(|(_, user)| user.clone()),
         id: *id,
         note: key.note.clone(),

@@ -38,6 +38,14 @@ impl Seat<'_> {
         }
     }
 
+    /// The role that its invitation gives.
+    pub(super) fn invited_role(&self) -> Role {
+        match self.member.is_admin_by_invitation() {
+            Some(true) => Role::Tenant,
+            _ => Role::Member,
+        }
+    }
+
     /// Whether its tenant accepts the sign-in.
     ///
     /// `is_mapped` means that the membership depends on an `[oidc]` group rule rather than on an invitation.
@@ -60,6 +68,8 @@ pub(crate) fn seats(state: &State) -> impl Iterator<Item = Seat<'_>> {
 pub(super) enum Choice<'a> {
     Rule(&'a Rule),
     Seat(Seat<'a>),
+    /// A removed user's name has been invited again, and another account has it now. That account gets this name.
+    Successor(Seat<'a>, String),
 }
 
 /// Whether the person requests a tenant of their own, and has neither a rule nor an earlier application.
@@ -79,9 +89,14 @@ pub(super) fn choose<'a>(state: &'a State, identity: &'a Identity, intent: &Inte
     let account = identity.account();
     let is_own = |seat: &Seat<'_>| {
         let by_name = || identity.has_name(seat.user) || is_creator(seat);
-        seat.member.belongs_to(&account).unwrap_or_else(by_name)
+        match seat.member.belongs_to(&account) {
+            // An invitation is for whoever has the name now.
+            Some(true) => seat.member.status != MembershipStatus::Invited || by_name(),
+            known => known.unwrap_or_else(by_name),
+        }
     };
-    let mut memberships = Vec::from_iter(seats(state).filter(|seat| !seat.member.is_mapped && is_own(seat)));
+    let mut memberships =
+        Vec::from_iter(seats(state).filter(|seat| seat.member.is_admin_by_invitation().is_some() && is_own(seat)));
     memberships.sort_by_key(|seat| {
         (
             seat.is_open(state),
@@ -91,8 +106,21 @@ pub(super) fn choose<'a>(state: &'a State, identity: &'a Identity, intent: &Inte
     });
     if let Some(tenant) = &intent.tenant {
         let named = memberships.into_iter().rfind(|seat| seat.tenant == tenant);
+        let is_reissued = |seat: &Seat<'_>| {
+            seat.tenant == tenant && seat.member.status == MembershipStatus::Invited && identity.has_name(seat.user)
+        };
+        let successor = || {
+            let seat = seats(state).find(is_reissued)?;
+            let is_free =
+                |name: &String| state.membership(tenant, name).is_none() && !is_anothers(state, identity, name);
+            let name = (2..)
+                .map(|number: u32| format!("{}#{number}", seat.user))
+                .find(is_free)?;
+            Some(Choice::Successor(seat, name))
+        };
         return named
             .map(Choice::Seat)
+            .or_else(successor)
             .ok_or_else(|| SignInError::NotMember(identity.person.clone(), tenant.clone()));
     }
     // Anyone can invite anyone, so an invitation counts only when its tenant is named.
@@ -131,6 +159,7 @@ pub(super) fn user_under(rule: &Rule, state: &State, identity: &Identity) -> Str
     let own = members
         .iter()
         .filter(|(_, member)| member.belongs_to(&account) == Some(true))
+        .filter(|(user, member)| member.status != MembershipStatus::Invited || identity.has_name(user))
         .max_by_key(|(_, member)| member.signed_in);
     let named = members
         .iter()

@@ -55,7 +55,13 @@ pub(super) async fn session(
             let person = choice::user_under(rule, &reading.state, identity);
             (person, rule.role, rule.tenant.clone(), rule.project.clone())
         }
-        Choice::Seat(seat) => (seat.user.to_owned(), seat.role(), Some(seat.tenant.clone()), None),
+        Choice::Seat(seat) => (
+            seat.user.to_owned(),
+            seat.invited_role(),
+            Some(seat.tenant.clone()),
+            None,
+        ),
+        Choice::Successor(seat, name) => (name, seat.invited_role(), Some(seat.tenant.clone()), None),
     };
     let bearer = BearerToken::generate(parts.entropy.as_ref());
     // The leader enforces the maximum session length with its own clock.

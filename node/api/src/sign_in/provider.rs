@@ -1,7 +1,7 @@
 //! The authorization code flow and the device flow, up to a verified person.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine;
@@ -24,11 +24,13 @@ use super::config::{Config, Settings};
 use super::discovery::{AGE_MS_MAX, AGE_MS_MIN, Cache, Discovery};
 use super::error::SignInError;
 use super::identity::Identity;
-use crate::admission::Bucket;
+use crate::admission::Party;
+use crate::admission::rate::Rates;
 
 /// Rate limit on calls to the provider. Anyone can start a sign-in, and a flood would get the cluster's client ID
-/// throttled.
-const CALLS_PER_SECOND: u64 = 10;
+/// throttled. One address gets enough for a class that signs in at once.
+const CALLS_PER_SECOND: u64 = 100;
+const ADDRESS_CALLS_PER_SECOND: u64 = 30;
 
 /// How far a node's clock may be ahead of the provider's.
 const CLOCK_SKEW_MS: u64 = 60_000;
@@ -103,7 +105,7 @@ pub(crate) struct Provider {
     pub(super) settings: Settings,
     clock: Arc<dyn Clock>,
     cache: Cache,
-    calls: Mutex<Bucket>,
+    calls: Rates,
 }
 
 impl Provider {
@@ -112,7 +114,7 @@ impl Provider {
             settings: config.0.clone()?,
             clock,
             cache: Cache::default(),
-            calls: Mutex::default(),
+            calls: Rates::default(),
         })
     }
 
@@ -160,7 +162,6 @@ impl Provider {
             ("code_challenge", &challenge),
             ("code_challenge_method", "S256"),
         ];
-        self.check_rate_limit()?;
         let started = DeviceAuthorization::deserialize(post(&discovery, url, self.device_client(), &form).await?);
         let started = started.map_err(|error| SignInError::Response(error.to_string()))?;
         let url = started
@@ -188,10 +189,12 @@ impl Provider {
         self.exchange(self.device_client(), &form, None).await
     }
 
-    fn check_rate_limit(&self) -> Result<(), SignInError> {
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-        let admitted = calls.take(self.clock.boot_ms(), CALLS_PER_SECOND, 1) == 1;
-        admitted.then_some(()).ok_or(SignInError::Busy)
+    /// Admits a request that will call the provider.
+    pub(super) fn admit(&self, party: Option<&Party>) -> Result<(), SignInError> {
+        let take = |party, rate| self.calls.take(party, self.clock.boot_ms(), rate, 1) == 1;
+        let is_admitted =
+            take(party.unwrap_or(&Party::Anonymous), ADDRESS_CALLS_PER_SECOND) && take(&Party::Node, CALLS_PER_SECOND);
+        is_admitted.then_some(()).ok_or(SignInError::Busy)
     }
 
     fn browser_client(&self) -> Client<'_> {
@@ -219,7 +222,6 @@ impl Provider {
         let discovery = self.discover(AGE_MS_MAX).await?;
         let endpoint = discovery.metadata.token_endpoint();
         let endpoint = endpoint.ok_or_else(|| missing("token_endpoint"))?;
-        self.check_rate_limit()?;
         let tokens = post(&discovery, endpoint.url(), client, form).await?;
         let id_token = tokens["id_token"].as_str().ok_or_else(|| missing("id_token"))?;
         let claims = match self.verify(&discovery, client, id_token, nonce) {

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use holdfast_client::connection;
 use holdfast_client::wire::job::{Control, Frame};
 use holdfast_proto::billing::account::Status;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::NAME_BYTES_MAX;
@@ -22,7 +23,7 @@ use holdfast_storage::machine::state::Lease;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::account::notice::cause_suffix;
-use crate::admission::{Party, Slot};
+use crate::admission::{Party, Permit};
 use crate::auth::{Caller, grant, token_time};
 use crate::problem::Failure;
 use crate::{Api, forward, read, revocation};
@@ -38,8 +39,9 @@ struct KeyLogin {
     tenant: TenantId,
     name: Name,
     key: String,
+    party: Party,
     /// The connection's permit under the tenant's stream limit, or why it was denied.
-    slot: Result<Slot, String>,
+    slot: Result<Permit, String>,
 }
 
 fn detail(failure: Failure) -> String {
@@ -71,7 +73,13 @@ impl Cluster for Api {
 
     fn login(&self, user: &str, key: &str) -> Option<Arc<dyn Login>> {
         let (tenant, name) = find_key(self, user, key)?;
-        let slot = self.admit_stream(&Party::Tenant(tenant.clone())).map_err(detail);
+        let state = self.parts().committed.state();
+        let token = state
+            .ssh_key(&tenant, &name)
+            .and_then(|key| state.ssh_key_token(&tenant, key, token_time(self)));
+        let member = token.map(Caller::of).filter(Caller::is_member);
+        let party = member.map_or_else(|| Party::Tenant(tenant.clone()), |member| self.party(&member));
+        let slot = self.admit_stream(&party).map_err(detail);
         let (api, user, key) = (self.clone(), user.to_owned(), key.to_owned());
         Some(Arc::new(KeyLogin {
             api,
@@ -79,6 +87,7 @@ impl Cluster for Api {
             tenant,
             name,
             key,
+            party,
             slot,
         }))
     }
@@ -94,10 +103,20 @@ impl Cluster for Api {
     }
 }
 
-/// Finds a tenant's workspace, or its live lease with this ID or name.
+/// Finds a tenant's workspace, or its live lease with this ID or name. The caller's own hide those of colleagues.
 fn find_lease<'a>(state: &'a State, caller: &Caller, tenant: &TenantId, name: &Name) -> Result<&'a Lease, String> {
+    let id = name.as_str().parse::<LeaseId>().ok();
+    let is_own = |id: LeaseId| state.ownership(&Entity::Lease(id)).owner == state.user_of(caller.token);
+    let mut found = Vec::from_iter(state.live_leases().filter(|lease| {
+        lease.requested.tenant == *tenant
+            && (Some(lease.id()) == id || lease.requested.label.as_ref() == Some(name))
+            && caller.sees_lease(state, tenant, lease.id())
+    }));
+    let has_own = found.iter().any(|lease| is_own(lease.id()));
+    found.retain(|lease| !has_own || is_own(lease.id()));
     if let Ok(workspace) = state.volume(&VolumeName::new(tenant, VolumeKind::Workspace, name))
         && caller.sees_volume(state, workspace.name)
+        && (!has_own || is_own(workspace.id()))
     {
         let lease = state
             .writer_of(workspace)
@@ -108,13 +127,7 @@ fn find_lease<'a>(state: &'a State, caller: &Caller, tenant: &TenantId, name: &N
             format!("workspace {name} is stopped{cause}; start it with `holdfast workspace start {name}`")
         });
     }
-    let id = name.as_str().parse::<LeaseId>().ok();
-    let mut found = state.live_leases().filter(|lease| {
-        lease.requested.tenant == *tenant
-            && (Some(lease.id()) == id || lease.requested.label.as_ref() == Some(name))
-            && caller.sees_lease(state, tenant, lease.id())
-    });
-    match (found.next(), found.next()) {
+    match (found.first(), found.get(1)) {
         (Some(lease), None) => Ok(lease),
         (Some(lease), Some(_)) => Err(format!(
             "several leases are named {name}; use an ID, such as {}",
@@ -164,9 +177,9 @@ impl KeyLogin {
     }
 
     async fn serve(&self, input: Receiver<Frame>, output: Sender<Frame>) -> Result<u8, String> {
-        let (api, party) = (&self.api, Party::Tenant(self.tenant.clone()));
-        drop(api.admit_requests(&party, 1).map_err(detail)?);
-        let _slot = api.admit_stream(&party).map_err(detail)?;
+        let (api, party) = (&self.api, &self.party);
+        drop(api.admit_requests(party, 1).map_err(detail)?);
+        let _slot = api.admit_stream(party).map_err(detail)?;
         let caller = self.caller()?;
         let target = self.target(&caller)?;
         let unshared = async {
@@ -241,6 +254,15 @@ async fn relay(
 impl Login for KeyLogin {
     fn connect(&self, input: Receiver<Frame>, output: Sender<Frame>) -> BoxFuture<'_, Result<u8, String>> {
         Box::pin(self.serve(input, output))
+    }
+
+    fn notice(&self) -> Option<String> {
+        let (caller, state) = (self.caller().ok()?, self.api.parts().committed.state());
+        let (lease, ..) = self.target(&caller).ok()?;
+        let owner = state.ownership(&Entity::Lease(lease)).owner;
+        let name = self.user.split('+').next().filter(|name| *name != lease.to_string())?;
+        (owner != state.user_of(caller.token))
+            .then(|| format!("{name} is {lease}, which belongs to {}", owner.unwrap_or("the tenant")))
     }
 
     fn ended(&self) -> BoxFuture<'_, String> {

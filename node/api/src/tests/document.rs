@@ -110,6 +110,7 @@ fn sample_request(method: &str, path: &str, lease: LeaseId, lease_to_delete: Lea
         ("put", _) if path.ends_with("/mirror") => Some(json!({ "url": format!("s3://bucket{path}") })),
         ("post", _) if path.ends_with("/mirror/check") => Some(json!({ "url": null })),
         ("put", "/v1/shares") => Some(json!({ "kind": "service", "name": "kept", "shared": true })),
+        ("post", "/v1/members/{user}/resources") => Some(json!({ "kind": "service", "name": "kept" })),
         ("post", "/v1/volumes") => Some(json!({ "name": "data" })),
         ("put", "/v1/health/policy") => Some(json!({ "migrate": true })),
         ("post", "/v1/leases" | "/v1/quotes" | "/v1/previews") => Some(order),

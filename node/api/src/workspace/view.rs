@@ -250,10 +250,15 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
     warnings.extend(view.unsaved.iter().chain(&volume.status.warning).cloned());
     warnings.extend(volume.status.rollback.map(|lost| {
         let (node, age) = (node_name(state, lost.node), age(lost.files_from, lost.at));
-        format!(
-            "node {node} was lost; files were rolled back to {}, {age} before it was declared lost",
-            lost.files_from
-        )
+        let from = lost.files_from;
+        match &volume.status.rollback_cause {
+            Some(cause) => {
+                format!("changes since {from} were discarded on node {node}; they could not be saved: {cause}")
+            }
+            None => {
+                format!("node {node} was lost; files were rolled back to {from}, {age} before it was declared lost")
+            }
+        }
     }));
     let inherited = volume.status.rollback.and(volume.status.rollback_warning.as_ref());
     warnings.extend(inherited.map(|warning| format!("check the restored files; {warning}")));

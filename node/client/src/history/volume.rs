@@ -25,7 +25,8 @@ pub(super) fn describe(name: &VolumeName, fields: &Fields) -> String {
             (Some(why), ..) => format!("cannot be saved: {why}"),
             (_, Some(copy), _) => format!("is written by {}, and saved as of {}", copy.lease, status.saved),
             (.., Some(lost)) if lost.files_from == status.saved => {
-                format!("lost its node; its files are from {}", lost.files_from)
+                let what = status.rollback_cause.as_ref().map_or("node", |_| "unsaved changes");
+                format!("lost its {what}; its files are from {}", lost.files_from)
             }
             _ => "has no unsaved changes".to_owned(),
         },

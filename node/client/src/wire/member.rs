@@ -114,3 +114,70 @@ pub struct ShareOrder {
     /// Whether all members may use it.
     pub shared: bool,
 }
+
+/// Something that a user owns.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = MemberResource)]
+#[non_exhaustive]
+pub struct Holding {
+    /// Its kind.
+    pub kind: ShareKind,
+    /// Its name, or a lease's ID.
+    pub name: String,
+    /// Its leases that have not ended.
+    pub leases: u32,
+    /// The GPUs that they hold.
+    pub devices: u32,
+    /// The size of its snapshots, checkpoints and outputs.
+    pub bytes: u64,
+}
+
+impl Holding {
+    /// Creates one that holds nothing.
+    #[must_use]
+    pub fn new(kind: ShareKind, name: String) -> Self {
+        Self {
+            kind,
+            name,
+            leases: 0,
+            devices: 0,
+            bytes: 0,
+        }
+    }
+}
+
+/// What a user owns and costs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = MemberResources)]
+#[non_exhaustive]
+pub struct HoldingList {
+    /// The user.
+    pub user: String,
+    /// Their resources.
+    pub resources: Vec<Holding>,
+    /// The currency of the amounts.
+    pub currency: String,
+    /// What they have spent this month.
+    pub spent_micros: i64,
+    /// The price of storage.
+    pub storage_micros_per_gb_month: u64,
+}
+
+/// Names a resource that gets a new owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TransferOrder {
+    /// Its kind; not `secret`.
+    pub kind: ShareKind,
+    /// Its name, or a lease's ID.
+    pub name: String,
+}
+
+impl TransferOrder {
+    /// Creates the request.
+    #[must_use]
+    pub fn new(kind: ShareKind, name: String) -> Self {
+        Self { kind, name }
+    }
+}

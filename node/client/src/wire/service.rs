@@ -52,13 +52,33 @@ pub struct RollbackOrder {
     pub revision: Option<u32>,
 }
 
-/// A new API key.
+/// A new API key without limits. [`KeyRequest`] has them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeyOrder {
     /// Its purpose.
     #[serde(default)]
     pub note: String,
+}
+
+/// A new API key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = KeyOrder)]
+#[non_exhaustive]
+pub struct KeyRequest {
+    /// Its purpose.
+    #[serde(default)]
+    pub note: String,
+    /// Its lifetime (default: until it is revoked).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub life_ms: Option<u64>,
+    /// Its request rate through all gateways together (default: no limit).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests_per_minute: Option<u32>,
+    /// The prompt tokens and generated tokens that it may use in all (default: no limit).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tokens_max: Option<u64>,
 }
 
 /// An API key, shown only this once.
@@ -197,6 +217,9 @@ pub struct KeyView {
     /// The user who owns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// Its limits, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<holdfast_proto::service::KeyLimits>,
 }
 
 /// The requests whose rollups were committed in one minute.

@@ -82,6 +82,9 @@ pub struct NodeStorage {
     pub image_bytes: u64,
     /// Uploaded data that no lease uses. It is deleted within 20 minutes.
     pub unused_upload_bytes: u64,
+    /// Changes to stopped workspaces and volumes that could not be saved.
+    #[serde(default)]
+    pub unsaved_bytes: u64,
 }
 
 impl NodeStorage {
@@ -91,6 +94,7 @@ impl NodeStorage {
         self.cache_bytes
             .saturating_add(self.image_bytes)
             .saturating_add(self.unused_upload_bytes)
+            .saturating_add(self.unsaved_bytes)
     }
 }
 
