@@ -11,7 +11,7 @@ use clap::Args;
 use holdfast_base::tree::{Dir, local_path, top_name};
 use holdfast_client::wire::job::{Control, CopyReport};
 use holdfast_client::wire::lease::LeaseView;
-use holdfast_client::wire::workspace::VolumeState;
+use holdfast_client::wire::workspace::{VolumeState, VolumeView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::volume::VolumeKind;
@@ -24,6 +24,7 @@ use super::error::{CliError, code};
 use super::exec::{connect, pump, relay};
 use super::interrupt::{Interrupts, interrupted};
 use super::job::typed_path;
+use super::lease_ref::caller::{Caller, report_choice};
 use super::lease_ref::{self, LeaseRef};
 use super::terminal::Console;
 use super::volume::Target;
@@ -35,7 +36,7 @@ One side is LEASE:PATH, relative to the workload's working directory. Directorie
 symlinks as symlinks. A destination that is a directory, or ends in /, gets the source inside it; SOURCE/. copies only \
 the contents. Files can be fetched for 24 hours after the lease ends, and those named by --output for 7 days.
 
-NAME:PATH also reaches a volume or a stopped workspace, unless an active lease has that name; @NAME:PATH never means a lease. \
+NAME:PATH also reaches a volume or a stopped workspace, unless an active lease has that name; your own come before colleagues', and @NAME:PATH never means a lease. \
 A copy to one of them takes effect completely or not at all.
 
 From an array, each task's PATH becomes DESTINATION/INDEX. If any is missing, the rest is copied and the exit code is 69.
@@ -130,9 +131,11 @@ impl CopyArgs {
                     "no volume or workspace named {name}; see `holdfast volume list`"
                 ))
             };
-            stored(name.parse().map_err(|_| unknown())?)
-                .await?
-                .ok_or_else(unknown)?
+            let found = stored(name.parse().map_err(|_| unknown())?).await?;
+            let found = found.ok_or_else(unknown)?;
+            let (view, caller) = (&found.view, Caller::of(client).await?);
+            caller.chose(&view.name, format_args!("a {}", view.kind), &view.owner);
+            found
         } else {
             let lease = lease_ref::parse(name).map_err(CliError::Usage)?;
             match &lease {
@@ -140,8 +143,7 @@ impl CopyArgs {
                     if self.rank.is_none()
                         && lease.as_task().is_none()
                         && let Some(found) = stored(label.clone()).await?
-                        && (found.view.state == VolumeState::Queued
-                            || lease_ref::labelled(label, None, false, client).await?.is_empty()) =>
+                        && prefers_stored(&found.view, client).await? =>
                 {
                     found
                 }
@@ -162,6 +164,28 @@ impl CopyArgs {
             .map(|lease| lease.id)
             .map_or_else(|| Remote::Stored(Box::new(found)), Remote::Lease))
     }
+}
+
+/// Whether a name means this volume or workspace, and not a lease that has it too.
+async fn prefers_stored(stored: &VolumeView, client: &Client) -> Result<bool, CliError> {
+    let (caller, name) = (Caller::of(client).await?, &stored.name);
+    let is_own = caller.owns(&stored.owner);
+    let leases = caller.leases(name, None, is_own, client).await?;
+    let wins = |lease: &&LeaseView| {
+        (caller.owns(&lease.owner) && !is_own) || (lease.status != "ended" && stored.state != VolumeState::Queued)
+    };
+    let lease = leases.iter().find(wins);
+    match lease {
+        None => caller.chose(name, format_args!("a {}", stored.kind), &stored.owner),
+        Some(lease) if Some(lease.id) != stored.last_lease || stored.kind == VolumeKind::Volume => {
+            report_choice(
+                name,
+                format_args!("{}; write @{name}: for the {}", lease.id, stored.kind),
+            );
+        }
+        Some(_) => {}
+    }
+    Ok(lease.is_none())
 }
 
 /// Whether a path selects a directory's contents rather than the directory itself.

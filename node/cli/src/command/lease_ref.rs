@@ -2,6 +2,7 @@
 //!
 //! A name shared by several live leases is rejected as ambiguous.
 
+pub(super) mod caller;
 pub(super) mod task_flag;
 
 use std::fmt;
@@ -13,6 +14,7 @@ use holdfast_client::wire::page::Page;
 use holdfast_client::wire::workspace::VolumeView;
 use holdfast_proto::id::{LeaseId, Name};
 
+use self::caller::Caller;
 use super::array;
 use super::error::CliError;
 use super::page::parameter;
@@ -144,7 +146,13 @@ impl LeaseRef {
             && self.as_task().is_none()
             && let Some(found_workspace) = workspace(label, None, client).await?
         {
-            return last_workspace_lease(&found_workspace);
+            let caller = Caller::of(client).await?;
+            let is_own_live = |lease: &LeaseView| caller.owns(&lease.owner) && lease.status != "ended";
+            if caller.owns(&found_workspace.owner)
+                || !caller.leases(label, None, true, client).await?.iter().any(is_own_live)
+            {
+                return last_workspace_lease(&found_workspace, &caller);
+            }
         }
         self.find(client).await
     }
@@ -163,16 +171,31 @@ impl LeaseRef {
             }
             Self::Label(label) => label,
         };
+        let caller = Caller::of(client).await?;
+        let choose = |lease: LeaseView| {
+            caller.chose(label, lease.id, &lease.owner);
+            LeaseTarget::Lease(lease.id)
+        };
         if let Some(found_workspace) = workspace(label, tenant, client).await? {
             // A workspace's leases carry its name, so they compete with the other leases of its tenant.
-            let found = named(label, Some(&found_workspace.tenant), client).await?;
+            let found = one_of(
+                label,
+                caller
+                    .leases(
+                        label,
+                        Some(&found_workspace.tenant),
+                        caller.owns(&found_workspace.owner),
+                        client,
+                    )
+                    .await?,
+            )?;
             // An older lease may belong to a deleted workspace.
             return match found.filter(|lease| lease.status != "ended" || lease.since_ms > found_workspace.created_ms) {
-                Some(lease) => Ok(LeaseTarget::Lease(lease.id)),
-                None => last_workspace_lease(&found_workspace).map(LeaseTarget::Lease),
+                Some(lease) => Ok(choose(lease)),
+                None => last_workspace_lease(&found_workspace, &caller).map(LeaseTarget::Lease),
             };
         }
-        let named_lease = named(label, tenant, client).await?;
+        let named_lease = one_of(label, caller.leases(label, tenant, false, client).await?)?;
         if named_lease
             .as_ref()
             .is_none_or(|lease| lease.status == "ended" || lease.task.is_some())
@@ -190,7 +213,7 @@ impl LeaseRef {
                 _ => {}
             }
         }
-        named_lease.map(|lease| LeaseTarget::Lease(lease.id)).ok_or_else(|| {
+        named_lease.map(choose).ok_or_else(|| {
             let scope = tenant.map(|tenant| format!(" in tenant {tenant}")).unwrap_or_default();
             CliError::LeaseUnknown(format!(
                 "no lease named {label}{scope}; see `holdfast lease list`, `holdfast workspace list` or `holdfast volume list`"
@@ -208,7 +231,11 @@ impl LeaseRef {
     ) -> Result<Option<LeaseTarget>, CliError> {
         let view = match self {
             Self::Id(id) => array::lookup(*id, client).await?,
-            Self::Label(label) => named(label, tenant, client).await?,
+            Self::Label(label) => {
+                let caller = Caller::of(client).await?;
+                let found = one_of(label, caller.leases(label, tenant, false, client).await?)?;
+                found.inspect(|lease| caller.chose(label, lease.id, &lease.owner))
+            }
         };
         match view.filter(|view| view.array.is_some() && Some(view.id) > since) {
             Some(view) => LeaseTarget::task(view.id, index, client).await.map(Some),
@@ -225,35 +252,24 @@ async fn workspace(name: &Name, tenant: Option<&Name>, client: &Client) -> Resul
     }
 }
 
-fn last_workspace_lease(workspace: &VolumeView) -> Result<LeaseId, CliError> {
+fn last_workspace_lease(workspace: &VolumeView, caller: &Caller) -> Result<LeaseId, CliError> {
     let name = &workspace.name;
+    caller.chose(name, "a workspace", &workspace.owner);
     let advice = format!("workspace {name} is stopped; start it with `holdfast workspace start {name}`");
     workspace.last_lease.ok_or(CliError::LeaseUnknown(advice))
 }
 
-/// Returns the live lease with this name, or else the one that ended last.
-async fn named(label: &Name, tenant: Option<&Name>, client: &Client) -> Result<Option<LeaseView>, CliError> {
-    let live = labelled(label, tenant, false, client).await?;
-    match live.as_slice() {
-        [one] => return Ok(Some(one.clone())),
-        [] => {}
-        several => {
-            let ids: Vec<String> = several
-                .iter()
-                .take(IDS_SHOWN)
-                .map(|lease| lease.id.to_string())
-                .collect();
-            let more = if several.len() > IDS_SHOWN { " and more" } else { "" };
-            let message = format!(
-                "several active leases are named {label}: {}{more}; specify one by ID",
-                ids.join(", ")
-            );
-            return Err(CliError::LeaseUnknown(message));
-        }
+/// Returns the only one of the live leases that have a name, or the last to end of the ended ones.
+fn one_of(label: &Name, leases: Vec<LeaseView>) -> Result<Option<LeaseView>, CliError> {
+    if leases.iter().filter(|lease| lease.status != "ended").count() < 2 {
+        return Ok(leases.into_iter().max_by_key(|lease| lease.since_ms));
     }
-
-    let ended = labelled(label, tenant, true, client).await?;
-    Ok(ended.into_iter().max_by_key(|lease| lease.since_ms))
+    let ids = Vec::from_iter(leases.iter().take(IDS_SHOWN).map(|lease| lease.id.to_string()));
+    let more = if leases.len() > IDS_SHOWN { " and more" } else { "" };
+    Err(CliError::LeaseUnknown(format!(
+        "several active leases are named {label}: {}{more}; specify one by ID",
+        ids.join(", ")
+    )))
 }
 
 /// The first page of leases with this name that is not empty.

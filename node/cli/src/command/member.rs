@@ -1,5 +1,6 @@
 //! `holdfast member`: a tenant's users and their limits.
 
+mod holdings;
 mod share;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -48,6 +49,10 @@ pub enum MemberCommand {
     /// Remove a member and revoke their tokens and keys; their workloads keep running.
     #[command(alias = "delete", alias = "rm")]
     Remove(User),
+    /// Show what a member owns and costs, also after their removal.
+    Resources(User),
+    /// Give a member's leases, workspaces, volumes, images and services to another.
+    Transfer(holdings::TransferArgs),
 }
 
 /// The tenant that a command is about.
@@ -169,7 +174,7 @@ pub struct InviteArgs {
 
 impl TeamCommand {
     pub(super) fn is_read(&self) -> bool {
-        matches!(self, Self::Member(MemberCommand::List(_)))
+        matches!(self, Self::Member(MemberCommand::List(_) | MemberCommand::Resources(_)))
     }
 
     pub(super) async fn run(self, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
@@ -179,11 +184,13 @@ impl TeamCommand {
             Self::Member(MemberCommand::List(of)) => list(&of.members(client).await?, console),
             Self::Member(MemberCommand::Invite(args)) => invite(args, client, console).await,
             Self::Member(MemberCommand::Set(change)) => set(change, client, console).await,
+            Self::Member(MemberCommand::Resources(user)) => holdings::show(&user, client, console).await,
+            Self::Member(MemberCommand::Transfer(args)) => holdings::transfer(args, client, console).await,
             Self::Member(MemberCommand::Remove(user)) => {
                 let done: Applied = client.command(Method::DELETE, &user.path(""), &json!({})).await?.body;
                 console.show(&done, |_, _| {
                     format!(
-                        "{} removed; their workloads keep running and their files stay",
+                        "{0} removed; their workloads keep running and their files stay; see `holdfast member resources {0}`",
                         plain(&user.name)
                     )
                 })

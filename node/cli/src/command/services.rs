@@ -13,7 +13,7 @@ pub(super) mod simulate;
 use clap::{Args, Subcommand};
 use holdfast_base::bearer::BearerToken;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::service::{KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceUpdate, ServiceView};
+use holdfast_client::wire::service::{KeyCreated, KeyRequest, RollbackOrder, ServiceList, ServiceUpdate, ServiceView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::{Name, TokenId};
 use reqwest::Method;
@@ -100,6 +100,41 @@ pub enum ServiceCommand {
     Open(open::OpenArgs),
 }
 
+/// The limits of a new API key.
+#[derive(Debug, Args)]
+pub struct KeyLimitArgs {
+    /// Lifetime, such as 30d [default: until it is revoked].
+    #[arg(long = "for", value_name = "DURATION", value_parser = holdfast_base::duration::parse)]
+    life: Option<holdfast_proto::time::Span>,
+    /// Requests per minute, through all gateways together [default: no limit].
+    #[arg(long, visible_alias = "rpm", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// Prompt tokens and generated tokens that it may use in all, such as 5M [default: no limit].
+    #[arg(long, value_name = "N", value_parser = token_count)]
+    tokens: Option<u64>,
+}
+
+/// Parses `5000000`, `5,000,000` or `5M`.
+fn token_count(text: &str) -> Result<u64, &'static str> {
+    let text = text.trim().replace([',', '_'], "").to_lowercase();
+    let number = text.trim_end_matches(['k', 'm', 'b']);
+    let factor = match &text[number.len()..] {
+        "" => 1.0,
+        "k" => 1e3,
+        "m" => 1e6,
+        "b" => 1e9,
+        _ => 0.0,
+    };
+    let count = number
+        .trim()
+        .parse()
+        .map_or(0.0, |number: f64| (number * factor).round());
+    (1.0..1e15)
+        .contains(&count)
+        .then_some(count as u64)
+        .ok_or("expected a number of tokens, such as 200000 or 5M")
+}
+
 /// Subcommands of `holdfast service key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
@@ -111,6 +146,9 @@ pub enum KeyCommand {
         /// Description of the key.
         #[arg(long, default_value = "")]
         note: String,
+        /// Its expiry, rate and budget.
+        #[command(flatten)]
+        limits: KeyLimitArgs,
     },
     /// List keys with their counts of requests and model tokens.
     #[command(alias = "ls")]
@@ -250,9 +288,12 @@ async fn delete(target: &Target, yes: bool, client: &Client, console: &mut Conso
 
 async fn key(command: KeyCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     match command {
-        KeyCommand::Create { target, note } => {
+        KeyCommand::Create { target, note, limits } => {
+            let mut request = KeyRequest::default();
+            (request.note, request.life_ms) = (note, limits.life.map(|life| life.0));
+            (request.requests_per_minute, request.tokens_max) = (limits.rate, limits.tokens);
             let created: KeyCreated = client
-                .command(Method::POST, &target.path("/keys"), &KeyOrder { note })
+                .command(Method::POST, &target.path("/keys"), &request)
                 .await?
                 .body;
             console.note(&format!("API key {} created; it is not shown again", created.id));

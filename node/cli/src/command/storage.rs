@@ -113,7 +113,13 @@ fn format_storage(console: &Console<'_>, view: &StorageView) -> String {
             .collect()
     };
     let node = |node: &NodeStorage| {
-        let sizes = [node.cache_bytes, node.image_bytes, node.unused_upload_bytes].map(size);
+        let sizes = [
+            node.cache_bytes,
+            node.image_bytes,
+            node.unused_upload_bytes,
+            node.unsaved_bytes,
+        ]
+        .map(size);
         [node.node.clone()].into_iter().chain(sizes).collect()
     };
     if !view.leases.is_empty() {
@@ -136,7 +142,7 @@ fn format_storage(console: &Console<'_>, view: &StorageView) -> String {
         ));
     }
     if !view.nodes.is_empty() {
-        let head = ["node", "cache", "images", "unused uploads"];
+        let head = ["node", "cache", "images", "unused uploads", "unsaved"];
         parts.push(render::table(console.width, &head, view.nodes.iter().map(node)));
     }
     parts.join("\n\n")

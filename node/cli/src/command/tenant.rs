@@ -31,7 +31,7 @@ pub enum TenantCommand {
         /// Run its workloads without a sandbox, as the daemon's user. New tenants other than `default` are sandboxed.
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         trusted: Option<bool>,
-        /// Storage quota, such as 500GB, or `any` [default: 4TiB if sandboxed, otherwise any].
+        /// Storage quota, such as 500GB, or `any` [default: the tariff's, or 4TiB if sandboxed].
         #[arg(long, value_name = "SIZE", value_parser = storage)]
         storage: Option<u64>,
         /// Allow fractional GPUs, which share a GPU's memory with other tenants [default: true].

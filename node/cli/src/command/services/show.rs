@@ -282,9 +282,23 @@ pub(super) fn keys(console: &Console<'_>, keys: &[KeyView]) -> String {
             usage(&key.usage),
         ]
     };
-    table(
-        console.width,
-        &["KEY", "NOTE", "CREATED", "REQUESTS"],
-        keys.iter().map(row),
-    )
+    let limits = |key: &KeyView| {
+        let limits = key.limits.unwrap_or_default();
+        let parts = [
+            limits
+                .expires
+                .map(|at| format!("until {}", timestamp(at.0, &console.zone))),
+            limits
+                .requests_per_minute
+                .map(|rate| format!("{rate} requests a minute")),
+            limits.tokens_max.map(|budget| format!("{budget} tokens")),
+        ];
+        Vec::from_iter(parts.into_iter().flatten()).join(", ")
+    };
+    let head = ["KEY", "NOTE", "CREATED", "REQUESTS", "LIMITS"];
+    let columns = head.len() - usize::from(keys.iter().all(|key| key.limits.is_none()));
+    let rows = keys
+        .iter()
+        .map(|key| row(key).into_iter().chain([limits(key)]).take(columns).collect());
+    table(console.width, &head[..columns], rows)
 }

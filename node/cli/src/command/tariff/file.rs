@@ -433,7 +433,7 @@ mod tests {
         invoice = { credit_notes = true, gpu_hours = true, csv_bom = true }
         tax = { name = "VAT", rate = "8.875%", tenants = { blue = "0%" }, included = true, seller_id = "DE1", ids.blue = "FR2" }
         sla = { objective = "99.9%", tiers = { "99.9%" = "5%", "98%" = "50%" } }
-        new-tenants = { credit_limit = "prepaid", devices = 8, trial-credit = "$5" }
+        new-tenants = { credit_limit = "prepaid", devices = 8, storage = "500 GB", trial-credit = "$5" }
         cpu = { per_core_hour = "$0.03", per_gib_hour = 0.004, leases_per_tenant = 2 }
         discounts = { blue = "12.5 %" }
         commitments = { 6 = "35%", 36 = "none" }

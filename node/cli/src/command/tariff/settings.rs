@@ -13,7 +13,7 @@ use holdfast_proto::billing::money::WHOLE_PPM;
 use holdfast_proto::billing::policy::{
     DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, Language, Policy, SLA_OBJECTIVE_PPM, split_invoice_number,
 };
-use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
+use holdfast_proto::limits::{CAP_MICROS_MAX, STORAGE_BYTES_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::time::Span;
 use holdfast_proto::volume::KEEP_UNPAID;
 use jiff::tz::TimeZone;
@@ -37,6 +37,7 @@ pub(super) enum Setting<'a> {
     Months(&'a mut Option<u32>),
     Days(&'a mut Option<u32>),
     Quota(&'a mut Option<u32>),
+    Storage(&'a mut Option<u64>),
     CreditLimit(&'a mut Option<u64>),
     Credit(&'a mut Option<u64>),
     Objective(&'a mut Option<u32>),
@@ -50,7 +51,7 @@ pub(super) enum Setting<'a> {
 
 /// Returns the table, key and policy field of each setting, in file order.
 #[rustfmt::skip]
-pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 32] {
+pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 33] {
     use Setting::*;
     [
         ("fees", "storage_per_gb_month", Price(&mut policy.storage_micros_per_gb_month)),
@@ -80,6 +81,7 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("sla", "objective", Objective(&mut policy.sla_objective_ppm)),
         ("new_tenants", "credit_limit", CreditLimit(&mut policy.new_tenant_credit_limit_micros)),
         ("new_tenants", "devices", Quota(&mut policy.new_tenant_devices_max)),
+        ("new_tenants", "storage", Storage(&mut policy.new_tenant_storage_bytes_max)),
         ("new_tenants", "trial_credit", Credit(&mut policy.trial_credit_micros)),
         ("tax", "name", Line(&mut policy.tax_name)),
         ("tax", "rate", Percent(&mut policy.tax_ppm)),
@@ -133,6 +135,7 @@ impl Setting<'_> {
                         .map_err(|_| "expected a number of GPUs, or \"none\"")?,
                 )
             }
+            Self::Storage(field) => *field = storage(text)?,
             Self::CreditLimit(field) if is_unlimited(text) => *field = None,
             Self::CreditLimit(field) if text.trim().eq_ignore_ascii_case("prepaid") => *field = Some(0),
             Self::CreditLimit(field) => *field = Some(amount(text, currency, CAP_MICROS_MAX)?),
@@ -169,6 +172,9 @@ impl Setting<'_> {
             Self::InvoiceNumber(field) | Self::TaxId(field) => quoted(field.as_deref().unwrap_or("none")),
             Self::Line(field) | Self::Lines(field) => quoted(field),
             Self::Days(field) | Self::Quota(field) => field.map_or(quoted("none"), |count| count.to_string()),
+            Self::Storage(None) => quoted("default"),
+            Self::Storage(Some(STORAGE_BYTES_MAX)) => quoted("none"),
+            Self::Storage(Some(bytes)) => quoted(exact_size(*bytes)),
             Self::CreditLimit(Some(0)) => quoted("prepaid"),
             Self::CreditLimit(field) | Self::Credit(field) => field.map_or(quoted("none"), micros),
             Self::Objective(field) => quoted(percent(field.unwrap_or(SLA_OBJECTIVE_PPM))),
@@ -203,6 +209,37 @@ fn retention(text: &str) -> Result<Option<Span>, String> {
     parse_duration(text, DAY..=*KEEP_UNPAID.end())
         .map(Some)
         .map_err(|error| format!("{error}; for example \"30d\" or \"forever\""))
+}
+
+fn storage(text: &str) -> Result<Option<u64>, String> {
+    match &*text.trim().to_lowercase() {
+        "default" => Ok(None),
+        word if word == "any" || is_unlimited(word) => Ok(Some(STORAGE_BYTES_MAX)),
+        "0" => Ok(Some(0)),
+        _ => {
+            let bytes =
+                crate::command::amount::bytes(text.trim()).map_err(|why| format!("{why}, \"none\" or \"default\""))?;
+            check_range(bytes, 0..=STORAGE_BYTES_MAX).map(Some)
+        }
+    }
+}
+
+/// Writes a size in the largest unit that divides it.
+fn exact_size(bytes: u64) -> String {
+    let units = [
+        (1 << 40, "TiB"),
+        (1_000_000_000_000, "TB"),
+        (1 << 30, "GiB"),
+        (1_000_000_000, "GB"),
+        (1 << 20, "MiB"),
+        (1_000_000, "MB"),
+    ];
+    let unit = units.into_iter().find(|(size, _)| bytes.is_multiple_of(*size));
+    match unit {
+        _ if bytes == 0 => "0".to_owned(),
+        Some((size, name)) => format!("{}{name}", bytes / size),
+        None => format!("{bytes}B"),
+    }
 }
 
 fn is_unlimited(text: &str) -> bool {

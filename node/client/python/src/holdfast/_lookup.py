@@ -1,5 +1,6 @@
 """Finds the lease or task that an ID, a name or an object stands for."""
 
+import logging
 import re
 from contextlib import suppress
 from typing import Any
@@ -20,23 +21,37 @@ def _unknown(detail: str) -> ProblemError:
     return problem_error(404, {"code": "lease-unknown", "detail": detail}, None)
 
 
+def _named(transport: Transport, name: str, tenant: str | None, ended: bool) -> list[dict[str, Any]]:
+    params = {"name": name, "tenant": tenant, "ended": str(ended).lower(), "limit": str(PAGE_MAX)}
+    while True:
+        page = transport.call("GET", "/v1/leases", params)
+        # An old node ignores the filter. `label` is the lease's name.
+        found = [raw for raw in page["leases"] if raw.get("label") == name]
+        params["cursor"] = page.get("next")
+        if found or not params["cursor"]:
+            return found
+
+
 def _find_by_name(transport: Transport, name: str, tenant: str | None) -> dict[str, Any] | None:
-    """Returns the only live lease with this name, or else the one that ended last."""
+    """Returns the only live lease with this name, or else the one that ended last. The caller's own come first."""
+    own: list[dict[str, Any]] = []
+    others: list[dict[str, Any]] = []
     for ended in (False, True):
-        params = {"name": name, "tenant": tenant, "ended": str(ended).lower(), "limit": str(PAGE_MAX)}
-        while True:
-            page = transport.call("GET", "/v1/leases", params)
-            # An old node ignores the filter. `label` is the lease's name.
-            found = [raw for raw in page["leases"] if raw.get("label") == name]
-            params["cursor"] = page.get("next")
-            if found or not params["cursor"]:
-                break
-        if len(found) > 1 and not ended:
-            examples = " and ".join(raw["id"] for raw in found[:2])
-            raise ValueError(f"several live leases are named {name}, such as {examples}; pass an ID")
-        if found:
-            return dict(max(found, key=lambda raw: raw["since_ms"]))
-    return None
+        found = _named(transport, name, tenant, ended)
+        has_owners = any(raw.get("owner") for raw in found)
+        user = transport.call("GET", "/v1/session").get("user") if has_owners else None
+        own, others = [raw for raw in found if raw.get("owner") == user], others or found
+        if own:
+            break
+    found = own or others
+    if len(found) > 1 and found[0]["status"] != "ended":
+        examples = " and ".join(raw["id"] for raw in found[:2])
+        raise ValueError(f"several live leases are named {name}, such as {examples}; pass an ID")
+    lease = max(found, key=lambda raw: raw["since_ms"], default=None)
+    if lease and not own:
+        owner = lease.get("owner") or "the tenant"
+        logging.getLogger("holdfast").warning("%s is %s, which belongs to %s", name, lease["id"], owner)
+    return lease
 
 
 def _log_index(lease: dict[str, Any]) -> int:
