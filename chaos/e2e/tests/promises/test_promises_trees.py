@@ -15,7 +15,7 @@ import pytest
 
 import trees
 from cluster import wait
-from neighbourhood import DISK_MIB, SCRATCH_MIB, member, neighbourhood
+from neighbourhood import SCRATCH_MIB, member, neighbourhood
 from tenancy import Tenant
 from test_promises import SEEDS
 
@@ -83,7 +83,10 @@ class Sender:
         blocks, inodes = self.footprint(*self.data.glob(f"executor/lease-*-{lease.removeprefix('lease-')}-*/work"))
         # The scratch limit is the same share of the disk's inodes as of its blocks.
         assert blocks <= (SCRATCH_MIB << 20) + SLACK_BYTES, f"{blocks} bytes of scratch"
-        assert inodes <= os.statvfs(self.data).f_files * SCRATCH_MIB / DISK_MIB + 100, f"{inodes} inodes of scratch"
+        disk = os.statvfs(self.data)
+        assert inodes <= disk.f_files * (SCRATCH_MIB << 20) / (disk.f_blocks * disk.f_frsize) + 16, (
+            f"{inodes} inodes of scratch"
+        )
         self.user.cli("release", lease)
         return outcome
 
