@@ -1,6 +1,7 @@
 //! Stops workloads that exceed their disk limits and, under disk pressure, those of the tenant that is furthest over
 //! its share.
 
+mod cache;
 mod procfs;
 
 use std::cmp::Reverse;
@@ -15,9 +16,10 @@ use holdfast_executor::supervisor::setup::SETUP_FILE;
 use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::State;
 
+use self::cache::{empty_cache, evict_cache};
 use self::procfs::{unlinked, written};
 use super::volumes::{self, MountUsage};
-use super::{BUSY_TICK, Disk, IDLE_TICK, children, storage};
+use super::{BUSY_TICK, Disk, IDLE_TICK, storage};
 use crate::admission::Work;
 use crate::context::{CACHE_LINK, IMAGE_LINK, JobContext, size};
 use crate::lock;
@@ -552,26 +554,6 @@ fn large_cache(context: &JobContext, disk: Disk, tenants: &Tenants, run: RunKey)
     let usage = tenants.values().find(|usage| usage.runs.contains_key(&run))?;
     let cache = context.directory(run).join(CACHE_LINK).read_link().ok();
     cache.filter(|_| usage.cache >= disk.hard_threshold() && !is_crowded_out(tenants, usage, stored, disk))
-}
-
-/// Empties a cache in place. Its tenant's other workloads may have it mounted, and would otherwise keep the disk full.
-fn empty_cache(cache: &Path) {
-    children(cache).chunks(256).for_each(super::delete);
-    storage::invalidate_size(cache);
-}
-
-/// Empties a cache now. Ordinary eviction waits for the run's exit to commit, and another writer could be killed
-/// meanwhile.
-fn evict_cache(context: &Arc<JobContext>, cache: PathBuf) {
-    let emptying = context.spawn(Work::Own, move |_| empty_cache(&cache));
-    // Wait, or the next check would find the disk still full. Stop waiting if free space is about to run out.
-    let (deadline_ms, disk) = (context.clock.boot_ms() + END_WAIT_MS, Disk::of(context));
-    while (disk.hard_threshold() / 16..disk.soft_threshold()).contains(&Disk::of(context).free)
-        && !emptying.is_finished()
-        && context.clock.boot_ms() < deadline_ms
-    {
-        std::thread::sleep(BUSY_TICK / 10);
-    }
 }
 
 /// Whether a workload runs that has not been measured, and whose volumes or tenant's quota may be the nearest limit.
