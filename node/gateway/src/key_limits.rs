@@ -1,7 +1,7 @@
 //! Holds an API key to its request rate and its token budget.
 //!
 //! Each gateway counts its own requests at once, and those of the others as their rollups are committed. Together they
-//! exceed a limit by at most what the others serve in one metering interval.
+//! exceed a limit by at most what the others serve in two metering intervals.
 
 use holdfast_proto::service::{KeyLimits, RequestCounts};
 

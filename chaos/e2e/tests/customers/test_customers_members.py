@@ -348,6 +348,20 @@ def test_removal_ends_access_and_leaves_the_workloads(cluster, team):
     assert read(Member(admin, "bob"), "show", lease)["status"] == "active"
 
 
+def test_an_administrator_sees_and_transfers_what_a_removed_member_owns(cluster, team):
+    admin, ann, bob = team
+    cluster.reaches(lease := bob.start(IDLE), "active")
+    bob.ok("volume", "create", "results")
+    admin.ok("member", "remove", "bob")
+    owned = wait(lambda: (found := read(admin, "member", "resources", "bob"))["spent_micros"] and found, "a charge")
+    assert {(one["name"], one["devices"]) for one in owned["resources"]} == {(lease, 1), ("results", 0)}
+    ann.fails("member", "transfer", "bob", ann.user)
+    admin.ok("member", "transfer", "bob", ann.user)
+    assert read(ann, "show", lease)["owner"] == read(ann, "volume", "show", "results")["owner"] == ann.user
+    left = read(admin, "member", "resources", "bob")
+    assert left["resources"] == [] and left["spent_micros"] >= owned["spent_micros"]
+
+
 def test_tokens_names_and_addresses(cluster, team):
     admin, ann, _ = team
     for role in ("tenant", "read-only", "subscriber", "operator", "worker"):

@@ -205,10 +205,11 @@ def test_a_member_is_an_account_and_not_an_address(shop, way):
         shop.cluster.ok("member", "remove", address, "--tenant", "blue")
         with fails("member-unknown"):
             enter(first)
-        # An administrator hands the place to the other account.
-        shop.cluster.ok("member", "remove", f"{address}#2", "--tenant", "blue")
+        # A second invitation of the address hands over nothing. A transfer does.
         shop.operator.ok("PUT", f"/v1/members/{address}?tenant=blue", {})
-        assert enter(second).ok("GET", "/v1/volumes/drafts")["owner"] == address
+        assert enter(second).ok("GET", "/v1/volumes")["volumes"] == []
+        shop.cluster.ok("member", "transfer", address, f"{address}#2", "--tenant", "blue")
+        assert enter(second).ok("GET", "/v1/volumes/drafts")["owner"] == f"{address}#2"
 
 
 def test_an_account_does_not_share_a_contact_with_its_namesake_in_another_tenant(shop):

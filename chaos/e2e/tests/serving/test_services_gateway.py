@@ -195,3 +195,22 @@ def test_the_configured_port_is_served_beside_the_fallback_once_it_is_free():
         node.stop()
         node.start("serve", "--config", config)
         assert [listens(int(port)) for port in (node.data / "gateway-port").read_text().split()] == [True, True]
+
+
+def test_a_key_is_held_to_its_rate_budget_and_expiry_on_every_gateway(cluster, service):
+    def key(*limit):
+        return {"authorization": "Bearer " + cluster.ok("service", "key", "create", service.name, *limit).strip()}
+
+    def outcome(headers, gateway=0):
+        response = service.http.post(f"{service.urls[gateway]}/v1/chat", json={}, headers=headers)
+        return response.json()["error"]["code"] if response.is_error else "ok"
+
+    service.create()
+    rated, budgeted, brief = key("--rate", 2), key("--tokens", 1), key("--for", "5s")
+    assert [outcome(rated) for _ in range(3)] == ["ok", "ok", "rate_limit_exceeded"]
+    assert outcome(budgeted) == outcome(brief) == "ok"
+    wait(lambda: outcome(budgeted) == "insufficient_quota", "the budget to be used")
+    wait(lambda: outcome(brief) == "invalid_api_key", "the key to expire")
+    # One metering interval to commit the usage, and one for the other gateways to read it.
+    time.sleep(22)
+    assert [outcome(budgeted, gateway) for gateway in (0, 1)] == ["insufficient_quota"] * 2
