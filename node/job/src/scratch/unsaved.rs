@@ -40,8 +40,8 @@ pub(super) fn copies<'a>(
     copies
 }
 
-/// The last resort on a disk that stays nearly full: discards the copies that take more than a quarter of it although they
-/// exceed the limits of a tree or the tenant's quota. Their volumes return to their current snapshots.
+/// The last resort on a disk that stays nearly full: discards the copies that take more than a quarter of it although their
+/// tenant has no right to the space. Their volumes return to their current snapshots.
 pub(super) fn evict(context: &JobContext, had_room_ms: &mut Option<u64>) {
     let (state, disk, now_ms) = ((context.state)(), Disk::of(context), context.clock.boot_ms());
     had_room_ms.take_if(|_| disk.free >= disk.soft_threshold());
@@ -60,8 +60,10 @@ pub(super) fn evict(context: &JobContext, had_room_ms: &mut Option<u64>) {
     copies.retain(|(volume, _)| {
         let tenant = &volume.name.tenant;
         let is_over_quota = |quota: u64| state.stored_by(tenant).total().saturating_add(unsaved[tenant]) > quota;
+        // Without a quota, a stranger has a right only to what can be saved and billed.
+        let is_unbillable = volume.status.over_limit && state.sandbox_uid(tenant).is_some();
         volume.status.dirty.is_some_and(|copy| copy.node == context.node)
-            && (volume.status.over_limit || state.storage_quota(tenant).is_some_and(is_over_quota))
+            && state.storage_quota(tenant).map_or(is_unbillable, is_over_quota)
     });
     let totals = totals(&copies);
     // One at a time, because the next round may find room.
