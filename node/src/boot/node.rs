@@ -16,6 +16,7 @@ use holdfast_control::{certificate, departure, host, incident, retention, schedu
 use holdfast_executor::worker::Worker;
 use holdfast_net::Class;
 use holdfast_proto::label::Label;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
@@ -32,6 +33,8 @@ use crate::config::Config;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Threads for requests, the scheduler and transfers: the rest of a large machine belongs to its tenants.
 const WORKERS_MAX: usize = 8;
+/// As in the systemd unit.
+const OPEN_FILES: u64 = 1 << 19;
 
 /// Runs the node until a stop signal or a fatal error.
 pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError> {
@@ -40,6 +43,7 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
     if let Some(url) = &setup.config.proxy {
         holdfast_net::egress::proxy::Proxy::configure(url, &setup.config.no_proxy);
     }
+    raise_open_file_limit();
     super::disk::release_reserves_if_full(setup.data_dir.root());
     let _log_lock = super::raft_directory::place(&setup.config, setup.file.node)?;
     crate::cli::systemd::require_raft_mount(super::raft_directory::external(setup.data_dir.root()).as_deref());
@@ -76,6 +80,17 @@ pub(super) fn run(setup: NodeSetup, ready: Ready<'_>) -> Result<(), DaemonError>
         crate::cli::systemd::prevent_restart();
     }
     result
+}
+
+/// Tenants' shares of connections derive from this limit, and a shell's default of 1,024 is less than one class needs.
+fn raise_open_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit
+        .current
+        .map(|soft| soft.max(OPEN_FILES.min(limit.maximum.unwrap_or(u64::MAX))));
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "cannot raise the daemon's open-file limit");
+    }
 }
 
 /// Tenants' shares of all kinds of work add up to about 850 threads. The rest is for the daemon's own.
