@@ -181,8 +181,8 @@ class History:
                 return {path: replace(old, owner=line["owner"])}
             case "open":
                 self.opened_at[path] = line["at"]
-                # The job itself discards what it had synced. A truncated file gives way to its checkpoint.
-                if line["truncate"]:
+                # The job itself has discarded what it had synced. A file that begins anew gives way to its checkpoint.
+                if line["truncate"] or path not in self.tree:
                     self.synced.pop(path, None)
                 if series_of(final_name(path)) not in map(series_of, self.tree):
                     self.only_saves.add(path)
