@@ -36,7 +36,7 @@ pub(crate) struct Record {
     /// A hash of the end of each of those. A longer version that still has it was appended to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) tails: BTreeMap<String, u64>,
-    /// Those that the job was still writing or appending to.
+    /// Those that the job was still writing, appending to or updating in place.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) open: BTreeSet<String>,
     /// Superseded steps were omitted, because they did not fit on the disk.

@@ -308,7 +308,7 @@ impl Scanner {
             is_finished.then(|| (path.clone(), stat.bytes))
         };
         let mut sizes: BTreeMap<_, _> = stamps.iter().filter_map(finished_bytes).collect();
-        let is_open = |path: &&String| self.tracked.get(*path).is_some_and(TrackedFile::is_open_or_appended);
+        let is_open = |path: &&String| self.tracked.get(*path).is_some_and(TrackedFile::is_continued);
         let still_open = carried.iter().filter(|path| open.contains(*path));
         *open = stamps.keys().filter(is_open).chain(still_open).cloned().collect();
         let mut ends = BTreeMap::from_iter(sizes.keys().map(|path| (path.clone(), self.tracked[path].tail)));

@@ -127,8 +127,9 @@ impl TrackedFile {
         self.entry.stat.kind == Kind::File && self.access.is_some_and(|access| access.mode & 0o6000 != 0)
     }
 
-    pub(super) fn is_open_or_appended(&self) -> bool {
-        self.entry.age <= Age::Open || self.is_appended
+    /// Whether the job has it open, or is likely to go on with it, as opposed to saving it anew.
+    pub(super) fn is_continued(&self) -> bool {
+        self.entry.age <= Age::Open || self.is_appended || self.writer.is_some_and(Writer::is_updated)
     }
 
     pub(super) fn is_weights(&self) -> bool {

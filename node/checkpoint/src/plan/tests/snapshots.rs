@@ -1,6 +1,7 @@
 //! Whatever is no unfinished save is kept as it is, under any name.
 
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 
 use super::*;
 use crate::platform::flusher::journal::Flush;
@@ -439,5 +440,54 @@ fn after_a_power_loss_files_in_use_and_independent_files_stay_as_on_the_disk() {
             "{name}: {kept}"
         );
         assert!(kept.contains("0/step_3/synced"), "{kept}");
+    }
+}
+
+/// Returns the files that a restart would take from the last checkpoint and not from the disk, if the power failed now.
+fn rolled_back_by_power_loss(job: &Job) -> Vec<String> {
+    let record = serde_json::from_value(serde_json::to_value(&job.scanners[0].record).unwrap()).unwrap();
+    let listing = Scanner::new(record, 0).scan_directory(&job.path("0"), job.now_ms, Some(End::Vanished));
+    let plan = Planner::new(true, 1).plan(&[listing.clone()], job.now_ms, true).0;
+    let is_taken = |entry: &Entry| {
+        let mut planned = plan.iter().flat_map(|plan| &plan.files[&0]);
+        planned.any(|file| file.stat == entry.stat && file.saved != Saved::Previous)
+    };
+    let changed = listing.entries.iter().filter(|entry| entry.saved != Saved::Current);
+    let lost = changed.filter(|entry| entry.stat.kind == Kind::File && !is_taken(entry));
+    lost.map(|entry| entry.stat.path.clone()).collect()
+}
+
+#[test]
+fn a_file_that_is_updated_in_place_survives_a_power_loss_at_any_moment() {
+    for name in ["run/checkpoint-7/table.pt", "step_3/table", "table.npy"] {
+        let (mut job, path) = (Job::new(1), format!("0/{name}"));
+        let pointer = format!("0/{}last", names::split(name).0);
+        for round in 0..30 {
+            if round % 2 == 0 {
+                let _ = fs::remove_dir_all(job.path("0"));
+                job.write(&format!("{path}<data"));
+            }
+            let file = fs::File::options().write(true).open(job.path(&path)).unwrap();
+            for update in 0..18 {
+                file.write_all_at(&[update], 1).unwrap();
+                job.writes += 1;
+                Linux
+                    .set_modified(&job.path(&path), job.writes * 1_000_000_000)
+                    .unwrap();
+                // The pointer that follows a close is empty until its data reaches the disk.
+                if round % 2 == 1 && update < 2 {
+                    job.write(&format!("{pointer}<{}", &name[..update as usize]));
+                }
+                let lost = rolled_back_by_power_loss(&job);
+                assert!(
+                    !lost.contains(&name.to_owned()),
+                    "{name}, round {round}, update {update}"
+                );
+                job.scans(1);
+            }
+            drop(file);
+            job.write(&format!("{pointer}<{name}"));
+            job.scans(if round % 7 == 6 { 25 } else { 1 });
+        }
     }
 }
