@@ -17,6 +17,9 @@ const HOST_BYTES_MAX: usize = 253;
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(250);
 /// Time for a server to send its first byte.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Ends a host name that somebody else chose. It is no top-level domain, so the entry cannot capture another machine.
+#[doc(hidden)]
+pub const OTHERS_SUFFIX: &str = ".holdfast";
 
 /// Splits a `host:port`. It accepts nothing that a shell or `ssh_config` would interpret in the host.
 pub fn split_address(address: &str) -> Option<(&str, NonZeroU16)> {

@@ -9,6 +9,7 @@ use axum::http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, U
 use axum::http::{HeaderMap, HeaderValue};
 use futures_util::future::BoxFuture;
 use holdfast_client::connection;
+use holdfast_client::ssh::OTHERS_SUFFIX;
 use holdfast_client::wire::job::{Control, Frame};
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::fields::Entity;
@@ -106,6 +107,15 @@ impl Cluster for Api {
 /// Finds a tenant's workspace, or its live lease with this ID or name. The caller's own hide those of colleagues.
 fn find_lease<'a>(state: &'a State, caller: &Caller, tenant: &TenantId, name: &Name) -> Result<&'a Lease, String> {
     let id = name.as_str().parse::<LeaseId>().ok();
+    let workspace = |name: &Name| {
+        let found = state.volume(&VolumeName::new(tenant, VolumeKind::Workspace, name));
+        found.ok().filter(|found| caller.sees_volume(state, found.name))
+    };
+    // `ssh-config` names a colleague's workspace so, and a lease of the caller's must not take that entry over.
+    let pinned = name
+        .as_str()
+        .strip_suffix(OTHERS_SUFFIX)
+        .and_then(|stem| workspace(&stem.parse().ok()?));
     let is_own = |id: LeaseId| state.ownership(&Entity::Lease(id)).owner == state.user_of(caller.token);
     let mut found = Vec::from_iter(state.live_leases().filter(|lease| {
         lease.requested.tenant == *tenant
@@ -114,10 +124,9 @@ fn find_lease<'a>(state: &'a State, caller: &Caller, tenant: &TenantId, name: &N
     }));
     let has_own = found.iter().any(|lease| is_own(lease.id()));
     found.retain(|lease| !has_own || is_own(lease.id()));
-    if let Ok(workspace) = state.volume(&VolumeName::new(tenant, VolumeKind::Workspace, name))
-        && caller.sees_volume(state, workspace.name)
-        && (!has_own || is_own(workspace.id()))
-    {
+    let named = workspace(name).filter(|workspace| !has_own || is_own(workspace.id()));
+    if let Some(workspace) = named.or(pinned.filter(|_| found.is_empty())) {
+        let name = &workspace.name.name;
         let lease = state
             .writer_of(workspace)
             .filter(|lease| !matches!(lease.status, LeaseStatus::Ending(_)));

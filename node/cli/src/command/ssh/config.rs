@@ -7,7 +7,7 @@ use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 use clap::Args;
 use holdfast_client::credentials::context::Contexts;
 use holdfast_client::ssh::key::{Key, KeyPair};
-use holdfast_client::ssh::{self, split_address};
+use holdfast_client::ssh::{self, OTHERS_SUFFIX, split_address};
 use holdfast_client::wire::job::Frame;
 use holdfast_client::wire::session::Session;
 use holdfast_client::wire::ssh::{SshKeyList, SshView};
@@ -23,8 +23,6 @@ use crate::command::terminal::Console;
 use crate::command::{exec, render};
 
 const READ_BYTES: usize = 64 << 10;
-/// Ends a host name that somebody else chose. It is no top-level domain, so the entry cannot capture another machine.
-const OTHERS_SUFFIX: &str = ".holdfast";
 
 /// Arguments of `holdfast ssh-config`.
 #[derive(Debug, Args)]
@@ -232,11 +230,14 @@ pub(super) async fn print(args: ConfigArgs, client: &Client, console: &mut Conso
     let proxy = proxy_command(&view.addresses, console)?;
     let rank = |separator| args.rank.map(|rank| format!("{separator}{rank}")).unwrap_or_default();
     let entries = names.iter().map(|(name, suffix)| {
+        // The suffix can make a name too long.
+        let user = format!("{name}{suffix}").parse::<Name>();
+        let user = user.as_ref().map_or(name.as_str(), Name::as_str);
         [
             format!("Host {name}{suffix}{}", rank('-')),
             format!("HostName {host}"),
             format!("Port {port}"),
-            format!("User {name}+{tenant}{}", rank('+')),
+            format!("User {user}+{tenant}{}", rank('+')),
             format!("ProxyCommand {proxy}"),
             format!("IdentityFile {identity}"),
             "IdentitiesOnly yes".to_owned(),
