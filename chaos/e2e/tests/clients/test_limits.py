@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from cluster import HOST, TIMEOUT, Cluster, wait
+from cluster import HOST, TIMEOUT, Cluster, Machine, wait
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +49,12 @@ def test_unfinished_requests_hold_up_only_their_tenant(cluster):
         status, body = cluster.http("GET", "/v1/leases", token=tokens["red"])
         assert (status, "256 open requests" in body) == (429, True)
     wait(lambda: cluster.http("GET", "/v1/leases", token=tokens["red"])[0] == 200, "the tenant's requests to end")
+
+
+def test_the_daemon_raises_a_shells_open_file_limit():
+    with Cluster() as cluster:
+        node = cluster.add("--simulate", "1xh100", machine=Machine(enter=("prlimit", "--nofile=1024:4000")))
+        assert resource.prlimit(node.daemon.process.pid, resource.RLIMIT_NOFILE) == (4000, 4000)
 
 
 def test_both_secrets_verify_until_the_overlap_is_withdrawn(cluster):

@@ -212,6 +212,18 @@ def test_a_member_is_an_account_and_not_an_address(shop, way):
         assert enter(second).ok("GET", "/v1/volumes/drafts")["owner"] == f"{address}#2"
 
 
+def test_a_removed_member_cannot_accept_an_invitation_of_their_old_address(shop):
+    host, address = shop.sign_up("employer@example.org"), "desk@example.org"
+    enrol(shop, "leaver", email=address)
+    host.ok("PUT", f"/v1/members/{address}", {})
+    shop.sign_in("leaver", tenant=host.tenant)
+    host.ok("DELETE", f"/v1/members/{address}")
+    enrol(shop, "leaver", email="elsewhere@example.org")
+    host.ok("PUT", f"/v1/members/{address}", {})
+    with fails("member-unknown"):
+        shop.sign_in("leaver", tenant=host.tenant)
+
+
 def test_an_account_does_not_share_a_contact_with_its_namesake_in_another_tenant(shop):
     enrol(shop, "earlier", email=(address := "namesake@example.org"))
     founder = shop.sign_up("earlier")

@@ -147,6 +147,36 @@ def test_a_downloader_is_replaced(rental, tenant, origin, fault):
     assert origin.gets[layer] == 2
 
 
+def test_a_lease_that_two_daemons_died_preparing_gets_no_third_node(origin):
+    origin.put("set/a", b"input")
+    with Cluster() as cluster:
+        cluster.add(*(flags := configure(cluster)))
+        first, second = workers = [cluster.add(*flags, role="worker") for _ in range(2)]
+        first.serve_flags = second.serve_flags = flags
+        cluster.ok("cordon", "n0")
+        origin.once[OBJECT] = origin.closed.wait
+        tenant = Tenant(cluster, "blue", "--trusted")
+        lease = tenant.start("cat in/a", "--input=s3://lab/set:in", "--prefer=zone:b=1000", *origin.flags)
+        for count, node in enumerate(workers, 1):
+            wait(lambda count=count: origin.gets[OBJECT] == count, f"the download on {node.name}")
+            origin.once[OBJECT] = origin.closed.wait
+            cluster.ok("cordon", node.name)
+            node.stop(signal.SIGKILL)
+        for node in workers:
+            node.start()
+        warning = f"daemons died while handling {lease} of tenant blue"
+        wait(lambda: warning in cluster.cli("cluster", "status").stdout, "the warning")
+        cluster.ok("uncordon", "n0")
+        second.stop(signal.SIGKILL)
+        wait(lambda: cluster.view()[second.name]["status"] == "lost", "the node's loss")
+        assert tenant.run("echo served") == "served\n"
+        assert cluster.json("show", lease)["status"] == "migrating"
+        origin.once.pop(OBJECT, None)
+        first.stop()
+        first.start()
+        cluster.prints(lease, "input")
+
+
 def test_a_copy_outlasts_a_holders_missed_heartbeats(origin):
     origin.put("set/a", data := os.urandom(150 * MIB))
     with Cluster() as cluster:

@@ -223,6 +223,18 @@ def test_a_task_hides_only_an_older_lease_that_has_ended(client):
     client.release(live)
 
 
+def test_a_name_means_the_callers_own_lease(cluster, caplog):
+    tokens = [cluster.json("member", "invite", user)["token"] for user in ("ann", "bob", "cy")]
+    ann, bob, cy = map(holdfast.Client, tokens)
+    own = ann.wait(ann.run("1xh100", "1h", "true", name="train"), "2m").id
+    shared = bob.run("1xh100", "1h", "exec sleep 600", name="train")
+    cluster.ok("share", "lease", shared)
+    assert (ann.lease("train").id, caplog.text) == (own, "")
+    assert cy.lease("train").id == shared
+    assert f"train is {shared}, which belongs to bob" in caplog.text
+    cluster.ok("release", shared)
+
+
 def test_a_large_array_is_listed_in_pages_and_names_must_be_unique(client):
     gate = client.run("1xh100", "1h", "exec sleep 600", name="twin")
     array = client.run("1xh100", "1h", "true", name="twin", array=range(0, 5000, 2), after=gate)

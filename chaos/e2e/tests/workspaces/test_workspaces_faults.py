@@ -1,8 +1,10 @@
 """Races, partitions, full disks and failed saves each give a clear result, and lose no file."""
 
 import json
+import shutil
 import signal
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -170,6 +172,28 @@ def test_a_workspace_that_fills_the_disk_is_stopped_with_its_files(single_node_t
     dev.do("delete")
     data = single_node_tenant.cluster.nodes[0].data
     wait(lambda: not [*data.glob("executor/volumes/*"), *data.glob("checkpoints/*/stranger/*.pack")], "free space")
+
+
+def test_a_full_disk_costs_only_unsaved_changes_beyond_the_quota(single_node_tenant):
+    cluster = single_node_tenant.cluster
+    cluster.ok("tenant", "set", single_node_tenant.name, "--storage=500MiB")
+    (dev := Workspace(single_node_tenant)).do("create", "1xh100")
+    dev.sh("echo first >note")
+    dev.saved()
+    dev.sh(f"mkdir -p {'d/' * 300}; head -c 300M /dev/urandom >big")
+    assert "levels deep" in single_node_tenant.fails("workspace", "stop", "dev")[1]
+    data = cluster.nodes[0].data
+    call("fallocate", "-l", str(shutil.disk_usage(data).free - (30 << 20)), data / "foreign")
+    wait(lambda: "unsaved in" in cluster.cli("cluster", "status").stdout, "the filler's name")
+    # Longer than a node lets its disk stay full.
+    time.sleep(25)
+    assert any(data.glob("executor/volumes/*/work/big"))
+    cluster.ok("tenant", "set", single_node_tenant.name, "--storage=100MiB")
+    wait(lambda: not any(data.glob("executor/volumes/*/work/big")), "the copy to be discarded")
+    (data / "foreign").unlink()
+    dev.do("start")
+    assert dev.sh("cat note; ls") == "first\nnote\n"
+    assert dev.view()["rollback"]
 
 
 def test_a_workspace_that_outgrows_its_node_moves(single_node_tenant):

@@ -39,6 +39,15 @@ fn members_and_addresses_divide_one_tenants_share() {
 }
 
 #[test]
+fn a_moved_share_frees_its_pool_and_a_rejected_one_stays() {
+    let (saves, copies, tenant) = (Pool::new("MiB", 64, 8), Pool::new("MiB", 64, 4), party(0, None));
+    let [mut first, mut second] = [3, 2].map(|units| saves.take_up_to(&tenant, units).unwrap());
+    first.move_to(&copies).unwrap();
+    assert!(second.move_to(&copies).is_err());
+    assert_eq!((saves.taken(), copies.taken()), (2, 3));
+}
+
+#[test]
 fn a_waiter_gets_what_is_returned() {
     let (pool, tenant) = (Pool::new("MiB", 64, 4), party(0, None));
     let mut held = pool.empty(&tenant);
