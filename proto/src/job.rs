@@ -17,6 +17,20 @@ pub const FILES_MAX: usize = 100_000;
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum inputs, outputs or volumes per lease.
 pub const PATHS_MAX: usize = 32;
+/// Credentials for private registries, used but never shown to the workload.
+#[doc(hidden)]
+pub const REGISTRY_AUTH: &str = "REGISTRY_AUTH";
+/// Credentials and settings for buckets, likewise hidden from the workload.
+#[doc(hidden)]
+pub const BUCKET_VARIABLES: [&str; 7] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_ENDPOINT_URL",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+];
 
 /// A workload's code, image, secrets and data.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -83,6 +97,15 @@ impl Job {
         let inputs = self.inputs.iter().map(|input| &input.url);
         let outputs = self.outputs.iter().flat_map(|output| &output.url);
         inputs.chain(outputs).chain(&self.checkpoint_mirror)
+    }
+
+    /// The secrets that nodes use for its image and buckets, if they are set.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn credentials(&self) -> Vec<&'static str> {
+        let registry = self.image.iter().filter(|image| image.pinned.is_some());
+        let buckets = BUCKET_VARIABLES.into_iter().filter(|_| self.urls().next().is_some());
+        registry.map(|_| REGISTRY_AUTH).chain(buckets).collect()
     }
 }
 

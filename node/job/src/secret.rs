@@ -11,23 +11,11 @@ use holdfast_proto::customer::member::split_secret;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::job::Job;
+pub(crate) use holdfast_proto::job::{BUCKET_VARIABLES, REGISTRY_AUTH};
 use holdfast_proto::setting::Sealed;
 use holdfast_proto::volume::VolumeName;
 use holdfast_storage::machine::State;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-
-/// Credentials for private registries, used but never shown to the workload.
-pub(crate) const REGISTRY_AUTH: &str = "REGISTRY_AUTH";
-/// Credentials and settings for buckets, likewise hidden from the workload.
-pub(crate) const BUCKET_VARIABLES: [&str; 7] = [
-    "AWS_ACCESS_KEY_ID",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_SESSION_TOKEN",
-    "AWS_ENDPOINT_URL_S3",
-    "AWS_ENDPOINT_URL",
-    "AWS_REGION",
-    "AWS_DEFAULT_REGION",
-];
 
 /// The current CA key, and that of the cluster whose backup was restored, if the operator has put it there.
 const KEY_FILES: [&str; 2] = ["ca.key", "previous-ca.key"];
@@ -172,13 +160,7 @@ impl<'a> Owner<'a> {
 
     /// Returns the storage keys of a job's secrets, and of the credentials for its image and buckets.
     pub(crate) fn needed(self, state: &State, job: &Job) -> Result<Vec<String>, JobError> {
-        let registry = job
-            .image
-            .iter()
-            .filter(|image| image.pinned.is_some())
-            .map(|_| REGISTRY_AUTH);
-        let buckets = BUCKET_VARIABLES.into_iter().filter(|_| job.urls().next().is_some());
-        let mut stored = self.credentials(state, &Vec::from_iter(registry.chain(buckets)));
+        let mut stored = self.credentials(state, &job.credentials());
         for name in &job.secrets {
             let or_private = self.user.map_or("", |_| ", or is no longer shared");
             let missing = || JobError::Invalid(format!("secret {name} has been removed{or_private}"));

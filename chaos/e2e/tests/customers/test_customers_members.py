@@ -259,7 +259,7 @@ def test_a_shared_workspace_stays_its_owners(team):
     assert CONTENT not in bob.http("GET", "/v1/events" + QUERIES["/v1/events"])[1]
 
 
-def test_others_workspaces_claim_no_host_name(team):
+def test_others_workspaces_claim_no_host_name(cluster, team):
     admin, ann, bob = team
     for member, name in [(ann, "git.example.test"), (bob, "own")]:
         member.ok("workspace", "create", name, "1xh100", "--yes")
@@ -270,6 +270,10 @@ def test_others_workspaces_claim_no_host_name(team):
         (bob, ["git.example.test"], ["git.example.test"]),
     ]:
         assert re.findall("^Host (.*)", who.ok("ssh-config", *names), re.MULTILINE) == hosts
+    ann.ok("exec", "git.example.test", "--", "touch", "hers")
+    cluster.reaches(bob.start(IDLE, "--name", "git.example.test"), "active")
+    (config := cluster.root / "ssh_config").write_text(bob.ok("ssh-config"))
+    assert "hers" in call("ssh", "-F", config, "git.example.test.holdfast", "ls")
 
 
 def test_sharing_grants_no_deletion(cluster, team):
@@ -360,6 +364,22 @@ def test_an_administrator_sees_and_transfers_what_a_removed_member_owns(cluster,
     assert read(ann, "show", lease)["owner"] == read(ann, "volume", "show", "results")["owner"] == ann.user
     left = read(admin, "member", "resources", "bob")
     assert left["resources"] == [] and left["spent_micros"] >= owned["spent_micros"]
+
+
+def test_a_transfer_keeps_a_jobs_secret_and_reports_what_it_has_moved(cluster, team):
+    admin, ann, bob = team
+    bob.ok("secret", "set", "KEY=value")
+    cluster.reaches(plain := bob.start(IDLE), "active")
+    cluster.reaches(lease := bob.start(IDLE, "--secret=KEY"), "active")
+    _, error = admin.fails("member", "transfer", "bob", ann.user)
+    for text in (f"{plain} now belongs to", f"not transferred: {lease}", "the same secret KEY"):
+        assert text in error
+    admin.ok("share", "secret", "KEY/bob")
+    admin.ok("member", "set", ann.user, "--budget", "0")
+    assert "budget left" in admin.fails("member", "transfer", "bob", ann.user)[1]
+    admin.ok("member", "set", ann.user, "--budget", "none")
+    admin.ok("member", "transfer", "bob", ann.user)
+    assert read(ann, "show", lease)["owner"] == ann.user
 
 
 def test_tokens_names_and_addresses(cluster, team):

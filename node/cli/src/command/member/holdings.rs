@@ -79,22 +79,27 @@ pub(super) async fn transfer(args: TransferArgs, client: &Client, console: &mut 
     }
     moved.retain(|holding| args.names.is_empty() || args.names.contains(&holding.name));
     let path = args.from.of.path(&format!("members/{}/resources", segment(&args.to)));
-    for Holding { kind, name, .. } in &moved {
+    let line = |holding: &Holding| {
+        let kind = variant_name(&holding.kind);
+        format!("{kind} {} now belongs to {}", holding.name, plain(&args.to))
+    };
+    for (done, Holding { kind, name, .. }) in moved.iter().enumerate() {
         let order = TransferOrder::new(*kind, name.clone());
-        client.command::<Applied>(Method::POST, &path, &order).await?;
-    }
-    console.show(&json!({ "resources": moved }), |_, _| {
-        let line = |holding: &Holding| {
-            format!(
-                "{} {} now belongs to {}",
-                variant_name(&holding.kind),
-                holding.name,
-                plain(&args.to)
-            )
-        };
-        match moved.is_empty() {
-            true => format!("{} owns nothing that can be transferred", plain(&args.from.name)),
-            false => Vec::from_iter(moved.iter().map(line)).join("\n"),
+        if let Err(error) = client.command::<Applied>(Method::POST, &path, &order).await {
+            moved[..done].iter().for_each(|holding| console.note(&line(holding)));
+            let left = Vec::from_iter(moved[done..].iter().map(|holding| holding.name.as_str()));
+            console.note(&format!("not transferred: {}", left.join(", ")));
+            return Err(error.into());
         }
+        if *kind == ShareKind::Service {
+            let user = plain(&args.from.name);
+            console.note(&format!(
+                "Unless {user} is an administrator, their API keys work only while {name} is shared"
+            ));
+        }
+    }
+    console.show(&json!({ "resources": moved }), |_, _| match moved.is_empty() {
+        true => format!("{} owns nothing that can be transferred", plain(&args.from.name)),
+        false => Vec::from_iter(moved.iter().map(line)).join("\n"),
     })
 }
