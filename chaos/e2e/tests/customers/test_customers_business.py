@@ -339,8 +339,10 @@ def test_a_service_is_created_called_rolled_back_and_deleted(visit, cluster, tmp
     choose(page, "Add files", file)
     check_page(page, "new-service")
     button(page, "Create service").click()
-    key = submit_dialog(page, "Create key", {"Purpose": MARKUP}).locator("code").inner_text()
+    limits = {"Lifetime": "30d", "Requests per minute": "6000", "Token budget": "5M"}
+    key = submit_dialog(page, "Create key", {"Purpose": MARKUP, **limits}).locator("code").inner_text()
     button(page, "Close").click()
+    expect(page.get_by_role("main")).to_contain_text(re.compile("Until .*6,000 requests a minute.*of 5,000,000 tokens"))
     url = call(cluster, "GET", "/services/web?tenant=serving")["url"]
 
     def get():
@@ -408,6 +410,25 @@ def test_a_member_shares_a_lease_and_an_administrator_asks_for_email(visit, clus
     button(page, "Launch").click()
     expect(page.get_by_label("Lease status")).to_have_text("completed")
     smtp.wait(to="team@example.com", containing="nightly")
+
+
+def test_an_administrator_transfers_what_a_removed_member_owns(visit, cluster):
+    admin = new_tenant(cluster, "heirs")
+    for user in ("leaver", "heir"):
+        call(cluster, "PUT", f"/members/{user}?tenant=heirs", {})
+    token = call(cluster, "POST", "/members/leaver/tokens?tenant=heirs", {})["token"]
+    cluster.ok("volume", "create", "results", env={"HOLDFAST_TOKEN": token})
+    call(cluster, "DELETE", "/members/leaver?tenant=heirs")
+    page = visit("/members", admin)
+    (opener := button(page.get_by_role("row", name="leaver"), "Resources")).click()
+    expect(dialog := page.get_by_role("dialog")).to_contain_text("results")
+    check_page(page, "member-resources")
+    page.reload()
+    opener.click()
+    dialog.get_by_label("New owner").select_option("heir")
+    button(dialog, "Transfer all").click()
+    expect(dialog).to_have_count(0)
+    assert call(cluster, "GET", "/volumes/results?tenant=heirs")["owner"] == "heir"
 
 
 def test_an_operator_starts_maintenance_and_charts_utilization(visit, cluster):

@@ -108,6 +108,7 @@ function Revoke({ service, of }: Props & { of: Key }): JSX.Element {
 export function Keys({ service }: Props): JSX.Element {
   const revoke = (key: Key): JSX.Element | false =>
     (mayManage(key.owner) || mayManage(service.owner)) && <Revoke service={service} of={key} />;
+  const hasLimits = service.keys.some(({ limits }) => limits);
   return (
     <Card title={t("API keys")} actions={mayRent() && <Create service={service} />}>
       <Table
@@ -118,11 +119,11 @@ export function Keys({ service }: Props): JSX.Element {
         columns={[
           { title: t("Purpose"), cell: nameOf, name: true },
           service.keys.some(({ owner }) => owner) && { title: t("Owner"), cell: ({ owner }) => owner, minor: true },
-          service.keys.some(({ limits }) => limits) && {
+          hasLimits && {
             title: t("Limits"),
             cell: ({ limits, usage }) => <Limits limits={limits} usage={usage} />,
           },
-          { title: t("Requests"), cell: (key) => number(key.usage.requests), numeric: true },
+          { title: t("Requests"), cell: (key) => number(key.usage.requests), numeric: true, minor: hasLimits },
           { title: t("Input"), cell: (key) => number(key.usage.input_tokens), numeric: true, minor: true },
           { title: t("Output"), cell: (key) => number(key.usage.output_tokens), numeric: true, minor: true },
           mayRent() && { title: t("Actions"), cell: revoke, numeric: true },
