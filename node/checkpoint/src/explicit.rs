@@ -6,9 +6,10 @@ use std::{fs, io};
 
 use holdfast_storage::disk::RealDisk;
 
+use crate::listing::{DEPTH_MAX, too_deep};
 use crate::names::COMMIT_MARKER;
 use crate::native;
-use crate::platform::{Kind, Linux, Platform};
+use crate::platform::{Kind, Linux, Platform, Stat};
 use crate::record::Record;
 
 /// A directory that has been declared complete.
@@ -41,6 +42,11 @@ impl Declared {
         let relative = directory
             .strip_prefix(inside.or(directory.parent()).unwrap_or(&directory))
             .map_err(io::Error::other)?;
+        // No capture could take it, so the job would wait in vain.
+        let depth = |entry: &Stat| relative.iter().count() + Path::new(&entry.path).iter().count();
+        if entries.iter().map(depth).max() > Some(DEPTH_MAX - 2) {
+            return Err(too_deep());
+        }
         let target = root.join(relative);
         if inside.is_some() {
             fs::write(target.join(COMMIT_MARKER), "\n")?;
@@ -83,5 +89,26 @@ fn remove(directory: &Path) -> io::Result<()> {
         fs::remove_dir_all(directory)
     } else {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::listing::Listing;
+
+    #[test]
+    fn a_directory_is_rejected_if_it_is_too_deep_to_capture() {
+        for (levels, fits) in [(253, true), (254, false)] {
+            let run = tempfile::tempdir().unwrap();
+            let root = run.path().join("out");
+            let deepest = root.join("d/".repeat(levels));
+            fs::create_dir_all(&deepest).unwrap();
+            fs::write(deepest.join("file"), "data").unwrap();
+            let party = holdfast_base::share::Party::Node;
+            let listed = Listing::of(&fs::File::open(run.path()).unwrap(), &["out"], &party);
+            let declared = Declared::new(&root, &root.join("d"));
+            assert_eq!((declared.is_ok(), listed.is_ok()), (fits, fits), "{levels}");
+        }
     }
 }

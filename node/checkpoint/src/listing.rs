@@ -197,6 +197,10 @@ pub(super) fn over_limit(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::FileTooLarge, what)
 }
 
+pub(crate) fn too_deep() -> io::Error {
+    over_limit(format!("nested more than {} levels deep", DEPTH_MAX - 2))
+}
+
 /// Returns an `O_PATH` descriptor, which has no side effects on any type of entry.
 pub(super) fn handle(parent: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<OwnedFd> {
     fs::openat(
@@ -305,10 +309,7 @@ impl Scanner {
         self.held += usize::from(entry.held.is_some() && !entry.is_sampled);
         self.cost.add(entry.path.len() + entry.target.len(), 0, 0);
         if depth > DEPTH_MAX {
-            return Err(at(&entry.path)(over_limit(format!(
-                "nested more than {} levels deep",
-                DEPTH_MAX - 2
-            ))));
+            return Err(at(&entry.path)(too_deep()));
         }
         self.check_size()?;
         self.entries.push(entry);
