@@ -1,4 +1,4 @@
-"""Measures the daemon's memory while it saves, restores and copies into a workspace of many files, and prints one line of JSON.
+"""Measures the daemon's memory while it saves, restores and copies into a workspace of many files. Prints JSON.
 
 usage: HOLDFAST=target/release/holdfast chaos/e2e/python.sh chaos/e2e/bench/bench_files.py [FILES]
 

@@ -63,6 +63,7 @@ class Hog(Tenant):
     def __init__(self, node: Node, name: str) -> None:
         super().__init__(node.cluster, name)
         self.node, self.held, self.lock = node, ExitStack(), threading.Lock()
+        self.uploads: list[socket.socket] = []
         self.trust = ssl.create_default_context(cafile=node.data / "identity/ca.crt")
         self.trust.load_verify_locations(self.cluster.root / "links.crt")
         flags = ["--detach", "--yes", "--for=1h", "--checkpoint-dir=out", "--port=8000"]
@@ -133,6 +134,9 @@ class Hog(Tenant):
 
         with ThreadPoolExecutor(8) as pool:
             opened = sum(pool.map(attempt, range(most)))
+            # A busy node may refuse an upload after `upload` has stopped waiting. It holds no permit.
+            uploads, self.uploads = self.uploads, []
+            opened -= sum(pool.map(self.is_refused, uploads if refusals else []))
         unclear = [text for text in refusals if not CLEAR_REFUSAL.search(text)]
         assert not unclear, f"{self.name} after {opened} of {kind}: {unclear}"
         return opened
@@ -172,6 +176,14 @@ class Hog(Tenant):
         connection.settimeout(0.05)
         with suppress(TimeoutError):
             self.response(connection)
+        self.uploads.append(connection)
+
+    def is_refused(self, upload: socket.socket) -> bool:
+        try:
+            self.response(upload)
+        except (Refused, TimeoutError) as error:
+            return isinstance(error, Refused)
+        return False
 
     def websocket(self, target: str, first: object, is_answered: bool = False) -> None:
         frames = self.response(connection := self.send(f"GET {target}", UPGRADE)).fp
