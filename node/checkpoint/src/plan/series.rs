@@ -324,7 +324,11 @@ impl Series {
 
 /// Whether nothing ties a group's files together: it is committed without a marker, and its weights are not being replaced.
 fn is_independent(key: &Key, group: &Group<'_>, proof: Proof) -> bool {
-    let is_committed = group.files.iter().any(|file| file.saved != Saved::Never);
+    // A checkpoint has had a file under its temporary name if the job had it in use.
+    let gone = group.others.iter().filter(|item| item.stat.kind == Kind::Deleted);
+    let renamed = BTreeSet::from_iter(gone.filter_map(|item| names::final_name(item.name())));
+    let was_in_use = |file: &Item<'_>| file.whole.is_none() && renamed.contains(file.name());
+    let is_committed = (group.files.iter()).any(|file| file.saved != Saved::Never || was_in_use(file));
     let is_replaced = group.has_weights() && (key.step.is_none() || framework::rewritten(group));
     proof == Proof::Plain && is_committed && !is_replaced
 }

@@ -491,3 +491,17 @@ fn a_file_that_is_updated_in_place_survives_a_power_loss_at_any_moment() {
         }
     }
 }
+
+#[test]
+fn a_file_that_was_kept_under_its_temporary_name_stays_after_its_rename() {
+    let mut job = Job::new(1);
+    job.write("0/table_step_3_1.pt.tmp<data");
+    let file = append(&job, "table_step_3_1.pt.tmp");
+    assert_eq!(job.after(130), "0/table_step_3_1.pt.tmp");
+    drop(file);
+    fs::rename(job.path("0/table_step_3_1.pt.tmp"), job.path("0/table_step_3_1.pt")).unwrap();
+    job.write("0/table_step_3_2.pt.tmp<data 0/other/last.ckpt");
+    let _next = append(&job, "table_step_3_2.pt.tmp");
+    let kept = job.after(5);
+    assert!(kept.split(' ').any(|path| path == "0/table_step_3_1.pt"), "{kept}");
+}
