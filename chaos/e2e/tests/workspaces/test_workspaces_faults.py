@@ -191,9 +191,9 @@ def test_a_full_disk_costs_only_unsaved_changes_beyond_the_quota(single_node_ten
     cluster.ok("tenant", "set", single_node_tenant.name, "--storage=100MiB")
     wait(lambda: not any(data.glob("executor/volumes/*/work/big")), "the copy to be discarded")
     (data / "foreign").unlink()
+    wait(lambda: dev.view()["rollback"], "the rollback to be shown")
     dev.do("start")
     assert dev.sh("cat note; ls") == "first\nnote\n"
-    assert dev.view()["rollback"]
 
 
 def test_a_workspace_that_outgrows_its_node_moves(single_node_tenant):
